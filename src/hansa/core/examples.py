@@ -201,9 +201,10 @@ class LocalData(Examples):
         options: the party's own settings, such as a path. They never leave the party.
         size: the number of examples; None calls ``load`` once to count them.
         shape: the shape of one example's features, if the samples are (features, target) pairs and it is known.
+        has_dicts: whether those pairs are dicts with a label.
     """
 
-    __slots__ = ("_load", "_shape", "_size", "options")
+    __slots__ = ("_load", "_shape", "_size", "has_dicts", "options")
 
     def __init__(
         self,
@@ -212,10 +213,11 @@ class LocalData(Examples):
         options: Mapping[str, Any] | None = None,
         size: int | None = None,
         shape: tuple[int, ...] = (),
+        has_dicts: bool = False,
     ) -> None:
         super().__init__(np.zeros(0, np.float32))
         self._load = load
-        self._shape = shape
+        self._shape, self.has_dicts = shape, has_dicts
         self._size: list[int | None] = [] if size is None else [size]  # shared with copies, which thus count once
         self.options = options or {}
 
@@ -249,7 +251,9 @@ class LocalData(Examples):
 
     def derive(self, view: Callable[[Any], Any], size: int | None = None) -> LocalData:
         """Return data that opens as ``view(self.open())``, such as a subset."""
-        return LocalData(lambda: view(self.open()), options=self.options, size=size, shape=self._shape)
+        return LocalData(
+            lambda: view(self.open()), options=self.options, size=size, shape=self._shape, has_dicts=self.has_dicts
+        )
 
     def __repr__(self) -> str:
         return "<LocalData>"

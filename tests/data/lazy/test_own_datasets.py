@@ -1,12 +1,16 @@
 """A user's datasets and loaders stay lazy for a loop, and give the same examples as their array form."""
 
+import copy
 import dataclasses
+import pickle
 import random
+from collections import OrderedDict
 
 import numpy as np
 import pytest
 import torch
 from torch import nn
+from torch.utils._pytree import tree_map
 from torch.utils.data import (
     DataLoader,
     Dataset,
@@ -20,6 +24,7 @@ from torch.utils.data import (
 import hansa as hs
 from hansa.attacks.poisoning.sign_flipping import SignFlip
 from hansa.errors import ConfigError, DataError
+from hansa.learners.torch.loop.batches import open_batches
 
 
 class Rows(Dataset):
@@ -115,12 +120,56 @@ def test_a_loop_gets_the_pairs_that_arrays_would_give(make, wrap):
     torch.testing.assert_close(lazy, eager)
 
 
-def test_dict_samples_keep_their_keys():
-    data = hs.data.from_parties({"north": Rows(4, lambda i: {"image": torch.ones(2), "label": 1})}, test=0)
-    [batch], _ = run_loop(
-        data, lambda batch: ({key: batch[key].shape for key in batch}, dict(**batch)["label"].tolist())
-    )
-    assert batch == ({"image": (4, 2), "label": (4,)}, [1, 1, 1, 1])
+def make_scan(index):
+    return {"label": index % 2, "image": torch.full((2,), 51, dtype=torch.uint8)}
+
+
+def collate_by_key(samples):
+    return {key: default_collate([sample[key] for sample in samples]) for key in samples[0]}
+
+
+@pytest.mark.parametrize(
+    "read",
+    [
+        lambda batch: [tensor.to("cpu") for tensor in batch],
+        lambda batch: [*map(torch.clone, batch)],
+        lambda batch: (batch[0], batch[-1], batch[:1], len(batch), [*reversed(batch)]),
+        lambda batch: [*pickle.loads(pickle.dumps(batch))],
+        lambda batch: [*tree_map(torch.clone, batch)],
+    ],
+)
+@pytest.mark.parametrize("collate", [None, collate_by_key])
+def test_dict_batch_with_a_label_is_a_sequence_as_from_arrays(read, collate):
+    loader = DataLoader(Rows(4, make_scan), 4, collate_fn=collate)
+    data, model = hs.data.from_parties({"north": (loader, loader)}), lambda: nn.Linear(2, 2).double()
+    (_, [lazy]), (_, [*_, eager]) = run_loop(data, read, model), run_loop(data.as_arrays(), read, model)
+    torch.testing.assert_close(lazy, eager)
+
+
+def test_dict_batch_keeps_its_keys_and_values():
+    [batch], _ = run_loop(hs.data.from_parties({"north": Rows(4, make_scan)}, test=0))
+    assert isinstance(batch, dict) and "image" in batch and batch["image"].tolist() == [[51, 51]] * 4
+    for plain in (dict(**batch), dict(batch), {key: value.to("cpu") for key, value in batch.items()}):
+        assert list(plain) == ["label", "image"] and plain["image"] is batch["image"]
+    for moved in (type(batch)(OrderedDict(batch.items())), batch.to("cpu"), batch.copy(), copy.deepcopy(batch)):
+        x, _ = moved
+        torch.testing.assert_close((x, moved["image"]), (torch.full((4, 2), 0.2), batch["image"]))
+    with pytest.raises(KeyError, match=r"iterate over batch.keys\(\)"):
+        {key: batch[key] for key in batch}
+    batch.pop("label")
+    assert (list(batch), len(batch)) == (["image"], 1)
+
+
+def test_loader_rebuilt_from_dict_samples_yields_pairs():
+    data = hs.data.from_parties({"north": Rows(4, make_scan)}, test=0)
+    batches, _ = open_batches(nn.Linear(2, 2), data.lazy.shard(0).train, 4, shuffle=False)
+    (x, y), _ = DataLoader(batches.dataset, 3)
+    torch.testing.assert_close((x, y), (torch.full((3, 2), 0.2), torch.tensor([0, 1, 0])))
+
+
+def test_batches_of_a_loader_function_stay_plain_dicts():
+    [batch], _ = run_loop(hs.data.local({"north": {}}, loader=lambda split: Rows(4, make_scan)))
+    assert type(batch) is dict and list(batch) == ["label", "image"]
 
 
 def test_string_labels_are_encoded_for_a_loop():

@@ -219,7 +219,9 @@ def open_lazily(value: object, name: str) -> LocalDataset | None:
     adapted = [adapt(part) for part in parts]
     if adapted[0].has_string_labels:
         return None
-    train, *test = (LocalData(partial(_identity, part.source), shape=part.shape) for part in adapted)
+    train, *test = (
+        LocalData(partial(_identity, part.source), shape=part.shape, has_dicts=part.has_dicts) for part in adapted
+    )
     if not len(train):
         raise DataError(f"{name} has no examples")
     kind = type(getattr(parts[0], "dataset", parts[0])).__qualname__

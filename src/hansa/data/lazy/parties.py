@@ -125,7 +125,7 @@ def pool_local(parts: Sequence[Examples], train: bool) -> LocalData:
         sources = [views.Reopened(part.open) if isinstance(source, Iterator) else source for part, source in opened]
         return views.pool(sources, train)
 
-    return LocalData(load, size=sum(map(len, filled)), shape=filled[0].shape)
+    return LocalData(load, size=sum(map(len, filled)), shape=filled[0].shape, has_dicts=filled[0].has_dicts)
 
 
 @final

@@ -1,16 +1,14 @@
 """The samples of a user's PyTorch or Hugging Face dataset, in the form that they would also have as arrays.
 
 A (features, target) pair gets the dtypes of :func:`hansa.data.arrays`, so a model sees the same numbers whether the plan
-reads the data lazily or not. Any other sample is passed on unchanged.
+reads the data lazily or not. A dict of features and a label stays a dict, of tensors. Other samples pass unchanged.
 """
 
 from __future__ import annotations
 
-import dis
-import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import Any, Final, final
+from typing import Any, final
 
 import numpy as np
 import torch
@@ -21,38 +19,18 @@ from hansa.data.lazy.views import is_indexed, list_rows, replace_loader
 from hansa.data.readers.randomness import preserve_generators
 from hansa.data.readers.torch_and_hf import LABELS, is_hugging_face
 
-_UNPACKING: Final = frozenset(
-    dis.opmap[name] for name in ("UNPACK_SEQUENCE", "UNPACK_EX", "CALL_FUNCTION_EX", "LIST_EXTEND")
-)
+
+def has_label(item: Any) -> bool:
+    """Return whether ``item`` is a mapping with a label and at least one other field."""
+    return isinstance(item, Mapping) and len(item.keys()) > 1 and any(key in item for key in LABELS)
 
 
-class PairDict(dict[str, Any]):
-    """A dict of features and a label that also unpacks as ``x, y = batch``, as such samples do when read into arrays.
-
-    >>> batch = PairDict(label=torch.tensor([1]), image=torch.ones(1, 2))
-    >>> x, y = batch
-    >>> list(batch), x.shape, y.tolist()
-    (['label', 'image'], torch.Size([1, 2]), [1])
-    """
-
-    def to_pair(self) -> tuple[Any, Any]:
-        """Return (features, target); several scalar columns are stacked."""
-        target = next(key for key in LABELS if key in self)
-        columns = [value for key, value in self.items() if key != target]
-        x = columns[0] if len(columns) == 1 else torch.stack([_to_tensor(column).float() for column in columns], -1)
-        return _convert_pair(x, self[target], _to_tensor(self[target]).ndim > 0)
-
-    def __iter__(self) -> Iterator[Any]:
-        # Python has one protocol for ``x, y = batch`` and ``for key in batch``; only the caller's opcode differs.
-        caller = sys._getframe(1)
-        if caller.f_code.co_code[caller.f_lasti] in _UNPACKING:
-            return iter(self.to_pair())
-        return super().__iter__()
-
-    def __missing__(self, key: object) -> Any:
-        if key in (0, 1, -1):
-            return self.to_pair()[key]
-        raise KeyError(key)
+def dict_to_pair(item: Mapping[str, Any]) -> tuple[Any, Any]:
+    """Return the (features, target) of a sample or batch that has a label; several scalar columns are stacked."""
+    target = next(key for key in LABELS if key in item)
+    columns = [value for key, value in item.items() if key != target]
+    x = columns[0] if len(columns) == 1 else torch.stack([_to_tensor(column).float() for column in columns], -1)
+    return _convert_pair(x, item[target], _to_tensor(item[target]).ndim > 0)
 
 
 def _is_numeric(value: Any) -> bool:
@@ -80,31 +58,29 @@ def _convert_pair(x: Any, y: Any, batched: bool) -> tuple[Any, Any]:
 
 
 def _is_pair(item: Any) -> bool:
-    return type(item) in (tuple, list) and len(item) == 2 and all(map(_is_numeric, item))
+    return isinstance(item, tuple | list) and len(item) == 2 and all(map(_is_numeric, item))
 
 
 def _is_pair_dict(item: Any, is_table: bool) -> bool:
-    if type(item) not in (dict, PairDict) or not any(key in item for key in LABELS) or len(item) < 2:
-        return False
-    if not all(map(_is_numeric, item.values())):
+    if not has_label(item) or not all(map(_is_numeric, item.values())):
         return False
     return len(item) == 2 or (is_table and all(np.ndim(v) == 0 for key, v in item.items() if key not in LABELS))
 
 
 def _convert_sample(item: Any) -> Any:
     if _is_pair(item):
-        return _convert_pair(*item, batched=False)  # type: ignore[misc]
-    if not _is_pair_dict(item, False):
+        pair = _convert_pair(*item, batched=False)  # type: ignore[misc]
+        return getattr(item, "_make", tuple)(pair)  # a named tuple keeps its names
+    if not _is_pair_dict(item, False) or all(torch.is_tensor(v) or np.isscalar(v) for v in item.values()):
         return item
-    return PairDict({key: value if np.isscalar(value) else _to_tensor(value) for key, value in item.items()})
+    return {key: value if np.isscalar(value) else _to_tensor(value) for key, value in item.items()}
 
 
 def _convert_row(row: Any) -> Any:
     """Convert a row of a Hugging Face dataset, whose lists of numbers PyTorch's collate function would transpose."""
     if not isinstance(row, dict):
         return row
-    row = {key: _convert_cell(value) for key, value in row.items()}
-    return PairDict(row) if _is_pair_dict(row, True) else row
+    return {key: _convert_cell(value) for key, value in row.items()}
 
 
 def _convert_cell(value: Any) -> Any:
@@ -142,6 +118,21 @@ class _ConvertedStream(_Converted, IterableDataset[Any]):
         return map(self._convert, self.wrapped)
 
 
+class _ConvertedBatches(_Converted):
+    def __iter__(self) -> Iterator[Any]:
+        return map(self._convert, self.wrapped)
+
+
+def map_samples(dataset: Any, convert: Callable[[Any], Any]) -> Dataset[Any]:
+    """Return a dataset that applies ``convert`` to each sample, and has the other attributes of ``dataset``."""
+    return (_ConvertedMap if is_indexed(dataset) else _ConvertedStream)(dataset, convert)
+
+
+def map_batches(batches: Iterable[Any], convert: Callable[[Any], Any]) -> Iterable[Any]:
+    """Return the same for an iterable of batches."""
+    return _ConvertedBatches(batches, convert)
+
+
 class _ConvertingCollate:
     """A loader's collate function, for batches that are pairs."""
 
@@ -153,8 +144,8 @@ class _ConvertingCollate:
             return default_collate([_convert_sample(sample) for sample in samples])
         batch = self.__wrapped__(samples)
         if _is_pair(batch):
-            return _convert_pair(*batch, batched=True)  # type: ignore[misc]
-        return PairDict(batch) if _is_pair_dict(batch, False) else batch
+            return getattr(batch, "_make", tuple)(_convert_pair(*batch, batched=True))  # type: ignore[misc]
+        return batch
 
 
 @final
@@ -166,11 +157,13 @@ class Adapted:
         source: a ``DataLoader``, a ``Dataset`` or an iterable of batches; the user's own if it needs no conversion.
         shape: the shape of the first example's features; empty unless the samples are pairs.
         has_string_labels: whether the samples are numeric features with a label that only the array form encodes.
+        has_dicts: whether the pairs are dicts with a label.
     """
 
     source: Any
     shape: tuple[int, ...] = ()
     has_string_labels: bool = False
+    has_dicts: bool = False
 
 
 def adapt(source: Any) -> Adapted:
@@ -178,20 +171,19 @@ def adapt(source: Any) -> Adapted:
     is_loader, indexed = isinstance(source, DataLoader), is_indexed(source)
     if not (is_loader or indexed or isinstance(source, Dataset) or is_hugging_face(source)):
         return Adapted(source)
-    wrapper = _ConvertedMap if indexed else _ConvertedStream
-    if is_hugging_face(source):
-        source = wrapper(source, _convert_row)
+    if is_table := is_hugging_face(source):
+        source = map_samples(source, _convert_row)
     collates = is_loader and source.collate_fn is not default_collate
     with preserve_generators():
         item = _read_first(source, indexed, collates)
     converted = _ConvertingCollate(lambda batch: batch)(item) if collates else _convert_sample(item)
-    pair = converted.to_pair() if isinstance(converted, PairDict) else converted
+    pair = dict_to_pair(converted) if _is_pair_dict(converted, is_table) else converted
     shape = tuple(pair[0].shape[collates:]) if _is_pair(pair) else ()
     if is_loader and not _is_equivalent(item, converted):
         source = replace_loader(source, collate_fn=_ConvertingCollate(source.collate_fn))
     elif not is_loader and not (isinstance(source, Dataset) and _is_equivalent(item, converted)):
-        source = wrapper(source, _convert_sample)
-    return Adapted(source, shape, not collates and _has_string_label(item))
+        source = map_samples(source, _convert_sample)
+    return Adapted(source, shape, not collates and _has_string_label(item), pair is not converted)
 
 
 def _read_first(source: Any, indexed: bool, collates: bool) -> Any:

@@ -26,8 +26,8 @@ import torch
 import torch.nn.functional as F
 from torch.utils._pytree import tree_leaves
 
-from hansa.data.lazy.samples import PairDict
 from hansa.errors import ConfigError, DataError
+from hansa.learners.torch.loop.pairs import PairDict
 from hansa.learners.torch.losses.named import LOSSES, Loss, check_last_layer, count_terms, prepare_target
 from hansa.learners.torch.model.adapted import Adapted
 from hansa.learners.torch.model.loading import name_of
@@ -95,9 +95,9 @@ class ModelCaller:
         Raises:
             DataError: the batch holds no tensor.
         """
-        if isinstance(raw, PairDict) and len(raw) == 2:  # the dtypes that these samples have as arrays
-            x, y = raw.to_pair()
-            raw = {name: y if name in _TARGET_KEYS else x for name in raw}
+        if isinstance(raw, PairDict) and len(raw.keys()) == 2:  # the dtypes that these samples have as arrays
+            x, y = raw
+            raw = {name: y if name in _TARGET_KEYS else x for name, _ in raw.items()}
         raw = self._move(raw)
         if isinstance(raw, list | tuple) and len(raw) == 1:
             raw = raw[0]

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 import torch
@@ -11,7 +10,8 @@ from torch import nn
 from torch.utils.data import DataLoader, Dataset, IterableDataset, TensorDataset
 
 from hansa.core.examples import Examples, LocalData, count_examples
-from hansa.data.lazy.views import Reopened, replace_loader
+from hansa.data.lazy.views import Reopened
+from hansa.learners.torch.loop.pairs import PairFormat, as_pairs
 from hansa.learners.torch.model.module import has_embedding_layer, to_batch
 
 
@@ -33,26 +33,8 @@ def open_batches(module: nn.Module, data: Examples, batch_size: int, shuffle: bo
         source = DataLoader(source, batch_size, shuffle=shuffle, collate_fn=getattr(source, "collate_fn", None))
     elif isinstance(source, Iterator):
         source = Reopened(data.open)
-    if data.shape and isinstance(source, DataLoader):
+    if data.shape:
         # Mixed dtypes, as with adapters on a 16-bit base, do not say which one the inputs need.
         dtype = dtype if all(p.dtype == dtype for p in module.parameters() if p.is_floating_point()) else torch.float32
-        source = replace_loader(
-            source, collate_fn=_CastingCollate(source.collate_fn, dtype, has_embedding_layer(module))
-        )
+        source = as_pairs(source, PairFormat(dtype, has_embedding_layer(module)), data.has_dicts)
     return source, size
-
-
-@dataclass(frozen=True)
-class _CastingCollate:
-    collate: Callable[[Any], Any]
-    dtype: torch.dtype
-    has_embedding: bool
-
-    def __call__(self, samples: Any) -> Any:
-        batch = self.collate(samples)
-        if type(batch) not in (list, tuple):
-            return batch
-        x, y = batch
-        if x.dtype == torch.float32 or (x.dtype == torch.int64 and not self.has_embedding):
-            x = x.to(self.dtype)
-        return type(batch)((x, y.to(self.dtype) if y.is_floating_point() else y))

@@ -11,8 +11,8 @@ import torch
 from torch import nn
 
 from hansa.core.tensor import Array
-from hansa.data.lazy.samples import PairDict
 from hansa.errors import ConfigError, DataError
+from hansa.learners.torch.loop.pairs import PairDict
 from hansa.learners.torch.losses.named import Loss, labelled_fraction, prepare_target
 from hansa.learners.torch.metrics import Metric, compute_dataset_metrics
 from hansa.learners.torch.model.loading import name_of
@@ -75,7 +75,7 @@ def predict_batches(module: nn.Module, batches: Iterable[Any]) -> Array:
 
 def _forward(module: nn.Module, batch: Any) -> tuple[torch.Tensor, Any]:
     """Return the output for ``x``, ``(x, y)`` or a dict of keyword arguments, and the batch's targets or None."""
-    batch = batch.to_pair() if isinstance(batch, PairDict) else batch
+    batch = tuple(batch) if isinstance(batch, PairDict) else batch
     if isinstance(batch, Mapping):
         inputs = dict(batch)
         labels = inputs.pop("labels", inputs.pop("label", None))
