@@ -48,7 +48,7 @@ def test_one_party_equals_the_trainer(programs, tmp_path, model, trainer, option
     trained = {name: p.detach().numpy() for name, p in plain.model.named_parameters() if p.requires_grad}
     assert trained.keys() == {*run.params.layout.names} and run.params.layout.dtype == "float32"
     for name, value in trained.items():
-        np.testing.assert_allclose(run.params[name], value, atol=1e-5, err_msg=name)
+        np.testing.assert_array_equal(run.params[name], value, err_msg=name)
     metrics = plain.evaluate()
     for name in {"loss", "top_logit", "length", "rewards/margins"} & {name.removeprefix("eval_") for name in metrics}:
         assert run.metrics[f"party_{name}"] == pytest.approx(metrics[f"eval_{name}"], abs=1e-4)

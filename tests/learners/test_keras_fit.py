@@ -93,6 +93,13 @@ def test_rounds_of_one_party_equal_fit(data, fitted, tmp_path):
     assert {name: metrics[name] for name in expected} == pytest.approx(expected, abs=1e-5)
 
 
+def test_single_client_run_returns_the_trained_weights_exactly(fitted):
+    parties = hs.data.local({"north": {}}, loader=lambda split: Batches())
+    run = hs.simulate(hs.Plan(hs.FedAvg(rounds=3, cohort=1), TRANSFER), parties).raise_if_failed()
+    for ours, theirs in zip(run.model().get_weights(), fitted.get_weights(), strict=True):
+        np.testing.assert_array_equal(ours, theirs)
+
+
 def test_roles_and_layers_come_from_keras():
     params = TRANSFER.init(Key.root(0), DATA)
     roles = {spec.name: spec.role for spec in TRANSFER.list_tensors(params)}

@@ -66,9 +66,9 @@ def train_plainly(kind, epochs, settings, **data):
     return module, trainer.callback_metrics
 
 
-def assert_same_weights(params, module):
+def assert_same_weights(params, module, atol=1e-5):
     for name, value in params.tensors().items():
-        np.testing.assert_allclose(value, module.state_dict()[name].numpy(), atol=1e-5, err_msg=name)
+        np.testing.assert_allclose(value, module.state_dict()[name].numpy(), rtol=0, atol=atol, err_msg=name)
 
 
 @pytest.mark.filterwarnings("ignore:You have overridden")
@@ -97,7 +97,7 @@ def test_one_party_equals_lightning(name, settings, source, tmp_path, monkeypatc
     run = hs.simulate(hs.Plan(hs.FedAvg(rounds=3, cohort=1), learner), data, progress=False).raise_if_failed()
     assert not [*tmp_path.iterdir()] and capfd.readouterr() == ("", "")
     module, metrics = train_plainly(kind, 6, settings, **own)
-    assert_same_weights(run.params, module)
+    assert_same_weights(run.params, module, atol=0)
     if "val_loss" in metrics:
         assert run.metrics["party_loss"] == pytest.approx(float(metrics["val_loss"]), abs=1e-5)
 

@@ -36,8 +36,8 @@ _MAX_QUOTED_CHARS: Final = 200
 """The number of characters of client-supplied text that an error quotes."""
 
 
-class Contribution(Numbered, frozen=True):
-    """One client's update, in plaintext."""
+class Contribution(Numbered, frozen=True, omit_defaults=True):
+    """One client's update, in plaintext. With ``is_model``, which the server must request, ``delta`` is its model."""
 
     tag = "hansa.contribution/1"
     discloses = "one party's model update, its number of examples and its training metrics"
@@ -45,6 +45,7 @@ class Contribution(Numbered, frozen=True):
     delta: Tensor
     weight: float
     scalars: Mapping[str, float]
+    is_model: bool = False
 
 
 class Coded(Numbered, frozen=True):
@@ -113,7 +114,10 @@ async def collect_contributions(
             if codec is not None or isinstance(message, Coded):
                 message = _decode(message, gathering)
             _check_scalars(message, () if gathering.occasion is None else gathering.occasion.scalars)
-            validator.check(message.delta)
+            if message.is_model:
+                validator.check_model(message.delta)
+            else:
+                validator.check(message.delta)
             weight = get_weight(weights, sender, message.weight)
         except MessageError as error:
             return str(error)
@@ -185,7 +189,7 @@ class _UpdateValidator:
         self.size = gathering.size
         self.trained = gathering.size - gathering.statistics
         self.dtypes = [dtype_of(name) for name in ([gathering.dtype] if gathering.dtype else ["float32", "float64"])]
-        self.bound = gathering.bound
+        self.bound, self.accepts_model = gathering.bound, gathering.accepts_model
         self.max_norm = math.inf if gathering.bound is None else gathering.bound * (1 + _NORM_TOLERANCE)
         self.rows: Rows | None = None
         self.norms: Sequence[float] = ()
@@ -215,6 +219,18 @@ class _UpdateValidator:
         if not math.isfinite(norm):
             raise MessageError(_describe_invalid(delta))
         raise MessageError(f"an update of norm {norm:.6g}, above the bound {self.bound:g} of the plan")
+
+    def check_model(self, model: Tensor) -> None:
+        """Validate a trained model. It is never summed, so its norm is not limited.
+
+        Raises:
+            MessageError: it was not requested, does not match the global model, or contains NaN or infinity.
+        """
+        if not self.accepts_model:
+            raise MessageError("a model, but the server asked for an update")
+        self._check_shape_and_dtype(model)
+        if not all_finite(model.array):
+            raise MessageError(_describe_invalid(model))
 
     def _check_shape_and_dtype(self, delta: Tensor) -> None:
         if delta.shape != (self.size,):

@@ -105,6 +105,8 @@ class Averaging(Stage, Aggregation[U, Mean[U]]):
         client_weight = 1.0 / gathering.cohort if gathering.fixed and self.uniform else None
         summation = Summation(gathering.invited)
         arrived = await collect_contributions(me, gathering, self.weights, summation)
+        if summation.model is not None:
+            return Collected(summation.model, list(arrived.parties), arrived.refused)
         if not arrived.parties:  # an empty sum is zero, and the DP noise hides that it is empty
             zeros = np.zeros(gathering.size, "float64" if gathering.dtype == "float64" else "float32")
             return Collected(Mean(zeros, 0.0, 0, {}, gathering.bound, client_weight), [], arrived.refused)
@@ -157,9 +159,13 @@ class Summation:
 
     Args:
         invited: the clients, in summation order.
+
+    Attributes:
+        model: the contribution of a single client that sent its model. It bypasses the sum, whose weighting would round.
     """
 
     def __init__(self, invited: Mapping[str, int]) -> None:
+        self.model: Mean[Any] | None = None
         self._order = deque(invited)
         self._buffered: dict[str, tuple[Contribution, float, float] | None] = {}
         # Each contribution's weight and scalars, in summation order.
@@ -179,6 +185,9 @@ class Summation:
     def add(self, sender: str, message: Contribution, weight: float, factor: float) -> None:
         """Add a contribution."""
         delta = message.delta
+        if message.is_model:
+            self.model = Mean(delta.array.copy(), weight, 1, dict(message.scalars), is_model=True)
+            return
         rows = delta.rows
         if rows is None:
             self._buffered[sender] = (message, weight, factor)

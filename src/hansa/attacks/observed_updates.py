@@ -101,7 +101,7 @@ def _decode_contribution(message: Contribution | Coded, params: Params, pipeline
         lengths.append(stage.length(lengths[-1]))
     n_statistics = layout.size - layout.trained
     if isinstance(message, Contribution):
-        delta = message.delta.array
+        delta = message.delta.array - params.flat if message.is_model else message.delta.array
     else:
         assert pipeline is not None
         size = lengths[-1] + n_statistics + (pipeline.adaptive is not None)

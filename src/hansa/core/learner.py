@@ -49,6 +49,8 @@ class LocalWork(msgspec.Struct, frozen=True, gc=False):
         traces_sgd: whether a learner that runs the user's own optimizer must verify that it is SGD, and report the
             scalars ``base_rate`` (the learning rate before any schedule) and ``displacement`` (how far its steps move a
             parameter under a constant gradient of 1).
+        returns_model: whether ``Update.delta`` must hold the trained model instead of its change. Set only for a
+            learner whose own class declares ``can_return_model = True``.
     """
 
     round: int = 0
@@ -62,6 +64,7 @@ class LocalWork(msgspec.Struct, frozen=True, gc=False):
     start: Array | None = None
     trains: frozenset[str] | None = None
     traces_sgd: bool = False
+    returns_model: bool = False
 
     @property
     def plain(self) -> bool:

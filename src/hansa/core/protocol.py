@@ -420,9 +420,9 @@ class CollectRequest:
         read: decodes an encoded contribution of a given round. The pipeline's codec sets it.
         before: the pipeline's stages before the aggregation.
         cohort: the number of contributions that the plan expects; 0 if unspecified.
-        fixed: whether to divide the sum by ``cohort`` instead of the number of contributions, which keeps the
-            sensitivity fixed. The pipeline sets it ahead of a DP mechanism.
+        fixed: whether to divide the sum by ``cohort`` instead of the count, which fixes a DP mechanism's sensitivity.
         seen: a dict in which the aggregator records each vector that it sees; None if they need not be retained.
+        accepts_model: whether the only invited party may send its trained model instead of an update.
     """
 
     invited: Mapping[str, int]
@@ -440,6 +440,7 @@ class CollectRequest:
     cohort: int = 0
     fixed: bool = False
     seen: Seen | None = None
+    accepts_model: bool = field(default=False, kw_only=True)
 
 
 @dataclass(frozen=True)

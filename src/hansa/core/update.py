@@ -8,7 +8,7 @@ checker rejects a pipeline that skips a step.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Generic, TypeAlias, TypeVar
 
 import msgspec
@@ -121,6 +121,7 @@ class Mean(Generic[U]):
         bound: the L2 bound on every contribution, excluding running statistics; None if the plan sets none.
         share: the maximum weight of one party in the mean, derived from the plan and never from received messages;
             None if unbounded.
+        is_model: whether ``delta`` is the trained model of a run's only client, not an update.
     """
 
     delta: Array
@@ -129,6 +130,7 @@ class Mean(Generic[U]):
     scalars: Mapping[str, float]
     bound: float | None = None
     share: float | None = None
+    is_model: bool = field(default=False, kw_only=True)
 
     @property
     def divisor(self) -> int:

@@ -157,3 +157,10 @@ def test_model_file_without_signature_is_rejected(tmp_path):
 def test_algorithm_that_app_cannot_follow_is_rejected_with_plan(protocol, reason):
     with pytest.raises(ConfigError, match=reason):
         hs.Plan(protocol, Flower(**TINY))
+
+
+def test_single_client_run_returns_the_apps_arrays_exactly():
+    trained = np.array([1e-9, 0.1], "f4")  # 1 + (1e-9 - 1) is 0 in float32
+    learner = Flower(app=make_app(lambda arrays, context: arrays | {"var": trained}), initial=make_model)
+    run = hs.simulate(hs.Plan(hs.FedAvg(rounds=1, cohort=1), learner), hs.data.local({"north": {}})).raise_if_failed()
+    np.testing.assert_array_equal(run.params["var"], trained)

@@ -115,7 +115,7 @@ def compare(folder, source, launcher=(), initial=make_model):
     assert "party_loss" in run.summary()
     plain = load_file(folder / "plain.safetensors")
     for name, tensor in run.params.tensors().items():
-        np.testing.assert_allclose(tensor, plain[name], atol=1e-5, err_msg=name)
+        np.testing.assert_array_equal(tensor, plain[name], err_msg=name)
     assert len(run.params.layout.names) == 7 and len(run.params.layout.buffers) == 2  # no counter, nothing frozen
 
 

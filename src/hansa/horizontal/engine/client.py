@@ -38,6 +38,7 @@ from hansa.horizontal.engine.evaluation import EvaluateTask, Scores
 from hansa.horizontal.engine.local_baselines import Comparison, evaluate_baselines
 from hansa.horizontal.engine.local_training import assemble_model, fine_tune, make_client_round, personalize, train
 from hansa.horizontal.engine.model_consistency import Origin
+from hansa.horizontal.engine.single_client import can_send_model, is_model_requested, send_model
 from hansa.learners.capabilities import require_work, split_count
 
 
@@ -277,6 +278,9 @@ async def _run_client(
             origin.check(learner, me.data.train, task.round, task.params)
         context = make_round_context(me, algorithm, learner, task, aggregation=aggregation)
         local = make_client_round(me, task.round, task.params, _to_arrays(task.shared), _to_arrays(slots))
+        if is_model_requested(task.told) and can_send_model(algorithm, learner, aggregation, task.params):
+            await send_model(algorithm, learner, me, server, local)
+            return
         update, new_slots = await _train_or_zero(algorithm, learner, aggregation, me, local)
         if context.still and needs_bounded_buffers(aggregation):
             update = zero_buffers(update, task.params.layout, aggregation)

@@ -23,13 +23,14 @@ from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms, share_of
 from hansa.core.update import Seen
 from hansa.errors import RunError
-from hansa.horizontal.engine.algorithm import Algorithm, finalize_model, unwrap_mean
+from hansa.horizontal.engine.algorithm import Algorithm, Slots, finalize_model, unwrap_mean
 from hansa.horizontal.engine.client import (
     ChangeTask,
     TrainTask,
     make_round_context,
 )
 from hansa.horizontal.engine.early_stopping import Best
+from hansa.horizontal.engine.single_client import MODEL_REQUEST, can_send_model
 from hansa.incentives.attribution import Attribution, Evaluator
 from hansa.incentives.comfedsv import Valuation
 from hansa.learners.capabilities import split_count
@@ -124,7 +125,10 @@ async def gather(
     announced_quorum = quorum
     if secret:  # the cohort size would leak who was sampled, and so would a round without fresh noise
         announced_quorum, quorum = 1, quorum if invited and protocol.missed_quorum == "stop" else 0
-    task = TrainTask(round, model, shared, 0, protocol.deadline, announced_quorum, dict(aggregation.tell(state.memory)))
+    needs_updates = len(clients) > 1 or protocol.attribution is not None or state.broadcast is not None
+    accepts_model = not needs_updates and can_send_model(algorithm, learner, aggregation, model)
+    hints = MODEL_REQUEST if accepts_model else aggregation.tell(state.memory)
+    task = TrainTask(round, model, shared, 0, protocol.deadline, announced_quorum, dict(hints))
     if algorithm.confirmed or aggregation.remembers or state.broadcast is not None:
         for name in invited:
             await me.send(
@@ -146,6 +150,7 @@ async def gather(
             occasion=make_round_context(me, algorithm, learner, task, aggregation=aggregation),
             cohort=protocol.terms().wanted(clients),
             seen=updates,
+            accepts_model=accepts_model,
         ),
         state.memory,
     )
@@ -221,9 +226,12 @@ def apply_step(
                 round=round,
                 remedy="use an aggregation without noise, or FedAvg",
             )
-    arrays = {name: tensor.array for name, tensor in state.slots.items()}
-    flat, slots = algorithm.step(state.params, arrays, mean, round, mean.divisor / population)
-    params = finalize_model(state.params, flat, mean.delta, round, server)
+    arrays: Slots = {name: tensor.array for name, tensor in state.slots.items()}
+    if mean.is_model:
+        params, slots = state.params.replaced(mean.delta), arrays
+    else:
+        flat, slots = algorithm.step(state.params, arrays, mean, round, mean.divisor / population)
+        params = finalize_model(state.params, flat, mean.delta, round, server)
     not_aggregated = algorithm.layers(params.layout) | algorithm.still(params.layout)
     if not_aggregated:  # restore them, since DP noise is added to every coordinate
         flat = params.flat.copy()

@@ -88,6 +88,7 @@ class Flower:
     weight_key: str = "num-examples"
     loss_key: str = "train_loss"
     reads_local_data: ClassVar[bool] = True
+    can_return_model: ClassVar[bool] = True
     chooses_evaluation_data: ClassVar[bool] = True
     supported_work: ClassVar[frozenset[str]] = frozenset()
     _processes: dict[Path, ScriptProcess] = field(default_factory=dict, init=False, repr=False, compare=False)
@@ -216,7 +217,7 @@ class Flower:
             state = None if site is None else site.find_state(before=work.round or None)
             new_state = None if site is None else stack.enter_context(site.write_state(work.round))
             reply = self._call(request, data, before, state, new_state)
-        delta = _compute_delta(start, before, reply.arrays)
+        delta = _compute_delta(start, None if work.returns_model else before, reply.arrays)
         if statistics_only:
             delta[: params.layout.trained] = 0
         if self.keeps_statistics and not work.statistics:
@@ -340,9 +341,10 @@ def _check_reply(request: Request, sent: Mapping[str, Array], reply: Reply) -> R
     return reply
 
 
-def _compute_delta(params: Params, before: Mapping[str, Array], after: Mapping[str, Array]) -> Array:
-    """Return ``after - before`` in the layout of ``params``, shape (size,)."""
+def _compute_delta(params: Params, before: Mapping[str, Array] | None, after: Mapping[str, Array]) -> Array:
+    """Return ``after - before``, or ``after`` if ``before`` is None, in the layout of ``params``: shape (size,)."""
     delta = np.empty_like(params.flat)
     for name, view in params.layout.views(delta).items():
-        np.subtract(after[name], before[name], out=view, dtype=np.result_type(after[name], view))
+        start = 0 if before is None else before[name]
+        np.subtract(after[name], start, out=view, dtype=np.result_type(after[name], view))
     return delta

@@ -70,6 +70,7 @@ class Keras:
     keep_optimizer: bool = True
     roles: Mapping[str, TensorRole] = field(default_factory=dict, hash=False)
     reads_local_data: ClassVar[bool] = True
+    can_return_model: ClassVar[bool] = True
     uses_site: ClassVar[bool] = True
     trains_parts: ClassVar[bool] = True
 
@@ -149,7 +150,8 @@ class Keras:
         epochs = range(first_epoch, first_epoch + (work.steps or work.epochs or self.epochs))
         with _discarding_on_error(), seeded(seed):
             progress = run_fit(local.model, feed, work, epochs, callbacks, options)
-            delta = local.read_params().flat - start.flat
+            trained = local.read_params().flat
+            delta = trained if work.returns_model else trained - start.flat
         state = {name: value for name, value in local.read_state().items() if self.keep_optimizer or "counter/" in name}
         write_state(data.site, work.round, state | {_EPOCHS: np.array(first_epoch + len(progress.losses))})
         scalars = {"loss": float(np.mean(progress.losses)), "steps": float(progress.steps)}

@@ -69,6 +69,7 @@ class Script:
     initial: str | Callable[[], Any] | None = None
     roles: Mapping[str, TensorRole] = field(default_factory=dict, hash=False)
     reads_local_data: ClassVar[bool] = True
+    can_return_model: ClassVar[bool] = True
     chooses_evaluation_data: ClassVar[bool] = True
     supported_work: ClassVar[frozenset[WorkField]] = frozenset()
     _processes: dict[Path, ScriptProcess] = field(default_factory=dict, init=False, repr=False, compare=False)
@@ -130,7 +131,7 @@ class Script:
             process.stop()  # a replayed round must start from the committed state, not from the script's memory
         with process.request(header, params.tensors(), site.find_state(before=work.round or None)) as answer:
             weight, metrics = _read_metrics(answer)
-            update = Update(Tensor(self._compute_delta(params, answer)), weight, metrics)
+            update = Update(Tensor(self._compute_delta(params, answer, work.returns_model)), weight, metrics)
             with site.write_state(work.round) as folder:
                 shutil.copytree(answer.state, folder, dirs_exist_ok=True)
             process.evaluates, process.last_round = answer.header["evaluates"], work.round or math.inf
@@ -191,9 +192,10 @@ class Script:
             raise ConfigError("Script: the initial model has NaN or infinite values")
         return params
 
-    def _compute_delta(self, params: Params, answer: Answer) -> Array:
+    def _compute_delta(self, params: Params, answer: Answer, returns_model: bool) -> Array:
+        """Return the change of the script's model, or with ``returns_model`` the model itself: shape (size,)."""
         dtypes: dict[str, str] = answer.header["dtypes"]
-        start, delta = params.tensors(), np.zeros_like(params.flat)
+        start, delta = params.tensors(), params.flat.copy() if returns_model else np.zeros_like(params.flat)
         if missing := [name for name in start if name not in dtypes]:
             raise Fault("sent wrong tensor names", f"{missing[0]!r} is missing; it sent {list(dtypes)[:5]}")
         for name, dtype in dtypes.items():
@@ -206,6 +208,8 @@ class Script:
                 raise Fault("sent a wrong shape", f"{name!r} has shape {trained.shape}, expected {view.shape}")
             with np.errstate(over="ignore", invalid="ignore"):
                 if answer.header["is_delta"]:
+                    view += trained
+                elif returns_model and trained.dtype.kind == "f":
                     view[...] = trained
                 elif trained.dtype.kind == "f":  # a counter that a model file included stays unchanged
                     np.subtract(trained, _round_to(start[name], dtypes[name]), out=view, casting="same_kind")

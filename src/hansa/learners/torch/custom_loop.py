@@ -107,6 +107,7 @@ class TorchLoop:
     buffers: Literal["average", "local", "frozen"] = "average"
     roles: Mapping[str, TensorRole] = field(default_factory=dict, hash=False)
     reads_local_data: ClassVar[bool] = True
+    can_return_model: ClassVar[bool] = True
     supported_work: ClassVar[frozenset[WorkField]] = HOOKED_WORK | {"epochs", "steps"}
     plain: Torch = field(init=False, repr=False, compare=False)
 
@@ -221,19 +222,19 @@ class TorchLoop:
                 train = partial(call_loop, "train", self.train, module, batches, context)
                 scalars = run_training(train, work, hook, counter)
             module.zero_grad()  # frees the gradients before the delta is allocated
-            delta = compute_delta(module, params, "TorchLoop.train")
+            delta = compute_delta(module, params, "TorchLoop.train", returns_model=work.returns_model)
             # A loop may restore its initial weights, so a zero delta is fine if a parameter was written.
             is_written = hook.steps or any(parameter._version != version for parameter, version in versions)
-            if (counter.batches or not counter.is_watching) and not (
-                is_written or delta[: params.layout.trained].any()
-            ):
+            trained = params.layout.trained
+            origin = params.flat[:trained] if work.returns_model else 0
+            if (counter.batches or not counter.is_watching) and not (is_written or (delta[:trained] != origin).any()):
                 raise ConfigError(
                     "TorchLoop.train left the model unchanged; build the optimizer from model.parameters(), and do not train a copy"
                 )
             weight = _count_examples("train", data, scalars, counter, has_run=bool(is_written))
             scalars |= {"steps": float(counter.batches or hook.max_steps), **hook.summarize_steps()}
         if self.keeps_statistics and not work.statistics:
-            delta[params.layout.trained :] = 0
+            delta[trained:] = 0
         return Update(Tensor(delta), weight, scalars)
 
     def fit_many(

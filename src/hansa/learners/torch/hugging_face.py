@@ -92,6 +92,7 @@ class HuggingFace:
     trainer: str | Callable[..., Any]
     server_builds: bool = True
     reads_local_data: ClassVar[bool] = True
+    can_return_model: ClassVar[bool] = True
     chooses_evaluation_data: ClassVar[bool] = True
     supported_work: ClassVar[frozenset[WorkField]] = HOOKED_WORK | {"epochs", "steps"}
 
@@ -154,7 +155,7 @@ class HuggingFace:
             party = self._load(params, data)
             with hook_gradients(party.model, params, work) as hook:
                 scalars, examples = party.train(Continuation(data, work), work)
-            delta = compute_delta(party.model, params, "HuggingFace.trainer")
+            delta = compute_delta(party.model, params, "HuggingFace.trainer", returns_model=work.returns_model)
         return Update(
             Tensor(delta), float(examples), {**scalars, "steps": float(hook.max_steps), **hook.summarize_steps()}
         )

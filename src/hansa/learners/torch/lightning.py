@@ -97,6 +97,7 @@ class Lightning:
     device: str = "cpu"
     roles: Mapping[str, TensorRole] = field(default_factory=dict, hash=False)
     reads_local_data: ClassVar[bool] = True
+    can_return_model: ClassVar[bool] = True
     supported_work: ClassVar[frozenset[WorkField]] = HOOKED_WORK | {"epochs", "steps", "full_batch"}
     plain: Torch = field(init=False, repr=False, compare=False)
 
@@ -174,7 +175,8 @@ class Lightning:
         params = models if isinstance(models, Params) else models[0]
         epochs = self.epochs if work.epochs is None else work.epochs
         if not len(data) or not (epochs if work.steps is None else work.steps):
-            return Update(Tensor(np.zeros_like(params.flat)), float(len(data)), {"loss": 0.0, "steps": 0.0})
+            unchanged = params.flat if work.returns_model else np.zeros_like(params.flat)
+            return Update(Tensor(unchanged), float(len(data)), {"loss": 0.0, "steps": 0.0})
         continuation, device = Continuation(data, work), resolve_device("Lightning", self.device)
         module, exchanged = self._load(params, data), frozenset(params.layout.names)
         package, checksums = find_package(module), checksum_unexchanged(module, exchanged)
@@ -192,7 +194,7 @@ class Lightning:
             trainer = make_trainer(package, self._get_settings(), device, callback, **length)
             with hook_gradients(module, params, work) as hook:
                 trainer.fit(module, **sources)
-        delta = compute_delta(module, params, "Lightning.model")
+        delta = compute_delta(module, params, "Lightning.model", returns_model=work.returns_model)
         if callback.state:
             state, after = module.state_dict(), checksum_unexchanged(module, exchanged)
             changed = {name: state[name] for name, checksum in after.items() if checksum != checksums.get(name)}

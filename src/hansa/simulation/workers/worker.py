@@ -43,6 +43,7 @@ class Work(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     start: Tensor | None
     trains: list[str] | None
     traces_sgd: bool = False
+    returns_model: bool = False
 
 
 class Run(Message, frozen=True):
@@ -178,6 +179,7 @@ def serialize_works(works: Sequence[LocalWork]) -> list[Work]:
             None if w.start is None else Tensor(w.start),
             None if w.trains is None else sorted(w.trains),
             w.traces_sgd,
+            w.returns_model,
         )
         for w in (works[:1] if all_equal else works)
     ]
@@ -245,6 +247,7 @@ def _run(
                 None if w.start is None else w.start.array,
                 None if w.trains is None else frozenset(w.trains),
                 w.traces_sgd,
+                w.returns_model,
             )
             for w in request.works
         ]

@@ -59,12 +59,13 @@ def read_params(module: nn.Module, seed: int) -> Params:
     return Params(flat, layout)
 
 
-def compute_delta(module: nn.Module, params: Params, trainer: str) -> Array:
+def compute_delta(module: nn.Module, params: Params, trainer: str, *, returns_model: bool = False) -> Array:
     """Return the module's exchanged tensors minus ``params``, shape (size,).
 
     Args:
         module, params: the trained module, and the model that it started from.
         trainer: names the user's code in errors.
+        returns_model: return the tensors themselves, without subtracting ``params``.
 
     Raises:
         ConfigError: training added, replaced or unfroze a layer, so its result would be lost.
@@ -80,6 +81,9 @@ def compute_delta(module: nn.Module, params: Params, trainer: str) -> Array:
         )
     delta = np.empty_like(params.flat)
     for name, view in params.layout.views(delta).items():
+        if returns_model:
+            view[...] = array_of(after[name])
+            continue
         # Subtract the start as the module held it, so that rounding to a narrower dtype is not taken for an update.
         start = torch.tensor(before[name]).to(after[name].dtype) if after[name].dtype.itemsize == 2 else None
         np.subtract(array_of(after[name]), before[name] if start is None else array_of(start), out=view)
