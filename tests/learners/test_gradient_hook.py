@@ -95,6 +95,53 @@ def test_step_limit_stops_or_repeats_the_loop(steps):
     assert_same_run(registry.find("protocols", "dpsgd")(rounds=2, steps=steps), train, SGD(0.1))
 
 
+@pytest.mark.parametrize("workers", [1, pytest.param(2, marks=pytest.mark.slow)])
+def test_scaffold_with_adam_matches_a_reference_implementation(workers):
+    def make_adam(model):
+        return [torch.optim.Adam(model.parameters(), 0.05)]
+
+    learner = TorchLoop(model=make_model, train=partial(train, make_optimizers=make_adam))
+    lazy = hs.data.local({name: {"name": name} for name in ARRAYS}, loader=loader)
+    start, end = (
+        hs.simulate(hs.Plan(protocol, learner), lazy, workers=workers).raise_if_failed().params
+        for protocol in (hs.Scaffold(rounds=1, cohort=3, server_learning_rate=1e-30), hs.Scaffold(rounds=3, cohort=3))
+    )
+    x, variates = torch.tensor(start.flat), torch.zeros(len(ARRAYS), start.size)
+    for _ in range(3):
+        c, models = variates.mean(0), []
+        for i, name in enumerate(ARRAYS):
+            model, gradients = make_model(), []
+            nn.utils.vector_to_parameters(x.clone(), model.parameters())
+            [optimizer], parameters = make_adam(model), list(model.parameters())
+            for batch in loader("train", name):
+                gradients.append(
+                    nn.utils.parameters_to_vector(torch.autograd.grad(compute_loss(model, batch), parameters))
+                )
+                corrected = (gradients[-1] - variates[i] + c).split([p.numel() for p in parameters])
+                for parameter, gradient in zip(parameters, corrected, strict=True):
+                    parameter.grad = gradient.view_as(parameter)
+                optimizer.step()
+            variates[i] = torch.stack(gradients).mean(0)
+            models.append(nn.utils.parameters_to_vector(parameters).detach())
+        x = torch.stack(models).mean(0)
+    np.testing.assert_allclose(end.flat, x, atol=1e-4)
+
+
+def test_scaffold_runs_with_a_party_without_examples():
+    options = {name: {"name": name} for name in [*ARRAYS, "empty"]}
+    lazy = hs.data.local(options, loader=lambda split, name: loader(split, name) if name in ARRAYS else [])
+    plan = hs.Plan(hs.Scaffold(rounds=2, cohort=4), TorchLoop(model=make_model, train=train))
+    assert hs.simulate(plan, lazy, workers=1).status == "completed"
+
+
+def test_scaffold_sends_no_gradient_of_local_tensors():
+    learner = TorchLoop(model=make_model, train=train, roles={"2.*": "local"})
+    lazy = hs.data.local({name: {"name": name} for name in ARRAYS}, loader=loader)
+    run = hs.simulate(hs.Plan(hs.Scaffold(rounds=2, cohort=3), learner), lazy, workers=1).raise_if_failed()
+    c = run.params.layout.views(run.states["server"].slots["c"].array)
+    assert c["0.weight"].any() and not c["2.weight"].any() and not c["2.bias"].any()
+
+
 def fit(loop, batch_size=8, **work):
     learner = TorchLoop(model=make_model, train=loop, batch_size=batch_size)
     return learner.fit(learner.init(KEY, DATA), DATA, LocalWork(round=1, **work), KEY)

@@ -51,6 +51,8 @@ class LocalWork(msgspec.Struct, frozen=True, gc=False):
             parameter under a constant gradient of 1).
         returns_model: whether ``Update.delta`` must hold the trained model instead of its change. Set only for a
             learner whose own class declares ``can_return_model = True``.
+        reports_gradient: whether a learner that runs the user's own optimizer must append to its delta the mean gradient
+            of its steps, without the two terms. The delta then has shape (2 * size,).
     """
 
     round: int = 0
@@ -65,6 +67,7 @@ class LocalWork(msgspec.Struct, frozen=True, gc=False):
     trains: frozenset[str] | None = None
     traces_sgd: bool = False
     returns_model: bool = False
+    reports_gradient: bool = False
 
     @property
     def plain(self) -> bool:
@@ -330,6 +333,7 @@ def require_plain(work: LocalWork, trainer: str, others: str) -> None:
             ("a custom starting point", work.start is not None),
             ("frozen tensors", work.trains is not None),
             ("the step sizes of local SGD", work.traces_sgd),
+            ("the mean gradient of local steps", work.reports_gradient),
         )
         if requested
     ]

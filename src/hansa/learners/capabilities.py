@@ -14,7 +14,9 @@ from hansa.core.examples import Examples, LocalData
 from hansa.core.learner import Learner, Metrics
 from hansa.errors import ConfigError, PlanError
 
-WorkField: TypeAlias = Literal["proximal", "linear", "epochs", "steps", "full_batch", "learning_rate", "traces_sgd"]
+WorkField: TypeAlias = Literal[
+    "proximal", "linear", "epochs", "steps", "full_batch", "learning_rate", "traces_sgd", "reports_gradient"
+]
 """A field of :class:`~hansa.core.learner.LocalWork`. ``start`` and ``trains`` are declared by ``trains_parts``."""
 
 _DESCRIPTIONS: Final[Mapping[WorkField, str]] = {
@@ -25,12 +27,13 @@ _DESCRIPTIONS: Final[Mapping[WorkField, str]] = {
     "full_batch": "full-batch gradients",
     "learning_rate": "a factor on the learning rate",
     "traces_sgd": "the step sizes of local SGD",
+    "reports_gradient": "the mean gradient of local steps",
 }
-_DEFAULT_WORK: Final = frozenset(_DESCRIPTIONS) - {"traces_sgd"}
+_DEFAULT_WORK: Final = frozenset(_DESCRIPTIONS) - {"traces_sgd", "reports_gradient"}
 
 
 def supports_work(learner: Learner, field: WorkField) -> bool:
-    """Return whether a learner honours a field. Without ``supported_work``, it honours all but ``traces_sgd``."""
+    """Return whether a learner honours a field. Without ``supported_work``, it honours all but the last two."""
     return field in getattr(learner, "supported_work", _DEFAULT_WORK)
 
 

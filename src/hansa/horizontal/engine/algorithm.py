@@ -43,6 +43,7 @@ class ClientRound(msgspec.Struct, frozen=True, gc=False):
         changes: the model updates of this round's named passes, by :attr:`Pass.name`.
         draw: derives :attr:`rng` lazily, since few algorithms need it.
         party: the client's name.
+        gradient: the mean gradient of the sent pass, 0 in personal layers, if it set ``LocalWork.reports_gradient``.
     """
 
     round: int
@@ -54,6 +55,7 @@ class ClientRound(msgspec.Struct, frozen=True, gc=False):
     changes: Slots = {}
     draw: Callable[[], Key] = partial(Key.root, 0)
     party: str = ""
+    gradient: Array | None = None
 
     @property
     def rng(self) -> Key:

@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
 
+import numpy as np
 from msgspec.structs import replace
 
 from hansa.core.learner import Learner, LocalWork, SupportsPartialTraining, has_local_statistics
@@ -105,6 +106,9 @@ async def train(
         if data.site is not None and not local_pass.sends:  # each pass has its own optimizer state
             data = data.at(dataclasses.replace(data.site, folder=data.site.folder / f"pass-{index}"))
         update: Update = await me.compute(local_pass.fit or algorithm.fit or learner.fit, params, data, work, pass_key)
+        if work.reports_gradient:
+            update, gradient = _split_gradient(update, params.size, mask)
+            local = replace(local, gradient=gradient) if local_pass.sends else local
         if mask is not None or (index < last and passes[index + 1].follows):
             # Only when needed: a plain round never materializes this vector.
             end = start + update.delta.array
@@ -122,6 +126,13 @@ async def train(
     assert sent is not None, "one pass sends"
     sent, state = algorithm.report(replace(local, changes=changes) if changes else local, sent)
     return sent, {**state, **personal}
+
+
+def _split_gradient(update: Update, size: int, personal: Array | None) -> tuple[Update, Array]:
+    """Separate the model update from the mean gradient that follows it, and zero that of the personal layers."""
+    delta, gradient = np.split(update.delta.array, [size])
+    gradient = gradient if personal is None else np.where(personal, 0, gradient)
+    return Update(Tensor(delta), update.weight, update.scalars), gradient
 
 
 def make_client_round(me: Party, round: int, params: Params, shared: Slots, own: Slots) -> ClientRound:

@@ -1,6 +1,6 @@
 """SCAFFOLD: stochastic controlled averaging, which corrects client drift with control variates.
 
-The client's control variate is derived from its model update, which costs no extra gradient (the paper's option II).
+The client's control variate is the mean gradient of its local steps, which costs no extra gradient (the paper's option II).
 
 Source: Karimireddy, Kale, Mohri, Reddi, Stich and Suresh, "SCAFFOLD: Stochastic Controlled Averaging for Federated
 Learning", ICML 2020.
@@ -22,9 +22,9 @@ from hansa.core.tensor import Array
 from hansa.core.update import Mean, Update
 from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Slots, add_to_trainable, pack_vectors
 from hansa.horizontal.engine.server import Synchronous
-from hansa.horizontal.engine.sgd_settings import find_sgd, get_learning_rate
+from hansa.horizontal.engine.sgd_settings import get_learning_rate, require_sgd
 from hansa.learners import objectives
-from hansa.learners.capabilities import require_work
+from hansa.learners.capabilities import require_work, supports_work
 
 THREAT_MODEL: Final = ThreatModel(
     "A client's contribution holds two vectors: its model update and the change in its control variate, which is its"
@@ -54,7 +54,8 @@ class Scaffold(Synchronous):
     ``c_i`` as long as every client contributes to every round. Active clipping or noise makes ``c`` drift from that
     mean.
 
-    With the user's own loop, ``K * eta`` is the sum of the step sizes that it really took, including momentum.
+    With the user's own loop or trainer, ``c_i+`` is the mean of the ``K`` gradients ``g(y)`` themselves. That is the same
+    for vanilla SGD, and valid for any optimizer and schedule, though the paper analyses only SGD.
 
     >>> Scaffold(rounds=50, cohort=10).server_learning_rate
     1.0
@@ -66,7 +67,7 @@ class Scaffold(Synchronous):
     The other arguments are those of :class:`~hansa.horizontal.engine.server.Synchronous`.
 
     Raises:
-        PlanError: the optimizer is not SGD without momentum, or its learning rate varies within a round.
+        PlanError: a managed learner's optimizer is not SGD without momentum, or its learning rate varies within a round.
     """
 
     server_learning_rate: float = 1.0
@@ -78,7 +79,8 @@ class Scaffold(Synchronous):
         validation.choice("Scaffold.weights", self.weights, ("uniform", "examples"))
 
     def algorithm(self, learner: Learner) -> Algorithm:
-        optimizer = find_sgd(learner, "SCAFFOLD", "its control variates are derived from a sum of vanilla SGD steps")
+        reason = "its control variates are derived from a sum of vanilla SGD steps"
+        optimizer = None if supports_work(learner, "reports_gradient") else require_sgd(learner, "SCAFFOLD", reason)
         require_work(learner, "SCAFFOLD", linear=True)
         server_rate, weighted = self.server_learning_rate, self.weights == "examples"
 
@@ -87,16 +89,17 @@ class Scaffold(Synchronous):
 
         def work(local: ClientRound) -> LocalWork:
             term = objectives.control_variate(local.shared["c"], _get_c_i(local))
-            return replace(term.work(round=local.round), traces_sgd=optimizer is None)
+            return replace(term.work(round=local.round), reports_gradient=optimizer is None)
 
         def report(local: ClientRound, update: Update) -> tuple[Update, Slots]:
             trained = local.params.layout.trained
             delta = update.delta.array
             if optimizer is None:
-                k_eta = update.scalars["displacement"]
+                assert local.gradient is not None
+                delta_c = local.gradient[:trained] - _get_c_i(local)[:trained]
             else:
                 k_eta = update.scalars["steps"] * get_learning_rate(optimizer, local.round)
-            delta_c = -local.shared["c"][:trained] - delta[:trained] * delta.dtype.type(1.0 / k_eta)
+                delta_c = -local.shared["c"][:trained] - delta[:trained] * delta.dtype.type(1.0 / k_eta)
             weight = update.weight if weighted else 1.0
             return Update(pack_vectors(delta, delta_c), weight, update.scalars), {
                 "c": add_to_trainable(_get_c_i(local), delta_c)

@@ -31,7 +31,7 @@ from hansa.learners.torch.loop.batches import open_batches
 from hansa.learners.torch.loop.context import open_context, read_context
 from hansa.learners.torch.loop.counted_batches import BatchCounter
 from hansa.learners.torch.loop.default_evaluation import evaluate_batches, predict_batches
-from hansa.learners.torch.loop.gradient_hook import HOOKED_WORK, hook_gradients
+from hansa.learners.torch.loop.gradient_hook import HOOKED_WORK, hook_gradients, make_idle_delta
 from hansa.learners.torch.loop.local_module import (
     build_module,
     list_norm_layers,
@@ -207,7 +207,7 @@ class TorchLoop:
         """Train one party; a party without examples returns a zero update of weight 0."""
         require_plain(LocalWork(full_batch=work.full_batch), "a custom training loop", "Torch")
         if not len(data):
-            return Update(Tensor(np.zeros_like(params.flat)), 0.0, {"steps": 0.0})
+            return Update(Tensor(make_idle_delta(params, work)), 0.0, {"steps": 0.0})
         models, (work,) = apply_start_values(params, [work])
         params, seed = models if isinstance(models, Params) else models[0], seed_from(rng.child("torch"))
         with (
@@ -235,7 +235,7 @@ class TorchLoop:
             scalars |= {"steps": float(counter.batches or hook.max_steps), **hook.summarize_steps()}
         if self.keeps_statistics and not work.statistics:
             delta[trained:] = 0
-        return Update(Tensor(delta), weight, scalars)
+        return Update(Tensor(hook.append_gradient(delta)), weight, scalars)
 
     def fit_many(
         self,

@@ -10,7 +10,6 @@ from collections.abc import Callable, Hashable
 from dataclasses import dataclass
 from typing import Any, ClassVar, Final, final
 
-import numpy as np
 import torch
 from torch import nn
 
@@ -25,7 +24,7 @@ from hansa.core.update import Update
 from hansa.errors import ConfigError
 from hansa.learners.capabilities import WorkField
 from hansa.learners.torch.global_rng import forked, seed_from
-from hansa.learners.torch.loop.gradient_hook import HOOKED_WORK, hook_gradients
+from hansa.learners.torch.loop.gradient_hook import HOOKED_WORK, hook_gradients, make_idle_delta
 from hansa.learners.torch.loop.local_module import load_module
 from hansa.learners.torch.model.device import resolve_device
 from hansa.learners.torch.model.exchange import compute_delta, read_params
@@ -150,12 +149,13 @@ class HuggingFace:
         models, (work,) = apply_start_values(params, [work])
         params = models if isinstance(models, Params) else models[0]
         if not len(data) or 0 in (work.steps, work.epochs):
-            return Update(Tensor(np.zeros_like(params.flat)), 0.0, {"loss": 0.0, "steps": 0.0})
+            return Update(Tensor(make_idle_delta(params, work)), 0.0, {"loss": 0.0, "steps": 0.0})
         with _CACHE.lock, torch.enable_grad(), forked(resolve_device("HuggingFace", "auto"), user_code=True):
             party = self._load(params, data)
             with hook_gradients(party.model, params, work) as hook:
                 scalars, examples = party.train(Continuation(data, work), work)
             delta = compute_delta(party.model, params, "HuggingFace.trainer", returns_model=work.returns_model)
+            delta = hook.append_gradient(delta)
         return Update(
             Tensor(delta), float(examples), {**scalars, "steps": float(hook.max_steps), **hook.summarize_steps()}
         )

@@ -9,10 +9,10 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, Final, final
 
-import numpy as np
 import torch
 from torch import nn
 
+from hansa._compat import lightning as duck_typed
 from hansa.config import validation
 from hansa.config.settings import coerce_fields
 from hansa.core.examples import Examples, LocalData, count_examples
@@ -28,7 +28,7 @@ from hansa.learners.capabilities import WorkField
 from hansa.learners.torch.global_rng import forked, seed_from
 from hansa.learners.torch.learner import Torch
 from hansa.learners.torch.loop.batches import open_batches
-from hansa.learners.torch.loop.gradient_hook import HOOKED_WORK, hook_gradients
+from hansa.learners.torch.loop.gradient_hook import HOOKED_WORK, hook_gradients, make_idle_delta
 from hansa.learners.torch.loop.local_module import build_module, list_norm_layers, load_module
 from hansa.learners.torch.losses.named import infer_scale
 from hansa.learners.torch.model.dataflow import find_batch_norm
@@ -73,6 +73,9 @@ class Lightning:
 
     Evaluation reports what ``Trainer.validate`` logs. ``loss`` is the logged ``loss`` or ``val_loss``, else what
     ``validation_step`` returns, else the loss of ``training_step`` in evaluation mode.
+
+    Without ``trainer`` and ``data``, a plain module with ``training_step`` and ``configure_optimizers`` needs no Lightning.
+    None of its other hooks runs, except ``validation_step``, and its optimizer starts anew in each round.
 
     Args:
         model: a module class or zero-argument factory, its import path ``"package.module:Name"``, or an instance whose
@@ -136,6 +139,8 @@ class Lightning:
         for name in ("training_step", "configure_optimizers"):
             if not callable(getattr(module, name, None)):
                 raise ConfigError(f"Lightning.model {name_of(module)} has no {name}; for a plain module use Torch")
+        if self._runs_without_trainer(module):
+            duck_typed.configure_optimizer(module)
         return read_params(module, seed)
 
     def restored(self, params: Params) -> Any:
@@ -175,10 +180,13 @@ class Lightning:
         params = models if isinstance(models, Params) else models[0]
         epochs = self.epochs if work.epochs is None else work.epochs
         if not len(data) or not (epochs if work.steps is None else work.steps):
-            unchanged = params.flat if work.returns_model else np.zeros_like(params.flat)
-            return Update(Tensor(unchanged), float(len(data)), {"loss": 0.0, "steps": 0.0})
+            return Update(Tensor(make_idle_delta(params, work)), float(len(data)), {"loss": 0.0, "steps": 0.0})
         continuation, device = Continuation(data, work), resolve_device("Lightning", self.device)
         module, exchanged = self._load(params, data), frozenset(params.layout.names)
+        if self._runs_without_trainer(module):
+            return duck_typed.fit(
+                module, params, data, work, rng, batch_size=self.batch_size, epochs=epochs, device=device
+            )
         package, checksums = find_package(module), checksum_unexchanged(module, exchanged)
         _load_local_tensors(module, continuation, exchanged)
         if not module.training:  # submodules that the constructor put in evaluation mode stay there, as in Lightning
@@ -201,7 +209,7 @@ class Lightning:
             continuation.write(trainer=callback.state, tensors=changed)
         weight = _count_examples(trainer.train_dataloader, callback) if is_lazy else len(data)
         scalars = {**callback.loss.report(), "steps": float(hook.max_steps), **hook.summarize_steps()}
-        return Update(Tensor(delta), float(weight), scalars)
+        return Update(Tensor(hook.append_gradient(delta)), float(weight), scalars)
 
     def fit_many(
         self,
@@ -218,6 +226,9 @@ class Lightning:
         if not len(data):
             raise DataError("Lightning has no examples to evaluate on; exclude parties with an empty test set")
         module: Any = self._load(params, data)
+        if self._runs_without_trainer(module):
+            device = resolve_device("Lightning", self.device, required=False)
+            return duck_typed.evaluate(module, data, batch_size=self.batch_size, device=device)
         package, continuation = find_package(module), Continuation(data, LocalWork())
         _load_local_tensors(module, continuation, frozenset(params.layout.names))
         device, settings = resolve_device("Lightning", self.device, required=False), self._get_settings()
@@ -277,6 +288,10 @@ class Lightning:
         return infer_scale(
             None, CachedModule(build(self.plain.model, x.shape[1:], seed), _CPU, seed).traced_output(x.shape[1:])
         )
+
+    def _runs_without_trainer(self, module: nn.Module) -> bool:
+        """Decide from the plan alone, so that parties with and without Lightning installed train alike."""
+        return self.trainer is None and self.data is None and duck_typed.is_duck_typed(module)
 
     def _get_settings(self) -> Mapping[str, Any]:
         if self.trainer is None or isinstance(self.trainer, Mapping):

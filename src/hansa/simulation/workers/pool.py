@@ -350,9 +350,10 @@ class _RemoteRows(Rows):
         wait_for = self.pool.begin(Sum(self.ticket, Tensor(coefficients)))
 
         def finish() -> Array:
-            summed = wait_for()
+            answer = wait_for()
+            summed = answer.array if isinstance(answer, Tensor) else answer
             # Referencing self keeps the batch alive until now, so that it can be retrained if its worker dies.
-            assert isinstance(summed, np.ndarray) and summed.size == self.size
+            assert summed.size == self.size
             return summed
 
         return finish

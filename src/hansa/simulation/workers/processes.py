@@ -22,11 +22,11 @@ import numpy as np
 from hansa.core.learner import BatchLearner
 from hansa.core.message import decode, encode
 from hansa.core.params import Params
-from hansa.core.tensor import Array
+from hansa.core.tensor import Array, Tensor
 from hansa.core.threads import limit_threads
 from hansa.errors import WorkerLost
 from hansa.simulation.workers.backend import MAX_PENDING_QUERIES, MODEL_SLOTS, Answer, Form, Workers, decode_answer
-from hansa.simulation.workers.worker import REQUESTS, Population, Run, Worker
+from hansa.simulation.workers.worker import REQUESTS, Measured, Population, Run, Worker
 
 
 @final
@@ -145,6 +145,8 @@ def _serve(
             answer = worker.answer(request, model)
             if answer is None:
                 continue
+            if isinstance(answer, np.ndarray) and answer.size != sums[0].size:  # see LocalWork.reports_gradient
+                answer = Measured(Tensor(answer))
             if isinstance(answer, np.ndarray):
                 next(buffers)[:] = answer
             try:

@@ -44,6 +44,7 @@ class Work(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     trains: list[str] | None
     traces_sgd: bool = False
     returns_model: bool = False
+    reports_gradient: bool = False
 
 
 class Run(Message, frozen=True):
@@ -180,6 +181,7 @@ def serialize_works(works: Sequence[LocalWork]) -> list[Work]:
             None if w.trains is None else sorted(w.trains),
             w.traces_sgd,
             w.returns_model,
+            w.reports_gradient,
         )
         for w in (works[:1] if all_equal else works)
     ]
@@ -248,6 +250,7 @@ def _run(
                 None if w.trains is None else frozenset(w.trains),
                 w.traces_sgd,
                 w.returns_model,
+                w.reports_gradient,
             )
             for w in request.works
         ]

@@ -4,8 +4,8 @@ Before each step of any ``torch.optim.Optimizer``, the hook adds ``proximal * (w
 parameters that the optimizer holds. So the terms are added once per step under gradient accumulation, after the loop's
 own unscaling and gradient clipping, and for each of several optimizers.
 
-A learner that trains inside :func:`hook_gradients` declares ``supported_work = HOOKED_WORK``, and adds
-:meth:`GradientHook.summarize_steps` to its update's scalars.
+A learner that trains inside :func:`hook_gradients` declares ``supported_work = HOOKED_WORK``, passes its delta through
+:meth:`GradientHook.append_gradient`, and adds :meth:`GradientHook.summarize_steps` to its update's scalars.
 """
 
 from __future__ import annotations
@@ -26,12 +26,15 @@ from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook, 
 
 from hansa.core.learner import LocalWork, make_frozen_mask
 from hansa.core.params import Params
+from hansa.core.tensor import Array
 from hansa.errors import ConfigError
 from hansa.learners.capabilities import WorkField
 from hansa.learners.torch.loop.sgd_trace import SGDTrace
-from hansa.learners.torch.model.module import tensor_of
+from hansa.learners.torch.model.module import array_of, tensor_of
 
-HOOKED_WORK: Final[frozenset[WorkField]] = frozenset({"proximal", "linear", "learning_rate", "traces_sgd"})
+HOOKED_WORK: Final[frozenset[WorkField]] = frozenset(
+    {"proximal", "linear", "learning_rate", "traces_sgd", "reports_gradient"}
+)
 """The fields of ``LocalWork`` that the hook honours, besides ``trains``."""
 
 
@@ -63,6 +66,8 @@ class GradientHook:
         self._names = {id(parameter): name for name, parameter in self._parameters.items()}
         self._linear = {} if work.linear is None else params.layout.views(np.asarray(work.linear))
         self._trace = SGDTrace(work.proximal, work.learning_rate) if work.traces_sgd else None
+        self._layout = params.layout
+        self._gradient_sums: dict[str, tuple[torch.Tensor, torch.Tensor]] = {}
         self._steps_by_name = Counter[str]()
         self._corrected_early: set[str] = set()
         self._corrected: set[str] = set()
@@ -146,6 +151,16 @@ class GradientHook:
         """Return the scalars that ``LocalWork.traces_sgd`` asks for; empty if it is not set."""
         return {} if self._trace is None else self._trace.summarize()
 
+    def append_gradient(self, delta: Array) -> Array:
+        """Return ``delta``, followed by the mean gradient if ``LocalWork.reports_gradient`` is set."""
+        if not self._work.reports_gradient:
+            return delta
+        extended = np.concatenate([delta, np.zeros_like(delta)])
+        views = self._layout.views(extended[len(delta) :])
+        for name, (total, count) in self._gradient_sums.items():
+            views[name][...] = array_of(total / count.clamp(min=1))
+        return extended
+
     def check_coverage(self) -> None:
         """Check that no parameter was trained without the algorithm's corrections.
 
@@ -154,7 +169,7 @@ class GradientHook:
         """
         work = self._work
         needs_steps = work.traces_sgd or work.learning_rate != 1.0 or work.steps is not None
-        if not (needs_steps or work.proximal or self._linear):
+        if not (needs_steps or work.proximal or self._linear or work.reports_gradient):
             return
         covered = self._steps_by_name.keys() if needs_steps else self._corrected
         for name in self._select(self._parameters.values()):
@@ -183,7 +198,7 @@ class GradientHook:
 
     @torch.no_grad()
     def _add_terms(self, names: list[str], scale: torch.Tensor | None = None) -> None:
-        for name in names if self._work.proximal or self._linear else ():
+        for name in names if self._work.proximal or self._linear or self._work.reports_gradient else ():
             parameter = self._parameters[name]
             self._corrected.add(name)
             if not parameter.requires_grad:
@@ -192,7 +207,16 @@ class GradientHook:
             if self._work.proximal:
                 term = term + self._work.proximal * (parameter - tensor_of(self._origin[name]).to(parameter))
             gradient = torch.zeros_like(parameter) if parameter.grad is None else parameter.grad.to_dense()
+            if self._work.reports_gradient:
+                self._record_gradient(name, gradient if scale is None else gradient / scale)
             parameter.grad = gradient.add_(term if scale is None else term * scale)
+
+    def _record_gradient(self, name: str, gradient: torch.Tensor) -> None:
+        # After an early correct(), GradScaler may still skip the step. The test stays on the device, to avoid a sync.
+        is_finite = gradient.isfinite().all()
+        term = torch.where(is_finite, gradient, 0).to(torch.promote_types(gradient.dtype, torch.float32))
+        total, count = self._gradient_sums.get(name, (0, 0))
+        self._gradient_sums[name] = term.add_(total), is_finite.long() + count
 
     @torch.no_grad()
     def _compute_penalty(self, names: list[str]) -> float:
@@ -204,6 +228,13 @@ class GradientHook:
             linear = tensor_of(self._linear[name]).to(parameter) if self._linear else 0
             penalty += float((shift * (self._work.proximal / 2 * shift + linear)).sum())
         return penalty
+
+
+def make_idle_delta(params: Params, work: LocalWork) -> Array:
+    """Return the ``Update.delta`` of a party that takes no step, in the form that ``work`` asks for."""
+    if work.returns_model:
+        return params.flat
+    return np.zeros(params.size * (2 if work.reports_gradient else 1), params.flat.dtype)
 
 
 @contextmanager
