@@ -80,6 +80,11 @@ class Party(ABC):
         """The size limit of this party's messages, checkpoints and result; 0 for none."""
         return 0
 
+    @property
+    def outdated_nodes(self) -> tuple[str, ...]:
+        """The run's nodes that are known to speak only wire protocol 1, as Hansa 0.2.0 does. Only the hub knows them."""
+        return ()
+
     @abstractmethod
     def send(self, to: str, message: Message) -> Awaitable[None]:
         """Send one message to the party named ``to``."""

@@ -1,15 +1,18 @@
 """Which runs need protocol 2, and how the hub and its nodes keep older machines out of them."""
 
+import dataclasses
+
 import pytest
 from msgspec.structs import replace
 
 from hansa import __version__
+from hansa.deployment.machine.settings import HubPolicy, HubSettings
 from hansa.deployment.transport import handshake
 from hansa.deployment.wire import versions
 from hansa.deployment.wire.versions import Peer
 from hansa.deployment.worker.setup import describe
 from hansa.errors import VersionMismatch
-from tests.deployment.federation import drive, federation
+from tests.deployment.federation import ANYTHING, drive, federation
 
 SOFTMAX = '[learner]\nname = "softmax"\n'
 CLIP = '[[aggregation]]\nname = "clip"\nbound = 5.0\n'
@@ -89,5 +92,39 @@ def test_secure_run_continues_without_protocol_1_node(away, tmp_path, monkeypatc
             assert (participant.party, participant.answer) == ("node-3", "refused")
             assert f"node-3 runs Hansa 0.2.0 and the hub {__version__}" in participant.reason
             assert not node.runs.state(view.run)
+
+    drive(scenario())
+
+
+def make_head_first():
+    from torch import nn
+
+    class HeadFirst(nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.out, self.hidden = nn.Linear(4, 3), nn.Linear(4, 4)
+
+        def forward(self, x):
+            return self.out(self.hidden(x).relu())
+
+    return HeadFirst()
+
+
+@pytest.mark.slow
+def test_layer_groups_are_rejected_before_round_1_with_a_protocol_1_node(tmp_path, monkeypatch):
+    code, hello = f"{__name__}:make_head_first", handshake.hello
+    policy = dataclasses.replace(ANYTHING, code=(code,))
+    plan = f'[learner]\nname = "torch"\nmodel = "{code}"\n[protocol]\nname = "fedper"\nrounds = 1\ncohort = 4\nquorum = 1.0\n'
+
+    async def scenario():
+        hub, start = HubSettings(policy=HubPolicy(code=(code,))), ["node-0", "node-1", "node-2"]
+        async with federation(tmp_path, policy=policy, hub=hub, start=start) as fed:
+            monkeypatch.setattr(handshake, "hello", lambda *given: replace(hello(*given), protocol=1, software="0.1.0"))
+            await (await fed.start_node("node-3")).connected.wait()
+            view = await fed.end(await fed.submit(plan))
+            assert (view.status, view.round) == ("failed", None)
+            assert "upgrade node-3 to Hansa 0.3.0, or set the protocol's head" in view.cause
+            view = await fed.end(await fed.submit(f'{plan}head = ["out.*"]\n'))
+            assert view.status == "completed", view.cause
 
     drive(scenario())

@@ -24,6 +24,7 @@ from hansa.deployment.machine.supervisor import RunSpec, Supervisor
 from hansa.deployment.process.metrics import ERRORS, Metrics
 from hansa.deployment.store import ACTIVE, LEFT, Mailbox, Record, Seat
 from hansa.deployment.wire.packets import MAX_PROGRESS, Finished, Report, Trouble
+from hansa.deployment.wire.versions import Peer
 from hansa.deployment.wire.worker_messages import Body, Failed
 from hansa.errors import ConfigError, MessageError, MessageRefused, nearest
 
@@ -66,6 +67,7 @@ class Running:
         metrics: the hub's metrics.
         rounds: writes the per-round audit records.
         end: called when a run ends.
+        peers: each node's version at its last handshake.
     """
 
     def __init__(
@@ -77,6 +79,8 @@ class Running:
         metrics: Metrics,
         rounds: RoundRecords,
         end: Callable[[str, Ending], None],
+        *,
+        peers: Mapping[str, Peer],
     ) -> None:
         self._run_events = run_events
         self._table = run_events.table
@@ -86,6 +90,7 @@ class Running:
         self._metrics = metrics
         self._rounds = rounds
         self._end = end
+        self._peers = peers
         self._seats: dict[str, dict[str, Seat]] = {}
         self._round_starts: dict[str, float] = {}
         self._quota_used: dict[tuple[str, str], tuple[int, int]] = {}
@@ -142,6 +147,7 @@ class Running:
             {name: (run, self._run_events.get(run).described.plan) for name, run in plan.earlier.items() if self._table.get(run)}
             | dict.fromkeys(plan.files, (record.run, "")),
             self._settings.policy.code, Withdraw.tag in plan.classes, secret=plan.summary.secret,
+            outdated=tuple(sorted({host for host in hosts.values() if host in self._peers and self._peers[host].protocol < 2})),
         )  # fmt: skip
 
     async def rehearse(self, record: Record, seats: Collection[Seat]) -> Ending | None:

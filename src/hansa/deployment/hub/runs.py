@@ -76,7 +76,9 @@ class Runs:
         self.run_events = RunEvents(database, mailbox, log, clock)
         self.table = self.run_events.table
         self.peers: dict[str, versions.Peer] = {}  # from each node's last handshake with this process
-        self.running = Running(self.run_events, mailbox, settings, connected, metrics, rounds, self._end)
+        self.running = Running(
+            self.run_events, mailbox, settings, connected, metrics, rounds, self._end, peers=self.peers
+        )
         self.joining = Joining(
             self.run_events,
             journal,

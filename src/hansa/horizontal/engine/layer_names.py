@@ -16,6 +16,7 @@ from hansa.core.examples import Examples
 from hansa.core.learner import Learner
 from hansa.core.model.layers import LayerGroup, SupportsLayers
 from hansa.core.params import Layout, Params
+from hansa.core.party import Party
 from hansa.core.pipeline import stages
 from hansa.core.protocol import Aggregation
 from hansa.errors import ConfigError
@@ -36,6 +37,20 @@ def declare_groups(learner: Learner, params: Params, example: Examples, groups: 
         if names is not None and names != _get_conventional(layout, group):
             declared[group] = tuple(name for name in layout.names if name in names)
     return params if declared == layout.groups else Params(params.flat, replace(layout, groups=declared))
+
+
+def require_group_support(me: Party, layout: Layout) -> None:
+    """Check that every node can decode ``layout``. The plan alone does not tell whether the model needs groups.
+
+    Raises:
+        ConfigError: it has groups, and a node runs Hansa 0.2.0, which would choose other tensors.
+    """
+    if layout.groups and (nodes := ", ".join(me.outdated_nodes)):
+        remedy = ", or set the protocol's head to the names of its tensors" if set(layout.groups) == {"head"} else ""
+        raise ConfigError(
+            f"Hansa 0.2.0 on {nodes} cannot identify this model's {' and '.join(layout.groups)} layers, which do not"
+            f" follow its naming convention; upgrade {nodes} to Hansa 0.3.0{remedy}"
+        )
 
 
 def list_stage_groups(aggregation: Aggregation[Any, Any]) -> list[LayerGroup]:

@@ -46,7 +46,7 @@ from hansa.horizontal.engine.client import (
 )
 from hansa.horizontal.engine.early_stopping import Best, Stop
 from hansa.horizontal.engine.evaluation import Evaluation, Scores, check_stop, make_best_model_getter, report
-from hansa.horizontal.engine.layer_names import declare_groups, list_stage_groups, select_head
+from hansa.horizontal.engine.layer_names import declare_groups, list_stage_groups, require_group_support, select_head
 from hansa.horizontal.engine.local_training import add_local_tensors
 from hansa.horizontal.engine.model_consistency import make_origin
 from hansa.horizontal.engine.round import RoundState, apply_step, gather
@@ -392,6 +392,7 @@ def _init_state(
     origin = make_origin(protocol.init_seed, protocol.rounds, algorithm, aggregation)
     params = get_initial_model(me, learner, me.rng("init") if origin is None else origin.key, me.data.test)
     params = declare_groups(learner, params, me.data.test, [*algorithm.groups, *list_stage_groups(aggregation)])
+    require_group_support(me, params.layout)
     algorithm.still(params.layout)  # a selection that does not fit the model fails here, not at every client
     slots = {name: Tensor(value) for name, value in algorithm.slots(params).items()}
     if protocol.evaluation.stores_best(protocol.rounds, len(me.data.test) > 0):
