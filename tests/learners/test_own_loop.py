@@ -183,6 +183,14 @@ def test_default_evaluation_and_prediction_on_lazy_data_match_arrays(metrics):
     assert sizes == [4, 4, 2] * 2
 
 
+def test_default_evaluation_takes_batches_with_several_inputs():
+    learner = TorchLoop(model=partial(nn.Bilinear, X.shape[1], X.shape[1], 2), train=programs.train_convnet)
+    data = LocalData(lambda: TensorDataset(X, -X, Y))
+    params = learner.init(KEY, data)
+    expected = nn.functional.cross_entropy(learner.restored(params)(X, -X), Y).item()
+    assert learner.evaluate(params, data)["loss"] == pytest.approx(expected, abs=1e-6)
+
+
 @pytest.mark.slow
 def test_default_evaluation_reads_dict_batches_and_logits():
     learner, data = (

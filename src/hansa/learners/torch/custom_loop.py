@@ -26,11 +26,12 @@ from hansa.core.update import Update
 from hansa.errors import ConfigError, DataError
 from hansa.learners.capabilities import WorkField
 from hansa.learners.torch.global_rng import forked, seed_from
+from hansa.learners.torch.lazy.evaluation import evaluate_batches, predict_batches
+from hansa.learners.torch.lazy.forward import ModelCaller
 from hansa.learners.torch.learner import Torch
 from hansa.learners.torch.loop.batches import open_batches
 from hansa.learners.torch.loop.context import open_context, read_context
 from hansa.learners.torch.loop.counted_batches import BatchCounter
-from hansa.learners.torch.loop.default_evaluation import evaluate_batches, predict_batches
 from hansa.learners.torch.loop.gradient_hook import HOOKED_WORK, hook_gradients, make_idle_delta
 from hansa.learners.torch.loop.local_module import (
     build_module,
@@ -85,7 +86,7 @@ class TorchLoop:
             :class:`ClientContext`. The numbers in a returned dict are reported, with ``steps``, the number of batches
             read. On lazy data, ``examples`` overrides the party's weight, which is otherwise counted.
         test: called like ``train``, without gradients; returns a dict of metrics. None evaluates ``loss`` and
-            ``metrics`` as :class:`Torch` does, on batches ``(x, y)`` or dicts with ``labels``.
+            ``metrics`` as :class:`Torch` does.
         batch_size: examples per batch, for arrays and for a ``Dataset``.
         loss, metrics: for evaluation without ``test``.
         device: as for :class:`Torch`. The model and the batches are moved to it.
@@ -256,7 +257,8 @@ class TorchLoop:
         with torch.no_grad(), self._open(params, data, 0, shuffle=False) as (module, batches, counter):
             module.eval()
             if self.test is None:
-                return evaluate_batches(module, batches, self.plain.resolved_loss, self.plain.resolved_metrics)
+                caller = ModelCaller(module, self.plain.resolved_loss)
+                return evaluate_batches(caller, batches, self.plain.resolved_metrics, self.metrics is None)
             context = read_context(data, 0, 0)
             context.device = counter.device
             result = call_loop("test", self.test, module, batches, context)
@@ -283,7 +285,7 @@ class TorchLoop:
             return self.plain.predict(params, x)
         data = x if isinstance(x, LocalData) else LocalData(lambda: x)
         with torch.no_grad(), self._open(params, data, 0, shuffle=False) as (module, batches, _):
-            return predict_batches(module.eval(), batches)
+            return predict_batches(ModelCaller(module.eval(), self.plain.resolved_loss), batches)
 
     def scale(self, params: Params, x: Array) -> Scale:
         """Return the scale, such as logits, on which the loss reads the outputs."""

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from typing import Any
 
 import numpy as np
 import torch
@@ -14,7 +15,7 @@ from hansa.errors import ConfigError, DataError
 from hansa.learners.torch.engines.config import TrainConfig
 from hansa.learners.torch.engines.sequential import GradientAccumulator
 from hansa.learners.torch.global_rng import forked
-from hansa.learners.torch.lazy.forward import Batch, ModelCaller
+from hansa.learners.torch.lazy.forward import ModelCaller
 from hansa.learners.torch.loop.batches import open_batches
 from hansa.learners.torch.metrics import Metric
 from hansa.learners.torch.model.device import allow_rnn_backward
@@ -23,54 +24,67 @@ from hansa.learners.torch.model.module import CachedModule, array_of
 from hansa.learners.torch.running_metrics import RunningMetrics
 
 
-def evaluate_lazy(
-    config: TrainConfig, cached: CachedModule, metrics: Sequence[Metric], data: LocalData, optional: bool
+def evaluate_batches(
+    caller: ModelCaller, batches: Iterable[Any], metrics: Sequence[Metric], optional: bool
 ) -> dict[str, float]:
     """Return ``loss``, the metrics and ``examples``.
 
     Args:
-        config, cached: the learner's settings and the loaded model.
-        metrics, data: what to compute, and on which examples.
+        caller: the model, in evaluation mode, and its loss.
+        batches, metrics: what a loader yields, and what to compute on it.
         optional: whether to omit the metrics if the model computes its own loss and they do not apply to its outputs.
 
     Raises:
         ConfigError: the metrics are not optional, and do not apply.
     """
-    running, examples = RunningMetrics(config.loss, metrics), 0
+    running, examples = RunningMetrics(caller.loss, metrics), 0
+    for batch in map(caller.prepare, batches):
+        prediction = caller.run(batch)
+        examples += batch.size
+        if prediction.terms:
+            running.add_loss(float(prediction.loss), prediction.terms)
+        if prediction.pair is not None:
+            running.add_outputs(*prediction.pair)
+        elif metrics and not optional:
+            raise ConfigError(
+                f"the learner's metrics need logits and targets that fit its loss {caller.loss.name!r}, which model"
+                f" {name_of(caller.module)} and its batches do not give; set loss for the task, or metrics=()"
+            )
+    return running.compute() | {"examples": float(examples)}
+
+
+def predict_batches(caller: ModelCaller, batches: Iterable[Any]) -> Array:
+    """Return the model's logits for all batches, in their order: shape (n, ...)."""
+    outputs = []
+    for batch in map(caller.prepare, batches):
+        _, logits = caller.call(batch)
+        if logits is None:
+            raise ConfigError(f"model {name_of(caller.module)} returns no logits; call run.model() yourself")
+        outputs.append(array_of(logits))
+    return np.concatenate(outputs) if outputs else np.zeros(0, np.float32)
+
+
+def evaluate_lazy(
+    config: TrainConfig, cached: CachedModule, metrics: Sequence[Metric], data: LocalData, optional: bool
+) -> dict[str, float]:
+    """Run :func:`evaluate_batches` with a managed learner's settings and loaded model."""
     size = config.evaluation_batch_size or config.batch_size
     with torch.no_grad(), config.make_autocast(), _open(config, cached, data, size) as (caller, batches):
-        for batch in batches:
-            prediction = caller.run(batch)
-            examples += batch.size
-            if prediction.terms:
-                running.add_loss(float(prediction.loss), prediction.terms)
-            if prediction.pair is not None:
-                running.add_outputs(*prediction.pair)
-            elif metrics and not optional:
-                raise ConfigError(
-                    f"Torch.metrics need logits and targets that fit Torch.loss {config.loss.name!r}, which model"
-                    f" {name_of(cached.module)} and its batches do not give; set Torch.loss for the task, or metrics=()"
-                )
-        return running.compute() | {"examples": float(examples)}
+        return evaluate_batches(caller, batches, metrics, optional)
 
 
 def predict_lazy(config: TrainConfig, cached: CachedModule, data: LocalData) -> Array:
-    """Return the model's logits for all batches, in their order: shape (n, ...)."""
-    outputs, size = [], config.evaluation_batch_size or config.batch_size
+    """Run :func:`predict_batches` with a managed learner's settings and loaded model."""
+    size = config.evaluation_batch_size or config.batch_size
     with torch.no_grad(), config.make_autocast(), _open(config, cached, data, size) as (caller, batches):
-        for batch in batches:
-            _, logits = caller.call(batch)
-            if logits is None:
-                raise ConfigError(f"model {name_of(cached.module)} returns no logits; call run.model() yourself")
-            outputs.append(array_of(logits))
-    return np.concatenate(outputs) if outputs else np.zeros(0, np.float32)
+        return predict_batches(caller, batches)
 
 
 def compute_lazy_gradient(config: TrainConfig, cached: CachedModule, data: LocalData) -> Array:
     """Return the gradient of the evaluation loss with respect to the trainable parameters."""
     accumulator = GradientAccumulator(config.loss.is_sum)
     with torch.enable_grad(), _open(config, cached, data, config.batch_size) as (caller, batches):
-        for prediction in map(caller.run, batches):
+        for prediction in map(caller.run, map(caller.prepare, batches)):
             if prediction.terms:
                 gradients = torch.autograd.grad(prediction.loss, cached.trained, materialize_grads=True)
                 accumulator.add(prediction.loss.detach(), gradients, prediction.terms)
@@ -82,10 +96,10 @@ def compute_lazy_gradient(config: TrainConfig, cached: CachedModule, data: Local
 @contextmanager
 def _open(
     config: TrainConfig, cached: CachedModule, data: LocalData, batch_size: int
-) -> Iterator[tuple[ModelCaller, Iterator[Batch]]]:
+) -> Iterator[tuple[ModelCaller, Iterable[Any]]]:
     """Put the model in evaluation mode and yield the batches, under a fixed seed in case the loader is random."""
     cached.set_training(False)
     caller = ModelCaller(cached, config.loss)
     with forked(cached.device, user_code=True) as seed, allow_rnn_backward(cached.module, cached.device):
         seed(0)
-        yield caller, map(caller.prepare, open_batches(cached.module, data, batch_size, shuffle=False)[0])
+        yield caller, open_batches(cached.module, data, batch_size, shuffle=False)[0]

@@ -24,9 +24,11 @@ from typing import Any, Final, final
 import numpy as np
 import torch
 import torch.nn.functional as F
+from torch import nn
 from torch.utils._pytree import tree_leaves
 
 from hansa.errors import ConfigError, DataError
+from hansa.learners.torch.loop.batches import get_input_dtype
 from hansa.learners.torch.loop.pairs import PairDict
 from hansa.learners.torch.losses.named import LOSSES, Loss, check_last_layer, count_terms, prepare_target
 from hansa.learners.torch.model.adapted import Adapted
@@ -35,7 +37,7 @@ from hansa.learners.torch.model.module import CachedModule
 
 _TARGET_KEYS: Final = ("labels", "label", "targets", "target", "y")
 _DEFAULT_LOSS: Final = LOSSES["cross_entropy"]
-_REMEDY: Final = "change the batches or the model, or use TorchLoop"
+_REMEDY: Final = "change the batches or the model, or use TorchLoop with your own train and test functions"
 
 
 @final
@@ -71,12 +73,19 @@ class ModelCaller:
     """Adapts a loader's batches to a model's ``forward``, and its outputs to a loss.
 
     Args:
-        cached: the model.
+        model: a managed learner's cached module, or the plain module of a user's loop.
         loss: the learner's loss. The default, plain cross-entropy, yields to a loss that the model returns.
     """
 
-    def __init__(self, cached: CachedModule, loss: Loss) -> None:
-        self._cached, self._loss, module = cached, loss, cached.module
+    def __init__(self, model: CachedModule | nn.Module, loss: Loss) -> None:
+        self._cached = model if isinstance(model, CachedModule) else None
+        module = model.module if isinstance(model, CachedModule) else model
+        self.module, self.loss = module, loss
+        if self._cached is None:
+            self._device, self._dtype = next(module.parameters()).device, get_input_dtype(module)
+        else:
+            self._device, self._dtype = self._cached.device, self._cached.dtype
+        self._loss_dtype = torch.float32 if self._dtype.itemsize == 2 else self._dtype
         self._by_keyword = module.model if isinstance(module, Adapted) else module
         try:
             parameters = [*inspect.signature(self._by_keyword.forward).parameters.values()]
@@ -118,12 +127,14 @@ class ModelCaller:
         first = next(leaves, None)
         size = getattr(raw, "num_graphs", None) or (0 if first is None else len(first))
         if not size:
-            raise DataError(f"Torch needs batches of tensors, but the loader yields {type(raw).__name__}; {_REMEDY}")
+            raise DataError(
+                f"the model needs batches of tensors, but the loader yields {type(raw).__name__}; {_REMEDY}"
+            )
         return Batch(args, kwargs, target, size)
 
     def _cast_features(self, x: torch.Tensor) -> torch.Tensor:
         """Convert integer features for a model without embeddings, and floats for one with them, as for arrays."""
-        if x.is_floating_point() != self._cached.embeds:
+        if self._cached is None or x.is_floating_point() != self._cached.embeds:
             return x
         if self._input_dtype is None:
             self._input_dtype = x.dtype
@@ -132,17 +143,17 @@ class ModelCaller:
                 self._input_dtype = self._cached.features(empty).dtype
         if x.is_floating_point() and not self._input_dtype.is_floating_point and not torch.equal(x, x.trunc()):
             raise DataError(
-                f"model {name_of(self._cached.module)} needs integer inputs, but the features have fractional values"
+                f"model {name_of(self.module)} needs integer inputs, but the features have fractional values"
             )
         return x.to(self._input_dtype)
 
     def _move(self, value: Any) -> Any:
         if isinstance(value, torch.Tensor):
-            return value.to(self._cached.device, self._cached.loss_dtype if value.is_floating_point() else value.dtype)
+            return value.to(self._device, self._loss_dtype if value.is_floating_point() else value.dtype)
         if isinstance(value, Mapping):
             return {key: self._move(part) for key, part in value.items()}
         if hasattr(value, "to"):  # a PackedSequence, or a batch of graphs
-            return value.to(self._cached.device)
+            return value.to(self._device)
         return [self._move(part) for part in value] if isinstance(value, list | tuple) else value
 
     def _bind_dict(self, batch: Mapping[str, Any], target_key: str) -> tuple[tuple[Any, ...], dict[str, Any]]:
@@ -168,25 +179,25 @@ class ModelCaller:
             DataError: the targets do not fit the loss.
         """
         own_loss, logits = self.call(batch)
-        if own_loss is not None and (self._loss == _DEFAULT_LOSS or logits is None or batch.target is None):
+        if own_loss is not None and (self.loss == _DEFAULT_LOSS or logits is None or batch.target is None):
             pair = None if logits is None else self._try_to_align(logits, batch.target, own_loss)
-            return Prediction(own_loss, batch.size if pair is None else count_terms(self._loss, pair[1]), pair)
+            return Prediction(own_loss, batch.size if pair is None else count_terms(self.loss, pair[1]), pair)
         if logits is None or not torch.is_tensor(batch.target):
             missing = "returns no logits" if logits is None else "gets batches without a target tensor"
-            raise ConfigError(f"model {name_of(self._cached.module)} returns no loss, and {missing}; {_REMEDY}")
+            raise ConfigError(f"model {name_of(self.module)} returns no loss, and {missing}; {_REMEDY}")
         output, target = self._align(logits, batch.target, own_loss)
         if not self._is_checked:
-            check_last_layer(self._loss, output)
+            check_last_layer(self.loss, output)
             self._is_checked = True
-        terms = count_terms(self._loss, target)
-        return Prediction(self._loss.mean(output, target) if terms else 0.0 * output.sum(), terms, (output, target))
+        terms = count_terms(self.loss, target)
+        return Prediction(self.loss.mean(output, target) if terms else 0.0 * output.sum(), terms, (output, target))
 
     def call(self, batch: Batch) -> tuple[torch.Tensor | None, torch.Tensor | None]:
         """Return the model's own loss and its logits, each None if it returns none."""
-        module, cached = self._cached.module if batch.args else self._by_keyword, self._cached
+        module = self.module if batch.args else self._by_keyword
 
         def cast(value: Any) -> Any:
-            return value.to(cached.dtype) if torch.is_tensor(value) and value.is_floating_point() else value
+            return value.to(self._dtype) if torch.is_tensor(value) and value.is_floating_point() else value
 
         try:
             output = module(*map(cast, batch.args), **{key: cast(value) for key, value in batch.kwargs.items()})
@@ -201,13 +212,13 @@ class ModelCaller:
         else:
             tensors = [p for p in (output if isinstance(output, list | tuple) else [output]) if torch.is_tensor(p)]
             parts = [next((part for part in tensors if bool(part.ndim) == batched), None) for batched in (False, True)]
-        loss, logits = (None if part is None else part.to(cached.loss_dtype) for part in parts)
+        loss, logits = (None if part is None else part.to(self._loss_dtype) for part in parts)
         return loss if loss is None else loss.mean(), logits
 
     def _try_to_align(
         self, logits: torch.Tensor, target: Any, own_loss: torch.Tensor
     ) -> tuple[torch.Tensor, torch.Tensor] | None:
-        if not torch.is_tensor(target) or (self._loss == _DEFAULT_LOSS and target.is_floating_point()):
+        if not torch.is_tensor(target) or (self.loss == _DEFAULT_LOSS and target.is_floating_point()):
             return None
         try:
             return self._align(logits.detach(), target, own_loss)
@@ -220,15 +231,11 @@ class ModelCaller:
         """Return logits and targets in the form that losses and metrics take."""
         is_sequence = logits.ndim == 3 and logits.shape[:2] == target.shape and not target.is_floating_point()
         # If both axes have the targets' length, only a model with a loss of its own is taken to put the classes last.
-        if (
-            is_sequence
-            and self._loss.kind == "classes"
-            and (own_loss is not None or logits.shape[2] != logits.shape[1])
-        ):
+        if is_sequence and self.loss.kind == "classes" and (own_loss is not None or logits.shape[2] != logits.shape[1]):
             if own_loss is not None and self._predicts_next_token(logits, target, own_loss):
                 logits, target = logits[:, :-1], target[:, 1:]
             logits = logits.movedim(-1, 1)
-        return logits, prepare_target(self._loss, target, tuple(logits.shape[1:]), self._cached.loss_dtype)
+        return logits, prepare_target(self.loss, target, tuple(logits.shape[1:]), self._loss_dtype)
 
     def _predicts_next_token(self, logits: torch.Tensor, target: torch.Tensor, own_loss: torch.Tensor) -> bool:
         """Return whether the model shifts the labels, as a causal language model does, by reproducing its loss."""

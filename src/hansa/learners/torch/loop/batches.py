@@ -34,7 +34,12 @@ def open_batches(module: nn.Module, data: Examples, batch_size: int, shuffle: bo
     elif isinstance(source, Iterator):
         source = Reopened(data.open)
     if data.shape:
-        # Mixed dtypes, as with adapters on a 16-bit base, do not say which one the inputs need.
-        dtype = dtype if all(p.dtype == dtype for p in module.parameters() if p.is_floating_point()) else torch.float32
+        dtype = get_input_dtype(module)
         source = as_pairs(source, PairFormat(dtype, has_embedding_layer(module)), data.has_dicts)
     return source, size
+
+
+def get_input_dtype(module: nn.Module) -> torch.dtype:
+    """Return the dtype of the module's floating-point parameters; float32 if they mix, as adapters on a 16-bit base do."""
+    dtypes = {parameter.dtype for parameter in module.parameters() if parameter.is_floating_point()}
+    return dtypes.pop() if len(dtypes) == 1 else torch.float32
