@@ -135,3 +135,15 @@ def test_reported_loss_is_the_language_models_own(load, tmp_path, kind):
     if kind == "trainer":  # it divides by the number of unshifted labels
         expected = make_trainer(learner.restored(run.params), test, test, test.collate_fn).evaluate()["eval_loss"]
     assert run.metrics["test_loss"] == pytest.approx(expected, rel=1e-4) and expected < 2
+
+
+@pytest.mark.parametrize(
+    ("records", "field"),
+    [
+        ([{"output": "hi"}, {"instruction": "hi", "output": "bye"}], "instruction"),
+        ([{"text": "hi"}, {"text": "bye", "label": 1}], "label"),
+    ],
+)
+def test_incomplete_first_record_does_not_change_the_task(load, records, field):
+    with pytest.raises(DataError, match=f"line 1: '{field}'"):
+        load("a.jsonl", records)

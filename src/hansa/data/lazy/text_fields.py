@@ -87,7 +87,7 @@ def _read_turns(value: Any) -> Turns:
 
 
 def find_fields(keys: Sequence[str], given: Fields, task: str, name: str) -> Fields:
-    """Complete the user's choice of fields from the keys of the first record.
+    """Complete the user's choice of fields from the keys of the first records.
 
     Raises:
         DataError: a chosen field does not exist, or none holds a text.

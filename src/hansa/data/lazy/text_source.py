@@ -6,8 +6,9 @@ import glob
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from hashlib import sha256
+from itertools import islice
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 from unicodedata import normalize
 
 from hansa.core.examples import LocalData
@@ -19,6 +20,8 @@ from hansa.data.lazy.text_files import FORMATS, Records, detect_format
 from hansa.data.option_values import Names, parse_count, parse_list
 from hansa.data.readers.csv import CsvDialect
 from hansa.errors import DataError, MissingExtra, nearest
+
+_SCHEMA_RECORDS: Final = 1000
 
 
 def read_text(
@@ -70,7 +73,9 @@ def read_text(
     _check_options(name, tokenizer != "", length, task, format)
     dialect = CsvDialect((), delimiter, encoding, parse_count("skiprows", skiprows))
     sets = [_open_records(pattern, format, dialect) for pattern in (rest, *([test] if test else []))]
-    fields = find_fields(list(next(iter(sets[0]))), Fields(text, label, prompt, response, messages), task, name)
+    # Not the first record alone: one that lacks a field would silently change the task.
+    keys = dict.fromkeys(key for record in islice(sets[0], _SCHEMA_RECORDS) for key in record)
+    fields = find_fields([*keys], Fields(text, label, prompt, response, messages), task, name)
     (identity, *_), labels = zip(*(_validate(records, fields) for records in sets), strict=True)
     encoder = tokens.load_tokenizer(tokenizer) if isinstance(tokenizer, str) else tokenizer
     length = min(length, encoder.model_max_length)
