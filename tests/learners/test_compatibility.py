@@ -100,6 +100,7 @@ import numpy as np
 from hansa import client
 model = {"body.w": np.zeros(2), "head.w": np.zeros(2)}
 for task in client.rounds(model, evaluate=lambda: (12, {"loss": 1.0})):
+    model["body.w"] -= task.proximal_mu * (model["body.w"] - task.tensors["body.w"])
     client.send(model, examples=12)
 """
 SETTINGS = {

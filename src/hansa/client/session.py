@@ -43,7 +43,8 @@ class Task:
         self.party: str = header["party"]
         self.config: dict[str, Any] = header["config"]
         self.options: dict[str, Any] = header["options"]
-        self.kind_was_read = False
+        self.kind_was_read = self.proximal_was_read = False
+        self.origins: dict[Any, Any] = {}  # w0 of the proximal term, by parameter
         # The remaining attributes of NVFlare's FLModel. Its rounds count from 0.
         self.current_round, self.start_round = max(self.round - 1, 0), 0
         self.meta: dict[str, Any] = dict(self.config)
@@ -59,6 +60,15 @@ class Task:
         """``"train"`` or ``"evaluate"``. A script that never reads it gets no further evaluation tasks."""
         self.kind_was_read = True
         return str(self.header["kind"])
+
+    @property
+    def proximal_mu(self) -> float:
+        """FedProx's ``mu``, or 0. The script adds ``mu / 2 * ||w - tensors||^2`` to its loss, or lets ``patch`` do so.
+
+        If it is not 0, the node rejects the update of a script that neither read it nor stepped a patched optimizer.
+        """
+        self.proximal_was_read = True
+        return float(self.header.get("proximal_mu", 0.0))
 
     def state_dict(self) -> dict[str, Any]:
         """Return ``tensors`` as torch tensors, for ``load_state_dict``."""
@@ -140,8 +150,10 @@ class Session:
             "metrics": {str(name): float(to_array(value)[0].item()) for name, value in metrics.items()},
             "dtypes": {name: dtype for name, (_, dtype) in converted.items()},
             "evaluates": task.kind_was_read,
+            "uses_proximal": task.proximal_was_read,
             **header,
         }
+        task.origins.clear()
         arrays = {name: array for name, (array, _) in converted.items()}
         exchange.write_message(self.folder / f"{self._number}.answer", header, arrays)
 

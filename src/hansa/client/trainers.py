@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, Final
 
-from hansa.client import loop
+from hansa.client import loop, proximal
 from hansa.client.session import Task, get_rank, get_session
 
 _PROGRESS: Final = "progress.json"
@@ -31,9 +31,11 @@ def patch(
     """Make ``trainer.train()``, or Lightning's ``trainer.fit(...)``, serve all rounds of the run.
 
     Inside a loop over ``is_running()``, each call serves one task instead. Outside Hansa the trainer trains as usual.
+    Under FedProx, each step of a patched trainer or optimizer includes the proximal term.
 
     Args:
-        trainer: a ``Trainer`` of transformers, TRL or Lightning, on one process or under DDP.
+        trainer: a ``Trainer`` of transformers, TRL or Lightning, on one process or under DDP; or, in a script with its
+            own loop, a torch optimizer.
         restore_state: whether the optimizer and its schedule continue over rounds, or start afresh in each.
         local_epochs, local_steps: the length of a round, if not the trainer's own.
         options: NVFlare's ``load_state_dict_strict``, ``update_fit_loop``, ``params_scope`` and ``stream_metrics``,
@@ -51,8 +53,13 @@ def patch(
         trainer.hansa_adapter = _HuggingFaceAdapter(trainer, restore_state, local_epochs, local_steps)
     elif libraries & {"lightning", "pytorch_lightning"}:
         trainer.hansa_adapter = _LightningAdapter(trainer, restore_state, local_epochs, local_steps)
+    elif hasattr(trainer, "register_step_pre_hook"):
+        proximal.patch_optimizer(getattr(trainer, "optimizer", trainer))  # accelerate and Fabric wrap theirs
     else:
-        raise TypeError(f"patch() needs a Trainer of transformers, TRL or Lightning, not {type(trainer).__name__}")
+        raise TypeError(
+            "patch() needs a Trainer of transformers, TRL or Lightning, or a torch optimizer, not"
+            f" {type(trainer).__name__}"
+        )
 
 
 class _Adapter:
@@ -84,7 +91,8 @@ class _Adapter:
             path = task.state / _PROGRESS
             self.progress = json.loads(path.read_text()) if path.exists() else {"epochs": 0, "steps": 0}
             self.task = task
-            result, examples, loss = train()
+            with proximal.patch_all_optimizers(task):
+                result, examples, loss = train()
             self.task = None
             if not get_rank():
                 path.write_text(json.dumps(self.progress))

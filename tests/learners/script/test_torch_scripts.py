@@ -136,3 +136,57 @@ def test_patched_hugging_face_trainer(tmp_path):
 @pytest.mark.parametrize("polls", [False, True])
 def test_patched_lightning_trainer(tmp_path, polls):
     compare(tmp_path, LIGHTNING.replace("POLLS", str(polls)))
+
+
+PROXIMAL = """
+import torch
+from hansa import client
+class Nested(torch.optim.SGD):
+    def step(self, closure=None):
+        return super().step(closure)
+model = torch.nn.Linear(1, 1, bias=False)
+torch.optim.SGD(model.parameters())  # from now on, SGD.step runs the hooks too
+optimizer = Nested(model.parameters(), 0.5)
+client.patch(optimizer)
+def closure():
+    optimizer.zero_grad(set_to_none=task.round == 1)
+    ((model.weight - 1).square().sum() / 2).backward()
+for task in client.rounds(model):
+    closure(), optimizer.step()
+    closure(), optimizer.step()
+    optimizer.step(closure)
+    client.send(model, examples=1)
+"""
+PROXIMAL_LIGHTNING = """
+import lightning as L, torch
+from hansa import client
+class Model(L.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.weight = torch.nn.Parameter(torch.zeros(1, 1))
+    def training_step(self, batch):
+        return (self.weight - 1).square().sum() / 2
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), 0.5)
+trainer = L.Trainer(max_epochs=1, accelerator="cpu", logger=False, enable_checkpointing=False)
+client.patch(trainer)
+trainer.fit(Model(), torch.utils.data.DataLoader(range(3)))
+"""
+
+
+@pytest.mark.parametrize("source", [PROXIMAL, PROXIMAL_LIGHTNING], ids=["optimizer", "lightning"])
+def test_patch_adds_the_proximal_term_once_per_step(tmp_path, source):
+    if "lightning" in source and not find_spec("lightning"):
+        pytest.skip("needs lightning")
+    (tmp_path / "train.py").write_text(source)
+    learner = hs.learners.Script(program="p", initial=lambda: {"weight": np.zeros((1, 1), np.float32)})
+    run = hs.simulate(
+        hs.Plan(hs.FedProx(rounds=2, cohort=1, mu=0.4), learner), hs.data.local({"a": {}}),
+        programs={"p": {"command": [sys.executable, "train.py"], "folder": tmp_path}}, on_failure="stop",
+    )  # fmt: skip
+    w = 0.0
+    for _ in range(2):
+        w0 = w
+        for _ in range(3):
+            w -= 0.5 * (w - 1 + 0.4 * (w - w0))
+    assert run.raise_if_failed().params["weight"].item() == pytest.approx(w)

@@ -71,7 +71,7 @@ class Script:
     reads_local_data: ClassVar[bool] = True
     can_return_model: ClassVar[bool] = True
     chooses_evaluation_data: ClassVar[bool] = True
-    supported_work: ClassVar[frozenset[WorkField]] = frozenset()
+    supported_work: ClassVar[frozenset[WorkField]] = frozenset({"proximal"})
     _processes: dict[Path, ScriptProcess] = field(default_factory=dict, init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
@@ -123,14 +123,20 @@ class Script:
             ProgramFailed: the script failed, or its answer is invalid.
         """
         params = params if work.start is None else params.replaced(work.start)
-        require_plain(replace(work, start=None), "a script", "TorchLoop or Torch")
+        require_plain(replace(work, start=None, proximal=0.0), "a script", "TorchLoop or Torch")
         if work.epochs is not None:
             raise ConfigError("the algorithm sets the local epochs, which a script does not support; use Torch")
         process, header, site = self._prepare_task("train", data, work.round, int(rng.generator().integers(2**31)))
+        header["proximal_mu"] = work.proximal
         if process.last_round and process.last_round >= work.round:
             process.stop()  # a replayed round must start from the committed state, not from the script's memory
         with process.request(header, params.tensors(), site.find_state(before=work.round or None)) as answer:
             weight, metrics = _read_metrics(answer)
+            if work.proximal and weight and not answer.header["uses_proximal"]:
+                raise Fault(
+                    "ignored the proximal term",
+                    "call hansa.client.patch(optimizer), or add task.proximal_mu / 2 * ||w - w0||^2 to the loss",
+                )
             update = Update(Tensor(self._compute_delta(params, answer, work.returns_model)), weight, metrics)
             with site.write_state(work.round) as folder:
                 shutil.copytree(answer.state, folder, dirs_exist_ok=True)
