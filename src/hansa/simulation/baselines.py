@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import shutil
 import typing
-from collections.abc import Callable, Mapping
+import warnings
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import runtime_checkable
 
@@ -22,7 +24,7 @@ from hansa.learners.metrics import values
 from hansa.plan import Plan
 from hansa.simulation.run import Run
 from hansa.simulation.settings import Simulation
-from hansa.simulation.sites import open_sites
+from hansa.simulation.sites import SitedData, open_sites
 
 MAX_LOCAL_BASELINES = 10
 """The maximum number of local-only models. Their parties are evenly spaced over the roster."""
@@ -55,11 +57,21 @@ def baselines(
 
     Returns:
         Metrics on the central test set. ``central`` is the model trained on the pooled rows; ``local only`` is the
-        mean over up to ten models, each trained on one party's rows.
+        mean over up to ten models, each trained on one party's rows. Data that each party's own program reads cannot be
+        pooled, so it has no ``central``, and each local model is evaluated by all parties.
     """
     rounds = plan.protocol.terms().rounds or 1
-    key, test = Key.root(plan.seed).child("baselines"), _get_test_set(data)
+    key = Key.root(plan.seed).child("baselines")
     indices = np.unique(np.linspace(0, len(data) - 1, min(MAX_LOCAL_BASELINES, len(data)), dtype=np.int64))
+    if _is_read_by_programs(data):
+        local_metrics = [
+            _train_program_alone(plan, data, initial, int(index), key, settings or Simulation()) for index in indices
+        ]
+        if not any(local_metrics):
+            warnings.warn("the run has no baselines, because the parties' programs do not evaluate", stacklevel=2)
+            return {}
+        return {"local only": _average([(metrics, 1) for metrics in local_metrics])}
+    test = _get_test_set(data)
 
     def train_and_evaluate(examples: Examples, key: Key) -> Mapping[str, float]:
         if train is not None:
@@ -76,29 +88,52 @@ def baselines(
             metrics = plan.learner.evaluate(params, test if site is None else test.at(site))
         return values(split_count(metrics, test)[0])
 
-    local_metrics = [
-        train_and_evaluate(data.shard(int(index)).train, key.child("alone", int(index))) for index in indices
-    ]
+    alone = [train_and_evaluate(data.shard(int(index)).train, key.child("alone", int(index))) for index in indices]
     return {
         "central": train_and_evaluate(pool_examples(data), key.child("central")),
-        "local only": {name: float(np.mean([metrics[name] for metrics in local_metrics])) for name in local_metrics[0]},
+        "local only": {name: float(np.mean([metrics[name] for metrics in alone])) for name in alone[0]},
     }
 
 
+def _is_read_by_programs(data: FederatedData) -> bool:
+    return isinstance(data, LocalParties) and not getattr(data.shard(0).train, "has_loader", True)
+
+
+def _train_program_alone(
+    plan: Plan, data: FederatedData, initial: Params, index: int, key: Key, settings: Simulation
+) -> Mapping[str, float]:
+    """Train on one party's data, and return the metrics of all parties' evaluations, weighted by their examples."""
+    rounds, params = plan.protocol.terms().rounds or 1, initial
+    with open_sites(plan, settings, None, resume=False) as sites:
+        parties = data if sites is None else SitedData(data, sites)
+        train = parties.shard(index).train
+        for round in range(1, rounds + 1):
+            params = _train_round(plan, params, train, round, key.child("alone", index))
+        evaluations = []
+        for test in (parties.shard(other).test for other in range(len(data))):
+            if train.site and test.site and test.site.folder != train.site.folder and train.site.folder.exists():
+                shutil.copytree(train.site.folder, test.site.folder)  # the model includes its local tensors
+            if len(test):
+                evaluations.append(split_count(plan.learner.evaluate(params, test.after_round(rounds)), test))
+    return values(_average(evaluations))
+
+
+def _average(evaluations: Sequence[tuple[Mapping[str, float], int]]) -> dict[str, float]:
+    """Return each metric's weighted mean over the evaluations that report it."""
+    reports: dict[str, list[tuple[float, int]]] = {}
+    for metrics, weight in evaluations:
+        for name in metrics if weight else ():
+            reports.setdefault(name, []).append((metrics[name], weight))
+    return {name: sum(v * w for v, w in pairs) / sum(w for _, w in pairs) for name, pairs in reports.items()}
+
+
 def check_baselines(data: FederatedData) -> None:
-    """Check before the run that the parties' data can be pooled and has a test set.
+    """Check before the run that lazy data has a test set.
 
     Raises:
-        ConfigError: it is lazy data that cannot.
+        ConfigError: it has none.
     """
-    if not isinstance(data, LocalParties):
-        return
-    if not getattr(data.shard(0).train, "has_loader", True):
-        raise ConfigError(
-            "[simulation] baselines pool the parties' data, but here each party's own program reads it; remove baselines,"
-            " and simulate one party that has the pooled data"
-        )
-    if not len(_get_test_set(data)):
+    if isinstance(data, LocalParties) and not _is_read_by_programs(data) and not len(_get_test_set(data)):
         raise ConfigError("[simulation] baselines need test data, but no party has any; remove baselines")
 
 

@@ -28,6 +28,7 @@ from hansa.config.schema import write
 from hansa.core.examples import Examples
 from hansa.core.initial_model import files_of
 from hansa.core.learner import BatchLearner, check_device
+from hansa.core.site import list_programs
 from hansa.core.message import Message
 from hansa.core.params import Params
 from hansa.core.pipeline import needs_secret_cohorts
@@ -65,6 +66,10 @@ from hansa.simulation.workers.fork_safety import explain_unsafe_fork
 from hansa.simulation.workers.pool import WorkerPool, require_batch_learner
 from hansa.simulation.workers.processes import Processes
 
+_PROGRAMS_IN_TURN: Final = (
+    "each party's program keeps its own process between rounds, so the simulation starts no workers and runs the"
+    " programs in turn, with the same results"
+)
 _NO_FORK: Final = (
     "workers > 1 needs fork{}, so the simulation runs in one process, with the same results."
     " Use on = 'ray' for parallel workers"
@@ -148,7 +153,9 @@ class Session:
         detach = not ideal or any(role.continuous for role in roles.values())
         pool = None
         obstacle = explain_unsafe_fork(learner) if settings.processes > 1 and not settings.on else ""
-        if settings.on or (settings.processes > 1 and not obstacle):
+        if list_programs(learner) and (settings.on or settings.processes > 1):
+            warnings.warn(_PROGRAMS_IN_TURN, RuntimeWarning, stacklevel=1)
+        elif settings.on or (settings.processes > 1 and not obstacle):
             pool = WorkerPool(_start_workers(settings, require_batch_learner(learner), data, self.params), self.params)
         elif obstacle or settings.workers > 1:
             reason = f", but {obstacle}" if obstacle else ", which this platform lacks"

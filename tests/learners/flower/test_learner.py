@@ -60,6 +60,16 @@ def test_secure_sum_by_examples_equals_flower(tmp_path):
     assert {"train_loss", "party_loss"} <= set(run.metrics)
 
 
+def test_workers_keep_each_partys_state_and_local_only_baseline_runs(tmp_path):
+    write_project(tmp_path)
+    plan = hs.Plan(hs.FedAvg(rounds=3, cohort=3, evaluation=hs.Evaluation(parties_every=1)), Flower(**TINY))
+    run = hs.simulate(plan, PARTIES, progress=False, workers=2, baselines=True).raise_if_failed()
+    for ours, theirs in zip(run.model().values(), run_with_flower(), strict=True):
+        np.testing.assert_allclose(ours, theirs, rtol=0, atol=1e-5)
+    assert run.metrics["party_visits"] == run.baselines["local only"]["visits"] == pytest.approx(3)
+    assert [*run.baselines] == ["local only"]
+
+
 def test_app_gets_its_order_dtypes_counters_and_state_also_in_replay(tmp_path):
     from flwr.app import ArrayRecord, ConfigRecord, MetricRecord
 

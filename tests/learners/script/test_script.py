@@ -1,6 +1,7 @@
 """The Script learner in simulation, with scripts that need only NumPy."""
 
 import os
+import re
 import subprocess
 import sys
 import textwrap
@@ -252,11 +253,35 @@ def test_client_imports_only_numpy_and_safetensors():
     assert {name for name in packages if "cython" not in name} == {"hansa", "numpy", "safetensors"}
 
 
+@slow
+def test_fedprox_needs_a_script_that_uses_the_proximal_term(tmp_path):
+    protocol = hs.FedProx(rounds=1, cohort=2, mu=0.25)
+    ignored = simulate(tmp_path, protocol=protocol)
+    assert ignored.status == "failed" and "ignored the proximal term" in str(ignored.failures)
+    (tmp_path / "used").mkdir()
+    run = simulate(
+        tmp_path / "used", 'model["w"] -= task.proximal_mu * (model["w"] - task.tensors["w"])', protocol=protocol
+    )
+    assert run.params["w"] == pytest.approx([2.5 * 0.5 * 0.75] * 2)
+
+
+@slow
+def test_local_only_baseline_is_evaluated_by_all_parties_and_workers_are_ignored(tmp_path):
+    (tmp_path / "train.py").write_text(TEMPLATE.format(body=""))
+    plan = hs.Plan(hs.FedAvg(rounds=2, cohort=2), Script(program="p"))
+    programs = {"p": {"command": ["python", "train.py", "{target}"], "folder": tmp_path}}
+    with pytest.warns(RuntimeWarning, match="runs the programs in turn"):
+        run = hs.simulate(plan, hs.data.local(PARTIES), programs=programs, baselines=True, workers=2)
+    losses = [(0.75 * own - other) ** 2 for own in (1, 3) for other in (1, 3)]
+    assert run.baselines == {"local only": {"loss": pytest.approx(np.mean(losses))}}
+    assert re.search(r"federated +1\.0156", run.summary())
+
+
 def test_mistakes_are_rejected_before_the_run():
     with pytest.raises(ConfigError, match="never names a command"):
         Script(program="python train.py")
-    with pytest.raises(ConfigError, match="proximal term"):
-        hs.Plan(hs.FedProx(rounds=1, cohort=2, mu=0.1), Script(program="p"))
+    with pytest.raises(ConfigError, match="use FedAvg with this Script"):
+        hs.Plan(hs.horizontal.Scaffold(rounds=1, cohort=2), Script(program="p"))
     plan = hs.Plan(hs.FedAvg(rounds=1, cohort=2), Script(program="p"))
     with pytest.raises(ConfigError, match=r"\[simulation.programs.p\]"):
         hs.simulate(plan, hs.data.local(PARTIES))

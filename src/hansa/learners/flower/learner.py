@@ -6,7 +6,7 @@ import functools
 import importlib.util
 import math
 import shutil
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
@@ -20,7 +20,7 @@ from hansa.config import registry
 from hansa.config.programs import read_program
 from hansa.config.settings import coerce_fields
 from hansa.core.examples import Examples, LocalData
-from hansa.core.learner import LocalWork, Metrics, require_plain
+from hansa.core.learner import LocalWork, Metrics, fit_sequentially, require_plain
 from hansa.core.model.roles import TensorRole, TensorSpec, check_roles
 from hansa.core.params import Params
 from hansa.core.rng import Key
@@ -235,6 +235,24 @@ class Flower:
         request = self._make_request("evaluate", params, data, round or 0, 0)
         reply = self._call(request, data, unpack_arrays(params), state, None)
         return _strip_prefix("eval_", reply.metrics) | {"examples": reply.weight}
+
+    def fit_many(
+        self,
+        params: Params | Sequence[Params],
+        datas: Sequence[Examples],
+        works: Sequence[LocalWork],
+        rngs: Sequence[Key],
+    ) -> list[Update]:
+        """Train each party as :meth:`fit` does."""
+        return fit_sequentially(self.fit, params, datas, works, rngs)
+
+    def evaluate_many(self, params: Params, datas: Sequence[Examples]) -> list[Metrics]:
+        """Evaluate each party as :meth:`evaluate` does."""
+        return [self.evaluate(params, data) for data in datas]
+
+    def chunk(self, params: Params) -> int:
+        """Return 1, so that one party's failure never makes another party's app repeat its round."""
+        return 1
 
     def _make_request(self, kind: str, params: Params, data: Examples, round: int, seed: int) -> Request:
         if not isinstance(data, LocalData):
