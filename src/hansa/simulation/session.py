@@ -28,12 +28,12 @@ from hansa.config.schema import write
 from hansa.core.examples import Examples
 from hansa.core.initial_model import files_of
 from hansa.core.learner import BatchLearner, check_device
-from hansa.core.site import list_programs
 from hansa.core.message import Message
 from hansa.core.params import Params
 from hansa.core.pipeline import needs_secret_cohorts
 from hansa.core.protocol import Progress, Role
 from hansa.core.rng import Key
+from hansa.core.site import list_programs
 from hansa.core.threads import limit_threads
 from hansa.data import FederatedData
 from hansa.errors import (
