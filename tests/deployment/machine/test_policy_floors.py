@@ -1,5 +1,6 @@
 """A node's floors reject weaker plans, name the remedy, and accept the plan that applies it."""
 
+from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
 
@@ -7,9 +8,10 @@ import msgspec
 import pytest
 
 import hansa as hs
-from hansa.deployment.machine.policy import Policy, RunRequest, check, check_local_data
+from hansa.deployment.machine.policy import Policy, RunRequest, check, check_lazy_batches, check_local_data
 from hansa.deployment.machine.settings import NodeSettings, parse
 from hansa.deployment.wire.plan_summary import PlanSummary, summary_of
+from hansa.deployment.worker import binding
 from hansa.errors import ConfigError, PolicyRefused
 from hansa.horizontal import Poisson
 from hansa.learners import Sklearn, Softmax
@@ -171,6 +173,35 @@ def test_min_batch_size_checks_the_batches_of_the_local_rows(protocol, rows, rea
     with pytest.raises(PolicyRefused, match=reason) as refusal:
         check_local_data(*arguments, rows, True)
     assert str(rows) not in str(refusal.value)
+
+
+def load_lazily(split, form):
+    from torch.utils.data import DataLoader, Subset
+
+    rows = Subset([(0.0, 0)] * 70, range(70))
+    return {
+        "dataset": rows, "ragged": DataLoader(rows, 32), "dropping": DataLoader(rows, 32, drop_last=True),
+        "small": DataLoader(rows, 10), "sampler": DataLoader(rows, batch_sampler=[[0, 1], [2]]), "stream": iter(rows),
+    }[form]  # fmt: skip
+
+
+@pytest.mark.parametrize(
+    ("form", "reason"),
+    [
+        ("dataset", ""), ("dropping", ""), ("ragged", "set drop_last"), ("small", "raise its batch_size"),
+        ("sampler", "cannot be enforced"), ("stream", "cannot be enforced"),
+    ],
+)  # fmt: skip
+def test_min_batch_size_on_lazy_data(form, reason):
+    pytest.importorskip("torch")
+    measured = binding.measure(binding.Binding(f"loader:{__name__}:load_lazily", options={"form": form}))
+    smallest = None if measured.smallest_batch is msgspec.UNSET else measured.smallest_batch
+    policy = replace(OPEN, min_batch_size=16)
+    with pytest.raises(PolicyRefused, match=reason) if reason else nullcontext():
+        check_lazy_batches(policy, summary_of(fedavg(hs.learners.Torch(model="torch.nn:Identity"))), smallest)
+    with pytest.raises(PolicyRefused, match="batches itself"):
+        check_lazy_batches(policy, summary_of(fedavg(hs.learners.Script(program="p"))), smallest)
+    assert form != "dataset" or measured.train_rows == 70
 
 
 def test_min_batch_size_covers_small_intersections_and_per_example_sgd():

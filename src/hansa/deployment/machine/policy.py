@@ -341,10 +341,9 @@ def check_local_data(policy: Policy, plan: PlanSummary, data: str, rows: int | N
         _refuse(policy, setting, reason)
 
 
-def check_lazy_batches(policy: Policy, plan: PlanSummary) -> None:
-    """Raise ``PolicyRefused`` if a floor cannot be enforced, because the party's own code makes the batches."""
-    if plan.learner and policy.min_batch_size > 1:
-        reason = f"= {policy.min_batch_size} cannot be enforced on a dataset that is read lazily; bind it as arrays"
+def check_lazy_batches(policy: Policy, plan: PlanSummary, smallest_batch: int | None) -> None:
+    """Raise ``PolicyRefused`` if lazy data may give smaller batches than ``min_batch_size``."""
+    if reason := floors.find_lazy_violation(policy, plan, smallest_batch):
         _refuse(policy, "min_batch_size", reason)
 
 

@@ -123,6 +123,29 @@ def find_data_violations(
             yield "min_batch_size", f"= {minimum} does not allow an epoch's last batch at batch_size = {size}; {remedy}"
 
 
+def find_lazy_violation(floors: Floors, plan: PlanSummary, smallest_batch: int | None) -> str:
+    """Return why ``min_batch_size`` rules out a lazy dataset; empty if it does not.
+
+    Args:
+        floors, plan: the policy and the plan.
+        smallest_batch: that of the party's own loader; 0 if the learner batches the data, which
+            :func:`find_data_violations` checks; None if it is unknown.
+    """
+    minimum = floors.min_batch_size
+    if not plan.learner or minimum == 1:
+        return ""
+    if plan.own_learners or registry.standard_name("learners", plan.learner) not in ("torch", "torch_loop"):
+        return f"= {minimum} cannot be enforced on lazy data that this learner batches itself; use torch or torch_loop"
+    if smallest_batch is None:
+        remedy = "bind arrays, a map-style Dataset, or a DataLoader with a batch_size"
+        return f"= {minimum} cannot be enforced on a stream or a custom batch sampler; {remedy}"
+    if 0 < smallest_batch < minimum:
+        return (
+            f"= {minimum} does not allow the batches of this dataset's loader; raise its batch_size, or set drop_last"
+        )
+    return ""
+
+
 def find_trust_in_hub(floors: Floors, plan: PlanSummary, hub_serves: bool) -> str:
     """Describe how the epsilon of a budgeted plan depends on the hub's honesty; empty if it does not."""
     if plan.expense is None or not plan.expense.divergences or plan.expense.noise == "local":

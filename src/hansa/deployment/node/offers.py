@@ -304,9 +304,11 @@ class Offers:
             if table["source"].partition(":")[0] not in FILES:  # only other sources can be lazy
                 table[PLAN] = [offer.plan, list(importable(settings.policy))]
             data = await self._measure(offer, table)
+            smallest_batch = data.smallest_batch if isinstance(data.smallest_batch, int) else None
             if data.lazy is True:
-                check_lazy_batches(settings.policy, described.summary)
-            check_local_data(settings.policy, described.summary, offer.data, data.train_rows, data.labelled)
+                check_lazy_batches(settings.policy, described.summary, smallest_batch)
+            rows = None if smallest_batch else data.train_rows  # the party's own loader ignores the plan's batch_size
+            check_local_data(settings.policy, described.summary, offer.data, rows, data.labelled)
             if described.summary.hides_rows:
                 require_independent_rows(data.mixed_by or (data.unstable_split if described.summary.learner else ""))
             if self._is_current(offer):

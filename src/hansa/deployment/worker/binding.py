@@ -13,7 +13,8 @@ from __future__ import annotations
 
 import glob
 import os
-from collections.abc import Mapping
+import sys
+from collections.abc import Mapping, Sized
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -21,7 +22,7 @@ from typing import Any, Final, final
 from urllib.parse import parse_qsl, urlencode
 
 import numpy as np
-from msgspec import structs
+from msgspec import UNSET, UnsetType, structs
 
 from hansa.config import schema
 from hansa.config.plan_files import FILE_OPTIONS, LAZY, resolve_lazy_options, resolve_lazy_source
@@ -312,9 +313,26 @@ def measure(binding: Binding, *, screen: str = "", declared_only: bool = False, 
     if isinstance(train, LocalData):
         # The shape is that of a single example, which no noise covers.
         shape = structs.replace(shape, features=()) if screen else shape
-        return Measured(shape, train_rows=len(train) if train.has_size else None, lazy=True)
+        rows = len(train) if train.has_size else None
+        return Measured(shape, train_rows=rows, lazy=True, smallest_batch=_find_smallest_batch(train))
     train_rows = len(train)
     return Measured(shape, mixed_by, unstable_split, train_rows, data.example.labelled)
+
+
+def _find_smallest_batch(train: LocalData) -> int | UnsetType:
+    """Return :attr:`Measured.smallest_batch`. It is known for a map-style torch dataset, and a standard loader of one."""
+    if not (train.has_loader and train.has_size):
+        return UNSET
+    source, data = train.open(), sys.modules.get("torch.utils.data")
+    if data is None or isinstance(getattr(source, "dataset", source), data.IterableDataset):
+        return UNSET
+    if isinstance(source, data.Dataset):
+        return 0
+    if not isinstance(source, data.DataLoader) or type(batches := source.batch_sampler) is not data.BatchSampler:
+        return UNSET
+    if not isinstance(batches.sampler, Sized):
+        return UNSET
+    return int((not batches.drop_last and len(batches.sampler) % batches.batch_size) or batches.batch_size)
 
 
 def _load_partitioned(binding: Binding, screen: str = "", lazy: str = "", keep: bool = False) -> FederatedData:
