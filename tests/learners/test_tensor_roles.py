@@ -16,11 +16,15 @@ from torch import nn
 import hansa as hs
 from hansa.aggregation.buffers import needs_bounded_buffers
 from hansa.config import registry
-from hansa.core.examples import Examples
+from hansa.core.examples import Examples, LocalData
 from hansa.core.learner import LocalWork
+from hansa.core.protocol import RoundContext
 from hansa.core.rng import Key
+from hansa.core.tensor import Tensor
+from hansa.core.update import Update
 from hansa.errors import ConfigError, HansaError
 from hansa.horizontal import RoundRobin
+from hansa.horizontal.engine.local_tensors import expand_vector, omit_local_tensors, reduce_update
 from hansa.horizontal.engine.logit_adjustment import find_output_bias, shift_logits
 from hansa.horizontal.engine.server import Synchronous
 from hansa.privacy import BLT
@@ -158,6 +162,110 @@ def test_head_is_the_output_layer_of_the_graph(protocol):
     body = {"branch.weight", "branch.bias", "stem.weight", "stem.bias"}
     assert aggregated == (HEAD if protocol is hs.LGFedAvg else body)
     assert "head: classifier.bias, classifier.weight, temperature" in run.history[0].note
+
+
+class Branching(HeadFirst):
+    def forward(self, x):
+        return super().forward(x if x.sum() > 0 else -x)
+
+
+class TwoInputs(HeadFirst):
+    def forward(self, x, mask=None, features_only=False):
+        hidden = self.stem(x * mask)
+        return hidden if features_only else self.classifier(hidden).view(hidden.size(0), -1) / self.temperature
+
+
+def find_head(learner, example):
+    return learner.find_layers("head", learner.init(Key.root(0), example), example)
+
+
+@pytest.mark.parametrize(("model", "head"), [(HeadFirst, HEAD), (TwoInputs, HEAD), (Branching, None)])
+def test_head_of_lazy_data_comes_from_the_static_graph(model, head):
+    for learner in (make_learner(model), hs.learners.TorchLoop(model=model, train=train)):
+        assert find_head(learner, LocalData.empty()) == head
+
+
+@pytest.mark.filterwarnings("ignore:.*torch.jit")
+def test_head_of_torchscript_is_the_output_layer():
+    assert find_head(make_learner(lambda: torch.jit.script(HeadFirst())), EXAMPLES) == HEAD
+
+
+@pytest.mark.slow
+def test_head_of_a_transformer_is_its_output_layer(tmp_path):
+    transformers, _ = pytest.importorskip("transformers"), pytest.importorskip("peft")
+    config = transformers.DistilBertConfig(vocab_size=9, dim=8, hidden_dim=8, n_layers=1, n_heads=1, num_labels=3)
+
+    def model():
+        return transformers.DistilBertForSequenceClassification(config)
+
+    for learner in (make_learner(model), hs.learners.HuggingFace(model=model, trainer=print)):
+        assert find_head(learner, LocalData.empty()) == {"classifier.weight", "classifier.bias"}
+    model().distilbert.save_pretrained(tmp_path)
+    head = find_head(make_learner(hs.learners.LoRA(base=f"hf:{tmp_path}", classes=3)), LocalData.empty())
+    assert len(head) == 2 and all(".classifier." in name for name in head)
+
+
+def make_lazy_parties():
+    rows = torch.utils.data.TensorDataset(torch.from_numpy(X[:8]), torch.from_numpy(EXAMPLES.y[:8]))
+    return hs.data.local({"a": {}, "b": {}}, loader=lambda split: rows)
+
+
+def test_fedper_on_lazy_data_needs_no_head():
+    run = hs.simulate(hs.Plan(hs.FedPer(rounds=1, cohort=2), make_learner(HeadFirst)), make_lazy_parties())
+    assert "head: classifier.bias, classifier.weight, temperature" in run.raise_if_failed().history[0].note
+
+
+class WithTable(nn.Module):
+    def __init__(self, size=3, moves=False):
+        super().__init__()
+        self.out, self.moves = nn.Linear(3, 2), moves
+        self.register_buffer("table", torch.ones(size))
+
+    def forward(self, x):
+        if self.moves and self.training:
+            self.table.lerp_(x.mean(0), 0.1)
+        return self.out(x - self.table[:3])
+
+
+@pytest.mark.parametrize("moves", [False, True])
+def test_dp_on_lazy_data_keeps_buffers_unchanged_and_logs_a_discarded_change(moves, monkeypatch):
+    logged = []
+    monkeypatch.setattr("hansa.aggregation.buffers._log.warning", lambda message, name: logged.append(name))
+    noised = hs.clip(1.0) | hs.mean("uniform") | hs.gaussian(noise_multiplier=1.0)
+    plan = hs.Plan(hs.FedAvg(rounds=1, cohort=2), make_learner(lambda: WithTable(moves=moves)), noised)
+    assert (hs.simulate(plan, make_lazy_parties()).raise_if_failed().params["table"] == 1).all()
+    assert logged == ["table", "table"] * moves
+    rejected = hs.simulate(hs.Plan(plan.protocol, make_learner(), noised), make_lazy_parties())
+    assert "'norm.running_mean', 'norm.running_var')" in f"{rejected.cause} {rejected.failures}"
+
+
+@pytest.mark.slow
+def test_large_constant_buffer_is_named_with_its_remedy():
+    run = simulate(hs.FedAvg(rounds=1, cohort=1), make_learner(lambda: WithTable(2**14)))
+    assert "{'table': 'constant'}" in run.history[0].note
+
+
+def test_updates_omit_local_tensors_but_the_round_binds_their_initial_values():
+    learner = make_learner(roles=ROLES)
+    params = learner.init(Key.root(0), EXAMPLES)
+    flat = params.flat.copy()
+    params.layout.views(flat)["adapter.bias"][0] += 1
+    context, other = (
+        omit_local_tensors(RoundContext(1, b"", model, 1.0), learner) for model in (params, params.replaced(flat))
+    )
+    assert np.array_equal(context.params.flat, other.params.flat) and context.binding() != other.binding()
+    sent = reduce_update(Update(Tensor(flat), 1.0, {}), context).delta.array
+    assert sent.size == params.size - 20
+    for name, part in params.layout.views(expand_vector(sent, context)).items():
+        assert np.array_equal(part, 0 * part if name.startswith("adapter.") else params[name])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["dynamic_label_flip", "inner_product"])
+def test_attack_trains_a_model_with_local_tensors(name):
+    plan = hs.Plan(hs.FedAvg(rounds=1, cohort=12), make_learner(roles=ROLES))
+    run = hs.simulate(plan, PARTIES, attacks=[registry.find("attacks", name)(parties=2)])
+    assert not run.raise_if_failed().failures
 
 
 def test_representation_is_the_input_of_the_output_layer():

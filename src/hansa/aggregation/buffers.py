@@ -5,6 +5,7 @@ Clipping does not cover buffers, so these stages accept only buffers that are co
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Collection
 from typing import Any
 
@@ -18,6 +19,8 @@ from hansa.core.site import uses_site
 from hansa.core.tensor import Tensor
 from hansa.core.update import Update
 from hansa.errors import ConfigError
+
+_log = logging.getLogger(__name__)
 
 
 def needs_bounded_buffers(aggregation: Aggregation[Any, Any]) -> bool:
@@ -47,17 +50,21 @@ def zero_buffers(update: Update, layout: Layout, aggregation: Aggregation[Any, A
     """Return ``update`` with no change in the buffers, which real data may have changed although the trial did not.
 
     Raises:
-        ConfigError: one changed and there is no DP noise. With noise, an error would reveal something about the data.
+        ConfigError: one changed and there is no DP noise. With noise, an error would reveal something about the data,
+            so only the party's own log reports it.
     """
     shift = update.delta.shape[0] - layout.size
     if not update.delta.array[shift + layout.trained :].any():
         return update
     delta = update.delta.array.copy()
+    changed = [name for name, part in layout.views(delta[shift:]).items() if name in layout.buffers and part.any()]
     if not is_noisy(aggregation):
-        spans = zip(layout.names, layout.offsets, layout.offsets[1:], strict=False)
-        raise _make_error(
-            [name for name, i, j in spans if name in layout.buffers and delta[shift + i : shift + j].any()]
-        )
+        raise _make_error(changed)
+    _log.warning(
+        "training changed the buffer %r, which DP noise cannot cover, so the change is discarded; make it 'local' in the"
+        " learner's roles to keep it with this party",
+        changed[0],
+    )
     delta[shift + layout.trained :] = 0
     return Update(Tensor(delta), update.weight, update.scalars)
 
@@ -67,5 +74,6 @@ def _make_error(names: list[str]) -> ConfigError:
     return ConfigError(
         f"clipping does not bound the model's running statistics ({listed}), so DP noise, norm proofs and secure groups"
         " cannot cover them. Freeze them (.eval() on each of those layers when you build the model, or TorchLoop's buffers = 'frozen'), keep them local"
-        " (FedBN, or the learner's buffers = 'local'), or use GroupNorm. Without noise, secure_sum averages them"
+        " (FedBN, or the learner's buffers = 'local'), or use GroupNorm; declare a buffer that never changes as 'constant' in"
+        " the learner's roles. Without noise, secure_sum averages them"
     )

@@ -14,6 +14,7 @@ import numpy as np
 from hansa.attacks.poisoning import Attack, Insight
 from hansa.core.examples import Examples
 from hansa.core.params import Params
+from hansa.core.patterns.reduced_round import get_whole_model
 from hansa.core.pipeline import ClientStage, StageContext, stages
 from hansa.core.pipeline_typing import SupportsMomentum
 from hansa.core.protocol import Aggregation, RoundContext, StageState
@@ -235,6 +236,7 @@ class Corruption(ClientStage[Update, Update]):
                 learner=self.adversary.plan.learner,
                 examples=partial(self.adversary.examples, name),
                 trained=partial(self.adversary.update, name, turn.occasion),
+                model=get_whole_model(turn.occasion),
             )
             delta = np.concatenate([attack.forged(insight), local_delta[size:]]).astype(local_delta.dtype)
             value = Update(Tensor(delta), value.weight, value.scalars)

@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Literal, Protocol, final, runtime_checkable
 
 from hansa.config.settings import coerce_fields
@@ -35,7 +35,7 @@ class Insight:
         known: returns the honest updates of all parties whose data the attacker knows, shape (parties, sent).
         aggregate: returns the output of the plan's pipeline if all corrupt parties send the given update, shape
             (sent,).
-        params: the round's global model.
+        params: the round's global model, without the tensors whose role is local.
         round: the round number.
         cohort: the number of parties per round.
         corrupt: the expected number of corrupt parties per round.
@@ -44,6 +44,7 @@ class Insight:
         learner: the plan's learner.
         examples: returns the party's clean examples.
         trained: returns the update from honest training on the given examples, shape (sent,).
+        model: the whole global model, which the learner accepts; None stands for ``params``.
     """
 
     own: Array
@@ -58,6 +59,7 @@ class Insight:
     learner: Learner
     examples: Callable[[], Examples]
     trained: Callable[[Examples], Array]
+    model: Params | None = field(default=None, kw_only=True)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -35,5 +35,6 @@ class DynamicLabelFlip(Attack):
         if not isinstance(insight.learner, SupportsPredict):
             raise ConfigError(f"DynamicLabelFlip: {type(insight.learner).__name__} does not support predict")
         examples = insight.examples()
-        unlikely = insight.learner.predict(insight.params, examples.x).argmin(1)
+        model = insight.params if insight.model is None else insight.model
+        unlikely = insight.learner.predict(model, examples.x).argmin(1)
         return insight.trained(Examples(examples.x, unlikely, weights=examples.weights))

@@ -5,7 +5,7 @@
     frozen      a parameter that is not trained; never sent, since each party builds it
     constant    a buffer that training does not change; never sent
     counter     bookkeeping such as a step count or a random state; never sent or averaged
-    local       trained or estimated by each party for itself; its changes are never sent
+    local       trained or estimated by each party for itself; updates omit it
 
 A learner declares the roles from its framework, and its ``roles`` setting overrides them by name. The
 :class:`~hansa.core.params.Layout` holds the trainable tensors, then the statistics. It also holds the initial values of

@@ -20,6 +20,7 @@ from hansa.core.learner import Learner, has_local_statistics, uses_dp_sgd
 from hansa.core.message import Message
 from hansa.core.params import Params
 from hansa.core.party import Party
+from hansa.core.patterns.reduced_round import get_whole_model
 from hansa.core.pipeline import Codec
 from hansa.core.privacy.allowance import Allowance
 from hansa.core.protocol import (
@@ -36,6 +37,7 @@ from hansa.errors import MessageRefused, PlanError
 from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Slots
 from hansa.horizontal.engine.evaluation import EvaluateTask, Scores
 from hansa.horizontal.engine.local_baselines import Comparison, evaluate_baselines
+from hansa.horizontal.engine.local_tensors import omit_local_tensors, reduce_update
 from hansa.horizontal.engine.local_training import assemble_model, fine_tune, make_client_round, personalize, train
 from hansa.horizontal.engine.model_consistency import Origin
 from hansa.horizontal.engine.single_client import can_send_model, is_model_requested, send_model
@@ -201,7 +203,8 @@ def make_round_context(
     if layout.buffers and not still and aggregation is not None and needs_bounded_buffers(aggregation):
         require_constant_buffers(me, learner, task.params, algorithm.layers(layout))
         still = True
-    return RoundContext(task.round, me.agreement, task.params, task.seconds, task.quorum, scalars, hints, still)
+    context = RoundContext(task.round, me.agreement, task.params, task.seconds, task.quorum, scalars, hints, still)
+    return omit_local_tensors(context, learner)
 
 
 def _keeps_statistics(algorithm: Algorithm, learner: Learner, params: Params) -> bool:
@@ -220,10 +223,9 @@ def extract_shared_state(context: RoundContext) -> Slots:
 
 async def compute_stateless_update(algorithm: Algorithm, learner: Learner, me: Party, context: RoundContext) -> Update:
     """Return the update of a client that has no state from earlier rounds."""
-    update, _ = await train(
-        algorithm, learner, me, make_client_round(me, context.round, context.params, extract_shared_state(context), {})
-    )
-    return update
+    local = make_client_round(me, context.round, get_whole_model(context), extract_shared_state(context), {})
+    update, _ = await train(algorithm, learner, me, local)
+    return reduce_update(update, context)
 
 
 def answers_once(learner: Learner, aggregation: Aggregation[Any, Any]) -> bool:
@@ -288,7 +290,7 @@ async def _run_client(
             state = replaced(state, slots={name: Tensor(value) for name, value in new_slots.items()})
         if new_slots or once or allowance is not None or broadcast is not None:
             await me.save(replaced(state, memory=dict(memory)))
-        new_memory = await aggregation.contribute(me, server, context, update, memory)
+        new_memory = await aggregation.contribute(me, server, context, reduce_update(update, context), memory)
         if new_memory or memory:
             await me.save(replaced(state, memory=dict(new_memory)))
     except Exception as error:

@@ -7,6 +7,7 @@ format, and checkpoints of 0.2.0 keep their personal layers.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 from fnmatch import fnmatchcase
@@ -21,6 +22,8 @@ from hansa.core.pipeline import stages
 from hansa.core.protocol import Aggregation
 from hansa.errors import ConfigError
 
+_log = logging.getLogger(__name__)
+
 
 def declare_groups(learner: Learner, params: Params, example: Examples, groups: Collection[LayerGroup]) -> Params:
     """Return ``params`` with the learner's declaration of ``groups`` in its layout.
@@ -31,9 +34,8 @@ def declare_groups(learner: Learner, params: Params, example: Examples, groups: 
     layout, declared = params.layout, dict[str, tuple[str, ...]]()
     for group in groups:
         names = learner.find_layers(group, params, example) if isinstance(learner, SupportsLayers) else None
-        is_opaque = not example.shape  # otherwise 0.2.0 accepted the model, and the note of round 0 names the head
-        if names is None and group == "head" and is_opaque and getattr(learner, "reads_local_data", False):
-            raise _make_unknown_head_error(learner, layout)
+        if names is None and group == "head":
+            _report_unknown_head(learner, layout, example)
         if names is not None and names != _get_conventional(layout, group):
             declared[group] = tuple(name for name in layout.names if name in names)
     return params if declared == layout.groups else Params(params.flat, replace(layout, groups=declared))
@@ -58,12 +60,18 @@ def list_stage_groups(aggregation: Aggregation[Any, Any]) -> list[LayerGroup]:
     return [group for stage in stages(aggregation) for group in getattr(stage, "layer_groups", ())]
 
 
-def _make_unknown_head_error(learner: Learner, layout: Layout) -> ConfigError:
-    """Return the error for a model whose output layer the learner cannot identify."""
-    return ConfigError(
+def _report_unknown_head(learner: Learner, layout: Layout, example: Examples) -> None:
+    """Reject a model whose output layer the learner cannot identify; only warn where 0.2.0 took its last layer."""
+    last = layout.names[len(layout.names) - len(layout.buffers) - 1]
+    problem = (
         f"{type(learner).__name__} cannot trace this model to find its output layer; set the protocol's head to names or"
-        f" patterns of its tensors, such as {layout.names[len(layout.names) - len(layout.buffers) - 1]!r}"
+        f" patterns of its tensors, such as {last!r}"
     )
+    if not example.shape and getattr(learner, "reads_local_data", False):
+        raise ConfigError(problem)
+    # Hansa's learners without find_layers list their layers in forward order.
+    if isinstance(learner, SupportsLayers) or not type(learner).__module__.startswith("hansa."):
+        _log.warning("%s. Until then, the head is the layer of that tensor, which is the last in the layout", problem)
 
 
 def select_head(layout: Layout, patterns: Sequence[str]) -> frozenset[str]:

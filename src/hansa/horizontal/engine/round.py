@@ -30,6 +30,7 @@ from hansa.horizontal.engine.client import (
     make_round_context,
 )
 from hansa.horizontal.engine.early_stopping import Best
+from hansa.horizontal.engine.local_tensors import expand_aggregate, expand_vector
 from hansa.horizontal.engine.single_client import MODEL_REQUEST, can_send_model
 from hansa.incentives.attribution import Attribution, Evaluator
 from hansa.incentives.comfedsv import Valuation
@@ -121,8 +122,7 @@ async def gather(
     if state.broadcast is not None:
         model = state.broadcast.params
     target = min(protocol.cohort, len(invited)) if protocol.over_selection > 1 else len(invited)
-    quorum, layout = share_of(target, protocol.quorum), state.params.layout
-    announced_quorum = quorum
+    announced_quorum = quorum = share_of(target, protocol.quorum)
     if secret:  # the cohort size would leak who was sampled, and so would a round without fresh noise
         announced_quorum, quorum = 1, quorum if invited and protocol.missed_quorum == "stop" else 0
     needs_updates = len(clients) > 1 or protocol.attribution is not None or state.broadcast is not None
@@ -137,6 +137,8 @@ async def gather(
     else:
         await broadcast(me, invited, task)
     updates: Seen | None = None if protocol.attribution is None else {}
+    context = make_round_context(me, algorithm, learner, task, aggregation=aggregation)
+    layout = context.params.layout
     collected: Collected[Any] = await aggregation.collect(
         me,
         CollectRequest(
@@ -147,14 +149,16 @@ async def gather(
             size=layout.trained * (algorithm.width - 1) + layout.size,
             dtype=layout.dtype,
             statistics=layout.size - layout.trained,
-            occasion=make_round_context(me, algorithm, learner, task, aggregation=aggregation),
+            occasion=context,
             cohort=protocol.terms().wanted(clients),
             seen=updates,
             accepts_model=accepts_model,
         ),
         state.memory,
     )
+    collected = expand_aggregate(collected, context)
     if protocol.attribution is not None and updates:
+        updates = {names: (expand_vector(vector, context), weight) for names, (vector, weight) in updates.items()}
         collected = await _add_credits(protocol.attribution, algorithm, learner, me, state, collected, updates, round)
     notes, contributors = {**collected.refused, **collected.notes}, set(collected.contributors)
     default_reason = _TIMEOUT_NOTE if len(contributors) < target else "the round had enough without it"

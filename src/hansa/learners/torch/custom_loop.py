@@ -191,7 +191,7 @@ class TorchLoop:
         if group == "batch_norm" and not params.layout.omits_base:
             return find_batch_norm(build_module(self._spec, _get_shape(example), 0)) & {*params.layout.names}
         with suppress(ConfigError):
-            return self._on_cpu().find_layers(group, params, example) if example.shape else None
+            return self._on_cpu().find_layers(group, params, example) if example.shape or group == "head" else None
         return None
 
     def list_running_statistics(self, params: Params, example: Examples) -> frozenset[str]:

@@ -17,6 +17,7 @@ from hansa.config.settings import coerce_fields
 from hansa.core.examples import Examples, LocalData
 from hansa.core.initial_model import require_finite
 from hansa.core.learner import LocalWork, Metrics, apply_start_values
+from hansa.core.model.layers import LayerGroup
 from hansa.core.params import Params
 from hansa.core.rng import Key
 from hansa.core.tensor import Tensor
@@ -26,6 +27,7 @@ from hansa.learners.capabilities import WorkField
 from hansa.learners.torch.global_rng import forked, seed_from
 from hansa.learners.torch.loop.gradient_hook import HOOKED_WORK, hook_gradients, make_idle_delta
 from hansa.learners.torch.loop.local_module import load_module
+from hansa.learners.torch.model.dataflow import find_task_head
 from hansa.learners.torch.model.device import resolve_device
 from hansa.learners.torch.model.exchange import compute_delta, read_params
 from hansa.learners.torch.model.frozen_base import verify_frozen
@@ -143,6 +145,13 @@ class HuggingFace:
     def restored(self, params: Params) -> Any:
         """Return the model with these parameters, in evaluation mode; ``save_pretrained`` writes it or its adapters."""
         return load_module(self.model, params, None).eval()
+
+    def find_layers(self, group: LayerGroup, params: Params, example: Examples) -> frozenset[str] | None:
+        """Return the output layer of the model's task head; None for other groups, or if the server builds no model."""
+        if group != "head" or not self.server_builds:
+            return None
+        with _CACHE.lock:
+            return find_task_head(self._get_model(get_frozen_seed(params.layout)), params.layout)
 
     def fit(self, params: Params, data: Examples, work: LocalWork, rng: Key) -> Update:
         """Train one party for a round. Its randomness comes from the ``seed`` of the user's arguments."""

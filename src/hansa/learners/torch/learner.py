@@ -65,8 +65,8 @@ from hansa.learners.torch.losses.per_example import make_stateless
 from hansa.learners.torch.losses.sample_weights import aggregation_weight, require_per_example, with_sample_weights
 from hansa.learners.torch.losses.serialization import serialize_loss
 from hansa.learners.torch.metrics import Metric, resolve_metrics
-from hansa.learners.torch.model.buffers import find_running_statistics
-from hansa.learners.torch.model.dataflow import find_layers
+from hansa.learners.torch.model.buffers import describe_constant_buffers, find_running_statistics
+from hansa.learners.torch.model.dataflow import find_head, find_layers
 from hansa.learners.torch.model.device import resolve_device
 from hansa.learners.torch.model.frozen_base import init_lora, select_factory, verify_frozen, warn_unverified
 from hansa.learners.torch.model.layer_groups import apply_unfreezing, check_layers, reject_layer_settings
@@ -298,8 +298,6 @@ class Torch:
 
     def list_running_statistics(self, params: Params, example: Examples) -> frozenset[str]:
         """Return the buffers that a forward pass in training mode changes."""
-        if isinstance(example, LocalData):
-            return params.layout.buffers
         return find_running_statistics(self._load(params, example.shape)[1], example)
 
     def list_tensors(self, params: Params) -> list[TensorSpec]:
@@ -307,9 +305,13 @@ class Torch:
         return list_module_tensors(self.restored(params), self.roles, params.layout)
 
     def find_layers(self, group: LayerGroup, params: Params, example: Examples) -> frozenset[str] | None:
-        """Return the tensors of a layer group, such as the head, from a traced forward pass."""
+        """Return the tensors of a layer group, such as the head, from a traced forward pass or the module's graph."""
         if params.layout.omits_base:  # the server must not build the base
+            if group == "head" and isinstance(self.model, LoRA):
+                return find_head(build(self.model.build_without_base, None, 0), params.layout)
             return None
+        if group == "head" and not example.shape:
+            return find_head(build(with_roles(self.model, self.roles), None, 0), params.layout)
         return find_layers(self._load(params, example.shape)[1], group, example.shape)
 
     def fit(self, params: Params, data: Examples, work: LocalWork, rng: Key) -> Update:
@@ -462,7 +464,8 @@ class Torch:
         if params.layout.omits_base:  # the server must not build the base
             return warn_unverified(self.model, params.layout)
         modes = self._load(params, example.shape)[1].mode_note if example.shape and all(example.shape) else ""
-        return "; ".join(filter(None, (modes, self._check_engine(params, example))))
+        buffers = describe_constant_buffers(params.layout, lambda: self.list_running_statistics(params, example))
+        return "; ".join(filter(None, (modes, buffers, self._check_engine(params, example))))
 
     def _check_engine(self, params: Params, example: Examples) -> str:
         if self.engine == "sequential" or self.private is not None or not example.labelled:

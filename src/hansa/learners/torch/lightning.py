@@ -163,7 +163,7 @@ class Lightning:
         if group == "batch_norm":
             return find_batch_norm(self._load(params, example)) & {*params.layout.names}
         with suppress(ConfigError, NotImplementedError):
-            return self.plain.find_layers(group, params, example) if example.shape else None
+            return self.plain.find_layers(group, params, example) if example.shape or group == "head" else None
         return None
 
     def list_running_statistics(self, params: Params, example: Examples) -> frozenset[str]:

@@ -2,25 +2,64 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from typing import Final
+
 import numpy as np
 import torch
+from torch import nn
 
-from hansa.core.examples import Examples
+from hansa.core.examples import Examples, LocalData
+from hansa.core.params import Layout
 from hansa.core.rng import Key
 from hansa.learners.torch.global_rng import forked
 from hansa.learners.torch.model.module import CachedModule
+
+_NOTEWORTHY_SIZE: Final = 2**14
+"""The number of buffer elements below which their traffic deserves no note."""
 
 
 def find_running_statistics(cached: CachedModule, example: Examples) -> frozenset[str]:
     """Return the exchanged buffers that a forward pass in training mode changes.
 
     The trial uses synthetic features with the shape of ``example``, so that the answer reveals nothing about the data.
+    Lazy data allows no trial, so the answer is the buffers of the layers that track statistics.
     """
+    if isinstance(example, LocalData):
+        cached.set_training(True)
+        layers = {name for name, layer in cached.module.named_modules() if _tracks_statistics(layer)}
+        return frozenset(name for name in cached.layout.buffers if name.rpartition(".")[0] in layers)
     is_integer = cached.embeds or example.base[0].dtype.kind in "iub"
     names: frozenset[str] = cached.steps.get(
         ("running statistics", example.shape), lambda: _run_trial(cached, example.shape, is_integer)
     )
     return names
+
+
+def describe_constant_buffers(layout: Layout, list_running: Callable[[], frozenset[str]]) -> str:
+    """Return a note on buffers that seem constant and fill a tenth of each message; empty if there are none.
+
+    They are still exchanged, because no trial proves that training never changes them.
+    """
+    threshold = max(_NOTEWORTHY_SIZE, layout.size // 10)
+    names = layout.buffers - list_running() if layout.size - layout.trained >= threshold else frozenset()
+    sizes = {
+        name: int(np.prod(shape)) for name, shape in zip(layout.names, layout.shapes, strict=True) if name in names
+    }
+    if sum(sizes.values()) < threshold:
+        return ""
+    largest = max(sizes, key=sizes.__getitem__)
+    return (
+        f"{sum(sizes.values()) / layout.size:.0%} of each message is buffers that seem constant; if they are, stop"
+        f" sending them with roles such as {{{largest!r}: 'constant'}}"
+    )
+
+
+def _tracks_statistics(layer: nn.Module) -> bool:
+    """Return whether a layer is a normalization layer in training mode, or a quantization observer."""
+    if hasattr(layer, "calculate_qparams"):
+        return True
+    return layer.training and isinstance(getattr(layer, "running_mean", None), torch.Tensor)
 
 
 def _run_trial(cached: CachedModule, shape: tuple[int, ...], is_integer: bool) -> frozenset[str]:

@@ -6,6 +6,8 @@ over the batch axis.
 
 from __future__ import annotations
 
+import inspect
+import warnings
 from typing import Any, Final
 
 from torch import fx, nn
@@ -30,6 +32,18 @@ def trace(module: nn.Module) -> tuple[fx.Graph, nn.Module] | str:
         return fx.Tracer().trace(root), root
     except Exception as error:  # the forward is the user's code: any error in it means that it cannot be traced
         return f"its forward cannot be traced ({type(error).__name__})"
+
+
+def trace_inputs(module: nn.Module) -> fx.Graph | None:
+    """Return the FX graph of a ``forward`` with any number of inputs; None if it cannot be traced."""
+    try:
+        # FX would trace a flag as true, whatever its default.
+        defaults = {name: p.default for name, p in inspect.signature(module.forward).parameters.items()}
+        flags = {name: default for name, default in defaults.items() if isinstance(default, bool | int | float | str)}
+        with warnings.catch_warnings(action="ignore"):
+            return fx.Tracer().trace(module, flags or None)
+    except Exception:  # as in trace
+        return None
 
 
 def find_batch_mixing(graph: fx.Graph, root: nn.Module) -> str:

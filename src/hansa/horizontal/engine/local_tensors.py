@@ -1,0 +1,77 @@
+"""Removal of the tensors whose role is local from updates, so that they are not sent, compressed or noised.
+
+The aggregation sees a model without them, and the server restores zeros in their place. An algorithm's own personal
+layers, such as FedPer's head, stay in the update as zeros, which peers of release 0.2.0 expect.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any, Final
+
+import numpy as np
+from msgspec.structs import asdict
+
+from hansa.aggregation.compression.downlink import hash_model
+from hansa.core.learner import Learner
+from hansa.core.model.roles import list_local
+from hansa.core.params import Layout, Params
+from hansa.core.patterns.reduced_round import ReducedContext
+from hansa.core.protocol import Collected, RoundContext
+from hansa.core.tensor import Array, Tensor
+from hansa.core.update import Noised, Update
+from hansa.horizontal.engine.algorithm import unwrap_mean
+from hansa.horizontal.engine.personal_layers import make_personal_mask
+
+_MODEL_HASH: Final = "whole model"
+
+
+def omit_local_tensors(context: RoundContext, learner: Learner) -> RoundContext:
+    """Return the context for the model without its local tensors.
+
+    Its binding still covers them: inconsistent initial values could otherwise single out one party's update in a sum.
+    """
+    model, layout = context.params, context.params.layout
+    local = list_local(learner, layout)
+    is_local = make_personal_mask(layout, local, statistics=False)
+    if is_local is None or is_local[: layout.trained].all():  # the stages need a trainable tensor
+        return context
+    shapes = {name: shape for name, shape in zip(layout.names, layout.shapes, strict=True) if name not in local}
+    groups = {group: tuple(name for name in names if name in shapes) for group, names in layout.groups.items()}
+    sent = Layout((*shapes,), (*shapes.values(),), layout.dtype, layout.buffers - local, layout.frozen, groups=groups)
+    told = {**context.told, _MODEL_HASH: Tensor(np.frombuffer(hash_model(model), np.uint8))}
+    fields = asdict(context) | {"params": Params(model.flat[~is_local], sent), "told": told}
+    return ReducedContext(**fields, model=model, is_sent=~is_local)
+
+
+def reduce_update(update: Update, context: RoundContext) -> Update:
+    """Return an update of the whole model without its local tensors."""
+    if not isinstance(context, ReducedContext):
+        return update
+    delta = update.delta.array
+    is_sent = _repeat_mask(context, (delta.size - context.model.size) // context.model.layout.trained)
+    return Update(Tensor(delta[is_sent]), update.weight, update.scalars)
+
+
+def expand_vector(vector: Array, context: RoundContext) -> Array:
+    """Invert :func:`reduce_update`, with zeros for the local tensors."""
+    if not isinstance(context, ReducedContext):
+        return vector
+    is_sent = _repeat_mask(context, (vector.size - context.params.size) // context.params.layout.trained)
+    whole = np.zeros(is_sent.size, vector.dtype)
+    whole[is_sent] = vector
+    return whole
+
+
+def expand_aggregate(collected: Collected[Any], context: RoundContext) -> Collected[Any]:
+    """Return the aggregate of reduced updates as one of the whole model."""
+    if not isinstance(context, ReducedContext):
+        return collected
+    mean, value = unwrap_mean(collected), collected.value
+    mean = replace(mean, delta=expand_vector(mean.delta, context))
+    return replace(collected, value=replace(value, mean=mean) if isinstance(value, Noised) else mean)
+
+
+def _repeat_mask(context: ReducedContext, extra_vectors: int) -> Array:
+    """Return ``is_sent`` for an update with further vectors of the trainable size, such as a control variate."""
+    return np.concatenate([np.tile(context.is_sent[: context.model.layout.trained], extra_vectors), context.is_sent])
