@@ -44,7 +44,7 @@ from hansa.config import registry, schema
 from hansa.config.maturity import describe_unpublished, list_constructions, select_published
 from hansa.config.plan_files import open_modules, replace_files_by_digest
 from hansa.config.settings import coerce_fields, shown
-from hansa.config.toml import Lines, tables_of
+from hansa.config.toml import NONE, Lines, tables_of
 from hansa.core.examples import Examples
 from hansa.core.initial_model import SCHEME, files_of
 from hansa.core.learner import Learner, LocalWork, Metrics, TreeLearner, uses_dp_sgd
@@ -541,6 +541,8 @@ def _is_scalar(value: Any) -> bool:
 
 def inline(value: Any) -> str:
     """Format plain data as an inline TOML value."""
+    if value is None:
+        return NONE
     if isinstance(value, Mapping):
         if not value:
             return "{}"

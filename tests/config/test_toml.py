@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import tomllib
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+import hansa as hs
 from hansa.config.toml import MOST, Lines, tables_of
 from hansa.errors import ConfigError
+from hansa.plan import parse, to_toml
 
 TEXT = """\
 name = "x"   # name = 3
@@ -91,3 +95,17 @@ def test_dots_in_values_and_comments_do_not_count_as_key_segments() -> None:
     dots = ".".join("abcdefghijklmnopqrstuvwxyz")
     text = f'x = [\'{dots}\', """\n\'{dots}""""]  # it\'s {dots}\n\'{dots}\' = [{"0.5, " * 30}]'
     assert tables_of(text) == {"x": [dots, f"'{dots}\""], dots: [0.5] * 30}
+
+
+def test_none_is_written_as_valid_toml_and_read_back():
+    table = {"a": None, "t": {"b": None, "c": [1, None], "d": {"e": None}, "f": "none", "g": {"none": 1}}}
+    assert tomllib.loads(to_toml(table))["t"]["b"] == {"none": True}
+    assert tables_of(to_toml(table)) == table
+
+
+def test_plan_with_none_keeps_its_digest_in_both_spellings():
+    plan = hs.Plan(hs.DPSGD(rounds=1, steps=None), hs.learners.Softmax())
+    text = plan.to_toml()
+    assert tomllib.loads(text)["protocol"]["steps"] == {"none": True}
+    for spelling in (text, text.replace("{ none = true }", "null")):
+        assert parse(spelling, {})[0].digest == plan.digest

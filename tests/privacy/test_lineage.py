@@ -149,6 +149,22 @@ def test_non_private_ancestor_on_same_data_voids(route):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(("rows", "voided"), [(40, True), (44, False)])
+def test_run_on_arrays_recognizes_an_ancestor_that_read_them_lazily(rows, voided):
+    torch = pytest.importorskip("torch")
+
+    def load(rows):
+        samples = torch.utils.data.StackDataset(torch.arange(2.0 * rows).view(-1, 2), torch.arange(rows) % 2)
+        return hs.data.load(samples).partition(hs.data.IID(), parties=2)
+
+    protocol, learner = hs.FedAvg(rounds=1, cohort=2), hs.learners.Torch(model=lambda: torch.nn.Linear(2, 2))
+    pilot = hs.simulate(hs.Plan(protocol, learner), load(40).lazy, workers=1).raise_if_failed()
+    private = hs.Plan(protocol, learner, privacy=Privacy(epsilon=2.0, unit="example"))
+    second = hs.simulate(private, load(rows), inputs={"model": pilot}, workers=1).raise_if_failed()
+    assert ("void: the model has no example-level DP guarantee" in second.summary()) == voided
+
+
+@pytest.mark.slow
 def test_other_data_and_unknown_files_are_not_covered():
     train("public", False, data=make_data(table=1))
     train("a", True, "run:public")

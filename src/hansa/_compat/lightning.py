@@ -108,13 +108,13 @@ def configure_optimizer(module: Any) -> tuple[torch.optim.Optimizer, Mapping[str
     Raises:
         ConfigError: it needs a real ``Trainer``: it has several optimizers, steps them itself, or monitors a metric.
     """
-    name, configured, entries = type(module).__name__, module.configure_optimizers(), ()
+    name, configured, entries = type(module).__name__, module.configure_optimizers(), list[Any]()
     if isinstance(configured, tuple) and len(configured) == 2 and isinstance(configured[0], list | tuple):
         configured, entries = configured
     if isinstance(configured, list | tuple) and len(configured) == 1:
         configured = configured[0]
     if isinstance(configured, Mapping):
-        entries = [configured["lr_scheduler"]] if "lr_scheduler" in configured else entries  # type: ignore[assignment]
+        entries = [configured["lr_scheduler"]] if "lr_scheduler" in configured else entries
         configured = configured["optimizer"]
     if not isinstance(configured, torch.optim.Optimizer) or not getattr(module, "automatic_optimization", True):
         raise ConfigError(f"Lightning.model {name} must use one optimizer with automatic optimization, {_REMEDY}")

@@ -34,7 +34,9 @@ _LINEAGE: Final = "hansa.lineage"
 _MAX_HEADER_BYTES: Final = 16 << 20
 
 
-def write(path: Path, params: Params, learner: Learner | None = None, *, lineage: str = "") -> None:
+def write(
+    path: Path, params: Params, learner: Learner | None = None, *, lineage: str = "", unshared: Mapping[str, Array] = {}
+) -> None:
     """Write a model, replacing any existing file atomically.
 
     Args:
@@ -42,11 +44,18 @@ def write(path: Path, params: Params, learner: Learner | None = None, *, lineage
         params: the trained parameters.
         learner: supplies the model's non-federated tensors, if it has any.
         lineage: see :meth:`hansa.privacy.statement.Statement.dump_lineage`.
+        unshared: the result of :func:`collect_unshared`, for a process without the learner.
     """
-    tensors = params.tensors()
-    if isinstance(learner, SupportsUnsharedTensors) and not params.layout.omits_base:
-        tensors = {**learner.complete(params), **tensors}
+    tensors = {**unshared, **collect_unshared(params, learner), **params.tensors()}
     save(path, tensors, _metadata(params.layout) | ({_LINEAGE: lineage} if lineage else {}))
+
+
+def collect_unshared(params: Params, learner: Learner | None) -> dict[str, Array]:
+    """Return the tensors that a model file holds beside ``params``: counters, masks and aliases of tied weights."""
+    if not isinstance(learner, SupportsUnsharedTensors) or params.layout.omits_base:
+        return {}
+    names = frozenset(params.layout.names)
+    return {name: tensor for name, tensor in learner.complete(params).items() if name not in names}
 
 
 def read_lineage(file: IO[bytes] | mmap) -> str:

@@ -11,7 +11,7 @@ import typer
 
 from hansa.cli.needs import require_for_plan
 from hansa.config.respell import require_one_spelling
-from hansa.config.toml import put, tables_of
+from hansa.config.toml import put, restore_none, tables_of
 from hansa.errors import ConfigError, PlanError
 from hansa.plan import Plan, to_toml
 
@@ -65,7 +65,7 @@ def _apply_override(table: dict[str, Any], change: str) -> None:
     if not separator:
         raise ConfigError(f"invalid --set {change!r}: expected TABLE.SETTING=VALUE")
     try:
-        value = tomllib.loads(f"value = {text}")["value"]
+        value = restore_none(tomllib.loads(f"value = {text}")["value"])
     except tomllib.TOMLDecodeError:
         value = text
     try:

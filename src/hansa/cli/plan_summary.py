@@ -9,8 +9,10 @@ from typing import Any
 import msgspec
 
 from hansa.artifacts.ancestors import trace_plan
+from hansa.artifacts.model_file import load_initial_model
 from hansa.config import registry, schema, spellings
 from hansa.config.respell import to_standard
+from hansa.core.initial_model import SupportsGivenLayout
 from hansa.core.site import list_programs
 from hansa.core.terms import Terms, share_of
 from hansa.errors import ConfigError
@@ -77,7 +79,7 @@ class Explanation:
             return " (small)" if disclosure.small else " (size varies)"
         if self.model_bytes is None:
             return f" (at least {disclosure.models} x the model each)"
-        return f" (at least {disclosure.models * self.model_bytes / 1e3:,.1f} kB each)"
+        return f" (at least {_format_bytes(disclosure.models * self.model_bytes)} each)"
 
 
 def explanation(plan: Plan) -> Explanation:
@@ -91,7 +93,7 @@ def explanation(plan: Plan) -> Explanation:
         if "learner" in plan.protocol.uses:
             data = split_for_plan(plan, select_form(plan, load_data(plan)))
             population, sizes = len(data), data.sizes.tolist()
-            size = check(plan, data).flat.nbytes or None
+            size = check(plan, data).flat.nbytes or _measure_model_file(plan)
     except ConfigError as error:
         remark = f"sizes are not known: {error}"
     if data is not None:
@@ -121,6 +123,17 @@ def explanation(plan: Plan) -> Explanation:
         to_standard({"protocol": {**settings, "name": schema.type_name(kind)}})["protocol"],
         privacy,
     )
+
+
+def _measure_model_file(plan: Plan) -> int | None:
+    """Return the bytes that a learner exchanges of the model in ``[inputs] model``; None if that names no file."""
+    if "model" not in plan.files or not isinstance(plan.learner, SupportsGivenLayout):
+        return None
+    return plan.learner.adopt(load_initial_model(plan.files["model"]).params).flat.nbytes
+
+
+def _format_bytes(size: int) -> str:
+    return f"{size} bytes" if size < 50 else f"{size / 1e3:,.1f} kB"  # which would be 0.0 kB
 
 
 def _get_settings(protocol: Any) -> dict[str, Any]:
@@ -154,6 +167,6 @@ def _describe_round(plan: Plan, terms: Terms, population: int | None, size: int 
     updates = [kind.__name__ for kind in plan.aggregation.messages if models_in(kind, plan)]
     if size is not None and updates:
         lines.append(
-            f"uplink: at least {cohort_size * size / 1e3:,.1f} kB of {' and '.join(updates)}; downlink: the model to every sampled party"
+            f"uplink: at least {_format_bytes(cohort_size * size)} of {' and '.join(updates)}; downlink: the model to every sampled party"
         )
     return lines

@@ -24,7 +24,9 @@ _TEXT = re.compile(
 )
 _NULL = re.compile(rf"{_TEXT.pattern}|=[ \t]*+null\b", re.DOTALL)
 _NULL_FLOAT: Final = "+0e-0_0_0"
-"""TOML has no null, so it passes the parser as a float in a spelling that no writer uses."""
+"""Stands for the ``null`` of earlier releases while parsing: a float in a spelling that no writer uses."""
+NONE: Final = "{ none = true }"
+"""The spelling of None. TOML has no null, and an omitted setting takes its default, which need not be None."""
 _LONG_KEY = re.compile(rf"(?<![\w-])(?:[\w-]++[ \t]*+\.[ \t]*+){{{_MAX_KEY_SEGMENTS}}}")
 # Lines are untrusted: adjacent subpatterns must not overlap, or a long line causes catastrophic backtracking (ReDoS).
 _HEADER = re.compile(r"(\[\[?)([^\[\]]+)\]\]?\s*(?:#.*)?$")
@@ -34,10 +36,10 @@ _ASSIGNMENT = re.compile(r"([A-Za-z0-9_.\-\"' ]+)=")
 def tables_of(text: str) -> dict[str, Any]:
     """Parse untrusted TOML.
 
-    As an extension, ``null`` is accepted: stored plans use it for a setting that is None and has another default.
+    :data:`NONE` is read as None, and so is ``null``, which is not TOML but occurs in the plans that 0.2.0 stored.
 
-    >>> tables_of('seed = 1\\nsteps = null\\nname = "a = null"')
-    {'seed': 1, 'steps': None, 'name': 'a = null'}
+    >>> tables_of('wait = { none = true }\\nsteps = null\\nname = "a = null"')
+    {'wait': None, 'steps': None, 'name': 'a = null'}
 
     Raises:
         ConfigError: the input is not valid TOML, or exceeds the size or nesting limits.
@@ -48,11 +50,20 @@ def tables_of(text: str) -> dict[str, Any]:
         raise ConfigError(f"has a key of more than {_MAX_KEY_SEGMENTS} parts; quote it if its dots are not separators")
     try:
         text = _NULL.sub(lambda match: f"= {_NULL_FLOAT}" if match[0].startswith("=") else match[0], text)
-        return tomllib.loads(text, parse_float=lambda number: None if number == _NULL_FLOAT else float(number))
+        tables = tomllib.loads(text, parse_float=lambda number: None if number == _NULL_FLOAT else float(number))
+        return {key: restore_none(value) for key, value in tables.items()}
     except RecursionError:
         raise ConfigError("is not TOML that can be parsed: its lists or tables nest too deep") from None
     except ValueError as error:  # TOMLDecodeError, or an integer with thousands of digits
         raise ConfigError(f"is not TOML: {error}") from None
+
+
+def restore_none(value: Any) -> Any:
+    """Return a parsed value with None in place of each :data:`NONE`."""
+    if isinstance(value, dict):
+        is_none = len(value) == 1 and value.get("none") is True
+        return None if is_none else {key: restore_none(item) for key, item in value.items()}
+    return [restore_none(item) for item in value] if isinstance(value, list) else value
 
 
 @final

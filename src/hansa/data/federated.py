@@ -39,6 +39,7 @@ class Origin:
         unscaled: with ``standardize="party"``, the source, because another split needs other moments.
         unit: the DP unit for which the rows were split again; empty for the original split.
         examples: if ``unit`` is set, the total number of training examples in the original split.
+        identities: for lazy data and for arrays read from it, the descriptions of its sources, for the lineage.
     """
 
     test: float = 0.0
@@ -53,6 +54,7 @@ class Origin:
     unscaled: Any = None  # a Dataset, whose module imports this one
     unit: str = ""
     examples: int = 0
+    identities: Sequence[str] = ()
 
 
 class FederatedData(ABC):

@@ -37,7 +37,9 @@ VERSION: Final = 1
 FORMAT: Final = FileFormat("hansa.population", VERSION, DataError)
 _Split = Callable[[FederatedData], FederatedData]
 _METADATA_FILE: Final = "population.json"
-_ORIGIN_FIELDS: Final = [field.name for field in fields(Origin) if field.name not in ("groups", "unscaled")]
+_ORIGIN_FIELDS: Final = [
+    field.name for field in fields(Origin) if field.name not in ("groups", "unscaled", "identities")
+]
 _COPY_BLOCK_BYTES: Final = 1 << 24
 """Bytes that are copied at a time."""
 _DIGEST_EDGE_BYTES: Final = 1 << 14

@@ -10,6 +10,7 @@ from typing import Final
 
 from hansa.core.message import Message
 from hansa.core.params import Params
+from hansa.core.tensor import Array
 from hansa.deployment.identity.credentials import Credentials
 from hansa.deployment.node import local_models
 from hansa.deployment.transport import hub_client
@@ -26,6 +27,8 @@ def fetch(
     local_params: Mapping[str, Params] = _NONE,
     tables: Mapping[str, Message] = {},
     model: bool = True,
+    *,
+    unshared: Mapping[str, Mapping[str, Array]] = {},
 ) -> list[Path]:
     """Write a run's files into ``folder`` atomically.
 
@@ -36,6 +39,7 @@ def fetch(
         local_params: locally stored models by party, used if the hub has no model for the run.
         tables: other locally stored results by party; see :func:`local_models.tables`.
         model: whether to download the model too.
+        unshared: the further tensors of ``local_params``; see :func:`local_models.read_unshared`.
 
     Raises:
         ConfigError: the folder exists and is not empty.
@@ -54,7 +58,7 @@ def fetch(
 
         names = [path.name for path in asyncio.run(download())]
         if not any(name.endswith(".safetensors") for name in names):
-            names += [path.name for path in local_models.write(local_params, staging)]
+            names += [path.name for path in local_models.write(local_params, staging, unshared=unshared)]
             if local_params and "status.json" in names:
                 record_lineage(staging)
         names += [path.name for path in local_models.write_results(tables, staging)]

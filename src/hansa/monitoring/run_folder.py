@@ -47,6 +47,7 @@ from hansa.core.learner import Learner
 from hansa.core.params import Params
 from hansa.core.platforms import fsync, replace_file
 from hansa.core.protocol import Verdict
+from hansa.core.tensor import Array
 from hansa.core.update import Credit
 from hansa.data import FederatedData
 from hansa.errors import ConfigError, MessageError, ResumeError
@@ -156,10 +157,16 @@ class RunFolder:
         """Write the feature schema, so that inference can apply the same preprocessing."""
         self._replace(prediction.FILE, prediction.serialize_schema(data))
 
-    def write_model(self, params: Params, learner: Learner | None = None, *, best: bool = False) -> None:
-        """Write the final or best model, including its non-federated tensors if ``learner`` is given."""
+    def write_model(
+        self, params: Params, learner: Learner | None = None, *, best: bool = False, unshared: Mapping[str, Array] = {}
+    ) -> None:
+        """Write the final or best model, with the non-federated tensors that ``learner`` or ``unshared`` supplies."""
         model_file.write(
-            self.path / (model_file.BEST if best else model_file.FILE), params, learner, lineage=self._lineage
+            self.path / (model_file.BEST if best else model_file.FILE),
+            params,
+            learner,
+            lineage=self._lineage,
+            unshared=unshared,
         )
 
     def write_checkpoint(

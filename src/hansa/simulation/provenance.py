@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from hashlib import sha256
 from pathlib import Path
@@ -14,7 +14,6 @@ import numpy as np
 from hansa.artifacts.ancestors import fingerprint_source, make_key, trace_file, trace_input, trace_run, trace_selection
 from hansa.core.examples import Examples, LocalData
 from hansa.data import FederatedData
-from hansa.data.lazy.parties import LocalParties
 from hansa.plan import Plan, plain
 from hansa.privacy.lineage import Ancestor, make_unknown, select_data_inputs
 from hansa.privacy.statement import Statement, statement
@@ -48,15 +47,21 @@ class Provenance:
 def fingerprint_data(plan: Plan, role_data: Iterable[FederatedData]) -> tuple[str, ...]:
     """Return fingerprints that two runs share if they read the same table, however it is partitioned and split."""
     sources = () if plan.data is None else fingerprint_source(plain(plan))
-    return (*sources, *(f"rows:{_hash_rows(data)}" for data in role_data))
+    return (*sources, *(f"rows:{digest}" for data in role_data for digest in _hash_data(data)))
+
+
+def _hash_data(data: FederatedData) -> Iterator[str]:
+    """Yield a digest for each form of the data, so that a run on its arrays matches one that read it lazily."""
+    is_lazy = isinstance(data.example, LocalData)
+    if not is_lazy:
+        yield _hash_rows(data)
+    if is_lazy or data.origin.identities:  # lazy rows are not read, so the descriptions of the sources identify them
+        yield sha256(json.dumps([*(data.origin.identities or data.names)]).encode()).hexdigest()[:16]
 
 
 def _hash_rows(data: FederatedData) -> str:
     """Hash evenly spaced rows of the underlying arrays, so that the cost does not grow with the data."""
     example = data.example
-    if isinstance(example, LocalData):  # its rows are not read, so the descriptions of its sources identify it
-        identities = data.identities if isinstance(data, LocalParties) else list(data.names)
-        return sha256(json.dumps(identities).encode()).hexdigest()[:16]
     x, y = example.base if example.labelled else (example.x, None)
     rows = Examples(x, y, np.linspace(0, len(x) - 1, min(len(x), _SAMPLED_ROWS), dtype=np.int64))
     # Standardized features change with the split, but the targets do not.

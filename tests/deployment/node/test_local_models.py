@@ -17,11 +17,12 @@ from hansa.artifacts import model_file
 from hansa.core.message import Message, encode
 from hansa.core.params import Params
 from hansa.core.tensor import Tensor
+from hansa.deployment.machine.settings import HubPolicy, HubSettings
 from hansa.deployment.node import local_models, owner_socket
 from hansa.deployment.wire.worker_messages import Body, Result
 from hansa.errors import ConfigError, MessageError, StoreError, Unreachable
 from hansa.vertical.inference.batch import Predictions
-from tests.deployment.federation import PLAN, TWO, Federation, drive, federation
+from tests.deployment.federation import ANYTHING, PLAN, TWO, Federation, drive, federation
 
 FEDAVG = PLAN.format(name="fedavg").replace("cohort = 4", "cohort = 2")
 
@@ -53,6 +54,45 @@ def test_only_server_node_holds_global_model(tmp_path: Path) -> None:
                     await fetch_models(fed, "node-1", run)
 
     drive(scenario())
+
+
+def make_model_with_unshared_tensors():
+    import torch
+    from torch import nn
+
+    model = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4), nn.Linear(4, 4), nn.Linear(4, 3))
+    model[2].weight = model[0].weight
+    model.register_buffer("mask", torch.tensor([True, False]))
+    return model
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("server", ["hub", "node-1"])
+def test_fetched_model_file_has_the_tensors_of_a_simulated_one(tmp_path: Path, server: str) -> None:
+    code, out = (f"{__name__}:make_model_with_unshared_tensors",), tmp_path / "out"
+    plan = f'[protocol]\nname = "fedavg"\nrounds = 1\ncohort = 2\n[learner]\nname = "torch"\nmodel = "{code[0]}"\n'
+
+    async def scenario() -> None:
+        hub = HubSettings(policy=HubPolicy(code=code))
+        async with federation(tmp_path, TWO, policy=replace(ANYTHING, code=code), hub=hub) as fed:
+            view = await fed.end(await fed.submit(plan, server=server))
+            assert view.status == "completed", view.cause
+            out.mkdir()
+            if server == "hub":
+                await fed.caller.fetch(view.run, out)
+                return
+            home = fed.folder / server
+            async with owner_socket.listening(home, fed.nodes[server], fed.nodes[server].log):
+                models = await asyncio.to_thread(local_models.models, home, view.run)
+                unshared = await asyncio.to_thread(local_models.read_unshared, home, view.run)
+            local_models.write(models, out, unshared=unshared)
+
+    drive(scenario())
+    path, simulated = out / "model.safetensors", tmp_path / "simulated.safetensors"
+    model_file.write(simulated, model_file.read(path), hs.learners.Torch(model=code[0]))
+    assert {"1.num_batches_tracked", "2.weight", "mask"} <= load_file(path).keys()
+    describe = lambda file: {name: (value.dtype, value.tolist()) for name, value in load_file(file).items()}  # noqa: E731
+    assert describe(path) == describe(simulated)
 
 
 def test_each_peer_holds_its_decentralized_model(tmp_path: Path) -> None:

@@ -288,3 +288,14 @@ def test_mistakes_are_rejected_before_the_run():
     with pytest.raises(ConfigError, match="no setting 'comand'"):
         hs.simulate(plan, hs.data.local(PARTIES), programs={"p": {"comand": ["x"]}})
     assert "determinism is up to that script" in explanation(plan).text()
+
+
+@pytest.mark.parametrize(("size", "text"), [(3, "12 bytes"), (500, "2.0 kB")])
+def test_explain_measures_the_initial_model_file(tmp_path, size, text):
+    save_file({"w": np.zeros(size, np.float32)}, tmp_path / "initial.safetensors")
+    (tmp_path / "plan.toml").write_text(
+        '[protocol]\nname = "fedavg"\nrounds = 1\ncohort = 1\n[learner]\nname = "script"\nprogram = "p"\n'
+        '[data]\nsource = "site:"\nsites.north = {}\n[inputs]\nmodel = "file:initial.safetensors"\n'
+    )
+    summary = explanation(hs.Plan.load(tmp_path / "plan.toml"))
+    assert summary.model_bytes == 4 * size and f"(at least {text} each)" in summary.text()

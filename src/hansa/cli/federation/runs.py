@@ -16,6 +16,7 @@ from hansa.errors import ConfigError, HansaError, Unreachable
 if TYPE_CHECKING:
     from hansa.core.message import Message
     from hansa.core.params import Params
+    from hansa.core.tensor import Array
     from hansa.deployment.wire.api import RunView
 
 DEFAULT_LIMIT = 20
@@ -184,12 +185,14 @@ def fetch(
     folder = numbered(out or Path("runs", f"{_to_folder_name(view.name)}-*"))
     local_params: Mapping[str, Params] = {}
     tables: Mapping[str, Message] = {}
+    unshared: Mapping[str, Mapping[str, Array]] = {}
     if credentials.identity.kind == "node":
         try:
             local_params, tables = local_models.models(home_dir, view.run), local_models.tables(home_dir, view.run)
+            unshared = local_models.read_unshared(home_dir, view.run)
         except Unreachable as error:
             hint(f"fetching from the hub only: {error}")
-    written = fetching.fetch(credentials, view.run, folder, local_params, tables)
+    written = fetching.fetch(credentials, view.run, folder, local_params, tables, unshared=unshared)
     if credentials.identity.kind == "node":
         written += _write_personalized(home_dir, view.run, folder)
     if json:

@@ -7,7 +7,7 @@ plan can train on lazy data takes their lazy form instead, and so reads none.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import fields
+from dataclasses import fields, replace
 from functools import cache, cached_property, partial
 from typing import Any, Final, final
 
@@ -102,7 +102,9 @@ class DeferredParties(FederatedData):
     @cached_property
     def arrays(self) -> FederatedData:
         """The data as arrays."""
-        return self._read()
+        data = self._read()
+        data.origin = replace(data.origin, identities=self.lazy.origin.identities)
+        return data
 
     def as_arrays(self) -> FederatedData:
         return self.arrays

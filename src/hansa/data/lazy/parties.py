@@ -148,8 +148,8 @@ class LocalParties(FederatedData):
             raise DataError("federated data needs at least one party")
         self._parties = tuple(parties.values())
         self.names, self.classes, self.features = tuple(parties), self._parties[0].classes, ()
-        self.origin = Origin(inferred_classes=self._parties[0].inferred_classes)
-        self.identities = sorted({data.identity for data in self._parties})
+        identities = sorted({data.identity for data in self._parties})
+        self.origin = Origin(inferred_classes=self._parties[0].inferred_classes, identities=identities)
         self.split_apart = split_apart
         self._central = LocalData.empty() if central is None else central
 

@@ -80,9 +80,9 @@ def write_run(
         )
         previous_time = event.time
     if params is not None:
-        files.write_model(params)
+        files.write_model(params, unshared=result.get_unshared())
     if result.best is not None:
-        files.write_model(result.best, best=True)
+        files.write_model(result.best, best=True, unshared=result.get_unshared(best=True))
     end_time = record.ended or previous_time
     if record.status in _STATUS:
         files.end(

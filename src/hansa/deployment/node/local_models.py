@@ -19,7 +19,7 @@ from hansa.core.message import Message, decode
 from hansa.core.params import Params
 from hansa.core.party import public_rng
 from hansa.core.protocol import Role
-from hansa.core.tensor import Tensor
+from hansa.core.tensor import Array, Tensor
 from hansa.deployment.node import owner_socket
 from hansa.deployment.process.spool import Spool
 from hansa.deployment.wire.bodies import read
@@ -48,6 +48,12 @@ def models(home: Path, run: str) -> dict[str, Params]:
         if result.best is not None:
             by_party[f"{party}{_BEST}"] = result.best
     return by_party
+
+
+def read_unshared(home: Path, run: str) -> dict[str, dict[str, Array]]:
+    """Return the further tensors of each model's file; the keys, arguments and errors are those of :func:`models`."""
+    results = _results(home, _query_node(home, run))
+    return {party + _BEST * best: result.get_unshared(best) for party, result in results for best in (False, True)}
 
 
 def tables(home: Path, run: str) -> dict[str, Message]:
@@ -157,7 +163,9 @@ class _GlobalModel(msgspec.Struct, frozen=True):
     slots: dict[str, Tensor] = {}
 
 
-def write(by_party: Mapping[str, Params], folder: Path) -> list[Path]:
+def write(
+    by_party: Mapping[str, Params], folder: Path, *, unshared: Mapping[str, Mapping[str, Array]] = {}
+) -> list[Path]:
     """Write models into a folder: a single one as ``model.safetensors``, several under their parties' names.
 
     The best round's model is written next to them, as ``best.safetensors`` or with ``.best`` after the party's name.
@@ -166,6 +174,6 @@ def write(by_party: Mapping[str, Params], folder: Path) -> list[Path]:
     single = sum(not name.endswith(_BEST) for name in by_party) == 1
     for name, params in by_party.items():
         path = folder / f"{('best' if name.endswith(_BEST) else 'model') if single else name}.safetensors"
-        model_file.write(path, params)
+        model_file.write(path, params, unshared=unshared.get(name, {}))
         written.append(path)
     return written

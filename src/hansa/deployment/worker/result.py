@@ -1,11 +1,18 @@
-"""A party's final models, reduced to fit the machine's message limit."""
+"""A party's final models, with the further tensors of their files, reduced to fit the machine's message limit."""
 
 from __future__ import annotations
 
+from msgspec import UNSET, UnsetType
+from msgspec.structs import replace
+
+from hansa.artifacts.model_file import collect_unshared
+from hansa.core.learner import Learner
 from hansa.core.message import Message, wire_size
 from hansa.core.params import Params
 from hansa.core.party import HasParams
+from hansa.core.tensor import Tensor
 from hansa.deployment.wire.worker_messages import Result
+from hansa.errors import ConfigError, MalformedMessage
 
 
 def fit_result(final: Params, best: Params | None, state: Message | None, max_bytes: int) -> Result:
@@ -23,3 +30,17 @@ def fit_result(final: Params, best: Params | None, state: Message | None, max_by
         Params(final.flat[: layout.size], layout),
         best=None if best is None else Params(best.flat[: layout.size], layout),
     )
+
+
+def add_unshared(result: Result, learner: Learner | None, max_bytes: int) -> Result:
+    """Return the result with the tensors that a simulation's model files also hold, unless it would exceed ``max_bytes``."""
+
+    def collect(params: Params | None) -> dict[str, Tensor] | UnsetType:
+        tensors = {} if params is None else collect_unshared(params, learner)
+        return {name: Tensor(tensor) for name, tensor in tensors.items()} or UNSET
+
+    try:
+        extended = replace(result, unshared=collect(result.params), best_unshared=collect(result.best))
+        return result if wire_size(extended) > max_bytes > 0 else extended
+    except (ConfigError, MalformedMessage):  # the trained tensors must not be lost with the optional ones
+        return result
