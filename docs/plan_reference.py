@@ -29,7 +29,7 @@ GROUPS = {
 INTRODUCTION = """\
 # Plan file
 
-A plan is a TOML file, or the equal Python value. A table selects a component by `name`, and its other keys are that component's settings.
+A plan is a TOML file, or the equal Python value. A table selects a component by `name`, and its other keys are that component's settings. None is `{ none = true }`.
 
 | Key | Content | In the digest |
 |---|---|---|
