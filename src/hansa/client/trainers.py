@@ -156,6 +156,9 @@ class _HuggingFaceAdapter(_Adapter):
         def train_once() -> tuple[Any, int, float]:
             if self._owns_optimizer:
                 trainer.optimizer = None
+            if trainer.args.world_size > 1 and trainer.model_wrapped is trainer.model:
+                # An earlier evaluation marks the model as prepared, and accelerate would then not wrap it in DDP.
+                vars(trainer.model).pop("_is_accelerate_prepared", None)
             output = self._train(*args, **kwargs)
             self.progress["epochs"] += math.ceil(trainer.state.epoch or 0)
             batch_size = trainer.args.train_batch_size * trainer.args.gradient_accumulation_steps
@@ -186,11 +189,11 @@ class _HuggingFaceAdapter(_Adapter):
         self.save([self.trainer.optimizer, self.trainer.lr_scheduler])
 
     def _summarize(self, metrics: Mapping[str, Any]) -> tuple[int, dict[str, float]]:
-        timings = ("epoch", "runtime", "_per_second", "preparation_time")
+        ignored = ("epoch", "runtime", "_per_second", "preparation_time", "num_tokens", "num_input_tokens_seen")
         scores = {
             name.removeprefix("eval_"): value
             for name, value in metrics.items()
-            if isinstance(value, (int, float)) and not name.endswith(timings)
+            if isinstance(value, (int, float)) and not name.endswith(ignored)
         }
         return _count(self.trainer.eval_dataset) or 1, scores
 

@@ -64,7 +64,7 @@ def train(federated):
     rows = [{"x": a, "labels": b} for a, b in zip(x, y)]
     arguments = TrainingArguments(
         "out", num_train_epochs=1 if federated else 3, learning_rate=0.1, per_device_train_batch_size=4,
-        save_strategy="no", report_to=[], use_cpu=True,
+        save_strategy="no", report_to=[], use_cpu=True, ddp_backend="gloo",
     )
     trainer = Trainer(model, arguments, train_dataset=rows, eval_dataset=rows)
     if federated:
@@ -128,8 +128,9 @@ def test_loop_under_torchrun(tmp_path):
 
 
 @pytest.mark.skipif(not find_spec("transformers"), reason="needs transformers")
-def test_patched_hugging_face_trainer(tmp_path):
-    compare(tmp_path, HUGGING_FACE)
+def test_patched_hugging_face_trainer_under_torchrun(tmp_path):
+    """The global model is evaluated before round 1, after which gradients must still be all-reduced."""
+    compare(tmp_path, HUGGING_FACE, TORCHRUN)
 
 
 @pytest.mark.skipif(not find_spec("lightning"), reason="needs lightning")
