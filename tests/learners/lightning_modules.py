@@ -79,6 +79,8 @@ def loader(split, rows=22, seeded=False):
 
 
 class Data(lightning.LightningDataModule):
+    classes = 3
+
     def __init__(self, rows=22):
         super().__init__()
         self.rows = rows
@@ -193,6 +195,46 @@ class Teacher(Cycle):
 
     def on_load_checkpoint(self, checkpoint):
         self.updates, self.activation = checkpoint["updates"], checkpoint["activation"]
+
+
+class LateHead(Cycle):
+    """Replaces a layer whenever ``setup`` is called."""
+
+    def setup(self, stage):
+        self.net[3] = nn.Linear(4, 3)
+
+
+class LateBlock(Cycle):
+    """Wraps its layers in ``setup``, which must therefore run once."""
+
+    def setup(self, stage):
+        if stage == "fit":
+            self.net = nn.Sequential(self.net, nn.Linear(3, 3))
+
+
+class SizedByData(Cycle):
+    """Takes a size from its ``DataModule``, and then reads what only a party has."""
+
+    def setup(self, stage):
+        self.net[3] = nn.Linear(4, self.trainer.datamodule.classes)
+        self.batches = len(self.trainer.datamodule.train_dataloader())
+
+
+class Reconfigured(Cycle):
+    """Replaces one layer and initializes another whenever ``configure_model`` is called."""
+
+    def configure_model(self):
+        self.net[3] = nn.Linear(4, 3)
+        self.net[0].weight.data.normal_()
+
+
+class SizedByExamples(Cycle):
+    def __init__(self):
+        super().__init__()
+        del self.net
+
+    def setup(self, stage):
+        self.net = nn.Linear(self.trainer.datamodule.train_dataloader().dataset[0][0].numel(), 3)
 
 
 class Shrink(lightning.Callback):

@@ -76,7 +76,9 @@ def assert_same_weights(params, module, atol=1e-5):
     ("name", "settings", "source"),
     [("Cycle", {"accumulate_grad_batches": 4, "gradient_clip_val": 0.1}, "datamodule"), ("OldPackage", {}, "loader"),
      ("EverySecondEpoch", {"callbacks": "Shrink"}, "seeded loader"), ("Plateau", {}, "validated loader"),
-     ("QuasiNewton", {}, "loader"), ("Manual", {}, "datamodule"), ("Teacher", {}, "loader")],
+     ("QuasiNewton", {}, "loader"), ("Manual", {}, "datamodule"), ("Teacher", {}, "loader"),
+     ("LateHead", {}, "datamodule"), ("LateBlock", {}, "datamodule"), ("SizedByData", {}, "datamodule"),
+     ("Reconfigured", {}, "datamodule")],
 )  # fmt: skip
 def test_one_party_equals_lightning(name, settings, source, tmp_path, monkeypatch, capfd):
     from tests.learners import lightning_modules as modules
@@ -171,6 +173,11 @@ def test_protocol_trains_lightning_module(protocol, settings) -> None:
     )
     run = hs.simulate(plan, parties).raise_if_failed()
     assert any(name.endswith("val_accuracy") for name in run.metrics) and type(run.model()).__name__ == "Classifier"
+
+
+def test_layer_sized_by_a_party_s_examples_is_rejected() -> None:
+    with pytest.raises(ConfigError, match="pass their sizes to the constructor"):
+        Lightning(model=f"{MODULES}:SizedByExamples", data=f"{MODULES}:Data").init(KEY, LocalData.empty())
 
 
 def test_plain_module_is_rejected() -> None:

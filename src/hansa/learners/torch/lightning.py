@@ -39,6 +39,7 @@ from hansa.learners.torch.model.module import CachedModule, get_frozen_seed
 from hansa.learners.torch.model.roles import list_module_tensors
 from hansa.learners.torch.trainers.continuation import Continuation
 from hansa.learners.torch.trainers.lightning_callbacks import EvaluationCallback, RoundCallback
+from hansa.learners.torch.trainers.lightning_layers import REMEDY, WithLateLayers, preserve_weights
 from hansa.learners.torch.trainers.lightning_setup import (
     check_settings,
     embedded,
@@ -79,7 +80,8 @@ class Lightning:
 
     Args:
         model: a module class or zero-argument factory, its import path ``"package.module:Name"``, or an instance whose
-            weights initialize training. It creates its layers in ``__init__`` or ``configure_model``.
+            weights initialize training. It creates its layers in ``__init__``, ``setup`` or ``configure_model``. The
+            server calls all three, so they must create the layers before they read any data.
         batch_size: examples per step, for arrays and for a ``Dataset``.
         epochs: local epochs.
         data: a ``LightningDataModule`` class or factory, or its import path; it is called with the party's options.
@@ -116,7 +118,9 @@ class Lightning:
             raise ConfigError("Lightning.trainer must be a dict of Trainer arguments, or a function that returns one")
         check_roles("Lightning.roles", self.roles)
         object.__setattr__(
-            self, "plain", Torch(model=with_roles(_Configured(self.model), self.roles), batch_size=self.batch_size)
+            self,
+            "plain",
+            Torch(model=with_roles(WithLateLayers(self.model, self.data), self.roles), batch_size=self.batch_size),
         )
 
     @property
@@ -139,6 +143,8 @@ class Lightning:
         for name in ("training_step", "configure_optimizers"):
             if not callable(getattr(module, name, None)):
                 raise ConfigError(f"Lightning.model {name_of(module)} has no {name}; for a plain module use Torch")
+        if not [*module.parameters()]:
+            raise ConfigError(f"Lightning.model {name_of(module)} has no parameters to train; {REMEDY}")
         if self._runs_without_trainer(module):
             duck_typed.configure_optimizer(module)
         return read_params(module, seed)
@@ -189,6 +195,7 @@ class Lightning:
             )
         package, checksums = find_package(module), checksum_unexchanged(module, exchanged)
         _load_local_tensors(module, continuation, exchanged)
+        preserve_weights(module, exchanged)
         if not module.training:  # submodules that the constructor put in evaluation mode stay there, as in Lightning
             module.train()
         with torch.enable_grad(), forked(device, user_code=True) as set_seed, embedded():
@@ -231,6 +238,7 @@ class Lightning:
             return duck_typed.evaluate(module, data, batch_size=self.batch_size, device=device)
         package, continuation = find_package(module), Continuation(data, LocalWork())
         _load_local_tensors(module, continuation, frozenset(params.layout.names))
+        preserve_weights(module, frozenset(params.layout.names))
         device, settings = resolve_device("Lightning", self.device, required=False), self._get_settings()
         is_overridden = package.utilities.model_helpers.is_overridden
 
@@ -342,19 +350,6 @@ class Lightning:
                 package, module, validation_data, "batches", self.batch_size, None
             )["batches"]
         return sources
-
-
-@final
-@dataclass(frozen=True)
-class _Configured:
-    """A factory that also calls ``configure_model``, in which a module may create its layers."""
-
-    model: ModelSpec
-
-    def __call__(self) -> nn.Module:
-        module = build(self.model, None, torch.initial_seed())
-        getattr(module, "configure_model", lambda: None)()
-        return module
 
 
 def _load_local_tensors(module: nn.Module, continuation: Continuation, exchanged: frozenset[str]) -> None:

@@ -40,17 +40,20 @@ def with_roles(model: ModelSpec, roles: Mapping[str, TensorRole]) -> ModelSpec:
     return _WithRoles(model, tuple(sorted(roles.items()))) if roles and not isinstance(model, LoRA) else model
 
 
-def build(model: ModelSpec, x_shape: tuple[int, ...] | None, seed: int) -> nn.Module:
+def build(
+    model: ModelSpec, x_shape: tuple[int, ...] | None, seed: int, *, finish: Callable[[Any], None] | None = None
+) -> nn.Module:
     """Return a fresh module from ``model``, with random values from ``seed``; the global generator stays unchanged.
 
     An instance is copied with its values, so a pretrained model starts at them. Lazy parameters get the shapes that
-    examples of ``x_shape`` need; without one they wait for their values.
+    examples of ``x_shape`` need; without one they wait for their values. ``finish`` completes the new module in place,
+    and continues the same random stream.
 
     Raises:
         ConfigError: ``model`` does not make a module.
     """
     if isinstance(model, _WithRoles):
-        return apply_roles(build(model.model, x_shape, seed), dict(model.roles))
+        return apply_roles(build(model.model, x_shape, seed, finish=finish), dict(model.roles))
     with forked(torch.device("cpu"), user_code=True) as set_seed:
         set_seed(seed)
         if isinstance(model, nn.Module):
@@ -63,6 +66,8 @@ def build(model: ModelSpec, x_shape: tuple[int, ...] | None, seed: int) -> nn.Mo
                 raise ConfigError(f"Torch.model {model!r} must be callable with no arguments ({error})") from error
         if not isinstance(module, nn.Module):
             raise ConfigError(f"Torch.model {model!r} must return a torch.nn.Module, not {type(module).__name__}")
+        if finish is not None:
+            finish(module)
         _reject_keras(module)
         disable_cpu_repacking(module)
         _check_hooks(module)
