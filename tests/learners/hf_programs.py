@@ -83,18 +83,25 @@ def make_trainer(model, folder, rows=10, own_optimizer=False, **settings):
     )
 
 
-def make_sft_trainer(model, folder, rows=10, **settings):
+def make_peft_config(lora):
+    return None if lora is None else peft.LoraConfig(task_type="CAUSAL_LM", **{"r": 2, "lora_dropout": 0.1} | lora)
+
+
+def make_sft_trainer(model, folder, rows=10, lora=None, **settings):
     data = datasets.Dataset.from_dict({"text": make_texts(rows)})
-    arguments = make_arguments(trl.SFTConfig, folder, **settings)
-    return trl.SFTTrainer(model, arguments, train_dataset=data, eval_dataset=data, processing_class=make_tokenizer())
+    return trl.SFTTrainer(
+        model, make_arguments(trl.SFTConfig, folder, **settings), train_dataset=data, eval_dataset=data,
+        processing_class=make_tokenizer(), peft_config=make_peft_config(lora),
+    )  # fmt: skip
 
 
-def make_dpo_trainer(model, folder, rows=10, **settings):
+def make_dpo_trainer(model, folder, rows=10, lora=None, **settings):
     columns = {name: make_texts(rows, seed) for seed, name in enumerate(("prompt", "chosen", "rejected"))}
-    data, arguments = datasets.Dataset.from_dict(columns), make_arguments(trl.DPOConfig, folder, **settings)
+    data = datasets.Dataset.from_dict(columns)
     return trl.DPOTrainer(
-        model, args=arguments, train_dataset=data, eval_dataset=data, processing_class=make_tokenizer()
-    )
+        model, args=make_arguments(trl.DPOConfig, folder, **settings), train_dataset=data, eval_dataset=data,
+        processing_class=make_tokenizer(), peft_config=make_peft_config(lora),
+    )  # fmt: skip
 
 
 def make_seq2seq_trainer(model, folder, rows=10, **settings):
@@ -116,5 +123,6 @@ def make_seq2seq_trainer(model, folder, rows=10, **settings):
     )
 
 
-def make_wrapping_trainer(model, folder):
+def make_resizing_trainer(model, folder):
+    model.resize_token_embeddings(32, mean_resizing=False)
     return make_trainer(add_adapters(model), folder)

@@ -211,3 +211,28 @@ def test_lightning_trains_on_a_device_that_only_the_parties_need(kind, monkeypat
     assert fake.operations
     assert fake.seeds
     np.testing.assert_allclose(actual.params.flat, expected.params.flat, atol=1e-6)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", KINDS)
+def test_hugging_face_trains_on_the_device_that_its_trainer_selects(kind, monkeypatch, tmp_path):
+    pytest.importorskip("trl")
+    from tests.learners import hf_programs
+
+    def run():
+        learner = hs.learners.HuggingFace(model=hf_programs.make_lora, trainer=hf_programs.make_trainer)
+        options = {"folder": tmp_path, "rows": 4, "optim": "adamw_torch", "dataloader_pin_memory": False}
+        plan = hs.Plan(hs.FedProx(rounds=2, cohort=2, mu=0.1), learner)
+        return hs.simulate(
+            plan, hs.data.local(dict.fromkeys("ab", options)), workers=1, progress=False
+        ).raise_if_failed()
+
+    expected = run()
+    device = property(lambda arguments: arguments._setup_devices and torch.device(kind))
+    monkeypatch.setattr(hf_programs.transformers.TrainingArguments, "device", device)
+    monkeypatch.setattr(sys.modules["accelerate"].Accelerator, "device", torch.device(kind))
+    with fake_accelerator(kind) as fake:
+        actual = run()
+    assert fake.operations
+    np.testing.assert_allclose(actual.params.flat, expected.params.flat, atol=1e-6)
+    assert actual.metrics["party_loss"] == pytest.approx(expected.metrics["party_loss"], abs=1e-5)

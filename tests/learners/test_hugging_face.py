@@ -35,6 +35,8 @@ def make_party(folder, name="a", **options):
     ("model", "trainer", "options"),
     [("llama", "trainer", {}), ("bfloat16_lora", "trainer", {"max_steps": 2}), ("lora", "trainer", {"own_optimizer": True}),
      ("lora", "sft_trainer", {"num_train_epochs": 2}), ("lora", "dpo_trainer", {}), ("t5", "seq2seq_trainer", {}),
+     ("llama", "sft_trainer", {"lora": {"target_modules": "all-linear", "modules_to_save": ["norm"]}}),
+     ("llama", "dpo_trainer", {"lora": {}}), ("llama", "sft_trainer", {"lora": {"init_lora_weights": "olora"}}),
      ("lora", "trainer", {"lr_scheduler_type": "reduce_lr_on_plateau", "eval_strategy": "epoch", "warmup_steps": 0,
                           "lr_scheduler_kwargs": {"patience": 0, "threshold": 0.9}})],
 )  # fmt: skip
@@ -52,6 +54,10 @@ def test_one_party_equals_the_trainer(programs, tmp_path, model, trainer, option
     metrics = plain.evaluate()
     for name in {"loss", "top_logit", "length", "rewards/margins"} & {name.removeprefix("eval_") for name in metrics}:
         assert run.metrics[f"party_{name}"] == pytest.approx(metrics[f"eval_{name}"], abs=1e-4)
+    restored = run.model().state_dict()
+    for name, value in plain.model.named_parameters():
+        if ".ref." not in name:  # DPO's reference adapter
+            np.testing.assert_allclose(restored[name].float(), value.detach().float(), atol=1e-5, err_msg=name)
     assert not any("runtime" in name or "per_second" in name for name in run.metrics)
 
 
@@ -107,6 +113,109 @@ def test_server_starts_from_a_file_without_the_model_code(programs, tmp_path):
         other_base.fit(start, make_party(tmp_path), LocalWork(1), KEY)
 
 
+def test_parties_whose_trainer_adds_the_adapters_share_and_verify_the_base(programs, tmp_path):
+    from hansa.learners.torch.hugging_face import _CACHE
+
+    programs.make_llama().save_pretrained(tmp_path / "base")
+    learner = hs.learners.HuggingFace(
+        model=lambda: programs.transformers.AutoModelForCausalLM.from_pretrained(tmp_path / "base"),
+        trainer=programs.make_sft_trainer,
+    )
+    a, b = (make_party(tmp_path, name, lora={}) for name in "ab")
+    start = learner.init_at_party(KEY, a)
+    assert start.layout.omits_base and str(tmp_path).encode() not in start.layout.frozen
+    first, second = (learner.fit(start, party, LocalWork(1), KEY).delta.array for party in (a, b))
+    assert first.any() and np.array_equal(first, second)
+    assert len({party.model.get_input_embeddings().weight.data_ptr() for party in _CACHE.trainers.values()}) == 1
+    with pytest.raises(ConfigError, match="another peft_config"):
+        learner.fit(start, make_party(tmp_path, lora={"lora_alpha": 64}), LocalWork(1), KEY)
+    with pytest.raises(ConfigError, match="frozen parameter mismatch"):
+        replace(learner, model=lambda: programs.make_llama(seed=1)).fit(start, a, LocalWork(1), KEY)
+
+
+@pytest.mark.parametrize(("model", "options"), [("make_lora", {}), ("make_llama", {"lora": {}})])
+def test_roles_freeze_tensors_and_keep_them_local(programs, tmp_path, model, options):
+    roles = {"*.lora_A.*": "frozen", "*.q_proj.lora_B.*": "local"}
+    learner = hs.learners.HuggingFace(model=getattr(programs, model), trainer=programs.make_sft_trainer, roles=roles)
+    plan = hs.Plan(hs.FedAvg(rounds=2, cohort=2), learner)
+    data = hs.data.local({name: {"folder": tmp_path, "rows": 4, **options} for name in "ab"})
+    run = hs.simulate(plan, data, workers=1, progress=False).raise_if_failed()
+    local, shared = run.params.layout.names
+    assert not run.params[local].any() and run.params[shared].any()
+    listed = {spec.name: spec.role for spec in plan.list_tensors(run.params)}
+    assert (listed.pop(local), listed.pop(shared)) == ("local", "trainable")
+    assert {*listed.values()} == {"frozen", "constant"}
+
+
+@pytest.mark.parametrize("kind", ["HuggingFace", "Lightning", "TorchLoop"])
+def test_result_holds_only_adapters_and_exports_for_peft_and_transformers(programs, tmp_path, kind):
+    torch, load_base = programs.torch, programs.transformers.AutoModelForCausalLM.from_pretrained
+    tokens = torch.arange(3, 15).reshape(2, 6)
+
+    def train(model, batches):
+        optimizer = torch.optim.SGD(model.parameters(), 0.5)
+        for batch in batches:
+            model(input_ids=batch, labels=batch).loss.backward()
+            optimizer.step()
+
+    def make_learner(seed):
+        programs.make_llama(seed).save_pretrained(base := tmp_path / f"base{seed}")
+        if kind == "HuggingFace":
+            return hs.learners.HuggingFace(model=lambda: load_base(base), trainer=programs.make_sft_trainer)
+        if kind == "TorchLoop":
+            return hs.learners.TorchLoop(
+                model=lambda: programs.add_adapters(load_base(base)), train=train, test=lambda *_: {"loss": 0.0}
+            )
+
+        class Module(pytest.importorskip("lightning").LightningModule):
+            def setup(self, stage):
+                self.model = programs.add_adapters(load_base(base)).train()
+
+            def training_step(self, batch):
+                return self.model(input_ids=batch, labels=batch).loss
+
+            def configure_optimizers(self):
+                return torch.optim.SGD(self.parameters(), 0.5)
+
+        return hs.learners.Lightning(model=Module)
+
+    if kind == "HuggingFace":
+        data = hs.data.local({"a": {"folder": tmp_path, "lora": {}}})
+    else:
+        data = hs.data.local({"a": {}}, loader=lambda split: torch.utils.data.DataLoader(tokens))
+    run = hs.simulate(hs.Plan(hs.FedAvg(rounds=1, cohort=1), make_learner(0)), data, progress=False).raise_if_failed()
+    assert run.params.layout.omits_base and all(
+        "lora_" in name and run.params[name].any() for name in run.params.layout.names
+    )
+    expected = (run.model().model if kind == "Lightning" else run.model())(input_ids=tokens).logits
+    for merge, load in ((False, programs.peft.AutoPeftModelForCausalLM.from_pretrained), (True, load_base)):
+        run.save_pretrained(tmp_path / f"export{merge}", merge=merge)
+        torch.testing.assert_close(
+            load(tmp_path / f"export{merge}")(input_ids=tokens).logits, expected, atol=1e-4, rtol=0
+        )
+    with pytest.raises(ConfigError, match="frozen parameter mismatch"):
+        make_learner(1).fit(run.params, data.shard(0).train, LocalWork(1), KEY)
+
+
+@pytest.mark.parametrize(("setting", "build_model"), [("server_builds = false", False), ("", True)])
+def test_submission_builds_the_initial_model(programs, tmp_path, setting, build_model):
+    from hansa.cli.federation.submit import load_submission
+
+    (tmp_path / "plan.toml").write_text(f"""
+        protocol = {{ name = "fedavg", rounds = 1, cohort = 1 }}
+        data = {{ source = "site:", sites.a = {{ folder = '{tmp_path}', lora = {{ r = 3 }} }} }}
+        [learner]
+        name = "hugging_face"
+        model = "{programs.__name__}:make_llama"
+        trainer = "{programs.__name__}:make_sft_trainer"
+        {setting}
+    """)
+    text, _, _, files = load_submission(tmp_path / "plan.toml", [], scratch=tmp_path, build_model=build_model)
+    (file,) = files.values()
+    layout = model_file.load_initial_model(file).params.layout
+    assert "sha256:" in text and layout.omits_base and {*layout.shapes} == {(3, 16), (16, 3)}
+
+
 def test_instruction_tuning_example_learns_behind_a_secure_sum(programs, tmp_path):
     """Run ``instruction_tuning.py`` with a tiny random model and made-up films, so that nothing is downloaded."""
     from examples import instruction_tuning as example
@@ -121,10 +230,12 @@ def test_instruction_tuning_example_learns_behind_a_secure_sum(programs, tmp_pat
 
 
 def test_misuse_is_rejected_with_a_remedy(programs, tmp_path):
-    learner = hs.learners.HuggingFace(model=programs.make_llama, trainer=programs.make_wrapping_trainer)
+    learner = hs.learners.HuggingFace(model=programs.make_llama, trainer=programs.make_resizing_trainer)
     start = learner.init(KEY, LocalData.empty())
-    with pytest.raises(ConfigError, match="get_peft_model in the model factory"):
+    with pytest.raises(ConfigError, match="get_peft_model"):
         learner.fit(start, make_party(tmp_path), LocalWork(1), KEY)
+    with pytest.raises(ConfigError, match="beyond adding adapters"):
+        learner.init_at_party(KEY, make_party(tmp_path))
     with pytest.raises(ConfigError, match=r"options \['folder', 'typo'\]"):
         learner.fit(start, make_party(tmp_path, typo=1), LocalWork(1), KEY)
     with pytest.raises(ConfigError, match=r"hs\.data\.local"):

@@ -12,6 +12,7 @@ from hansa.core.examples import Examples
 from hansa.core.learner import Learner, SupportsNativeModel, SupportsUnsharedTensors
 from hansa.core.message import Message
 from hansa.core.params import Layout, Params, mark_base_omitted
+from hansa.core.rng import Key
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError
 
@@ -19,6 +20,10 @@ SCHEME: Final = "sha256:"
 """The prefix of a plan input that names a model file by its hex SHA-256."""
 LAYOUT_KEY: Final = "hansa.layout"
 """The key of the serialized layout in a model file's metadata."""
+ADDED_LAYERS: Final = (
+    "the trainer adds adapters, which the initial model lacks. Return get_peft_model(model, peft_config) from the model"
+    " factory instead; or give the plan a [data] table of sample data, and use 'hansa submit --build-model'"
+)
 _PEFT_PREFIX: Final = "base_model.model."
 
 
@@ -53,8 +58,26 @@ class SupportsGivenLayout(Protocol):
         ...
 
     def request_initial_model(self, data: Examples) -> Params:
-        """Return the model that the party with this data would start from; only a simulation can ask for it."""
+        """Return the model that the party with this data would start from; a server cannot ask for it."""
         ...
+
+
+@runtime_checkable
+class SupportsAddedLayers(Protocol):
+    """A learner whose parties may add layers to the model of ``init``, which only a machine with data can find."""
+
+    def init_at_party(self, rng: Key, data: Examples) -> Params | None:
+        """Return the initial model if the party with this data adds layers; None if ``init`` suffices."""
+        ...
+
+    def has_added_layers(self, params: Params) -> bool:
+        """Return whether the parameters come from :meth:`init_at_party`."""
+        ...
+
+
+def has_added_layers(learner: object, params: Params) -> bool:
+    """Return whether the parameters include layers that the learner's parties add."""
+    return isinstance(learner, SupportsAddedLayers) and learner.has_added_layers(params)
 
 
 def load_into_layout(learner: Learner, fresh: Params, given: Params) -> Params:

@@ -18,6 +18,7 @@ from hansa.core.initial_model import (
     InitialModel,
     SupportsGivenLayout,
     adopt_frozen,
+    has_added_layers,
     load_into_layout,
     load_trained_tensors,
     require_finite,
@@ -202,9 +203,10 @@ def get_initial_model(me: Party, learner: Learner, rng: Key, example: Examples) 
         ConfigError: the earlier model's layout differs from the learner's, or none of its layers match, or the model
             exceeds this party's message limit.
     """
-    earlier = None if isinstance(learner, SupportsGivenLayout) or "layers" in me.inputs else me.inputs.get("model")
+    earlier = None if "layers" in me.inputs else me.inputs.get("model")
     if isinstance(earlier, HasParams) and earlier.params.layout.omits_base:
-        model = require_finite(earlier.params)  # init would build the base; the parties verify the layout instead
+        # init would build the base; the parties verify the layout instead
+        model = (learner.adopt if isinstance(learner, SupportsGivenLayout) else require_finite)(earlier.params)
     else:
         model = begun(me.name, me.inputs, learner, learner.init(rng, example))
     require_fits(me, model)
@@ -234,9 +236,11 @@ def begun(party: str, inputs: Mapping[str, Message], learner: Learner, fresh: Pa
             raise ConfigError(
                 "the plan has no initial model. Run the script once with HANSA_SAVE_MODEL=initial.safetensors and set"
                 ' [inputs] model = "file:initial.safetensors", or set initial in [learner]. For a Flower'
-                " app, 'hansa import flower' writes the file"
+                " app, 'hansa import flower' writes the file, and for HuggingFace, 'hansa model init'"
             )
         return learner.adopt(earlier.params)
+    if isinstance(earlier, HasParams) and has_added_layers(learner, earlier.params):
+        return require_finite(earlier.params)  # the fresh model may lack them; the parties verify the layout instead
     if earlier is None:
         return fresh if "layers" not in inputs else _copy_layers(party, inputs["layers"], learner, fresh)
     if "layers" in inputs:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -44,6 +45,9 @@ def submit(
     overrides: Overrides = None,
     home: Home = None,
     json: Json = False,
+    build_model: Annotated[
+        bool, typer.Option("--build-model", help="Build the initial model here, so that the hub loads no frozen base.")
+    ] = False,
 ) -> None:
     """Submit a plan to the federation.
 
@@ -53,7 +57,10 @@ def submit(
     from hansa.deployment import client
     from hansa.deployment.wire import api
 
-    text, name, deployment, files = load_submission(file, overrides or [])
+    scratch = TemporaryDirectory(prefix="hansa-")  # its finalizer removes it if submission fails
+    text, name, deployment, files = load_submission(
+        file, overrides or [], scratch=Path(scratch.name), build_model=build_model
+    )
     credentials = client.credentials_at(home_dir)
     invited = None if parties is None else tuple(party.strip() for party in parties.split(",") if party.strip())
     options: dict[str, Any] = {
@@ -76,6 +83,7 @@ def submit(
         roles,
     )
     run = client.submit(credentials, request, files)
+    scratch.cleanup()
     if watch:
         from hansa.cli.federation.watch import follow
 
@@ -89,10 +97,13 @@ def submit(
         hint(f"watch it: hansa watch {run[:6]}{same_home(home)}")
 
 
-def load_submission(file: Path, overrides: Sequence[str]) -> tuple[str, str, Deployment, dict[str, Path]]:
+def load_submission(
+    file: Path, overrides: Sequence[str], *, scratch: Path | None = None, build_model: bool = False
+) -> tuple[str, str, Deployment, dict[str, Path]]:
     """Return a plan's text, its name, its placement and its initial model files.
 
-    The plan is also parsed locally, so that errors have line numbers.
+    The plan is also parsed locally, so that errors have line numbers. With ``build_model``, or if the learner sets
+    ``server_builds = false``, an initial model that the plan lacks is built here and written to ``scratch``.
     """
     from hansa.deployment.placement import Deployment
 
@@ -102,19 +113,27 @@ def load_submission(file: Path, overrides: Sequence[str]) -> tuple[str, str, Dep
         raise ConfigError(f"{source}: [{key}] {message}")
 
     deployment: Deployment = schema.read(Deployment, table.get("deployment", {}), "deployment", reject)
+    plan = None
     try:
-        planning.parse(text, {}, source, file.parent)
+        plan, _ = planning.parse(text, {}, source, file.parent)
     except PlanError:
         try:
             require(source, plan_needs({key: table[key] for key in table.keys() - {"data", "simulation"}}))
         except MissingExtra as error:
+            if build_model:
+                raise
             # This machine may lack a part of the plan that the parties have; a party that lacks it refuses.
             hint(f"plan not validated locally: {error}")
         else:
             raise
-    inputs, files = replace_files_by_digest(
-        schema.read(dict[str, str], table.get("inputs", {}), "inputs", reject), file.parent
-    )
+    inputs = schema.read(dict[str, str], table.get("inputs", {}), "inputs", reject)
+    if plan and scratch and "model" not in inputs and (build_model or not getattr(plan.learner, "server_builds", True)):
+        from hansa.cli.model.initial_model import save_initial_model
+
+        hint("building the initial model")
+        save_initial_model(plan, file, scratch / "initial.safetensors")
+        inputs = {**inputs, "model": f"file:{scratch / 'initial.safetensors'}"}
+    inputs, files = replace_files_by_digest(inputs, file.parent)
     if files:
         from hansa.artifacts import model_file
 

@@ -9,10 +9,42 @@ from hansa.cli.needs import require_for_plan
 from hansa.cli.output import emit, show
 from hansa.cli.plan_file import load_plan
 from hansa.core.examples import Examples, LocalData
+from hansa.core.initial_model import SupportsAddedLayers, SupportsGivenLayout
+from hansa.core.params import Params
 from hansa.core.rng import Key
 from hansa.errors import ConfigError
+from hansa.plan import Plan
 from hansa.simulation.plan_data import load_data
 from hansa.simulation.settings import TABLES
+
+
+def save_initial_model(plan: Plan, plan_file: Path, file: Path) -> Params:
+    """Write the plan's untrained model to ``file``, and return it."""
+    params = _build_initial_model(plan, plan_file)
+    model_file.write(file, params, plan.learner)
+    return params
+
+
+def _build_initial_model(plan: Plan, plan_file: Path) -> Params:
+    """Return the plan's untrained model, using its ``[data]`` table if it has one.
+
+    Raises:
+        ConfigError: the plan trains no model, or its learner needs examples that it does not name.
+    """
+    if "learner" not in plan.protocol.uses:
+        raise ConfigError(f"{plan_file} trains no model")
+    learner, rng = plan.learner, Key.root(plan.seed).child("server/init")
+    data = None if plan.data is None else load_data(plan)
+    if data is None and not getattr(learner, "reads_local_data", False):
+        raise ConfigError(f"{type(learner).__name__} needs the shape of an example; add a [data] table to {plan_file}")
+    example: Examples = LocalData.empty() if data is None else data.example
+    if not (isinstance(learner, SupportsAddedLayers) and isinstance(learner, SupportsGivenLayout)):
+        return learner.init(rng, example)
+    party = example if data is None else data.shard(0).train
+    if data is not None and (adapted := learner.init_at_party(rng, party)) is not None:
+        return adapted
+    params = learner.init(rng, example)
+    return params if params.size else learner.request_initial_model(party)
 
 
 def write_initial_model(plan_file: Path, file: Path, json: bool) -> None:
@@ -23,19 +55,9 @@ def write_initial_model(plan_file: Path, file: Path, json: bool) -> None:
     """
     require_for_plan(plan_file)
     plan = load_plan(plan_file, TABLES)
-    if "learner" not in plan.protocol.uses:
-        raise ConfigError(f"{plan_file} trains no model")
     if not file.parent.is_dir() or file.is_dir():
         raise ConfigError(f"{file} cannot be written; name a file in an existing folder")
-    example: Examples = LocalData.empty()
-    if plan.data is not None:
-        example = load_data(plan).example
-    elif not getattr(plan.learner, "reads_local_data", False):
-        raise ConfigError(
-            f"{type(plan.learner).__name__} needs the shape of an example; add a [data] table to {plan_file}"
-        )
-    params = plan.learner.init(Key.root(plan.seed).child("server/init"), example)
-    model_file.write(file, params, plan.learner)
+    params = save_initial_model(plan, plan_file, file)
     if json:
         emit({"file": str(file), "parameters": params.size})
     else:

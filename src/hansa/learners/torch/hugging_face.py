@@ -6,8 +6,8 @@ import copy
 import inspect
 import threading
 from collections import OrderedDict
-from collections.abc import Callable, Hashable
-from dataclasses import dataclass
+from collections.abc import Callable, Hashable, Mapping
+from dataclasses import dataclass, field
 from typing import Any, ClassVar, Final, final
 
 import torch
@@ -15,10 +15,11 @@ from torch import nn
 
 from hansa.config.settings import coerce_fields
 from hansa.core.examples import Examples, LocalData
-from hansa.core.initial_model import require_finite
+from hansa.core.initial_model import ADDED_LAYERS, require_finite
 from hansa.core.learner import LocalWork, Metrics, apply_start_values
 from hansa.core.model.layers import LayerGroup
-from hansa.core.params import Params
+from hansa.core.model.roles import TensorRole, TensorSpec, check_roles
+from hansa.core.params import Layout, Params
 from hansa.core.rng import Key
 from hansa.core.tensor import Tensor
 from hansa.core.update import Update
@@ -30,9 +31,12 @@ from hansa.learners.torch.loop.local_module import load_module
 from hansa.learners.torch.model.dataflow import find_task_head
 from hansa.learners.torch.model.device import resolve_device
 from hansa.learners.torch.model.exchange import compute_delta, read_params
+from hansa.learners.torch.model.fingerprint import get_adapter_config
 from hansa.learners.torch.model.frozen_base import verify_frozen
-from hansa.learners.torch.model.loading import build, import_object
+from hansa.learners.torch.model.loading import ModelSpec, build, import_object, with_roles
 from hansa.learners.torch.model.module import get_frozen_seed
+from hansa.learners.torch.model.roles import list_module_tensors
+from hansa.learners.torch.trainers import added_adapters
 from hansa.learners.torch.trainers.continuation import Continuation
 from hansa.learners.torch.trainers.party_data import call_with_datasets, call_with_options, require_options
 from hansa.learners.torch.trainers.tensors import load_params
@@ -75,6 +79,10 @@ class HuggingFace:
     quantized base. A process builds the base once. DPO's reference is the model as the factory builds it. Evaluation
     reports the metrics of ``Trainer.evaluate``, including those of ``compute_metrics``, without the prefix ``eval_``.
 
+    The trainer may add the adapters itself, as ``SFTTrainer(model, peft_config=...)`` does. Building it needs data, so a
+    simulation takes the initial model from its first party. With a hub, give the plan a ``[data]`` table with sample
+    data on the submitter's machine, and use ``hansa submit --build-model``.
+
     Args:
         model: a function without arguments that returns the model, with any ``peft`` adapters; or its import path
             ``"package.module:name"``.
@@ -83,7 +91,8 @@ class HuggingFace:
             ``train_dataset``, ``eval_dataset`` and ``data_collator``, it gets these from the party's lazy data, such as
             a ``text:`` source, instead.
         server_builds: whether the server calls ``model`` for the initial parameters. If False, it needs neither that
-            code nor the base, and starts from ``[inputs] model``, such as a file of :meth:`build_initial_model`.
+            code nor the base, and starts from ``[inputs] model``. If the plan names none, ``hansa submit`` builds it.
+        roles: as for :class:`Torch`; the names are those of the model with its adapters.
 
     Raises:
         ConfigError: a setting is invalid.
@@ -92,6 +101,8 @@ class HuggingFace:
     model: str | Callable[[], nn.Module]
     trainer: str | Callable[..., Any]
     server_builds: bool = True
+    roles: Mapping[str, TensorRole] = field(default_factory=dict, hash=False)
+    device: ClassVar[str] = "auto"  # the trainer selects it; a simulation must not fork its workers for a GPU
     reads_local_data: ClassVar[bool] = True
     can_return_model: ClassVar[bool] = True
     chooses_evaluation_data: ClassVar[bool] = True
@@ -99,6 +110,7 @@ class HuggingFace:
 
     def __post_init__(self) -> None:
         coerce_fields(self, "server_builds")
+        check_roles("HuggingFace.roles", self.roles)
         for name, value in (("model", self.model), ("trainer", self.trainer)):
             if not (isinstance(value, str) or callable(value)):
                 raise ConfigError(
@@ -130,7 +142,7 @@ class HuggingFace:
     def build_initial_model(self, seed: int = 0) -> Params:
         """Return the trainable tensors and the base's fingerprint, which ``hansa.artifacts.model_file.write`` saves."""
         with _CACHE.lock:
-            params = read_params(self._get_model(seed), seed)
+            params = read_params(self._get_model(with_roles(self.model, self.roles), seed), seed)
             _CACHE.verified = params.layout.frozen
             return params
 
@@ -139,19 +151,37 @@ class HuggingFace:
         return require_finite(given)
 
     def request_initial_model(self, data: Examples) -> Params:
-        """Return the initial model of a simulation that names none."""
-        return self.build_initial_model()
+        """Return the initial model of a run that names none; ``data`` is empty if no party's is at hand."""
+        adapted = self._init_added_adapters(0, data) if len(data) else None
+        return self.build_initial_model() if adapted is None else adapted
+
+    def init_at_party(self, rng: Key, data: Examples) -> Params | None:
+        """Return the initial model if this party's trainer adds adapters that :meth:`init` would lack; else None."""
+        return self._init_added_adapters(seed_from(rng), data) if self.server_builds else None
+
+    def has_added_layers(self, params: Params) -> bool:
+        """Return whether the parameters belong to adapters that the trainer adds."""
+        return bool(get_adapter_config(params.layout.frozen))
 
     def restored(self, params: Params) -> Any:
         """Return the model with these parameters, in evaluation mode; ``save_pretrained`` writes it or its adapters."""
-        return load_module(self.model, params, None).eval()
+        config = get_adapter_config(params.layout.frozen)
+        model = added_adapters.WithAdapters(self.model, config) if config else self.model
+        return load_module(with_roles(model, self.roles), params, None).eval()
+
+    def list_tensors(self, params: Params) -> list[TensorSpec]:
+        """Return the model's parameters and buffers with their roles."""
+        return list_module_tensors(self.restored(params), self.roles, params.layout)
 
     def find_layers(self, group: LayerGroup, params: Params, example: Examples) -> frozenset[str] | None:
         """Return the output layer of the model's task head; None for other groups, or if the server builds no model."""
         if group != "head" or not self.server_builds:
             return None
+        if self.has_added_layers(params):
+            return find_task_head(self.restored(params), params.layout)
         with _CACHE.lock:
-            return find_task_head(self._get_model(get_frozen_seed(params.layout)), params.layout)
+            model = self._get_model(with_roles(self.model, self.roles), get_frozen_seed(params.layout))
+            return find_task_head(model, params.layout)
 
     def fit(self, params: Params, data: Examples, work: LocalWork, rng: Key) -> Update:
         """Train one party for a round. Its randomness comes from the ``seed`` of the user's arguments."""
@@ -177,37 +207,89 @@ class HuggingFace:
             metrics: Metrics = party.evaluate()
             return metrics
 
-    def _get_model(self, seed: int) -> nn.Module:
-        if _CACHE.model is None or _CACHE.key != (self.model, seed):
+    def _get_model(self, model: ModelSpec, seed: int) -> nn.Module:
+        key = (model, self.trainer, seed)  # a trainer that adds adapters freezes the cached base
+        if _CACHE.model is None or _CACHE.key != key:
             _CACHE.clear()  # first, so that two bases are never in memory
-            _CACHE.model, _CACHE.key = build(self.model, None, seed), (self.model, seed)
+            _CACHE.model, _CACHE.key = build(model, None, seed), key
         return _CACHE.model
+
+    def _init_added_adapters(self, seed: int, data: Examples) -> Params | None:
+        """Build a party's trainer, and return its model's parameters if it adds adapters."""
+        local = require_options("HuggingFace.trainer", data)
+        with _CACHE.lock, forked(torch.device("cpu"), user_code=True) as set_seed:
+            set_seed(0)
+            base = self._get_model(self.model, seed)
+            if added_adapters.has_adapters(base):
+                return None
+            model = added_adapters.copy_structure(base)
+            trained: Any = getattr(self._call_factory(model, local, trains=True), "model", None)
+            if not (config := added_adapters.record_config(trained, model)):
+                return None
+            if added_adapters.modifies_base(config):
+                _CACHE.clear()
+                base = copy.deepcopy(base)  # it shares its storage with the trainer's model
+            added_adapters.require_rebuildable(trained, base, config)
+            return read_params(added_adapters.assign_roles(trained, base, self.roles, seed), seed)
+
+    def _get_factory(self) -> Any:
+        return import_object(self.trainer, "HuggingFace.trainer") if isinstance(self.trainer, str) else self.trainer
+
+    def _gets_datasets(self, data: LocalData) -> bool:
+        return data.has_loader and "train_dataset" in inspect.signature(self._get_factory()).parameters
+
+    def _call_factory(self, model: nn.Module, data: LocalData, trains: bool) -> Any:
+        if self._gets_datasets(data):
+            return call_with_datasets(self._get_factory(), data, trains, model)
+        return call_with_options("HuggingFace.trainer", self._get_factory(), data, model)
 
     def _load(self, params: Params, data: Examples, trains: bool = True) -> Any:
         """Return the party's trainer, with ``params`` in its model."""
-        from hansa.learners.torch.trainers.hf_round import PartyTrainer
-
-        original = self._get_model(get_frozen_seed(params.layout))
-        if _CACHE.verified != params.layout.frozen:
-            verify_frozen(self.model, original, params.layout)
-            _CACHE.verified = params.layout.frozen
+        config, local = get_adapter_config(params.layout.frozen), require_options("HuggingFace.trainer", data)
+        spec = self.model if config else with_roles(self.model, self.roles)
+        original = self._get_model(spec, get_frozen_seed(params.layout))
+        if not config:
+            _verify_base(spec, original, params)
         trainers = _CACHE.trainers
-        local = require_options("HuggingFace.trainer", data)
-        factory = import_object(self.trainer, "HuggingFace.trainer") if isinstance(self.trainer, str) else self.trainer
-        gets_datasets = local.has_loader and "train_dataset" in inspect.signature(factory).parameters
         # An evaluation holds only the test set, so its trainer cannot serve for training.
-        key = (self.trainer, repr(local.options), data.site and data.site.name, gets_datasets and trains)
+        has_training_set = self._gets_datasets(local) and trains
+        key = (repr(local.options), data.site and data.site.name, has_training_set, config, repr(self.roles))
         if key not in trainers:
             while trainers and len(trainers) >= min(_MAX_TRAINERS, _MAX_TRAINER_BYTES // params.flat.nbytes):
                 trainers.popitem()  # the newest: in a cycle over more parties than fit, evicting the oldest never hits
-            # A copy, because trainers alter their model: DPOTrainer adds a reference adapter, and SFTTrainer patches it.
-            model = copy.deepcopy(original, {id(p): p for p in original.parameters() if not p.requires_grad})
             with forked(torch.device("cpu"), user_code=True) as set_seed:
                 set_seed(0)
-                if gets_datasets:
-                    trainer = call_with_datasets(factory, local, trains, model)
-                else:
-                    trainer = call_with_options("HuggingFace.trainer", factory, data, model)
-                trainers[key] = PartyTrainer(trainer, model)
+                trainers[key] = self._make_trainer(original, params.layout, local, trains)
+        if config:
+            _verify_base(with_roles(spec, self.roles), trainers[key].model, params)
         load_params(trainers[key].model, params, "HuggingFace.model")
         return trainers[key]
+
+    def _make_trainer(self, original: nn.Module, layout: Layout, data: LocalData, trains: bool) -> Any:
+        from hansa.learners.torch.trainers.hf_round import PartyTrainer
+
+        config = get_adapter_config(layout.frozen)
+        if not config:
+            shared = [p for p in original.parameters() if not p.requires_grad]
+        else:  # peft will freeze the matrices, but may train biases
+            shared = [] if added_adapters.modifies_base(config) else [p for p in original.parameters() if p.ndim > 1]
+        # A copy, because trainers alter their model: DPOTrainer adds a reference adapter, and SFTTrainer patches it.
+        model = copy.deepcopy(original, {id(p): p for p in shared})
+        trainer = self._call_factory(model, data, trains)
+        own_config = added_adapters.record_config(getattr(trainer, "model", None), model)
+        if own_config and not config:
+            raise ConfigError(ADDED_LAYERS)
+        if own_config != config:
+            raise ConfigError(
+                f"HuggingFace.trainer has another peft_config than the run, whose is {config.decode()}; every party needs"
+                " the same"
+            )
+        if config:
+            model = added_adapters.assign_roles(trainer.model, original, self.roles, get_frozen_seed(layout))
+        return PartyTrainer(trainer, model)
+
+
+def _verify_base(spec: ModelSpec, model: nn.Module, params: Params) -> None:
+    if _CACHE.verified != params.layout.frozen:
+        verify_frozen(spec, model, params.layout)
+        _CACHE.verified = params.layout.frozen

@@ -1,6 +1,7 @@
 """The fingerprint of a module's frozen parameters, which ``Layout.frozen`` holds in their place.
 
     seed (7 bytes) | count sketch (16 float64) | for LoRA: SHA-256 of config.json | SHA-256 of the weight files
+                                               | for adapters that a trainer adds: their configuration as JSON
 
 Each party builds the frozen parameters from the model and the seed. The sketch detects accidental differences, such as a
 factory that reads another file, and tolerates rounding. It can be forged, so a ``LoRA`` base is covered by digests.
@@ -26,6 +27,8 @@ MAX_FROZEN_BYTES: Final = 128 << 20
 """The size up to which a result includes frozen parameters; it admits the backbone of a ResNet-50."""
 RTOL: Final = 1e-4
 """The relative tolerance for frozen parameters: random initialization differs in the last bits between CPUs."""
+ADAPTER_CONFIG: Final = "_hansa_adapter_config"
+"""The attribute of a module that holds the configuration of adapters that a trainer added."""
 _SKETCH_BINS: Final = 16
 _SKETCH_END: Final = SEED_BYTES + 8 * _SKETCH_BINS
 _SKETCH_CHUNK: Final = 1 << 16
@@ -41,7 +44,9 @@ def compute_fingerprint(module: nn.Module, seed: int) -> bytes:
     # Quantized weights are skipped because their codes depend on the device that quantized them.
     unquantized = {name: p for name, p in frozen.items() if p.is_floating_point() or type(p) is nn.Parameter}
     sketched = [p for name, p in unquantized.items() if name not in digested]
-    fingerprint = seed.to_bytes(SEED_BYTES, "little") + _sketch(sketched) + digest
+    fingerprint = (
+        seed.to_bytes(SEED_BYTES, "little") + _sketch(sketched) + digest + vars(module).get(ADAPTER_CONFIG, b"")
+    )
     return mark_base_omitted(fingerprint) if has_separate_base(module) else fingerprint
 
 
@@ -82,6 +87,12 @@ def require_same_frozen(module: nn.Module, local: bytes, received: bytes) -> Non
         f"frozen parameter mismatch: the local values of {type(module).__name__} differ from those that these"
         " parameters were trained with; load them from a file that is identical at every party"
     )
+
+
+def get_adapter_config(fingerprint: bytes) -> bytes:
+    """Return the configuration of the adapters that a trainer added; empty if there are none."""
+    suffix = fingerprint[_SKETCH_END:]
+    return suffix if b'"peft_type"' in suffix else b""
 
 
 def has_tensor_digest(fingerprint: bytes) -> bool:

@@ -63,13 +63,14 @@ def _is_savable(value: Any) -> bool:
     return all(map(_is_savable, value)) if isinstance(value, list | tuple | set) else isinstance(value, _PLAIN)
 
 
-def capture_rng(generators: Sequence[torch.Generator] = ()) -> dict[str, Any]:
+def capture_rng(generators: Sequence[torch.Generator] = (), *, on_mps: bool = False) -> dict[str, Any]:
     """Return the states of the global generators and of a loader's own, which decide data order and dropout."""
     return {
         "python": random.getstate(),
         "numpy": np.random.get_state(),  # noqa: NPY002 - the user's code draws from this very generator
         "torch": torch.get_rng_state(),
         "cuda": torch.cuda.get_rng_state() if torch.cuda.is_initialized() else None,  # type: ignore[no-untyped-call]
+        "mps": torch.mps.get_rng_state() if on_mps else None,  # reading it would initialize MPS
         "loaders": [generator.get_state() for generator in generators],
     }
 
@@ -81,6 +82,8 @@ def restore_rng(state: Mapping[str, Any], generators: Sequence[torch.Generator] 
     torch.set_rng_state(state["torch"])
     if state["cuda"] is not None and torch.cuda.is_available():
         torch.cuda.set_rng_state(state["cuda"])
+    if state.get("mps") is not None and torch.mps.is_available():
+        torch.mps.set_rng_state(state["mps"])
     for generator, saved in zip(generators, state["loaders"], strict=False):
         generator.set_state(saved)
 

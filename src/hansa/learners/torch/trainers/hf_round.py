@@ -35,7 +35,7 @@ class PartyTrainer:
 
     Args:
         trainer: what the user's factory has just returned.
-        model: the model that the factory was given.
+        model: the model that it must train.
 
     Raises:
         ConfigError: the trainer cannot be federated.
@@ -46,8 +46,8 @@ class PartyTrainer:
             raise ConfigError(f"HuggingFace.trainer must return a transformers.Trainer, not a {type(trainer).__name__}")
         if trainer.model is not model or trainer.model_init is not None:
             raise ConfigError(
-                "HuggingFace.trainer must train the model that it is given; instead of peft_config or model_init, call"
-                " get_peft_model in the model factory"
+                "HuggingFace.trainer must train the model that it is given, at most with peft adapters added; instead"
+                " of model_init or a model's name, build the model in the model factory"
             )
         if trainer.args.world_size > 1 or trainer.is_deepspeed_enabled or trainer.is_fsdp_enabled:
             raise ConfigError(
@@ -142,7 +142,8 @@ class PartyTrainer:
         if "scheduler" in state:
             state["scheduler"] = drop_unsavable(state["scheduler"])
         callbacks = [drop_unsavable(callback.state()["attributes"]) for callback in self._list_callbacks()]
-        return state | {"callbacks": callbacks, "best_metric": self.trainer.state.best_metric, "rng": capture_rng()}
+        rng = capture_rng(on_mps=self.trainer.args.device.type == "mps")
+        return state | {"callbacks": callbacks, "best_metric": self.trainer.state.best_metric, "rng": rng}
 
     def _restore(self, saved: dict[str, Any], missed_steps: int) -> None:
         for name, part in self._list_stateful().items():

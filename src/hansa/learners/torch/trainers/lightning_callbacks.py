@@ -139,7 +139,9 @@ class RoundCallback:
             "checkpoint": savable,
             "incomplete": len(savable) < len(checkpoint),
             "owners": {key: drop_unsavable(owner.state_dict()) for key, owner in _list_stateful(trainer).items()},
-            "rng": capture_rng(_list_generators(trainer)) if self._own_loader else None,
+            "rng": capture_rng(_list_generators(trainer), on_mps=module.device.type == "mps")
+            if self._own_loader
+            else None,
         }
 
 
