@@ -14,7 +14,6 @@ from typing import Any, Final, Literal, TypeAlias, final
 import torch
 from torch import nn
 
-from hansa._compat.lightning import is_duck_typed
 from hansa.errors import ConfigError
 from hansa.learners.torch.model.loading import ModelSpec, build, import_object
 from hansa.learners.torch.trainers.lightning_setup import embedded, find_package, make_trainer
@@ -49,7 +48,8 @@ class WithLateLayers:
     def _choose_mode(self, seed: int) -> _Mode:
         """Find out how to run ``setup``. Most such hooks only read data, which is too slow to repeat for each build."""
         module = build(self.model, None, seed)
-        if not _defines(module, "setup") or is_duck_typed(module):
+        # In a plain module, a method of that name need not be the hook.
+        if not _defines(module, "setup") or all(base.__name__ != "LightningModule" for base in type(module).__mro__):
             return "skip"
         # configure_model may need attributes that setup sets.
         without_setup = None if _defines(module, "configure_model") else _describe(module)
