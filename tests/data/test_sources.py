@@ -134,7 +134,6 @@ def test_codebook_gives_parties_the_same_encoding(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("text", "query", "message"),
     [
-        (PLAIN, "", "needs target="),
         (PLAIN, "?target=sik", "did you mean 'sick'?"),
         (PLAIN, "?target=zzz", "known: age, sex, sick, site"),
         (PLAIN, "?target=sick&party=sit", "for party: did you mean 'site'?"),

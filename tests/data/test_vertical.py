@@ -60,8 +60,8 @@ def test_codes_depend_on_standardization_moments() -> None:
 
 
 def test_missing_or_invalid_ids_are_rejected(accounts: str, tmp_path: Path) -> None:
-    with pytest.raises(DataError, match=r"needs target=.* or ids= if another party"):
-        hs.data.load(accounts)
+    with pytest.raises(DataError, match="have no ids"):
+        hs.data.Columns({"bank": hs.data.load(accounts)})
     with pytest.raises(DataError, match="rows without targets need ids="):
         hs.data.arrays([[1.0]], None)
     with pytest.raises(DataError, match="ids must be 2 strings or integers, not float64"):

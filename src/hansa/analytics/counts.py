@@ -16,7 +16,7 @@ import numpy as np
 
 from hansa.analytics.p_values import run_chi_squared_test
 from hansa.analytics.query import Answer, Query, State, Sums, format_label, require_finite, select_complete_rows
-from hansa.analytics.table import Table, round_to_float32
+from hansa.analytics.table import Table
 from hansa.config.settings import coerce_fields
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError
@@ -56,16 +56,16 @@ class Histogram(Query):
         return {"count": (len(self.edges) + 1,)}
 
     def sums(self, table: Table, state: State) -> Sums:
-        return {"count": count_bins(select_complete_rows(table, [self.column])[:, 0], self.edges)}
+        return {"count": count_bins(select_complete_rows(table, [self.column])[:, 0], table.round(self.edges))}
 
     def next(self, state: State, total: Sums) -> Answer:
         """Return the next round's public state, or the answer, from the aggregated sums."""
         return Answer.of(label_bins(self.edges), {"count": total["count"].tolist()})
 
 
-def count_bins(values: Array, edges: Sequence[float]) -> Array:
+def count_bins(values: Array, edges: Array) -> Array:
     """Return the histogram of ``values``, including the underflow and overflow bins."""
-    bins = np.searchsorted(round_to_float32(edges), values, side="right")
+    bins = np.searchsorted(edges, values, side="right")
     return np.bincount(bins, minlength=len(edges) + 1)
 
 
@@ -114,10 +114,8 @@ class Contingency(Query):
 
     def sums(self, table: Table, state: State) -> Sums:
         row_variable, column_variable = select_complete_rows(table, [self.rows, self.columns]).T
-        row_indicators = (row_variable[:, None] == round_to_float32(self.row_values)).astype(float)
-        return {
-            "count": (row_indicators.T @ (column_variable[:, None] == round_to_float32(self.column_values))).ravel()
-        }
+        row_indicators = (row_variable[:, None] == table.round(self.row_values)).astype(float)
+        return {"count": (row_indicators.T @ (column_variable[:, None] == table.round(self.column_values))).ravel()}
 
     def next(self, state: State, total: Sums) -> Answer:
         """Return the next round's public state, or the answer, from the aggregated sums."""

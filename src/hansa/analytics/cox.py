@@ -34,7 +34,7 @@ from hansa.analytics.query import (
     require_rows,
     select_complete_rows,
 )
-from hansa.analytics.table import TARGET, Table, round_to_float32
+from hansa.analytics.table import TARGET, Table
 from hansa.config.settings import coerce_fields
 from hansa.errors import ConfigError, RunError
 
@@ -83,7 +83,7 @@ class Cox(Query):
 
     def sums(self, table: Table, state: State) -> Sums:
         rows = select_complete_rows(table, [*self.columns, self.time, self.event])
-        x, cells = rows[:, :-2], np.searchsorted(round_to_float32(self.grid), rows[:, -2])
+        x, cells = rows[:, :-2], np.searchsorted(table.round(self.grid), rows[:, -2])
         times, died = len(self.grid), parse_events(rows[:, -1], self.event)
         died &= cells < times
         if not state:

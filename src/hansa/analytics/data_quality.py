@@ -16,7 +16,7 @@ import numpy as np
 from hansa.analytics.counts import count_bins, label_bins
 from hansa.analytics.p_values import run_chi_squared_test
 from hansa.analytics.query import Answer, Query, State, Sums, require_columns, require_finite, select_complete_rows
-from hansa.analytics.table import Table, round_to_float32
+from hansa.analytics.table import Table
 from hansa.config.settings import coerce_fields
 from hansa.errors import ConfigError, RunError
 
@@ -65,9 +65,9 @@ class Quality(Query):
         return {
             "rows": np.full(len(self.columns), len(rows)),
             "missing": np.isnan(rows).sum(axis=0),
-            "below": (rows < round_to_float32(self.low)).sum(axis=0),
-            "above": (rows > round_to_float32(self.high)).sum(axis=0),
-            "possible": ((rows >= round_to_float32(self.low)) & (rows <= round_to_float32(self.high))).sum(axis=0),
+            "below": (rows < table.round(self.low)).sum(axis=0),
+            "above": (rows > table.round(self.high)).sum(axis=0),
+            "possible": ((rows >= table.round(self.low)) & (rows <= table.round(self.high))).sum(axis=0),
         }
 
     def next(self, state: State, total: Sums) -> Answer:
@@ -117,7 +117,7 @@ class Drift(Query):
         return {"statistic": (), "parties": ()} if state else {"count": (len(self.edges) + 1,)}
 
     def sums(self, table: Table, state: State) -> Sums:
-        observed = count_bins(select_complete_rows(table, [self.column])[:, 0], self.edges)
+        observed = count_bins(select_complete_rows(table, [self.column])[:, 0], table.round(self.edges))
         if not state:
             return {"count": observed}
         expected = observed.sum() * state["count"] / state["count"].sum()

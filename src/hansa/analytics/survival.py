@@ -28,7 +28,7 @@ from hansa.analytics.query import (
     require_finite,
     select_complete_rows,
 )
-from hansa.analytics.table import TARGET, Table, round_to_float32
+from hansa.analytics.table import TARGET, Table
 from hansa.config.settings import coerce_fields
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError, RunError
@@ -84,10 +84,8 @@ class Survival(Query):
 
     def sums(self, table: Table, state: State) -> Sums:
         rows = select_complete_rows(table, [self.time, self.event, *([self.by] if self.by is not None else [])])
-        cells = np.searchsorted(round_to_float32(self.grid), rows[:, 0])
-        member = (
-            np.ones((1, len(rows)), bool) if self.by is None else rows[:, 2] == round_to_float32(self.groups)[:, None]
-        )
+        cells = np.searchsorted(table.round(self.grid), rows[:, 0])
+        member = np.ones((1, len(rows)), bool) if self.by is None else rows[:, 2] == table.round(self.groups)[:, None]
         died = parse_events(rows[:, 1], self.event)
         counts = {
             name: np.array([np.bincount(cells[group & outcome], minlength=len(self.grid) + 1) for group in member])

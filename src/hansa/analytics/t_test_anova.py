@@ -16,7 +16,7 @@ import numpy as np
 
 from hansa.analytics.p_values import import_scipy_stats
 from hansa.analytics.query import Answer, Query, State, Sums, format_label, require_finite, select_complete_rows
-from hansa.analytics.table import Table, round_to_float32
+from hansa.analytics.table import Table
 from hansa.config.settings import coerce_fields
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError, RunError
@@ -60,7 +60,7 @@ class Comparison(Query):
 
     def sums(self, table: Table, state: State) -> Sums:
         values, group = select_complete_rows(table, [self.column, self.by]).T
-        member = group[:, None] == round_to_float32(self.groups)
+        member = group[:, None] == table.round(self.groups)
         if state:
             return {"squares": (member * (values[:, None] - state["mean"]) ** 2).sum(axis=0)}
         return {"count": member.sum(axis=0), "sum": values @ member}

@@ -3,32 +3,34 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from datetime import UTC, datetime
 from typing import Final, final
 
 import numpy as np
 from msgspec.structs import replace
 
-from hansa.core.examples import Shard
+from hansa.core.examples import Shard, weights_of
+from hansa.core.table import Column
 from hansa.core.tensor import Array
 from hansa.errors import DataError, nearest
 
 TARGET: Final = "target"
-"""The column name of a data source's target. Classes are read as their indices, unless their names are numeric."""
+"""Another name for a data source's target. Classes are read as their indices, unless their names are numeric."""
 
 
 def round_to_float32(values: Sequence[float]) -> Array:
-    """Round a plan's numbers to float32, the precision of a table, so that equality tests match."""
+    """Round a plan's numbers to float32, the precision of features, so that equality tests match."""
     return np.array(values, np.float32).astype(np.float64)
 
 
-def _parse_class_names(classes: Sequence[str]) -> Array | None:
-    """Parse class names as numbers; return None if any is not a finite number.
+def _parse_numbers(strings: Sequence[str]) -> Array | None:
+    """Parse strings as numbers; return None if any is not a finite number.
 
-    >>> _parse_class_names(["1", "2", "5"]).tolist(), _parse_class_names(["1", "late"])
+    >>> _parse_numbers(["1", "2", "5"]).tolist(), _parse_numbers(["1", "late"])
     ([1.0, 2.0, 5.0], None)
     """
     try:
-        values = np.array(classes, np.float64)
+        values = np.array(strings, np.float64)
     except ValueError:
         return None
     return values if values.size and np.isfinite(values).all() else None
@@ -38,47 +40,132 @@ def _parse_class_names(classes: Sequence[str]) -> Array | None:
 class Table:
     """All rows of one party, both training and test.
 
+    A tabular source is read as its file has it, before imputation, encoding and scaling. Other data is read as features.
+
     >>> from hansa.data import IID, arrays
     >>> data = arrays([[63.0, 1.0], [41.0, 0.0]], [1, 0], features=["age", "sex"]).partition(IID(), parties=1, test=0.0)
     >>> sorted(Table(data.shard(0)).columns(["age", "target"]).tolist())
     [[41.0, 0.0], [63.0, 1.0]]
 
     Args:
-        shard: the party's local data, with named features.
+        shard: the party's local data.
         noisy: whether row-level DP noise will be added to the sums.
     """
 
     def __init__(self, shard: Shard, *, noisy: bool = False) -> None:
-        self._shard, self._noisy = shard, noisy
+        self._shard, self._noisy, self._table = shard, noisy, shard.table
 
     def __len__(self) -> int:
-        return len(self._shard.train) + len(self._shard.test)
+        return len(self._shard.train) + len(self._shard.test) if self._table is None else len(self._table)
 
     def without_rows(self) -> Table:
         """Return a table with the same columns and no rows."""
         empty = self._shard.train.subset(np.arange(0))
-        return Table(replace(self._shard, train=empty, test=empty), noisy=self._noisy)
+        table = None if self._table is None else self._table.take(np.arange(0))
+        return Table(replace(self._shard, train=empty, test=empty, table=table), noisy=self._noisy)
 
-    def columns(self, names: Sequence[str]) -> Array:
-        """Return columns in the order of ``names``, float64 of shape (rows, len(names)).
+    @property
+    def weights(self) -> Array | None:
+        """The source's sample weights, float64 of shape (rows,); None if it has none.
+
+        Raises:
+            DataError: a weight is missing, negative or infinite.
+        """
+        if self._table is None:
+            return weights_of([self._shard.train, self._shard.test])
+        if not self._table.weight:
+            return None
+        weights = self.columns([self._table.weight])[:, 0]
+        if not (np.isfinite(weights) & (weights >= 0)).all():
+            raise DataError(f"the weights in column '{self._table.weight}' must be finite and non-negative")
+        return weights
+
+    def read_column(self, name: str) -> Column:
+        """Return a column with its own type. ``COLUMN=CATEGORY`` is the indicator of a category.
 
         Raises:
             DataError: the party has no column of that name.
         """
-        indices = {name: i for i, name in enumerate(self._shard.features)}
-        targets = [name == TARGET and name not in indices and self._shard.train.labelled for name in names]
-        for name, is_target in zip(names, targets, strict=True):
-            if name not in indices and not is_target:
-                raise DataError(f"the table has no column {name!r}; {nearest(name, [*indices, TARGET])}")
+        table = self._table
+        if table is None:
+            return self._read_feature(name)
+        if name == TARGET and name not in table and table.target:
+            target = table[table.target]
+            if table.threshold is None:
+                return target
+            return Column("integer", (target.values > table.threshold).astype(np.int64), target.valid)
+        base = next((name[:i] for i, char in enumerate(name) if char == "=" and name[:i] in table), "")
+        if name in table or not base:
+            return table[name]
+        valid, category = table[base].valid, name[len(base) + 1 :]
+        if category == "missing":
+            return Column.from_numbers(~valid | self.matches(base, category))
+        return Column("integer", self.matches(base, category).astype(np.int64), valid)
+
+    def _read_feature(self, name: str) -> Column:
+        shard = self._shard
+        parts = [part for part in (shard.train, shard.test) if len(part)] or [shard.train]
+        if name in shard.features:
+            index = shard.features.index(name)
+            return Column.from_numbers(np.concatenate([part.read_by(lambda x, _: x[:, index]).x for part in parts]))
+        if name != TARGET or not shard.train.labelled:
+            raise DataError(f"the table has no column {name!r}; {nearest(name, [*shard.features, TARGET])}")
+        y = np.concatenate([part.y for part in parts])
+        if not shard.classes:
+            return Column.from_numbers(y)
+        return Column.from_strings(np.array(shard.classes)[y].tolist(), np.ones(len(y), bool))
+
+    def round(self, values: Sequence[float]) -> Array:
+        """Return a plan's numbers in the precision of the data, so that comparisons with the rows are exact."""
+        return round_to_float32(values) if self._table is None else np.array(values, np.float64)
+
+    def matches(self, name: str, value: str | float) -> Array:
+        """Return the mask of the rows in which a column equals ``value``: a string, a number or an ISO 8601 date."""
+        column = self.read_column(name)
+        mask: Array
+        if column.kind == "string" and isinstance(value, str):
+            mask = column.values == (column.categories.index(value) if value in column.categories else -1)
+        elif column.kind == "string":
+            mask = self._to_numbers(name, column) == value
+        else:
+            number = _parse_value(value, column) if isinstance(value, str) else value
+            if column.kind == "integer" and float(number).is_integer():
+                number = int(number)
+            mask = column.values == (number if self._table is not None else np.float32(number))
+        return mask & column.valid
+
+    def columns(self, names: Sequence[str]) -> Array:
+        """Return columns in the order of ``names``, float64 of shape (rows, len(names)), with NaN for missing values.
+
+        Raises:
+            DataError: the party has no column of that name, or it holds strings.
+        """
         values = np.empty((len(self), len(names)))
-        parts = [part for part in (self._shard.train, self._shard.test) if len(part)]
-        if parts and not all(targets):
-            selected = [indices.get(name, 0) for name in names]
-            values[:] = np.concatenate([part.x[:, selected] for part in parts])
-        if parts and any(targets):
-            class_values, y = _parse_class_names(self._shard.classes), np.concatenate([part.y for part in parts])
-            values[:, targets] = (y if class_values is None else class_values[y])[:, None]
+        for index, name in enumerate(names):
+            values[:, index] = self._to_numbers(name, self.read_column(name))
         return values
+
+    def _to_numbers(self, name: str, column: Column) -> Array:
+        if column.kind != "string" or not column.categories:
+            return column.to_float64()
+        table = self._table
+        is_target = name == TARGET if table is None else name == table.target or (name == TARGET and name not in table)
+        order = () if table is None else table.ordinal.get(name, ())
+        numbers = (
+            None
+            if order
+            else _parse_numbers(self._shard.classes if is_target and self._shard.classes else column.categories)
+        )
+        if numbers is not None:
+            numbers = np.array(column.categories, np.float64)
+        elif order := order or (self._shard.classes if is_target else ()):
+            codes = {text: code for code, text in enumerate(order)}
+            numbers = np.array([codes.get(text, np.nan) for text in column.categories])
+        else:
+            raise DataError(
+                f"the column '{name}' holds strings, not numbers; for one category, write '{name}=CATEGORY'"
+            )
+        return np.where(column.valid, numbers[column.values], np.nan)
 
     def limited(self, names: Sequence[str], low: Sequence[float], high: Sequence[float]) -> Array:
         """Return columns as :meth:`columns` does, clipped to [low, high] if DP noise will be added.
@@ -88,3 +175,14 @@ class Table:
         """
         values = self.columns(names)
         return values.clip(low, high) if self._noisy else values
+
+
+def _parse_value(text: str, column: Column) -> float:
+    """Parse a plan's value for a numeric or date column; NaN, which equals nothing, if it is neither."""
+    try:
+        if column.kind == "date":
+            moment = datetime.fromisoformat(text)
+            return (moment if moment.tzinfo else moment.replace(tzinfo=UTC)).timestamp() / 86400
+        return int(text) if text.lstrip("-").isdecimal() else float(text)
+    except ValueError:
+        return np.nan

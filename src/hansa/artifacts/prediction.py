@@ -19,7 +19,7 @@ from hansa.core.params import Params
 from hansa.core.tensor import Array
 from hansa.data import FederatedData
 from hansa.data.readers import inference_rows
-from hansa.data.readers.table import Table
+from hansa.data.readers.raw_table import RawTable
 from hansa.errors import ConfigError, DataError
 
 FILE: Final = "features.json"
@@ -79,7 +79,7 @@ class Predictions:
         probabilities: the per-row probability of each class, keyed by class name; empty unless requested.
     """
 
-    table: Table
+    table: RawTable
     values: list[Prediction]
     probabilities: Mapping[str, list[float | None]]
 

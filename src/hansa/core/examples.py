@@ -17,6 +17,7 @@ import numpy as np
 import numpy.typing as npt
 
 from hansa.core.site import Site
+from hansa.core.table import Table
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError, DataError
 
@@ -338,6 +339,7 @@ class Shard(msgspec.Struct, frozen=True, gc=False):
         classes: the class names, by class index; empty for real-valued targets.
         mixed_by: the source option that makes a row's features depend on other rows; empty if there is none.
         public: a public dataset that all parties hold, for protocols that compare models on it; or None.
+        table: for a query, all of the party's rows with the source's own columns; None if the source is no table.
     """
 
     train: Examples
@@ -347,6 +349,7 @@ class Shard(msgspec.Struct, frozen=True, gc=False):
     classes: tuple[str, ...] = ()
     mixed_by: str = ""
     public: Examples | None = None
+    table: Table | None = None
 
 
 def attach_site(shard: Shard, site: Site) -> Shard:

@@ -17,6 +17,7 @@ from hansa.core.party import Roster
 from hansa.core.rng import Key
 from hansa.data import conversion
 from hansa.data.federated import FederatedData, Origin, Packed, mask_test_rows
+from hansa.data.raw import PartyTables, RawData, keep_float64
 from hansa.data.train_test_split import count_test_rows, get_split_column, split_party_rows
 from hansa.errors import DataError, nearest
 
@@ -63,6 +64,7 @@ class Dataset:
         inferred_classes: ``"distinct"`` if the classes are the labels that occur, ``"largest"`` if they are numbered up
             to the largest label, and empty if they were declared or there are none.
         pooled_by: the option that fits a statistic on all rows of a table without a party column; empty if none.
+        raw: the typed table and the unrounded features.
     """
 
     x: Array
@@ -84,6 +86,7 @@ class Dataset:
     inferred_categories: tuple[tuple[str, int, int], ...] = field(default=(), kw_only=True)
     inferred_classes: str = field(default="", kw_only=True)
     pooled_by: str = field(default="", kw_only=True)
+    raw: RawData = field(default=RawData(), kw_only=True)
 
     def __post_init__(self) -> None:
         if self.standardize != "none":
@@ -188,6 +191,10 @@ class Dataset:
             inferred_categories=self.inferred_categories,
             inferred_classes=self.inferred_classes,
             unscaled=self if self.standardize == "party" else None,
+            raw=self.raw,
+            tables=None
+            if self.raw.table is None
+            else PartyTables(self.raw, assignment.rows, assignment.offsets, assignment.names),
         )
 
 
@@ -322,6 +329,7 @@ def arrays(
     return Dataset(
         inputs, target, feature_names, names, test_set, extra_columns, {}, name, standardize, split_by=split_by, weights=sample_weights,
         ids=row_ids, recipe={"columns": feature_names, "scale": divisor} if feature_names else {}, inferred_classes=inferred_classes,
+        raw=RawData(keep_float64(x, None if test is None else test[0], inputs) if divisor == 1 else None),
     )  # fmt: skip
 
 
@@ -500,14 +508,14 @@ def standardize_features(
             "use standardize=party, or fix the means and standard deviations in a codebook",
             stacklevel=3,
         )
-    starts = assignment.offsets[:-1]
+    starts, test_set = assignment.offsets[:-1], dataset.test
+    x, test_x = dataset.raw.restore_offsets(x, None if test_set is None else test_set.x)
     mean, std = moments(x[rows[~mask_test_rows(assignment.offsets, train)]])
-    test_set = dataset.test
     if test_set is not None:
-        test_set = Examples(((test_set.x - mean) / std).astype(np.float32), test_set.y, weights=test_set.weights)
+        test_set = Examples(((test_x - mean) / std).astype(np.float32), test_set.y, weights=test_set.weights)
     if dataset.standardize == "global":
         return ((x - mean) / std).astype(np.float32), test_set
-    scaled = x.copy()
+    scaled = x.astype(np.float32)
     for start, end, count in zip(starts, assignment.offsets[1:], train, strict=True):
         party_rows = rows[start:end]
         mean, std = moments(x[party_rows[:count]])
@@ -522,19 +530,20 @@ def build_recipe(dataset: Dataset, rows: Array, assignment: Assignment, train: I
     """
     if dataset.standardize == "none" or not dataset.recipe:
         return dataset.recipe
+    x, _ = dataset.raw.restore_offsets(dataset.x)
     if dataset.standardize == "party" and len(train) > 1:
         names = Roster("client", len(train)) if assignment.names is None else assignment.names
         scales: dict[str, Any] = {}
         for name, (start, end), count in zip(
             names[:MAX_RECIPE_PARTIES], pairwise(assignment.offsets), train, strict=False
         ):
-            party_x = dataset.x[rows[start:end]]  # missing values are imputed with the mean over all its rows
+            party_x = x[rows[start:end]]  # missing values are imputed with the mean over all its rows
             scales[name] = {
                 **_moments_for_recipe(party_x[:count]),
                 "fill": party_x.mean(axis=0, dtype=np.float64).tolist(),
             }
         return {**dataset.recipe, "features": list(dataset.features), "parties": scales}
-    return {**dataset.recipe, **_moments_for_recipe(dataset.x[rows[~mask_test_rows(assignment.offsets, train)]])}
+    return {**dataset.recipe, **_moments_for_recipe(x[rows[~mask_test_rows(assignment.offsets, train)]])}
 
 
 def _moments_for_recipe(x: Array) -> dict[str, list[float]]:

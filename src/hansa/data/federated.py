@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 from types import MappingProxyType
 from typing import Any, final
@@ -17,6 +17,8 @@ import numpy as np
 import numpy.typing as npt
 
 from hansa.core.examples import Examples, Shard
+from hansa.core.table import Table
+from hansa.data.raw import RawData
 from hansa.errors import DataError
 
 Array = npt.NDArray[Any]
@@ -40,6 +42,8 @@ class Origin:
         unit: the DP unit for which the rows were split again; empty for the original split.
         examples: if ``unit`` is set, the total number of training examples in the original split.
         identities: for lazy data and for arrays read from it, the descriptions of its sources, for the lineage.
+        raw: the source data, aligned with the rows of ``x``.
+        tables: maps a party's index to its typed table; None unless every party's source is a table.
     """
 
     test: float = 0.0
@@ -55,6 +59,8 @@ class Origin:
     unit: str = ""
     examples: int = 0
     identities: Sequence[str] = ()
+    raw: RawData = field(default=RawData(), kw_only=True)
+    tables: Callable[[int], Table] | None = field(default=None, kw_only=True)
 
 
 class FederatedData(ABC):
@@ -184,6 +190,19 @@ class Packed(FederatedData):
     def predefined_test(self) -> Examples | None:
         """The source's predefined test set, or None."""
         return self._central
+
+    def with_features(self, x: Array, test_x: Array | None) -> Packed:
+        """Return the same parties with other features; ``test_x`` holds those of the predefined test set."""
+        central = self._central
+        if central is not None and central.rows is not None:  # pooled from the parties' test rows
+            central = Examples(x, self.y, central.rows, weights=self.weights)
+        elif central is not None and test_x is not None:
+            central = Examples(test_x, central.y, weights=central.weights)
+        return Packed(
+            x, self.y, self.rows, self.offsets, self.train, names=self.names, classes=self.classes, features=self.features,
+            codes=self.codes, standardize=self.standardize, mixed_by=self.mixed_by, central=central, recipe=self.recipe,
+            weights=self.weights, origin=self.origin,
+        )  # fmt: skip
 
     def shard(self, party: int) -> Shard:
         if not 0 <= party < len(self.train):

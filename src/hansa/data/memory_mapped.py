@@ -38,7 +38,7 @@ FORMAT: Final = FileFormat("hansa.population", VERSION, DataError)
 _Split = Callable[[FederatedData], FederatedData]
 _METADATA_FILE: Final = "population.json"
 _ORIGIN_FIELDS: Final = [
-    field.name for field in fields(Origin) if field.name not in ("groups", "unscaled", "identities")
+    field.name for field in fields(Origin) if field.name not in ("groups", "unscaled", "raw", "tables", "identities")
 ]
 _COPY_BLOCK_BYTES: Final = 1 << 24
 """Bytes that are copied at a time."""

@@ -14,6 +14,7 @@ import numpy.typing as npt
 from hansa.core.examples import Examples, Shard, weights_of
 from hansa.core.party import Roster
 from hansa.core.rng import Key
+from hansa.core.table import Table
 from hansa.data import conversion
 from hansa.data.dataset import (
     Assignment,
@@ -27,6 +28,7 @@ from hansa.data.dataset import (
 from hansa.data.federated import TEST, TRAIN, FederatedData, Origin, Packed
 from hansa.data.lazy.deferred import DeferredDataset, DeferredParties, holds_tensors, is_lazy, open_lazily
 from hansa.data.lazy.parties import LocalDataset, federate
+from hansa.data.raw import Float64Features, Part, RawData, keep_float64, pool_float64
 from hansa.data.readers.arrow import is_frame
 from hansa.data.readers.torch_and_hf import convert_foreign
 from hansa.data.row_hash import derive_key, hash_names, score_rows
@@ -71,6 +73,8 @@ def from_parties(
     """
     check_test_fraction(test)
     _require_mapping(parties)
+    if any(isinstance(value, Dataset) and value.raw.error for value in parties.values()):
+        return _federate_tables(parties)
     read = partial(_read_parties, dict(parties), seed, test, classes, features, standardize, split_by, missing)
     needs_arrays = bool(features) or (standardize, split_by, missing) != ("none", "random", "refuse")
     lazy = None if needs_arrays else _open_parties(parties, tuple(classes))
@@ -79,6 +83,25 @@ def from_parties(
     if any(isinstance(value, LocalDataset) for value in parties.values()):
         return federate(lazy, seed, test)
     return DeferredParties(read, federate(lazy, seed, test), all(map(_is_array_like, parties.values())))
+
+
+def _federate_tables(parties: Mapping[str, Any]) -> FederatedData:
+    """Federate tables of which some yield no features. They may differ in columns, since only a query can read them."""
+    error = next(value.raw.error for value in parties.values() if isinstance(value, Dataset) and value.raw.error)
+    tables = _list_tables(parties)
+    if tables is None:
+        raise DataError(error)
+    sizes = np.array([len(table) for table in tables], np.int64)
+    empty, offsets = np.zeros((sizes.sum(), 0), np.float32), np.concatenate([[0], np.cumsum(sizes)])
+    origin = Origin(raw=RawData(error=error), tables=tables.__getitem__)
+    return Packed(empty, empty, np.arange(len(empty)), offsets, sizes, names=tuple(parties), recipe={}, origin=origin)
+
+
+def _list_tables(parties: Mapping[str, object]) -> tuple[Table, ...] | None:
+    tables = [
+        value.raw.table for value in parties.values() if isinstance(value, Dataset) and value.raw.table is not None
+    ]
+    return tuple(tables) if len(tables) == len(parties) else None
 
 
 def _is_array_like(value: Any) -> bool:
@@ -146,7 +169,11 @@ def _read_parties(
     )
     shared_recipe = len(datasets) == len(parties) and all(ds.recipe == datasets[0].recipe for ds in datasets)
     codes, recipe = datasets[0].codes if datasets else {}, datasets[0].recipe if shared_recipe else {}
-    dataset = replace(dataset, codes=codes, recipe=recipe, mixed_by=_find_cross_row_preprocessing(parties.values()))
+    mixed_by, raw_data = (
+        _find_cross_row_preprocessing(parties.values()),
+        RawData(_keep_unrounded(parties, splits, dataset.x)),
+    )
+    dataset = replace(dataset, codes=codes, recipe=recipe, mixed_by=mixed_by, raw=raw_data)
     sizes = np.array([sum(len(part) for part in parts) for parts in splits.values()], dtype=np.int64)
     offsets = np.concatenate([[0], np.cumsum(sizes)])
     assignment = Assignment(np.arange(len(dataset)), offsets, tuple(splits))
@@ -171,6 +198,23 @@ def _read_parties(
     )
 
 
+def _keep_unrounded(
+    parties: Mapping[str, Any], splits: Mapping[str, Sequence[Examples]], pooled: Array
+) -> Float64Features | None:
+    """Return the unrounded form of the pooled features; None if no party has one."""
+    parts: list[Part] = []
+    start = 0
+    for name, value in parties.items():
+        source = value.raw.float64 if isinstance(value, Dataset) else None
+        if isinstance(value, tuple | list):
+            source = keep_float64(value[0], value[2] if len(value) == 4 else None, splits[name][0].base[0])
+        for side, part in enumerate(splits[name]):
+            if source is not None:  # a temporal or grouped split selects both sides from the training features
+                parts.append(Part(source, part.rows is None and side == 1, part.rows, start))
+            start += len(part)
+    return partial(pool_float64, parts, pooled) if parts else None
+
+
 def _describe_origin(
     parties: Mapping[str, object], pooled: Dataset, has_test: Sequence[bool], split_by: str, has_classes: bool, seed: int,
     test: float,
@@ -192,6 +236,8 @@ def _describe_origin(
         inferred_categories=tuple(dict.fromkeys(entry for ds in datasets for entry in ds.inferred_categories)),
         inferred_classes="" if has_classes else inferred,
         unscaled=pooled if pooled.standardize == "party" else None,
+        raw=pooled.raw,
+        tables=None if (tables := _list_tables(parties)) is None else tables.__getitem__,
     )
 
 
@@ -254,10 +300,7 @@ def _split_party(parts: list[Examples], value: object, split: str, test: float, 
     x, y = parts[0].base
     rows, train = split_party_rows(np.arange(len(x)), np.array([0, len(x)]), split, columns, test, key.child("groups"))
     cut, weights = int(train[0]), parts[0].weights
-    return [
-        Examples(x[side], y[side], weights=None if weights is None else weights[side])
-        for side in (rows[:cut], rows[cut:])
-    ]
+    return [Examples(x, y, side, weights=weights) for side in (rows[:cut], rows[cut:])]
 
 
 def _require_compatible(party_parts: Mapping[str, list[Examples]]) -> None:

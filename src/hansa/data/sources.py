@@ -30,8 +30,9 @@ from hansa.data.readers import sklearn_datasets
 from hansa.data.readers.arrow import is_frame, read_frame, read_parquet
 from hansa.data.readers.column_types import ValueFormat
 from hansa.data.readers.csv import CsvDialect, read_csv
+from hansa.data.readers.raw_table import RawTable, concatenate_tables
 from hansa.data.readers.row_screening import screen_arrays, screen_table
-from hansa.data.readers.table import Table, build, concatenate_tables
+from hansa.data.readers.table import build
 from hansa.data.readers.table_options import TableOptions
 from hansa.data.readers.torch_and_hf import convert_foreign, from_splits, is_foreign, load_foreign
 from hansa.data.train_test_split import get_split_column
@@ -464,7 +465,7 @@ def _read_dataset(value: Any, name: str) -> Dataset:
 
 
 def _read_tables(
-    name: str, pattern: str, test: str, read: Callable[[Path], Table], table_options: TableOptions
+    name: str, pattern: str, test: str, read: Callable[[Path], RawTable], table_options: TableOptions
 ) -> Dataset:
     """Read the files that match ``pattern`` as one dataset, with the file ``test`` as its predefined test set."""
     tables = [screen_table(read(path), table_options) for path in _expand_glob(pattern)]

@@ -69,7 +69,10 @@ class Columns(FederatedData):
         # A one-hot feature needs no code, because its name includes the category.
         codes = [table.codes.get(name, "") for name in table.features]
         if table.standardize != "none":  # the moments are table-specific, so they are part of the encoding
-            codes = [f"{code} {mean} {scale}" for code, mean, scale in zip(codes, *moments(table.x), strict=True)]
+            codes = [
+                f"{code} {mean} {scale}"
+                for code, mean, scale in zip(codes, *moments(table.raw.restore_offsets(table.x)[0]), strict=True)
+            ]
         return Shard(rows, no_rows, table.features, tuple(codes), classes=table.classes, mixed_by=table.mixed_by)
 
     @property

@@ -11,6 +11,7 @@ from hansa.config.plan_files import resolve_option_paths, resolve_source_paths
 from hansa.core.examples import require_independent_rows
 from hansa.data import ByColumn, Columns, Dataset, FederatedData, from_parties, load
 from hansa.data.codebook import TABLES, add_plan_codebook
+from hansa.data.forms import choose_form, convert_form
 from hansa.data.lazy.choice import reads_lazily, require_arrays
 from hansa.data.lazy.deferred import DeferredParties
 from hansa.data.lazy.parties import LocalDataset, LocalParties
@@ -98,10 +99,12 @@ def _load_sites(plan: Plan, spec: DataSpec) -> FederatedData:
 
 
 def select_form(plan: Plan, data: FederatedData) -> FederatedData:
-    """Return the lazy or the array form of data that has both, whichever the plan trains on."""
-    if not isinstance(data, DeferredParties):
-        return data
-    return data.lazy if reads_lazily(plan, data.in_memory) else data.arrays
+    """Return ``data`` in the form that the plan reads: lazy, or one of :mod:`hansa.data.forms`."""
+    if isinstance(data, DeferredParties):
+        data = data.lazy if reads_lazily(plan, data.in_memory) else data.arrays
+    if choose_form(plan) == "float64":  # a DP split hashes the float32 features, as it does at a node
+        data = split_for_plan(plan, data)
+    return convert_form(data, choose_form(plan))
 
 
 def split_for_audit(plan: Plan, data: FederatedData) -> FederatedData:

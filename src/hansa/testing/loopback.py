@@ -21,6 +21,7 @@ from hansa.core.examples import Examples, Shard
 from hansa.core.message import Message, decode, encode
 from hansa.core.params import Params
 from hansa.data import FederatedData
+from hansa.data.forms import convert_form
 from hansa.data.neighbours import split_for_unit
 from hansa.deployment.hub.bootstrap import create
 from hansa.deployment.hub.hub import Hub
@@ -39,7 +40,7 @@ from hansa.deployment.wire import api
 from hansa.deployment.wire.bodies import read
 from hansa.deployment.wire.data_shape import shape_of
 from hansa.deployment.wire.worker_messages import Body, Described, Measured, Receiver, Result, Setup
-from hansa.deployment.worker.binding import DP_UNIT, Binding
+from hansa.deployment.worker.binding import DP_UNIT, FORM, Binding
 from hansa.deployment.worker.inline import InlineWorker, InlineWorkers
 from hansa.errors import RunError
 from hansa.plan import Plan
@@ -227,7 +228,7 @@ class _Workers:
         await self._inline.close()
 
     def _load(self, table: Mapping[str, Any], owns: bool) -> Shard:
-        data = split_for_unit(self._data, table.get(DP_UNIT, ""))
+        data = convert_form(split_for_unit(self._data, table.get(DP_UNIT, "")), table.get(FORM, "features"))
         if owns:
             return data.shard(self._index)
         central = data.central_test

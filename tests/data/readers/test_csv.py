@@ -14,7 +14,7 @@ import pytest
 
 from hansa.data.readers import csv as csv_reader
 from hansa.data.readers.csv import CsvDialect, read_csv
-from hansa.data.readers.table import Table
+from hansa.data.readers.raw_table import RawTable
 from hansa.errors import DataError
 
 TEXT = "âge,ville\n20,Liège\n\n21,Gent\n"
@@ -29,7 +29,7 @@ def make_zip(*names: str) -> bytes:
     return buffer.getvalue()
 
 
-def to_lists(table: Table) -> dict[str, list[str]]:
+def to_lists(table: RawTable) -> dict[str, list[str]]:
     return {name: [*values] for name, values in table.columns.items()}
 
 

@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Any
 from unicodedata import normalize
 
+from hansa.data.readers.raw_table import RawTable
 from hansa.data.readers.row_origins import RowOrigins
-from hansa.data.readers.table import Table
 from hansa.errors import DataError, MissingExtra
 
 
@@ -19,7 +19,7 @@ def is_frame(value: object) -> bool:
     return callable(getattr(type(value), "__arrow_c_stream__", None))
 
 
-def read_parquet(path: Path, drop: Collection[str], only: Sequence[str] = ()) -> Table:
+def read_parquet(path: Path, drop: Collection[str], only: Sequence[str] = ()) -> RawTable:
     """Read one Parquet file, leaving the columns in ``drop`` empty.
 
     Args:
@@ -45,7 +45,7 @@ def read_parquet(path: Path, drop: Collection[str], only: Sequence[str] = ()) ->
     return _to_table(table, drop, str(path), path.name, path.stem)
 
 
-def read_frame(frame: Any, drop: Collection[str], name: str, index_levels: Collection[str] | None = None) -> Table:
+def read_frame(frame: Any, drop: Collection[str], name: str, index_levels: Collection[str] | None = None) -> RawTable:
     """Read a data frame, leaving the columns in ``drop`` empty.
 
     A pandas column that mixes numbers and strings is read as strings.
@@ -100,14 +100,14 @@ def _make_convertible(frame: Any, drop: Collection[str]) -> Any:
     return cleaned
 
 
-def _to_table(table: Any, drop: Collection[str], where: str, label: str, stem: str) -> Table:
+def _to_table(table: Any, drop: Collection[str], where: str, label: str, stem: str) -> RawTable:
     if not table.num_rows:
         raise DataError(f"{where} has no rows")
     columns = {
         name: [""] * table.num_rows if name in drop else _stringify_column(table[name], name, where)
         for name in table.column_names
     }
-    return Table(columns, RowOrigins.of(f"{label}, row", range(table.num_rows)), (stem,))
+    return RawTable(columns, RowOrigins.of(f"{label}, row", range(table.num_rows)), (stem,))
 
 
 def _stringify_column(column: Any, name: str, where: str) -> list[str]:

@@ -141,7 +141,9 @@ class Column:
     strings: Sequence[str] = ()
 
     def select(self, rows: npt.NDArray[np.intp]) -> Column:
-        """Select ``rows`` from the column."""
+        """Select rows by their sorted indices."""
+        if len(rows) == len(self.absent):
+            return self
         numbers = None if self.numbers is None else self.numbers[rows]
         texts = [self.strings[row] for row in rows.tolist()] if self.strings else ()
         return Column(self.name, self.absent[rows], numbers, texts)

@@ -19,9 +19,9 @@ from pathlib import Path
 from typing import Final, final
 from unicodedata import normalize
 
+from hansa.data.readers.raw_table import RawTable
 from hansa.data.readers.row_origins import RowOrigins
 from hansa.data.readers.string_column import StringColumn
-from hansa.data.readers.table import Table
 from hansa.errors import DataError
 
 DELIMITERS: Final = {"tab": "\t", "\\t": "\t", "comma": ",", "semicolon": ";", "pipe": "|", "space": " ", "blank": " "}
@@ -66,7 +66,7 @@ class CsvDialect:
     skiprows: int = 0
 
 
-def read_csv(path: Path, layout: CsvDialect) -> Table:
+def read_csv(path: Path, layout: CsvDialect) -> RawTable:
     """Read one CSV file, detecting gzip, bzip2, xz or zip compression from its magic bytes.
 
     Raises:
@@ -104,7 +104,7 @@ def _iter_lines(text: str) -> Iterator[str]:
         start = end
 
 
-def _transpose_rows(rows: Iterator[tuple[int, list[str]]], header: Sequence[str], path: Path) -> Table:
+def _transpose_rows(rows: Iterator[tuple[int, list[str]]], header: Sequence[str], path: Path) -> RawTable:
     """Transpose rows into a table. The first row is the header unless ``header`` is given."""
     names, lookahead = list(header), [*islice(rows, 1 if header else 2)]
     if not names and lookahead:
@@ -124,7 +124,7 @@ def _transpose_rows(rows: Iterator[tuple[int, list[str]]], header: Sequence[str]
         for column, cells in zip(columns, zip(*records, strict=False), strict=False):
             column.extend(map(str.strip, cells))
     names = _validate_header(names, columns, ragged, path)
-    return Table(
+    return RawTable(
         dict(zip(names, columns, strict=False)), RowOrigins.of(f"{path.name}, line", line_numbers), (_stem(path),)
     )
 

@@ -27,7 +27,8 @@ import numpy.typing as npt
 from hansa.config import schema
 from hansa.data.readers.arrow import read_frame, read_parquet
 from hansa.data.readers.csv import CsvDialect, read_csv
-from hansa.data.readers.table import Table, encode_new_rows
+from hansa.data.readers.raw_table import RawTable
+from hansa.data.readers.table import encode_new_rows
 from hansa.data.readers.table_options import TableOptions
 from hansa.errors import DataError, nearest
 
@@ -62,7 +63,7 @@ def get_party_recipe(recipe: Mapping[str, Any], party: str) -> Mapping[str, Any]
     return recipe
 
 
-def read(source: Any, recipe: Mapping[str, Any]) -> tuple[Table, npt.NDArray[np.float32], npt.NDArray[np.intp]]:
+def read(source: Any, recipe: Mapping[str, Any]) -> tuple[RawTable, npt.NDArray[np.float32], npt.NDArray[np.intp]]:
     """Read and encode new rows; return the table, the features and the indices of the rows that were kept.
 
     Args:
@@ -85,7 +86,7 @@ def read(source: Any, recipe: Mapping[str, Any]) -> tuple[Table, npt.NDArray[np.
     x, rows = encode_new_rows(table, options, recipe["columns"], name)
     x /= recipe.get("scale", 1.0)
     if "mean" in recipe:
-        x = (x.astype(np.float32) - np.array(recipe["mean"])) / np.array(recipe["deviation"])
+        x = (x - np.array(recipe["mean"])) / np.array(recipe["deviation"])
     return table, x.astype(np.float32), rows
 
 

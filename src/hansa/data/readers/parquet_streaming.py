@@ -15,7 +15,8 @@ import numpy.typing as npt
 from hansa.data.dataset import Dataset
 from hansa.data.memory_mapped import write_npy_header
 from hansa.data.readers.arrow import read_parquet
-from hansa.data.readers.table import INDEX_COLUMN, build, concatenate_tables
+from hansa.data.readers.raw_table import INDEX_COLUMN, concatenate_tables
+from hansa.data.readers.table import build
 from hansa.data.readers.table_options import TableOptions
 from hansa.errors import DataError, MissingExtra
 

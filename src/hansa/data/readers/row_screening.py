@@ -22,7 +22,8 @@ import numpy.typing as npt
 from hansa.core.tensor import Array
 from hansa.data.codebook import Code
 from hansa.data.readers import column_types
-from hansa.data.readers.table import MAX_INFERRED_CLASSES, MISSING_CATEGORY, Table, list_feature_columns
+from hansa.data.readers.raw_table import RawTable
+from hansa.data.readers.table import MAX_INFERRED_CLASSES, MISSING_CATEGORY, list_feature_columns
 from hansa.data.readers.table_options import TableOptions
 from hansa.data.train_test_split import get_split_column
 
@@ -57,7 +58,7 @@ def screen_rows(unit: str, classes: Sequence[str] = ()) -> Iterator[None]:
         _ACTIVE.reset(token)
 
 
-def screen_table(table: Table, options: TableOptions) -> Table:
+def screen_table(table: RawTable, options: TableOptions) -> RawTable:
     """Return ``table`` without its invalid rows; outside :func:`screen_rows`, return it unchanged."""
     screen = _ACTIVE.get()
     if screen is None or options.ids:
@@ -72,7 +73,7 @@ def screen_table(table: Table, options: TableOptions) -> Table:
         return table
     kept = rows.tolist()
     columns = {name: [*map([*cells].__getitem__, kept)] for name, cells in table.columns.items()}
-    return Table(columns, table.origins.select(rows), table.files)
+    return RawTable(columns, table.origins.select(rows), table.files)
 
 
 def screen_arrays(arrays: Mapping[str, Array], x: str, y: str) -> Mapping[str, Array]:

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, final
 
 import numpy as np
@@ -19,11 +20,14 @@ from hansa.config import schema
 from hansa.core.examples import Examples
 from hansa.data.codebook import Code
 from hansa.data.dataset import Dataset, arrays
+from hansa.data.raw import RawData
 from hansa.data.readers import column_types
 from hansa.data.readers.column_types import Column, Floats, ValueFormat
 from hansa.data.readers.fitted_steps import describe_fitted_steps, find_mixing_option, imputes_mean
+from hansa.data.readers.raw_table import INDEX_COLUMN, RawTable
 from hansa.data.readers.row_origins import RowOrigins
 from hansa.data.readers.table_options import EncodedColumn, TableOptions
+from hansa.data.readers.typed_table import build_typed_table
 from hansa.data.train_test_split import get_split_column
 from hansa.errors import DataError, nearest
 
@@ -33,56 +37,11 @@ MAX_INFERRED_CLASSES = 20
 _IDS_PER_CHUNK = 1 << 16
 """The number of ids materialized as Python strings at a time."""
 MISSING_CATEGORY = "missing"
-INDEX_COLUMN = re.compile(r"|Unnamed: 0(\.\d+)*|__index_level_\d+__")
-"""The column names under which pandas and R export a table's index."""
 _ID_COLUMN = re.compile(r"(.*[\W_])?(id|Id|ID|uid|UID)|.*[a-z](Id|ID)|index|rownames?|row")
 """Column names that suggest a row identifier."""
 
 
-@final
-@dataclass(frozen=True, slots=True)
-class Table:
-    """A table of unparsed string columns, with each row's source location.
-
-    Args:
-        columns: the values of each column, stripped of whitespace.
-        origins: each row's file and line, for error messages.
-        files: the stem of each file in ``origins``.
-    """
-
-    columns: Mapping[str, Sequence[str]]
-    origins: RowOrigins
-    files: Sequence[str]
-
-
-def concatenate_tables(tables: Sequence[Table]) -> Table:
-    """Concatenate tables row-wise.
-
-    Raises:
-        DataError: their columns differ.
-    """
-    first = tables[0]
-    if len(tables) == 1:
-        return first
-    common_columns = set(first.columns).intersection(*(table.columns for table in tables))
-    for table in tables[1:]:
-        difference = sorted(
-            name for name in set(first.columns) ^ set(table.columns) if not INDEX_COLUMN.fullmatch(name)
-        )
-        if difference:
-            raise DataError(
-                f"{table.origins[0].split(',')[0]} and {first.origins[0].split(',')[0]} differ in columns: {', '.join(difference)}"
-            )
-    columns = {
-        name: [value for table in tables for value in table.columns[name]]
-        for name in first.columns
-        if name in common_columns
-    }
-    origins = RowOrigins.concatenate([table.origins for table in tables])
-    return Table(columns, origins, tuple(file for table in tables for file in table.files))
-
-
-def build(table: Table, options: TableOptions, name: str, held_out: int = 0) -> Dataset:
+def build(table: RawTable, options: TableOptions, name: str, held_out: int = 0) -> Dataset:
     """Convert a table to a dataset, with its last ``held_out`` rows as the predefined test set.
 
     Raises:
@@ -90,12 +49,15 @@ def build(table: Table, options: TableOptions, name: str, held_out: int = 0) -> 
     """
     _check_options(table, options, name)
     try:
+        if not (options.target or options.ids):
+            error = f"{name} needs target=, the column to predict, or ids= if another party holds the labels"
+            return _build_table_only(table, options, name, held_out, f"{error}; columns: {', '.join(table.columns)}")
         return _build_dataset(table, options, name, held_out)
     except DataError as error:
         raise error if str(error).startswith(name) else DataError(f"{name}: {error}") from None
 
 
-def list_feature_columns(table: Table, options: TableOptions) -> list[str]:
+def list_feature_columns(table: RawTable, options: TableOptions) -> list[str]:
     """Return the columns that become features."""
     split_column = get_split_column(options.split_by)
     skipped = {options.target, options.party, split_column, options.weight, *options.ids, *options.drop}
@@ -106,7 +68,31 @@ def list_feature_columns(table: Table, options: TableOptions) -> list[str]:
     ]
 
 
-def _build_dataset(table: Table, options: TableOptions, name: str, held_out: int) -> Dataset:
+def _build_table_only(table: RawTable, options: TableOptions, name: str, held_out: int, error: str) -> Dataset:
+    """Build a dataset without features, which only a query can read; ``error`` is raised for any other use."""
+    provenance, size = _Provenance.of(table, options, held_out), len(table.origins) - held_out
+    if provenance.owner_missing.any():
+        row = int(provenance.owner_missing.argmax())
+        raise DataError(f"column '{options.party}' names no party in {table.origins[row]}; add one or remove the row")
+    party, empty = _get_party_column(table, options, provenance), np.zeros((size, 0), np.float32)
+    typed = build_typed_table(table, options, {}, {}).take(np.arange(size))
+    columns = {party: provenance.owners[:size]} if party else {}
+    return Dataset(empty, empty, columns=columns, name=name, party=party, raw=RawData(table=typed, error=error))
+
+
+def _get_party_column(table: RawTable, options: TableOptions, provenance: _Provenance) -> str:
+    owners = provenance.owners[~provenance.is_test]  # the test file does not count as a party
+    return options.party or ("file" if len(set(table.files)) > 1 and (owners != owners[0]).any() else "")
+
+
+def _encode_float64(
+    parsed: Sequence[Column], provenance: _Provenance, options: TableOptions
+) -> tuple[Array, Array | None]:
+    x = np.concatenate([_encode_column(column, provenance, options).values for column in parsed], axis=1)
+    return (x[~provenance.is_test], x[provenance.is_test]) if provenance.is_test.any() else (x, None)
+
+
+def _build_dataset(table: RawTable, options: TableOptions, name: str, held_out: int) -> Dataset:
     split_column, inputs = get_split_column(options.split_by), list_feature_columns(table, options)
     if not inputs:
         raise DataError("no feature columns left after target, party and drop")
@@ -119,6 +105,7 @@ def _build_dataset(table: Table, options: TableOptions, name: str, held_out: int
     if weight and weight[0].numbers is None:
         raise DataError(f"column '{options.weight}' for weight holds strings; weights must be non-negative numbers")
     rows = _select_rows(parsed, [target, *split_columns, *weight], provenance, options)
+    unselected, all_owners = {column.name: column for column in (*parsed, target, *weight)}, provenance.owners
     parsed = [column.select(rows) for column in parsed]
     target, provenance = target.select(rows), provenance.select(rows)
     blocks = [_encode_column(column, provenance, options) for column in parsed]
@@ -126,9 +113,7 @@ def _build_dataset(table: Table, options: TableOptions, name: str, held_out: int
     features = [feature for block in blocks for feature in block.features]
     _require_finite(x, features, provenance.origins, options.missing == "keep")
     y, classes = _encode_target(target, provenance.origins, options) if options.target else (None, ())
-    owners = provenance.owners[~provenance.is_test]
-    # The test file does not count as a party.
-    party = options.party or ("file" if len(set(table.files)) > 1 and (owners != owners[0]).any() else "")
+    party = _get_party_column(table, options, provenance)
     columns = {party: provenance.owners} if party else {}
     columns |= {column.name: _values(column.select(rows)) for column in split_columns}
     weights = _values(weight[0].select(rows)) if weight else None
@@ -146,9 +131,17 @@ def _build_dataset(table: Table, options: TableOptions, name: str, held_out: int
         missing="keep" if options.missing == "keep" else "refuse",
         name=name,
     )
+    mappings, size = (
+        {block.column: block.categories for block in blocks if block.categories},
+        len(table.origins) - held_out,
+    )
+    typed = build_typed_table(table, options, unselected, mappings if options.categories == "ordinal" else {})
+    kept = None if len(dataset) == size else rows[train]
+    float64 = partial(_encode_float64, parsed, provenance, options)
     return replace(
         dataset,
-        mappings={block.column: block.categories for block in blocks if block.categories},
+        raw=RawData(float64, typed.take(np.arange(size)) if held_out else typed, kept, all_owners if party else None),
+        mappings=mappings,
         codes={block.column: block.code for block in blocks},
         recipe=_build_recipe(parsed, blocks, options),
         mixed_by=dataset.mixed_by or next(filter(None, (find_mixing_option(column, options) for column in parsed)), ""),
@@ -158,7 +151,7 @@ def _build_dataset(table: Table, options: TableOptions, name: str, held_out: int
     )
 
 
-def _read_ids(table: Table, options: TableOptions, rows: Rows) -> Array:
+def _read_ids(table: RawTable, options: TableOptions, rows: Rows) -> Array:
     """Return the ids of ``rows`` as strings, shape (n,), or (n, k) for a composite key.
 
     Raises:
@@ -187,7 +180,7 @@ def _select_test_set(x: Array, y: Array | None, weights: Array | None, is_test: 
     return Examples(x[is_test].astype(np.float32), y[is_test], weights=None if weights is None else weights[is_test])
 
 
-def encode_new_rows(table: Table, options: TableOptions, columns: Sequence[str], name: str) -> tuple[Array, Rows]:
+def encode_new_rows(table: RawTable, options: TableOptions, columns: Sequence[str], name: str) -> tuple[Array, Rows]:
     """Encode new rows for inference; return their features and the indices of the rows that were kept.
 
     Args:
@@ -266,7 +259,7 @@ class _Provenance:
     is_test: npt.NDArray[np.bool_]
 
     @staticmethod
-    def of(table: Table, options: TableOptions, held_out: int) -> _Provenance:
+    def of(table: RawTable, options: TableOptions, held_out: int) -> _Provenance:
         size, files = len(table.origins), np.asarray(table.files)
         owner_missing = np.zeros(size, bool)
         if options.party:
@@ -283,11 +276,7 @@ class _Provenance:
         return _Provenance(self.origins.select(rows), self.owners[rows], self.owner_missing[rows], self.is_test[rows])
 
 
-def _check_options(table: Table, options: TableOptions, name: str) -> None:
-    if not (options.target or options.ids):
-        raise DataError(
-            f"{name} needs target=, the column to predict, or ids= if another party holds the labels; columns: {', '.join(table.columns)}"
-        )
+def _check_options(table: RawTable, options: TableOptions, name: str) -> None:
     for option, column in options.named_columns:
         if column not in table.columns:
             hint = nearest(column, table.columns)
@@ -302,17 +291,14 @@ def _check_options(table: Table, options: TableOptions, name: str) -> None:
             raise DataError(f"{name}: invalid {option}='{value}'; {nearest(str(value), allowed)}")
 
 
-def _parse_column(name: str, table: Table, options: TableOptions) -> Column:
+def _parse_column(name: str, table: RawTable, options: TableOptions) -> Column:
     """Parse a column as numeric or categorical."""
-    option = f"encode={name}"
-    categorical = name in options.encode or bool(name in options.codebook and options.codebook[name].categories)
-    if name == options.target:
-        option = "task=classes"
-        categorical = categorical or (options.task == "classes" and options.threshold is None)
-    return column_types.read(name, table.columns[name], table.origins, options.spelling, categorical, option)
+    option = "task=classes" if name == options.target else f"encode={name}"
+    cells, is_categorical = table.columns[name], options.is_categorical(name)
+    return column_types.read(name, cells, table.origins, options.spelling, is_categorical, option)
 
 
-def _read_split_column(name: str, table: Table, options: TableOptions) -> Column:
+def _read_split_column(name: str, table: RawTable, options: TableOptions) -> Column:
     """Parse the ``split_by`` column: times as numbers, and groups and train/test flags as strings."""
     values, value_format = table.columns[name], options.spelling
     temporal, markers = options.split_by.startswith("time"), value_format.missing_markers(name)

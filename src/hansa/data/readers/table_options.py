@@ -52,6 +52,12 @@ class TableOptions:
     weight: str = ""
     ids: tuple[str, ...] = ()
 
+    def is_categorical(self, column: str) -> bool:
+        """Return whether the options declare a column categorical, even if its values are numbers."""
+        if column == self.target and self.task == "classes" and self.threshold is None:
+            return True
+        return column in self.encode or bool(column in self.codebook and self.codebook[column].categories)
+
     @property
     def named_columns(self) -> list[tuple[str, str]]:
         """The (option, column) pairs of all columns that an option names."""

@@ -31,7 +31,7 @@ from hansa.deployment.store import NodeRunTable
 from hansa.deployment.wire import packets, versions
 from hansa.deployment.wire.packets import BUSY, Answer, Offer, OfferWithLineage
 from hansa.deployment.wire.worker_messages import Described, Measured
-from hansa.deployment.worker.binding import DECLARED_ONLY, FILES, PLAN, SCREEN
+from hansa.deployment.worker.binding import DECLARED_ONLY, PLAN, SCREEN
 from hansa.errors import ConfigError, DataError, HansaError, PolicyRefused, VersionMismatch
 from hansa.privacy.statement import Statement
 
@@ -301,8 +301,7 @@ class Offers:
             table = settings.data[offer.data].plain(described.codebook)
             if described.dp_unit:
                 table |= {SCREEN: described.dp_unit, DECLARED_ONLY: settings.policy.limit_of(offer.data) is not None}
-            if table["source"].partition(":")[0] not in FILES:  # only other sources can be lazy
-                table[PLAN] = [offer.plan, list(importable(settings.policy))]
+            table[PLAN] = [offer.plan, list(importable(settings.policy))]
             data = await self._measure(offer, table)
             smallest_batch = data.smallest_batch if isinstance(data.smallest_batch, int) else None
             if data.lazy is True:

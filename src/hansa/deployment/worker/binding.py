@@ -30,6 +30,7 @@ from hansa.core.examples import Examples, LocalData, Shard, make_empty_like
 from hansa.data import IID, Columns, Dataset, FederatedData, Partitioner
 from hansa.data.codebook import TABLES, add_plan_codebook
 from hansa.data.dataset import check_test_fraction
+from hansa.data.forms import Form, convert_form
 from hansa.data.lazy.deferred import DeferredDataset
 from hansa.data.lazy.parties import LocalDataset, federate
 from hansa.data.neighbours import find_dependence, format_declarations, require_independent_clients, split_for_unit
@@ -53,8 +54,10 @@ DECLARED_ONLY: Final = "@declared_only"
 """The entry that makes :func:`measure_serialized` reject inferred classes and categories."""
 LAZY_FORM: Final = "@lazy_form"
 """The entry that says which data stays lazy if it also has an array form: ``"all"``, ``"unless in memory"``, or none."""
+FORM: Final = "@form"
+"""The entry with the form of :mod:`hansa.data.forms` that the plan reads; absent for features."""
 PLAN: Final = "@plan"
-"""The entry with a plan's text and the code that it may import, from which a worker derives :data:`LAZY_FORM`."""
+"""The entry with a plan's text and the code that it may import, from which a worker derives the two forms."""
 
 
 @final
@@ -230,11 +233,19 @@ def load_serialized(table: Mapping[str, Any], many: bool) -> Shard:
         secret=secret,
         screen=table.get(SCREEN, ""),
         lazy=table.get(LAZY_FORM, ""),
+        form=table.get(FORM, "features"),
     )
 
 
 def load(
-    binding: Binding, many: bool, *, unit: str = "", secret: bytes = b"", screen: str = "", lazy: str = ""
+    binding: Binding,
+    many: bool,
+    *,
+    unit: str = "",
+    secret: bytes = b"",
+    screen: str = "",
+    lazy: str = "",
+    form: Form = "features",
 ) -> Shard:
     """Return the data for a party's program.
 
@@ -249,7 +260,7 @@ def load(
         unit, secret: as for :func:`hansa.data.split_for_unit`. With a partition, all machines must compute the same
             split, so the secret is not used.
         screen: the DP unit for which invalid rows of the party's own table are skipped; empty rejects them.
-        lazy: as :data:`LAZY_FORM`.
+        lazy, form: as :data:`LAZY_FORM` and :data:`FORM`.
 
     Raises:
         DataError: the data cannot be used; the message is one line.
@@ -265,6 +276,7 @@ def load(
         federated = split_for_unit(federated, unit)
     elif many:
         federated = split_for_unit(federated, unit, secret=secret)
+    federated = convert_form(federated, form)
     if many:
         shard = federated.shard(_get_party_index(binding, federated))
     else:
@@ -287,14 +299,17 @@ def measure_serialized(table: Mapping[str, Any]) -> Measured:
         screen=table.get(SCREEN, ""),
         declared_only=table.get(DECLARED_ONLY, False),
         lazy=table.get(LAZY_FORM, ""),
+        form=table.get(FORM, "features"),
     )
 
 
-def measure(binding: Binding, *, screen: str = "", declared_only: bool = False, lazy: str = "") -> Measured:
+def measure(
+    binding: Binding, *, screen: str = "", declared_only: bool = False, lazy: str = "", form: Form = "features"
+) -> Measured:
     """Return the properties of the data.
 
     Args:
-        binding, screen, lazy: as for :func:`load`.
+        binding, screen, lazy, form: as for :func:`load`.
         declared_only: whether to reject classes and categories that are inferred from the rows.
 
     Raises:
@@ -302,6 +317,8 @@ def measure(binding: Binding, *, screen: str = "", declared_only: bool = False, 
         MissingExtra: the source needs a library that is not installed.
     """
     data = _load_partitioned(binding, screen, lazy, keep=True)
+    if form != "table" and data.origin.raw.error:
+        raise DataError(data.origin.raw.error)
     if declared_only and (settings := format_declarations(data)):
         raise DataError(
             "the privacy budget does not cover classes and categories that are inferred from the rows; declare every"

@@ -1,0 +1,6 @@
+"""Typed tables: a file's own columns, before imputation, encoding and scaling."""
+
+from hansa.core.table.column import Column, ColumnKind
+from hansa.core.table.table import Table
+
+__all__ = ["Column", "ColumnKind", "Table"]

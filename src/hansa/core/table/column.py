@@ -1,0 +1,77 @@
+"""One column of a table, with its own type and a validity mask."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import Literal, TypeAlias, final
+
+import numpy as np
+import numpy.typing as npt
+
+from hansa.core.tensor import Array
+
+ColumnKind: TypeAlias = Literal["integer", "real", "string", "date"]
+"""The type of a column."""
+Mask: TypeAlias = npt.NDArray[np.bool_]
+
+
+@final
+@dataclass(frozen=True, slots=True, eq=False)
+class Column:
+    """A typed column.
+
+    >>> arm = Column.from_strings(["placebo", "", "drug"], np.array([True, False, True]))
+    >>> arm.categories, arm.to_list()
+    (('drug', 'placebo'), ['placebo', None, 'drug'])
+
+    Args:
+        kind: the type.
+        values: shape (n,): int64 for integers, float64 for reals, float64 days since 1970-01-01 for dates, and indices
+            into ``categories`` for strings. They are arbitrary where ``valid`` is false.
+        valid: false where the value is missing, shape (n,).
+        categories: the distinct strings of a string column, sorted.
+    """
+
+    kind: ColumnKind
+    values: Array
+    valid: Mask
+    categories: tuple[str, ...] = ()
+
+    @staticmethod
+    def from_numbers(numbers: Array, kind: ColumnKind | None = None) -> Column:
+        """Build a column from numbers, with NaN for a missing value. By default, whole numbers are integers."""
+        if numbers.dtype.kind in "iub":
+            return Column("integer", numbers.astype(np.int64, copy=False), np.ones(len(numbers), bool))
+        valid = ~np.isnan(numbers)
+        if kind is None:
+            present = np.where(valid, numbers, 0.0)
+            if (np.abs(present) <= 2**53).all() and (present == np.floor(present)).all():
+                return Column("integer", present.astype(np.int64), valid)
+        return Column(kind or "real", numbers.astype(np.float64, copy=False), valid)
+
+    @staticmethod
+    def from_strings(strings: Sequence[str], valid: Mask) -> Column:
+        """Build a dictionary-encoded string column."""
+        categories = sorted({text for text, is_valid in zip(strings, valid.tolist(), strict=True) if is_valid})
+        order = {text: code for code, text in enumerate(categories)}
+        codes = np.fromiter((order.get(text, 0) for text in strings), np.int32, len(strings))
+        return Column("string", codes, valid, tuple(categories))
+
+    def __len__(self) -> int:
+        return len(self.values)
+
+    def take(self, rows: Array) -> Column:
+        """Select rows by indices or a mask."""
+        return replace(self, values=self.values[rows], valid=self.valid[rows])
+
+    def to_float64(self) -> Array:
+        """Return the values with NaN for missing ones; for strings, their indices into ``categories``."""
+        return np.where(self.valid, self.values, np.nan)
+
+    def to_list(self) -> list[int | float | str | None]:
+        """Return the values as Python objects, with None for missing ones."""
+        pairs = zip(self.values.tolist(), self.valid.tolist(), strict=True)
+        if self.kind == "string":
+            return [self.categories[code] if is_valid else None for code, is_valid in pairs]
+        return [value if is_valid else None for value, is_valid in pairs]

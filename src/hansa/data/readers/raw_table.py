@@ -1,0 +1,57 @@
+"""A table as a reader returns it, before its cells are parsed."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import final
+
+from hansa.data.readers.row_origins import RowOrigins
+from hansa.errors import DataError
+
+INDEX_COLUMN = re.compile(r"|Unnamed: 0(\.\d+)*|__index_level_\d+__")
+"""The column names under which pandas and R export a table's index."""
+
+
+@final
+@dataclass(frozen=True, slots=True)
+class RawTable:
+    """A table of unparsed string columns, with each row's source location.
+
+    Args:
+        columns: the values of each column, stripped of whitespace.
+        origins: each row's file and line, for error messages.
+        files: the stem of each file in ``origins``.
+    """
+
+    columns: Mapping[str, Sequence[str]]
+    origins: RowOrigins
+    files: Sequence[str]
+
+
+def concatenate_tables(tables: Sequence[RawTable]) -> RawTable:
+    """Concatenate tables row-wise.
+
+    Raises:
+        DataError: their columns differ.
+    """
+    first = tables[0]
+    if len(tables) == 1:
+        return first
+    common_columns = set(first.columns).intersection(*(table.columns for table in tables))
+    for table in tables[1:]:
+        difference = sorted(
+            name for name in set(first.columns) ^ set(table.columns) if not INDEX_COLUMN.fullmatch(name)
+        )
+        if difference:
+            raise DataError(
+                f"{table.origins[0].split(',')[0]} and {first.origins[0].split(',')[0]} differ in columns: {', '.join(difference)}"
+            )
+    columns = {
+        name: [value for table in tables for value in table.columns[name]]
+        for name in first.columns
+        if name in common_columns
+    }
+    origins = RowOrigins.concatenate([table.origins for table in tables])
+    return RawTable(columns, origins, tuple(file for table in tables for file in table.files))

@@ -1,0 +1,62 @@
+"""Conversion of a raw table to the typed table that queries read."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+
+import numpy as np
+
+from hansa.core.table import Column, Table
+from hansa.data.readers import column_types
+from hansa.data.readers.raw_table import INDEX_COLUMN, RawTable
+from hansa.data.readers.row_origins import RowOrigins
+from hansa.data.readers.table_options import TableOptions
+
+
+def build_typed_table(
+    table: RawTable, options: TableOptions, parsed: Mapping[str, column_types.Column], ordinal: Mapping[str, tuple[str, ...]]
+) -> Table:  # fmt: skip
+    """Return the typed table. It omits the ids and the columns in ``drop``, so that no query can read them.
+
+    Args:
+        table, options: the source.
+        parsed: the columns that are already parsed. The others are parsed when they are read.
+        ordinal: as in :class:`~hansa.core.table.Table`.
+    """
+    hidden, dates = {*options.ids, *options.drop}, {*options.spelling.parse_dates}
+    columns: dict[str, Callable[[], Column]] = {}
+    for name, cells in table.columns.items():
+        if name in hidden or (INDEX_COLUMN.fullmatch(name) and name not in options.encode):
+            continue
+        if name in parsed:
+            needed = cells if _exceeds_float64(parsed[name]) else ()
+            columns[name] = partial(_convert, parsed[name], needed, name in dates)
+        else:
+            columns[name] = partial(_parse, name, cells, table.origins, options)
+    return Table(
+        columns, len(table.origins), target=options.target, weight=options.weight, threshold=options.threshold,
+        ordinal=ordinal,
+    )  # fmt: skip
+
+
+def _parse(name: str, cells: Sequence[str], origins: RowOrigins, options: TableOptions) -> Column:
+    column = column_types.read(name, cells, origins, options.spelling, options.is_categorical(name), f"encode={name}")
+    return _convert(column, cells, name in options.spelling.parse_dates)
+
+
+def _exceeds_float64(column: column_types.Column) -> bool:
+    return column.numbers is not None and bool((np.abs(column.numbers) >= 2**53).any())
+
+
+def _convert(column: column_types.Column, cells: Sequence[str], is_date: bool) -> Column:
+    valid = ~column.absent
+    if column.numbers is None:
+        return Column.from_strings(column.strings, valid)
+    if _exceeds_float64(column):
+        try:
+            integers = [int(text) if is_valid else 0 for text, is_valid in zip(cells, valid.tolist(), strict=True)]
+            return Column("integer", np.array(integers, np.int64), valid)
+        except (ValueError, OverflowError):
+            return Column.from_numbers(column.numbers, "real")
+    return Column.from_numbers(column.numbers, "date" if is_date else None)
