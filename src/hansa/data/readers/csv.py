@@ -8,27 +8,22 @@ import csv
 import gzip
 import io
 import lzma
-import re
 import zipfile
 import zlib
 from array import array
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import chain, islice
 from pathlib import Path
 from typing import Final, final
 from unicodedata import normalize
 
+from hansa.data.readers.detection.layout import detect_layout, iter_rows
 from hansa.data.readers.raw_table import RawTable
 from hansa.data.readers.row_origins import RowOrigins
 from hansa.data.readers.string_column import StringColumn
 from hansa.errors import DataError
 
-DELIMITERS: Final = {"tab": "\t", "\\t": "\t", "comma": ",", "semicolon": ";", "pipe": "|", "space": " ", "blank": " "}
-"""The names of delimiters that are hard to write in a plan."""
-_CANDIDATE_DELIMITERS: Final = ",;\t|"
-_SNIFF_LINES: Final = 1000
-"""The number of lines sampled to detect the delimiter."""
 _FIELDS_PER_CHUNK: Final = 1 << 16
 """The number of fields materialized as Python strings at a time, for tables of up to a thousand columns."""
 _CHARS_PER_CHUNK: Final = 1 << 20
@@ -55,7 +50,7 @@ class CsvDialect:
 
     Args:
         header: the column names, if the file has no header row.
-        delimiter: the field separator, or its name in :data:`DELIMITERS`; empty detects it from the first lines.
+        delimiter: the field separator, or a name such as ``tab``; empty detects it from the first lines.
         encoding: a Python codec name; empty follows the byte-order mark, or else uses UTF-8.
         skiprows: the number of lines to skip before the table.
     """
@@ -74,17 +69,10 @@ def read_csv(path: Path, layout: CsvDialect) -> RawTable:
     """
     text = read_decoded(path, layout.encoding)
     # Split lines lazily: a list of millions of lines takes several times the memory of the text.
-    first = [*islice(_iter_lines(text), layout.skiprows + _SNIFF_LINES)][layout.skiprows :]
-    skipped = layout.skiprows
-    if first and (sep_line := re.fullmatch(r'"?sep=(.)"?\s*', first[0])):  # Excel writes and obeys this line
-        layout = CsvDialect(layout.header, layout.delimiter or sep_line[1], layout.encoding)
-        first, skipped = first[1:], skipped + 1
-    delimiter = DELIMITERS.get(layout.delimiter, layout.delimiter) or _sniff_delimiter(first, path)
-    if len(delimiter) != 1:
-        raise DataError(f"{path}: delimiter must be one character, or tab or space, not {layout.delimiter!r}")
+    delimiter, skipped = detect_layout(_iter_lines(text), path, layout.delimiter, layout.skiprows, layout.header)
     try:
         return _transpose_rows(
-            _iter_rows(islice(_iter_lines(text), skipped, None), delimiter, skipped), layout.header, path
+            iter_rows(islice(_iter_lines(text), skipped, None), delimiter, skipped), layout.header, path
         )
     except csv.Error as error:
         raise DataError(f"{path} cannot be read as CSV: {error}") from error
@@ -134,16 +122,6 @@ def _count_used_fields(row: Sequence[str]) -> int:
     return max((index + 1 for index, text in enumerate(row) if text.strip()), default=0)
 
 
-def _iter_rows(lines: Iterable[str], delimiter: str, skipped: int) -> Iterator[tuple[int, list[str]]]:
-    """Yield each non-blank row with the number of its last line."""
-    if delimiter == " ":
-        lines = (line.strip().replace("\t", " ") for line in lines)
-    reader = csv.reader(lines, delimiter=delimiter, strict=True, skipinitialspace=delimiter == " ")
-    for row in reader:
-        if row and (row[0].strip() or "".join(row).strip()):
-            yield reader.line_num + skipped, row
-
-
 def _validate_header(
     names: list[str], columns: Sequence[Sequence[str]], ragged: Sequence[tuple[int, int, int]], path: Path
 ) -> list[str]:
@@ -172,26 +150,6 @@ def _validate_header(
                 f"{path}: column {index + 1} has values but no name; name it, or skip the lines above the header with skiprows="
             )
     return names
-
-
-def _sniff_delimiter(lines: Sequence[str], path: Path) -> str:
-    """Detect the delimiter that splits the first lines into a consistent number of fields; default to a comma."""
-    if {".tsv", ".tab"} & {suffix.lower() for suffix in path.suffixes}:
-        return "\t"
-    widths: dict[str, int] = {}
-    for delimiter in _CANDIDATE_DELIMITERS:
-        try:
-            field_counts = [len(row) for _, row in islice(_iter_rows(lines, delimiter, 0), 50)]
-        except csv.Error:
-            continue
-        if (
-            field_counts
-            and field_counts[0] > 1
-            and len(set(field_counts[1:])) <= 1
-            and field_counts[-1] - field_counts[0] in (0, 1)
-        ):
-            widths[delimiter] = field_counts[0]
-    return max(widths, key=lambda delimiter: widths[delimiter]) if widths else ","
 
 
 def _decompress(path: Path) -> bytes:

@@ -1,0 +1,1 @@
+"""Detection of a table's layout and value formats from its content."""
