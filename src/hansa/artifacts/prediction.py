@@ -14,6 +14,7 @@ import numpy as np
 
 from hansa.artifacts import formats
 from hansa.artifacts.strict_json import dumps
+from hansa.core.examples import LocalData
 from hansa.core.learner import Learner, Scale, SupportsOutputScale, SupportsPredict
 from hansa.core.params import Params
 from hansa.core.tensor import Array
@@ -34,8 +35,11 @@ def described(data: FederatedData) -> dict[str, Any]:
     if data.read_table is not None:
         with suppress(DataError):  # random transforms or varying lengths make it no table
             data = data.read_table()
-    shape = list(data.example.shape)
-    return {"classes": data.classes, "shape": shape, "features": data.features, "recipe": dict(data.recipe)}
+    example = data.example
+    schema = {"classes": data.classes, "shape": list(example.shape), "features": data.features}
+    is_float32 = isinstance(example, LocalData) or example.x.dtype == np.float32
+    dtype = {} if is_float32 else {"dtype": example.x.dtype.name}
+    return {**schema, **dtype, "recipe": dict(data.recipe)}
 
 
 def serialize_schema(data: FederatedData) -> bytes:
@@ -66,6 +70,7 @@ class _Features(msgspec.Struct):
     shape: list[int]
     features: list[str]
     recipe: dict[str, Any]
+    dtype: str = "float32"
 
 
 @final
@@ -113,7 +118,8 @@ def predict(
             f"{folder} has no preprocessing recipe for tables. On a node that trained the model, name its data with "
             f"--data; otherwise use the model directly: hansa.read_run({str(folder)!r}).model()"
         )
-    table, x, rows = inference_rows.read(source, inference_rows.get_party_recipe(schema["recipe"], party))
+    recipe = inference_rows.get_party_recipe(schema["recipe"], party)
+    table, x, rows = inference_rows.read(source, recipe, float64=schema.get("dtype") == "float64")
     output = np.asarray(learner.predict(params, x))
     classes: list[str] = schema["classes"]
     if with_probabilities and not classes:

@@ -22,6 +22,7 @@ from hansa.config.extras import Need, require
 from hansa.config.toml import tables_of
 from hansa.core.escaping import unmistakable
 from hansa.core.platforms import require_posix
+from hansa.data.forms import choose_form, convert_form
 from hansa.errors import ConfigError, nearest
 
 if TYPE_CHECKING:
@@ -79,6 +80,7 @@ def predict(
         reference, party = _load_node_dataset(
             home_of(home, "hansa predict --data"), data, tables_of(saved.plan).get("codebook", {})
         )
+        reference = convert_form(reference, choose_form(saved.parse_plan()))
     result = predicting.predict(
         run,
         saved.learner,

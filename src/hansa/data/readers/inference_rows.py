@@ -25,6 +25,7 @@ import numpy as np
 import numpy.typing as npt
 
 from hansa.config import schema
+from hansa.core.tensor import Array
 from hansa.data.readers.arrow import read_frame, read_parquet
 from hansa.data.readers.csv import CsvDialect, read_csv
 from hansa.data.readers.raw_table import RawTable
@@ -63,12 +64,15 @@ def get_party_recipe(recipe: Mapping[str, Any], party: str) -> Mapping[str, Any]
     return recipe
 
 
-def read(source: Any, recipe: Mapping[str, Any]) -> tuple[RawTable, npt.NDArray[np.float32], npt.NDArray[np.intp]]:
+def read(
+    source: Any, recipe: Mapping[str, Any], *, float64: bool = False
+) -> tuple[RawTable, Array, npt.NDArray[np.intp]]:
     """Read and encode new rows; return the table, the features and the indices of the rows that were kept.
 
     Args:
         source: the path of a CSV file or a ``.parquet`` file, or a data frame.
         recipe: the training data's recipe.
+        float64: keep the features unrounded, for a model that was trained on float64; see :mod:`hansa.data.forms`.
 
     Raises:
         DataError: the table is unreadable, lacks a column, or holds a value that the recipe cannot encode.
@@ -87,7 +91,7 @@ def read(source: Any, recipe: Mapping[str, Any]) -> tuple[RawTable, npt.NDArray[
     x /= recipe.get("scale", 1.0)
     if "mean" in recipe:
         x = (x - np.array(recipe["mean"])) / np.array(recipe["deviation"])
-    return table, x.astype(np.float32), rows
+    return table, x if float64 else x.astype(np.float32), rows
 
 
 def _parse_section(kind: type[T], table: Mapping[str, Any]) -> T:
