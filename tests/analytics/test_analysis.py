@@ -208,7 +208,6 @@ def test_invalid_queries_are_rejected(make: Any, error_text: str) -> None:
 @pytest.mark.parametrize(
     ("query", "aggregation", "reason"),
     [
-        (Statistics(("agee",)), None, "no column 'agee'; did you mean 'age'"),
         (Survival("time", GRID, event="ward"), SECURE, "'ward' must be an event indicator"),
         (Cox(("age",), "time", GRID, event="ward"), SECURE, "'ward' must be an event indicator"),
         (Statistics(("dose",)), hs.clip(10.0) | hs.mean(), "clip norm of 10; raise its bound"),
@@ -224,3 +223,8 @@ def test_query_round_trips_through_plan_file() -> None:
     full_plan = plan(Regression(("age",), family="poisson"), SECURE)
     assert hs.plan.parse(full_plan.to_toml(), {})[0].digest == full_plan.digest
     assert hs.data.arrays(X, Y, features=NAMES).features == NAMES
+
+
+def test_misspelt_column_fails_before_round_one() -> None:
+    with pytest.raises(hs.errors.DataError, match="no column 'agee'; did you mean 'age'"):
+        hs.simulate(plan(Statistics(("agee",))), DATA)

@@ -18,6 +18,7 @@ from hansa.analytics.table import Table
 from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
+from hansa.core.examples import Shard
 from hansa.core.learner import Learner
 from hansa.core.message import Message
 from hansa.core.party import Party, broadcast
@@ -175,6 +176,12 @@ class Analysis(Protocol):
         """The DP guarantee of ``row_noise``, in prose."""
         return "" if self.row_noise is None else self.row_noise.promise("query")
 
+    def check_shard(self, shard: Shard) -> None:
+        table, name = Table(shard).without_rows(), type(self.query).__name__
+        if table.weights is not None and not self.query.supports_weights:
+            raise ConfigError(f"the source sets weight=, but the query {name} does not support weights; remove weight=")
+        self.query.check(table)
+
     def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:
         require_linear("Analysis", aggregation)
         if self.row_noise is not None and self.query.reach(self.query.first()) is None:
@@ -253,7 +260,8 @@ class Analysis(Protocol):
             else:
                 result = self.query.next(state, self._unflatten_and_suppress(state, total))
                 if isinstance(result, Answer):
-                    await me.send(OBSERVER, Progress(round, {"parties": len(contributors)}))
+                    note = " ".join(result.sentences)
+                    await me.send(OBSERVER, Progress(round, {"parties": len(contributors)}, note=note))
                     return _note_clipping(result, aggregation)
                 note, next_state = "", {name: Tensor(value) for name, value in result.items()}
             await me.send(OBSERVER, Progress(round, {"parties": len(contributors)}, note=note))

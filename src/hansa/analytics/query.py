@@ -12,6 +12,7 @@ from collections.abc import Mapping, Sequence
 from typing import ClassVar, TypeAlias
 
 import numpy as np
+from msgspec import UNSET, UnsetType, structs
 
 from hansa.analytics.table import Table, round_to_float32
 from hansa.core.message import Message
@@ -36,6 +37,10 @@ class Answer(Message, frozen=True):
         rows, names: the row and column labels.
         values: each column's values, one per row; NaN where suppressed as a small cell.
         notes: scalar results, by name.
+        remarks: sentences that qualify the answer, such as an approximation or a fit that did not converge; see
+            :attr:`sentences`.
+        texts: for some columns, one text per row that replaces the number in output: a date, or an integer that
+            float64 cannot hold. An empty text keeps the number.
     """
 
     tag = "hansa.answer/1"
@@ -45,13 +50,35 @@ class Answer(Message, frozen=True):
     names: list[str]
     values: list[list[float]]
     notes: dict[str, float] = {}
+    remarks: list[str] | UnsetType = UNSET
+    texts: dict[str, list[str]] | UnsetType = UNSET
 
     @staticmethod
     def of(
-        rows: Sequence[str], columns: Mapping[str, Sequence[float]], notes: Mapping[str, float] | None = None
+        rows: Sequence[str],
+        columns: Mapping[str, Sequence[float]],
+        notes: Mapping[str, float] | None = None,
+        *,
+        remarks: Sequence[str] = (),
+        texts: Mapping[str, Sequence[str]] | None = None,
     ) -> Answer:
         """Build an answer from named columns."""
-        return Answer([*rows], [*columns], [[*map(float, column)] for column in columns.values()], dict(notes or {}))
+        values = [[*map(float, column)] for column in columns.values()]
+        shown = {name: [*column] for name, column in (texts or {}).items() if any(column)}
+        return Answer([*rows], [*columns], values, dict(notes or {}), [*remarks] or UNSET, shown or UNSET)
+
+    @property
+    def sentences(self) -> list[str]:
+        """The remarks; empty if there are none."""
+        return [*(self.remarks or ())]
+
+    def with_remarks(self, *remarks: str) -> Answer:
+        """Return the answer with further remarks."""
+        return structs.replace(self, remarks=[*self.sentences, *remarks] or UNSET)
+
+    def get_texts(self, column: str) -> list[str]:
+        """Return a column's entries in ``texts``; they are empty where the number is the whole value."""
+        return (self.texts or {}).get(column) or [""] * len(self.rows)
 
     @property
     def columns(self) -> dict[str, list[float]]:
@@ -64,19 +91,26 @@ class Answer(Message, frozen=True):
 
     def table(self) -> dict[str, Array]:
         """Return the answer as arrays by column, starting with the row labels."""
-        return {"row": np.array(self.rows), **{name: np.array(column) for name, column in self.columns.items()}}
+        table = {"row": np.array(self.rows), **{name: np.array(column) for name, column in self.columns.items()}}
+        for name, texts in (self.texts or {}).items():
+            table[name] = np.array(
+                [text or value for text, value in zip(texts, self.columns[name], strict=True)], object
+            )
+        return table
 
     def __str__(self) -> str:
         cell_columns = [
             ["", *self.rows],
-            *([name, *map(_format_cell, column)] for name, column in self.columns.items()),
+            *([name, *map(_format_cell, column, self.get_texts(name))] for name, column in self.columns.items()),
         ]
         widths = [max(map(len, column)) for column in cell_columns]
         lines = [
             "  ".join([cells[0].ljust(widths[0]), *map(str.rjust, cells[1:], widths[1:])]).rstrip()
             for cells in zip(*cell_columns, strict=True)
         ]
-        return "\n".join([*lines, *(f"{name}: {_format_cell(value)}" for name, value in self.notes.items())])
+        return "\n".join(
+            [*lines, *(f"{name}: {_format_cell(value)}" for name, value in self.notes.items()), *self.sentences]
+        )
 
 
 def format_label(value: float) -> str:
@@ -89,8 +123,11 @@ def format_label(value: float) -> str:
     return next(text for text in candidates if (round_to_float32([float(text)]) == round_to_float32([value])).all())
 
 
-def _format_cell(value: float) -> str:
-    return "-" if np.isnan(value) else f"{value:.6g}"
+def _format_cell(value: float, text: str = "") -> str:
+    if text or np.isnan(value):
+        return text or "-"
+    # Six digits would print a count or a timestamp inexactly.
+    return f"{value:.0f}" if 1e5 <= abs(value) < 1e16 else f"{value:.6g}"
 
 
 class Query(ABC):
@@ -104,12 +141,14 @@ class Query(ABC):
             rejected.
         searches: whether the counts of several rounds jointly reveal individual rows. If so, the server must not see
             any party's local counts.
+        supports_weights: whether the query applies :attr:`Table.weights`. If not, a weighted source is rejected.
     """
 
     cells: ClassVar[frozenset[str]] = frozenset()
     divided: ClassVar[frozenset[str]] = frozenset()
     tests: ClassVar[bool] = False
     searches: ClassVar[bool] = False
+    supports_weights: ClassVar[bool] = False
 
     @property
     def rounds(self) -> int:
@@ -127,6 +166,14 @@ class Query(ABC):
         Under DP noise, :meth:`hansa.analytics.Table.limited` clips columns to a range.
         """
         return None
+
+    def check(self, table: Table) -> None:
+        """Check before round 1 that a party's columns suit the query. ``table`` has no rows.
+
+        Raises:
+            DataError: a column is absent or has the wrong type.
+        """
+        self.sums(table, self.first())
 
     @abstractmethod
     def first(self) -> State:

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, Literal, TypeAl
 
 import msgspec
 
-from hansa.core.examples import Examples
+from hansa.core.examples import Examples, Shard
 from hansa.core.learner import Learner
 from hansa.core.message import Message
 from hansa.core.params import Layout, Params
@@ -271,6 +271,13 @@ class Protocol(ABC):
     def uses(self) -> frozenset[Literal["learner", "aggregation"]]:
         """The parts of a plan that the protocol uses. A plan that sets any other part is rejected."""
         return frozenset(("learner", "aggregation"))
+
+    def check_shard(self, shard: Shard) -> None:  # noqa: B027
+        """Check before round 1 that a party can answer :attr:`question`. The outcome must not depend on any one row.
+
+        Raises:
+            HansaError: it cannot.
+        """
 
     @abstractmethod
     def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:

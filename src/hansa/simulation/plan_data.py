@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 from urllib.parse import parse_qsl
 
 from hansa.config.plan_files import resolve_option_paths, resolve_source_paths
@@ -24,10 +24,11 @@ from hansa.data.neighbours import (
 )
 from hansa.data.readers import parquet_streaming
 from hansa.data.sources import load_one, load_party
-from hansa.errors import (
-    ConfigError,
-)
+from hansa.errors import ConfigError, DataError
 from hansa.plan import DataSpec, Plan
+
+_MAX_CHECKED_PARTIES: Final = 100
+"""Larger populations come from one source, so their parties have the same columns."""
 
 
 def load_role_data(plan: Plan) -> FederatedData | Mapping[str, FederatedData]:
@@ -105,6 +106,19 @@ def select_form(plan: Plan, data: FederatedData) -> FederatedData:
     if choose_form(plan) == "float64":  # a DP split hashes the float32 features, as it does at a node
         data = split_for_plan(plan, data)
     return convert_form(data, choose_form(plan))
+
+
+def check_query_data(plan: Plan, data: FederatedData) -> None:
+    """Check that the parties can answer the plan's query, as each node does before it accepts a run.
+
+    Raises:
+        HansaError: one cannot.
+    """
+    for party in range(min(len(data), _MAX_CHECKED_PARTIES)):
+        try:
+            plan.protocol.check_shard(data.shard(party))
+        except DataError as error:
+            raise DataError(f"party '{data.names[party]}': {error}") if party else error from None
 
 
 def split_for_audit(plan: Plan, data: FederatedData) -> FederatedData:

@@ -145,7 +145,9 @@ def analyze(
     if plot is not None:
         write(plot, svg_charts.standalone(*(svg_charts.bars(name, answer[name]) for name in answer.names)))
     if json:
-        emit({"columns": {name: answer[name] for name in answer.names}, "notes": answer.notes})
+        texts = {name: dict(zip(answer.rows, column, strict=True)) for name, column in (answer.texts or {}).items()}
+        extras = {name: value for name, value in (("remarks", answer.sentences), ("texts", texts)) if value}
+        emit({"columns": {name: answer[name] for name in answer.names}, "notes": answer.notes, **extras})
     else:
         show(str(answer))
 

@@ -14,7 +14,7 @@ from __future__ import annotations
 import glob
 import os
 import sys
-from collections.abc import Mapping, Sized
+from collections.abc import Callable, Mapping, Sized
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -292,7 +292,7 @@ def _load_public(binding: Binding) -> Examples:
     return load_one(binding.public, **(binding.options if same_format else {})).all_rows
 
 
-def measure_serialized(table: Mapping[str, Any]) -> Measured:
+def measure_serialized(table: Mapping[str, Any], *, check: Callable[[Shard], None] | None = None) -> Measured:
     """Like :func:`measure`, for a serialized binding that may hold :data:`SCREEN` and :data:`DECLARED_ONLY`."""
     return measure(
         read_serialized(table),
@@ -300,17 +300,25 @@ def measure_serialized(table: Mapping[str, Any]) -> Measured:
         declared_only=table.get(DECLARED_ONLY, False),
         lazy=table.get(LAZY_FORM, ""),
         form=table.get(FORM, "features"),
+        check=check,
     )
 
 
 def measure(
-    binding: Binding, *, screen: str = "", declared_only: bool = False, lazy: str = "", form: Form = "features"
+    binding: Binding,
+    *,
+    screen: str = "",
+    declared_only: bool = False,
+    lazy: str = "",
+    form: Form = "features",
+    check: Callable[[Shard], None] | None = None,
 ) -> Measured:
     """Return the properties of the data.
 
     Args:
         binding, screen, lazy, form: as for :func:`load`.
         declared_only: whether to reject classes and categories that are inferred from the rows.
+        check: the plan's check of this party's shard.
 
     Raises:
         DataError: the data cannot be used; the message is one line.
@@ -319,6 +327,8 @@ def measure(
     data = _load_partitioned(binding, screen, lazy, keep=True)
     if form != "table" and data.origin.raw.error:
         raise DataError(data.origin.raw.error)
+    if check is not None:
+        check(convert_form(data, form).shard(_get_party_index(binding, data)))
     if declared_only and (settings := format_declarations(data)):
         raise DataError(
             "the privacy budget does not cover classes and categories that are inferred from the rows; declare every"
