@@ -236,7 +236,7 @@ def test_data_frame_matches_equivalent_csv(tmp_path: Path) -> None:
         (frame, {"target": "y"}, "1 missing values, the first in column 'age', DataFrame, row 3"),
         (frame, {"targt": "y"}, "no option 'targt': did you mean 'target'"),
         ({"north": frame, "south": [1, 2]}, {"target": "y"}, "'south' is of type list"),
-        (pandas.DataFrame([[1, 2]], columns=["a", "a"]), {"target": "a"}, "Duplicate column names"),
+        (pandas.DataFrame([[1, 2]], columns=["a", "a"]), {"target": "a"}, "two columns named 'a'"),
         (pandas.DataFrame({"a": [[1]], "y": [0]}), {"target": "y"}, "unsupported type list"),
         (frame, {"target": ["y"]}, "'target' must name one column"),
         (frame, {"target": "y", "missing": None}, "invalid missing='None'"),

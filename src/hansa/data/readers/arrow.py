@@ -1,22 +1,25 @@
-"""Parquet and data frame readers. Cells are converted to strings, so a table is parsed exactly like its CSV export."""
+"""Parquet and data frame readers. Columns keep their types, so no number or date is converted through text."""
 
 from __future__ import annotations
 
-import warnings
-from collections.abc import Collection, Sequence
-from numbers import Real
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
-from unicodedata import normalize
 
+import numpy as np
+
+from hansa.data.readers import limits
+from hansa.data.readers.cells.from_arrow import convert_arrow_column
+from hansa.data.readers.cells.from_pandas import convert_pandas_column, is_pandas_frame, iter_pandas_columns
+from hansa.data.readers.cells.typed import DictionaryCells
 from hansa.data.readers.raw_table import RawTable
 from hansa.data.readers.row_origins import RowOrigins
 from hansa.errors import DataError, MissingExtra
 
 
 def is_frame(value: object) -> bool:
-    """Return whether a value implements the Arrow stream interface, as pandas, polars and PyArrow frames do."""
-    return callable(getattr(type(value), "__arrow_c_stream__", None))
+    """Return whether a value is a pandas frame or implements the Arrow stream interface, as polars and PyArrow do."""
+    return callable(getattr(type(value), "__arrow_c_stream__", None)) or is_pandas_frame(value)
 
 
 def read_parquet(path: Path, drop: Collection[str], only: Sequence[str] = ()) -> RawTable:
@@ -28,7 +31,7 @@ def read_parquet(path: Path, drop: Collection[str], only: Sequence[str] = ()) ->
         only: the only columns to read, for a file that may not fit in memory; empty reads all.
 
     Raises:
-        DataError: the file is not Parquet, or a column's type is not numeric, string or date.
+        DataError: the file is not Parquet or exceeds a limit, or a column's type is not numeric, string or date.
         MissingExtra: pyarrow is not installed.
     """
     try:
@@ -36,13 +39,35 @@ def read_parquet(path: Path, drop: Collection[str], only: Sequence[str] = ()) ->
     except ImportError as error:
         raise MissingExtra(f"source parquet:{path}", "parquet") from error
     try:
-        if only:
-            table = parquet.ParquetFile(path, pre_buffer=False).read([*only], use_threads=False)
-        else:
-            table = parquet.read_table(path)
+        with parquet.ParquetFile(path, pre_buffer=False) as file:
+            metadata, names = file.metadata, [*only] or file.schema_arrow.names
+            limits.check_columns(path, len(names))
+            skipped = {*drop} | ({*file.schema_arrow.names} - {*names})
+            limits.check_decompressed_size(path, _estimate_size(metadata, skipped))
+            # Decoding a dictionary could repeat one long string in every row.
+            strings = [field.name for field in file.schema_arrow if str(field.type) in ("string", "large_string")]
+        with parquet.ParquetFile(path, metadata=metadata, pre_buffer=False, read_dictionary=strings) as file:
+            table = file.read([name for name in names if name not in skipped], use_threads=False)
+    except MemoryError:  # Arrow's is also an ArrowException
+        raise
     except (ArrowException, OSError, ValueError) as error:
         raise DataError(f"{path} cannot be read as Parquet: {error}") from error
-    return _to_table(table, drop, str(path), path.name, path.stem)
+    loaded = dict(zip(table.column_names, table.columns, strict=True))
+    del table
+    origins = RowOrigins.of(f"{path.name}, row", range(metadata.num_rows))
+    columns = ((name, loaded.pop(name, None)) for name in names)  # releases each column once it is converted
+    return _to_table(columns, convert_arrow_column, drop, str(path), origins, path.stem)
+
+
+def _estimate_size(metadata: Any, skipped: Collection[str]) -> int:
+    """Estimate a Parquet file's bytes in memory. Its own count is after run-length encoding, so it may be far less."""
+    size = 0
+    for group in map(metadata.row_group, range(metadata.num_row_groups)):
+        for chunk in map(group.column, range(group.num_columns)):
+            if chunk.path_in_schema not in skipped and chunk.path_in_schema.partition(".")[0] not in skipped:
+                width = {"BOOLEAN": 1, "INT32": 4, "FLOAT": 4, "BYTE_ARRAY": 4}.get(chunk.physical_type, 8)
+                size += max(chunk.total_uncompressed_size, width * chunk.num_values)
+    return size
 
 
 def read_frame(frame: Any, drop: Collection[str], name: str, index_levels: Collection[str] | None = None) -> RawTable:
@@ -57,77 +82,59 @@ def read_frame(frame: Any, drop: Collection[str], name: str, index_levels: Colle
         index_levels: the pandas index levels to keep as columns; None keeps any.
 
     Raises:
-        DataError: a column's type is not numeric, string or date.
-        MissingExtra: pyarrow is not installed.
+        DataError: there are too many columns, or a column's type is not numeric, string or date.
+        MissingExtra: the frame is not from pandas, and pyarrow is not installed.
     """
+    if is_pandas_frame(frame):
+        columns, convert = iter_pandas_columns(frame, index_levels), convert_pandas_column
+    else:
+        frame = _to_arrow(frame, name)
+        columns, convert = _iter_arrow_columns(frame, index_levels), convert_arrow_column
+    rows, width = frame.shape
+    limits.check_columns(name, width)
+    return _to_table(columns, convert, drop, name, RowOrigins.of(f"{name}, row", range(rows)), name)
+
+
+def _to_arrow(frame: Any, name: str) -> Any:
     try:
         import pyarrow as pa
     except ImportError as error:
         raise MissingExtra("a data frame", "parquet") from error
     try:
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # Arrow warns when it converts numeric column names to strings
-            try:
-                table = pa.table(frame)
-            except (pa.ArrowException, ValueError, TypeError):
-                if not _is_pandas(frame):
-                    raise
-                table = pa.table(_make_convertible(frame, drop))
+        return pa.table(frame)
     except (pa.ArrowException, ValueError, TypeError) as error:
         raise DataError(f"{name} cannot be read as a table: {str(error).splitlines()[0]}") from error
-    if index_levels is not None:
-        for level in (table.schema.pandas_metadata or {}).get("index_columns", ()):
-            if isinstance(level, str):
-                table = table if level in index_levels else table.drop_columns([level])
-            elif level["name"] in index_levels:  # PyArrow stores only the bounds of a RangeIndex
-                numbers = pa.array(range(level["start"], level["stop"], level["step"]))
-                table = table.append_column(level["name"], numbers)
-    return _to_table(table, drop, name, name, name)
 
 
-def _is_pandas(frame: object) -> bool:
-    return any(kind.__module__.startswith("pandas.") for kind in type(frame).__mro__)
+def _iter_arrow_columns(table: Any, index_levels: Collection[str] | None) -> Iterator[tuple[str, Any]]:
+    """Yield each column with its name, but of a stored pandas index only the levels in ``index_levels``."""
+    import pyarrow as pa
+
+    levels = () if index_levels is None else (table.schema.pandas_metadata or {}).get("index_columns", ())
+    for name, column in zip(table.column_names, table.columns, strict=True):
+        if name not in levels or name in (index_levels or ()):
+            yield name, column
+    for level in levels:  # PyArrow stores only the bounds of a RangeIndex
+        if not isinstance(level, str) and level["name"] in (index_levels or ()):
+            yield level["name"], pa.chunked_array([np.arange(level["start"], level["stop"], level["step"])])
 
 
-def _make_convertible(frame: Any, drop: Collection[str]) -> Any:
-    """Make a pandas frame convertible to Arrow: blank the dropped columns and stringify mixed-type ones."""
-    cleaned = frame.copy(deep=False)
-    for name, column in frame.items():
-        if str(name) in drop:
-            cleaned[name] = ""
-        elif column.dtype == object and all(isinstance(value, str | Real) for value in column.dropna()):
-            cleaned[name] = column.map(_stringify, na_action="ignore")
-    return cleaned
-
-
-def _to_table(table: Any, drop: Collection[str], where: str, label: str, stem: str) -> RawTable:
-    if not table.num_rows:
+def _to_table(
+    columns: Iterable[tuple[str, Any]], convert: Callable[[Any], Sequence[str]], drop: Collection[str], where: str,
+    origins: RowOrigins, stem: str,
+) -> RawTable:  # fmt: skip
+    if not len(origins):
         raise DataError(f"{where} has no rows")
-    columns = {
-        name: [""] * table.num_rows if name in drop else _stringify_column(table[name], name, where)
-        for name in table.column_names
-    }
-    return RawTable(columns, RowOrigins.of(f"{label}, row", range(table.num_rows)), (stem,))
-
-
-def _stringify_column(column: Any, name: str, where: str) -> list[str]:
-    from pyarrow import types
-
-    kind = column.type.value_type if types.is_dictionary(column.type) else column.type
-    supported = (
-        types.is_boolean, types.is_integer, types.is_floating, types.is_decimal, types.is_null,
-        types.is_string, types.is_large_string, types.is_date, types.is_timestamp,
-    )  # fmt: skip
-    if not any(test(kind) for test in supported) and str(kind) != "string_view":
-        raise DataError(
-            f"{where}: column '{name}' has unsupported type {kind} (expected a number, string or date); "
-            f"exclude it with drop={name}, or expand it into numeric columns"
-        )
-    return ["" if value is None else _stringify(value) for value in column.to_pylist()]
-
-
-def _stringify(value: object) -> str:
-    # pandas casts integer columns with missing values to float, but an id or category 5.0 must match 5 elsewhere.
-    if isinstance(value, bool) or (isinstance(value, float) and value.is_integer() and abs(value) < 2**53):
-        return str(int(value))
-    return normalize("NFC", str(value).strip())
+    dropped, blank = {*drop}, DictionaryCells([""], np.zeros(len(origins), np.uint8), np.zeros(1, np.intp))
+    converted: dict[str, Sequence[str]] = {}
+    for name, column in columns:
+        if name in converted and name not in dropped:
+            raise DataError(f"{where} has two columns named '{name}'; rename one")
+        try:
+            converted[name] = blank if name in dropped else convert(column)
+        except TypeError as error:
+            raise DataError(
+                f"{where}: column '{name}' has unsupported type {error} (expected a number, string or date); "
+                f"exclude it with drop={name}, or expand it into numeric columns"
+            ) from None
+    return RawTable(converted, origins, (stem,))

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from itertools import repeat
 from operator import contains
@@ -19,6 +20,7 @@ import numpy as np
 import numpy.typing as npt
 
 from hansa.data.conversion import find_case_collision
+from hansa.data.readers.cells.typed import DateCells, DictionaryCells, NumberCells, take_cells
 from hansa.data.readers.row_origins import RowOrigins
 from hansa.errors import DataError
 
@@ -145,7 +147,7 @@ class Column:
         if len(rows) == len(self.absent):
             return self
         numbers = None if self.numbers is None else self.numbers[rows]
-        texts = [self.strings[row] for row in rows.tolist()] if self.strings else ()
+        texts = take_cells(self.strings, rows) if self.strings else ()
         return Column(self.name, self.absent[rows], numbers, texts)
 
 
@@ -170,6 +172,19 @@ def read(
     Raises:
         DataError: a value's type differs from the rest; the message shows it.
     """
+    if not categories and (typed := _read_typed(name, values, value_format)) is not None:
+        return typed
+    if isinstance(values, NumberCells) and categories:
+        values = DictionaryCells.encode(values)
+    if isinstance(values, DictionaryCells):  # parse each distinct string once
+        first = origins.select(values.first_rows)
+        column, codes = read(name, values.distinct, first, value_format, categories, categorical_option), values.codes
+        if column.numbers is not None:
+            return replace(column, absent=column.absent[codes], numbers=column.numbers[codes])
+        strings = (
+            values if column.strings == values.distinct else DictionaryCells.of(column.strings, codes, values.order)
+        )
+        return replace(column, absent=column.absent[codes], strings=strings)
     missing = value_format.missing_markers(name)
     if name in value_format.parse_dates:
         return _parse_dates(name, values, origins, value_format, missing)
@@ -210,6 +225,25 @@ def read(
     return Column(name, absent, floats)
 
 
+def _read_typed(name: str, values: Sequence[str], value_format: ValueFormat) -> Column | None:
+    """Read typed numbers or dates without their text; return None if the options need the text."""
+    custom = value_format.missing_markers(name) - MISSING
+    if isinstance(values, DateCells) and not any(text[:4].isdigit() and "-" in text for text in custom):
+        days = values.to_days()
+        return Column(name, np.isnan(days), days)
+    if not isinstance(values, NumberCells) or name in value_format.parse_dates:
+        return None
+    numbers, absent = values.to_float64(), values.absent
+    if values.is_text and not value_format.keep_default_na and absent.any():
+        return None
+    if values.is_text and (value_format.decimal != "." or value_format.thousands == "."):
+        return None
+    for text in custom:
+        with suppress(ValueError):
+            absent |= numbers == value_format.parse_number(text)
+    return Column(name, absent, np.where(absent, np.nan, numbers) if custom else numbers)
+
+
 def _parse_plain_numbers(values: Sequence[str], missing: frozenset[str]) -> Floats | None:
     """Parse all values with ``float``, or return None. This is the fast path for the common case."""
     if any(map(contains, values, repeat("_"))):
@@ -234,7 +268,7 @@ def _reject_mixed_percentages(name: str, values: Sequence[str], origins: RowOrig
 
 def are_numbers(values: Sequence[str], missing: frozenset[str]) -> bool:
     """Return whether all values that are not missing are plain numbers."""
-    return _parse_plain_numbers(values, missing) is not None
+    return isinstance(values, NumberCells) or _parse_plain_numbers(values, missing) is not None
 
 
 def canonicalize(text: str, value_format: ValueFormat) -> str:

@@ -28,8 +28,8 @@ from hansa.config import schema
 from hansa.core.tensor import Array
 from hansa.data.readers.arrow import read_frame, read_parquet
 from hansa.data.readers.csv import CsvDialect, read_csv
+from hansa.data.readers.encoding.recipe import encode_new_rows
 from hansa.data.readers.raw_table import RawTable
-from hansa.data.readers.table import encode_new_rows
 from hansa.data.readers.table_options import TableOptions
 from hansa.errors import DataError, nearest
 
@@ -87,7 +87,7 @@ def read(
         table = read_parquet(source, ()) if isinstance(source, Path) else read_frame(source, (), name)
         # Typed columns do not use the number format of the training CSV.
         options = replace(options, spelling=replace(options.spelling, decimal=".", thousands=""))
-    x, rows = encode_new_rows(table, options, recipe["columns"], name)
+    x, rows = encode_new_rows(table, options, recipe["columns"], name, standardized="mean" in recipe)
     x /= recipe.get("scale", 1.0)
     if "mean" in recipe:
         x = (x - np.array(recipe["mean"])) / np.array(recipe["deviation"])

@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import final
 
+from hansa.data.readers.cells.typed import concatenate_cells
 from hansa.data.readers.row_origins import RowOrigins
 from hansa.errors import DataError
 
@@ -17,10 +18,11 @@ INDEX_COLUMN = re.compile(r"|Unnamed: 0(\.\d+)*|__index_level_\d+__")
 @final
 @dataclass(frozen=True, slots=True)
 class RawTable:
-    """A table of unparsed string columns, with each row's source location.
+    """A table of unparsed columns, with each row's source location.
 
     Args:
-        columns: the values of each column, stripped of whitespace.
+        columns: the text of each column, stripped of whitespace. A column may be typed; see
+            :mod:`hansa.data.readers.cells.typed`.
         origins: each row's file and line, for error messages.
         files: the stem of each file in ``origins``.
     """
@@ -49,7 +51,7 @@ def concatenate_tables(tables: Sequence[RawTable]) -> RawTable:
                 f"{table.origins[0].split(',')[0]} and {first.origins[0].split(',')[0]} differ in columns: {', '.join(difference)}"
             )
     columns = {
-        name: [value for table in tables for value in table.columns[name]]
+        name: concatenate_cells([table.columns[name] for table in tables])
         for name in first.columns
         if name in common_columns
     }

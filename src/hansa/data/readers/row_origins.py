@@ -32,9 +32,10 @@ class RowOrigins:
     number: npt.NDArray[np.unsignedinteger]
 
     @staticmethod
-    def of(file: str, numbers: Sequence[int]) -> RowOrigins:
+    def of(file: str, numbers: Sequence[int] | npt.NDArray[np.integer]) -> RowOrigins:
         """Build the locations of one file's rows."""
-        return RowOrigins((file,), np.zeros(len(numbers), _INDEX_DTYPE), np.asarray(numbers, _INDEX_DTYPE))
+        array = np.arange(numbers.start, numbers.stop, numbers.step) if isinstance(numbers, range) else numbers
+        return RowOrigins((file,), np.zeros(len(numbers), _INDEX_DTYPE), np.asarray(array, _INDEX_DTYPE))
 
     @staticmethod
     def concatenate(parts: Sequence[RowOrigins]) -> RowOrigins:

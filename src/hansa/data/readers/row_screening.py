@@ -22,8 +22,10 @@ import numpy.typing as npt
 from hansa.core.tensor import Array
 from hansa.data.codebook import Code
 from hansa.data.readers import column_types
+from hansa.data.readers.cells.typed import DateCells, take_cells
+from hansa.data.readers.encoding.columns import MISSING_CATEGORY
 from hansa.data.readers.raw_table import RawTable
-from hansa.data.readers.table import MAX_INFERRED_CLASSES, MISSING_CATEGORY, list_feature_columns
+from hansa.data.readers.table import MAX_INFERRED_CLASSES, list_feature_columns
 from hansa.data.readers.table_options import TableOptions
 from hansa.data.train_test_split import get_split_column
 
@@ -71,8 +73,7 @@ def screen_table(table: RawTable, options: TableOptions) -> RawTable:
     rows = _select_valid_rows(invalid, len(table.origins), lambda row: table.origins[row])
     if rows is None:
         return table
-    kept = rows.tolist()
-    columns = {name: [*map([*cells].__getitem__, kept)] for name, cells in table.columns.items()}
+    columns = {name: take_cells(cells, rows) for name, cells in table.columns.items()}
     return RawTable(columns, table.origins.select(rows), table.files)
 
 
@@ -122,6 +123,9 @@ def _find_invalid_cells(name: str, cells: Sequence[str], options: TableOptions, 
     spelling, code, is_target = options.spelling, options.codebook.get(name, Code()), name == options.target
     has_classes = is_target and options.threshold is None and options.task != "real"
     declared = code.categories or (screen.classes if has_classes else ())
+    accepts_missing = options.missing == "drop" or (options.missing == "mean" and not is_target)
+    if isinstance(cells, DateCells) and not options.is_categorical(name):
+        return np.isnat(cells.values) & (not accepts_missing)
     markers, counts = spelling.missing_markers(name), Counter(cells)
     parse = spelling.parse_date if name in spelling.parse_dates else spelling.parse_number
     numbers = {text: _parse_or_none(parse, text) for text in counts.keys() - markers}
@@ -129,7 +133,6 @@ def _find_invalid_cells(name: str, cells: Sequence[str], options: TableOptions, 
     # Without a declaration the majority decides the type; only a tie can depend on one row.
     votes = sum(counts[text] * (-1 if numbers[text] is None else 1) for text in numbers.keys() - placeholders)
     is_categorical = bool(declared) or name in options.encode or (has_classes and options.task == "classes")
-    accepts_missing = options.missing == "drop" or (options.missing == "mean" and not is_target)
     canonicalize = partial(column_types.canonicalize, value_format=spelling)
     if is_categorical or votes < 0:
         values = {text: canonicalize(text) for text in numbers if is_categorical or numbers[text] is None}

@@ -1,12 +1,11 @@
-"""The options that say how a table is encoded, and the result of encoding one column."""
+"""The options that say how a table is encoded."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import final
 
-from hansa.core.tensor import Array
 from hansa.data.codebook import Code
 from hansa.data.readers.column_types import ValueFormat
 from hansa.data.train_test_split import get_split_column
@@ -75,15 +74,3 @@ class TableOptions:
         return [(option, column) for option, column in single_valued if column] + [
             (option, column) for option, columns in multi_valued for column in columns
         ]
-
-
-@final
-@dataclass(frozen=True, slots=True)
-class EncodedColumn:
-    """One encoded column: values of shape (n, k), feature names, categories, and a string that identifies the encoding."""
-
-    column: str
-    values: Array
-    features: Sequence[str]
-    categories: tuple[str, ...] = ()
-    code: str = ""

@@ -9,6 +9,7 @@ import numpy as np
 
 from hansa.core.table import Column, Table
 from hansa.data.readers import column_types
+from hansa.data.readers.cells.typed import DictionaryCells, NumberCells
 from hansa.data.readers.raw_table import INDEX_COLUMN, RawTable
 from hansa.data.readers.row_origins import RowOrigins
 from hansa.data.readers.table_options import TableOptions
@@ -46,14 +47,18 @@ def _parse(name: str, cells: Sequence[str], origins: RowOrigins, options: TableO
 
 
 def _exceeds_float64(column: column_types.Column) -> bool:
-    return column.numbers is not None and bool((np.abs(column.numbers) >= 2**53).any())
+    return column.numbers is not None and bool(np.fmax.reduce(np.abs(column.numbers), initial=0) >= 2**53)
 
 
 def _convert(column: column_types.Column, cells: Sequence[str], is_date: bool) -> Column:
     valid = ~column.absent
     if column.numbers is None:
-        return Column.from_strings(column.strings, valid)
+        encoded = DictionaryCells.encode(column.strings)
+        distinct = Column.from_strings(encoded.distinct, valid[encoded.first_rows])
+        return Column("string", distinct.values[encoded.codes], valid, distinct.categories)
     if _exceeds_float64(column):
+        if isinstance(cells, NumberCells) and cells.values.dtype == np.int64:
+            return Column("integer", cells.values, valid)
         try:
             integers = [int(text) if is_valid else 0 for text, is_valid in zip(cells, valid.tolist(), strict=True)]
             return Column("integer", np.array(integers, np.int64), valid)

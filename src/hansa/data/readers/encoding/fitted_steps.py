@@ -9,7 +9,8 @@ import numpy as np
 
 from hansa.data.codebook import Code
 from hansa.data.readers.column_types import Column
-from hansa.data.readers.table_options import EncodedColumn, TableOptions
+from hansa.data.readers.encoding.columns import EncodedColumn
+from hansa.data.readers.table_options import TableOptions
 
 
 def describe_fitted_steps(

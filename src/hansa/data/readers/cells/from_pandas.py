@@ -1,0 +1,71 @@
+"""Conversion of pandas columns to typed cells, without PyArrow and without importing pandas."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Sequence
+from functools import partial
+from typing import Any
+
+import numpy as np
+
+from hansa.data.readers.cells.from_arrow import convert_arrow_column
+from hansa.data.readers.cells.typed import DateCells, NumberCells, convert_objects
+
+
+def is_pandas_frame(value: object) -> bool:
+    """Return whether a value is a pandas data frame."""
+    return any(
+        kind.__name__ == "DataFrame" and kind.__module__.split(".")[0] == "pandas" for kind in type(value).__mro__
+    )
+
+
+def iter_pandas_columns(frame: Any, index_levels: Collection[str] | None) -> Iterator[tuple[str, Any]]:
+    """Yield each column with its name, and then the named index levels in ``index_levels``; None selects all."""
+    names = [*map(str, frame.columns)]
+    yield from zip(names, (column for _, column in frame.items()), strict=True)
+    for number, level in enumerate(frame.index.names):
+        name = f"__index_level_{number}__" if level is None else str(level)
+        if name not in names and (level is not None if index_levels is None else name in index_levels):
+            yield name, frame.index.get_level_values(number).to_series()
+
+
+def convert_pandas_column(column: Any) -> Sequence[str]:
+    """Convert a ``Series``. The result shares no mutable memory with it.
+
+    Raises:
+        TypeError: its type is not numeric, string or date; the message is the type.
+    """
+    dtype = column.dtype
+    if hasattr(dtype, "pyarrow_dtype"):
+        return convert_arrow_column(column.array.__arrow_array__())
+    if dtype.name == "category":
+        codes = column.cat.codes.to_numpy()
+        return convert_objects(dtype.categories.tolist(), codes, ordered=bool(dtype.ordered))
+    if dtype.kind in "iubf":
+        return _convert_numbers(column)
+    if dtype.kind == "M":
+        if getattr(dtype, "tz", None) is None:
+            return DateCells(column.to_numpy(copy=True))
+        return DateCells(column.dt.tz_convert(None).to_numpy(copy=True), partial(_convert_objects, column.copy()))
+    if dtype.kind not in "OUT":
+        raise TypeError(dtype.name)
+    return _convert_objects(column)
+
+
+def _convert_numbers(column: Any) -> NumberCells:
+    dtype = column.dtype
+    storage = np.dtype(getattr(dtype, "numpy_dtype", getattr(dtype, "subtype", dtype)))  # nullable, sparse or plain
+    storage = np.dtype(np.uint8) if storage.kind == "b" else storage
+    if isinstance(dtype, np.dtype):
+        return NumberCells(np.array(column.to_numpy(), storage))
+    if storage.kind == "f":
+        return NumberCells(np.array(column.to_numpy(storage, na_value=np.nan)))
+    return NumberCells(np.array(column.to_numpy(storage, na_value=0)), np.array(column.isna(), bool))
+
+
+def _convert_objects(column: Any) -> Sequence[str]:
+    try:
+        codes, distinct = column.factorize()
+    except TypeError:  # a value is unhashable
+        raise TypeError(next(type(value).__name__ for value in column if type(value).__hash__ is None)) from None
+    return convert_objects(distinct.tolist(), codes)

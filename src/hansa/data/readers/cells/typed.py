@@ -1,0 +1,287 @@
+"""Typed columns of a :class:`~hansa.data.readers.raw_table.RawTable`.
+
+Each class stores NumPy arrays, which the parser and the encoder read directly. It is also a ``Sequence[str]`` of the
+cells' text, for error messages and for options that apply to text, such as ``ids`` and ``encode``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from datetime import date, datetime
+from decimal import Decimal
+from functools import partial
+from itertools import chain
+from typing import Final, final, overload
+from unicodedata import normalize
+
+import numpy as np
+import numpy.typing as npt
+
+from hansa.core.tensor import Array
+
+Mask = npt.NDArray[np.bool_]
+_CELLS_PER_CHUNK: Final = 1 << 14
+"""The number of cells materialized as Python objects at a time."""
+
+
+class TypedCells(Sequence[str]):
+    """A column that produces its text on demand."""
+
+    __slots__ = ()
+
+    def _to_text(self, rows: slice) -> Sequence[str]:
+        raise NotImplementedError
+
+    def __iter__(self) -> Iterator[str]:
+        starts = range(0, len(self), _CELLS_PER_CHUNK)
+        return chain.from_iterable(self._to_text(slice(start, start + _CELLS_PER_CHUNK)) for start in starts)
+
+    @overload
+    def __getitem__(self, index: int) -> str: ...
+
+    @overload
+    def __getitem__(self, index: slice) -> Sequence[str]: ...
+
+    def __getitem__(self, index: int | slice) -> str | Sequence[str]:
+        if isinstance(index, slice):
+            return self._to_text(index)
+        row = range(len(self))[index]
+        return self._to_text(slice(row, row + 1))[0]
+
+
+@final
+class NumberCells(TypedCells):
+    """A numeric or boolean column.
+
+    >>> [*NumberCells(np.array([5.0, np.nan, 0.25]))]
+    ['5', '', '0.25']
+
+    Args:
+        values: integers or floats of any width, shape (n,). Missing floats are NaN.
+        absent: the missing-value mask of an integer column; None if no value is missing.
+        read_text: returns the cells as the source spells them, or None if the source is no longer available.
+        is_text: whether the numbers were parsed from text, in the default format and with the default missing values.
+    """
+
+    __slots__ = ("_absent", "_read_text", "_text", "is_text", "values")
+
+    def __init__(
+        self,
+        values: Array,
+        absent: Mask | None = None,
+        read_text: Callable[[], Sequence[str] | None] | None = None,
+        *,
+        is_text: bool = False,
+    ) -> None:
+        self.values, self._absent, self._read_text, self.is_text = values, absent, read_text, is_text
+        self._text: Sequence[str] | None = None
+
+    def __len__(self) -> int:
+        return len(self.values)
+
+    @property
+    def absent(self) -> Mask:
+        """A new missing-value mask, shape (n,)."""
+        if self.values.dtype.kind == "f":
+            return np.isnan(self.values)
+        return np.zeros(len(self), bool) if self._absent is None else self._absent.copy()
+
+    def to_float64(self) -> Array:
+        """Return the values with NaN for missing ones. The result may be ``values`` itself, so do not modify it."""
+        numbers = self.values.astype(np.float64, copy=False)
+        if self._absent is not None:
+            numbers[self._absent] = np.nan
+        return numbers
+
+    def _to_text(self, rows: slice) -> Sequence[str]:
+        if self._read_text is not None:
+            self._text, self._read_text = self._read_text(), None
+        if self._text is not None:
+            return self._text[rows]
+        values = self.values[rows].tolist()
+        if self.values.dtype.kind == "f":
+            return [format_cell(value) if value == value else "" for value in values]  # noqa: PLR0124
+        if self._absent is None:
+            return [*map(str, values)]
+        return ["" if absent else str(value) for value, absent in zip(values, self._absent[rows].tolist(), strict=True)]
+
+
+@final
+class DateCells(TypedCells):
+    """A column of dates or timestamps.
+
+    >>> cells = DateCells(np.array(["1970-01-02T12:00", "NaT"], "datetime64[s]"))
+    >>> cells.to_days().tolist(), [*cells]
+    ([1.5, nan], ['1970-01-02 12:00:00', ''])
+
+    Args:
+        values: ``datetime64`` of any unit, in UTC if the source has a time zone, shape (n,).
+        read_text: returns the cells' text, if it differs from that of ``values``, as it does with a time zone.
+    """
+
+    __slots__ = ("_read_text", "_text", "values")
+
+    def __init__(self, values: Array, read_text: Callable[[], Sequence[str]] | None = None) -> None:
+        self.values, self._read_text = values, read_text
+        self._text: Sequence[str] | None = None
+
+    def __len__(self) -> int:
+        return len(self.values)
+
+    def to_days(self) -> Array:
+        """Return float64 days since 1970-01-01, with NaN for missing values."""
+        # The same operations as for a date in text, so that both give the same bits.
+        microseconds = self.values.astype("datetime64[us]").view(np.int64)
+        return np.where(np.isnat(self.values), np.nan, microseconds / 1e6 / 86400)
+
+    def _to_text(self, rows: slice) -> Sequence[str]:
+        if self._read_text is not None:
+            self._text, self._read_text = self._read_text(), None
+        if self._text is not None:
+            return self._text[rows]
+        values = self.values[rows]
+        values = values if values.dtype == "datetime64[D]" else values.astype("datetime64[us]")
+        return ["" if value is None else str(value) for value in values.tolist()]
+
+
+@final
+class DictionaryCells(TypedCells):
+    """A dictionary-encoded string column. Build one with :meth:`of` or :meth:`encode`.
+
+    >>> cells = DictionaryCells.of(["b", "unused", "a", "b"], np.array([2, 0, 3]))
+    >>> cells.distinct, cells.codes.tolist(), [*cells]
+    (['a', 'b'], [0, 1, 1], ['a', 'b', 'b'])
+
+    Args:
+        distinct: the strings that occur, in the order of their first rows.
+        codes: each row's index into ``distinct``, shape (n,).
+        first_rows: the first row of each string.
+        order: the categories of an ordered categorical, from lowest to highest; otherwise empty.
+    """
+
+    __slots__ = ("codes", "distinct", "first_rows", "order")
+
+    def __init__(self, distinct: list[str], codes: Array, first_rows: Array, order: tuple[str, ...] = ()) -> None:
+        self.distinct, self.codes, self.first_rows, self.order = distinct, codes, first_rows, order
+
+    @staticmethod
+    def of(dictionary: Sequence[str], codes: Array, order: tuple[str, ...] = ()) -> DictionaryCells:
+        """Build a column from indices into a dictionary, which may hold duplicates and unused strings."""
+        first_rows = np.full(len(dictionary), len(codes))
+        np.minimum.at(first_rows, codes, np.arange(len(codes)))
+        used = np.argsort(first_rows)[: np.count_nonzero(first_rows < len(codes))]
+        index: dict[str, int] = {}
+        recode = np.zeros(len(dictionary), np.min_scalar_type(len(used)))
+        recode[used] = [index.setdefault(dictionary[code], len(index)) for code in used.tolist()]
+        _, first_entries = np.unique(recode[used], return_index=True)
+        return DictionaryCells([*index], recode[codes], first_rows[used[first_entries]], order)
+
+    @staticmethod
+    def encode(strings: Sequence[str]) -> DictionaryCells:
+        """Dictionary-encode any column."""
+        if isinstance(strings, DictionaryCells):
+            return strings
+        index = {text: code for code, text in enumerate(dict.fromkeys(strings))}
+        return DictionaryCells.of([*index], np.fromiter(map(index.__getitem__, strings), np.int32, len(strings)))
+
+    def __len__(self) -> int:
+        return len(self.codes)
+
+    def _to_text(self, rows: slice) -> Sequence[str]:
+        return [*map(self.distinct.__getitem__, self.codes[rows].tolist())]
+
+
+def format_cell(value: object) -> str:
+    """Return the text of a typed value.
+
+    >>> format_cell(True), format_cell(5.0), format_cell(" a ")
+    ('1', '5', 'a')
+    """
+    # pandas casts integer columns with missing values to float, but an id or category 5.0 must match 5 elsewhere.
+    if isinstance(value, bool | np.bool_) or (isinstance(value, float) and value.is_integer() and abs(value) < 2**53):
+        return str(int(value))
+    return normalize("NFC", str(value).strip())
+
+
+def convert_objects(dictionary: Sequence[object], codes: Array, *, ordered: bool = False) -> Sequence[str]:
+    """Convert dictionary-encoded Python values, with the code -1 for a missing one.
+
+    Raises:
+        TypeError: a value is not a number, string or date; the message is its type.
+    """
+    kinds = {*map(type, dictionary)}
+    for kind in kinds:
+        if not issubclass(kind, str | int | float | Decimal | date | np.integer | np.floating | np.bool_):
+            raise TypeError(kind.__name__)
+    texts = [*map(format_cell, dictionary)]
+    cells = DictionaryCells.of([*texts, ""], codes, tuple(dict.fromkeys(texts)) if ordered else ())
+    if not kinds or not all(issubclass(kind, date) for kind in kinds):
+        return cells
+    moments = np.array([*map(_to_utc, dictionary), "NaT"], "datetime64[us]")
+    return DateCells(moments[codes], partial(_concatenate_text, [cells]))
+
+
+def _to_utc(moment: object) -> object:
+    if isinstance(moment, datetime) and (offset := moment.utcoffset()) is not None:
+        return moment.replace(tzinfo=None) - offset
+    return moment
+
+
+def match_cells(cells: Sequence[str], texts: frozenset[str]) -> Mask:
+    """Return the mask of the cells that are among ``texts``."""
+    if isinstance(cells, DictionaryCells):
+        return match_cells(cells.distinct, texts)[cells.codes]
+    return np.fromiter(map(texts.__contains__, cells), bool, len(cells))
+
+
+def to_string_array(cells: Sequence[str]) -> Array:
+    """Return a column as an array of NumPy strings."""
+    return np.asarray(cells.distinct)[cells.codes] if isinstance(cells, DictionaryCells) else np.asarray([*cells])
+
+
+def take_cells(cells: Sequence[str], rows: Array) -> Sequence[str]:
+    """Select rows by their indices, keeping the column's type."""
+    if isinstance(cells, DictionaryCells):
+        return DictionaryCells.of(cells.distinct, cells.codes[rows], cells.order)
+    if isinstance(cells, NumberCells):
+        absent = None if cells.values.dtype.kind == "f" else cells.absent[rows]
+        return NumberCells(cells.values[rows], absent, partial(_take_text, cells, rows), is_text=cells.is_text)
+    if isinstance(cells, DateCells):
+        return DateCells(cells.values[rows], partial(_take_text, cells, rows))
+    return _take_text(cells, rows)
+
+
+def _take_text(cells: Sequence[str], rows: Array) -> list[str]:
+    return [*map([*cells].__getitem__, rows.tolist())]
+
+
+def concatenate_cells(parts: Sequence[Sequence[str]]) -> Sequence[str]:
+    """Concatenate columns, keeping their type if they share one."""
+    if len(parts) == 1:
+        return parts[0]
+    read_text = partial(_concatenate_text, parts)
+    # A part without values has no type of its own.
+    typed = [part for part in parts if not (isinstance(part, DictionaryCells) and part.distinct == [""])]
+    if typed and all(isinstance(part, DateCells) for part in typed):
+        moments = [
+            part.values if isinstance(part, DateCells) else np.full(len(part), "NaT", "datetime64[us]")
+            for part in parts
+        ]
+        return DateCells(np.concatenate([part.astype("datetime64[us]") for part in moments]), read_text)
+    if len(numbers := [part for part in parts if isinstance(part, NumberCells)]) == len(parts):
+        values = np.concatenate([part.values for part in numbers])
+        absent, is_text = np.concatenate([part.absent for part in numbers]), any(part.is_text for part in numbers)
+        if values.dtype.kind != "f":
+            return NumberCells(values, absent, read_text, is_text=is_text)
+        values[absent] = np.nan
+        return NumberCells(values, None, read_text, is_text=is_text)
+    if len(encoded := [part for part in parts if isinstance(part, DictionaryCells)]) == len(parts):
+        starts = np.cumsum([0, *(len(part.distinct) for part in encoded)])
+        codes = np.concatenate([part.codes + start for part, start in zip(encoded, starts, strict=False)])
+        order = encoded[0].order if len({part.order for part in encoded}) == 1 else ()
+        return DictionaryCells.of([text for part in encoded for text in part.distinct], codes, order)
+    return read_text()
+
+
+def _concatenate_text(parts: Iterable[Sequence[str]]) -> list[str]:
+    return [*chain.from_iterable(parts)]

@@ -1,0 +1,1 @@
+"""Feature encoding: the missing-value policy, imputation, categorical encoding and scaling."""

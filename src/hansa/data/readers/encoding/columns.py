@@ -1,0 +1,149 @@
+"""Encoding of single columns: imputation and scaling of numbers, and one-hot or ordinal codes for categories."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Final, final
+
+import numpy as np
+
+from hansa.core.tensor import Array
+from hansa.data.codebook import Code
+from hansa.data.readers import column_types
+from hansa.data.readers.cells.typed import DictionaryCells
+from hansa.data.readers.column_types import Column, Floats, ValueFormat
+from hansa.data.readers.encoding.missing_values import compute_fills
+from hansa.data.readers.encoding.provenance import Provenance
+from hansa.data.readers.raw_table import RawTable
+from hansa.data.readers.row_origins import RowOrigins
+from hansa.data.readers.table_options import TableOptions
+from hansa.errors import DataError
+
+MISSING_CATEGORY: Final = "missing"
+_ID_COLUMN: Final = re.compile(r"(.*[\W_])?(id|Id|ID|uid|UID)|.*[a-z](Id|ID)|index|rownames?|row")
+"""Column names that suggest a row identifier."""
+
+
+@final
+@dataclass(frozen=True, slots=True)
+class EncodedColumn:
+    """One encoded column, before it is written to the feature matrix.
+
+    Args:
+        column: the column's name.
+        values: numbers before imputation and scaling, or indices into ``categories``; shape (n,).
+        features: the names of its features.
+        categories: the categories, in code order; empty for a numeric column.
+        code: a string that identifies the encoding.
+        one_hot: whether each of the last ``len(features)`` categories has an indicator feature.
+        scale: the mean and deviation by which numbers are standardized.
+        fills: the rows whose values are imputed, and those values; None if there are none.
+    """
+
+    column: str
+    values: Array
+    features: Sequence[str]
+    categories: tuple[str, ...] = ()
+    code: str = ""
+    one_hot: bool = field(default=False, kw_only=True)
+    scale: tuple[float, float] = field(default=(0.0, 1.0), kw_only=True)
+    fills: tuple[Array, Array] | None = field(default=None, kw_only=True)
+
+
+def parse_column(name: str, table: RawTable, options: TableOptions) -> Column:
+    """Parse a column as numeric or categorical."""
+    option = "task=classes" if name == options.target else f"encode={name}"
+    cells, is_categorical = table.columns[name], options.is_categorical(name)
+    return column_types.read(name, cells, table.origins, options.spelling, is_categorical, option)
+
+
+def encode_column(column: Column, provenance: Provenance, options: TableOptions) -> EncodedColumn:
+    """Encode a column by the codebook, or else by its own values.
+
+    Raises:
+        DataError: the column looks like an id, has too many categories, or has one that the codebook lacks.
+    """
+    agreed_code, name = options.codebook.get(column.name), column.name
+    if column.numbers is None:
+        return _encode_categories(column, provenance.origins, options)
+    code, fills = agreed_code or Code(), None
+    if agreed_code is None:
+        _reject_id_column(column.name, column.numbers, provenance)
+    if options.missing != "keep" and column.absent.any():
+        rows = np.flatnonzero(column.absent)
+        if code.fill is None:
+            fills = rows, compute_fills(column, column.numbers, provenance)
+        else:
+            fills = rows, np.full(len(rows), code.fill, np.float64)
+    encoding = repr(agreed_code) if agreed_code else ""
+    return EncodedColumn(name, column.numbers, [name], (), encoding, scale=(code.mean, code.deviation), fills=fills)
+
+
+def _encode_categories(column: Column, origins: RowOrigins, options: TableOptions) -> EncodedColumn:
+    name, cells = column.name, DictionaryCells.encode(column.strings)
+    if column.absent.any():
+        codes = np.where(column.absent, -1, cells.codes.astype(np.intp))
+        cells = DictionaryCells.of([*cells.distinct, MISSING_CATEGORY], codes, cells.order)
+    if agreed := options.codebook.get(name, Code()).categories:
+        categories = check_categories(cells, agreed, name, origins, options.spelling)
+    else:
+        categories = column_types.sort_categories(cells.distinct, MISSING_CATEGORY)
+        if name not in options.encode:
+            column_types.require_categories(
+                name, categories, len(cells), f"exclude it with drop={name}", f"encode={name}"
+            )
+        if cells.order and options.categories == "ordinal":
+            ranks = {text: rank for rank, text in enumerate(cells.order)}
+            categories = tuple(sorted(categories, key=lambda text: ranks.get(text, len(ranks))))
+    codes, encoding = (
+        index_categories(cells, categories),
+        json.dumps([options.categories, options.drop_first, categories]),
+    )
+    if options.categories == "ordinal":
+        return EncodedColumn(name, codes, [name], categories, encoding)
+    if len(categories) > column_types.MAX_CATEGORIES:
+        raise DataError(
+            f"column '{name}' has {len(categories)} distinct values, too many for one-hot encoding; "
+            f"exclude it with drop={name}, or use categories=ordinal"
+        )
+    features = [f"{name}={text}" for text in categories[options.drop_first :]]
+    return EncodedColumn(name, codes, features, categories, encoding, one_hot=True)
+
+
+def index_categories(strings: Sequence[str], categories: Sequence[str]) -> Array:
+    """Return each string's index in ``categories``, in the narrowest unsigned type."""
+    cells, order = DictionaryCells.encode(strings), {text: number for number, text in enumerate(categories)}
+    return np.array([order[text] for text in cells.distinct], np.min_scalar_type(len(categories)))[cells.codes]
+
+
+def check_categories(
+    strings: Sequence[str], categories: Sequence[str], name: str, origins: RowOrigins, value_format: ValueFormat
+) -> tuple[str, ...]:
+    """Return a codebook's categories after checking that the column contains no others."""
+    normalized = tuple(column_types.canonicalize(text, value_format) for text in categories)
+    cells, known = DictionaryCells.encode(strings), {*normalized}
+    bad_row = next((row for row, text in zip(cells.first_rows, cells.distinct, strict=True) if text not in known), None)
+    if bad_row is not None:
+        raise DataError(
+            f"column '{name}' holds '{strings[bad_row][:60]}' ({origins[bad_row]}), "
+            "which is not among the codebook's categories; correct the cell or the codebook"
+        )
+    return normalized
+
+
+def _reject_id_column(name: str, numbers: Floats, provenance: Provenance) -> None:
+    """Reject a column that is named like an id and holds integers that are unique within each party.
+
+    If the rows are sorted by target, such a column leaks the label.
+    """
+    if not _ID_COLUMN.fullmatch(name) or len(numbers) <= column_types.FEW_CATEGORIES or (numbers % 1).any():
+        return
+    order = np.lexsort((numbers, provenance.owner))
+    if ((np.diff(numbers[order]) != 0) | (np.diff(provenance.owner[order]) != 0)).all():
+        raise DataError(
+            f"column '{name}' looks like a row id (a distinct integer in each row) and may leak the label; exclude it with "
+            f"drop={name}, or rename it if it is a real feature"
+        )

@@ -1,0 +1,89 @@
+"""The part of a recipe that encodes a table's columns: building it from training rows, and applying it to new rows."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+
+from hansa.config import schema
+from hansa.core.tensor import Array
+from hansa.data.codebook import Code
+from hansa.data.readers import column_types
+from hansa.data.readers.column_types import Column
+from hansa.data.readers.encoding.columns import EncodedColumn, encode_column, parse_column
+from hansa.data.readers.encoding.fitted_steps import imputes_mean
+from hansa.data.readers.encoding.matrix import build_matrix, require_finite
+from hansa.data.readers.encoding.missing_values import select_rows
+from hansa.data.readers.encoding.provenance import Provenance, Rows
+from hansa.data.readers.raw_table import RawTable
+from hansa.data.readers.table_options import TableOptions
+from hansa.errors import DataError, nearest
+
+
+def build_recipe(parsed: Sequence[Column], blocks: Sequence[EncodedColumn], options: TableOptions) -> dict[str, Any]:
+    """Build the recipe that encodes new rows like these; see :mod:`hansa.data.readers.inference_rows`."""
+    codes: dict[str, Code] = {}
+    for column, block in zip(parsed, blocks, strict=True):
+        code = options.codebook.get(column.name) or Code(block.categories)
+        if column.numbers is not None and imputes_mean(column, options):
+            code = replace(code, fill=float(column.numbers[~column.absent].mean()))
+        codes[column.name] = replace(code, categories=block.categories)
+    inference_options = TableOptions(
+        "", encode=options.encode, missing=options.missing, categories=options.categories,
+        drop_first=options.drop_first, spelling=options.spelling, codebook=codes,
+    )  # fmt: skip
+    return {"columns": [column.name for column in parsed], "reading": schema.write(inference_options)}
+
+
+def encode_new_rows(
+    table: RawTable, options: TableOptions, columns: Sequence[str], name: str, *, standardized: bool = False
+) -> tuple[Array, Rows]:
+    """Encode new rows for inference; return their features and the indices of the rows that were kept.
+
+    Args:
+        table: the new rows.
+        options: the options stored in the training recipe, with a code for each column.
+        columns: the feature columns.
+        name: the table's name, for error messages.
+        standardized: whether the features will be standardized, so that they may exceed the range of float32.
+
+    Raises:
+        DataError: a column is absent, or a value is missing or incompatible with the recipe.
+    """
+    absent_columns = [column for column in columns if column not in table.columns]
+    if absent_columns:
+        raise DataError(
+            f"{name} has no column '{absent_columns[0]}', which the model needs: {nearest(absent_columns[0], table.columns)}"
+        )
+    options = replace(options, codebook={column: options.codebook.get(column, Code()) for column in columns})
+    try:
+        parsed, provenance = (
+            [parse_column(column, table, options) for column in columns],
+            Provenance.of(table, options, 0),
+        )
+        hint = "impute them or drop the rows, because the model was trained without missing values"
+        rows = select_rows(parsed, [], provenance, options, hint)
+        parsed, provenance = [column.select(rows) for column in parsed], provenance.select(rows)
+        _require_numbers(parsed, provenance, options)
+        blocks = [encode_column(column, provenance, options) for column in parsed]
+        x = build_matrix(blocks, np.float64)
+        require_finite(x, blocks, provenance.origins, allow_nan=options.missing == "keep", standardized=standardized)
+    except DataError as error:
+        raise DataError(f"{name}: {error}") from None
+    return x, rows
+
+
+def _require_numbers(columns: Sequence[Column], provenance: Provenance, options: TableOptions) -> None:
+    """Reject strings in a column that was numeric in the training data."""
+    for column in columns:
+        if column.numbers is None and not options.codebook[column.name].categories:
+            bad_row = next(
+                (row for row, text in enumerate(column.strings) if not column_types.are_numbers([text], frozenset())), 0
+            )
+            raise DataError(
+                f"column '{column.name}' holds '{column.strings[bad_row][:60]}' ({provenance.origins[bad_row]}), but was numeric "
+                "in the training data; correct the cell"
+            )

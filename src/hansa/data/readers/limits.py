@@ -1,0 +1,128 @@
+"""Limits on the size of a table, so that an oversized or malformed file fails quickly instead of exhausting memory.
+
+They belong to the machine and not to a plan, so environment variables set them:
+
+================================  ==================================================================================
+``HANSA_MAX_COLUMNS``             columns of a table, and features after one-hot encoding: 1,000,000
+``HANSA_MAX_LINE_LENGTH``         characters in a line of a CSV file: 64 Mi
+``HANSA_MAX_FIELD_LENGTH``        characters in one of its fields: that of :mod:`csv`, 128 Ki
+``HANSA_MAX_DECOMPRESSED_BYTES``  decompressed size: 100 times the file's size or 1 GiB, whichever is larger, but at
+                                  most half of the memory, or a quarter for text
+``HANSA_MAX_FEATURE_BYTES``       size of the feature matrix after one-hot encoding: half of the memory
+================================  ==================================================================================
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import traceback
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Final
+
+from hansa.errors import DataError
+
+MAX_COMPRESSION_RATIO: Final = 100
+_MIN_DECOMPRESSED_BYTES: Final = 1 << 30
+_CGROUP_LIMITS: Final = ("/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes")
+
+
+def get_limit(variable: str, default: int) -> int:
+    """Return the limit in an environment variable, such as ``2000000`` or ``20e9``, or else ``default``."""
+    text = os.environ.get(variable, "")
+    if not text:
+        return default
+    with suppress(ValueError, OverflowError):
+        if (limit := int(float(text))) > 0:
+            return limit
+    raise DataError(f"the environment variable {variable} must be a positive number, not {text!r}")
+
+
+def get_max_columns() -> int:
+    """Return the maximum number of columns or features."""
+    return get_limit("HANSA_MAX_COLUMNS", 1_000_000)
+
+
+def get_memory_limit() -> int:
+    """Return the bytes of memory that this process may use: the least of RAM, its rlimits and its cgroup's limit."""
+    limits = [sys.maxsize]
+    if sys.platform != "win32":
+        import resource
+
+        limits.append(os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"))
+        limits += [resource.getrlimit(kind)[0] for kind in (resource.RLIMIT_AS, resource.RLIMIT_DATA)]
+        for path in _CGROUP_LIMITS:
+            with suppress(OSError, ValueError):
+                limits.append(int(Path(path).read_bytes()))
+    return min(limit for limit in limits if limit > 0)
+
+
+def get_max_decompressed_bytes(file_size: int, *, is_text: bool) -> int:
+    """Return the maximum decompressed size of a file."""
+    by_ratio = max(_MIN_DECOMPRESSED_BYTES, MAX_COMPRESSION_RATIO * file_size)
+    by_memory = max(get_memory_limit() // (4 if is_text else 2), 2 * file_size)
+    return get_limit("HANSA_MAX_DECOMPRESSED_BYTES", min(by_ratio, by_memory))
+
+
+def check_decompressed_size(path: Path, size: int, limit: int | None = None) -> None:
+    """Raise if ``size`` bytes exceed ``limit``, which defaults to that of a binary file."""
+    limit = limit or get_max_decompressed_bytes(path.stat().st_size, is_text=False)
+    if size > limit:
+        raise DataError(
+            f"{path} decompresses to more than the limit of {_format_bytes(limit)}; use fewer rows or columns, or, if "
+            "the file is trusted and fits in memory, raise the environment variable HANSA_MAX_DECOMPRESSED_BYTES"
+        )
+
+
+def check_columns(name: str | Path, columns: int) -> None:
+    """Raise if a table has too many columns."""
+    if columns > (limit := get_max_columns()):
+        raise DataError(
+            f"{name} has {columns:,} columns, more than the limit of {limit:,}; keep fewer columns, or raise the "
+            "environment variable HANSA_MAX_COLUMNS"
+        )
+
+
+def check_one_hot_size(rows: int, widths: Mapping[str, int], itemsize: int) -> None:
+    """Raise if one-hot encoding makes the feature matrix too large; ``widths`` holds each column's feature count."""
+    features = sum(widths.values())
+    if features <= len(widths):
+        return
+    size = rows * features * itemsize
+    if features > (limit := get_max_columns()):
+        excess, variable = f"{limit:,} features", "HANSA_MAX_COLUMNS"
+    elif size > (limit := get_limit("HANSA_MAX_FEATURE_BYTES", get_memory_limit() // 2)):
+        excess, variable = _format_bytes(limit), "HANSA_MAX_FEATURE_BYTES"
+    else:
+        return
+    widest = max(widths, key=widths.__getitem__)
+    raise DataError(
+        f"one-hot encoding gives {rows:,} rows of {features:,} features ({_format_bytes(size)}), more than the limit of "
+        f"{excess}; use categories=ordinal, exclude the widest column with drop={widest}, or raise the environment "
+        f"variable {variable}"
+    )
+
+
+@contextmanager
+def report_memory_error(name: str) -> Iterator[None]:
+    """Convert a ``MemoryError`` while reading the source ``name`` to a :class:`DataError`."""
+    try:
+        yield
+    except MemoryError as error:
+        traceback.clear_frames(error.__traceback__)  # frees the partial table, so that reporting has memory
+        raise DataError(
+            f"{name} does not fit in memory ({_format_bytes(get_memory_limit())}); use fewer rows or columns, or give "
+            "the process more memory"
+        ) from None
+
+
+def _format_bytes(size: int) -> str:
+    return (
+        f"{size / 2**30:,.1f} GiB"
+        if size >= 2**30
+        else f"{size / 2**20:,.0f} MiB"
+        if size >= 2**20
+        else f"{size:,} bytes"
+    )
