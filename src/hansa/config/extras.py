@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
 from hansa.config import registry
+from hansa.config.source_strings import TABLE_SCHEMES, split_source
 from hansa.errors import ConfigError, MissingExtra
 
 MODULES: Final[Mapping[str, tuple[str, ...]]] = {
@@ -24,12 +25,15 @@ MODULES: Final[Mapping[str, tuple[str, ...]]] = {
     "xgboost": ("xgboost",),
     "lightgbm": ("lightgbm",),
     "parquet": ("pyarrow",),
+    "excel": ("pyarrow", "python_calamine"),
+    "readstat": ("pyarrow", "pyreadstat"),
     "hf": ("datasets",),
     "tensorboard": ("tensorboard",),
     "mlflow": ("mlflow",),
     "wandb": ("wandb",),
     "otel": ("opentelemetry",),
     "postgresql": ("psycopg",),
+    "sql": ("pyarrow", "psycopg"),
     "s3": ("obstore",),
     "audit": ("PIL", "torch", "dp_accounting"),
     "vision": ("PIL", "torch"),
@@ -154,8 +158,10 @@ def part_needs(group: str, name: object) -> Iterator[Need]:
 
 def source_needs(source: object) -> Iterator[Need]:
     """Yield what a data source such as ``"parquet:rows.parquet"`` needs."""
-    scheme, _, rest = str(source).partition(":")
-    if scheme in ("parquet", "hf") or (scheme == "sklearn" and rest.partition("?")[0] != "digits"):
+    scheme, location, _ = split_source(str(source))
+    if scheme in TABLE_SCHEMES and TABLE_SCHEMES[scheme].extra:
+        yield Need("sql" if scheme == "sql" and location.startswith("postgres") else TABLE_SCHEMES[scheme].extra)
+    elif scheme == "hf" or (scheme == "sklearn" and location != "digits"):
         yield Need(scheme)
 
 

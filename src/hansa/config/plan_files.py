@@ -17,13 +17,10 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.parse import parse_qsl, urlencode
 
+from hansa.config.source_strings import FILE_OPTIONS, FILE_SCHEMES, split_path, split_source
 from hansa.core.initial_model import SCHEME
 from hansa.errors import ConfigError
 
-FILES: Final = frozenset({"csv", "parquet", "npz"})
-"""The source schemes that always refer to files. For other schemes, a path counts as a file if it exists next to the plan."""
-FILE_OPTIONS: Final = frozenset({"test", "codebook"})
-"""The options of those schemes whose values are file paths."""
 LAZY_PATHS: Final = frozenset({"folder", "text", "site"})
 """The lazy schemes whose location is a path."""
 LAZY: Final = LAZY_PATHS | {"loader"}
@@ -118,26 +115,28 @@ def resolve_source_paths(source: str, folder: Path) -> str:
         source: ``"scheme:rest?option=value"``.
         folder: the plan's folder.
     """
-    scheme, colon, rest = source.partition(":")
-    path, mark, query = rest.partition("?")
+    scheme, location, query = split_source(source)
+    if not location and ":" not in source:
+        return source
+    prefix, path = split_path(scheme, location) if scheme in FILE_SCHEMES else ("", location)
     if scheme in LAZY:
         return resolve_lazy_source(source, folder, search_cwd=True)
     options = [
-        f"{key}={_resolve_path(value, folder, scheme)}" if key in FILE_OPTIONS and scheme in FILES else option
+        f"{key}={_resolve_path(value, folder, scheme)}" if key in FILE_OPTIONS and scheme in FILE_SCHEMES else option
         for option in query.split("&")
         for key, _, value in [option.partition("=")]
     ]
-    return f"{scheme}{colon}{_resolve_path(path, folder, scheme)}{mark}{'&'.join(options)}"
+    return f"{scheme}:{prefix}{_resolve_path(path, folder, scheme)}{'?' if query else ''}{'&'.join(options)}"
 
 
 def resolve_option_paths(source: str, options: Mapping[str, Any], folder: Path) -> dict[str, Any]:
     """Resolve the file paths in a source's options relative to the plan's folder, like :func:`resolve_source_paths`."""
-    scheme = source.partition(":")[0]
+    scheme = split_source(source)[0]
     if scheme in LAZY:
         return resolve_lazy_options(scheme, options, folder, search_cwd=True)
     return {
         key: _resolve_path(value, folder, scheme)
-        if key in FILE_OPTIONS and scheme in FILES and isinstance(value, str)
+        if key in FILE_OPTIONS and scheme in FILE_SCHEMES and isinstance(value, str)
         else value
         for key, value in options.items()
     }
@@ -191,4 +190,4 @@ def _resolve_path(path: str, folder: Path, scheme: str) -> str:
     if glob.glob(f"{escaped}/{path}"):
         return f"{escaped if glob.has_magic(path) else folder}/{path}"
     # If the file exists in neither location, the eventual error should show the path next to the plan.
-    return f"{folder}/{path}" if scheme in FILES and not glob.glob(path) else path
+    return f"{folder}/{path}" if scheme in FILE_SCHEMES and not glob.glob(path) else path

@@ -20,6 +20,7 @@ from types import ModuleType
 from typing import Any, Final, Literal, get_args
 
 from hansa.config import spellings
+from hansa.config.source_strings import TABLE_SCHEMES
 from hansa.errors import ConfigError, nearest
 
 Group = Literal[
@@ -185,8 +186,7 @@ _ENTRIES: Final[Mapping[str, Mapping[str, str]]] = {
     },
     "sources": {
         "npz": "hansa.data.sources:npz",
-        "csv": "hansa.data.sources:csv",
-        "parquet": "hansa.data.sources:parquet",
+        **{scheme: f"hansa.data.readers.formats.table_sources:{scheme}" for scheme in TABLE_SCHEMES},
         "partition": "hansa.data.memory_mapped:Stored",
         "sklearn": "hansa.data.sources:sklearn",
         "hf": "hansa.data.sources:hf",

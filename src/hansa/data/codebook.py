@@ -12,15 +12,13 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from math import isfinite
 from pathlib import Path
-from typing import Any, Final, final
+from typing import Any, final
 from urllib.parse import parse_qsl
 
 from hansa.config import schema
+from hansa.config.source_strings import TABLE_SCHEMES, split_source
 from hansa.data.dataset import Dataset, moments
 from hansa.errors import DataError
-
-TABLES: Final = frozenset({"csv", "parquet"})
-"""The schemes of sources that take a codebook."""
 
 
 @final
@@ -100,7 +98,7 @@ def codebook_of(dataset: Dataset) -> dict[str, dict[str, Any]]:
     {'city': {'categories': ['ghent', 'oslo']}, 'dose': {'fill': 2.0, 'mean': 2.0, 'deviation': 0.5}}
     """
     if not dataset.codes:
-        raise DataError(f"{dataset.name} is not a table; a codebook needs a csv: or parquet: source")
+        raise DataError(f"{dataset.name} is not a table; a codebook needs a table source such as csv:")
     codebook: dict[str, dict[str, Any]] = {}
     for column in dataset.codes:
         if column in dataset.mappings:
@@ -117,9 +115,13 @@ def add_plan_codebook(source: str, options: Mapping[str, Any], codebook: Mapping
     >>> add_plan_codebook("csv:a.csv?target=y", {}, {"dose": {"mean": 2.0}}), add_plan_codebook("sklearn:iris", {}, {"dose": {"mean": 2.0}})
     ({'codebook': {'dose': {'mean': 2.0}}}, {})
     """
-    scheme, _, rest = source.partition(":")
-    has_codebook = "codebook" in options or "codebook" in dict(parse_qsl(rest.partition("?")[2]))
+    scheme, _, query = split_source(source)
+    has_codebook = "codebook" in options or "codebook" in dict(parse_qsl(query))
     return {
         **options,
-        **({"codebook": codebook} if codebook and scheme in (*TABLES, "folder", "text") and not has_codebook else {}),
+        **(
+            {"codebook": codebook}
+            if codebook and scheme in (*TABLE_SCHEMES, "folder", "text") and not has_codebook
+            else {}
+        ),
     }

@@ -55,3 +55,11 @@ def import_function(kind: str, path: str) -> Callable[..., Any]:
         raise DataError(f"module {module} has no function '{attribute}': {nearest(attribute, functions)}")
     function: Callable[..., Any] = functions[attribute]
     return function
+
+
+def parse_number(option: str, value: str | float | None) -> float | None:
+    """Return a number, or None for an empty value."""
+    try:
+        return None if value is None or value == "" else float(value)
+    except ValueError:
+        raise DataError(f"option '{option}' must be a number, not '{value}'") from None

@@ -2,21 +2,21 @@
 
 from __future__ import annotations
 
-import glob
 import importlib
 import inspect
+import re
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
-from urllib.parse import parse_qsl
+from urllib.parse import parse_qsl, quote, urlencode
 from zipfile import BadZipFile
 
 import numpy as np
 
-from hansa.config import registry, schema
-from hansa.data import codebook as codebooks
+from hansa.config import registry
+from hansa.config.source_strings import TABLE_SCHEMES, add_scheme, redact, split_source
 from hansa.data.dataset import Dataset, arrays
 from hansa.data.federated import FederatedData
 from hansa.data.lazy.deferred import DeferredDataset, defer, is_lazy
@@ -25,15 +25,14 @@ from hansa.data.lazy.parties import LocalDataset
 from hansa.data.lazy.text_source import read_text
 from hansa.data.local_data import read_loader, read_site
 from hansa.data.memory_mapped import Stored
-from hansa.data.option_values import Names, parse_count, parse_flag, parse_list, parse_shape
+from hansa.data.option_values import Names, parse_list, parse_number, parse_shape
 from hansa.data.readers import sklearn_datasets
-from hansa.data.readers.arrow import is_frame, read_frame, read_parquet
-from hansa.data.readers.column_types import ValueFormat
-from hansa.data.readers.csv import CsvDialect, read_csv
-from hansa.data.readers.raw_table import RawTable, concatenate_tables
-from hansa.data.readers.row_screening import screen_arrays, screen_table
-from hansa.data.readers.table import build
-from hansa.data.readers.table_options import TableOptions
+from hansa.data.readers.arrow import is_frame
+from hansa.data.readers.formats import table_sources
+from hansa.data.readers.formats.files import require_file
+from hansa.data.readers.formats.table_sources import csv as csv
+from hansa.data.readers.formats.table_sources import parquet as parquet
+from hansa.data.readers.row_screening import screen_arrays
 from hansa.data.readers.torch_and_hf import convert_foreign, from_splits, is_foreign, load_foreign
 from hansa.data.train_test_split import get_split_column
 from hansa.errors import DataError, MissingExtra, nearest
@@ -41,13 +40,18 @@ from hansa.errors import DataError, MissingExtra, nearest
 Source = Callable[..., Any]
 
 BUNDLED = ("breast_cancer", "diabetes", "digits", "iris", "wine")
+_LIBPQ_PARAMETER = re.compile(
+    r"host|port|user|password|passfile|dbname|service|options|ssl\w+|connect_timeout|application_name"
+)
+"""The parameters of a database URL, which share its query string with the source's options."""
 
 
 def load(source: object, **options: Any) -> Dataset:
     """Load a dataset from ``source``. ``"partition:FOLDER"`` loads the federated data stored in that folder.
 
     Args:
-        source: a string ``"scheme:rest"``, optionally followed by ``?name=value&name=value``; a pandas, polars or
+        source: a string ``"scheme:rest"`` or the path of a table, optionally followed by ``?name=value&name=value``;
+            a pandas, polars or
             PyArrow data frame, or a mapping from party names to frames; a PyTorch ``Dataset``, ``TensorDataset`` or
             ``DataLoader``, a Hugging Face dataset, or a (train, test) pair of these, which without options stay lazy for
             a learner that reads local data; or a callable that returns a value that :func:`python` accepts.
@@ -78,21 +82,28 @@ def load(source: object, **options: Any) -> Dataset:
             f"a source must be a string such as 'csv:table.csv', a data frame or a function, not {type(source).__name__};"
             " for arrays, use hs.data.arrays(x, y)"
         )
-    scheme, colon, rest = source.partition(":")
-    if not colon:
-        schemes = {".csv": "csv", ".tsv": "csv", ".gz": "csv", ".parquet": "parquet", ".npz": "npz"}
-        example = (
-            f"{schemes[end]}:{source}" if (end := Path(source).suffix) in schemes else "sklearn:digits or csv:table.csv"
+    if ":" not in add_scheme(source):
+        raise DataError(
+            f"'{source}' is not a data source; use the form scheme:location, such as sklearn:digits or csv:table.csv"
         )
-        raise DataError(f"'{source}' is not a data source; use the form scheme:location, such as {example}")
+    scheme, rest, query = split_source(source)
     schemes = registry.names("sources")
     if scheme not in schemes:
         raise DataError(f"unknown data source '{scheme}': {nearest(scheme, schemes)}")
-    rest, _, query = rest.partition("?")
+    pairs = parse_qsl(query.replace("+", "%2B") if scheme == "sql" else query, keep_blank_values=True)
+    if (
+        scheme == "sql"
+        and "://" in rest
+        and (parameters := [pair for pair in pairs if _LIBPQ_PARAMETER.fullmatch(pair[0])])
+    ):
+        rest, pairs = (
+            f"{rest}?{urlencode(parameters, quote_via=quote)}",
+            [pair for pair in pairs if pair not in parameters],
+        )
     merged_options: dict[str, object] = {}
-    for key, value in [*parse_qsl(query, keep_blank_values=True), *options.items()]:
+    for key, value in [*pairs, *options.items()]:
         if key in merged_options:
-            raise DataError(f"option '{key}' of '{source}' is given twice")
+            raise DataError(f"option '{key}' of '{redact(source)}' is given twice")
         merged_options[key] = value
     function: Source = registry.find("sources", scheme)
     _require_options(f"source '{scheme}'", function, merged_options)
@@ -192,7 +203,7 @@ def npz(
     """
     name = f"npz:{rest}"
     try:
-        loaded_file = np.load(_require_file(rest), allow_pickle=False)
+        loaded_file = np.load(require_file(rest), allow_pickle=False)
         if isinstance(loaded_file, np.ndarray):
             raise DataError(f"{name} is a single array; save x and y with numpy.savez")
         with loaded_file as archive:
@@ -218,156 +229,13 @@ def npz(
         test=(contents[tests[0]], contents[tests[1]]) if tests[0] in contents else None,
         columns={key: rows[key] for key in extra_keys},
         weights=rows[weight] if weight else None,
-        scale=_parse_number("scale", scale),
+        scale=parse_number("scale", scale),
         shape=parse_shape("shape", shape),
         standardize=standardize,
         split_by=split_by,
         name=name,
     )
     return replace(dataset, party=party)
-
-
-def csv(
-    rest: str,
-    *,
-    target: str = "",
-    party: str = "",
-    drop: Names = "",
-    encode: Names = "",
-    header: Names = "",
-    delimiter: str = "",
-    encoding: str = "",
-    skiprows: str | int = 0,
-    decimal: str = ".",
-    thousands: str = "",
-    na_values: Names | Mapping[str, Names] = "",
-    keep_default_na: str | bool = True,
-    parse_dates: Names = "",
-    date_format: str = "",
-    missing: str = "refuse",
-    categories: str = "onehot",
-    drop_first: str | bool = False,
-    codebook: str | Mapping[str, Any] = "",
-    threshold: str | float | None = None,
-    task: str = "auto",
-    test: str = "",
-    standardize: str = "none",
-    split_by: str = "random",
-    weight: str = "",
-    ids: Names = "",
-) -> Dataset:
-    """Read a CSV file, or several with the same columns.
-
-    Each column must be numeric or categorical. A column that mixes both is rejected, and the error shows the odd cell.
-
-    Args:
-        rest: a file or a glob pattern (``hospitals/*.csv``). With a pattern, each file is one party unless the plan has
-            a partitioner. Files may be compressed with gzip, bzip2 or xz, or be a zip archive of one file.
-        target: the column to predict.
-        party: the column that names each row's party, used by a plan without a partitioner; not a feature.
-        drop: comma-separated columns to exclude.
-        encode: columns to treat as categorical even if they are numeric.
-        header: the column names, if the file has no header row.
-        delimiter: the field separator, or ``tab`` or ``space``; empty detects it from the first lines.
-        encoding: the text encoding, such as ``cp1252``; empty follows the byte-order mark, or else uses UTF-8.
-        skiprows: the number of lines to skip before the table.
-        decimal, thousands: the decimal and thousands separators.
-        na_values: additional strings that mean a missing value, such as ``-9``; a mapping sets them per column.
-        keep_default_na: whether an empty field, ?, NA, NaN, null and similar count as missing, as well as ``.``, ``-``
-            and None in numeric columns.
-        parse_dates: date columns, converted to days since 1970-01-01.
-        date_format: their format, such as ``%d/%m/%Y``; empty for YYYY-MM-DD with an optional time.
-        missing: "refuse" (raise), "drop" (the row), "mean" (impute the party's column mean) or "keep" (for vertical
-            trees).
-        categories: the categorical encoding, "onehot" or "ordinal".
-        drop_first: omit the first category of each one-hot column.
-        codebook: the per-column categories, imputation values and scales that the parties agreed on, as a mapping or a
-            TOML or JSON file.
-        threshold: binarize the target: 1 if it exceeds this value, otherwise 0.
-        task: "classes", "real" or "auto", which treats strings, or at most 20 distinct integers, as classes.
-        test: a file with the same columns to use as the central test set.
-        standardize: "none", "global" or "party", as in :class:`Dataset`.
-        split_by: how each party's test rows are chosen: "random", "time" (the last rows), "time:COLUMN" (latest by a
-            column), "group:COLUMN" (equal values stay together) or "column:COLUMN" (which holds train or test). That
-            column is not a feature.
-        weight: the column of sample weights for training and evaluation, such as survey weights; not a feature.
-        ids: the row identifier columns, on which a vertical protocol computes the intersection; not features. A table
-            with ids needs no target.
-    """
-    dialect = CsvDialect(parse_list(header), delimiter, encoding, parse_count("skiprows", skiprows))
-    value_format = _parse_value_format(decimal, thousands, na_values, keep_default_na, parse_dates, date_format)
-    table_options = TableOptions(
-        _parse_column("target", target), _parse_column("party", party), parse_list(drop), parse_list(encode), missing, categories, parse_flag("drop_first", drop_first),
-        _parse_number("threshold", threshold), task, standardize, value_format, codebooks.read(codebook), split_by,
-        _parse_column("weight", weight), parse_list(ids),
-    )  # fmt: skip
-    dataset = _read_tables(f"csv:{rest}", rest, test, partial(read_csv, layout=dialect), table_options)
-    return replace(dataset, recipe={**dataset.recipe, "layout": schema.write(dialect)})
-
-
-def parquet(
-    rest: Any,
-    *,
-    target: str = "",
-    party: str = "",
-    drop: Names = "",
-    encode: Names = "",
-    na_values: Names | Mapping[str, Names] = "",
-    keep_default_na: str | bool = True,
-    parse_dates: Names = "",
-    date_format: str = "",
-    missing: str = "refuse",
-    categories: str = "onehot",
-    drop_first: str | bool = False,
-    codebook: str | Mapping[str, Any] = "",
-    threshold: str | float | None = None,
-    task: str = "auto",
-    test: Any = "",
-    standardize: str = "none",
-    split_by: str = "random",
-    weight: str = "",
-    ids: Names = "",
-) -> Dataset:
-    """Read a Parquet file, or several with the same columns. The options are as for :func:`csv`.
-
-    List, struct, binary and duration columns are rejected unless they are listed in ``drop``.
-
-    Args:
-        rest: a file or a glob pattern; in Python also a data frame, or a mapping from party names to frames. A pandas
-            index becomes a column only if an option names it.
-        test: as for :func:`csv`, or a data frame if ``rest`` is one.
-    """
-    value_format = _parse_value_format(".", "", na_values, keep_default_na, parse_dates, date_format)
-    table_options = TableOptions(
-        _parse_column("target", target), _parse_column("party", party), parse_list(drop), parse_list(encode), missing, categories, parse_flag("drop_first", drop_first),
-        _parse_number("threshold", threshold), task, standardize, value_format, codebooks.read(codebook), split_by,
-        _parse_column("weight", weight), parse_list(ids),
-    )  # fmt: skip
-    if isinstance(rest, str):
-        return _read_tables(
-            f"parquet:{rest}", rest, test, partial(read_parquet, drop=table_options.drop), table_options
-        )
-    frames = rest if isinstance(rest, Mapping) else {type(rest).__name__: rest}
-    invalid = next((name for name, frame in frames.items() if not is_frame(frame)), None)
-    if invalid is not None or not frames:
-        raise DataError(
-            "a mapping must hold a data frame for each party"
-            + ("" if invalid is None else f", but '{invalid}' is of type {type(frames[invalid]).__name__}")
-            + "; for arrays, use hs.data.from_parties({name: (x, y)})"
-        )
-    requested = {column for _, column in table_options.named_columns}
-    test_tables = []
-    if is_frame(test):
-        test_tables = [read_frame(test, table_options.drop, "test", requested)]
-    elif test:
-        test_tables = [read_parquet(_require_file(test), table_options.drop)]
-    tables = [read_frame(frame, table_options.drop, str(name), requested) for name, frame in frames.items()]
-    return build(
-        concatenate_tables([*tables, *test_tables]),
-        table_options,
-        "the data frame",
-        sum(len(table.origins) for table in test_tables),
-    )
 
 
 def hf(
@@ -404,7 +272,7 @@ def hf(
         split=split,
         test=test,
         extra_columns=extra_columns,
-        scale=_parse_number("scale", scale),
+        scale=parse_number("scale", scale),
         shape=parse_shape("shape", shape),
         standardize=standardize,
         split_by=split_by,
@@ -464,85 +332,12 @@ def _read_dataset(value: Any, name: str) -> Dataset:
     raise DataError(f"{name} must return (x, y), (x, y, x_test, y_test) or a Dataset, not {type(value).__name__}")
 
 
-def _read_tables(
-    name: str, pattern: str, test: str, read: Callable[[Path], RawTable], table_options: TableOptions
-) -> Dataset:
-    """Read the files that match ``pattern`` as one dataset, with the file ``test`` as its predefined test set."""
-    tables = [screen_table(read(path), table_options) for path in _expand_glob(pattern)]
-    test_tables = [read(_require_file(test))] if test else []
-    files = [table.files[0] for table in tables]
-    if len(set(files)) < len(files):
-        raise DataError(f"{name}: two files have the same name, but file names are used as party names; rename one")
-    return build(
-        concatenate_tables([*tables, *test_tables]),
-        table_options,
-        name,
-        sum(len(table.origins) for table in test_tables),
-    )
-
-
-def _require_file(path: str) -> Path:
-    candidate = Path(path)
-    if candidate.is_file():
-        return candidate
-    if candidate.is_dir():
-        raise DataError(f"{path} is a folder; specify a file in it, or a glob such as {path.rstrip('/')}/*")
-    folder = candidate.parent
-    if not folder.is_dir():
-        raise DataError(f"the file {path} does not exist, nor does the folder {folder}")
-    raise DataError(
-        f"the file {path} does not exist: {nearest(candidate.name, [entry.name for entry in folder.iterdir()][:1000])}"
-    )
-
-
-def _expand_glob(pattern: str) -> list[Path]:
-    if Path(pattern).is_file() or not glob.has_magic(pattern):
-        return [_require_file(pattern)]
-    paths = [Path(path) for path in sorted(glob.glob(pattern)) if Path(path).is_file()]
-    if not paths:
-        raise DataError(f"no file matches {pattern}")
-    return paths
-
-
-def _parse_column(option: str, value: object) -> str:
-    """Normalize a column name to a string; many data frames have integer column names."""
-    if isinstance(value, bool) or not isinstance(value, str | int | np.integer):
-        raise DataError(f"option '{option}' must name one column, not {value!r}")
-    return str(value)
-
-
-def _parse_number(option: str, value: str | float | None) -> float | None:
-    try:
-        return None if value is None or value == "" else float(value)
-    except ValueError:
-        raise DataError(f"option '{option}' must be a number, not '{value}'") from None
-
-
-def _parse_value_format(
-    decimal: str,
-    thousands: str,
-    na_values: Names | Mapping[str, Names],
-    keep_default_na: str | bool,
-    parse_dates: Names,
-    date_format: str,
-) -> ValueFormat:
-    if isinstance(na_values, Mapping):
-        markers: Mapping[str, Sequence[str]] | tuple[str, ...] = {
-            key: parse_list(values) for key, values in na_values.items()
-        }
-    else:
-        markers = parse_list(na_values)
-    default = parse_flag("keep_default_na", keep_default_na)
-    return ValueFormat(decimal, thousands, markers, default, parse_list(parse_dates), date_format)
-
-
 SOURCES: dict[str, Source] = {
-    "csv": csv,
+    **{scheme: getattr(table_sources, scheme) for scheme in TABLE_SCHEMES},
     "folder": read_folder,
     "hf": hf,
     "loader": read_loader,
     "npz": npz,
-    "parquet": parquet,
     "partition": Stored,
     "python": python,
     "site": read_site,

@@ -8,9 +8,10 @@ from typing import Any, Final
 from urllib.parse import parse_qsl
 
 from hansa.config.plan_files import resolve_option_paths, resolve_source_paths
+from hansa.config.source_strings import TABLE_SCHEMES, split_source
 from hansa.core.examples import require_independent_rows
 from hansa.data import ByColumn, Columns, Dataset, FederatedData, from_parties, load
-from hansa.data.codebook import TABLES, add_plan_codebook
+from hansa.data.codebook import add_plan_codebook
 from hansa.data.forms import choose_form, convert_form
 from hansa.data.lazy.choice import reads_lazily, require_arrays
 from hansa.data.lazy.deferred import DeferredParties
@@ -158,7 +159,7 @@ def require_stable_preprocessing(plan: Plan, data: FederatedData) -> None:
 
 def _find_target_column(plan: Plan) -> str:
     """Return the target column of the plan's table, or an empty string if its data are no table."""
-    if plan.data is None or plan.data.source.partition(":")[0] not in TABLES:
+    if plan.data is None or split_source(plan.data.source)[0] not in TABLE_SCHEMES:
         return ""
     return str({**dict(parse_qsl(plan.data.source.partition("?")[2])), **plan.data.options}.get("target", ""))
 

@@ -16,6 +16,7 @@ from hansa.cli.home import hint
 from hansa.cli.needs import require_for_plan
 from hansa.cli.output import Json, emit, show, write
 from hansa.config.extras import Need
+from hansa.config.source_strings import split_path, split_source
 from hansa.core.learner import uses_dp_sgd
 from hansa.errors import AuditError, ConfigError
 from hansa.plan import Plan
@@ -82,15 +83,15 @@ def audit_neighbours(
     plan = _load_plan(file, _DP_AUDIT)
     data, spec = load_data(plan), plan.data
     assert spec is not None
-    scheme, _, rest = spec.source.partition(":")
-    if scheme not in ("csv", "parquet", "npz"):
-        raise ConfigError(f"[data] source must be a csv:, parquet: or npz: file to have a neighbour, not {spec.source}")
+    scheme, location, query = split_source(spec.source)
+    if split_path(scheme, location)[0]:
+        raise ConfigError(f"[data] source must be a table or npz: file to have a neighbour, not {spec.source}")
     if len(data) > 1 and not isinstance(spec.partition, ByColumn | None):
         raise ConfigError(
             "[data] partition assigns all rows afresh when one changes, so the parties' tables would not be neighbours; "
             "use a party column, one file per party, or parties = 1"
         )
-    source = f"{scheme}:{Path(neighbour).absolute()}{''.join(rest.partition('?')[1:])}"
+    source = f"{scheme}:{Path(neighbour).absolute()}{'?' if query else ''}{query}"
     neighbouring_data = load_data(replace(plan, data=replace(spec, source=source)))
     with _exit_if_refuted():
         finding = audit_end_to_end(plan, data, neighbouring_data, runs=runs)

@@ -60,6 +60,11 @@ def screen_rows(unit: str, classes: Sequence[str] = ()) -> Iterator[None]:
         _ACTIVE.reset(token)
 
 
+def is_screening() -> bool:
+    """Return whether rows are screened, in which case no single row may decide how the others are read."""
+    return _ACTIVE.get() is not None
+
+
 def screen_table(table: RawTable, options: TableOptions) -> RawTable:
     """Return ``table`` without its invalid rows; outside :func:`screen_rows`, return it unchanged."""
     screen = _ACTIVE.get()

@@ -19,16 +19,17 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, final
-from urllib.parse import parse_qsl, urlencode
+from urllib.parse import parse_qsl, quote, urlencode
 
 import numpy as np
 from msgspec import UNSET, UnsetType, structs
 
 from hansa.config import schema
-from hansa.config.plan_files import FILE_OPTIONS, LAZY, resolve_lazy_options, resolve_lazy_source
+from hansa.config.plan_files import LAZY, resolve_lazy_options, resolve_lazy_source
+from hansa.config.source_strings import FILE_OPTIONS, TABLE_SCHEMES, add_scheme, redact, split_path, split_source
 from hansa.core.examples import Examples, LocalData, Shard, make_empty_like
 from hansa.data import IID, Columns, Dataset, FederatedData, Partitioner
-from hansa.data.codebook import TABLES, add_plan_codebook
+from hansa.data.codebook import add_plan_codebook
 from hansa.data.dataset import check_test_fraction
 from hansa.data.forms import Form, convert_form
 from hansa.data.lazy.deferred import DeferredDataset
@@ -41,8 +42,6 @@ from hansa.deployment.wire.worker_messages import Measured
 from hansa.deployment.worker import source_cache
 from hansa.errors import ConfigError, DataError, HansaError, nearest
 
-FILES: Final = ("csv", "parquet", "npz")
-"""The schemes whose location is a file or a glob pattern."""
 DP_UNIT: Final = "@dp_unit"
 SPLIT_SECRET: Final = "@split_secret"  # noqa: S105
 """Entries that a machine adds to a serialized binding: the arguments of :func:`hansa.data.split_for_unit`."""
@@ -98,6 +97,8 @@ class Binding:
     public: str = ""
 
     def __post_init__(self) -> None:
+        for name in ("source", "train", "public"):
+            object.__setattr__(self, name, add_scheme(getattr(self, name)))
         if ":" not in self.source:
             raise DataError(
                 f"invalid data source {self.source!r}; write scheme:location, such as sklearn:digits or csv:table.csv"
@@ -115,6 +116,9 @@ class Binding:
             raise DataError(f"party must be a non-negative index or a name, not {self.party}")
         if self.parties is not None and self.parties < 1:
             raise DataError(f"parties must be at least 1, not {self.parties}")
+
+    def __repr__(self) -> str:
+        return f"Binding({redact(repr(vars(self)))})"
 
     def plain(self, codebook: Mapping[str, Any] | None = None) -> dict[str, Any]:
         """Serialize the binding to plain data for a message. The inverse is :func:`read`.
@@ -146,7 +150,7 @@ def read(table: Mapping[str, Any]) -> Binding:
 def resolve_paths(binding: Binding, folder: Path) -> Binding:
     """Return the binding with relative paths resolved against ``folder``.
 
-    This covers csv, parquet and npz files, options that name files, and an hf source that is an existing directory,
+    This covers table and npz files, options that name files, and an hf source that is an existing directory,
     and the paths of lazy sources. Other sources are unchanged.
 
     >>> resolve_paths(Binding("csv:hearts.csv"), Path("/srv/hansa")).source
@@ -156,28 +160,29 @@ def resolve_paths(binding: Binding, folder: Path) -> Binding:
         binding = replace(binding, train=resolve_paths(Binding(binding.train), folder).source)
     if binding.public:
         binding = replace(binding, public=resolve_paths(Binding(binding.public), folder).source)
-    scheme, _, rest = binding.source.partition(":")
+    scheme, rest, query = split_source(binding.source)
     if scheme in LAZY:
         resolved = resolve_lazy_options(scheme, binding.options, folder)
         return replace(binding, source=resolve_lazy_source(binding.source, folder), options=resolved)
-    rest, mark, query = rest.partition("?")
     options = dict(binding.options)
-    if scheme in FILES:
-        rest = _resolve_path(rest, folder)
+    prefix, path = split_path(scheme, rest)
+    if path:
+        rest = prefix + _resolve_path(path, folder)
     elif scheme == "hf" and (folder / rest).is_dir():
         rest = str(folder / rest)
-    if scheme in TABLES:
+    if scheme in TABLE_SCHEMES:
         for key in FILE_OPTIONS:
             if isinstance(options.get(key), str) and options[key]:
                 options[key] = str(folder / options[key])
-        pairs = parse_qsl(query, keep_blank_values=True)
+        pairs = parse_qsl(query.replace("+", "%2B") if scheme == "sql" else query, keep_blank_values=True)
         if any(key in FILE_OPTIONS for key, _ in pairs):
             query = urlencode(
-                [(key, str(folder / value) if key in FILE_OPTIONS and value else value) for key, value in pairs]
+                [(key, str(folder / value) if key in FILE_OPTIONS and value else value) for key, value in pairs],
+                quote_via=quote,
             )
-    if "?" in rest:
+    if "?" in rest and (path or scheme != "sql"):
         raise DataError(f"{rest}: a path cannot contain '?', which starts the options; move the file")
-    return replace(binding, source=f"{scheme}:{rest}{mark}{query}", options=options)
+    return replace(binding, source=f"{scheme}:{rest}{'?' if query else ''}{query}", options=options)
 
 
 def _resolve_path(rest: str, folder: Path) -> str:
@@ -189,7 +194,7 @@ def _resolve_path(rest: str, folder: Path) -> str:
 
 
 def missing_files(binding: Binding) -> list[str]:
-    """Return the missing files of a binding to csv, parquet or npz; for other sources the list is empty.
+    """Return the missing files of a binding to tables or npz; for other sources the list is empty.
 
     Args:
         binding: a binding with absolute paths, see :func:`resolve_paths`.
@@ -202,12 +207,12 @@ def missing_files(binding: Binding) -> list[str]:
 
 def _list_patterns(binding: Binding) -> list[str]:
     """Return the files, or patterns of files, that a binding names."""
-    scheme, _, rest = binding.source.partition(":")
-    path, _, query = rest.partition("?")
-    patterns = [path] if scheme in (*FILES, "folder", "text") else []
+    scheme, location, query = split_source(binding.source)
+    path = location if scheme in ("folder", "text") else split_path(scheme, location)[1]
+    patterns = [path] if path else []
     for source in filter(None, (binding.train, binding.public)):
         patterns += _list_patterns(Binding(source))
-    if scheme in TABLES:
+    if scheme in TABLE_SCHEMES:
         option_paths = [binding.options.get(key) for key in FILE_OPTIONS]
         option_paths += [value for key, value in parse_qsl(query) if key in FILE_OPTIONS]
         patterns += [candidate for candidate in option_paths if isinstance(candidate, str) and candidate]
@@ -288,7 +293,7 @@ def load(
 
 def _load_public(binding: Binding) -> Examples:
     """Load the public data set that all machines hold."""
-    same_format = binding.public.partition(":")[0] == binding.source.partition(":")[0] in TABLES
+    same_format = binding.public.partition(":")[0] == binding.source.partition(":")[0] in TABLE_SCHEMES
     return load_one(binding.public, **(binding.options if same_format else {})).all_rows
 
 
@@ -382,7 +387,7 @@ def _load_partitioned(binding: Binding, screen: str = "", lazy: str = "", keep: 
     except Exception as error:  # third-party sources and partitioners may raise anything
         detail = (str(error).splitlines() or [""])[0]
         raise DataError(
-            f"{binding.source} cannot be used: {type(error).__name__}{': ' if detail else ''}{detail}"
+            f"{redact(binding.source)} cannot be used: {type(error).__name__}{': ' if detail else ''}{detail}"
         ) from error
 
 
@@ -431,7 +436,7 @@ def _get_party_index(binding: Binding, federated: FederatedData) -> int:
     assert binding.party is not None
     names = list(federated.names)
     if binding.party not in names:
-        raise DataError(f"{binding.source} has no party {binding.party!r}; {nearest(binding.party, names)}")
+        raise DataError(f"{redact(binding.source)} has no party {binding.party!r}; {nearest(binding.party, names)}")
     return names.index(binding.party)
 
 

@@ -1,0 +1,110 @@
+"""The syntax of a source string, and the one declaration of the schemes that read tables."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from pathlib import PurePath
+from typing import Final, NamedTuple
+
+
+class TableScheme(NamedTuple):
+    """A scheme that reads tables.
+
+    Args:
+        suffixes: the file suffixes for which a bare path selects the scheme.
+        extra: the extra that its reader needs; empty for none.
+    """
+
+    suffixes: tuple[str, ...]
+    extra: str
+
+
+TABLE_SCHEMES: Final[Mapping[str, TableScheme]] = {
+    "csv": TableScheme((".csv", ".tsv", ".tab"), ""),
+    "parquet": TableScheme((".parquet", ".pq"), "parquet"),
+    "feather": TableScheme((".feather", ".arrow", ".arrows", ".ipc"), "parquet"),
+    "jsonl": TableScheme((".jsonl", ".ndjson", ".json"), "parquet"),
+    "libsvm": TableScheme((".libsvm", ".svm", ".svmlight"), "parquet"),
+    "excel": TableScheme((".xlsx", ".xlsm", ".xls", ".xlsb", ".ods"), "excel"),
+    "sas": TableScheme((".sas7bdat", ".xpt"), "readstat"),
+    "spss": TableScheme((".sav", ".zsav", ".por"), "readstat"),
+    "stata": TableScheme((".dta",), "readstat"),
+    "sql": TableScheme((".sqlite", ".sqlite3", ".db"), "parquet"),
+}
+FILE_SCHEMES: Final = frozenset({*TABLE_SCHEMES, "npz"})
+"""The schemes whose location is a file or a glob pattern, except for the database locations of ``sql``."""
+FILE_OPTIONS: Final = frozenset({"test", "codebook", "query_file", "catalog"})
+"""The options of those schemes whose values are file paths."""
+COMPRESSION_SUFFIXES: Final = (".gz", ".bz2", ".xz", ".zip")
+
+_SUFFIXES: Final = {".npz": "npz"} | {end: name for name, scheme in TABLE_SCHEMES.items() for end in scheme.suffixes}
+_SCHEME: Final = re.compile(r"[^:/\\?]{2,}:")  # one letter is a Windows drive
+_USER_INFO: Final = re.compile(r"(://[^:/@]*):(?!\d+[/?])(?:[^?]*|[^@]*)@")
+_PASSWORD_PARAMETER: Final = re.compile(r"((?:password|passwd|pwd)\s*=\s*)('(?:[^'\\]|\\.)*'|[^&\s]*)", re.IGNORECASE)
+_LIBPQ_KEYWORD: Final = re.compile(r"(?:host|hostaddr|dbname|service|user|password|port)\s*=")
+
+
+def find_scheme(path: str) -> str:
+    """Return the scheme that a file's suffix implies; empty if the suffix is unknown.
+
+    >>> find_scheme("visits.XLSX"), find_scheme("rows.jsonl.gz"), find_scheme("notes")
+    ('excel', 'jsonl', '')
+    """
+    name = PurePath(path.lower())
+    if name.suffix in COMPRESSION_SUFFIXES:
+        return _SUFFIXES.get(PurePath(name.stem).suffix, "csv")
+    return _SUFFIXES.get(name.suffix, "")
+
+
+def add_scheme(source: str) -> str:
+    """Prefix a bare path with the scheme that its suffix implies, and a bare PostgreSQL URL with ``sql``.
+
+    >>> add_scheme("wards/*.sav?target=ill"), add_scheme("sklearn:iris")
+    ('spss:wards/*.sav?target=ill', 'sklearn:iris')
+    """
+    if re.match(r"(?:postgres(?:ql)?(?:\+\w+)?|sqlite)://", source):
+        return f"sql:{source}"
+    scheme = "" if _SCHEME.match(source) else find_scheme(source.partition("?")[0])
+    return f"{scheme}:{source}" if scheme else source
+
+
+def split_source(source: str) -> tuple[str, str, str]:
+    """Return the scheme, the location and the query string of ``scheme:location?query``, or of a bare path.
+
+    >>> split_source("sql:postgresql://ann:why?@db/clinic?table=visits")
+    ('sql', 'postgresql://ann:why?@db/clinic', 'table=visits')
+    """
+    scheme, _, rest = add_scheme(source).partition(":")
+    start = user.end() if scheme == "sql" and (user := _USER_INFO.search(rest)) else 0
+    location, _, query = rest[start:].partition("?")
+    return scheme, rest[:start] + location, query
+
+
+def split_path(scheme: str, location: str) -> tuple[str, str]:
+    """Split a location into a prefix and the path that follows it, which is empty if the location names no file.
+
+    >>> split_path("sql", "file:dsn.txt"), split_path("sql", "env:DSN"), split_path("csv", "a.csv")
+    (('file:', 'dsn.txt'), ('env:DSN', ''), ('', 'a.csv'))
+    """
+    if scheme == "sql":
+        for prefix in ("file:", "sqlite:///"):
+            if location.startswith(prefix):
+                return prefix, location.removeprefix(prefix)
+        if location.startswith("env:") or is_connection_string(location):
+            return location, ""
+    return ("", location) if scheme in FILE_SCHEMES else (location, "")
+
+
+def is_connection_string(location: str) -> bool:
+    """Return whether a location is a database URL or a libpq keyword string."""
+    return "://" in location or bool(_LIBPQ_KEYWORD.match(location))
+
+
+def redact(source: str) -> str:
+    """Return a source or a connection string without its password.
+
+    >>> redact("sql:postgresql://ann:s3cr@t@db:5432/clinic"), redact("host=db password='a b' user=ann")
+    ('sql:postgresql://ann:***@db:5432/clinic', 'host=db password=*** user=ann')
+    """
+    return _PASSWORD_PARAMETER.sub(r"\1***", _USER_INFO.sub(r"\1:***@", source))

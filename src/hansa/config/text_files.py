@@ -1,0 +1,108 @@
+"""Read the text files that users write, as editors and shells save them, and explain their common syntax errors."""
+
+from __future__ import annotations
+
+import codecs
+import re
+import unicodedata
+from pathlib import Path
+from typing import Final
+
+from hansa.errors import ConfigError
+
+_BYTE_ORDER_MARKS: Final = (
+    (codecs.BOM_UTF32_LE, "utf-32"),
+    (codecs.BOM_UTF32_BE, "utf-32"),
+    (codecs.BOM_UTF16_LE, "utf-16"),
+    (codecs.BOM_UTF16_BE, "utf-16"),
+)
+_UNDECODED: Final = re.compile("[\udc80-\udcff]")
+_STRING_OR_COMMENT: Final = re.compile(
+    r'''"""(?:[^"\\]|\\.|"(?!""))*+"{0,5}+|"(?:[^"\\\n]|\\.)*+"?|'''
+    r"""'''(?:[^']|'(?!''))*+'{0,5}+|'[^'\n]*+'?|\#[^\n]*+""",
+    re.DOTALL,
+)
+_SMART_QUOTES: Final = "\u2018\u2019\u201a\u201c\u201d\u201e\u00ab\u00bb"
+
+
+def read_text(path: Path) -> str:
+    """Return the text of a file; see :func:`decode_text`.
+
+    Raises:
+        ConfigError: the file is unreadable or is not text. The message continues a sentence that starts with its name.
+    """
+    try:
+        return decode_text(path.read_bytes())
+    except OSError as error:
+        raise ConfigError(f"cannot be read: {error.strerror or error}") from None
+
+
+def decode_text(content: bytes) -> str:
+    r"""Decode UTF-8, UTF-16 or UTF-32, and return the text without byte-order marks and with LF line endings.
+
+    Other encodings are tolerated only in ``#`` comments: in a value, a guessed code page would silently change a name.
+
+    >>> decode_text("a = 1\r\n".encode("utf-16")), decode_text("a = 1 # größe".encode("cp1252"))
+    ('a = 1\n', 'a = 1 # größe')
+    """
+    encoding = next((name for mark, name in _BYTE_ORDER_MARKS if content.startswith(mark)), "")
+    if not encoding and content[:2].count(0) == 1 and len(content) % 2 == 0:
+        encoding = "utf-16-le" if content[0] else "utf-16-be"
+    try:
+        text = content.decode(encoding) if encoding else content.decode("utf-8", "surrogateescape")
+    except UnicodeDecodeError:
+        raise ConfigError("is not valid UTF-8 or UTF-16; save it as UTF-8") from None
+    text = re.sub("(?m)^\ufeff+", "", re.sub(r"\r\r?\n|\r", "\n", text)).removesuffix("\x1a")
+    if _UNDECODED.search(text):
+        text = _STRING_OR_COMMENT.sub(lambda match: _decode_comment(match[0]), text)
+    if invalid := _UNDECODED.search(text):
+        line = text.count("\n", 0, invalid.start()) + 1
+        raise ConfigError(f"is not valid UTF-8 in line {line}; save it with the encoding UTF-8")
+    return text
+
+
+def _decode_comment(token: str) -> str:
+    if token.startswith("#") and _UNDECODED.search(token):
+        return token.encode("utf-8", "surrogateescape").decode("cp1252", "replace")
+    return token
+
+
+def explain_syntax_error(text: str, line: int) -> str:
+    r"""Return the likely cause and the remedy of a TOML or JSON syntax error, after a semicolon; empty if unknown.
+
+    >>> explain_syntax_error("a = 1\nb\u00a0= 2", 2)
+    '; line 2 has a non-breaking space (U+00A0): replace it with a plain space'
+    """
+    content = "".join(text.split("\n")[line - 1 : line])
+    code = _STRING_OR_COMMENT.sub(lambda match: match[0] if _is_unterminated(match[0]) else "", content)
+    for character in code:
+        prefix = f"; line {line} has"
+        if character in _SMART_QUOTES:
+            return f'{prefix} a smart quote ({character}): replace it with a straight quote (")'
+        if character in "\u2013\u2014\u2212":
+            return f"{prefix} a typographic dash ({character}): replace it with a minus sign (-)"
+        if unicodedata.category(character) == "Zs" and character != " ":
+            return f"{prefix} a non-breaking space (U+{ord(character):04X}): replace it with a plain space"
+        if unicodedata.category(character) == "Cf":
+            return f"{prefix} an invisible character (U+{ord(character):04X}): delete it"
+    return f"; {_describe_backslash(line)}" if re.search(r'"[^"]*\\', content) else ""
+
+
+def reject_escaped_paths(text: str) -> None:
+    r"""Reject a quoted Windows path such as ``"data\new.csv"``, which parses, but with a newline in place of ``\n``."""
+    for match in _STRING_OR_COMMENT.finditer(text):
+        if re.fullmatch(
+            r'"(?:\w+:)?(?:[A-Za-z]:|[\w./-]+)(?:\\[btnfr][\w -]*)+\.[A-Za-z]\w{1,7}(?:\?.*)?"', match[0][:500]
+        ):
+            raise ConfigError(_describe_backslash(text.count("\n", 0, match.start()) + 1))
+
+
+def _is_unterminated(token: str) -> bool:
+    return not token.startswith("#") and (len(token) < 2 or token[0] != token[-1])
+
+
+def _describe_backslash(line: int) -> str:
+    return (
+        f"line {line} has a backslash, which starts an escape sequence in double quotes: "
+        "write a Windows path with forward slashes, or double each backslash"
+    )

@@ -1,0 +1,103 @@
+"""Build a table from columns of Python values, as the readers of spreadsheets, JSON and databases produce them."""
+
+from __future__ import annotations
+
+import datetime as dt
+import importlib
+import json
+from collections import Counter
+from collections.abc import Collection, Sequence
+from dataclasses import replace
+from decimal import Decimal
+from pathlib import Path
+from typing import Any
+from unicodedata import normalize
+
+import numpy as np
+
+from hansa.config.source_strings import COMPRESSION_SUFFIXES
+from hansa.data.readers.arrow import read_frame
+from hansa.data.readers.raw_table import RawTable
+from hansa.data.readers.row_origins import RowOrigins
+from hansa.errors import DataError, MissingExtra
+
+
+def import_library(module: str, purpose: str, extra: str) -> Any:
+    """Import an optional library, or raise :class:`MissingExtra`."""
+    try:
+        return importlib.import_module(module)
+    except ImportError as error:
+        raise MissingExtra(purpose, extra) from error
+
+
+def get_stem(path: Path) -> str:
+    """Return a file's name without its suffix and compression suffix, which is its default party name."""
+    return Path(path.stem).stem if path.suffix.lower() in COMPRESSION_SUFFIXES else path.stem
+
+
+def build_table(
+    names: Sequence[str], columns: Sequence[Any], origins: RowOrigins, where: str, stem: str, drop: Collection[str]
+) -> RawTable:
+    """Build a table from one list or array of values per column, in which None and NaN are missing.
+
+    Args:
+        names, columns: the header and the values.
+        origins: the location of each row.
+        where, stem: the table's name in errors, and its default party name.
+        drop: names of columns to leave empty.
+
+    Raises:
+        DataError: there are no rows, a name is duplicated, or a column holds nested or binary values.
+    """
+    pa = import_library("pyarrow", f"reading {where}", "parquet")
+    names = [normalize("NFC", name.strip()) for name in names]
+    if duplicates := [name for name, count in Counter(names).items() if count > 1]:
+        raise DataError(f"{where} has two columns named '{duplicates[0]}'; rename one")
+    if not len(origins) or not names:
+        raise DataError(f"{where} has no rows")
+    arrays = [
+        pa.nulls(len(origins)) if name in drop else _convert_column(pa, values, name, where)
+        for name, values in zip(names, columns, strict=True)
+    ]
+    return replace(read_frame(pa.table(arrays, names=names), drop, where), origins=origins, files=(stem,))
+
+
+def _convert_column(pa: Any, values: Any, name: str, where: str) -> Any:
+    if isinstance(values, np.ndarray) and values.dtype.kind in "iuf":
+        return pa.array(values, from_pandas=True)
+    values = [None if isinstance(value, float | Decimal) and value != value else value for value in values]  # noqa: PLR0124
+    kinds = {*map(type, values)} - {type(None)}
+    if kinds & {list, dict, bytes, memoryview}:
+        raise DataError(
+            f"{where}: column '{name}' holds nested or binary values (expected a number, string or date); "
+            f"exclude it with drop={name}, or expand it into numeric columns"
+        )
+    if Decimal in kinds:
+        values = [_convert_decimal(value) if isinstance(value, Decimal) else value for value in values]
+        kinds = {*map(type, values)} - {type(None)}
+    if kinds == {dt.date, dt.datetime}:  # Arrow would take the type of the first value and truncate the others
+        values = [dt.datetime.combine(value, dt.time()) if type(value) is dt.date else value for value in values]
+        kinds = {dt.datetime}
+    if kinds <= {int, float} or kinds in ({str}, {bool}, {dt.date}, {dt.datetime}):
+        try:
+            return pa.array(values)
+        except (pa.ArrowException, OverflowError):
+            pass  # integers beyond int64, or beyond 2**53 next to floats, stay exact as text
+    return pa.array([None if value is None else format_cell(value) for value in values], pa.string())
+
+
+def _convert_decimal(value: Decimal) -> int | float:
+    return int(value) if value.is_finite() and value == value.to_integral_value() else float(value)
+
+
+def format_cell(value: object) -> str:
+    """Return the text of a cell, with whole numbers and booleans as integers and durations in seconds.
+
+    >>> format_cell(17.0), format_cell(True), format_cell(dt.timedelta(minutes=2)), format_cell(dt.date(2024, 1, 31))
+    ('17', '1', '120', '2024-01-31')
+    """
+    if isinstance(value, dt.timedelta):
+        value = value.total_seconds()
+    if isinstance(value, bool) or (isinstance(value, float) and value.is_integer() and abs(value) < 2**53):
+        return str(int(value))
+    return json.dumps(value) if isinstance(value, list | dict) else str(value)

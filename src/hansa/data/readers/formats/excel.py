@@ -1,0 +1,167 @@
+"""Read a worksheet of an Excel (xlsx, xlsb, xls) or OpenDocument (ods) workbook with python-calamine."""
+
+from __future__ import annotations
+
+import re
+import zipfile
+import zlib
+from collections import Counter
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, Final
+
+from hansa.data.option_values import Names, parse_count, parse_list
+from hansa.data.readers.formats.columns import build_table, format_cell, import_library
+from hansa.data.readers.raw_table import RawTable
+from hansa.data.readers.row_origins import RowOrigins
+from hansa.data.readers.table_options import TableOptions
+from hansa.errors import DataError, nearest
+
+_MAX_DECOMPRESSED_BYTES: Final = 1 << 31
+_MAX_CELLS: Final = 1 << 26
+"""The limit on a worksheet's bounding box, which calamine allocates in full even if only its corners are used."""
+_CELL_REFERENCE: Final = re.compile(rb'<(?:\w+:)?c [^>]*?r="([A-Z]{1,3})(\d{1,7})"')
+_HEADER_SEARCH_ROWS: Final = 50
+Row = tuple[int, list[Any]]
+
+
+def read_excel(
+    path: Path, options: TableOptions, *, sheet: str | int = "", header: Names = "", skiprows: str | int = 0
+) -> RawTable:
+    """Read one worksheet, skipping titles above the header and empty rows and columns."""
+    calamine = import_library("python_calamine", f"reading the Excel workbook {path}", "excel")
+    skipped = parse_count("skiprows", skiprows)
+    try:
+        _check_size(path)
+        with path.open("rb") as file:  # a file object is recognized by its content, a path by its suffix
+            workbook = calamine.CalamineWorkbook.from_filelike(file)
+            worksheet = _select_sheet(workbook, calamine, sheet, options, path)
+            rows = _read_rows(worksheet, skipped)
+    except (calamine.CalamineError, OSError, EOFError, zlib.error, zipfile.BadZipFile) as error:
+        raise DataError(
+            f"{path} cannot be read as an Excel workbook: {error}; if it has a password, save a copy without one"
+        ) from error
+    where = f"{path}, sheet '{worksheet.name}'"
+    start = 0 if header or skipped else _find_header(rows, options)
+    body = rows[start if header else start + 1 :]
+    if not body:
+        raise DataError(f"{where} has no rows")
+    columns = [*zip(*(cells for _, cells in body), strict=True)]
+    if header:
+        names, columns = [*parse_list(header)], [cells for cells in columns if _count_cells(cells)]
+        if len(names) != len(columns):
+            raise DataError(f"{where} has {len(columns)} columns, but header= names {len(names)}")
+    else:
+        used = [index for index, name in enumerate(rows[start][1]) if name is not None or _count_cells(columns[index])]
+        if unnamed := [index for index in used[1:] if rows[start][1][index] is None]:
+            raise DataError(
+                f"{where}: column {unnamed[0] + 1} has values but no name in row {rows[start][0]}; name it, or skip the "
+                "rows above the header with skiprows="
+            )
+        names = ["" if (name := rows[start][1][index]) is None else format_cell(name) for index in used]
+        columns = [columns[index] for index in used]
+    origins = RowOrigins.of(f"{path.name}, row", [number for number, _ in body])
+    return build_table(names, columns, origins, where, path.stem, options.drop)
+
+
+def _check_size(path: Path) -> None:
+    """Reject a decompression bomb, and a worksheet whose few cells span a huge range."""
+    if not zipfile.is_zipfile(path):
+        return
+    with zipfile.ZipFile(path) as archive:
+        if sum(member.file_size for member in archive.infolist()) > _MAX_DECOMPRESSED_BYTES:
+            raise DataError(f"{path} decompresses to more than {_MAX_DECOMPRESSED_BYTES:,} bytes")
+        for member in archive.infolist():
+            height, width, tail = 0, 0, b""
+            # Reading to the end verifies the checksum, and with it the declared size.
+            with archive.open(member) as file:
+                while chunk := file.read(1 << 20):
+                    if member.filename.startswith("xl/worksheets/") and (
+                        cells := _CELL_REFERENCE.findall(tail + chunk)
+                    ):
+                        letters, numbers = zip(*cells, strict=True)
+                        height, width = max(height, *map(int, {*numbers})), max(width, *map(_index_column, {*letters}))
+                    tail = chunk[-200:]
+            if height * width > _MAX_CELLS:
+                raise DataError(
+                    f"{path}: a sheet spans {height:,} rows and {width:,} columns, but the limit is {_MAX_CELLS:,} cells; "
+                    "delete stray cells outside the table, or save it as CSV"
+                )
+
+
+def _index_column(letters: bytes) -> int:
+    return sum((letter - ord("A") + 1) * 26**place for place, letter in enumerate(reversed(letters)))
+
+
+def _select_sheet(workbook: Any, calamine: Any, sheet: str | int, options: TableOptions, path: Path) -> Any:
+    """Return the named sheet, or else the only visible one with data, or else the only one with the named columns."""
+    names = workbook.sheet_names
+    if sheet != "":
+        if str(sheet) in names:
+            return workbook.get_sheet_by_name(str(sheet))
+        if str(sheet).isdecimal() and int(sheet) < len(names):
+            return workbook.get_sheet_by_index(int(sheet))
+        raise DataError(f"{path} has no sheet '{sheet}': {nearest(str(sheet), names)}")
+    sheets = [
+        workbook.get_sheet_by_name(entry.name)
+        for entry in workbook.sheets_metadata
+        if entry.visible == calamine.SheetVisibleEnum.Visible and entry.typ == calamine.SheetTypeEnum.WorkSheet
+    ]
+    sheets = [entry for entry in sheets if entry.height]
+    if not sheets:
+        raise DataError(f"{path} has no rows")
+    wanted = _list_wanted(options)
+    matching = [
+        entry
+        for entry in sheets
+        if any(wanted <= _fold_cells(row) for row in entry.to_python(nrows=_HEADER_SEARCH_ROWS))
+        and (len(sheets) == 1 or _has_header(entry, wanted))
+    ]
+    if len(sheets) > 1 and len(matching) != 1:
+        raise DataError(
+            f"{path} has several sheets; choose one with sheet=: {', '.join(entry.name for entry in sheets)}"
+        )
+    return (matching or sheets)[0]
+
+
+def _has_header(worksheet: Any, wanted: set[str]) -> bool:
+    """Return whether the wanted names are in the header, unlike in a data dictionary, which lists them in its rows."""
+    rows = _read_rows(worksheet, 0, _HEADER_SEARCH_ROWS)
+    return bool(rows) and wanted <= _fold_cells(rows[_find_first_full_row(rows)][1])
+
+
+def _read_rows(worksheet: Any, skipped: int, limit: int | None = None) -> list[Row]:
+    """Return the non-empty rows with their numbers, and None for empty cells."""
+    rows = (
+        (number, [None if isinstance(cell, str) and not cell.strip() else cell for cell in cells])
+        for number, cells in enumerate(worksheet.to_python(skip_empty_area=False, nrows=limit), 1)
+    )
+    return [(number, cells) for number, cells in rows if number > skipped and _count_cells(cells)]
+
+
+def _find_header(rows: Sequence[Row], options: TableOptions) -> int:
+    """Return the index of the header: the first full row, or a later one if only that holds the named columns."""
+    first, wanted = _find_first_full_row(rows), _list_wanted(options)
+    candidates = range(first, min(len(rows), _HEADER_SEARCH_ROWS))
+    return next((index for index in candidates if wanted <= _fold_cells(rows[index][1])), first)
+
+
+def _find_first_full_row(rows: Sequence[Row]) -> int:
+    """Return the index of the first row with a cell above each column of the table; titles and notes are shorter."""
+    sample = [cells for _, cells in rows[: 4 * _HEADER_SEARCH_ROWS]]
+    counts = Counter(index for cells in sample for index, cell in enumerate(cells) if cell is not None)
+    dense = sorted(index for index, count in counts.items() if 2 * count > len(sample))
+    required = dense[1:] if len(dense) > 2 else dense  # an exported index has no name
+    return next((row for row, cells in enumerate(sample) if all(cells[index] is not None for index in required)), 0)
+
+
+def _list_wanted(options: TableOptions) -> set[str]:
+    return {column.casefold() for _, column in options.named_columns}
+
+
+def _fold_cells(cells: Sequence[Any]) -> set[str]:
+    return {format_cell(cell).strip().casefold() for cell in cells if cell is not None}
+
+
+def _count_cells(cells: Sequence[Any]) -> int:
+    return len(cells) - cells.count(None)

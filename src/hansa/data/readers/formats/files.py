@@ -1,0 +1,81 @@
+"""Find the files of a table source, and read each with the reader that its content calls for."""
+
+from __future__ import annotations
+
+import glob
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+from hansa.config.source_strings import find_scheme
+from hansa.data.readers.arrow import read_parquet
+from hansa.data.readers.csv import CsvDialect, read_csv
+from hansa.data.readers.formats.excel import read_excel
+from hansa.data.readers.formats.feather import read_feather
+from hansa.data.readers.formats.json_lines import read_json_lines
+from hansa.data.readers.formats.libsvm import read_libsvm
+from hansa.data.readers.formats.readstat import read_statistics_file
+from hansa.data.readers.formats.sniffing import sniff_scheme
+from hansa.data.readers.formats.sql import read_sqlite
+from hansa.data.readers.raw_table import RawTable
+from hansa.data.readers.table_options import TableOptions
+from hansa.errors import DataError, nearest
+
+_READERS: Final[Mapping[str, Callable[..., RawTable]]] = {
+    "csv": lambda path, options, layout=None: read_csv(path, layout or CsvDialect()),
+    "parquet": lambda path, options: read_parquet(path, options.drop),
+    "feather": read_feather,
+    "jsonl": read_json_lines,
+    "excel": read_excel,
+    "sql": read_sqlite,
+    **{scheme: partial(read_statistics_file, scheme=scheme) for scheme in ("sas", "spss", "stata")},
+}
+
+
+def detect_scheme(path: Path, declared: str) -> str:
+    """Return a file's format: by its content, or else CSV if its suffix says so, or else the declared scheme."""
+    return sniff_scheme(path) or ("csv" if find_scheme(path.name) == "csv" and declared != "libsvm" else declared)
+
+
+def read_files(
+    paths: Sequence[Path], options: TableOptions, scheme: str, reader_options: Mapping[str, Any]
+) -> list[RawTable]:
+    """Read one table per file. ``reader_options`` apply to the files that have the format ``scheme``."""
+    schemes = [detect_scheme(path, scheme) for path in paths]
+    sparse_paths = [path for path, found in zip(paths, schemes, strict=True) if found == "libsvm"]
+    sparse = iter(
+        read_libsvm(sparse_paths, options, **reader_options if scheme == "libsvm" else {}) if sparse_paths else ()
+    )
+    return [
+        next(sparse)
+        if found == "libsvm"
+        else _READERS[found](path, options, **reader_options if found == scheme else {})
+        for path, found in zip(paths, schemes, strict=True)
+    ]
+
+
+def require_file(path: str) -> Path:
+    """Return the path of an existing file, or raise a :class:`DataError` that suggests a similar name."""
+    candidate = Path(path)
+    if candidate.is_file():
+        return candidate
+    if candidate.is_dir():
+        raise DataError(f"{path} is a folder; specify a file in it, or a glob such as {path.rstrip('/')}/*")
+    folder = candidate.parent
+    if not folder.is_dir():
+        raise DataError(f"the file {path} does not exist, nor does the folder {folder}")
+    raise DataError(
+        f"the file {path} does not exist: {nearest(candidate.name, [entry.name for entry in folder.iterdir()][:1000])}"
+    )
+
+
+def expand_glob(pattern: str) -> list[Path]:
+    """Return the files that match a pattern, in sorted order."""
+    if Path(pattern).is_file() or not glob.has_magic(pattern):
+        return [require_file(pattern)]
+    paths = [Path(path) for path in sorted(glob.glob(pattern)) if Path(path).is_file()]
+    paths = [path for path in paths if not path.name.startswith("~$")]  # the lock file of an open workbook
+    if not paths:
+        raise DataError(f"no file matches {pattern}")
+    return paths

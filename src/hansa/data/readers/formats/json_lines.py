@@ -1,0 +1,64 @@
+"""Read JSON Lines, or a JSON array of objects, as a table."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+from hansa.data.readers.csv import read_decoded
+from hansa.data.readers.formats.columns import build_table, get_stem
+from hansa.data.readers.raw_table import RawTable
+from hansa.data.readers.row_origins import RowOrigins
+from hansa.data.readers.table_options import TableOptions
+from hansa.errors import DataError
+
+
+def read_json_lines(path: Path, options: TableOptions, *, encoding: str = "") -> RawTable:
+    """Read one object per row. Nested objects become columns such as ``lab.sodium``, and an absent key is missing."""
+    text = read_decoded(path, encoding)
+    is_array = text.lstrip().startswith("[")
+    unit = "record" if is_array else "line"
+    columns: dict[str, list[Any]] = {}
+    numbers: list[int] = []
+    try:
+        for number, record in enumerate(json.loads(text), 1) if is_array else _iter_records(text):
+            if not isinstance(record, dict):
+                raise DataError(f'{path}, {unit} {number}: expected a JSON object such as {{"age": 40}}')
+            for name, value in dict(_flatten(record, "", options.drop)).items():
+                column = columns.setdefault(name, [])
+                column += [*[None] * (len(numbers) - len(column)), value]
+            numbers.append(number)
+    except json.JSONDecodeError as error:
+        raise DataError(f"{path}, line {error.lineno} is not valid JSON: {error.msg} at column {error.colno}") from None
+    except (RecursionError, ValueError) as error:
+        raise DataError(f"{path} cannot be read as JSON Lines: {error}") from None
+    for name, column in [*columns.items()]:
+        column += [None] * (len(numbers) - len(column))
+        if all(value is None for value in column) and any(other.startswith(f"{name}.") for other in columns):
+            del columns[name]  # a null in place of a nested object
+    origins = RowOrigins.of(f"{path.name}, {unit}", numbers)
+    return build_table([*columns], [*columns.values()], origins, str(path), get_stem(path), options.drop)
+
+
+def _iter_records(text: str) -> Iterator[tuple[int, Any]]:
+    """Yield each JSON value with its first line. A value may span lines, as in the output of ``jq``."""
+    text = text.replace("\r\n", "\n").replace("\r", "\n").removesuffix("\x1a")
+    decoder, end, line, counted = json.JSONDecoder(), 0, 1, 0
+    while True:
+        while end < len(text) and text[end] in " \t\n\ufeff":
+            end += 1
+        if end == len(text):
+            return
+        line, counted = line + text.count("\n", counted, end), end
+        record, end = decoder.raw_decode(text, end)
+        yield line, record
+
+
+def _flatten(record: Mapping[str, Any], prefix: str, drop: tuple[str, ...]) -> Iterator[tuple[str, Any]]:
+    for key, value in record.items():
+        if isinstance(value, dict) and prefix + key not in drop:
+            yield from _flatten(value, f"{prefix}{key}.", drop)
+        else:
+            yield prefix + key, value

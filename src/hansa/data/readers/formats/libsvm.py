@@ -1,0 +1,100 @@
+"""Read the sparse text format of LIBSVM and SVMlight as a dense table."""
+
+from __future__ import annotations
+
+import re
+from array import array
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+import numpy as np
+
+from hansa.data.option_values import parse_count, parse_flag
+from hansa.data.readers.csv import read_decoded
+from hansa.data.readers.formats.columns import build_table, get_stem
+from hansa.data.readers.raw_table import RawTable
+from hansa.data.readers.row_origins import RowOrigins
+from hansa.data.readers.row_screening import is_screening
+from hansa.data.readers.table_options import TableOptions
+from hansa.errors import DataError
+
+LABEL: Final = "label"
+_MAX_FEATURES: Final = 100_000
+_MAX_CELLS: Final = 1 << 28
+
+
+@dataclass(frozen=True, slots=True)
+class _Entries:
+    """The rows of a file, with the features in coordinate format."""
+
+    lines: array[int]
+    labels: array[float]
+    queries: list[int | None]
+    rows: array[int]
+    indices: array[int]
+    values: array[float]
+
+
+def read_libsvm(
+    paths: Sequence[Path], options: TableOptions, *, n_features: str | int = 0, zero_based: str | bool = "auto"
+) -> list[RawTable]:
+    """Read files as tables of one width. Index ``i`` becomes column ``fi``, so the base never shifts a feature."""
+    files = [_parse(path) for path in paths]
+    width = parse_count("n_features", n_features)
+    declared = [int(name[1:]) for name in options.codebook if re.fullmatch(r"f\d+", name)]
+    if is_screening() and not (width or declared):
+        raise DataError(f"{paths[0]}: with differential privacy, one row must not set the width; set n_features=")
+    seen = [] if is_screening() else [end(file.indices) for file in files if file.indices for end in (min, max)]
+    is_zero_based = 0 in [*declared, *seen] if zero_based == "auto" else parse_flag("zero_based", zero_based)
+    first = 0 if is_zero_based else 1
+    width = width or max([*declared, *seen], default=0) + 1 - first
+    return [_densify(path, file, range(first, first + width), options) for path, file in zip(paths, files, strict=True)]
+
+
+def _parse(path: Path) -> _Entries:
+    entries = _Entries(array("I"), array("d"), [], array("I"), array("I"), array("d"))
+    for number, line in enumerate(read_decoded(path, "").removesuffix("\x1a").splitlines(), 1):
+        if not (fields := line.partition("#")[0].split()):
+            continue
+        try:
+            entries.labels.append(float(fields[0]))
+            pairs = dict(field.split(":") for field in fields[1:])
+            if len(pairs) < len(fields) - 1:
+                raise DataError(f"{path}, line {number} repeats an index; the libsvm format allows each once")
+            entries.queries.append(int(pairs.pop("qid")) if "qid" in pairs else None)
+            entries.indices.extend(map(int, pairs))
+            entries.values.extend(map(float, pairs.values()))
+        except (ValueError, OverflowError):
+            raise DataError(
+                f"{path}, line {number} is not in libsvm format; expected one label and INDEX:VALUE pairs, as in '1 3:0.5 7:1'"
+            ) from None
+        entries.rows.extend([len(entries.lines)] * len(pairs))
+        entries.lines.append(number)
+    return entries
+
+
+def _densify(path: Path, entries: _Entries, indices: range, options: TableOptions) -> RawTable:
+    if len(indices) > _MAX_FEATURES or len(indices) * len(entries.lines) > _MAX_CELLS:
+        raise DataError(
+            f"{path}: {len(entries.lines):,} rows of {len(indices):,} features exceed the limits of a libsvm source "
+            f"({_MAX_FEATURES:,} features, {_MAX_CELLS:,} cells); select or hash the features first"
+        )
+    rows, columns = np.array(entries.rows, np.intp), np.array(entries.indices, np.intp) - indices.start
+    inside = (columns >= 0) & (columns < len(indices))
+    if not inside.all() and not is_screening():
+        entry = int(inside.argmin())
+        raise DataError(
+            f"{path}, line {entries.lines[rows[entry]]}: index {entries.indices[entry]} is outside {indices.start} to "
+            f"{indices.stop - 1}; correct n_features= or zero_based="
+        )
+    dense = np.zeros((len(indices), len(entries.lines)))
+    dense[columns[inside], rows[inside]] = np.array(entries.values)[inside]
+    labels = np.array(entries.labels)
+    labels[rows[~inside]] = np.nan  # row screening then skips the row
+    table = {options.target or LABEL: labels, **{f"f{index}": dense[index - indices.start] for index in indices}}
+    if any(column == "qid" for _, column in options.named_columns):
+        table["qid"] = np.array(entries.queries, object)
+    origins = RowOrigins.of(f"{path.name}, line", entries.lines)
+    return build_table([*table], [*table.values()], origins, f"{path} (libsvm)", get_stem(path), options.drop)

@@ -1,0 +1,80 @@
+"""Read the files of SAS, SPSS and Stata with pyreadstat."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, Final
+
+from hansa.data.option_values import parse_flag
+from hansa.data.readers.formats.columns import build_table, format_cell, import_library
+from hansa.data.readers.raw_table import RawTable
+from hansa.data.readers.row_origins import RowOrigins
+from hansa.data.readers.row_screening import is_screening
+from hansa.data.readers.table_options import TableOptions
+from hansa.errors import DataError
+
+_PROGRAMS: Final = {"sas": "SAS", "spss": "SPSS", "stata": "Stata"}
+
+
+def read_statistics_file(
+    path: Path,
+    options: TableOptions,
+    *,
+    scheme: str,
+    encoding: str = "",
+    value_labels: str | bool = "auto",
+    catalog: str = "",
+) -> RawTable:
+    """Read one file. User-defined and tagged missing values are missing, and columns with a date format are dates."""
+    program = _PROGRAMS[scheme]
+    pyreadstat = import_library("pyreadstat", f"reading the {program} file {path}", "readstat")
+    use_labels = None if value_labels == "auto" else parse_flag("value_labels", value_labels)
+    try:
+        columns, metadata = _read(pyreadstat, path, scheme, encoding)
+        labels = dict(metadata.variable_value_labels)
+        if catalog:
+            formats = pyreadstat.read_sas7bcat(catalog, encoding=encoding or None, output_format="dict")[1].value_labels
+            labels = {name: formats.get(key, {}) for name, key in metadata.variable_to_label.items()}
+    except (pyreadstat.ReadstatError, pyreadstat.PyreadstatError, ValueError, OverflowError, OSError) as error:
+        is_encoding = isinstance(error, UnicodeError) or "encoding" in str(error) or "character set" in str(error)
+        remedy = "; set the file's encoding, such as encoding=cp1252 or encoding=utf-8" if is_encoding else ""
+        raise DataError(f"{path} cannot be read as a {program} file: {error}{remedy}") from error
+    values = [
+        _apply_labels(name, [*cells], labels[name], use_labels, options) if labels.get(name) else cells
+        for name, cells in columns.items()
+    ]
+    origins = RowOrigins.of(f"{path.name}, row", range(1, len(values[0]) + 1 if values else 0))
+    return build_table([*columns], values, origins, str(path), path.stem, options.drop)
+
+
+def _read(pyreadstat: Any, path: Path, scheme: str, encoding: str) -> tuple[dict[str, Any], Any]:
+    with path.open("rb") as file:
+        head = file.read(16)
+    if scheme == "spss" and not head.startswith(b"$FL"):
+        return pyreadstat.read_por(str(path), output_format="dict")
+    if scheme == "sas":
+        read = pyreadstat.read_xport if head.startswith(b"HEADER") else pyreadstat.read_sas7bdat
+    else:
+        read = pyreadstat.read_sav if scheme == "spss" else pyreadstat.read_dta
+    return read(str(path), encoding=encoding or None, output_format="dict")
+
+
+def _apply_labels(
+    name: str, cells: list[Any], labels: Mapping[Any, str], use_labels: bool | None, options: TableOptions
+) -> list[Any]:
+    """Replace a column's codes by their value labels if it is categorical."""
+    markers = options.spelling.missing_markers(name)
+    codes = {cell: format_cell(cell) for cell in {*cells} if cell is not None and cell == cell}  # noqa: PLR0124
+    present = {cell: text for cell, text in codes.items() if text not in markers and labels.get(cell) not in markers}
+    if name in (options.weight, *options.ids):
+        use_labels = False
+    elif name in options.codebook:
+        use_labels = not {label.strip() for label in labels.values()}.isdisjoint(options.codebook[name].categories)
+    elif name == options.target and (options.threshold is not None or options.task == "real"):
+        use_labels = False
+    elif use_labels is None:
+        # With differential privacy, one unlabelled value must not change the encoding of the other rows.
+        use_labels = len(labels) > 1 if is_screening() else present.keys() <= labels.keys()
+    replacements = {cell: labels.get(cell, text) if use_labels else cell for cell, text in present.items()}
+    return [replacements.get(cell) for cell in cells]

@@ -1,0 +1,126 @@
+"""The options that all table sources share, declared once."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, TypeVar
+
+import numpy as np
+
+from hansa.data import codebook as codebooks
+from hansa.data.option_values import Names, parse_flag, parse_list, parse_number
+from hansa.data.readers.column_types import ValueFormat
+from hansa.data.readers.table_options import TableOptions
+from hansa.errors import DataError
+
+Function = TypeVar("Function", bound=Callable[..., Any])
+
+
+def parse_table_options(
+    *,
+    target: str = "",
+    party: str = "",
+    drop: Names = "",
+    encode: Names = "",
+    decimal: str = ".",
+    thousands: str = "",
+    na_values: Names | Mapping[str, Names] = "",
+    keep_default_na: str | bool = True,
+    parse_dates: Names = "",
+    date_format: str = "",
+    missing: str = "refuse",
+    categories: str = "onehot",
+    drop_first: str | bool = False,
+    codebook: str | Mapping[str, Any] = "",
+    threshold: str | float | None = None,
+    task: str = "auto",
+    standardize: str = "none",
+    split_by: str = "random",
+    weight: str = "",
+    ids: Names = "",
+) -> TableOptions:
+    """Parse the options that define how a table becomes a dataset.
+
+    Args:
+        target: the column to predict.
+        party: the column that names each row's party, used by a plan without a partitioner; not a feature.
+        drop: comma-separated columns to exclude.
+        encode: columns to treat as categorical even if they are numeric.
+        decimal, thousands: the decimal and thousands separators.
+        na_values: additional strings that mean a missing value, such as ``-9``; a mapping sets them per column.
+        keep_default_na: whether an empty field, ?, NA, NaN, null and similar count as missing, as well as ``.``, ``-``
+            and None in numeric columns.
+        parse_dates: date columns, converted to days since 1970-01-01.
+        date_format: their format, such as ``%d/%m/%Y``; empty for YYYY-MM-DD with an optional time.
+        missing: "refuse" (raise), "drop" (the row), "mean" (impute the party's column mean) or "keep" (for vertical
+            trees).
+        categories: the categorical encoding, "onehot" or "ordinal".
+        drop_first: omit the first category of each one-hot column.
+        codebook: the per-column categories, imputation values and scales that the parties agreed on, as a mapping or a
+            TOML or JSON file.
+        threshold: binarize the target: 1 if it exceeds this value, otherwise 0.
+        task: "classes", "real" or "auto", which treats strings, or at most 20 distinct integers, as classes.
+        standardize: "none", "global" or "party", as in :class:`Dataset`.
+        split_by: how each party's test rows are chosen: "random", "time" (the last rows), "time:COLUMN" (latest by a
+            column), "group:COLUMN" (equal values stay together) or "column:COLUMN" (which holds train or test). That
+            column is not a feature.
+        weight: the column of sample weights for training and evaluation, such as survey weights; not a feature.
+        ids: the row identifier columns, on which a vertical protocol computes the intersection; not features. A table
+            with ids needs no target.
+    """
+    return TableOptions(
+        target=_parse_column("target", target),
+        party=_parse_column("party", party),
+        drop=parse_list(drop),
+        encode=parse_list(encode),
+        missing=missing,
+        categories=categories,
+        drop_first=parse_flag("drop_first", drop_first),
+        threshold=parse_number("threshold", threshold),
+        task=task,
+        standardize=standardize,
+        spelling=_parse_value_format(decimal, thousands, na_values, keep_default_na, parse_dates, date_format),
+        codebook=codebooks.read(codebook),
+        split_by=split_by,
+        weight=_parse_column("weight", weight),
+        ids=parse_list(ids),
+    )
+
+
+def takes_table_options(source: Function) -> Function:
+    """Show the parameters of :func:`parse_table_options` in a source's signature, in place of ``**options``.
+
+    Option validation and ``hansa list`` read the signature.
+    """
+    signature = inspect.signature(source)
+    location, *own, _ = signature.parameters.values()
+    shared = inspect.signature(parse_table_options).parameters.values()
+    vars(source)["__signature__"] = signature.replace(parameters=[location, *shared, *own])
+    source.__annotations__ = {**parse_table_options.__annotations__, **source.__annotations__}
+    return source
+
+
+def _parse_column(option: str, value: object) -> str:
+    """Normalize a column name to a string; many data frames have integer column names."""
+    if isinstance(value, bool) or not isinstance(value, str | int | np.integer):
+        raise DataError(f"option '{option}' must name one column, not {value!r}")
+    return str(value)
+
+
+def _parse_value_format(
+    decimal: str,
+    thousands: str,
+    na_values: Names | Mapping[str, Names],
+    keep_default_na: str | bool,
+    parse_dates: Names,
+    date_format: str,
+) -> ValueFormat:
+    if isinstance(na_values, Mapping):
+        markers: Mapping[str, Sequence[str]] | tuple[str, ...] = {
+            key: parse_list(values) for key, values in na_values.items()
+        }
+    else:
+        markers = parse_list(na_values)
+    default = parse_flag("keep_default_na", keep_default_na)
+    return ValueFormat(decimal, thousands, markers, default, parse_list(parse_dates), date_format)

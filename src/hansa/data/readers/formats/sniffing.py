@@ -1,0 +1,72 @@
+"""Recognize the format of a table file from its first bytes."""
+
+from __future__ import annotations
+
+import bz2
+import codecs
+import gzip
+import lzma
+import re
+import zipfile
+import zlib
+from pathlib import Path
+from typing import Any, Final
+
+from hansa.errors import DataError
+
+_HEAD_BYTES: Final = 1 << 16
+_SIGNATURES: Final = (
+    (rb"PAR1", "parquet"),
+    (rb"ARROW1|FEA1|\xff\xff\xff\xff", "feather"),
+    (rb"\xd0\xcf\x11\xe0", "excel"),
+    (rb"SQLite format 3\x00", "sql"),
+    (rb"\x00{12}\xc2\xea\x81\x60|HEADER RECORD\*{7}LIB", "sas"),
+    (rb"\$FL[23]@|.{0,200}ASCII SPSS PORT FILE|.{200,520}SPSSPORT", "spss"),
+    (rb"<stata_dta>|[\x68\x69\x6c\x6e-\x73][\x01\x02]\x01", "stata"),
+)
+_DECOMPRESSORS: Final[tuple[tuple[bytes, Any], ...]] = ((b"\x1f\x8b", gzip), (b"BZh", bz2), (b"\xfd7zXZ\x00", lzma))
+_WORKBOOK_MEMBERS: Final = frozenset({"xl/workbook.xml", "xl/workbook.bin", "content.xml"})
+_JSON: Final = re.compile(r'\s*(?:\[\s*)?\{\s*"(?:[^"\\\n]|\\.)*"\s*:')
+_LIBSVM: Final = re.compile(r"[-+]?[\d.]+(?:[eE][-+]?\d+)?(?:[ \t]+qid:\d+)?(?:[ \t]+\d+:[-+.\w]+)*[ \t]*")
+
+
+def sniff_scheme(path: Path) -> str:
+    """Return the scheme that reads a file; empty for delimited text and for unknown content.
+
+    Raises:
+        DataError: the file is unreadable.
+    """
+    try:
+        with path.open("rb") as file:
+            head = file.read(_HEAD_BYTES)
+    except OSError as error:
+        raise DataError(f"{path} cannot be read: {error.strerror or error}") from None
+    for signature, scheme in _SIGNATURES:
+        if re.match(signature, head, re.DOTALL):
+            return scheme
+    try:
+        if head.startswith(b"PK\x03\x04"):
+            with zipfile.ZipFile(path) as archive:
+                members = [name for name in archive.namelist() if not name.endswith("/") and "__MACOSX" not in name]
+                if _WORKBOOK_MEMBERS.intersection(members):
+                    return "excel"
+                if len(members) == 1:
+                    with archive.open(members[0]) as member:
+                        head = member.read(_HEAD_BYTES)
+        for magic, module in _DECOMPRESSORS:
+            if head.startswith(magic):
+                with module.open(path) as file:
+                    head = file.read(_HEAD_BYTES)
+    except (OSError, EOFError, ValueError, RuntimeError, zlib.error, lzma.LZMAError, zipfile.BadZipFile):
+        return ""  # the reader reports the damage
+    is_utf16 = head.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+    return _sniff_text(head.decode("utf-16" if is_utf16 else "utf-8-sig", "replace"))
+
+
+def _sniff_text(text: str) -> str:
+    if _JSON.match(text):
+        return "jsonl"
+    lines = [line for raw in text.splitlines()[:50] if (line := raw.partition("#")[0].strip())]
+    if len(text) >= _HEAD_BYTES // 2 and lines:
+        lines[-1] = lines[-1].rpartition(" ")[0] or "0"  # the last entry may be truncated
+    return "libsvm" if any(":" in line for line in lines) and all(map(_LIBSVM.fullmatch, lines)) else ""

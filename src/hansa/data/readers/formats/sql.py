@@ -1,0 +1,148 @@
+"""Run a query in a read-only transaction on SQLite or PostgreSQL. No error or name holds the password."""
+
+from __future__ import annotations
+
+import os
+import re
+import sqlite3
+from collections.abc import Sequence
+from contextlib import closing
+from decimal import Decimal
+from pathlib import Path
+from typing import Any, Final
+from urllib.parse import unquote
+
+from hansa.config.source_strings import is_connection_string, redact
+from hansa.config.text_files import read_text
+from hansa.data.readers.formats.columns import build_table, import_library
+from hansa.data.readers.raw_table import RawTable
+from hansa.data.readers.row_origins import RowOrigins
+from hansa.data.readers.table_options import TableOptions
+from hansa.errors import ConfigError, DataError
+
+Result = tuple[list[str], list[Sequence[Any]]]
+_CONNECT_TIMEOUT_SECONDS: Final = 30
+_POSTGRESQL_URL: Final = re.compile(r"postgres(?:ql)?(?:\+\w+)?://")
+_LITERAL_OR_COMMENT: Final = re.compile(r"""'[^']*'|"[^"]*"|--[^\n]*|/\*.*?\*/""", re.DOTALL)
+_SQLITE_READS: Final = frozenset(
+    {sqlite3.SQLITE_SELECT, sqlite3.SQLITE_READ, sqlite3.SQLITE_FUNCTION, sqlite3.SQLITE_RECURSIVE}
+)
+
+
+def resolve_connection(location: str) -> str:
+    """Return the connection string or SQLite path at ``env:NAME`` or ``file:PATH``, or else the location itself."""
+    if location.startswith("env:"):
+        name = location.removeprefix("env:")
+        if not os.environ.get(name, "").strip():
+            raise DataError(f"the environment variable {name} is not set; set it to the database's connection string")
+        connection = os.environ[name].strip()
+    elif location.startswith("file:"):
+        connection = _read_file(location.removeprefix("file:")).strip()
+    else:
+        return location.removeprefix("sqlite:///")
+    # Anything else may be a bare password, which the error for a missing file would quote.
+    if not is_connection_string(connection) and not os.path.isfile(connection):
+        raise DataError(
+            f"{location} holds neither a connection string (postgresql://USER@HOST/DATABASE) nor a SQLite file"
+        )
+    return connection.removeprefix("sqlite:///")
+
+
+def build_query(query: str, query_file: str, table: str) -> str:
+    """Return the statement that one of the three options gives; empty if none is set."""
+    if sum(map(bool, (query, query_file, table))) > 1:
+        raise DataError("set only one of query=, query_file= and table=")
+    return _select_all(*table.split(".")) if table else _read_file(query_file) if query_file else query
+
+
+def read_sqlite(path: Path, options: TableOptions, *, query: str = "") -> RawTable:
+    """Run a query on a SQLite file; without one, read its only table."""
+    try:
+        with closing(sqlite3.connect(f"{path.absolute().as_uri()}?mode=ro", uri=True)) as connection:
+            # mode=ro alone still lets ATTACH and VACUUM INTO create files.
+            connection.set_authorizer(
+                lambda action, *_: sqlite3.SQLITE_OK if action in _SQLITE_READS else sqlite3.SQLITE_DENY
+            )
+            if not query:
+                listing = "SELECT name FROM sqlite_master WHERE type IN ('table', 'view') AND name NOT LIKE 'sqlite_%'"
+                tables = [name for (name,) in connection.execute(listing)]
+                if len(tables) != 1:
+                    raise DataError(f"{path} is a SQLite database; use sql: with query= or table=: {', '.join(tables)}")
+                query = _select_all(tables[0])
+            result = _fetch(connection.execute(query))
+    except sqlite3.Error as error:
+        reason = "only a SELECT statement is allowed" if "authoriz" in str(error) else error
+        raise DataError(f"{path}: the SQLite query failed: {reason}") from None
+    return _build(result, query, path.name, path.stem, options)
+
+
+def read_postgresql(connection_string: str, query: str, name: str, options: TableOptions) -> RawTable:
+    """Run a query on PostgreSQL; ``name`` stands for the connection string in errors."""
+    if "://" in connection_string and not _POSTGRESQL_URL.match(connection_string):
+        raise DataError(f"{name}: only SQLite and PostgreSQL are supported; return a data frame from a python: source")
+    if not query:
+        raise DataError(f"{name} needs query=, query_file= or table=")
+    psycopg = import_library("psycopg", f"source {name}", "sql")
+    try:
+        parameters = psycopg.conninfo.conninfo_to_dict(_POSTGRESQL_URL.sub("postgresql://", connection_string, 1))
+    except (psycopg.Error, ValueError):
+        parameters = None  # libpq's message quotes the string
+    # libpq takes the rest of a password with an unescaped @ or / for the host, port or database, and would report it.
+    if parameters is None or any("@" in str(parameters.get(key, ""))[1:] for key in ("host", "port", "dbname")):
+        raise DataError(f"{name}: invalid connection string; percent-encode special characters in the password")
+    try:
+        with closing(psycopg.connect(**{"connect_timeout": _CONNECT_TIMEOUT_SECONDS, **parameters})) as connection:
+            connection.read_only = True
+            connection.execute("SET TIME ZONE 'UTC'")
+            # A prepared statement is a single one, so it cannot commit and continue outside the transaction.
+            result = _fetch(connection.execute(query, prepare=True))
+    except psycopg.Error as error:
+        reason = redact((str(error).splitlines() or [type(error).__name__])[0])
+        for password in filter(None, {text := str(parameters.get("password", "")), unquote(text)}):
+            reason = reason.replace(password, "***")
+    else:
+        return _build(result, query, name, "query", options)
+    raise DataError(f"{name}: the PostgreSQL query failed: {reason}")  # outside the handler, so that it has no context
+
+
+def _read_file(path: str) -> str:
+    try:
+        return read_text(Path(path))
+    except ConfigError as error:
+        raise DataError(f"{path} {error}") from None
+
+
+def _select_all(*name: str) -> str:
+    return "SELECT * FROM " + ".".join('"' + part.replace('"', '""') + '"' for part in name)  # noqa: S608
+
+
+def _fetch(cursor: Any) -> Result:
+    return ([column[0] for column in cursor.description], cursor.fetchall()) if cursor.description else ([], [])
+
+
+def _build(result: Result, query: str, name: str, stem: str, options: TableOptions) -> RawTable:
+    names, rows = result
+    if not _is_ordered(query):
+        # Without ORDER BY a database may return any order, and a seeded split would differ between runs.
+        rows.sort(key=lambda row: [*map(_get_sort_key, row)])
+    origins = RowOrigins.of(f"{name}, row", range(1, len(rows) + 1))
+    columns = [*zip(*rows, strict=True)] or [() for _ in names]
+    return build_table(names, columns, origins, f"the query on {name}", stem, options.drop)
+
+
+def _is_ordered(query: str) -> bool:
+    """Return whether the outermost query has an ORDER BY clause.
+
+    >>> _is_ordered("select * from t order by day"), _is_ordered("select rank() over (order by day) from t")
+    (True, False)
+    """
+    text, count = _LITERAL_OR_COMMENT.sub(" ", query), 1
+    while count:
+        text, count = re.subn(r"\([^()]*\)", " ", text)
+    return bool(re.search(r"\border\s+by\b", text, re.IGNORECASE))
+
+
+def _get_sort_key(value: object) -> tuple[int, Any]:
+    if value is None or value != value:  # noqa: PLR0124
+        return 0, 0
+    return (1, value) if isinstance(value, int | float | Decimal) else (2, str(value))

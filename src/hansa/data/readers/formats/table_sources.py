@@ -1,0 +1,238 @@
+"""The sources that read tables. Each declares only the options of its format."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+from hansa.config import schema
+from hansa.config.source_strings import is_connection_string, redact
+from hansa.data.dataset import Dataset
+from hansa.data.option_values import Names, parse_count, parse_list
+from hansa.data.readers.arrow import is_frame, read_frame
+from hansa.data.readers.csv import CsvDialect
+from hansa.data.readers.formats.files import expand_glob, read_files, require_file
+from hansa.data.readers.formats.libsvm import LABEL
+from hansa.data.readers.formats.shared_options import parse_table_options, takes_table_options
+from hansa.data.readers.formats.sql import build_query, read_postgresql, resolve_connection
+from hansa.data.readers.raw_table import RawTable, concatenate_tables
+from hansa.data.readers.row_screening import screen_table
+from hansa.data.readers.table import build
+from hansa.data.readers.table_options import TableOptions
+from hansa.errors import DataError
+
+
+@takes_table_options
+def csv(
+    rest: str,
+    *,
+    header: Names = "",
+    delimiter: str = "",
+    encoding: str = "",
+    skiprows: str | int = 0,
+    test: str = "",
+    **options: Any,
+) -> Dataset:
+    """Read a CSV file, or several with the same columns.
+
+    Each column must be numeric or categorical. A column that mixes both is rejected, and the error shows the odd cell.
+    A file in another table format is recognized by its content. The other options are those of
+    :func:`parse_table_options`.
+
+    Args:
+        rest: a file or a glob pattern (``hospitals/*.csv``). With a pattern, each file is one party unless the plan has
+            a partitioner. Files may be compressed with gzip, bzip2 or xz, or be a zip archive of one file.
+        header: the column names, if the file has no header row.
+        delimiter: the field separator, or ``tab`` or ``space``; empty detects it from the first lines.
+        encoding: the text encoding, such as ``cp1252``; empty follows the byte-order mark, or else uses UTF-8.
+        skiprows: the number of lines to skip before the table.
+        test: a file with the same columns to use as the central test set.
+    """
+    dialect = CsvDialect(parse_list(header), delimiter, encoding, parse_count("skiprows", skiprows))
+    dataset = _load_files("csv", rest, test, parse_table_options(**options), {"layout": dialect})
+    return replace(dataset, recipe={**dataset.recipe, "layout": schema.write(dialect)})
+
+
+@takes_table_options
+def parquet(rest: Any, *, test: Any = "", **options: Any) -> Dataset:
+    """Read a Parquet file, or several with the same columns. The options are as for :func:`csv`.
+
+    List, struct, binary and duration columns are rejected unless they are listed in ``drop``.
+
+    Args:
+        rest: a file or a glob pattern; in Python also a data frame, or a mapping from party names to frames. A pandas
+            index becomes a column only if an option names it.
+        test: as for :func:`csv`, or a data frame if ``rest`` is one.
+    """
+    table_options = parse_table_options(**options)
+    if isinstance(rest, str):
+        return _load_files("parquet", rest, test, table_options, {})
+    frames = rest if isinstance(rest, Mapping) else {type(rest).__name__: rest}
+    invalid = next((name for name, frame in frames.items() if not is_frame(frame)), None)
+    if invalid is not None or not frames:
+        raise DataError(
+            "a mapping must hold a data frame for each party"
+            + ("" if invalid is None else f", but '{invalid}' is of type {type(frames[invalid]).__name__}")
+            + "; for arrays, use hs.data.from_parties({name: (x, y)})"
+        )
+    requested = {column for _, column in table_options.named_columns}
+    if is_frame(test):
+        test_tables = [read_frame(test, table_options.drop, "test", requested)]
+    else:
+        test_tables = read_files([require_file(test)] if test else [], table_options, "parquet", {})
+    tables = [read_frame(frame, table_options.drop, str(name), requested) for name, frame in frames.items()]
+    return _build(tables, test_tables, table_options, "the data frame")
+
+
+@takes_table_options
+def feather(rest: str, *, test: str = "", **options: Any) -> Dataset:
+    """Read Feather or Arrow IPC files.
+
+    The other options are as for :func:`csv`.
+    """
+    return _load_files("feather", rest, test, parse_table_options(**options), {})
+
+
+@takes_table_options
+def jsonl(rest: str, *, encoding: str = "", test: str = "", **options: Any) -> Dataset:
+    """Read JSON Lines files, or JSON arrays of objects. Nested objects become columns such as ``lab.sodium``.
+
+    The other options are as for :func:`csv`.
+    """
+    reader_options = {"encoding": encoding}
+    return _load_files("jsonl", rest, test, parse_table_options(**options), reader_options)
+
+
+@takes_table_options
+def excel(
+    rest: str, *, sheet: str | int = "", header: Names = "", skiprows: str | int = 0, test: str = "", **options: Any
+) -> Dataset:
+    """Read Excel (xlsx, xlsb, xls) or OpenDocument (ods) workbooks. Titles above the header are skipped.
+
+    The other options are as for :func:`csv`.
+
+    Args:
+        sheet: the sheet's name or zero-based index; empty takes the only sheet with the columns that the options name.
+    """
+    reader_options = {"sheet": sheet, "header": header, "skiprows": skiprows}
+    return _load_files("excel", rest, test, parse_table_options(**options), reader_options)
+
+
+@takes_table_options
+def sas(
+    rest: str,
+    *,
+    encoding: str = "",
+    value_labels: str | bool = "auto",
+    catalog: str = "",
+    test: str = "",
+    **options: Any,
+) -> Dataset:
+    """Read SAS data sets (sas7bdat) or transport files (xpt). Special missing values such as ``.A`` are missing.
+
+    The other options are as for :func:`csv`.
+
+    Args:
+        encoding: the encoding of strings, if the file declares none or the wrong one.
+        value_labels: whether labels replace the codes of labelled columns. "auto" replaces them where the codebook
+            lists the labels, or else where every value has a label.
+        catalog: the sas7bcat file with the value labels.
+    """
+    reader_options = {"encoding": encoding, "value_labels": value_labels, "catalog": catalog}
+    return _load_files("sas", rest, test, parse_table_options(**options), reader_options)
+
+
+@takes_table_options
+def spss(
+    rest: str, *, encoding: str = "", value_labels: str | bool = "auto", test: str = "", **options: Any
+) -> Dataset:
+    """Read SPSS files (sav, zsav, por). User-defined missing values are missing.
+
+    The other options are as for :func:`csv`.
+
+    Args:
+        encoding: the encoding of strings, if the file declares none or the wrong one.
+        value_labels: whether labels replace the codes of labelled columns. "auto" replaces them where the codebook
+            lists the labels, or else where every value has a label.
+    """
+    reader_options = {"encoding": encoding, "value_labels": value_labels}
+    return _load_files("spss", rest, test, parse_table_options(**options), reader_options)
+
+
+@takes_table_options
+def stata(
+    rest: str, *, encoding: str = "", value_labels: str | bool = "auto", test: str = "", **options: Any
+) -> Dataset:
+    """Read Stata files (dta). Extended missing values such as ``.a`` are missing.
+
+    The other options are as for :func:`csv`.
+
+    Args:
+        encoding: the encoding of strings, if the file declares none or the wrong one.
+        value_labels: whether labels replace the codes of labelled columns. "auto" replaces them where the codebook
+            lists the labels, or else where every value has a label.
+    """
+    reader_options = {"encoding": encoding, "value_labels": value_labels}
+    return _load_files("stata", rest, test, parse_table_options(**options), reader_options)
+
+
+@takes_table_options
+def libsvm(
+    rest: str, *, n_features: str | int = 0, zero_based: str | bool = "auto", test: str = "", **options: Any
+) -> Dataset:
+    """Read LIBSVM (SVMlight) files. The target is called ``label``, and index ``i`` becomes column ``fi``.
+
+    The other options are as for :func:`csv`.
+
+    Args:
+        n_features: the number of features, on which all parties must agree; 0 takes the largest index in the files or
+            the codebook.
+        zero_based: whether indices start at 0; "auto" assumes so if index 0 occurs.
+    """
+    reader_options = {"n_features": n_features, "zero_based": zero_based}
+    return _load_files("libsvm", rest, test, parse_table_options(**{"target": LABEL, **options}), reader_options)
+
+
+@takes_table_options
+def sql(
+    rest: str, *, query: str = "", query_file: str = "", table: str = "", test: str = "", **options: Any
+) -> Dataset:
+    """Read the result of a query on SQLite or PostgreSQL, in a read-only transaction.
+
+    Without ``ORDER BY``, the rows are sorted by their values, so that a seeded split is reproducible. The other options
+    are as for :func:`csv`.
+
+    Args:
+        rest: a SQLite file or glob pattern, ``env:NAME`` or ``file:PATH`` for a variable or file that holds the
+            connection string, or the connection string itself. A plan may not contain a password.
+        query, query_file: the SELECT statement, or a file that holds it.
+        table: a table or view to read whole, instead of a query.
+    """
+    table_options, statement = parse_table_options(**options), build_query(query, query_file, table)
+    connection, name = resolve_connection(rest), f"sql:{redact(rest)}"
+    if not is_connection_string(connection):
+        return _load_files("sql", connection, test, table_options, {"query": statement})
+    rows = screen_table(read_postgresql(connection, statement, name, table_options), table_options)
+    test_tables = read_files([require_file(test)] if test else [], table_options, "sql", {"query": statement})
+    return _build([rows], test_tables, table_options, name)
+
+
+def _load_files(
+    scheme: str, pattern: str, test: str, options: TableOptions, reader_options: Mapping[str, Any]
+) -> Dataset:
+    """Read the files that match ``pattern`` as one dataset, with the file ``test`` as its predefined test set."""
+    name, paths = f"{scheme}:{pattern}", expand_glob(pattern)
+    tables = read_files([*paths, *([require_file(test)] if test else [])], options, scheme, reader_options)
+    tables, test_tables = [screen_table(table, options) for table in tables[: len(paths)]], tables[len(paths) :]
+    if len({table.files[0] for table in tables}) < len(tables):
+        raise DataError(f"{name}: two files have the same name, but file names are used as party names; rename one")
+    dataset = _build(tables, test_tables, options, name)
+    # New rows are read with the same options, except for those that name local paths or tables.
+    kept = {key: value for key, value in reader_options.items() if value and key not in ("layout", "query", "catalog")}
+    return replace(dataset, recipe={**dataset.recipe, "formats": {scheme: kept}}) if kept else dataset
+
+
+def _build(tables: Sequence[RawTable], test_tables: Sequence[RawTable], options: TableOptions, name: str) -> Dataset:
+    test_rows = sum(len(table.origins) for table in test_tables)
+    return build(concatenate_tables([*tables, *test_tables]), options, name, test_rows)
