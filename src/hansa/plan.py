@@ -44,7 +44,8 @@ from hansa.config import registry, schema
 from hansa.config.maturity import describe_unpublished, list_constructions, select_published
 from hansa.config.plan_files import open_modules, replace_files_by_digest
 from hansa.config.settings import coerce_fields, shown
-from hansa.config.toml import NONE, Lines, tables_of
+from hansa.config.source_strings import has_password
+from hansa.config.toml import NONE, Lines, read_toml_text, tables_of
 from hansa.core.examples import Examples
 from hansa.core.initial_model import SCHEME, files_of
 from hansa.core.learner import Learner, LocalWork, Metrics, TreeLearner, uses_dp_sgd
@@ -87,6 +88,12 @@ class DataSpec:
     roles: Mapping[str, str | Mapping[str, str]] = field(default_factory=dict)
     folder: Path | None = field(default=None, compare=False, metadata={schema.ASIDE: True})
     sites: Mapping[str, Mapping[str, Any]] = field(default_factory=dict, kw_only=True)
+
+    def __post_init__(self) -> None:
+        if has_password([self.source, self.roles, self.sites]):
+            raise ConfigError(
+                "a plan is stored and shared, so it cannot hold a password; use sql:env:NAME or sql:file:PATH"
+            )
 
     @property
     def population(self) -> int | None:
@@ -383,11 +390,9 @@ def load(path: str | Path, tables: Mapping[str, Any]) -> tuple[Plan, dict[str, A
     """
     path = Path(path)
     try:
-        text = path.read_text(encoding="utf-8")
-    except OSError as error:
-        raise PlanError([f"cannot be read: {error.strerror or error}"], str(path)) from None
-    except UnicodeDecodeError:
-        raise PlanError(["is not valid UTF-8"], str(path)) from None
+        text = read_toml_text(path)
+    except ConfigError as error:
+        raise PlanError([str(error)], str(path)) from None
     return parse(text, tables, str(path), path.parent)
 
 

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import csv
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Protocol, runtime_checkable
 
 from hansa.core.tensor import Array
+from hansa.data.readers.formats.csv_output import format_csv
 
 PATTERN = "result-*.csv"
 """The names of the files."""
@@ -33,8 +33,6 @@ def write(folder: Path, party: str, result: object) -> Path | None:
         return None
     columns = result.table()
     written = path(folder, party)
-    with written.open("w", newline="", encoding="utf-8") as file:
-        writer = csv.writer(file, lineterminator="\n")
-        writer.writerow(columns)
-        writer.writerows(zip(*(column.tolist() for column in columns.values()), strict=True))
+    rows = zip(*(column.tolist() for column in columns.values()), strict=True)
+    written.write_text(format_csv(columns, rows), encoding="utf-8", newline="")
     return written

@@ -175,7 +175,7 @@ class SavedRun:
         """Predict a class name or regression values for each row of a table with the final model.
 
         Args:
-            table: a CSV or Parquet file, or a data frame, with the training columns. It is preprocessed as in training.
+            table: a file in any table format, or a data frame, with the training columns. It is preprocessed as in training.
             learner: overrides the plan's learner, as for :meth:`model`.
             party: the party whose scaling to use, if features were standardized per party (``standardize="party"``).
 

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
+from hansa.config.text_files import decode_text
 from hansa.core.escaping import printable, printable_lines
 from hansa.core.platforms import require_posix
 from hansa.errors import ConfigError
@@ -55,17 +56,19 @@ def same_home(given: Path | None) -> str:
 
 
 def read_text(path: Path) -> str:
-    """Read a small UTF-8 file, or standard input for ``-``.
+    """Read a small text file, or standard input for ``-``.
 
     Raises:
         ConfigError: it cannot be read.
     """
     try:
-        return sys.stdin.read() if str(path) == "-" else path.read_text(encoding="utf-8")
+        return sys.stdin.read().removeprefix("\ufeff") if str(path) == "-" else decode_text(path.read_bytes())
     except OSError as error:
         raise ConfigError(f"{path} cannot be read: {error.strerror}") from None
     except UnicodeDecodeError:
         raise ConfigError(f"{path} is not valid UTF-8") from None
+    except ConfigError as error:
+        raise ConfigError(f"{path} {error}") from None
 
 
 def hint(text: str) -> None:

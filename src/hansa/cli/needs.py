@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import tomllib
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
@@ -18,6 +17,8 @@ from hansa.config.extras import (
     source_needs,
     subtable,
 )
+from hansa.config.toml import read_toml_text, tables_of
+from hansa.errors import ConfigError
 
 NET: Final = Need("net", ("grpc", "cryptography"))
 
@@ -25,8 +26,8 @@ NET: Final = Need("net", ("grpc", "cryptography"))
 def read_tables(file: Path) -> dict[str, Any]:
     """Parse a TOML file. Return an empty dict if it is unreadable; the real parser reports the error later."""
     try:
-        return tomllib.loads(file.read_text(encoding="utf-8"))
-    except (OSError, ValueError):
+        return tables_of(read_toml_text(file))
+    except ConfigError:
         return {}
 
 

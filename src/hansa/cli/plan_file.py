@@ -11,7 +11,7 @@ import typer
 
 from hansa.cli.needs import require_for_plan
 from hansa.config.respell import require_one_spelling
-from hansa.config.toml import put, restore_none, tables_of
+from hansa.config.toml import put, read_toml_text, restore_none, tables_of
 from hansa.errors import ConfigError, PlanError
 from hansa.plan import Plan, to_toml
 
@@ -32,11 +32,7 @@ def read_plan(file: Path, changes: Sequence[str]) -> tuple[str, dict[str, Any], 
         ConfigError: the file cannot be read, or an override is invalid.
     """
     try:
-        text = file.read_text(encoding="utf-8")
-    except (OSError, UnicodeDecodeError) as error:
-        reason = error.strerror if isinstance(error, OSError) else "not valid UTF-8"
-        raise ConfigError(f"{file}: cannot be read: {reason}") from None
-    try:
+        text = read_toml_text(file)
         table = tables_of(text)
     except ConfigError as error:
         raise ConfigError(f"{file}: {error}") from None

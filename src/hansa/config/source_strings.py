@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import PurePath
 from typing import Final, NamedTuple
 
@@ -96,6 +96,11 @@ def split_path(scheme: str, location: str) -> tuple[str, str]:
     return ("", location) if scheme in FILE_SCHEMES else (location, "")
 
 
+def list_variables(sources: Iterable[str]) -> list[str]:
+    """Return the environment variables that ``sql:env:NAME`` sources read."""
+    return [split_source(source)[1].removeprefix("env:") for source in sources if source.startswith("sql:env:")]
+
+
 def is_connection_string(location: str) -> bool:
     """Return whether a location is a database URL or a libpq keyword string."""
     return "://" in location or bool(_LIBPQ_KEYWORD.match(location))
@@ -108,3 +113,13 @@ def redact(source: str) -> str:
     ('sql:postgresql://ann:***@db:5432/clinic', 'host=db password=*** user=ann')
     """
     return _PASSWORD_PARAMETER.sub(r"\1***", _USER_INFO.sub(r"\1:***@", source))
+
+
+def has_password(value: object) -> bool:
+    """Return whether a source, or any string in nested lists and mappings, is a connection string with a password."""
+    if isinstance(value, Mapping | list):
+        return any(map(has_password, value.values() if isinstance(value, Mapping) else value))
+    scheme, location, query = split_source(str(value))
+    if scheme.startswith("postgres") or scheme == "sql":
+        return redact(location) != location or "&password=" in f"&{query}"
+    return False

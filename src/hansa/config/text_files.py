@@ -17,11 +17,12 @@ _BYTE_ORDER_MARKS: Final = (
     (codecs.BOM_UTF16_BE, "utf-16"),
 )
 _UNDECODED: Final = re.compile("[\udc80-\udcff]")
-_STRING_OR_COMMENT: Final = re.compile(
+STRING_OR_COMMENT: Final = re.compile(
     r'''"""(?:[^"\\]|\\.|"(?!""))*+"{0,5}+|"(?:[^"\\\n]|\\.)*+"?|'''
     r"""'''(?:[^']|'(?!''))*+'{0,5}+|'[^'\n]*+'?|\#[^\n]*+""",
     re.DOTALL,
 )
+"""Matches a TOML string or comment in linear time, even if the string is unterminated."""
 _SMART_QUOTES: Final = "\u2018\u2019\u201a\u201c\u201d\u201e\u00ab\u00bb"
 
 
@@ -54,7 +55,7 @@ def decode_text(content: bytes) -> str:
         raise ConfigError("is not valid UTF-8 or UTF-16; save it as UTF-8") from None
     text = re.sub("(?m)^\ufeff+", "", re.sub(r"\r\r?\n|\r", "\n", text)).removesuffix("\x1a")
     if _UNDECODED.search(text):
-        text = _STRING_OR_COMMENT.sub(lambda match: _decode_comment(match[0]), text)
+        text = STRING_OR_COMMENT.sub(lambda match: _decode_comment(match[0]), text)
     if invalid := _UNDECODED.search(text):
         line = text.count("\n", 0, invalid.start()) + 1
         raise ConfigError(f"is not valid UTF-8 in line {line}; save it with the encoding UTF-8")
@@ -74,7 +75,7 @@ def explain_syntax_error(text: str, line: int) -> str:
     '; line 2 has a non-breaking space (U+00A0): replace it with a plain space'
     """
     content = "".join(text.split("\n")[line - 1 : line])
-    code = _STRING_OR_COMMENT.sub(lambda match: match[0] if _is_unterminated(match[0]) else "", content)
+    code = STRING_OR_COMMENT.sub(lambda match: match[0] if _is_unterminated(match[0]) else "", content)
     for character in code:
         prefix = f"; line {line} has"
         if character in _SMART_QUOTES:
@@ -90,7 +91,7 @@ def explain_syntax_error(text: str, line: int) -> str:
 
 def reject_escaped_paths(text: str) -> None:
     r"""Reject a quoted Windows path such as ``"data\new.csv"``, which parses, but with a newline in place of ``\n``."""
-    for match in _STRING_OR_COMMENT.finditer(text):
+    for match in STRING_OR_COMMENT.finditer(text):
         if re.fullmatch(
             r'"(?:\w+:)?(?:[A-Za-z]:|[\w./-]+)(?:\\[btnfr][\w -]*)+\.[A-Za-z]\w{1,7}(?:\?.*)?"', match[0][:500]
         ):

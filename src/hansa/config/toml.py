@@ -6,23 +6,19 @@ import re
 import tomllib
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any, Final, final
 
 from hansa.config.respell import existing_key
 from hansa.config.spellings import COMPONENTS
+from hansa.config.text_files import STRING_OR_COMMENT, explain_syntax_error, read_text, reject_escaped_paths
 from hansa.errors import ConfigError
 
 MOST: Final = 1 << 20
 """The maximum input length in characters; parsing that many takes a few seconds."""
 _MAX_KEY_SEGMENTS: Final = 16
 """The maximum number of segments in a dotted key, because tomllib's time and memory are quadratic in it."""
-# Matches strings and comments, whose dots are not key separators. Linear time, even for unterminated strings.
-_TEXT = re.compile(
-    r'''"""(?:[^"\\]|\\.|"(?!""))*+"{0,5}+|"(?:[^"\\\n]|\\.)*+"?|'''
-    r"""'''(?:[^']|'(?!''))*+'{0,5}+|'[^'\n]*+'?|\#[^\n]*+""",
-    re.DOTALL,
-)
-_NULL = re.compile(rf"{_TEXT.pattern}|=[ \t]*+null\b", re.DOTALL)
+_NULL = re.compile(rf"{STRING_OR_COMMENT.pattern}|=[ \t]*+null\b", re.DOTALL)
 _NULL_FLOAT: Final = "+0e-0_0_0"
 """Stands for the ``null`` of earlier releases while parsing: a float in a spelling that no writer uses."""
 NONE: Final = "{ none = true }"
@@ -46,7 +42,8 @@ def tables_of(text: str) -> dict[str, Any]:
     """
     if len(text) > MOST:
         raise ConfigError(f"has {len(text):,} characters, but the limit is {MOST:,}")
-    if _LONG_KEY.search(_TEXT.sub("_", text)):
+    text = text.removeprefix("\ufeff")
+    if _LONG_KEY.search(STRING_OR_COMMENT.sub("_", text)):
         raise ConfigError(f"has a key of more than {_MAX_KEY_SEGMENTS} parts; quote it if its dots are not separators")
     try:
         text = _NULL.sub(lambda match: f"= {_NULL_FLOAT}" if match[0].startswith("=") else match[0], text)
@@ -55,7 +52,25 @@ def tables_of(text: str) -> dict[str, Any]:
     except RecursionError:
         raise ConfigError("is not TOML that can be parsed: its lists or tables nest too deep") from None
     except ValueError as error:  # TOMLDecodeError, or an integer with thousands of digits
-        raise ConfigError(f"is not TOML: {error}") from None
+        raise ConfigError(describe_error(text, error)) from None
+
+
+def read_toml_text(path: Path) -> str:
+    """Return the text of a TOML file that a user wrote.
+
+    Raises:
+        ConfigError: it is unreadable, or a Windows path in it would be misread. The message omits the file's name.
+    """
+    text = read_text(path)
+    reject_escaped_paths(text)
+    return text
+
+
+def describe_error(text: str, error: ValueError) -> str:
+    """Describe a TOML syntax error, with its likely cause and remedy."""
+    position = re.search(r"at line (\d+)", str(error))
+    line = int(position[1]) if position else text.rstrip().count("\n") + 1
+    return f"is not TOML: {error}{explain_syntax_error(text, line)}"
 
 
 def restore_none(value: Any) -> Any:

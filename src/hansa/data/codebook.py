@@ -7,7 +7,6 @@ codebook, equal raw values map to equal features at every party.
 from __future__ import annotations
 
 import json
-import tomllib
 from collections.abc import Mapping
 from dataclasses import dataclass
 from math import isfinite
@@ -17,8 +16,10 @@ from urllib.parse import parse_qsl
 
 from hansa.config import schema
 from hansa.config.source_strings import TABLE_SCHEMES, split_source
+from hansa.config.text_files import explain_syntax_error
+from hansa.config.toml import read_toml_text, tables_of
 from hansa.data.dataset import Dataset, moments
-from hansa.errors import DataError
+from hansa.errors import ConfigError, DataError
 
 
 @final
@@ -59,14 +60,8 @@ def read(value: str | Mapping[str, Any]) -> dict[str, Code]:
         DataError: the file or an entry is invalid; the message lists every error.
     """
     table: Any = value
-    if isinstance(value, str):
-        if not value:
-            return {}
-        try:
-            text = Path(value).read_text(encoding="utf-8")
-            table = json.loads(text) if value.endswith(".json") else tomllib.loads(text)
-        except (OSError, ValueError) as error:
-            raise DataError(f"cannot read codebook {value}: {error}") from error
+    if isinstance(value, str | Path):
+        table = _read_file(Path(value)) if value else {}
     errors: list[str] = []
     codes = schema.read(
         Mapping[str, Code], table, "codebook", lambda path, message: errors.append(f"{path}: {message}")
@@ -74,6 +69,16 @@ def read(value: str | Mapping[str, Any]) -> dict[str, Code]:
     if errors:
         raise DataError("; ".join(errors))
     return dict(codes)
+
+
+def _read_file(path: Path) -> Any:
+    try:
+        text = read_toml_text(path)
+        return json.loads(text) if text.lstrip().startswith("{") or path.suffix.lower() == ".json" else tables_of(text)
+    except json.JSONDecodeError as error:
+        raise DataError(f"cannot read codebook {path}: {error}{explain_syntax_error(text, error.lineno)}") from None
+    except (ConfigError, ValueError, RecursionError) as error:
+        raise DataError(f"cannot read codebook {path}: {error}") from None
 
 
 def get_categories(codebook: str | Mapping[str, Any], column: str) -> tuple[str, ...]:

@@ -30,8 +30,7 @@ from hansa.data.readers import sklearn_datasets
 from hansa.data.readers.arrow import is_frame
 from hansa.data.readers.formats import table_sources
 from hansa.data.readers.formats.files import require_file
-from hansa.data.readers.formats.table_sources import csv as csv
-from hansa.data.readers.formats.table_sources import parquet as parquet
+from hansa.data.readers.formats.table_sources import csv, parquet
 from hansa.data.readers.row_screening import screen_arrays
 from hansa.data.readers.torch_and_hf import convert_foreign, from_splits, is_foreign, load_foreign
 from hansa.data.train_test_split import get_split_column
@@ -333,6 +332,7 @@ def _read_dataset(value: Any, name: str) -> Dataset:
 
 
 SOURCES: dict[str, Source] = {
+    "csv": csv,
     **{scheme: getattr(table_sources, scheme) for scheme in TABLE_SCHEMES},
     "folder": read_folder,
     "hf": hf,

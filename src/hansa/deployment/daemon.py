@@ -19,6 +19,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Final, final
 
+from hansa.config.source_strings import list_variables
 from hansa.core.site import EXCHANGE_FOLDER
 from hansa.deployment.client import ADDRESS, is_free, listens_at
 from hansa.deployment.console_process import get_socket_path, supervise_console
@@ -189,7 +190,7 @@ def run_hub(
             raise ConfigError(f"{home} belongs to federation '{credentials.identity.federation}', not '{federation}'")
         if upgrade_home(home, time.time()):
             log.info("home upgraded from Hansa 0.1.0")
-        workers = Workers(groups=_create_memory_groups(settings.limits.memory), inherit=settings.limits.environment)
+        workers = Workers(groups=_create_memory_groups(settings.limits.memory), inherit=_list_inherited(settings))
         if settings.store.url:
             workers.warm()  # a standby that takes over has runs to resume
         try:
@@ -282,7 +283,7 @@ def run_node(home: Path, settings: NodeSettings, on_start: OnStart, ready: Path 
         if gpus.warning:
             log.warning("check the GPU settings", reason=gpus.warning)
         workers = Workers(modules=_modules_to_preload(settings), environment=gpus.environment,
-                          groups=_create_memory_groups(settings.limits.memory), inherit=settings.limits.environment)  # fmt: skip
+                          groups=_create_memory_groups(settings.limits.memory), inherit=_list_inherited(settings))  # fmt: skip
         _warn(settings, log)
         node = Node(home, settings, workers, log, metrics, add_span=add_span)
         try:
@@ -325,6 +326,14 @@ def _traces(address: str, service: str) -> Iterator[AddSpan | None]:
         yield exporter.add
     finally:
         exporter.close()
+
+
+def _list_inherited(settings: HubSettings | NodeSettings) -> list[str]:
+    """Return the environment variables that workers inherit, including the connection strings of SQL bindings."""
+    sources = [
+        source for binding in settings.data.values() for source in (binding.source, binding.train, binding.public)
+    ]
+    return [*settings.limits.environment, *list_variables(sources)]
 
 
 def _create_memory_groups(memory: int) -> MemoryGroups | None:

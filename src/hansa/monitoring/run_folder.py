@@ -22,8 +22,6 @@
 
 from __future__ import annotations
 
-import csv
-import io
 import json
 import math
 import os
@@ -50,6 +48,7 @@ from hansa.core.protocol import Verdict
 from hansa.core.tensor import Array
 from hansa.core.update import Credit
 from hansa.data import FederatedData
+from hansa.data.readers.formats.csv_output import format_csv
 from hansa.errors import ConfigError, MessageError, ResumeError
 from hansa.privacy.lineage import Ancestor
 from hansa.reporting.report import report
@@ -375,17 +374,7 @@ def _party_rows(records: Iterable[RoundRecord]) -> list[dict[str, Any]]:
 
 
 def _encode_csv(rows: Sequence[Mapping[str, Any]]) -> bytes:
-    """Render rows as CSV, with the union of their columns.
-
-    To prevent CSV formula injection, strings that a spreadsheet would evaluate are prefixed with an apostrophe.
-    """
+    """Render rows as CSV, with the union of their columns."""
     columns = dict.fromkeys(column for row in rows for column in row)
-    out = io.StringIO(newline="")
-    writer = csv.writer(out)
-    writer.writerow([_escape_cell(column) for column in columns])
-    writer.writerows([_escape_cell(row.get(column, "")) for column in columns] for row in rows)
-    return out.getvalue().encode("utf-8", "backslashreplace")
-
-
-def _escape_cell(value: Any) -> Any:
-    return f"'{value}" if isinstance(value, str) and value.startswith(("=", "+", "-", "@", "\t", "\r")) else value
+    text = format_csv(columns, ([row.get(column, "") for column in columns] for row in rows), "\r\n")
+    return text.encode("utf-8", "backslashreplace")

@@ -28,7 +28,7 @@ from hansa import plan as plans
 from hansa.artifacts.ancestors import trace_run, trace_trials
 from hansa.artifacts.strict_json import dumps
 from hansa.config import schema
-from hansa.config.toml import tables_of
+from hansa.config.toml import read_toml_text, tables_of
 from hansa.core.file_format import FileFormat
 from hansa.core.platforms import replace_file
 from hansa.core.privacy.claim import format_epsilon
@@ -104,7 +104,7 @@ def tune(
         raise ConfigError(f"{file} has no [search] table; add one with the search space")
     search = _apply_overrides(tables["search"], change or {})
     get_trial_budget(plan, search)
-    data = {name: table for name, table in tables_of(file.read_text(encoding="utf-8")).items() if name != "search"}
+    data = {name: table for name, table in tables_of(read_toml_text(file)).items() if name != "search"}
     folder.mkdir(parents=True, exist_ok=True)
     space = schema.write(search.space)
     key = [plans.plain(plan), data.get("simulation"), space, search.metric, search.seed]

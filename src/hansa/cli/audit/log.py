@@ -10,7 +10,7 @@ import typer
 from hansa.cli.audit import log_mirror
 from hansa.cli.audit.ethereum import check_on_chain
 from hansa.cli.audit.options import Mirror, MirrorKey, read_inline_or_file, reject_key_without_mirror
-from hansa.cli.home import Home, date, hint, home_of, table
+from hansa.cli.home import Home, date, hint, home_of, read_text, table
 from hansa.cli.output import Json, emit, show
 from hansa.errors import AuditError, ConfigError
 
@@ -216,10 +216,7 @@ def check_proof(
     from hansa.deployment.identity import Credentials
     from hansa.deployment.identity.names import HUB
 
-    try:
-        proof = Path(file).read_text(encoding="utf-8")
-    except (OSError, UnicodeDecodeError) as error:
-        raise ConfigError(f"{file} cannot be read: {error}") from None
+    proof = read_text(Path(file))
     hub = Credentials.load(home, 0.0, even_expired=True).pins().get(HUB)
     owner, key = "this machine's", _load_public_key(home)
     if hub is not None and not _is_signed_by(proof, key):

@@ -7,6 +7,7 @@ from typing import Annotated
 
 import typer
 
+from hansa.config.text_files import decode_text
 from hansa.errors import ConfigError
 
 Mirror = Annotated[
@@ -36,8 +37,8 @@ def read_inline_or_file(value: str) -> str:
         ConfigError: it names a file that cannot be read.
     """
     try:
-        return Path(value).read_text(encoding="utf-8")
-    except (OSError, ValueError) as error:
+        return decode_text(Path(value).read_bytes())
+    except (OSError, ValueError, ConfigError) as error:
         if value and not value.isdecimal() and not {*value} & {*":+\n"}:  # every key and every head has one of these
             raise ConfigError(f"{value} cannot be read: {getattr(error, 'strerror', error)}") from None
         return value

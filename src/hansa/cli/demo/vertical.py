@@ -18,6 +18,7 @@ from hansa.cli.federation.watch import watch_until_end
 from hansa.cli.output import show
 from hansa.core.rng import Key
 from hansa.data import load
+from hansa.data.readers.formats.csv_output import format_csv, unescape_cell
 from hansa.errors import RunError
 from hansa.learners import SGD
 from hansa.learners.metrics import r2
@@ -197,12 +198,9 @@ def _write_tables(work_dir: Path) -> float:
 
 
 def _write_csv(path: Path, columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
-    with path.open("w", newline="", encoding="utf-8") as file:
-        writer = csv.writer(file)
-        writer.writerow(columns)
-        writer.writerows(rows)
+    path.write_text(format_csv(columns, rows), encoding="utf-8", newline="")
 
 
 def _read_column(path: Path, name: str) -> list[str]:
     with path.open(newline="", encoding="utf-8") as file:
-        return [row[name] for row in csv.DictReader(file)]
+        return [unescape_cell(row[name]) for row in csv.DictReader(file)]

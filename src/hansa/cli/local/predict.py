@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import csv
-import io
 import math
 import sys
 from collections.abc import Mapping
@@ -18,11 +16,12 @@ from hansa.artifacts.saved_run import read_run
 from hansa.cli.home import Home, hint, home_of
 from hansa.cli.needs import NET, model_needs
 from hansa.cli.output import Json, emit, show, write
-from hansa.config.extras import Need, require
+from hansa.config.extras import require, source_needs
 from hansa.config.toml import tables_of
 from hansa.core.escaping import unmistakable
 from hansa.core.platforms import require_posix
 from hansa.data.forms import choose_form, convert_form
+from hansa.data.readers.formats.csv_output import format_csv
 from hansa.errors import ConfigError, nearest
 
 if TYPE_CHECKING:
@@ -71,7 +70,7 @@ def predict(
         return
     if data:
         require_posix("hansa predict --data")
-    needs = [*model_needs(run), *([Need("parquet")] if table.suffix == ".parquet" else []), *([NET] if data else [])]
+    needs = [*model_needs(run), *source_needs(table.name), *([NET] if data else [])]
     require("hansa predict", needs)
     saved = read_run(run)
     saved.require_whole()
@@ -97,14 +96,13 @@ def predict(
     if json:
         emit(added if probabilities else result.values)
         return
-    text = io.StringIO(newline="")
-    writer = csv.writer(text, lineterminator="\n")
-    writer.writerow([*result.table.columns, *added])
-    writer.writerows(zip(*result.table.columns.values(), *added.values(), strict=True))
+    text = format_csv(
+        [*result.table.columns, *added], zip(*result.table.columns.values(), *added.values(), strict=True)
+    )
     if out is None:
-        sys.stdout.write(text.getvalue())
+        sys.stdout.write(text)
         return
-    write(out, text.getvalue())
+    write(out, text)
     show(f"wrote {out}: {len(result.values):,} rows")
 
 

@@ -6,6 +6,7 @@ A dataset's *recipe* describes this preprocessing. It is plain data, so that it 
 ``columns``         the table columns used as features, in order
 ``reading``         the parsing options, with a code for each column
 ``layout``          the CSV dialect
+``formats``         the reader options of another table format, by scheme
 ``scale``           the divisor for all features
 ``mean``            the per-feature mean, if features were standardized; likewise ``deviation``
 ``parties``         per-party ``mean``, ``deviation`` and ``fill``; ``features`` then lists the feature names
@@ -26,9 +27,10 @@ import numpy.typing as npt
 
 from hansa.config import schema
 from hansa.core.tensor import Array
-from hansa.data.readers.arrow import read_frame, read_parquet
-from hansa.data.readers.csv import CsvDialect, read_csv
+from hansa.data.readers.arrow import read_frame
+from hansa.data.readers.csv import CsvDialect
 from hansa.data.readers.encoding.recipe import encode_new_rows
+from hansa.data.readers.formats.files import detect_scheme, read_new_rows
 from hansa.data.readers.raw_table import RawTable
 from hansa.data.readers.table_options import TableOptions
 from hansa.errors import DataError, nearest
@@ -70,7 +72,7 @@ def read(
     """Read and encode new rows; return the table, the features and the indices of the rows that were kept.
 
     Args:
-        source: the path of a CSV file or a ``.parquet`` file, or a data frame.
+        source: the path of a file in any table format, or a data frame.
         recipe: the training data's recipe.
         float64: keep the features unrounded, for a model that was trained on float64; see :mod:`hansa.data.forms`.
 
@@ -81,10 +83,12 @@ def read(
     options = _parse_section(TableOptions, {"target": "", **recipe.get("reading", {})})
     if isinstance(source, Path) and not source.is_file():
         raise DataError(f"the file {source} does not exist")
-    if isinstance(source, Path) and source.suffix != ".parquet":
-        table = read_csv(source, _parse_section(CsvDialect, recipe.get("layout", {})))
+    if isinstance(source, Path):
+        layout = _parse_section(CsvDialect, recipe.get("layout", {}))
+        table = read_new_rows(source, options, {**recipe.get("formats", {}), "csv": {"layout": layout}})
     else:
-        table = read_parquet(source, ()) if isinstance(source, Path) else read_frame(source, (), name)
+        table = read_frame(source, (), name)
+    if not isinstance(source, Path) or detect_scheme(source, "csv") != "csv":
         # Typed columns do not use the number format of the training CSV.
         options = replace(options, spelling=replace(options.spelling, decimal=".", thousands=""))
     x, rows = encode_new_rows(table, options, recipe["columns"], name, standardized="mean" in recipe)

@@ -13,7 +13,7 @@ from urllib.parse import urlsplit
 
 from hansa.config import registry, schema
 from hansa.config.programs import Program
-from hansa.config.toml import Lines
+from hansa.config.toml import Lines, describe_error, read_toml_text
 from hansa.config.units import in_bytes, in_seconds
 from hansa.deployment.audit_log.witness_quorum import AskedWitnesses
 from hansa.deployment.machine.gpus import check_gpus
@@ -376,11 +376,9 @@ def template_hub() -> str:
 
 def _load(kind: type[Kind], path: Path) -> Kind:
     try:
-        text = path.read_text(encoding="utf-8")
-    except OSError as error:
-        raise ConfigError(f"{path}: cannot be read: {error.strerror or error}") from None
-    except UnicodeDecodeError:
-        raise ConfigError(f"{path}: is not valid UTF-8") from None
+        text = read_toml_text(path)
+    except ConfigError as error:
+        raise ConfigError(f"{path}: {error}") from None
     return parse(kind, text, path)
 
 
@@ -389,7 +387,7 @@ def parse(kind: type[Kind], text: str, path: Path) -> Kind:
     try:
         table = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
-        raise ConfigError(f"{path}: is not TOML: {error}") from None
+        raise ConfigError(f"{path}: {describe_error(text, error)}") from None
     lines = Lines.of(text, path.name)
     errors: list[tuple[int, str]] = []
 

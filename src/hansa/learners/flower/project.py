@@ -20,6 +20,8 @@ from safetensors import SafetensorError
 from safetensors.numpy import save_file
 
 from hansa.config.extras import subtable
+from hansa.config.text_files import decode_text
+from hansa.config.toml import describe_error
 from hansa.core.initial_model import LAYOUT_KEY, serialize_layout
 from hansa.core.params import Params
 from hansa.core.tensor import Array
@@ -144,15 +146,14 @@ def import_project(
 
 def _read_pyproject(path: Path) -> dict[str, Any]:
     try:
-        content = path.read_bytes()
-        is_utf16 = content.startswith((b"\xff\xfe", b"\xfe\xff"))  # what a PowerShell redirection writes
-        return tomllib.loads(content.decode("utf-16" if is_utf16 else "utf-8-sig"))
+        text = decode_text(path.read_bytes())
+        return tomllib.loads(text)
     except OSError as error:
         raise ConfigError(f"{path} cannot be read: {error.strerror}; name the folder of a Flower project") from None
-    except UnicodeDecodeError:
-        raise ConfigError(f"{path} is not valid UTF-8; save it with that encoding") from None
+    except ConfigError as error:
+        raise ConfigError(f"{path} {error}") from None
     except tomllib.TOMLDecodeError as error:
-        raise ConfigError(f"{path} is not valid TOML: {error}") from None
+        raise ConfigError(f"{path} {describe_error(text, error).replace('not TOML', 'not valid TOML', 1)}") from None
 
 
 def _get_table(table: Mapping[str, Any], *keys: str) -> Mapping[str, Any]:

@@ -64,6 +64,18 @@ def read_excel(
     return build_table(names, columns, origins, where, path.stem, options.drop)
 
 
+def has_sheet(path: Path, sheet: str | int) -> bool:
+    """Return whether a workbook has a sheet of this name or index; False if it is unreadable."""
+    calamine = import_library("python_calamine", f"reading the Excel workbook {path}", "excel")
+    try:
+        _check_size(path)
+        with path.open("rb") as file:
+            names = calamine.CalamineWorkbook.from_filelike(file).sheet_names
+    except (calamine.CalamineError, OSError, EOFError, zlib.error, zipfile.BadZipFile):
+        return False
+    return str(sheet) in (*names, *map(str, range(len(names))))
+
+
 def _check_size(path: Path) -> None:
     """Reject a decompression bomb, and a worksheet whose few cells span a huge range."""
     if not zipfile.is_zipfile(path):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import glob
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -11,7 +12,8 @@ from typing import Any, Final
 from hansa.config.source_strings import find_scheme
 from hansa.data.readers.arrow import read_parquet
 from hansa.data.readers.csv import CsvDialect, read_csv
-from hansa.data.readers.formats.excel import read_excel
+from hansa.data.readers.formats.csv_output import unescape_cell
+from hansa.data.readers.formats.excel import has_sheet, read_excel
 from hansa.data.readers.formats.feather import read_feather
 from hansa.data.readers.formats.json_lines import read_json_lines
 from hansa.data.readers.formats.libsvm import read_libsvm
@@ -22,8 +24,20 @@ from hansa.data.readers.raw_table import RawTable
 from hansa.data.readers.table_options import TableOptions
 from hansa.errors import DataError, nearest
 
+
+def _read_csv(path: Path, options: TableOptions, layout: CsvDialect | None = None) -> RawTable:
+    """Read a CSV file, and undo the formula guard of Hansa's own output in names, ids and categories."""
+    table = read_csv(path, layout or CsvDialect())
+    columns = {unescape_cell(name): cells for name, cells in table.columns.items()}
+    categorical = [name for name, code in options.codebook.items() if code.categories]
+    for name in {*options.ids, *categorical} & columns.keys():
+        if any(cell.startswith("'") for cell in columns[name]):
+            columns[name] = [*map(unescape_cell, columns[name])]
+    return replace(table, columns=columns) if len(columns) == len(table.columns) else table
+
+
 _READERS: Final[Mapping[str, Callable[..., RawTable]]] = {
-    "csv": lambda path, options, layout=None: read_csv(path, layout or CsvDialect()),
+    "csv": _read_csv,
     "parquet": lambda path, options: read_parquet(path, options.drop),
     "feather": read_feather,
     "jsonl": read_json_lines,
@@ -53,6 +67,19 @@ def read_files(
         else _READERS[found](path, options, **reader_options if found == scheme else {})
         for path, found in zip(paths, schemes, strict=True)
     ]
+
+
+def read_new_rows(path: Path, options: TableOptions, formats: Mapping[str, Mapping[str, Any]]) -> RawTable:
+    """Read a file for prediction, with the reader options that training used for its format."""
+    scheme = detect_scheme(path, find_scheme(path.name) or "csv")
+    # Dropped columns are copied to the output, and the target may be absent.
+    options = replace(
+        options, drop=(), target=options.target if scheme == "libsvm" else "", party="", weight="", split_by="random"
+    )
+    reader_options = dict(formats.get(scheme, {}))
+    if "sheet" in reader_options and not has_sheet(path, reader_options["sheet"]):
+        del reader_options["sheet"]
+    return read_files([path], options, scheme, reader_options)[0]
 
 
 def require_file(path: str) -> Path:
