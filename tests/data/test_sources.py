@@ -216,8 +216,9 @@ def test_parquet_matches_equivalent_csv(tmp_path: Path) -> None:
     second = d.load(f"csv:{text}?target=y&missing=mean")
     assert first.features == second.features
     assert np.array_equal(first.x, second.x) and np.array_equal(first.y, second.y)
+    assert len(d.load(f"parquet:{text}?target=y&missing=mean")) == len(second)
     with pytest.raises(DataError, match="cannot be read as Parquet"):
-        d.load(f"parquet:{text}?target=y")
+        d.load(f"parquet:{write(tmp_path, PLAIN, 'plain.parquet')}?target=y")
 
 
 def test_data_frame_matches_equivalent_csv(tmp_path: Path) -> None:
@@ -333,7 +334,7 @@ def test_hugging_face_folder(tmp_path: Path) -> None:
 def test_missing_extras_are_named(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     for module, source, extra in (
         ("sklearn", "sklearn:wine", "sklearn"),
-        ("pyarrow", f"parquet:{write(tmp_path, PLAIN)}?target=sick", "parquet"),
+        ("pyarrow", f"parquet:{write(tmp_path, PLAIN, 't.parquet')}?target=sick", "parquet"),
         ("datasets", "hf:mnist", "hf"),
     ):
         monkeypatch.setitem(sys.modules, module, None)

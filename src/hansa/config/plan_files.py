@@ -21,6 +21,8 @@ from hansa.config.source_strings import FILE_OPTIONS, FILE_SCHEMES, split_path, 
 from hansa.core.initial_model import SCHEME
 from hansa.errors import ConfigError
 
+FILES: Final = FILE_SCHEMES
+"""The schemes that always refer to files. For others, a path counts as a file if it exists next to the plan."""
 LAZY_PATHS: Final = frozenset({"folder", "text", "site"})
 """The lazy schemes whose location is a path."""
 LAZY: Final = LAZY_PATHS | {"loader"}
@@ -118,11 +120,11 @@ def resolve_source_paths(source: str, folder: Path) -> str:
     scheme, location, query = split_source(source)
     if not location and ":" not in source:
         return source
-    prefix, path = split_path(scheme, location) if scheme in FILE_SCHEMES else ("", location)
+    prefix, path = split_path(scheme, location) if scheme in FILES else ("", location)
     if scheme in LAZY:
         return resolve_lazy_source(source, folder, search_cwd=True)
     options = [
-        f"{key}={_resolve_path(value, folder, scheme)}" if key in FILE_OPTIONS and scheme in FILE_SCHEMES else option
+        f"{key}={_resolve_path(value, folder, scheme)}" if key in FILE_OPTIONS and scheme in FILES else option
         for option in query.split("&")
         for key, _, value in [option.partition("=")]
     ]
@@ -136,7 +138,7 @@ def resolve_option_paths(source: str, options: Mapping[str, Any], folder: Path) 
         return resolve_lazy_options(scheme, options, folder, search_cwd=True)
     return {
         key: _resolve_path(value, folder, scheme)
-        if key in FILE_OPTIONS and scheme in FILE_SCHEMES and isinstance(value, str)
+        if key in FILE_OPTIONS and scheme in FILES and isinstance(value, str)
         else value
         for key, value in options.items()
     }
@@ -190,4 +192,4 @@ def _resolve_path(path: str, folder: Path, scheme: str) -> str:
     if glob.glob(f"{escaped}/{path}"):
         return f"{escaped if glob.has_magic(path) else folder}/{path}"
     # If the file exists in neither location, the eventual error should show the path next to the plan.
-    return f"{folder}/{path}" if scheme in FILE_SCHEMES and not glob.glob(path) else path
+    return f"{folder}/{path}" if scheme in FILES and not glob.glob(path) else path

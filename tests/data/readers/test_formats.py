@@ -245,7 +245,7 @@ def test_postgresql_types_and_read_only_transaction(database):
     Path("dsn").write_text(f"{database}\r\n", encoding="utf-8-sig")
     dataset = hs.data.load("sql:file:dsn?table=visits&ids=id&target=ill&missing=keep&parse_dates=seen")
     np.testing.assert_allclose(dataset.x[:, :2], [[np.nan, 1], [1.234, 2], [2, np.nan]], rtol=1e-6)
-    assert dataset.raw.table.columns["big"].values[1] == 2**53 + 1
+    assert dataset.raw.table["big"].values[1] == 2**53 + 1
     for statement in ("delete from visits returning *", "commit; delete from visits"):
         with pytest.raises(DataError, match=r"read-only transaction|multiple commands"):
             hs.data.load("sql:file:dsn", query=statement, target="ill")

@@ -175,7 +175,7 @@ def test_server_ignores_party_setting(binding: Binding) -> None:
 @pytest.mark.parametrize(
     "settings",
     [
-        {"source": "hearts.csv"},
+        {"source": "hearts"},
         {"source": IRIS, "test": 1.0},
         {"source": IRIS, "test": -0.1},
         {"source": IRIS, "test": float("nan")},
