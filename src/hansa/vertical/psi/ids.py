@@ -10,6 +10,8 @@ rule        canonical form
 ``number``  an integer: ``007``, ``7`` and the integer 7 are equal
 ``digits``  the digits only, for phone and document numbers: ``+49 30-123`` becomes ``4930123``
 ==========  ===========================================================================================
+
+Every rule first restores ids that were saved as floating-point numbers; see :mod:`hansa.vertical.psi.id_damage`.
 """
 
 from __future__ import annotations
@@ -17,6 +19,7 @@ from __future__ import annotations
 import re
 import unicodedata
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from hashlib import blake2b
 from typing import Final
 
@@ -25,6 +28,7 @@ import numpy as np
 from hansa.config import validation
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError, DataError
+from hansa.vertical.psi.id_damage import restore_id, warn_if_truncated
 
 _CHUNK: Final = 1 << 16
 """Ids converted to Python strings at a time; millions at once would exhaust memory."""
@@ -68,12 +72,13 @@ def check_key(name: str, key: Sequence[str]) -> None:
         validation.choice(name, rule, tuple(RULES))
 
 
-def normalize_ids(ids: Array, key: Sequence[str]) -> Iterator[bytes]:
+def normalize_ids(ids: Array, key: Sequence[str], restore: bool = True) -> Iterator[bytes]:
     """Return the canonical, length-prefixed encoding of each id: two ids match if and only if their encodings do.
 
     Args:
         ids: strings or integers, shape (n,), or (n, k) for a composite key of k columns.
         key: the normalization rule of each column.
+        restore: whether to restore ids that were saved as floating-point numbers.
 
     Raises:
         DataError: the number of columns differs from the key's, or an id cannot be normalized.
@@ -89,13 +94,17 @@ def normalize_ids(ids: Array, key: Sequence[str]) -> Iterator[bytes]:
             f"id column mismatch: the table has {len(columns)} id columns, but the plan's key has {len(key)} "
             f"({', '.join(key)}); list as many columns in ids="
         )
-    return map(b"".join, zip(*map(_normalize_column, columns, key), strict=True))
+    return map(b"".join, zip(*map(partial(_normalize_column, restore=restore), columns, key), strict=True))
 
 
-def _normalize_column(column: Array, rule: str) -> Iterator[bytes]:
+def _normalize_column(column: Array, rule: str, restore: bool) -> Iterator[bytes]:
     normalize = RULES[rule]
+    warn_if_truncated(column)
     for start in range(0, len(column), _CHUNK):
-        for row, text in enumerate(map(str, column[start : start + _CHUNK].tolist()), start):
+        texts = [*map(str, column[start : start + _CHUNK].tolist())]
+        if restore and any(map("".join(texts).__contains__, ".,+")):
+            texts = [restore_id(text, row) for row, text in enumerate(texts, start)]
+        for row, text in enumerate(texts, start):
             try:
                 encoded = normalize(text).encode()
             except ValueError:
@@ -107,14 +116,14 @@ def _normalize_column(column: Array, rule: str) -> Iterator[bytes]:
             yield b"%d:%b" % (len(encoded), encoded)
 
 
-def hash_ids(ids: Array, key: Sequence[str]) -> Array:
+def hash_ids(ids: Array, key: Sequence[str], restore: bool = True) -> Array:
     """Return the BLAKE2b digest of each normalized id, uint8 of shape (n, 16).
 
     Raises:
         DataError: as in :func:`normalize_ids`.
     """
     buffer = bytearray()
-    for encoded in normalize_ids(ids, key):
+    for encoded in normalize_ids(ids, key, restore):
         buffer += blake2b(encoded, digest_size=16, person=b"hansa.id").digest()
     return np.frombuffer(buffer, np.uint8).reshape(-1, 16)
 

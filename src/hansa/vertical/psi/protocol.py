@@ -44,6 +44,7 @@ from hansa.vertical.engine.aligned_rows import Alignment, fingerprint_ids
 from hansa.vertical.engine.checkpoint import resume_checkpoint, save_checkpoint
 from hansa.vertical.engine.receive import expect, needed
 from hansa.vertical.psi.ecdh import BATCH, POINT_BYTES, TAG_BYTES, blind, hash_and_blind, split_batches
+from hansa.vertical.psi.id_damage import warn_if_zeros_unmatched
 from hansa.vertical.psi.ids import argsort_bytes, as_byte_strings, check_key, deduplicate, derive_permutation, hash_ids
 from hansa.vertical.psi.kkrt import Asked, Choices, Offer, Values, run_kkrt_receiver, run_kkrt_sender
 from hansa.vertical.psi.unbalanced import AskedIds, IdKey, IdLists, answer_lookup, look_up
@@ -226,6 +227,8 @@ async def align(me: Party, settings: PSI) -> Alignment:
     rows, order = sort_by_digest(id_digests, matched)
     if me.name in me.roster["guest"]:
         await me.send(OBSERVER, Progress(0, {"common": float(count)}))
+    if settings.key.count("number") < len(settings.key):
+        warn_if_zeros_unmatched(me.data.train.ids, rows)
     return Alignment(count, Tensor(rows), order, fingerprint_ids(me.data.train.ids))
 
 
@@ -298,7 +301,8 @@ async def _intersect_unbalanced(me: Party, settings: PSI) -> tuple[int, Array, A
         count, rows = await _receive_output(me, settings, await answer_lookup(me, setup, settings.deadline))
         return count, rows, await me.compute(hash_ids, me.data.train.ids[rows], settings.key)
     id_digests, distinct_rows = await _hash_distinct_ids(me, settings)
-    indices, positions = await look_up(me, setup, id_digests[distinct_rows], settings.deadline)
+    queried = id_digests if setup.restored else await me.compute(hash_ids, me.data.train.ids, settings.key, False)
+    indices, positions = await look_up(me, setup, queried[distinct_rows], settings.deadline)
     await _send_output(me, settings, positions)
     return len(indices), distinct_rows[indices], id_digests[distinct_rows[indices]]
 
@@ -358,7 +362,8 @@ def check_intersection_size(me: Party, settings: PSI, count: int) -> None:
         raise QuorumNotReached(
             f"the parties have fewer than {settings.min_intersection} ids in common",
             party=me.name,
-            remedy="check that all parties use the same kind of id, or lower PSI.min_intersection",
+            remedy="check that all parties use the same kind of id (the key 'number' ignores leading zeros, and"
+            " 'digits' separators), or lower PSI.min_intersection",
         )
 
 

@@ -88,13 +88,14 @@ class AskedIds(Message, frozen=True):
     points: Tensor
 
 
-class IdLists(Resumable, frozen=True):
+class IdLists(Resumable, frozen=True, omit_defaults=True):
     """The guest's state after :class:`UnbalancedPSI`.
 
     Args:
         lists: each host's sorted tags, uint8 of shape (n, 16).
         salt: the salt of the setup run.
         key: the id normalization rules.
+        restored: whether the lists hold ``17.0`` as ``17``, which those of 0.2.0 do not.
     """
 
     tag = "hansa.id-lists/1"
@@ -103,6 +104,7 @@ class IdLists(Resumable, frozen=True):
     lists: dict[str, Tensor]
     salt: bytes
     key: tuple[str, ...]
+    restored: bool = False
 
 
 class IdKey(Resumable, frozen=True):
@@ -226,7 +228,7 @@ async def _receive_lists(me: Party, settings: UnbalancedPSI) -> IdLists:
         values = as_byte_strings(tags)
         if not (values[:-1] < values[1:]).all():
             raise MalformedMessage(f"malformed id list from '{host}': it is unsorted or has a duplicate")
-    return IdLists({host: Tensor(tags) for host, tags in lists.items()}, me.agreement, settings.key)
+    return IdLists({host: Tensor(tags) for host, tags in lists.items()}, me.agreement, settings.key, True)
 
 
 async def look_up(me: Party, state: IdLists, id_digests: Array, deadline: float) -> tuple[Array, dict[str, Array]]:

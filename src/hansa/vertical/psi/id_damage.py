@@ -1,0 +1,96 @@
+"""Ids that a program has saved as numbers: those that can be restored are, and the others are reported.
+
+=====================================  ==================================  ==========================
+saved as                               by                                  outcome
+=====================================  ==================================  ==========================
+``17.0``, ``17,00``                    pandas, for a column with a gap     restored
+``1e+05``, ``1.700000000000000e+01``   R, NumPy                            restored
+``4.00123E+11``, or beyond 2^53        Excel, or any conversion to float   an error: digits are lost
+only zeros after the 15th digit        Excel                               a warning
+``17`` for ``00017``                   any conversion to a number          a warning after the PSI
+=====================================  ==================================  ==========================
+"""
+
+from __future__ import annotations
+
+import math
+import re
+import warnings
+from decimal import Decimal
+from typing import Final
+
+import numpy as np
+
+from hansa.core.tensor import Array
+from hansa.errors import DataError
+
+# Three zeros may be a group of thousands.
+_WHOLE_FLOAT: Final = re.compile(r"(-?\d+)[.,](?:00?|0{4,})", re.ASCII)
+_SCIENTIFIC: Final = re.compile(r"-?\d(?:[.,](\d+))?([eE])\+(\d{1,3})", re.ASCII)
+_EXCEL_DIGITS: Final = 15
+_PRINTF_DIGITS: Final = 6
+_SAMPLE: Final = 10_000
+_FALSE_ALARM: Final = 1e-6
+
+
+def restore_id(text: str, row: int) -> str:
+    """Return an id as it was before a program saved it as a floating-point number; any other id is unchanged.
+
+    >>> [restore_id(text, 0) for text in ("17.0", "1e+05", "17.1", "1E5")]
+    ['17', '100000', '17.1', '1E5']
+
+    Raises:
+        DataError: the id has lost digits.
+    """
+    plain = text.strip()
+    if match := _WHOLE_FLOAT.fullmatch(plain):
+        if len(match[1]) < 20 and abs(int(match[1])) < 2**53:
+            return match[1]
+    elif match := _SCIENTIFIC.fullmatch(plain):
+        number, digits = Decimal(plain.replace(",", ".")), 1 + len(match[1] or "")
+        # R prints 15 digits, and uses an exponent only where that is shorter; printf and Excel round to 6.
+        is_from_r = match[2] == "e" and digits < _PRINTF_DIGITS and len(plain) <= int(match[3])
+        if number == number.to_integral() and abs(number) < 10**_EXCEL_DIGITS and (digits > int(match[3]) or is_from_r):
+            return str(int(number))
+    else:
+        return text
+    raise DataError(
+        f"the id '{plain[:40]}' in row {row} was rounded to a floating-point number, as a spreadsheet does in scientific"
+        " notation, and has lost digits; export the id column again as text"
+    )
+
+
+def warn_if_truncated(column: Array) -> None:
+    """Warn if all long ids have only zeros after their 15th digit."""
+    texts = map(str, column[:: max(1, len(column) // _SAMPLE)].tolist())
+    tails = [text[_EXCEL_DIGITS:] for text in texts if len(text) > _EXCEL_DIGITS and text.isdecimal()]
+    if not "".join(tails).strip("0") and 0.1 ** sum(map(len, tails)) < _FALSE_ALARM:
+        warnings.warn(
+            "all long ids have only zeros after their 15th digit, as when a spreadsheet such as Excel has saved them as"
+            " numbers; if so, they match the wrong rows or none, so export the id column again as text",
+            stacklevel=2,
+        )
+
+
+def warn_if_zeros_unmatched(ids: Array, matched: Array) -> None:
+    """Warn if no id with a leading zero is in the intersection, although too many of the others are for chance.
+
+    Args:
+        ids: the party's ids, shape (n,) or (n, k).
+        matched: the indices of its rows in the intersection.
+    """
+    if ids.dtype.kind not in "TU" or not len(matched):
+        return
+    for column in ids.reshape(len(ids), -1).T:
+        padded = np.strings.startswith(column, "0") & (np.strings.str_len(column) > 1) & np.strings.isdecimal(column)
+        count = int(padded.sum())
+        if (
+            count
+            and not padded[matched].any()
+            and len(matched) * math.log1p(-count / len(ids)) < math.log(_FALSE_ALARM)
+        ):
+            warnings.warn(
+                f"none of this party's {count} ids with a leading zero is in the intersection; if another party has saved"
+                " its ids as numbers, set the key to 'number'",
+                stacklevel=2,
+            )
