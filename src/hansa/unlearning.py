@@ -30,7 +30,10 @@ from hansa.core.params import Params
 from hansa.core.pipeline import stages
 from hansa.core.privacy.events import Mechanism
 from hansa.core.rng import Key
+from hansa.core.table import Table
 from hansa.data import FederatedData
+from hansa.data.federated import Origin
+from hansa.data.raw import RawData
 from hansa.errors import ConfigError, QuorumNotReached, nearest
 from hansa.horizontal import FedEraser, PartyState, RoundState, Synchronous
 from hansa.learners.metrics import roc_auc
@@ -60,6 +63,14 @@ class WithoutParty(FederatedData):
         self.names, self.classes, self.features = data.names, data.classes, data.features
         self.codes, self.recipe = data.codes, data.recipe
         self.standardize, self.mixed_by = data.standardize, data.mixed_by
+        if data.origin.tables is not None:
+            raw = RawData(error=data.origin.raw.error)
+            self.origin = Origin(inferred_classes=data.origin.inferred_classes, raw=raw, tables=self._get_table)
+
+    def _get_table(self, party: int) -> Table:
+        assert self.data.origin.tables is not None
+        table = self.data.origin.tables(party)
+        return table.take(np.arange(0)) if party == self.index else table
 
     @property
     def source_examples(self) -> int:
@@ -70,7 +81,8 @@ class WithoutParty(FederatedData):
         if party != self.index:
             return shard
         no_rows = np.arange(0)
-        return structs.replace(shard, train=shard.train.subset(no_rows), test=shard.test.subset(no_rows))
+        table = None if shard.table is None else shard.table.take(no_rows)
+        return structs.replace(shard, train=shard.train.subset(no_rows), test=shard.test.subset(no_rows), table=table)
 
     @property
     def sizes(self) -> npt.NDArray[np.int64]:

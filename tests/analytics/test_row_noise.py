@@ -31,7 +31,7 @@ from hansa.analytics import (
 from hansa.analytics.analysis import LastAnswer, Question
 from hansa.core.protocol import Withdraw
 from hansa.core.tensor import Array, Tensor
-from hansa.errors import ConfigError, MessageRefused, PlanError, RunError
+from hansa.errors import MessageRefused, PlanError, RunError
 from hansa.plan import NoLearner
 from hansa.privacy.statement import statement
 from hansa.testing import FakeParty, laws
@@ -216,11 +216,11 @@ def test_statement_claims_no_norm_bound_for_exact_secure_sums() -> None:
         assert ("to L2 norm 1" in dict(statement(plan).protections)["clip"]) == bounded
 
 
-def test_cross_row_preprocessing_is_rejected() -> None:
+def test_cross_row_preprocessing_does_not_reach_a_query() -> None:
     data = hs.data.arrays(X, np.zeros(len(X), int), features=["age", "dose", "ward", "time"], standardize="party")
     plan = hs.Plan(Analysis(query=Histogram("age", (0.0,)), row_noise=NOISE))
-    with pytest.raises(ConfigError, match="breaks row-level differential privacy"):
-        hs.simulate(plan, data.partition(hs.data.IID(), parties=2))
+    run = hs.simulate(plan, data.partition(hs.data.IID(), parties=2)).raise_if_failed()
+    assert run.results["server"]["count"]["from 0"] > 0.75 * len(X)  # standardized, half would be negative
 
 
 @pytest.mark.parametrize(

@@ -160,7 +160,8 @@ def test_clipped_query_answers_and_says_so():
 
 def test_misspelt_column_is_still_reported_under_noise():
     plan = hs.Plan(Analysis(query=Histogram("c", (0.0,))), aggregation=PIPELINES["distributed"])
-    assert "no column 'c'" in hs.simulate(plan, make_data(None, parties=4)).summary()
+    with pytest.raises(hs.errors.DataError, match="no column 'c'"):
+        hs.simulate(plan, make_data(None, parties=4))
 
 
 def test_failed_training_is_logged_at_the_party(monkeypatch):

@@ -34,6 +34,7 @@ from hansa.core.protocol import (
     Withdraw,
     sent_by,
 )
+from hansa.core.table import Reading
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms, share_of
 from hansa.errors import ConfigError, DataError, MessageRefused, RunError
@@ -176,11 +177,27 @@ class Analysis(Protocol):
         """The DP guarantee of ``row_noise``, in prose."""
         return "" if self.row_noise is None else self.row_noise.promise("query")
 
-    def check_shard(self, shard: Shard) -> None:
-        table, name = Table(shard).without_rows(), type(self.query).__name__
+    def check_shard(self, shard: Shard, aggregation: Aggregation[Any, Any], declared_only: bool = False) -> Reading:
+        table, name = Table(shard, noisy=self.row_noise is not None).without_rows(), type(self.query).__name__
         if table.weights is not None and not self.query.supports_weights:
             raise ConfigError(f"the source sets weight=, but the query {name} does not support weights; remove weight=")
+        if table.weights is not None and self._has_noise(aggregation):
+            noise = "the noise in the aggregation" if self.row_noise is None else "row_noise"
+            raise ConfigError(f"the source sets weight=, but {noise} is not calibrated for weighted rows; remove one")
         self.query.check(table)
+        for column, rarest in table.inferred.items() if self._has_noise(aggregation) else ():
+            # Inferred classes count as public unless a single row holds one, as they do in training.
+            if declared_only or rarest == 1 or not table.is_target(column):
+                option = "the classes" if table.is_target(column) else "categories=ordinal"
+                raise DataError(
+                    f"'{column}' is read as indices of {option}, which are inferred from the rows, so one row can change"
+                    f" the values of others and break differential privacy; list them in a codebook, or query"
+                    f" '{column}=CATEGORY'"
+                )
+        return table.reading
+
+    def _has_noise(self, aggregation: Aggregation[Any, Any]) -> bool:
+        return self.row_noise is not None or is_noisy(aggregation)
 
     def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:
         require_linear("Analysis", aggregation)

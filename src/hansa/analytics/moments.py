@@ -176,7 +176,10 @@ class CrossProducts(Query):
         if not state:
             require_rows(np.nan_to_num(total["count"]).item(), 2)
             return {"count": total["count"], "mean": total["sum"] / total["count"]}
-        return self.answer(total["products"] / (state["count"] - 1), {"rows": state["count"].item()})
+        varies = np.diag(total["products"]) > state["count"] * (1e-15 * state["mean"]) ** 2
+        return self.answer(
+            total["products"] * np.outer(varies, varies) / (state["count"] - 1), {"rows": state["count"].item()}
+        )
 
     @abstractmethod
     def answer(self, covariance: Array, notes: dict[str, float]) -> Answer:

@@ -10,7 +10,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from hansa.core.examples import Shard, weights_of
-from hansa.core.table import Column
+from hansa.core.table import Column, ColumnError, Reading
 from hansa.core.tensor import Array
 from hansa.errors import DataError, nearest
 
@@ -50,10 +50,32 @@ class Table:
     Args:
         shard: the party's local data.
         noisy: whether row-level DP noise will be added to the sums.
+
+    Attributes:
+        inferred: the columns read so far as indices of undeclared categories, each with the count of its rarest one.
     """
 
     def __init__(self, shard: Shard, *, noisy: bool = False) -> None:
         self._shard, self._noisy, self._table = shard, noisy, shard.table
+        self._read: set[str] = set()
+        self._orders: dict[str, tuple[str, ...]] = {}
+        self.inferred: dict[str, int] = {}
+
+    @property
+    def noisy(self) -> bool:
+        """Whether row-level DP noise will be added to the sums."""
+        return self._noisy
+
+    @property
+    def reading(self) -> Reading:
+        """How the columns have been read so far."""
+        weighted = self.weights is not None
+        return Reading(self._read, self._orders, weighted)
+
+    def is_target(self, name: str) -> bool:
+        """Return whether ``name`` denotes the source's target."""
+        table = self._table
+        return name == TARGET if table is None else name == table.target or (name == TARGET and name not in table)
 
     def __len__(self) -> int:
         return len(self._shard.train) + len(self._shard.test) if self._table is None else len(self._table)
@@ -75,7 +97,8 @@ class Table:
             return weights_of([self._shard.train, self._shard.test])
         if not self._table.weight:
             return None
-        weights = self.columns([self._table.weight])[:, 0]
+        self._read.add(self._table.weight)
+        weights = self._to_numbers(self._table.weight, self._table[self._table.weight])
         if not (np.isfinite(weights) & (weights >= 0)).all():
             raise DataError(f"the weights in column '{self._table.weight}' must be finite and non-negative")
         return weights
@@ -90,34 +113,72 @@ class Table:
         if table is None:
             return self._read_feature(name)
         if name == TARGET and name not in table and table.target:
-            target = table[table.target]
+            target = self._read_own(table.target)
             if table.threshold is None:
                 return target
             return Column("integer", (target.values > table.threshold).astype(np.int64), target.valid)
+        if name.startswith(f"{TARGET}=") and TARGET not in table and table.target and table.threshold is None:
+            name = table.target + name.removeprefix(TARGET)
         base = next((name[:i] for i, char in enumerate(name) if char == "=" and name[:i] in table), "")
         if name in table or not base:
-            return table[name]
-        valid, category = table[base].valid, name[len(base) + 1 :]
+            return self._read_own(name)
+        valid, category = self._read_own(base).valid, name[len(base) + 1 :]
         if category == "missing":
             return Column.from_numbers(~valid | self.matches(base, category))
         return Column("integer", self.matches(base, category).astype(np.int64), valid)
+
+    def _read_own(self, name: str) -> Column:
+        assert self._table is not None
+        if name in self._table.hidden:
+            raise ColumnError(
+                f"the column {name!r} is this node's party, weight or split column, which no query may read"
+            )
+        column = self._table[name]
+        self._read.add(name)
+        return column
 
     def _read_feature(self, name: str) -> Column:
         shard = self._shard
         parts = [part for part in (shard.train, shard.test) if len(part)] or [shard.train]
         if name in shard.features:
             index = shard.features.index(name)
-            return Column.from_numbers(np.concatenate([part.read_by(lambda x, _: x[:, index]).x for part in parts]))
+            values = np.concatenate([part.read_by(lambda x, _: x[:, index]).x for part in parts])
+            if values.dtype == np.float32 and not self._noisy and (np.abs(values) > 2**24).any():
+                raise DataError(
+                    f"the column '{name}' is kept only in float32, which has rounded its values above 2^24; query the"
+                    " source itself, or write a stored population again with hansa partition"
+                )
+            return Column.from_numbers(values)
         if name != TARGET or not shard.train.labelled:
-            raise DataError(f"the table has no column {name!r}; {nearest(name, [*shard.features, TARGET])}")
+            raise ColumnError(f"the table has no column {name!r}", nearest(name, [*shard.features, TARGET]))
         y = np.concatenate([part.y for part in parts])
         if not shard.classes:
             return Column.from_numbers(y)
         return Column.from_strings(np.array(shard.classes)[y].tolist(), np.ones(len(y), bool))
 
-    def round(self, values: Sequence[float]) -> Array:
-        """Return a plan's numbers in the precision of the data, so that comparisons with the rows are exact."""
-        return round_to_float32(values) if self._table is None else np.array(values, np.float64)
+    def round(self, values: Sequence[float], column: str = "") -> Array:
+        """Return a plan's numbers in the precision of a column, so that comparisons with its rows are exact."""
+        is_single = self._table is None or (column and self.read_column(column).values.dtype == np.float32)
+        return round_to_float32(values) if is_single else np.array(values, np.float64)
+
+    def compare(self, name: str, value: str | float) -> Array:
+        """Return the sign of each row's difference from a number or an ISO 8601 date, exactly; NaN where it is missing.
+
+        Raises:
+            DataError: the column holds strings, or ``value`` is a date and the column holds none.
+        """
+        column = self.read_column(name)
+        number = _parse_value(value, column) if isinstance(value, str) else value
+        if isinstance(value, str) and column.kind != "date":
+            raise ColumnError(
+                f"the column {name!r} holds no dates, so it cannot be compared with {value!r}", "set parse_dates="
+            )
+        if column.kind == "integer" and float(number).is_integer() and abs(number) < 2**63:
+            values, number = column.values, int(number)
+        else:
+            values, number = self._to_numbers(name, column), self.round([number], name)[0]
+        signs = (values > number).astype(np.float64) - (values < number)
+        return np.where(column.valid, signs, np.nan)
 
     def matches(self, name: str, value: str | float) -> Array:
         """Return the mask of the rows in which a column equals ``value``: a string, a number or an ISO 8601 date."""
@@ -148,24 +209,36 @@ class Table:
     def _to_numbers(self, name: str, column: Column) -> Array:
         if column.kind != "string" or not column.categories:
             return column.to_float64()
-        table = self._table
-        is_target = name == TARGET if table is None else name == table.target or (name == TARGET and name not in table)
-        order = () if table is None else table.ordinal.get(name, ())
-        numbers = (
-            None
-            if order
-            else _parse_numbers(self._shard.classes if is_target and self._shard.classes else column.categories)
+        order = self._find_order(name, column)
+        if not order:
+            return np.where(column.valid, np.array(column.categories, np.float64)[column.values], np.nan)
+        self._orders[name] = order
+        codes = {text: code for code, text in enumerate(order)}
+        numbers = np.where(
+            column.valid, np.array([codes.get(text, np.nan) for text in column.categories])[column.values], np.nan
         )
-        if numbers is not None:
-            numbers = np.array(column.categories, np.float64)
-        elif order := order or (self._shard.classes if is_target else ()):
-            codes = {text: code for code, text in enumerate(order)}
-            numbers = np.array([codes.get(text, np.nan) for text in column.categories])
-        else:
-            raise DataError(
+        if not self._noisy and (np.isnan(numbers) & column.valid).any():
+            raise DataError(f"the column '{name}' holds a category that its classes or codebook do not list; add it")
+        return numbers
+
+    def _find_order(self, name: str, column: Column) -> tuple[str, ...]:
+        """Return the categories of a string column in code order; empty if they are numbers and stand for themselves."""
+        table, is_target = self._table, self.is_target(name)
+        if table is None:
+            return () if _parse_numbers(self._shard.classes) is not None else self._shard.classes
+        name = table.target if is_target else name
+        declared = table.ordinal.get(name, ())
+        if (is_target or not declared) and _parse_numbers([*declared, *column.categories]) is not None:
+            return ()
+        if declared:
+            return declared
+        if not (is_target or table.infers_ordinal):
+            raise ColumnError(
                 f"the column '{name}' holds strings, not numbers; for one category, write '{name}=CATEGORY'"
             )
-        return np.where(column.valid, numbers[column.values], np.nan)
+        counts = table.count_categories(name)
+        self.inferred[name] = min(counts.values())
+        return tuple(sorted(counts))
 
     def limited(self, names: Sequence[str], low: Sequence[float], high: Sequence[float]) -> Array:
         """Return columns as :meth:`columns` does, clipped to [low, high] if DP noise will be added.

@@ -24,6 +24,7 @@ from hansa.core.party import Party
 from hansa.core.privacy.allowance import Allowance
 from hansa.core.privacy.claim import DPClaim
 from hansa.core.rng import Key
+from hansa.core.table import Reading
 from hansa.core.tensor import Tensor
 from hansa.core.terms import Terms
 from hansa.core.update import Credit, Seen, Update
@@ -272,12 +273,18 @@ class Protocol(ABC):
         """The parts of a plan that the protocol uses. A plan that sets any other part is rejected."""
         return frozenset(("learner", "aggregation"))
 
-    def check_shard(self, shard: Shard) -> None:  # noqa: B027
-        """Check before round 1 that a party can answer :attr:`question`. The outcome must not depend on any one row.
+    def check_shard(self, shard: Shard, aggregation: Aggregation[Any, Any], declared_only: bool = False) -> Reading:
+        """Check before round 1 that a party can answer :attr:`question`, and return how it reads its columns.
+
+        Args:
+            shard: the party's data.
+            aggregation: the plan's aggregation.
+            declared_only: whether to reject classes that are inferred from the rows.
 
         Raises:
-            HansaError: it cannot.
+            HansaError: it cannot answer.
         """
+        return Reading()
 
     @abstractmethod
     def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:

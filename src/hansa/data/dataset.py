@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import pairwise
 from typing import Any, Protocol, final, runtime_checkable
 
@@ -17,7 +17,7 @@ from hansa.core.party import Roster
 from hansa.core.rng import Key
 from hansa.data import conversion
 from hansa.data.federated import FederatedData, Origin, Packed, mask_test_rows
-from hansa.data.raw import PartyTables, RawData, keep_float64
+from hansa.data.raw import PartyTables, RawData, describe_arrays, keep_float64
 from hansa.data.train_test_split import count_test_rows, get_split_column, split_party_rows
 from hansa.errors import DataError, nearest
 
@@ -91,6 +91,14 @@ class Dataset:
     def __post_init__(self) -> None:
         if self.standardize != "none":
             object.__setattr__(self, "mixed_by", f"standardize={self.standardize}")
+        if self.raw.has_table and self.raw.derived is None:
+            object.__setattr__(self, "raw", replace(self.raw, derived=(self.x, self.y)))
+
+    @property
+    def has_table(self) -> bool:
+        """Whether ``raw`` has a table that describes these rows."""
+        x, y = self.raw.derived or (None, None)
+        return self.raw.has_table and x is self.x and y is self.y
 
     def __len__(self) -> int:
         return len(self.y)
@@ -192,9 +200,9 @@ class Dataset:
             inferred_classes=self.inferred_classes,
             unscaled=self if self.standardize == "party" else None,
             raw=self.raw,
-            tables=None
-            if self.raw.table is None
-            else PartyTables(self.raw, assignment.rows, assignment.offsets, assignment.names),
+            tables=PartyTables(self.raw, assignment.rows, assignment.offsets, assignment.names)
+            if self.has_table
+            else None,
         )
 
 
@@ -326,10 +334,13 @@ def arrays(
     feature_names = (tuple(features) or tuple(str(i) for i in range(inputs.shape[1]))) if inputs.ndim == 2 else ()
     divisor = scale or (255.0 if np.asarray(x).dtype == np.uint8 else 1.0)
     sample_weights = None if weights is None else validate_weights(weights, len(inputs), name)
+    parts = [(x, y, Examples(inputs, target, weights=sample_weights))]
+    parts += [] if test is None or test_set is None else [(test[0], test[1], test_set)]
     return Dataset(
         inputs, target, feature_names, names, test_set, extra_columns, {}, name, standardize, split_by=split_by, weights=sample_weights,
         ids=row_ids, recipe={"columns": feature_names, "scale": divisor} if feature_names else {}, inferred_classes=inferred_classes,
-        raw=RawData(keep_float64(x, None if test is None else test[0], inputs) if divisor == 1 else None),
+        raw=RawData(keep_float64(x, None if test is None else test[0], inputs) if divisor == 1 else None,
+                    arrays=describe_arrays(parts, feature_names, names, scale)),
     )  # fmt: skip
 
 

@@ -10,22 +10,27 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
-from typing import Literal, TypeAlias, final
+from typing import Literal, TypeAlias, TypeVar, final
 
 import numpy as np
 import numpy.typing as npt
 from msgspec import structs
 
+from hansa.config.source_strings import TABLE_SCHEMES, add_scheme
 from hansa.core.examples import Examples, Shard
 from hansa.core.table import Table
-from hansa.data.dataset import Dataset
+from hansa.data.dataset import Dataset, Partitioner
 from hansa.data.federated import FederatedData, Packed
+from hansa.data.partitioners import IID, ByColumn
+from hansa.data.raw import SeparateTables, skip_features
 from hansa.data.vertical import Columns
 from hansa.errors import DataError
 from hansa.plan import Plan
 
 Form: TypeAlias = Literal["features", "float64", "table"]
+T = TypeVar("T")
 
 
 def choose_form(plan: Plan) -> Form:
@@ -40,16 +45,84 @@ def convert_form(data: FederatedData, form: Form) -> FederatedData:
     """Return ``data`` in a form, or unchanged if it has no such form. The function is idempotent.
 
     Raises:
-        DataError: features are needed, but the table yields none.
+        DataError: features are needed, but the table yields none; or a table is needed, but only altered features remain.
     """
     origin = data.origin
     if form == "table":
-        return data if origin.tables is None or isinstance(data, Tables) else Tables(data, origin.tables)
+        return _attach_tables(data)
     if origin.raw.error:
         raise DataError(origin.raw.error)
     if form == "float64" and isinstance(data, Columns):
         return Columns({name: _unround_dataset(data.table(index)) for index, name in enumerate(data.names)})
     return _unround_packed(data) if form == "float64" and isinstance(data, Packed) else data
+
+
+def _attach_tables(data: FederatedData) -> FederatedData:
+    tables = data.origin.tables
+    if isinstance(data, Columns) and all(data.table(party).has_table for party in range(len(data))):
+        tables = SeparateTables([data.table(party).raw for party in range(len(data))])
+    if tables is None:
+        _require_source_values(data)
+    return data if tables is None or isinstance(data, Tables) else Tables(data, tables)
+
+
+def detach_tables(data: FederatedData) -> FederatedData:
+    """Return ``data`` without its tables, for a caller that alters the examples. A query then reads those.
+
+    Raises:
+        DataError: the features do not hold the source's values.
+    """
+    if not isinstance(data, Tables):
+        return data
+    if data.origin.raw.error:
+        raise DataError(
+            "a query reads the source's table, so its examples cannot be altered; remove the attack or audit"
+        )
+    _require_source_values(data.source)
+    return data.source
+
+
+def _require_source_values(data: FederatedData) -> None:
+    """Reject features that a source option has altered, since a query on them would differ from one on the source."""
+    reading = data.recipe.get("reading", {})
+    codes, missing = reading.get("codebook", {}).values(), reading.get("missing")
+    options = {
+        f"standardize={data.standardize}": data.standardize != "none",
+        f"missing={missing}": missing in ("drop", "mean"),
+        "a codebook's mean or deviation": any(code.get("mean", 0) or code.get("deviation", 1) != 1 for code in codes),
+    }
+    if option := next(filter(options.get, options), ""):
+        raise DataError(
+            f"a query needs the source's own values, but these data keep only the features prepared with {option}; query "
+            "the source itself, or write a stored population again with hansa partition"
+        )
+
+
+def read_for_query(source: str, partitioner: Partitioner | None, read: Callable[[], T]) -> T:
+    """Call ``read`` without encoding the features of a tabular ``source``, unless the partitioner may need them."""
+    if add_scheme(source).partition(":")[0] not in TABLE_SCHEMES:
+        return read()
+    needs_rows_only = partitioner is None or isinstance(partitioner, IID)
+    if not needs_rows_only:
+        with suppress(DataError):
+            return read()
+    with skip_features():
+        dataset = read()
+    return dataset if needs_rows_only or not isinstance(dataset, Dataset) else _add_keys(dataset, partitioner)  # type: ignore[return-value]
+
+
+def _add_keys(dataset: Dataset, partitioner: Partitioner | None) -> Dataset:
+    """Give a dataset without features the column or the labels by which a partitioner assigns its rows."""
+    table = dataset.raw.get_table()
+    if isinstance(partitioner, ByColumn):
+        name = partitioner.column
+        return dataset if name in dataset.columns else replace(dataset, columns={name: np.array(table[name].to_list())})
+    if not table.target or table[table.target].kind not in ("string", "integer"):
+        return dataset
+    target = table[table.target]
+    labels, y = np.unique(target.to_float64(), return_inverse=True)
+    raw = replace(dataset.raw, derived=None)
+    return replace(dataset, y=y, classes=tuple(map(str, range(len(labels)))), inferred_classes="distinct", raw=raw)
 
 
 def _unround_dataset(dataset: Dataset) -> Dataset:
@@ -73,27 +146,29 @@ class Tables(FederatedData):
     """Federated data whose shards also hold each party's typed table.
 
     Args:
-        data: the partitioned data.
+        data: the partitioned data, kept as ``source``.
         tables: maps a party's index to its table.
     """
 
     def __init__(self, data: FederatedData, tables: Callable[[int], Table]) -> None:
-        self._data, self._tables = data, tables
+        self.source, self._tables = data, tables
         self.names, self.classes, self.features = data.names, data.classes, data.features
         self.codes, self.recipe, self.origin = data.codes, data.recipe, data.origin
-        self.standardize, self.mixed_by = data.standardize, data.mixed_by
 
     def shard(self, party: int) -> Shard:
-        return structs.replace(self._data.shard(party), table=self._tables(party))
+        shard, table = self.source.shard(party), self._tables(party)
+        if self.classes and not self.origin.inferred_classes and table.target not in table.ordinal:
+            table = table.with_classes(self.classes)
+        return structs.replace(shard, table=table, mixed_by="")  # no preprocessing has touched the table
 
     @property
     def sizes(self) -> npt.NDArray[np.int64]:
-        return self._data.sizes
+        return self.source.sizes
 
     @property
     def central_test(self) -> Examples:
-        return self._data.central_test
+        return self.source.central_test
 
     @property
     def example(self) -> Examples:
-        return self._data.example
+        return self.source.example

@@ -18,6 +18,7 @@ import os
 import shutil
 from collections.abc import Callable
 from dataclasses import fields
+from functools import partial
 from hashlib import sha256
 from pathlib import Path
 from typing import Any, BinaryIO, Final, final
@@ -29,13 +30,17 @@ from numpy.lib import format as npy
 from hansa.core.examples import Examples, Shard
 from hansa.core.file_format import KEY, FileFormat
 from hansa.core.party import Roster
+from hansa.core.table import Column, ColumnKind, Table
 from hansa.data.federated import FederatedData, Origin, Packed, mask_test_rows
+from hansa.data.raw import PartyTables, RawData
 from hansa.errors import DataError
 
 Array = npt.NDArray[Any]
 VERSION: Final = 1
 FORMAT: Final = FileFormat("hansa.population", VERSION, DataError)
 _Split = Callable[[FederatedData], FederatedData]
+_MAX_DUPLICATED_CELLS: Final = 1 << 22
+"""A larger matrix is stored only as features, unless they are standardized; a query then reads those."""
 _METADATA_FILE: Final = "population.json"
 _ORIGIN_FIELDS: Final = [
     field.name for field in fields(Origin) if field.name not in ("groups", "unscaled", "raw", "tables", "identities")
@@ -176,9 +181,49 @@ def _write_files(folder: Path, data: Packed) -> None:
         "mixed_by": data.mixed_by,
         "recipe": dict(data.recipe),
         "origin": {name: getattr(data.origin, name) for name in _ORIGIN_FIELDS},
+        **_write_tables(folder, data),
         "files": _digest_files(folder),
     }
     (folder / _METADATA_FILE).write_text(json.dumps(FORMAT.mark(metadata)), encoding="utf-8")
+
+
+def _write_tables(folder: Path, data: Packed) -> dict[str, Any]:
+    """Write the parties' typed tables, which queries read, and return their entry in the metadata."""
+    tables, is_large = data.origin.tables, data.x.size > _MAX_DUPLICATED_CELLS and data.standardize == "none"
+    if tables is None or (is_large and not data.recipe.get("reading")):
+        return {}
+    if isinstance(tables, PartyTables) and tables.raw.kept is None:
+        parts, offsets = [tables.raw.get_table().take(np.asarray(tables.rows))], tables.offsets
+    else:
+        parts = [tables(party) for party in range(len(data))]
+        offsets = np.cumsum([0, *map(len, parts)])
+    first, columns = parts[0], {}
+    for index, name in enumerate(first.names):
+        try:
+            column = Column.concatenate([part[name] for part in parts])
+        except DataError:  # no query could read it from the source either
+            continue
+        np.save(folder / f"column_{index}.npy", column.values)
+        if not column.valid.all():
+            np.save(folder / f"column_{index}_valid.npy", column.valid)
+        columns[name] = [index, column.kind, column.categories]
+    np.save(folder / "table_offsets.npy", offsets)
+    settings = {key: getattr(first, key) for key in ("target", "weight", "threshold", "infers_ordinal")}
+    return {"table": {"columns": columns, "ordinal": dict(first.ordinal), "error": data.origin.raw.error, **settings}}
+
+
+def _read_tables(folder: Path, entry: dict[str, Any]) -> dict[str, Any]:
+    """Return the fields of :class:`Origin` that describe the tables written by :func:`_write_tables`."""
+    offsets, error = _map_array(folder, "table_offsets"), entry.pop("error")
+    columns = {name: partial(_read_column, folder, *column) for name, column in entry.pop("columns").items()}
+    ordinal = {name: tuple(categories) for name, categories in entry.pop("ordinal").items()}
+    raw = RawData(table=Table(columns, int(offsets[-1]), ordinal=ordinal, **entry), error=error)
+    return {"raw": raw, "tables": PartyTables(raw, range(offsets[-1]), offsets, None)}
+
+
+def _read_column(folder: Path, index: int, kind: ColumnKind, categories: list[str]) -> Column:
+    values, valid = _map_array(folder, f"column_{index}"), _map_array(folder, f"column_{index}_valid", True)
+    return Column(kind, values, np.ones(len(values), bool) if valid is None else valid, tuple(categories))
 
 
 def write_npy_header(file: BinaryIO, dtype: np.dtype[Any], shape: tuple[int, ...]) -> None:
@@ -218,6 +263,7 @@ def _read(folder: Path) -> Packed:
             test = Examples(x, y, central, weights=weights)
         else:
             test = None
+        tables = _read_tables(folder, metadata["table"]) if "table" in metadata else {}
         return Packed(
             x, y, rows, offsets, train,
             names=Roster("client", len(train)) if metadata["names"] is None else tuple(metadata["names"]),
@@ -229,7 +275,7 @@ def _read(folder: Path) -> Packed:
             central=test,
             recipe=metadata["recipe"],
             weights=weights,
-            origin=Origin(**metadata["origin"], groups=_map_array(folder, "groups", True))
+            origin=Origin(**metadata["origin"], groups=_map_array(folder, "groups", True), **tables)
             if "origin" in metadata
             else _describe_unknown_origin(offsets, train),
         )  # fmt: skip

@@ -14,7 +14,6 @@ import numpy.typing as npt
 from hansa.core.examples import Examples, Shard, weights_of
 from hansa.core.party import Roster
 from hansa.core.rng import Key
-from hansa.core.table import Table
 from hansa.data import conversion
 from hansa.data.dataset import (
     Assignment,
@@ -28,7 +27,7 @@ from hansa.data.dataset import (
 from hansa.data.federated import TEST, TRAIN, FederatedData, Origin, Packed
 from hansa.data.lazy.deferred import DeferredDataset, DeferredParties, holds_tensors, is_lazy, open_lazily
 from hansa.data.lazy.parties import LocalDataset, federate
-from hansa.data.raw import Float64Features, Part, RawData, keep_float64, pool_float64
+from hansa.data.raw import Float64Features, Part, RawData, SeparateTables, describe_arrays, keep_float64, pool_float64
 from hansa.data.readers.arrow import is_frame
 from hansa.data.readers.torch_and_hf import convert_foreign
 from hansa.data.row_hash import derive_key, hash_names, score_rows
@@ -88,20 +87,35 @@ def from_parties(
 def _federate_tables(parties: Mapping[str, Any]) -> FederatedData:
     """Federate tables of which some yield no features. They may differ in columns, since only a query can read them."""
     error = next(value.raw.error for value in parties.values() if isinstance(value, Dataset) and value.raw.error)
-    tables = _list_tables(parties)
-    if tables is None:
+    if not all(isinstance(value, Dataset) and value.has_table for value in parties.values()):
         raise DataError(error)
-    sizes = np.array([len(table) for table in tables], np.int64)
+    tables = SeparateTables([value.raw for value in parties.values()])
+    sizes = np.array([len(tables(party)) for party in range(len(parties))], np.int64)
     empty, offsets = np.zeros((sizes.sum(), 0), np.float32), np.concatenate([[0], np.cumsum(sizes)])
-    origin = Origin(raw=RawData(error=error), tables=tables.__getitem__)
+    origin = Origin(raw=RawData(error=error), tables=tables)
     return Packed(empty, empty, np.arange(len(empty)), offsets, sizes, names=tuple(parties), recipe={}, origin=origin)
 
 
-def _list_tables(parties: Mapping[str, object]) -> tuple[Table, ...] | None:
-    tables = [
-        value.raw.table for value in parties.values() if isinstance(value, Dataset) and value.raw.table is not None
-    ]
-    return tuple(tables) if len(tables) == len(parties) else None
+def _list_tables(
+    parties: Mapping[str, Any], splits: Mapping[str, Sequence[Examples]], pooled: Dataset
+) -> SeparateTables | None:
+    """Return each party's source as a table; None if one has no such form."""
+    sources = []
+    for name, value in parties.items():
+        if (
+            isinstance(value, Dataset)
+            and value.has_table
+            and (value.raw.arrays is None or value.features == pooled.features)
+        ):
+            sources.append(value.raw)
+        elif isinstance(value, tuple | list) and pooled.features:
+            converted = [Examples(*part.base) for part in splits[name][: len(value) // 2]]
+            parts = [(value[2 * side], value[2 * side + 1], rows) for side, rows in enumerate(converted)]
+            classes = pooled.classes if converted[0].y.dtype.kind in "iu" else ()
+            sources.append(RawData(arrays=describe_arrays(parts, pooled.features, classes, None)))
+        else:
+            return None
+    return SeparateTables(sources)
 
 
 def _is_array_like(value: Any) -> bool:
@@ -180,6 +194,7 @@ def _read_parties(
     train = np.where(has_test, [len(parts[0]) for parts in splits.values()], sizes - count_test_rows(sizes, test))
     rows = np.where(np.repeat(has_test, sizes), assignment.rows, shuffle_within_parties(assignment, key.child("order")))
     x, _ = standardize_features(dataset, rows, assignment, train)
+    origin = _describe_origin(parties, dataset, has_test, split_by, bool(classes), seed, test)
     return Packed(
         x,
         dataset.y,
@@ -194,7 +209,7 @@ def _read_parties(
         mixed_by=dataset.mixed_by,
         recipe=build_recipe(dataset, rows, assignment, train),
         weights=dataset.weights,
-        origin=_describe_origin(parties, dataset, has_test, split_by, bool(classes), seed, test),
+        origin=replace(origin, tables=_list_tables(parties, splits, dataset)),
     )
 
 
@@ -237,7 +252,6 @@ def _describe_origin(
         inferred_classes="" if has_classes else inferred,
         unscaled=pooled if pooled.standardize == "party" else None,
         raw=pooled.raw,
-        tables=None if (tables := _list_tables(parties)) is None else tables.__getitem__,
     )
 
 

@@ -2,20 +2,41 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
-from functools import partial
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from functools import cached_property, partial
 from typing import Any, Final, NamedTuple, TypeAlias, final
 
 import numpy as np
 
-from hansa.core.table import Table
+from hansa.core.examples import Examples
+from hansa.core.table import Column, Table
 from hansa.core.tensor import Array
 
 Float64Features: TypeAlias = Callable[[], tuple[Array, Array | None]]
 """Returns the unrounded features of a dataset, and those of its predefined test set."""
 _MAX_OFFSET: Final = 64.0
 """Up to this ratio of mean to standard deviation, float32 rounding changes a standardized value by less than 1e-5."""
+_TABLE_ONLY: Final = ContextVar("table only", default=False)
+TARGET: Final = "target"
+_WEIGHT: Final = "(weight)"
+
+
+@contextmanager
+def skip_features(active: bool = True) -> Iterator[None]:
+    """Read tabular sources in this context for a query: no column is parsed or encoded until the query reads it."""
+    token = _TABLE_ONLY.set(active)
+    try:
+        yield
+    finally:
+        _TABLE_ONLY.reset(token)
+
+
+def skips_features() -> bool:
+    """Return whether :func:`skip_features` is active."""
+    return _TABLE_ONLY.get()
 
 
 @final
@@ -29,6 +50,8 @@ class RawData:
         kept: the table row of each of the dataset's rows; None if ``missing=drop`` removed none.
         owners: with ``kept``, the party of each table row, if the source names it.
         error: why the table yields no features, such as a missing ``target``. Only a query can then use the dataset.
+        arrays: the arrays from which a table can be built, if the source is a matrix with feature names.
+        derived: the dataset's ``x`` and ``y``. If a caller replaces either, the table no longer describes the dataset.
     """
 
     float64: Float64Features | None = None
@@ -36,6 +59,20 @@ class RawData:
     kept: Array | None = None
     owners: Array | None = None
     error: str = ""
+    arrays: SourceArrays | None = None
+    derived: tuple[Array, Array] | None = None
+
+    @property
+    def has_table(self) -> bool:
+        """Whether :meth:`get_table` has a table to return."""
+        return self.table is not None or self.arrays is not None
+
+    def get_table(self) -> Table:
+        """Return the source's rows as a table, without the predefined test set."""
+        if self.table is not None:
+            return self.table
+        assert self.arrays is not None
+        return self.arrays.table
 
     def restore_offsets(self, x: Array, test_x: Array | None = None) -> tuple[Array, Array | None]:
         """Return features in which the columns with a large offset, such as timestamps, are unrounded."""
@@ -62,14 +99,13 @@ class PartyTables:
     """
 
     raw: RawData
-    rows: Array
+    rows: Array | range
     offsets: Array
     names: Sequence[str] | None
 
     def __call__(self, party: int) -> Table:
-        table, kept, owners = self.raw.table, self.raw.kept, self.raw.owners
-        assert table is not None
-        rows = self.rows[self.offsets[party] : self.offsets[party + 1]]
+        table, kept, owners = self.raw.get_table(), self.raw.kept, self.raw.owners
+        rows = np.asarray(self.rows[self.offsets[party] : self.offsets[party + 1]], np.intp)
         if kept is None:
             return table.take(rows)
         dropped = np.delete(np.arange(len(table)), kept)
@@ -78,6 +114,110 @@ class PartyTables:
         if owners is not None and self.names is not None:
             is_own = np.where(np.isin(owners[dropped], self.names), owners[dropped] == self.names[party], is_own)
         return table.take(np.concatenate([kept[rows], dropped[is_own]]))
+
+
+@final
+@dataclass(frozen=True, slots=True, eq=False)
+class SeparateTables:
+    """Maps a party's index to its own source's table, including its predefined test set."""
+
+    sources: Sequence[RawData]
+    _tables: list[Table] = field(default_factory=list)
+
+    def __call__(self, party: int) -> Table:
+        if not self._tables:
+            peers = tuple(source.get_table().take_all() for source in self.sources)
+            self._tables.extend(table.take_all() for table in peers)
+            for table in self._tables:
+                table.peers = peers
+        return self._tables[party]
+
+
+@final
+@dataclass(frozen=True, eq=False)
+class SourceArrays:
+    """A user's feature matrix and targets, before conversion to float32.
+
+    Args:
+        parts: the (x, y, weights) of the rows, then of a predefined test set. ``x`` is a matrix or a data frame.
+        features: the column names.
+        classes: the class names if ``y`` holds their indices; otherwise empty.
+        scale: the divisor of the features.
+    """
+
+    parts: Sequence[tuple[Any, Any, Array | None]]
+    features: Sequence[str]
+    classes: tuple[str, ...] = ()
+    scale: float = 1.0
+
+    @cached_property
+    def table(self) -> Table:
+        """The rows of the first part, selected from those of all parts."""
+        columns: dict[str, Column | Callable[[], Column]] = {
+            name: partial(self._read_feature, index) for index, name in enumerate(self.features)
+        }
+        sizes, (_, y, weights) = [len(x) for x, _, _ in self.parts], self.parts[0]
+        target = TARGET if TARGET not in columns and y is not None and np.size(y) == sizes[0] else ""
+        if target:
+            columns[target] = self._read_target
+        if weights is not None:
+            padded = [np.ones(len(x)) if part is None else part for x, _, part in self.parts]
+            columns[_WEIGHT] = Column.from_numbers(np.concatenate(padded))
+        table = Table(columns, sum(sizes), target=target, weight="" if weights is None else _WEIGHT)
+        return table.take(np.arange(sizes[0])) if len(sizes) > 1 else table
+
+    def _read_feature(self, index: int) -> Column:
+        parts = [_select_column(x, index) for x, _, _ in self.parts]
+        return Column.concatenate([_to_column(part if self.scale == 1 else part / self.scale) for part in parts])
+
+    def _read_target(self) -> Column:
+        y = np.concatenate([np.asarray(y).ravel() for _, y, _ in self.parts])
+        if self.classes:
+            names = Column.from_strings(self.classes, np.ones(len(self.classes), bool))
+            return names.take(y)
+        return Column.from_strings([*map(str, y)], np.ones(len(y), bool)) if y.dtype.kind in "UST" else _to_column(y)
+
+
+def _select_column(x: Any, index: int) -> Array:
+    if not hasattr(x, "iloc"):
+        matrix = np.asarray(x)
+        return matrix if matrix.ndim == 1 else matrix[:, index]
+    series = x.iloc[:, index] if x.ndim == 2 else x
+    # Nullable types hold NA, which NumPy cannot convert.
+    values: Array = series.to_numpy(np.float64, na_value=np.nan) if series.hasnans else series.to_numpy()
+    return values
+
+
+def _to_column(values: Array) -> Column:
+    if values.dtype == np.float32:  # comparisons with a plan's numbers must happen in this precision
+        return Column("real", values, ~np.isnan(values))
+    return Column.from_numbers(values if values.dtype.kind in "iub" else values.astype(np.float64))
+
+
+def describe_arrays(
+    parts: Sequence[tuple[Any, Any, Examples]], features: Sequence[str], classes: tuple[str, ...], scale: float | None
+) -> SourceArrays | None:
+    """Return the source of a matrix with named features; None for other data.
+
+    Args:
+        parts: the user's x and y with their converted form: of the rows, then of a predefined test set.
+        features, classes: the names.
+        scale: the divisor that the user set for the features.
+    """
+    if not features:
+        return None
+    is_exact = all(
+        (hasattr(x, "columns") or isinstance(x, np.ndarray | list)) and np.shape(x) in (rows.x.shape, rows.x.shape[:1])
+        for x, _, rows in parts
+    )
+    sources = [
+        (x if is_exact else rows.x, y if not classes and _is_plain(y) else rows.y, rows.weights) for x, y, rows in parts
+    ]
+    return SourceArrays(sources, features, classes, scale if scale and is_exact else 1.0)
+
+
+def _is_plain(y: Any) -> bool:
+    return isinstance(y, np.ndarray | list) or hasattr(y, "to_numpy")
 
 
 def keep_float64(x: Any, test_x: Any, features: Array) -> Float64Features | None:

@@ -14,11 +14,15 @@ from typing import Any
 from hansa import plan as plans
 from hansa.config import schema
 from hansa.data import FederatedData
+from hansa.simulation.plan_data import digest_tables
 from hansa.simulation.settings import Simulation
 
 
-def fingerprint(plan: plans.Plan, data: FederatedData, settings: Simulation) -> str:
-    """Return the SHA-256, in hex, of a simulation's plan, data sizes, faults, devices, public data and attacks."""
+def fingerprint(plan: plans.Plan, data: FederatedData, settings: Simulation, *, tables: bool = True) -> str:
+    """Return the SHA-256, in hex, of a simulation's plan, data sizes, faults, devices, public data and attacks.
+
+    For a query it also covers the cells that it reads, unless ``tables`` is false, as in release 0.2.0.
+    """
     content = {
         "plan": without_stopping(plans.plain(plan)),
         "parties": len(data),
@@ -29,6 +33,9 @@ def fingerprint(plan: plans.Plan, data: FederatedData, settings: Simulation) -> 
         # An attack that is not registered has no name of its own.
         "attacks": [{"name": type(attack).__name__, **schema.write(attack)} for attack in settings.attacks],
     }
+    if tables and plan.protocol.question is not None:
+        # A table's rows count, whichever of them a source would encode or hold out.
+        content |= {"examples": None, "tables": digest_tables(plan, data)}
     return sha256(json.dumps(content, sort_keys=True).encode()).hexdigest()
 
 

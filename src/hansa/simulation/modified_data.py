@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from hansa.core.examples import Examples, Shard
 from hansa.data import FederatedData
 from hansa.data.federated import TRAIN
+from hansa.data.forms import detach_tables
 
 
 @final
@@ -31,6 +32,7 @@ class TransformedData(FederatedData):
     def __init__(
         self, data: FederatedData, transform: Callable[[int, Examples], Examples], *, resized: bool = False
     ) -> None:
+        data = detach_tables(data)
         self.data, self.transform, self.resized = data, transform, resized
         self.names, self.classes, self.features = data.names, data.classes, data.features
         self.codes, self.recipe = data.codes, data.recipe

@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from functools import partial
+from hashlib import sha256
 from pathlib import Path
 from typing import Any, Final
 from urllib.parse import parse_qsl
 
 from hansa.config.plan_files import resolve_option_paths, resolve_source_paths
 from hansa.config.source_strings import TABLE_SCHEMES, split_source
-from hansa.core.examples import require_independent_rows
+from hansa.core.examples import Shard, require_independent_rows
+from hansa.core.table import Reading
 from hansa.data import ByColumn, Columns, Dataset, FederatedData, from_parties, load
 from hansa.data.codebook import add_plan_codebook
-from hansa.data.forms import choose_form, convert_form
+from hansa.data.forms import Tables, choose_form, convert_form, read_for_query
 from hansa.data.lazy.choice import reads_lazily, require_arrays
 from hansa.data.lazy.deferred import DeferredParties
 from hansa.data.lazy.parties import LocalDataset, LocalParties
@@ -64,7 +67,10 @@ def load_data(plan: Plan, scratch: Path | None = None) -> FederatedData:
         raise ConfigError("this operation needs a single [data] source, but the plan specifies its data by role")
     if spec.sites:
         return _load_sites(plan, spec)
-    source: Dataset | LocalDataset | FederatedData = read_source(plan, spec.source, spec.options, scratch)
+    read = partial(read_source, plan, spec.source, spec.options)
+    source: Dataset | LocalDataset | FederatedData = (
+        read_for_query(spec.source, spec.partition, read) if choose_form(plan) == "table" else read(scratch)
+    )
     if isinstance(source, FederatedData):
         if spec.partition is not None or spec.parties is not None:
             raise ConfigError(f"[data] {spec.source} is already partitioned; remove partition and parties")
@@ -94,7 +100,8 @@ def _load_sites(plan: Plan, spec: DataSpec) -> FederatedData:
     for name, own in spec.sites.items():
         options = {**spec.options, **own}
         path = location if scheme in ("loader", "python") else options.pop("path", location)
-        parties[name] = read_source(plan, f"{scheme}:{path}{mark}{query}", options, read=load_party)
+        read = partial(read_source, plan, f"{scheme}:{path}{mark}{query}", options, read=load_party)
+        parties[name] = read_for_query(spec.source, None, read) if choose_form(plan) == "table" else read()
     if scheme in ("loader", "site"):  # as hs.data.local: the parties' code runs only at the parties
         return LocalParties(parties)
     return from_parties(parties, seed=spec.seed, test=spec.test)
@@ -115,11 +122,37 @@ def check_query_data(plan: Plan, data: FederatedData) -> None:
     Raises:
         HansaError: one cannot.
     """
+    readings = list(_list_readings(plan, data))
+    for party, (_, reading) in enumerate(readings):
+        first, where = readings[0][1], f"parties '{data.names[0]}' and '{data.names[party]}'"
+        if reading.weighted != first.weighted:
+            raise DataError(f"only one of the {where} has weights; set weight= for all parties or for none")
+        for name in sorted(reading.orders.keys() | first.orders.keys()):
+            if reading.orders.get(name) != first.orders.get(name):
+                raise DataError(
+                    f"the {where} number the categories of '{name}' differently; list them in one codebook, or query"
+                    f" '{name}=CATEGORY'"
+                )
+
+
+def _list_readings(plan: Plan, data: FederatedData) -> Iterator[tuple[Shard, Reading]]:
     for party in range(min(len(data), _MAX_CHECKED_PARTIES)):
+        shard = data.shard(party)
         try:
-            plan.protocol.check_shard(data.shard(party))
+            yield shard, plan.protocol.check_shard(shard, plan.aggregation)
         except DataError as error:
             raise DataError(f"party '{data.names[party]}': {error}") if party else error from None
+
+
+def digest_tables(plan: Plan, data: FederatedData) -> str:
+    """Return the SHA-256, in hex, of the cells that the plan's query reads."""
+    digest = sha256()
+    for shard, reading in _list_readings(plan, data):
+        digest.update(repr(reading.orders).encode())
+        for column in () if shard.table is None else map(shard.table.__getitem__, sorted(reading.columns)):
+            digest.update(repr((column.kind, column.categories)).encode())
+            digest.update(column.valid.tobytes() + column.values[column.valid].tobytes())
+    return digest.hexdigest()
 
 
 def split_for_audit(plan: Plan, data: FederatedData) -> FederatedData:
@@ -144,6 +177,8 @@ def require_stable_preprocessing(plan: Plan, data: FederatedData) -> None:
     Raises:
         ConfigError: one row or client can change the examples of others.
     """
+    if isinstance(data, Tables):  # a query reads no preprocessed feature, and checks inferred categories itself
+        return
     trains = "learner" in plan.protocol.uses
     counts_classes = trains and not getattr(plan.learner, "classes", True)
     step = find_dependence(data, plan.dp_unit, trains=trains, counts_classes=counts_classes)

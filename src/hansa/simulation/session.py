@@ -236,7 +236,7 @@ class Session:
             frame,
             fingerprint(*run),
             mismatch_message,
-            accepts=lambda old: fingerprints.matches(old, saved.plan, *run),
+            accepts=lambda old: old == fingerprint(*run, tables=False) or fingerprints.matches(old, saved.plan, *run),
         )
         if scheduler.results and saved.number("rounds") != rounds:
             raise ResumeError(

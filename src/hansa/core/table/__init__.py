@@ -1,6 +1,7 @@
 """Typed tables: a file's own columns, before imputation, encoding and scaling."""
 
 from hansa.core.table.column import Column, ColumnKind
-from hansa.core.table.table import Table
+from hansa.core.table.reading import Reading
+from hansa.core.table.table import ColumnError, Table
 
-__all__ = ["Column", "ColumnKind", "Table"]
+__all__ = ["Column", "ColumnError", "ColumnKind", "Reading", "Table"]

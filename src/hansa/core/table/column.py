@@ -10,6 +10,7 @@ import numpy as np
 import numpy.typing as npt
 
 from hansa.core.tensor import Array
+from hansa.errors import DataError
 
 ColumnKind: TypeAlias = Literal["integer", "real", "string", "date"]
 """The type of a column."""
@@ -27,7 +28,7 @@ class Column:
 
     Args:
         kind: the type.
-        values: shape (n,): int64 for integers, float64 for reals, float64 days since 1970-01-01 for dates, and indices
+        values: shape (n,): int64 for integers, float64 (float32 if the source is) for reals, float64 days since 1970-01-01 for dates, and indices
             into ``categories`` for strings. They are arbitrary where ``valid`` is false.
         valid: false where the value is missing, shape (n,).
         categories: the distinct strings of a string column, sorted.
@@ -58,6 +59,25 @@ class Column:
         codes = np.fromiter((order.get(text, 0) for text in strings), np.int32, len(strings))
         return Column("string", codes, valid, tuple(categories))
 
+    @staticmethod
+    def concatenate(parts: Sequence[Column]) -> Column:
+        """Stack columns. Integers become reals if any part is real.
+
+        Raises:
+            DataError: the parts have incompatible types.
+        """
+        kinds, valid = {part.kind for part in parts}, np.concatenate([part.valid for part in parts])
+        if len(kinds) > 1 and kinds != {"integer", "real"}:
+            raise DataError(f"a column has different types at different parties: {', '.join(sorted(kinds))}")
+        categories = sorted({text for part in parts for text in part.categories})
+        values = [
+            np.searchsorted(np.array(categories, object), np.array(part.categories, object))[part.values]
+            if part.categories
+            else part.values
+            for part in parts
+        ]
+        return Column("real" if len(kinds) > 1 else parts[0].kind, np.concatenate(values), valid, tuple(categories))
+
     def __len__(self) -> int:
         return len(self.values)
 
@@ -67,7 +87,7 @@ class Column:
 
     def to_float64(self) -> Array:
         """Return the values with NaN for missing ones; for strings, their indices into ``categories``."""
-        return np.where(self.valid, self.values, np.nan)
+        return np.where(self.valid, self.values.astype(np.float64, copy=False), np.nan)
 
     def to_list(self) -> list[int | float | str | None]:
         """Return the values as Python objects, with None for missing ones."""

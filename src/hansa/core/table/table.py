@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import final
 
@@ -11,6 +12,19 @@ import numpy as np
 from hansa.core.table.column import Column
 from hansa.core.tensor import Array
 from hansa.errors import DataError, nearest
+
+
+class ColumnError(DataError):
+    """A query names a column that a party lacks, or that has the wrong type.
+
+    Args:
+        public: the fault. It quotes only the plan, so the hub may see it.
+        hint: the remedy, which may name the party's other columns.
+    """
+
+    def __init__(self, public: str, hint: str = "") -> None:
+        super().__init__(f"{public}; {hint}" if hint else public)
+        self.public = public
 
 
 @final
@@ -26,10 +40,29 @@ class Table:
         size: the number of rows.
         target, weight: the columns that the source names as its target and its sample weights; empty for none.
         threshold: the value above which the source counts a target as 1, if it binarizes the target.
-        ordinal: for each column that the source encodes as ordinal, its categories in code order.
+        ordinal: the declared categories, in code order, of the target and of columns that the source encodes as ordinal.
+        infers_ordinal: whether the source numbers the categories of its other string columns too, in sorted order.
+        auxiliary: the party, weight and split columns, which are never features.
+
+    Attributes:
+        peers: the tables of all parties, if they were read separately in one process.
+        hidden: the columns that a query may not name.
     """
 
-    __slots__ = ("_columns", "_rows", "_size", "ordinal", "target", "threshold", "weight")
+    __slots__ = (
+        "_columns",
+        "_rows",
+        "_size",
+        "_source_size",
+        "auxiliary",
+        "hidden",
+        "infers_ordinal",
+        "ordinal",
+        "peers",
+        "target",
+        "threshold",
+        "weight",
+    )
 
     def __init__(
         self,
@@ -40,9 +73,14 @@ class Table:
         weight: str = "",
         threshold: float | None = None,
         ordinal: Mapping[str, tuple[str, ...]] | None = None,
+        infers_ordinal: bool = False,
+        auxiliary: frozenset[str] = frozenset(),
     ) -> None:
         self._columns = dict(columns)  # shared with selections of rows, so each column is converted once
-        self._size = size
+        self._size = self._source_size = size
+        self.infers_ordinal, self.auxiliary = infers_ordinal, auxiliary
+        self.hidden: frozenset[str] = frozenset()
+        self.peers: tuple[Table, ...] = ()
         self._rows: Array | None = None
         self.target, self.weight, self.threshold, self.ordinal = target, weight, threshold, ordinal or {}
 
@@ -63,7 +101,7 @@ class Table:
         """
         column = self._columns.get(name)
         if column is None:
-            raise DataError(f"the table has no column {name!r}; {nearest(name, self._columns)}")
+            raise ColumnError(f"the table has no column {name!r}", nearest(name, self._columns))
         if not isinstance(column, Column):
             column = self._columns[name] = column()
         return column if self._rows is None else column.take(self._rows)
@@ -79,3 +117,30 @@ class Table:
         selected._rows = np.asarray(rows, np.intp) if self._rows is None else self._rows[rows]
         selected._size = len(rows)
         return selected
+
+    def take_all(self) -> Table:
+        """Return all rows of the source, including those that a selection left out."""
+        whole = copy.copy(self)
+        whole._rows, whole._size = None, self._source_size
+        return whole
+
+    def hide_auxiliary(self) -> Table:
+        """Return the table with its auxiliary columns hidden, as a node offers it."""
+        offered = copy.copy(self)
+        offered.hidden = self.auxiliary
+        return offered
+
+    def with_classes(self, classes: tuple[str, ...]) -> Table:
+        """Return the table with a declared order of its target's classes."""
+        declared = copy.copy(self)
+        declared.ordinal = {**self.ordinal, self.target: classes}
+        return declared
+
+    def count_categories(self, name: str) -> Counter[str]:
+        """Count a string column's categories in the whole source, and in the sources of its peers."""
+        counts = Counter[str]()
+        for table in self.peers or (self,):
+            if name in table and (column := table.take_all()[name]).categories:
+                totals = np.bincount(column.values[column.valid], minlength=len(column.categories))
+                counts.update(dict(zip(column.categories, totals.tolist(), strict=True)))
+        return counts

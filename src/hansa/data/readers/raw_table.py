@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import final
 
+from hansa.data.raw import skips_features
 from hansa.data.readers.cells.typed import concatenate_cells
 from hansa.data.readers.row_origins import RowOrigins
 from hansa.errors import DataError
@@ -46,7 +47,7 @@ def concatenate_tables(tables: Sequence[RawTable]) -> RawTable:
         difference = sorted(
             name for name in set(first.columns) ^ set(table.columns) if not INDEX_COLUMN.fullmatch(name)
         )
-        if difference:
+        if difference and not skips_features():  # a query needs only its own columns
             raise DataError(
                 f"{table.origins[0].split(',')[0]} and {first.origins[0].split(',')[0]} differ in columns: {', '.join(difference)}"
             )

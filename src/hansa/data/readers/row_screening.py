@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final, final
 
@@ -21,6 +21,7 @@ import numpy.typing as npt
 
 from hansa.core.tensor import Array
 from hansa.data.codebook import Code
+from hansa.data.raw import skips_features
 from hansa.data.readers import column_types
 from hansa.data.readers.cells.typed import DateCells, take_cells
 from hansa.data.readers.encoding.columns import MISSING_CATEGORY
@@ -68,6 +69,8 @@ def is_screening() -> bool:
 def screen_table(table: RawTable, options: TableOptions) -> RawTable:
     """Return ``table`` without its invalid rows; outside :func:`screen_rows`, return it unchanged."""
     screen = _ACTIVE.get()
+    if screen is not None and skips_features():
+        return _screen_cells(table, options, screen)
     if screen is None or options.ids:
         return table
     names = [*list_feature_columns(table, options), *({options.target} & table.columns.keys())]
@@ -80,6 +83,27 @@ def screen_table(table: RawTable, options: TableOptions) -> RawTable:
         return table
     columns = {name: take_cells(cells, rows) for name, cells in table.columns.items()}
     return RawTable(columns, table.origins.select(rows), table.files)
+
+
+def _screen_cells(table: RawTable, options: TableOptions, screen: _Screen) -> RawTable:
+    """Blank the invalid cells of a table for a query, which handles missing values per column and keeps the rows."""
+    columns: dict[str, Sequence[str]] = {}
+    lenient = replace(options, missing="drop", codebook={
+        name: Code(code.categories) for name, code in options.codebook.items()
+    })  # fmt: skip
+    for name, cells in table.columns.items():
+        columns[name] = cells
+        if name in (*options.drop, *options.ids, options.party):
+            continue
+        # Only a target's classes are numbered by what occurs; a rare value in another column affects no other row.
+        invalid = _find_invalid_cells(name, cells, lenient, screen if name == options.target else _Screen((), False))
+        if 0 < invalid.sum() < len(cells) / 2:
+            _log.warning(
+                "read %d cells of '%s' as missing (first: %s), because under DP an error would reveal them",
+                invalid.sum(), name, table.origins[int(invalid.argmax())],
+            )  # fmt: skip
+            columns[name] = ["" if is_invalid else text for text, is_invalid in zip(cells, invalid, strict=True)]
+    return replace(table, columns=columns)
 
 
 def screen_arrays(arrays: Mapping[str, Array], x: str, y: str) -> Mapping[str, Array]:
@@ -154,7 +178,7 @@ def _find_invalid_cells(name: str, cells: Sequence[str], options: TableOptions, 
         }
         percentages = {text for text in valid if text.endswith("%")}
         valid = max(valid - percentages, percentages, key=lambda texts: sum(counts[text] for text in texts))
-        if has_classes and screen.drops_unique:
+        if has_classes and screen.drops_unique and not skips_features():  # a query reads numbers as they are
             values = {text: canonicalize(text) for text in valid}
             shared = _list_shared_values(values, counts, screen)
             are_integers = all(value.removeprefix("-").isdecimal() for value in shared)

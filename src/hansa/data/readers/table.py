@@ -19,7 +19,7 @@ import numpy.typing as npt
 from hansa.core.examples import Examples
 from hansa.data.codebook import Code
 from hansa.data.dataset import Dataset, arrays
-from hansa.data.raw import RawData
+from hansa.data.raw import RawData, skips_features
 from hansa.data.readers import column_types
 from hansa.data.readers.cells.typed import DateCells, DictionaryCells, match_cells, to_string_array
 from hansa.data.readers.column_types import Column
@@ -57,6 +57,12 @@ def build(table: RawTable, options: TableOptions, name: str, held_out: int = 0) 
     _check_options(table, options, name)
     options = _declare_typed_dates(table, options)
     try:
+        if skips_features():
+            return _build_table_only(table, options, name, held_out, f"{name} was read for a query")
+        keeps_gaps = options.missing == "keep" and options.target and not options.ids
+        if keeps_gaps and (gaps := parse_column(options.target, table, options).absent).any():
+            error = f"{name}: the target '{options.target}' is missing in {table.origins[int(gaps.argmax())]}"
+            return _build_table_only(table, options, name, held_out, f"{error}; to train, choose missing=drop")
         if not (options.target or options.ids):
             error = f"{name} needs target=, the column to predict, or ids= if another party holds the labels"
             return _build_table_only(table, options, name, held_out, f"{error}; columns: {', '.join(table.columns)}")
@@ -90,12 +96,13 @@ def list_feature_columns(table: RawTable, options: TableOptions) -> list[str]:
 def _build_table_only(table: RawTable, options: TableOptions, name: str, held_out: int, error: str) -> Dataset:
     """Build a dataset without features, which only a query can read; ``error`` is raised for any other use."""
     provenance, size = Provenance.of(table, options, held_out), len(table.origins) - held_out
-    if provenance.owner_missing.any():
+    rows = np.flatnonzero(~provenance.owner_missing[:size])
+    if len(rows) < size and options.missing != "drop":
         row = int(provenance.owner_missing.argmax())
         raise DataError(f"column '{options.party}' names no party in {table.origins[row]}; add one or remove the row")
-    party, empty = _get_party_column(table, options, provenance), np.zeros((size, 0), np.float32)
-    typed = build_typed_table(table, options, {}, {}).take(np.arange(size))
-    columns = {party: provenance.owners[:size]} if party else {}
+    party, empty = _get_party_column(table, options, provenance), np.zeros((len(rows), 0), np.float32)
+    typed = build_typed_table(table, options, {}).take(rows)
+    columns = {party: provenance.owners[rows]} if party else {}
     return Dataset(empty, empty, columns=columns, name=name, party=party, raw=RawData(table=typed, error=error))
 
 
@@ -155,7 +162,7 @@ def _build_dataset(table: RawTable, options: TableOptions, name: str, held_out: 
         {block.column: block.categories for block in blocks if block.categories},
         len(table.origins) - held_out,
     )
-    typed = build_typed_table(table, options, unselected, mappings if options.categories == "ordinal" else {})
+    typed = build_typed_table(table, options, unselected)
     kept = None if len(dataset) == size else rows[train]
     float64 = partial(_encode_float64, blocks, len(dataset))
     return replace(

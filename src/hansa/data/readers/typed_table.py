@@ -13,17 +13,15 @@ from hansa.data.readers.cells.typed import DictionaryCells, NumberCells
 from hansa.data.readers.raw_table import INDEX_COLUMN, RawTable
 from hansa.data.readers.row_origins import RowOrigins
 from hansa.data.readers.table_options import TableOptions
+from hansa.data.train_test_split import get_split_column
 
 
-def build_typed_table(
-    table: RawTable, options: TableOptions, parsed: Mapping[str, column_types.Column], ordinal: Mapping[str, tuple[str, ...]]
-) -> Table:  # fmt: skip
+def build_typed_table(table: RawTable, options: TableOptions, parsed: Mapping[str, column_types.Column]) -> Table:
     """Return the typed table. It omits the ids and the columns in ``drop``, so that no query can read them.
 
     Args:
         table, options: the source.
         parsed: the columns that are already parsed. The others are parsed when they are read.
-        ordinal: as in :class:`~hansa.core.table.Table`.
     """
     hidden, dates = {*options.ids, *options.drop}, {*options.spelling.parse_dates}
     columns: dict[str, Callable[[], Column]] = {}
@@ -35,9 +33,16 @@ def build_typed_table(
             columns[name] = partial(_convert, parsed[name], needed, name in dates)
         else:
             columns[name] = partial(_parse, name, cells, table.origins, options)
+    is_ordinal = options.categories == "ordinal"
+    ordinal = {
+        name: tuple(column_types.canonicalize(text, options.spelling) for text in code.categories)
+        for name, code in options.codebook.items()
+        if code.categories and (is_ordinal or name == options.target)
+    }
+    private = {options.party, options.weight, get_split_column(options.split_by)} - {"", options.target}
     return Table(
         columns, len(table.origins), target=options.target, weight=options.weight, threshold=options.threshold,
-        ordinal=ordinal,
+        ordinal=ordinal, infers_ordinal=is_ordinal, auxiliary=frozenset(private),
     )  # fmt: skip
 
 

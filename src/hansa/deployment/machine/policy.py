@@ -405,7 +405,7 @@ def _require_relation(policy: Policy, spent: Sequence[tuple[Expense, int]], run:
 
 def check_question(
     policy: Policy, plan: PlanSummary, data: str, run: str, parties: Collection[str],
-    answered: Sequence[tuple[str, Answered]],
+    answered: Sequence[tuple[str, Answered]], *, target: str = "",
 ) -> None:  # fmt: skip
     """Check an analytics query against the query limit, and against differencing attacks.
 
@@ -421,6 +421,7 @@ def check_question(
         run: the run ID.
         parties: the queried parties.
         answered: earlier queries on the dataset, each with its run ID; may include earlier attempts at this run.
+        target: the dataset's target column, which a query may also call ``target``.
 
     Raises:
         PolicyRefused: the query is not allowed; the message cites the policy line.
@@ -443,8 +444,11 @@ def check_question(
             f"= {min_parties} does not allow repeating this query, because the parties in each answer are not all "
             "known; only a query first run with quorum = 1 and secure_sum can be repeated",
         )  # fmt: skip
+    columns = _resolve_columns(plan.columns, target)
     overlapping = [
-        query.parties for _, query in answered if query.question == plan.question or {*query.columns} & {*plan.columns}
+        query.parties
+        for _, query in answered
+        if query.question == plan.question or _resolve_columns(query.columns, target) & columns
     ]
     if overlapping and (group_size := floors.min_isolated_group([parties, *overlapping])) < min_parties:
         _refuse(
@@ -453,6 +457,12 @@ def check_question(
             f"columns, and differencing the answers would reveal the sum over {group_size} of them; query the "
             "same parties",
         )  # fmt: skip
+
+
+def _resolve_columns(names: Collection[str], target: str) -> set[str]:
+    """Map all spellings of a column to one: its own name, ``target``, and ``COLUMN=CATEGORY``."""
+    bases = {name.partition("=")[0].casefold() for name in names}
+    return {"target" if base == target.partition("=")[0].casefold() else base for base in bases - {""}}
 
 
 def importable(policy: Policy) -> tuple[str, ...]:

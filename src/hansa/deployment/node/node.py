@@ -131,7 +131,13 @@ class Node:
             self.name, self.active, self.sealed_channel, self.mailbox, self.runs, self.audit, log, metrics,
             self.credentials.sealing.sign,
         )  # fmt: skip
-        self.budgets = DataBudgets(self.database, lambda: self.settings.policy, self.audit, clock)
+        self.budgets = DataBudgets(
+            self.database,
+            lambda: self.settings.policy,
+            self.audit,
+            clock,
+            get_target=lambda name: self.settings.data[name].target if name in self.settings.data else "",
+        )
         limits = settings.limits
         self.supervisor = Supervisor(
             self.name, self.database, self.mailbox, self.journal, workers, self.egress, self.spool, log, metrics,

@@ -303,6 +303,9 @@ class Offers:
                 table |= {SCREEN: described.dp_unit, DECLARED_ONLY: settings.policy.limit_of(offer.data) is not None}
             table[PLAN] = [offer.plan, list(importable(settings.policy))]
             data = await self._measure(offer, table)
+            if isinstance(data.refusal, tuple):
+                self._log.warning("data cannot be used", run=offer.run, data=offer.data, reason=data.refusal[1])
+                raise ConfigError(data.refusal[0])
             smallest_batch = data.smallest_batch if isinstance(data.smallest_batch, int) else None
             if data.lazy is True:
                 check_lazy_batches(settings.policy, described.summary, smallest_batch)

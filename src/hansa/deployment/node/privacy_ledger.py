@@ -67,11 +67,19 @@ class DataBudgets:
         policy: returns the node's current policy.
         audit: records each counted answer.
         clock: returns the POSIX time.
+        get_target: maps a dataset's name to its target column.
     """
 
     def __init__(
-        self, database: Database, policy: Callable[[], Policy], audit: AuditLog, clock: Callable[[], float]
+        self,
+        database: Database,
+        policy: Callable[[], Policy],
+        audit: AuditLog,
+        clock: Callable[[], float],
+        *,
+        get_target: Callable[[str], str] = lambda _: "",
     ) -> None:
+        self._get_target = get_target
         self._table = ExpenseTable(database)
         self._questions = QuestionTable(database)
         self._served = ServedRowsTable(database)
@@ -119,7 +127,15 @@ class DataBudgets:
 
     def _require_query_allowed(self, offer: Offer, roster: Offer | Start, plan: PlanSummary) -> None:
         answered = self._questions.about(offer.data)
-        check_question(self._policy(), plan, offer.data, offer.run, _party_names(roster), answered)
+        check_question(
+            self._policy(),
+            plan,
+            offer.data,
+            offer.run,
+            _party_names(roster),
+            answered,
+            target=self._get_target(offer.data),
+        )
 
     def reserve(self, offer: Offer, plan: PlanSummary) -> None:
         """Reserve the privacy cost of a run that the node is about to accept.

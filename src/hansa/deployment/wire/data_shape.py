@@ -11,6 +11,7 @@ import msgspec
 import numpy as np
 
 from hansa.core.examples import Examples, LocalData
+from hansa.core.table import Reading
 from hansa.errors import DataError
 
 if TYPE_CHECKING:
@@ -23,6 +24,7 @@ MAX_CODES = 1 << 10
 """Maximum number of per-column digests. A wider table has a single digest over all columns."""
 _MAX_EXAMPLE_ELEMENTS = 1 << 28
 _LAZY = "lazy:"
+_QUERY = "query:"
 
 
 @final
@@ -37,7 +39,8 @@ class DataShape(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
         classes: the number of classes; 0 for real-valued targets. 1 for tokens and masks, whose number of classes no
             party can tell from its own rows.
         names: a digest of the feature and class names, with which parties check that theirs match. For lazy data it
-            starts with ``lazy:``, and has the digest only if the source knows its classes.
+            starts with ``lazy:``, and has the digest only if the source knows its classes. For a query it starts with
+            ``query:``, and the shape describes only how the party reads the query's columns.
         standardize: "party" or "global" if the features were standardized; omitted otherwise.
         codes: for each column of a table, a digest of its categories and agreed scale; omitted if all columns are
             plain numbers.
@@ -81,6 +84,8 @@ class DataShape(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
         return Examples(x, y, np.zeros(0, np.int64))
 
     def __str__(self) -> str:
+        if self.names.startswith(_QUERY):
+            return "the columns of the query"
         if self.is_lazy:
             return "examples that the learner reads lazily"
         targets = f"{self.classes} classes" if self.classes else f"targets of shape {self.targets or (1,)}"
@@ -94,6 +99,13 @@ class DataShape(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
         Raises:
             DataError: the shapes differ. The message is phrased about the party that has this shape.
         """
+        if self.names.startswith(_QUERY) and self != other:
+            if self.names != other.names:
+                raise DataError("only some parties have weights; set weight= at all nodes or at none")
+            raise DataError(
+                "it numbers the categories of a queried column differently from the other parties; list them in the"
+                " plan's codebook, or query 'COLUMN=CATEGORY'"
+            )
         if self.is_lazy or other.is_lazy:
             digests = {shape.names for shape in (self, other) if shape.is_lazy} - {"", _LAZY}
             if len(digests) > 1:
@@ -122,6 +134,12 @@ class DataShape(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
             raise DataError(f"its dataset has {self}, but the other parties have {other}")
         if self.names != other.names or len(self.codes) != len(other.codes):
             raise DataError("its feature or class names, or their order, differ from the other parties'")
+
+
+def shape_of_reading(reading: Reading) -> DataShape:
+    """Return the shape that parties must share to answer a query. It ignores the columns that the query does not read."""
+    orders = sha256(json.dumps(reading.orders, sort_keys=True).encode()).hexdigest()[:16]
+    return DataShape((1,), False, (), 0, _QUERY + "weighted" * reading.weighted, codes=(orders,))
 
 
 def shape_of(data: FederatedData) -> DataShape:

@@ -145,12 +145,14 @@ def required_protocol(plan: Described) -> int:
     The aggregation declares it. The tags cover descriptions stored by 0.2.0, and third-party code that wraps a secure sum.
     """
     changed = any(tag.startswith(_SECURE_TAGS + _LABEL_PROTECTION_TAGS) for tag in plan.classes)
-    return max(plan.summary.min_protocol, 2 if changed else 1)
+    return max(plan.summary.min_protocol, 2 if changed or plan.summary.question else 1)
 
 
 def _name_feature(plan: Described, required: int) -> tuple[str, str]:
     """Return the feature of the plan that needs this protocol version, and the first release that speaks it."""
     feature, release = FEATURES.get(required, ("its aggregation", "a newer release"))
+    if plan.summary.question:
+        return "federated analytics", release
     if any(name.startswith("hf:") for name in plan.summary.code) and not any(
         tag.startswith(_SECURE_TAGS) for tag in plan.classes
     ):

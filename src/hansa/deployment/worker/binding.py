@@ -18,7 +18,7 @@ from collections.abc import Callable, Mapping, Sized
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, final
+from typing import Any, Final, TypeAlias, final
 from urllib.parse import parse_qsl, quote, urlencode
 
 import numpy as np
@@ -28,16 +28,17 @@ from hansa.config import schema
 from hansa.config.plan_files import LAZY, resolve_lazy_options, resolve_lazy_source
 from hansa.config.source_strings import FILE_OPTIONS, TABLE_SCHEMES, add_scheme, redact, split_path, split_source
 from hansa.core.examples import Examples, LocalData, Shard, make_empty_like
+from hansa.core.table import ColumnError, Reading
 from hansa.data import IID, Columns, Dataset, FederatedData, Partitioner
 from hansa.data.codebook import add_plan_codebook
 from hansa.data.dataset import check_test_fraction
-from hansa.data.forms import Form, convert_form
+from hansa.data.forms import Form, Tables, convert_form, read_for_query
 from hansa.data.lazy.deferred import DeferredDataset
 from hansa.data.lazy.parties import LocalDataset, federate
 from hansa.data.neighbours import find_dependence, format_declarations, require_independent_clients, split_for_unit
 from hansa.data.readers.row_screening import screen_rows
 from hansa.data.sources import load_one, load_party
-from hansa.deployment.wire.data_shape import shape_of
+from hansa.deployment.wire.data_shape import shape_of, shape_of_reading
 from hansa.deployment.wire.worker_messages import Measured
 from hansa.deployment.worker import source_cache
 from hansa.errors import ConfigError, DataError, HansaError, nearest
@@ -57,6 +58,7 @@ FORM: Final = "@form"
 """The entry with the form of :mod:`hansa.data.forms` that the plan reads; absent for features."""
 PLAN: Final = "@plan"
 """The entry with a plan's text and the code that it may import, from which a worker derives the two forms."""
+_Check: TypeAlias = Callable[[Shard, bool], Reading]
 
 
 @final
@@ -119,6 +121,11 @@ class Binding:
 
     def __repr__(self) -> str:
         return f"Binding({redact(repr(vars(self)))})"
+
+    @property
+    def target(self) -> str:
+        """The column that the source names as its target; empty for none."""
+        return str({**dict(parse_qsl(split_source(self.source)[2])), **self.options}.get("target", ""))
 
     def plain(self, codebook: Mapping[str, Any] | None = None) -> dict[str, Any]:
         """Serialize the binding to plain data for a message. The inverse is :func:`read`.
@@ -275,20 +282,28 @@ def load(
     >>> len(shard.train), len(shard.test), len(load(Binding("sklearn:iris"), many=False).train)
     (120, 30, 0)
     """
-    federated = _load_partitioned(binding, screen if many else "", lazy)
-    if binding.partition is not None:
+    federated = _load_partitioned(binding, screen if many else "", lazy, form=form)
+    if form == "table":
+        federated = convert_form(federated, form)
+    if binding.partition is not None and not isinstance(federated, Tables):
         require_independent_clients(find_dependence(federated, unit) if unit == "client" else "")
         federated = split_for_unit(federated, unit)
-    elif many:
+    elif many and not isinstance(federated, Tables):
         federated = split_for_unit(federated, unit, secret=secret)
     federated = convert_form(federated, form)
     if many:
-        shard = federated.shard(_get_party_index(binding, federated))
+        shard = _get_own_shard(binding, federated)
     else:
         central = federated.central_test
         train = load_one(binding.train).all_rows if binding.train else make_empty_like(central)
         shard = Shard(train, central, federated.features)
     return structs.replace(shard, public=_load_public(binding)) if binding.public else shard
+
+
+def _get_own_shard(binding: Binding, data: FederatedData) -> Shard:
+    """Return this party's shard. Its owner bound the party, weight and split columns for other uses than queries."""
+    shard = data.shard(_get_party_index(binding, data))
+    return shard if shard.table is None else structs.replace(shard, table=shard.table.hide_auxiliary())
 
 
 def _load_public(binding: Binding) -> Examples:
@@ -297,7 +312,7 @@ def _load_public(binding: Binding) -> Examples:
     return load_one(binding.public, **(binding.options if same_format else {})).all_rows
 
 
-def measure_serialized(table: Mapping[str, Any], *, check: Callable[[Shard], None] | None = None) -> Measured:
+def measure_serialized(table: Mapping[str, Any], *, check: _Check | None = None) -> Measured:
     """Like :func:`measure`, for a serialized binding that may hold :data:`SCREEN` and :data:`DECLARED_ONLY`."""
     return measure(
         read_serialized(table),
@@ -316,24 +331,24 @@ def measure(
     declared_only: bool = False,
     lazy: str = "",
     form: Form = "features",
-    check: Callable[[Shard], None] | None = None,
+    check: _Check | None = None,
 ) -> Measured:
     """Return the properties of the data.
 
     Args:
         binding, screen, lazy, form: as for :func:`load`.
         declared_only: whether to reject classes and categories that are inferred from the rows.
-        check: the plan's check of this party's shard.
+        check: for a query, its check of this party's shard, given ``declared_only``.
 
     Raises:
         DataError: the data cannot be used; the message is one line.
         MissingExtra: the source needs a library that is not installed.
     """
-    data = _load_partitioned(binding, screen, lazy, keep=True)
+    data = _load_partitioned(binding, screen, lazy, keep=True, form=form)
     if form != "table" and data.origin.raw.error:
         raise DataError(data.origin.raw.error)
     if check is not None:
-        check(convert_form(data, form).shard(_get_party_index(binding, data)))
+        return _measure_for_query(binding, convert_form(data, form), check, declared_only)
     if declared_only and (settings := format_declarations(data)):
         raise DataError(
             "the privacy budget does not cover classes and categories that are inferred from the rows; declare every"
@@ -349,6 +364,20 @@ def measure(
         return Measured(shape, train_rows=rows, lazy=True, smallest_batch=_find_smallest_batch(train))
     train_rows = len(train)
     return Measured(shape, mixed_by, unstable_split, train_rows, data.example.labelled)
+
+
+def _measure_for_query(binding: Binding, data: FederatedData, check: _Check, declared_only: bool) -> Measured:
+    shard = _get_own_shard(binding, data)
+    try:
+        shape = shape_of_reading(check(shard, declared_only))
+    except ConfigError as error:
+        if isinstance(error, DataError) and not isinstance(error, ColumnError):
+            raise  # it may quote a cell
+        public = f"{error.public}; see the node's log" if isinstance(error, ColumnError) else str(error)
+        return Measured(shape_of_reading(Reading()), refusal=(public, str(error)))
+    if shard.table is not None:
+        return Measured(shape, train_rows=len(shard.table))
+    return Measured(shape, find_dependence(data, "example", trains=False), train_rows=len(shard.train))
 
 
 def _find_smallest_batch(train: LocalData) -> int | UnsetType:
@@ -367,19 +396,25 @@ def _find_smallest_batch(train: LocalData) -> int | UnsetType:
     return int((not batches.drop_last and len(batches.sampler) % batches.batch_size) or batches.batch_size)
 
 
-def _load_partitioned(binding: Binding, screen: str = "", lazy: str = "", keep: bool = False) -> FederatedData:
+def _load_partitioned(
+    binding: Binding, screen: str = "", lazy: str = "", keep: bool = False, form: Form = "features"
+) -> FederatedData:
+    read: Callable[[], Dataset | LocalDataset] = partial(_read_source, binding, lazy)
+    if form == "table":
+        read = partial(read_for_query, binding.source, binding.partition, read)
     try:
         # A partitioned source is shared, and every machine must assign the same rows.
         with screen_rows(screen if binding.partition is None else "", binding.classes):
-            key = repr((binding.source, binding.options, binding.classes, screen, lazy))
-            source = source_cache.load(key, partial(_read_source, binding, lazy), keep)
+            key = repr((binding.source, binding.options, binding.classes, screen, lazy, form == "table"))
+            source = source_cache.load(key, read, keep)
             if isinstance(source, LocalDataset):
                 return _partition_lazily(source, binding)
             dataset = _reindex_classes(source, binding.classes)
         if binding.partition is None:
             if dataset.ids is not None:  # vertical FL splits the intersection, which no party knows in advance
                 return Columns({"party": dataset})
-            _reject_global_standardization(dataset)
+            if form != "table":
+                _reject_global_standardization(dataset)
             return dataset.partition(IID(), parties=1, seed=binding.seed, test=binding.test)
         return dataset.partition(binding.partition, parties=binding.parties, seed=binding.seed, test=binding.test)
     except HansaError:
@@ -444,6 +479,11 @@ def _reindex_classes(dataset: Dataset, classes: tuple[str, ...]) -> Dataset:
     """Re-encode the labels in the order of ``classes``, which may be a superset of the data set's classes."""
     if not classes:
         return dataset
+    raw = replace(dataset.raw, derived=None) if dataset.has_table else dataset.raw
+    if raw.table is not None:
+        raw = replace(raw, table=raw.table.with_classes(classes))
+    if raw.error:
+        return replace(dataset, raw=raw)
     if not dataset.classes:
         raise DataError(f"{dataset.name} has real-valued targets, so the binding cannot set classes")
     unknown = [name for name in dataset.classes if name not in classes]
@@ -456,5 +496,6 @@ def _reindex_classes(dataset: Dataset, classes: tuple[str, ...]) -> Dataset:
         y=label_map[dataset.y],
         classes=classes,
         inferred_classes="",
+        raw=raw,
         test=None if test is None else Examples(test.x, label_map[test.y], weights=test.weights),
     )
