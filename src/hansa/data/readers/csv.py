@@ -2,26 +2,28 @@
 
 from __future__ import annotations
 
-import bz2
 import codecs
 import csv
-import gzip
 import io
-import lzma
-import zipfile
-import zlib
 from array import array
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from contextlib import closing, suppress
+from dataclasses import dataclass, replace
 from itertools import chain, islice
 from pathlib import Path
 from typing import Final, final
 from unicodedata import normalize
 
+import numpy as np
+
+from hansa.data.readers import limits
 from hansa.data.readers.detection.layout import detect_layout, iter_rows
 from hansa.data.readers.raw_table import RawTable
 from hansa.data.readers.row_origins import RowOrigins
 from hansa.data.readers.string_column import StringColumn
+from hansa.data.readers.tokenizing.blocks import IrregularCsv
+from hansa.data.readers.tokenizing.decompression import iter_decompressed, iter_line_chunks
+from hansa.data.readers.tokenizing.large_csv import CsvBody, find_blank_rows, find_block_end, read_body
 from hansa.errors import DataError
 
 _FIELDS_PER_CHUNK: Final = 1 << 16
@@ -35,12 +37,10 @@ _BOMS: Final = (
     (codecs.BOM_UTF16_LE, "utf-16"),
     (codecs.BOM_UTF16_BE, "utf-16"),
 )
-_OTHER_FORMATS: Final = (
-    (b"\xd0\xcf\x11\xe0", "an Excel workbook; save the sheet as CSV"),
-    (b"PAR1", "a Parquet table; use parquet: instead of csv:"),
-    (b"\x28\xb5\x2f\xfd", "compressed with Zstandard; decompress it first"),
-    (b"%PDF", "a PDF; save the table as CSV"),
-)
+_HEAD_LINES: Final = 1200
+"""The number of lines from which a large file's layout and header are read."""
+_MIN_LARGE_BYTES: Final = 1 << 20
+"""Below this size, the reference parser is faster than importing PyArrow."""
 
 
 @final
@@ -65,22 +65,67 @@ def read_csv(path: Path, layout: CsvDialect) -> RawTable:
     """Read one CSV file, detecting gzip, bzip2, xz or zip compression from its magic bytes.
 
     Raises:
-        DataError: the file is empty or not text, or a line has the wrong number of fields.
+        DataError: the file is empty or not text, exceeds a limit, or has a line with the wrong number of fields.
     """
-    text = read_decoded(path, layout.encoding)
+    limits.apply_field_limit()
+    with suppress(IrregularCsv):
+        return _read_large(path, layout)
+    return _parse_text(_decode(b"".join(iter_line_chunks(path)), path, layout.encoding), path, layout)[0]
+
+
+def _parse_text(text: str, path: Path, layout: CsvDialect) -> tuple[RawTable, str]:
+    """Parse a file with the reference parser, and return the table and its delimiter."""
     # Split lines lazily: a list of millions of lines takes several times the memory of the text.
     delimiter, skipped = detect_layout(_iter_lines(text), path, layout.delimiter, layout.skiprows, layout.header)
     try:
-        return _transpose_rows(
-            iter_rows(islice(_iter_lines(text), skipped, None), delimiter, skipped), layout.header, path
-        )
+        rows = iter_rows(islice(_iter_lines(text), skipped, None), delimiter, skipped)
+        return _transpose_rows(rows, layout.header, path), delimiter
     except csv.Error as error:
-        raise DataError(f"{path} cannot be read as CSV: {error}") from error
+        hint = "; close its quote, or raise the environment variable HANSA_MAX_FIELD_LENGTH" * ("limit" in str(error))
+        raise DataError(f"{path} cannot be read as CSV: {error}{hint}") from error
+
+
+def _read_large(path: Path, layout: CsvDialect) -> RawTable:
+    """Read a file's first lines with the reference parser, and then stream all its rows in the same layout.
+
+    Raises:
+        IrregularCsv: the file is small, or needs the reference parser throughout.
+    """
+    raw = _read_head(path, layout.skiprows + _HEAD_LINES)
+    try:
+        text = _decode(raw, path, layout.encoding)
+        head, delimiter = _parse_text(text, path, layout)
+        skipped = int(head.origins.number[0]) - 1
+        width = len(next(iter_rows(islice(_iter_lines(text), skipped, None), delimiter, 0))[1])
+    except (DataError, csv.Error, StopIteration):
+        raise IrregularCsv from None
+    if width < len(head.columns):
+        raise IrregularCsv
+    columns, lines = read_body(CsvBody(path, _choose_codec(raw, layout.encoding), delimiter, skipped, width))
+    if not np.array_equal(lines[: len(head.origins)], head.origins.number) or len(find_blank_rows(columns)):
+        raise IrregularCsv
+    if any(any(cells) for cells in columns[len(head.columns) :]):  # values after a trailing delimiter
+        raise IrregularCsv
+    origins = RowOrigins.of(head.origins.files[0], lines)
+    return replace(head, columns=dict(zip(head.columns, columns, strict=False)), origins=origins)
+
+
+def _read_head(path: Path, lines: int) -> bytes:
+    """Return a large file's first lines, ending outside quotes if possible."""
+    head, found = bytearray(), 0
+    with closing(iter_line_chunks(path)) as chunks:
+        for chunk in chunks:
+            head += chunk
+            found += chunk.count(b"\n")
+            if found > lines and len(head) >= _MIN_LARGE_BYTES:
+                size = len(head) - len(head.split(b"\n", lines)[-1])
+                return bytes(head[: find_block_end(head, size)])
+    raise IrregularCsv
 
 
 def read_decoded(path: Path, encoding: str) -> str:
     """Return a file's text, decompressed; an empty ``encoding`` follows the byte-order mark, or else uses UTF-8."""
-    return _decode(_decompress(path), path, encoding)
+    return _decode(b"".join(iter_decompressed(path)), path, encoding)
 
 
 def _iter_lines(text: str) -> Iterator[str]:
@@ -101,6 +146,7 @@ def _transpose_rows(rows: Iterator[tuple[int, list[str]]], header: Sequence[str]
             names.insert(0, "")  # R writes row names without a header for them
     if not lookahead:
         raise DataError(f"{path} has no rows")
+    limits.check_columns(path, len(names))
     columns, line_numbers = [StringColumn() for _ in names], array("I")
     ragged, rows, size = list[tuple[int, int, int]](), chain(lookahead, rows), max(_FIELDS_PER_CHUNK // len(names), 64)
     while chunk := [*islice(rows, size)]:
@@ -142,8 +188,9 @@ def _validate_header(
                 f"{path}, line {line}: {width} fields, but the table has {len(names)} columns; correct the line, "
                 "or set delimiter= or skiprows="
             )
+    first_index: dict[str, int] = {}
     for index, name in enumerate(names):
-        if name in names[:index]:
+        if first_index.setdefault(name, index) < index:
             raise DataError(f"{path} has two columns named '{name}'; name the columns with header=a,b,...")
         if not name and index:
             raise DataError(
@@ -152,40 +199,14 @@ def _validate_header(
     return names
 
 
-def _decompress(path: Path) -> bytes:
-    """Return a file's decompressed bytes, or the bytes of the only member of a zip archive.
-
-    Raises:
-        DataError: the file is corrupt or is not a text table.
-    """
-    raw = path.read_bytes()
-    for magic, description in _OTHER_FORMATS:
-        if raw.startswith(magic):
-            raise DataError(f"{path} is {description}")
-    try:
-        if raw.startswith(b"\x1f\x8b"):
-            return gzip.decompress(raw)
-        if raw.startswith(b"BZh"):
-            return bz2.decompress(raw)
-        if raw.startswith(b"\xfd7zXZ\x00"):
-            return lzma.decompress(raw)
-        if raw.startswith(b"PK\x03\x04"):
-            with zipfile.ZipFile(io.BytesIO(raw)) as archive:
-                members = [name for name in archive.namelist() if not name.endswith("/") and "__MACOSX" not in name]
-                if "[Content_Types].xml" in members:
-                    raise DataError(f"{path} is an Excel workbook; save the sheet as CSV")
-                if len(members) != 1:
-                    raise DataError(f"{path} holds {len(members)} files; extract it and load one of them")
-                return archive.read(members[0])
-    except (OSError, EOFError, ValueError, RuntimeError, zlib.error, lzma.LZMAError, zipfile.BadZipFile) as error:
-        raise DataError(f"{path} cannot be decompressed: {error}") from error
-    return raw
+def _choose_codec(raw: bytes, encoding: str) -> str:
+    return encoding or next((codec for bom, codec in _BOMS if raw.startswith(bom)), "utf-8")
 
 
 def _decode(raw: bytes, path: Path, encoding: str) -> str:
     if raw[257:262] == b"ustar":
         raise DataError(f"{path} is a tar archive; extract it and load its files")
-    codec_name = encoding or next((codec for bom, codec in _BOMS if raw.startswith(bom)), "utf-8")
+    codec_name = _choose_codec(raw, encoding)
     nul_error = DataError(
         f"{path} cannot be read as CSV: it holds NUL characters; try encoding=utf-16-le, or save it as UTF-8"
     )

@@ -4,8 +4,8 @@ They belong to the machine and not to a plan, so environment variables set them:
 
 ================================  ==================================================================================
 ``HANSA_MAX_COLUMNS``             columns of a table, and features after one-hot encoding: 1,000,000
-``HANSA_MAX_LINE_LENGTH``         characters in a line of a CSV file: 64 Mi
-``HANSA_MAX_FIELD_LENGTH``        characters in one of its fields: that of :mod:`csv`, 128 Ki
+``HANSA_MAX_LINE_LENGTH``         bytes in a line of a CSV file: 64 MiB
+``HANSA_MAX_FIELD_LENGTH``        characters in one of its fields: that of :mod:`csv`, 131,072
 ``HANSA_MAX_DECOMPRESSED_BYTES``  decompressed size: 100 times the file's size or 1 GiB, whichever is larger, but at
                                   most half of the memory, or a quarter for text
 ``HANSA_MAX_FEATURE_BYTES``       size of the feature matrix after one-hot encoding: half of the memory
@@ -14,6 +14,7 @@ They belong to the machine and not to a plan, so environment variables set them:
 
 from __future__ import annotations
 
+import csv
 import os
 import sys
 import traceback
@@ -43,6 +44,16 @@ def get_limit(variable: str, default: int) -> int:
 def get_max_columns() -> int:
     """Return the maximum number of columns or features."""
     return get_limit("HANSA_MAX_COLUMNS", 1_000_000)
+
+
+def get_max_line_length() -> int:
+    """Return the maximum number of bytes in a line of a CSV file."""
+    return get_limit("HANSA_MAX_LINE_LENGTH", 1 << 26)
+
+
+def apply_field_limit() -> None:
+    """Set the field limit of :mod:`csv`, which is global, if the environment has one."""
+    csv.field_size_limit(min(get_limit("HANSA_MAX_FIELD_LENGTH", csv.field_size_limit()), 2**31 - 1))
 
 
 def get_memory_limit() -> int:

@@ -1,0 +1,1 @@
+"""Streaming decompression, and block-wise tokenizing of large CSV files."""

@@ -1,0 +1,216 @@
+"""A streaming reader for the body of a large CSV file, which stores typed columns instead of the file's text.
+
+It handles regular files only. For any other it raises :class:`IrregularCsv`, and the reference parser in
+:mod:`hansa.data.readers.csv` takes over, so the results and errors of the two are the same.
+"""
+
+from __future__ import annotations
+
+import codecs
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import closing, suppress
+from dataclasses import dataclass
+from functools import partial
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Final, final
+from unicodedata import normalize
+
+import numpy as np
+
+from hansa.core.tensor import Array
+from hansa.data.readers.cells.typed import DictionaryCells, NumberCells, match_cells
+from hansa.data.readers.string_column import StringColumn
+from hansa.data.readers.tokenizing.blocks import IrregularCsv, Tokenized, Tokenizer
+from hansa.data.readers.tokenizing.decompression import iter_line_chunks
+from hansa.errors import DataError
+
+_BYTES_PER_COLUMN: Final = 1 << 16
+"""Blocks grow with the width, so that the calls per column and block take time linear in the file's size."""
+_MAX_BLOCK_BYTES: Final = 1 << 25
+_MAX_DICTIONARY: Final = 1 << 16
+"""With more distinct strings than this, a dictionary takes more memory than the text."""
+_ASCII_SUPERSETS: Final = ("utf-8", "ascii", "cp125", "iso8859", "mac-", "cp437", "cp85", "koi8")
+
+
+@final
+@dataclass(frozen=True, slots=True)
+class CsvBody:
+    """The location and dialect of a file's rows.
+
+    Args:
+        path, encoding, delimiter: the file and its dialect.
+        skipped: the number of lines before the first row.
+        width: the number of fields in each row.
+    """
+
+    path: Path
+    encoding: str
+    delimiter: str
+    skipped: int
+    width: int
+
+
+def read_body(body: CsvBody) -> tuple[list[Sequence[str]], Array]:
+    """Return the columns, and the line on which each row ends.
+
+    Raises:
+        IrregularCsv: the file needs the reference parser.
+        DataError: it is corrupt or exceeds a limit.
+    """
+    is_supported = codecs.lookup(body.encoding).name.startswith(_ASCII_SUPERSETS) and body.delimiter.isascii()
+    if not is_supported or body.delimiter in ' "\r\n' or body.width < 2:
+        raise IrregularCsv
+    source = _TextSource(body)
+    # A bytearray grows in place, whereas concatenating blocks at the end would double the peak memory.
+    numbers = {column: bytearray() for column in range(body.width)}
+    strings, line_numbers, line = dict[int, _StringBuilder](), bytearray(), body.skipped
+    for block, row_lines, lines in _tokenize(body):
+        for column in [*numbers]:
+            if (values := block.read_numbers(column)) is not None:
+                numbers[column] += values.data
+                continue
+            del numbers[column]
+            if not line_numbers:  # otherwise the column's earlier text takes a second pass
+                strings[column] = _StringBuilder()
+        for column, builder in strings.items():
+            builder.extend(*block.read_strings(column))
+        line_numbers += (row_lines + line).astype(np.uint32).data
+        line += lines
+    columns = {column: builder.finish() for column, builder in strings.items()}
+    columns |= _read_strings(body, {*range(body.width)} - numbers.keys() - strings.keys())
+    source.unread = {*numbers}
+    for column, buffer in numbers.items():
+        columns[column] = NumberCells(np.frombuffer(buffer), None, partial(source.read, column), is_text=True)
+    return [columns[column] for column in range(body.width)], np.frombuffer(line_numbers, np.uint32)
+
+
+def find_blank_rows(columns: Sequence[Sequence[str]]) -> Array:
+    """Return the indices of the rows whose cells are all empty."""
+    blank = np.ones(len(columns[0]), bool)
+    for cells in columns:
+        if isinstance(cells, NumberCells) and blank.any():
+            blank &= cells.absent
+    for cells in sorted(columns, key=lambda cells: isinstance(cells, NumberCells)):
+        if blank.any():
+            blank &= match_cells(cells, frozenset([""]))
+    return np.flatnonzero(blank)
+
+
+def _read_strings(body: CsvBody, columns: Collection[int]) -> dict[int, Sequence[str]]:
+    builders = {column: _StringBuilder() for column in columns}
+    for tokenized in _tokenize(body) if builders else ():
+        for column, builder in builders.items():
+            builder.extend(*tokenized.block.read_strings(column))
+    return {column: builder.finish() for column, builder in builders.items()}
+
+
+def _has_arrow() -> bool:
+    return find_spec("pyarrow") is not None
+
+
+def _tokenize(body: CsvBody) -> Iterator[Tokenized]:
+    use_arrow = _has_arrow()
+    tokenizer = Tokenizer(body.delimiter, body.width, use_arrow)
+    # Python's strings take eight times the memory of their text, and are fastest while they fit in the CPU cache.
+    size = min(body.width * (_BYTES_PER_COLUMN if use_arrow else _BYTES_PER_COLUMN // 16), _MAX_BLOCK_BYTES)
+    for data in _iter_blocks(body, size):
+        if b"\0" in data:
+            raise IrregularCsv
+        try:
+            utf8 = (
+                data if data.isascii() else normalize("NFC", data.decode(body.encoding.removesuffix("-sig"))).encode()
+            )
+        except UnicodeError:
+            raise IrregularCsv from None
+        yield tokenizer.tokenize(utf8)
+
+
+def _iter_blocks(body: CsvBody, size: int) -> Iterator[bytes]:
+    """Yield the lines after ``body.skipped`` in blocks of about ``size`` bytes that end outside quotes."""
+    pending, skipped, wanted = bytearray(), 0, size
+    with closing(iter_line_chunks(body.path)) as chunks:
+        for chunk in chunks:
+            if not pending and not skipped:
+                chunk = chunk.removeprefix(codecs.BOM_UTF8)
+            pending += chunk
+            while skipped < body.skipped and (end := pending.find(b"\n") + 1):
+                if b"\r" in pending[:end].removesuffix(b"\r\n"):
+                    raise IrregularCsv
+                del pending[:end]
+                skipped += 1
+            while skipped == body.skipped and len(pending) >= wanted:
+                if end := find_block_end(pending, wanted):
+                    yield bytes(memoryview(pending)[:end])
+                    del pending[:end]
+                wanted = size if end else 2 * wanted
+    if skipped < body.skipped:
+        raise IrregularCsv
+    if rest := bytes(pending).rstrip(b"\r\n"):
+        yield rest + b"\n"
+
+
+def find_block_end(data: bytearray, size: int) -> int:
+    """Return the end of one of the last lines within ``size`` bytes, after an even number of quotes if possible."""
+    end = last = data.rfind(b"\n", 0, size) + 1
+    quotes = data.count(b'"', 0, end) if b'"' in data else 0
+    for _ in range(100):
+        if quotes % 2 == 0:
+            return end
+        start = data.rfind(b"\n", 0, end - 1) + 1
+        quotes, end = quotes - data.count(b'"', start, end), start
+        if not end and size > _MAX_BLOCK_BYTES:
+            break
+    return last  # a quote within an unquoted field, such as an inch mark, is never closed
+
+
+@final
+class _StringBuilder:
+    """Collects a string column, dictionary-encoded until it has too many distinct values."""
+
+    def __init__(self) -> None:
+        self._index: dict[str, int] = {}
+        self._codes: list[Array] = []
+        self._plain: StringColumn | None = None
+
+    def extend(self, distinct: Sequence[str], codes: Array) -> None:
+        stripped = [*map(str.strip, distinct)]
+        if self._plain is not None:
+            self._plain.extend(map(stripped.__getitem__, codes.tolist()))
+            return
+        recode = [self._index.setdefault(text, len(self._index)) for text in stripped]
+        self._codes.append(np.array(recode, np.min_scalar_type(len(self._index)))[codes])
+        if len(self._index) > _MAX_DICTIONARY:
+            self._plain, dictionary = StringColumn(), [*self._index]
+            for part in self._codes:
+                self._plain.extend(map(dictionary.__getitem__, part.tolist()))
+            self._index, self._codes = {}, []
+
+    def finish(self) -> Sequence[str]:
+        if self._plain is not None:
+            return self._plain
+        return DictionaryCells.of([*self._index], np.concatenate(self._codes))
+
+
+@final
+class _TextSource:
+    """Reads the text of numeric columns from the file again, for the few options and errors that need it."""
+
+    def __init__(self, body: CsvBody) -> None:
+        self._body, self._version, self._passes = body, self._get_version(body.path), 0
+        self._texts: dict[int, Sequence[str]] = {}
+        self.unread: set[int] = set()
+
+    @staticmethod
+    def _get_version(path: Path) -> tuple[int, int, int]:
+        status = path.stat()
+        return status.st_ino, status.st_size, status.st_mtime_ns
+
+    def read(self, column: int) -> Sequence[str] | None:
+        """Return a column's text, or None if the file has changed."""
+        with suppress(OSError, DataError, IrregularCsv):
+            if column in self.unread and self._get_version(self._body.path) == self._version:
+                self._passes += 1  # the third pass reads all remaining columns, so that time stays linear
+                self._texts |= _read_strings(self._body, [column] if self._passes < 3 else self.unread)
+                self.unread -= self._texts.keys()
+        return self._texts.get(column)
