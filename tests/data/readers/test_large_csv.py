@@ -110,6 +110,6 @@ def test_table_outlives_its_file_and_can_be_pickled(tmp_path, stream):
     (tmp_path / "t.csv").write_text("dose,arm\n" + "1.50,a\nNA,b\n" * ROWS)
     data = hs.data.load(f"csv:{tmp_path / 't.csv'}")
     (tmp_path / "t.csv").unlink()
-    table = pickle.loads(pickle.dumps(data.raw.table))  # noqa: S301
+    table = pickle.loads(pickle.dumps(data.raw.table))
     np.testing.assert_array_equal(table["dose"].to_float64(), [1.5, np.nan] * ROWS)
     assert table["arm"].to_list() == ["a", "b"] * ROWS
