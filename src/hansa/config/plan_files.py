@@ -15,7 +15,7 @@ from hashlib import file_digest
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final
-from urllib.parse import parse_qsl, urlencode
+from urllib.parse import parse_qsl, unquote_plus, urlencode
 
 from hansa.config.source_strings import FILE_OPTIONS, FILE_SCHEMES, split_path, split_source
 from hansa.core.initial_model import SCHEME
@@ -124,7 +124,9 @@ def resolve_source_paths(source: str, folder: Path) -> str:
     if scheme in LAZY:
         return resolve_lazy_source(source, folder, search_cwd=True)
     options = [
-        f"{key}={_resolve_path(value, folder, scheme)}" if key in FILE_OPTIONS and scheme in FILES else option
+        f"{key}={_quote(_resolve_path(unquote_plus(value), folder, scheme))}"
+        if key in FILE_OPTIONS and scheme in FILES
+        else option
         for option in query.split("&")
         for key, _, value in [option.partition("=")]
     ]
@@ -183,6 +185,11 @@ def resolve_lazy_options(
         return os.path.abspath(folder / value) if is_path else value
 
     return {key: resolve(key, value) for key, value in options.items()}
+
+
+def _quote(path: str) -> str:
+    """Escape the characters of a path that have a meaning in a query string."""
+    return path.replace("%", "%25").replace("&", "%26").replace("+", "%2B")
 
 
 def _resolve_path(path: str, folder: Path, scheme: str) -> str:

@@ -75,6 +75,8 @@ def explain_syntax_error(text: str, line: int) -> str:
     '; line 2 has a non-breaking space (U+00A0): replace it with a plain space'
     """
     content = "".join(text.split("\n")[line - 1 : line])
+    if content.lstrip().startswith("```"):
+        return f"; line {line} is a Markdown code fence: delete it and the closing one"
     code = STRING_OR_COMMENT.sub(lambda match: match[0] if _is_unterminated(match[0]) else "", content)
     for character in code:
         prefix = f"; line {line} has"

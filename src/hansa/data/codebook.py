@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from math import isfinite
 from pathlib import Path
 from typing import Any, final
+from unicodedata import normalize
 from urllib.parse import parse_qsl
 
 from hansa.config import schema
@@ -73,10 +74,12 @@ def read(value: str | Mapping[str, Any]) -> dict[str, Code]:
 
 def _read_file(path: Path) -> Any:
     try:
-        text = read_toml_text(path)
+        text = normalize("NFC", read_toml_text(path))  # as the cells of a table are
         return json.loads(text) if text.lstrip().startswith("{") or path.suffix.lower() == ".json" else tables_of(text)
     except json.JSONDecodeError as error:
-        raise DataError(f"cannot read codebook {path}: {error}{explain_syntax_error(text, error.lineno)}") from None
+        raise DataError(
+            f"cannot read codebook {path}: is not JSON: {error}{explain_syntax_error(text, error.lineno)}"
+        ) from None
     except (ConfigError, ValueError, RecursionError) as error:
         raise DataError(f"cannot read codebook {path}: {error}") from None
 

@@ -83,7 +83,7 @@ def load(source: object, **options: Any) -> Dataset:
         )
     if ":" not in add_scheme(source):
         raise DataError(
-            f"'{source}' is not a data source; use the form scheme:location, such as sklearn:digits or csv:table.csv"
+            f"'{redact(source)}' is not a data source; use the form scheme:location, such as sklearn:digits or csv:table.csv"
         )
     scheme, rest, query = split_source(source)
     schemes = registry.names("sources")

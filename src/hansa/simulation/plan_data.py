@@ -94,8 +94,8 @@ def load_data(plan: Plan, scratch: Path | None = None) -> FederatedData:
 
 def _load_sites(plan: Plan, spec: DataSpec) -> FederatedData:
     """Read the source once for each party, with that party's options."""
-    scheme, _, rest = spec.source.partition(":")
-    location, mark, query = rest.partition("?")
+    scheme, location, query = split_source(spec.source)
+    mark = "?" if query else ""
     parties = {}
     for name, own in spec.sites.items():
         options = {**spec.options, **own}

@@ -250,3 +250,82 @@ def test_postgresql_types_and_read_only_transaction(database):
         with pytest.raises(DataError, match=r"read-only transaction|multiple commands"):
             hs.data.load("sql:file:dsn", query=statement, target="ill")
     assert len(hs.data.load("sql:file:dsn", query="select id, ill from visits where 'a' like '%'", target="ill")) == 3
+
+
+def write_ods(rows):
+    namespaces = " ".join(
+        f'xmlns:{n}="urn:oasis:names:tc:opendocument:xmlns:{n}:1.0"' for n in ("office", "table", "text")
+    )
+    with zipfile.ZipFile("t.ods", "w") as archive:
+        archive.writestr("mimetype", "application/vnd.oasis.opendocument.spreadsheet")
+        archive.writestr("META-INF/manifest.xml", "<manifest/>")
+        archive.writestr(
+            "content.xml",
+            f"<office:document-content {namespaces}><office:body><office:spreadsheet><table:table table:name='s'>"
+            f"{rows}</table:table></office:spreadsheet></office:body></office:document-content>",
+        )
+
+
+def test_ods_repeats_are_expanded_within_the_limit():
+    row = (
+        '<table:table-row table:number-rows-repeated="{}"><table:table-cell table:number-columns-repeated="{}"'
+        ' office:value-type="float" office:value="{}"/></table:table-row>'
+    )
+    write_ods(row.format(2, 2, 0) + row.format(1, 2, 1))
+    assert hs.data.load("t.ods?header=a,b&target=b").y.tolist() == [0, 0, 1]
+    write_ods(row.format(10**6, 10**4, 1))
+    with pytest.raises(DataError, match="spans 1,000,000 rows"):
+        hs.data.load("t.ods?target=b")
+
+
+@pytest.mark.parametrize("suffix", ["xlsx", "zsav", "feather", "jsonl.gz"])
+def test_decompression_limit(suffix, monkeypatch):
+    WRITERS[suffix](FRAME, f"t.{suffix}")
+    monkeypatch.setenv("HANSA_MAX_DECOMPRESSED_BYTES", "100")
+    with pytest.raises(DataError, match="HANSA_MAX_DECOMPRESSED_BYTES"):
+        hs.data.load(f"t.{suffix}?target=ill")
+
+
+def test_huge_libsvm_index_is_rejected():
+    Path("t.svm").write_text("1 4000000000:1\n0 1:1\n")
+    with pytest.raises(DataError, match="HANSA_MAX_COLUMNS"):
+        hs.data.load("t.svm")
+
+
+def test_options_follow_the_detected_format_or_are_rejected():
+    book = openpyxl.Workbook()
+    for row in (["group", "group"], ["age", "ill"], [40, 0], [41, 1], [], ["Source: ward register"]):
+        book.active.append(row)
+    book.save("t.xlsx")
+    assert hs.data.load("csv:t.xlsx?target=ill&skiprows=1").x.tolist() == [[40], [41]]
+    assert hs.data.load("t.xlsx?target=ill").x.tolist() == [[40], [41]]
+    with pytest.raises(DataError, match="use excel: instead of csv:, and check delimiter="):
+        hs.data.load("csv:t.xlsx?target=ill&delimiter=tab")
+
+
+def test_paths_in_options_survive_special_characters_in_the_folder(tmp_path):
+    (folder := tmp_path / "R&D + 100%").mkdir()
+    FRAME.to_csv(folder / "t.csv", index=False)
+    assert len(hs.data.load(resolve_source_paths("t.csv?target=ill&test=t.csv", folder)).test) == 12
+
+
+@pytest.mark.slow
+def test_vertical_roles_and_joint_prediction():
+    ids = ["=1+1", *(f"p{row}" for row in range(119))]
+    signal = np.random.default_rng(0).normal(size=(2, 120))
+    pyreadstat.write_sav(pd.DataFrame({"id": ids, "a": signal[0], "ill": (signal[1] > 0) * 1}), "ward.sav")
+    pd.DataFrame({"id": ids, "b": signal[1]}).to_feather("lab.feather")
+    tables = {"guest": hs.data.load("ward.sav?ids=id&target=ill"), "host": hs.data.load("lab.feather?ids=id")}
+    boosting = hs.vertical.SecureBoost(trees=hs.learners.GradientBoosting(rounds=1, depth=1))
+    trained = hs.simulate(hs.Plan(boosting), tables, folder="boost").raise_if_failed()
+    joint = hs.Plan(hs.vertical.JointPrediction(), inputs={"model": "run:boost"})
+    hs.simulate(joint, tables, inputs={"model": trained}, folder="joint").raise_if_failed()
+    assert "'=1+1" in Path("joint/result-guest.csv").read_text()
+
+
+def test_one_json_row_cannot_add_or_reorder_columns_under_dp():
+    Path("t.jsonl").write_text(
+        '{"c": 9, "b": 2, "a": 1, "y": 0}\n' + '{"a": 1, "b": 2, "y": 0}\n{"a": 1, "b": 2, "y": 1}\n' * 2
+    )
+    with screen_rows("example"):
+        assert hs.data.load("t.jsonl?target=y").x.tolist() == [[1, 2]] * 5

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
+from hansa.config.text_files import decode_text
 from hansa.errors import ConfigError
 
 
@@ -30,8 +31,8 @@ def read_text(path: Path) -> str:
         ConfigError: it cannot be read.
     """
     try:
-        return path.read_text(encoding="utf-8")
+        return decode_text(path.read_bytes())
     except OSError as error:
         raise ConfigError(f"{path} cannot be read: {error.strerror}") from None
-    except UnicodeDecodeError:
+    except ConfigError:
         raise ConfigError(f"{path} is not a text file") from None

@@ -12,6 +12,7 @@ from urllib.parse import parse_qsl
 import numpy as np
 import numpy.typing as npt
 
+from hansa.config.source_strings import add_scheme
 from hansa.data.dataset import Dataset
 from hansa.data.memory_mapped import write_npy_header
 from hansa.data.readers.arrow import read_parquet
@@ -40,7 +41,7 @@ def load(source: str, options: Mapping[str, Any], features_path: Path) -> Datase
         DataError: a value is missing, or the files have different columns.
         MissingExtra: pyarrow is not installed.
     """
-    scheme, _, rest = source.partition(":")
+    scheme, _, rest = add_scheme(source).partition(":")
     pattern, _, query = rest.partition("?")
     merged_options = {**dict(parse_qsl(query)), **options}
     paths = [Path(path) for path in sorted(glob.glob(pattern))]

@@ -103,7 +103,7 @@ class Binding:
             object.__setattr__(self, name, add_scheme(getattr(self, name)))
         if ":" not in self.source:
             raise DataError(
-                f"invalid data source {self.source!r}; write scheme:location, such as sklearn:digits or csv:table.csv"
+                f"invalid data source {redact(self.source)!r}; write scheme:location, such as sklearn:digits or csv:table.csv"
             )
         check_test_fraction(self.test)
         if len(set(self.classes)) < len(self.classes):

@@ -16,6 +16,7 @@ from unicodedata import normalize
 import numpy as np
 
 from hansa.config.source_strings import COMPRESSION_SUFFIXES
+from hansa.data.readers import limits
 from hansa.data.readers.arrow import read_frame
 from hansa.data.readers.raw_table import RawTable
 from hansa.data.readers.row_origins import RowOrigins
@@ -35,6 +36,17 @@ def get_stem(path: Path) -> str:
     return Path(path.stem).stem if path.suffix.lower() in COMPRESSION_SUFFIXES else path.stem
 
 
+def check_dense_size(path: Path, rows: int, columns: int) -> None:
+    """Raise if a sparse file, such as libsvm or JSON Lines, is too large as a dense table."""
+    limits.check_columns(path, columns)
+    limit = limits.get_limit("HANSA_MAX_FEATURE_BYTES", limits.get_memory_limit() // 4)
+    if 8 * rows * columns > limit:
+        raise DataError(
+            f"{path}: {rows:,} rows of {columns:,} columns take more than the limit of {limit:,} bytes as a dense table; "
+            "select or hash the features first, or raise the environment variable HANSA_MAX_FEATURE_BYTES"
+        )
+
+
 def build_table(
     names: Sequence[str], columns: Sequence[Any], origins: RowOrigins, where: str, stem: str, drop: Collection[str]
 ) -> RawTable:
@@ -50,6 +62,7 @@ def build_table(
         DataError: there are no rows, a name is duplicated, or a column holds nested or binary values.
     """
     pa = import_library("pyarrow", f"reading {where}", "parquet")
+    limits.check_columns(where, len(names))
     names = [normalize("NFC", name.strip()) for name in names]
     if duplicates := [name for name, count in Counter(names).items() if count > 1]:
         raise DataError(f"{where} has two columns named '{duplicates[0]}'; rename one")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import zipfile
 import zlib
 from collections import Counter
@@ -12,15 +11,12 @@ from typing import Any, Final
 
 from hansa.data.option_values import Names, parse_count, parse_list
 from hansa.data.readers.formats.columns import build_table, format_cell, import_library
+from hansa.data.readers.formats.workbook_limits import check_workbook_size
 from hansa.data.readers.raw_table import RawTable
 from hansa.data.readers.row_origins import RowOrigins
 from hansa.data.readers.table_options import TableOptions
 from hansa.errors import DataError, nearest
 
-_MAX_DECOMPRESSED_BYTES: Final = 1 << 31
-_MAX_CELLS: Final = 1 << 26
-"""The limit on a worksheet's bounding box, which calamine allocates in full even if only its corners are used."""
-_CELL_REFERENCE: Final = re.compile(rb'<(?:\w+:)?c [^>]*?r="([A-Z]{1,3})(\d{1,7})"')
 _HEADER_SEARCH_ROWS: Final = 50
 Row = tuple[int, list[Any]]
 
@@ -32,7 +28,7 @@ def read_excel(
     calamine = import_library("python_calamine", f"reading the Excel workbook {path}", "excel")
     skipped = parse_count("skiprows", skiprows)
     try:
-        _check_size(path)
+        check_workbook_size(path)
         with path.open("rb") as file:  # a file object is recognized by its content, a path by its suffix
             workbook = calamine.CalamineWorkbook.from_filelike(file)
             worksheet = _select_sheet(workbook, calamine, sheet, options, path)
@@ -41,9 +37,13 @@ def read_excel(
         raise DataError(
             f"{path} cannot be read as an Excel workbook: {error}; if it has a password, save a copy without one"
         ) from error
+    except BaseException as error:
+        if type(error).__name__ != "PanicException":  # how Rust reports some kinds of damage
+            raise
+        raise DataError(f"{path} cannot be read as an Excel workbook: it is damaged") from None
     where = f"{path}, sheet '{worksheet.name}'"
     start = 0 if header or skipped else _find_header(rows, options)
-    body = rows[start if header else start + 1 :]
+    body = _strip_footnotes(rows[start if header else start + 1 :])
     if not body:
         raise DataError(f"{where} has no rows")
     columns = [*zip(*(cells for _, cells in body), strict=True)]
@@ -68,41 +68,12 @@ def has_sheet(path: Path, sheet: str | int) -> bool:
     """Return whether a workbook has a sheet of this name or index; False if it is unreadable."""
     calamine = import_library("python_calamine", f"reading the Excel workbook {path}", "excel")
     try:
-        _check_size(path)
+        check_workbook_size(path)
         with path.open("rb") as file:
             names = calamine.CalamineWorkbook.from_filelike(file).sheet_names
     except (calamine.CalamineError, OSError, EOFError, zlib.error, zipfile.BadZipFile):
         return False
     return str(sheet) in (*names, *map(str, range(len(names))))
-
-
-def _check_size(path: Path) -> None:
-    """Reject a decompression bomb, and a worksheet whose few cells span a huge range."""
-    if not zipfile.is_zipfile(path):
-        return
-    with zipfile.ZipFile(path) as archive:
-        if sum(member.file_size for member in archive.infolist()) > _MAX_DECOMPRESSED_BYTES:
-            raise DataError(f"{path} decompresses to more than {_MAX_DECOMPRESSED_BYTES:,} bytes")
-        for member in archive.infolist():
-            height, width, tail = 0, 0, b""
-            # Reading to the end verifies the checksum, and with it the declared size.
-            with archive.open(member) as file:
-                while chunk := file.read(1 << 20):
-                    if member.filename.startswith("xl/worksheets/") and (
-                        cells := _CELL_REFERENCE.findall(tail + chunk)
-                    ):
-                        letters, numbers = zip(*cells, strict=True)
-                        height, width = max(height, *map(int, {*numbers})), max(width, *map(_index_column, {*letters}))
-                    tail = chunk[-200:]
-            if height * width > _MAX_CELLS:
-                raise DataError(
-                    f"{path}: a sheet spans {height:,} rows and {width:,} columns, but the limit is {_MAX_CELLS:,} cells; "
-                    "delete stray cells outside the table, or save it as CSV"
-                )
-
-
-def _index_column(letters: bytes) -> int:
-    return sum((letter - ord("A") + 1) * 26**place for place, letter in enumerate(reversed(letters)))
 
 
 def _select_sheet(workbook: Any, calamine: Any, sheet: str | int, options: TableOptions, path: Path) -> Any:
@@ -149,6 +120,17 @@ def _read_rows(worksheet: Any, skipped: int, limit: int | None = None) -> list[R
         for number, cells in enumerate(worksheet.to_python(skip_empty_area=False, nrows=limit), 1)
     )
     return [(number, cells) for number, cells in rows if number > skipped and _count_cells(cells)]
+
+
+def _strip_footnotes(rows: list[Row]) -> list[Row]:
+    """Remove the notes under a table: rows with a single sentence, which an empty row separates from wider rows."""
+    end = len(rows)
+    while end > 1 and _count_cells(cells := rows[end - 1][1]) == 1:
+        if not any(isinstance(cell, str) and " " in cell.strip() for cell in cells):
+            break
+        end -= 1
+    is_separate = end < len(rows) and rows[end][0] > rows[end - 1][0] + 1 and _count_cells(rows[end - 1][1]) > 1
+    return rows[:end] if is_separate else rows
 
 
 def _find_header(rows: Sequence[Row], options: TableOptions) -> int:

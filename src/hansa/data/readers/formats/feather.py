@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
+from hansa.data.readers import limits
 from hansa.data.readers.arrow import read_frame
 from hansa.data.readers.formats.columns import import_library
 from hansa.data.readers.raw_table import RawTable
@@ -17,9 +19,26 @@ def read_feather(path: Path, options: TableOptions) -> RawTable:
     pa, feather = (import_library(name, f"reading {path}", "parquet") for name in ("pyarrow", "pyarrow.feather"))
     try:
         with pa.OSFile(str(path)) as file:
-            is_stream = file.read(4) == b"\xff\xff\xff\xff"
+            magic = file.read(4)
             file.seek(0)
-            table = pa.ipc.open_stream(file).read_all() if is_stream else feather.read_table(file)
+            if magic == b"FEA1":  # version 1 has no compression
+                table = feather.read_table(file)
+            else:
+                table = _read_batches(pa, file, path, is_stream=magic == b"\xff\xff\xff\xff")
+    except DataError:
+        raise
     except (pa.ArrowException, OSError, ValueError) as error:
         raise DataError(f"{path} cannot be read as Feather or Arrow IPC: {error}") from error
-    return replace(read_frame(table, options.drop, path.name), files=(path.stem,))
+    return replace(
+        read_frame(table, options.drop, path.name, {column for _, column in options.named_columns}), files=(path.stem,)
+    )
+
+
+def _read_batches(pa: Any, file: Any, path: Path, *, is_stream: bool) -> Any:
+    reader = pa.ipc.open_stream(file) if is_stream else pa.ipc.open_file(file)
+    batches, size, limit = [], 0, limits.get_max_decompressed_bytes(path.stat().st_size, is_text=False)
+    for batch in reader if is_stream else map(reader.get_batch, range(reader.num_record_batches)):
+        size += batch.nbytes
+        limits.check_decompressed_size(path, size, limit)
+        batches.append(batch)
+    return pa.Table.from_batches(batches, reader.schema)

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import glob
+import inspect
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -50,6 +51,28 @@ _READERS: Final[Mapping[str, Callable[..., RawTable]]] = {
 def detect_scheme(path: Path, declared: str) -> str:
     """Return a file's format: by its content, or else CSV if its suffix says so, or else the declared scheme."""
     return sniff_scheme(path) or ("csv" if find_scheme(path.name) == "csv" and declared != "libsvm" else declared)
+
+
+def adapt_options(
+    paths: Sequence[Path], scheme: str, reader_options: Mapping[str, Any]
+) -> tuple[str, Mapping[str, Any]]:
+    """Return the files' actual scheme and its reader options, if no file has the declared format.
+
+    Raises:
+        DataError: an option is set that the actual format lacks.
+    """
+    schemes = [detect_scheme(path, scheme) for path in paths]
+    if scheme in schemes:
+        return scheme, reader_options
+    actual = schemes[0]
+    given = asdict(reader_options["layout"]) if scheme == "csv" else reader_options
+    given = {key: value for key, value in given.items() if value not in ("", 0, (), "auto")}
+    accepted = inspect.signature({**_READERS, "libsvm": read_libsvm}[actual]).parameters
+    if unknown := [key for key in given if key not in accepted]:
+        raise DataError(
+            f"{paths[0]} has the format {actual}; use {actual}: instead of {scheme}:, and check {unknown[0]}="
+        )
+    return actual, given
 
 
 def read_files(

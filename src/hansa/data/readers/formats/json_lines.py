@@ -3,16 +3,22 @@
 from __future__ import annotations
 
 import json
+import logging
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+from hansa.config.text_files import explain_syntax_error
 from hansa.data.readers.csv import read_decoded
-from hansa.data.readers.formats.columns import build_table, get_stem
+from hansa.data.readers.formats.columns import build_table, check_dense_size, get_stem
 from hansa.data.readers.raw_table import RawTable
 from hansa.data.readers.row_origins import RowOrigins
+from hansa.data.readers.row_screening import is_screening
 from hansa.data.readers.table_options import TableOptions
 from hansa.errors import DataError
+
+_log = logging.getLogger(__name__)
 
 
 def read_json_lines(path: Path, options: TableOptions, *, encoding: str = "") -> RawTable:
@@ -22,24 +28,44 @@ def read_json_lines(path: Path, options: TableOptions, *, encoding: str = "") ->
     unit = "record" if is_array else "line"
     columns: dict[str, list[Any]] = {}
     numbers: list[int] = []
-    try:
-        for number, record in enumerate(json.loads(text), 1) if is_array else _iter_records(text):
-            if not isinstance(record, dict):
-                raise DataError(f'{path}, {unit} {number}: expected a JSON object such as {{"age": 40}}')
-            for name, value in dict(_flatten(record, "", options.drop)).items():
-                column = columns.setdefault(name, [])
-                column += [*[None] * (len(numbers) - len(column)), value]
-            numbers.append(number)
-    except json.JSONDecodeError as error:
-        raise DataError(f"{path}, line {error.lineno} is not valid JSON: {error.msg} at column {error.colno}") from None
-    except (RecursionError, ValueError) as error:
-        raise DataError(f"{path} cannot be read as JSON Lines: {error}") from None
+    layouts = Counter[tuple[str, ...]]()
+    for number, record in _parse_records(text, path, is_array=is_array):
+        if not isinstance(record, dict):
+            raise DataError(f'{path}, {unit} {number}: expected a JSON object such as {{"age": 40}}')
+        cells = dict(_flatten(record, "", options.drop))
+        layouts[tuple(cells)] += 1
+        for name, value in cells.items():
+            column = columns.setdefault(name, [])
+            column += [*[None] * (len(numbers) - len(column)), value]
+        numbers.append(number)
+        if len(numbers) % 1024 == 0:
+            check_dense_size(path, len(numbers), len(columns))
+    check_dense_size(path, len(numbers), len(columns))
+    if is_screening() and numbers:
+        # With differential privacy, one row's keys must not add a column or change the order.
+        names = [*layouts.most_common(1)[0][0], *(column for _, column in options.named_columns)]
+        if ignored := sorted(columns.keys() - names):
+            _log.warning("%s: ignored the keys that the usual row lacks: %s; list them in the codebook", path, ignored)
+        columns = {name: columns[name] for name in names if name in columns}
+    parents = {name[:end] for name in columns for end, character in enumerate(name) if character == "."}
     for name, column in [*columns.items()]:
         column += [None] * (len(numbers) - len(column))
-        if all(value is None for value in column) and any(other.startswith(f"{name}.") for other in columns):
+        if name in parents and column.count(None) == len(column):
             del columns[name]  # a null in place of a nested object
     origins = RowOrigins.of(f"{path.name}, {unit}", numbers)
     return build_table([*columns], [*columns.values()], origins, str(path), get_stem(path), options.drop)
+
+
+def _parse_records(text: str, path: Path, *, is_array: bool) -> Iterator[tuple[int, Any]]:
+    try:
+        yield from enumerate(json.loads(text), 1) if is_array else _iter_records(text)
+    except json.JSONDecodeError as error:
+        cause = explain_syntax_error(text, error.lineno)
+        raise DataError(
+            f"{path}, line {error.lineno} is not valid JSON: {error.msg} at column {error.colno}{cause}"
+        ) from None
+    except (RecursionError, ValueError) as error:
+        raise DataError(f"{path} cannot be read as JSON Lines: {error}") from None
 
 
 def _iter_records(text: str) -> Iterator[tuple[int, Any]]:

@@ -13,7 +13,7 @@ import numpy as np
 
 from hansa.data.option_values import parse_count, parse_flag
 from hansa.data.readers.csv import read_decoded
-from hansa.data.readers.formats.columns import build_table, get_stem
+from hansa.data.readers.formats.columns import build_table, check_dense_size, get_stem
 from hansa.data.readers.raw_table import RawTable
 from hansa.data.readers.row_origins import RowOrigins
 from hansa.data.readers.row_screening import is_screening
@@ -21,8 +21,6 @@ from hansa.data.readers.table_options import TableOptions
 from hansa.errors import DataError
 
 LABEL: Final = "label"
-_MAX_FEATURES: Final = 100_000
-_MAX_CELLS: Final = 1 << 28
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,11 +74,7 @@ def _parse(path: Path) -> _Entries:
 
 
 def _densify(path: Path, entries: _Entries, indices: range, options: TableOptions) -> RawTable:
-    if len(indices) > _MAX_FEATURES or len(indices) * len(entries.lines) > _MAX_CELLS:
-        raise DataError(
-            f"{path}: {len(entries.lines):,} rows of {len(indices):,} features exceed the limits of a libsvm source "
-            f"({_MAX_FEATURES:,} features, {_MAX_CELLS:,} cells); select or hash the features first"
-        )
+    check_dense_size(path, len(entries.lines), len(indices))
     rows, columns = np.array(entries.rows, np.intp), np.array(entries.indices, np.intp) - indices.start
     inside = (columns >= 0) & (columns < len(indices))
     if not inside.all() and not is_screening():

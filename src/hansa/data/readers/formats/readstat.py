@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from hansa.data.option_values import parse_flag
+from hansa.data.readers import limits
 from hansa.data.readers.formats.columns import build_table, format_cell, import_library
 from hansa.data.readers.raw_table import RawTable
 from hansa.data.readers.row_origins import RowOrigins
@@ -36,6 +37,8 @@ def read_statistics_file(
         if catalog:
             formats = pyreadstat.read_sas7bcat(catalog, encoding=encoding or None, output_format="dict")[1].value_labels
             labels = {name: formats.get(key, {}) for name, key in metadata.variable_to_label.items()}
+    except DataError:
+        raise
     except (pyreadstat.ReadstatError, pyreadstat.PyreadstatError, ValueError, OverflowError, OSError) as error:
         is_encoding = isinstance(error, UnicodeError) or "encoding" in str(error) or "character set" in str(error)
         remedy = "; set the file's encoding, such as encoding=cp1252 or encoding=utf-8" if is_encoding else ""
@@ -57,6 +60,8 @@ def _read(pyreadstat: Any, path: Path, scheme: str, encoding: str) -> tuple[dict
         read = pyreadstat.read_xport if head.startswith(b"HEADER") else pyreadstat.read_sas7bdat
     else:
         read = pyreadstat.read_sav if scheme == "spss" else pyreadstat.read_dta
+    declared = read(str(path), encoding=encoding or None, output_format="dict", metadataonly=True)[1]
+    limits.check_decompressed_size(path, 8 * max(declared.number_rows or 0, 0) * declared.number_columns)
     return read(str(path), encoding=encoding or None, output_format="dict")
 
 

@@ -12,7 +12,7 @@ from hansa.data.dataset import Dataset
 from hansa.data.option_values import Names, parse_count, parse_list
 from hansa.data.readers.arrow import is_frame, read_frame
 from hansa.data.readers.csv import CsvDialect
-from hansa.data.readers.formats.files import expand_glob, read_files, require_file
+from hansa.data.readers.formats.files import adapt_options, expand_glob, read_files, require_file
 from hansa.data.readers.formats.libsvm import LABEL
 from hansa.data.readers.formats.shared_options import parse_table_options, takes_table_options
 from hansa.data.readers.formats.sql import build_query, read_postgresql, resolve_connection
@@ -191,7 +191,7 @@ def libsvm(
         zero_based: whether indices start at 0; "auto" assumes so if index 0 occurs.
     """
     reader_options = {"n_features": n_features, "zero_based": zero_based}
-    return _load_files("libsvm", rest, test, parse_table_options(**{"target": LABEL, **options}), reader_options)
+    return _load_files("libsvm", rest, test, parse_table_options(**options), reader_options)
 
 
 @takes_table_options
@@ -223,6 +223,8 @@ def _load_files(
 ) -> Dataset:
     """Read the files that match ``pattern`` as one dataset, with the file ``test`` as its predefined test set."""
     name, paths = f"{scheme}:{pattern}", expand_glob(pattern)
+    scheme, reader_options = adapt_options(paths, scheme, reader_options)
+    options = replace(options, target=options.target or LABEL) if scheme == "libsvm" else options
     tables = read_files([*paths, *([require_file(test)] if test else [])], options, scheme, reader_options)
     tables, test_tables = [screen_table(table, options) for table in tables[: len(paths)]], tables[len(paths) :]
     if len({table.files[0] for table in tables}) < len(tables):

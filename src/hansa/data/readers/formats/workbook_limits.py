@@ -1,0 +1,78 @@
+"""Reject a workbook that would exhaust memory, before calamine opens it: a failed allocation there aborts the process."""
+
+from __future__ import annotations
+
+import re
+import zipfile
+from collections.abc import Iterator
+from pathlib import Path
+from typing import IO, Final
+
+from hansa.data.readers import limits
+from hansa.errors import DataError
+
+_BYTES_PER_CELL: Final = 48
+"""The cost of each cell in a sheet's bounding box, which is allocated in full even if only its corners are used."""
+_XLSX_CELL: Final = re.compile(rb"""<(?:\w+:)?c\s[^<>]*?\br=["']([A-Z]{1,3})(\d{1,9})["'][^<>]*(?<!/)>""")
+_ODS_TAG: Final = re.compile(rb"<table:(table|table-row|table-cell|covered-table-cell)((?:\s[^<>]*)?)/?>")
+_ODS_REPEAT: Final = re.compile(rb"""number-(?:rows|columns)-repeated=["'](\d{1,18})""")
+
+
+def check_workbook_size(path: Path) -> None:
+    """Raise a :class:`DataError` for a decompression bomb, or for a sheet whose few cells span a huge range."""
+    if not zipfile.is_zipfile(path):
+        return
+    with zipfile.ZipFile(path) as archive:
+        limits.check_decompressed_size(path, sum(member.file_size for member in archive.infolist()))
+        max_cells = limits.get_max_decompressed_bytes(path.stat().st_size, is_text=False) // _BYTES_PER_CELL
+        for member in archive.infolist():
+            # Reading each member to its end verifies the checksum, and with it the declared size.
+            with archive.open(member) as file:
+                measure = _measure_ods if member.filename == "content.xml" else _measure_xlsx
+                height, width = measure(_iter_chunks(file))
+            if height * width > max_cells:
+                raise DataError(
+                    f"{path}: a sheet spans {height:,} rows and {width:,} columns, more than the limit of {max_cells:,} "
+                    "cells; delete stray cells outside the table, or raise the environment variable "
+                    "HANSA_MAX_DECOMPRESSED_BYTES"
+                )
+
+
+def _iter_chunks(file: IO[bytes]) -> Iterator[bytes]:
+    """Yield the content in chunks that do not split an XML tag of ordinary length."""
+    rest = b""
+    while data := file.read(1 << 20):
+        chunk = rest + data
+        cut = start if (start := chunk.rfind(b"<", -4096)) >= 0 else len(chunk)
+        rest = chunk[cut:]
+        yield chunk[:cut]
+    yield rest
+
+
+def _measure_xlsx(chunks: Iterator[bytes]) -> tuple[int, int]:
+    height, width = 0, 0
+    for chunk in chunks:
+        if cells := _XLSX_CELL.findall(chunk):
+            letters, numbers = zip(*cells, strict=True)
+            height, width = max(height, *map(int, {*numbers})), max(width, *map(_index_column, {*letters}))
+    return height, width
+
+
+def _index_column(letters: bytes) -> int:
+    return sum((letter - ord("A") + 1) * 26**place for place, letter in enumerate(reversed(letters)))
+
+
+def _measure_ods(chunks: Iterator[bytes]) -> tuple[int, int]:
+    height = width = row = column = 0
+    for chunk in chunks:
+        for tag, attributes in _ODS_TAG.findall(chunk):
+            count = int(repeat[1]) if (repeat := _ODS_REPEAT.search(attributes)) else 1
+            if tag == b"table":
+                row = 0
+            elif tag == b"table-row":
+                row, column = row + count, 0
+            else:
+                column += count
+                if b"value" in attributes:
+                    height, width = max(height, row), max(width, column)
+    return height, width
