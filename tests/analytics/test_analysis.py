@@ -25,7 +25,6 @@ from hansa.analytics import (
     Regression,
     Statistics,
     Survival,
-    Table,
 )
 from hansa.analytics.analysis import Question
 from hansa.errors import ConfigError, PlanError, RunError
@@ -126,12 +125,9 @@ def test_sums_that_determine_rows_are_not_sent() -> None:
     few, names = np.round(np.random.default_rng(1).normal(50, 9, (6, 6)), 1), tuple("abcdef")
     data = hs.data.arrays(few, [0, 1] * 3, features=names).partition(hs.data.IID(), parties=1, test=0.0)
     query = Regression(names, "target", "logistic")
-    first = query.first()
     # Jointly diagonalizing two rounds' weighted sums of x x' recovers the rows.
-    info_a, info_b = (
-        query.sums(Table(data.shard(0)), {**first, "at": at})["information"]
-        for at in (first["at"], np.linspace(-0.01, 0.01, 7))
-    )
+    x = np.column_stack([np.ones(6), few])
+    info_a, info_b = (x.T / (2 + 2 * np.cosh(x @ at)) @ x for at in (np.zeros(7), np.linspace(-0.01, 0.01, 7)))
     basis = np.linalg.eigh(info_a)[1][:, 1:]
     info_a, info_b = (basis.T @ each @ basis for each in (info_a, info_b))
     result = np.real(basis @ info_a @ np.linalg.eig(np.linalg.solve(info_a, info_b))[1])

@@ -230,7 +230,7 @@ def test_kaplan_meier_and_log_rank_match_pooled_data() -> None:
 
 
 def test_cox_regression_matches_pooled_mle() -> None:
-    result = answer(Cox(("age", "ward"), "time", GRID))
+    result = answer(Cox(("age", "ward"), "time", GRID, ties="breslow"))
     x, beta = np.column_stack([AGE, WARD]), np.array(result.columns["coefficient"])
     rate = np.exp((x - x.mean(axis=0)) @ beta)
     gradient, information, likelihood = np.zeros(2), np.zeros((2, 2)), 0.0

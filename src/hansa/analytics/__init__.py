@@ -2,9 +2,7 @@
 
 from hansa.aggregation.dp.record_level import RowNoise as RowNoise
 from hansa.analytics.analysis import Analysis as Analysis
-from hansa.analytics.counts import Contingency as Contingency
 from hansa.analytics.counts import Histogram as Histogram
-from hansa.analytics.cox import Cox as Cox
 from hansa.analytics.data_quality import Drift as Drift
 from hansa.analytics.data_quality import Quality as Quality
 from hansa.analytics.ddsketch import QuantileSketch as QuantileSketch
@@ -12,6 +10,11 @@ from hansa.analytics.distinct_values import DistinctValues as DistinctValues
 from hansa.analytics.frequency_sketch import FrequencySketch as FrequencySketch
 from hansa.analytics.gaussian_mixture import GaussianMixture as GaussianMixture
 from hansa.analytics.heavy_hitters import FrequentValues as FrequentValues
+from hansa.analytics.inference.contingency import Contingency as Contingency
+from hansa.analytics.inference.cox import Cox as Cox
+from hansa.analytics.inference.regression import Regression as Regression
+from hansa.analytics.inference.survival import Survival as Survival
+from hansa.analytics.inference.t_test_anova import Comparison as Comparison
 from hansa.analytics.kmeans import KMeans as KMeans
 from hansa.analytics.moments import Correlation as Correlation
 from hansa.analytics.moments import PrincipalComponents as PrincipalComponents
@@ -19,9 +22,6 @@ from hansa.analytics.moments import Statistics as Statistics
 from hansa.analytics.quantiles import Quantiles as Quantiles
 from hansa.analytics.query import Answer as Answer
 from hansa.analytics.query import Query as Query
-from hansa.analytics.regression import Regression as Regression
-from hansa.analytics.survival import Survival as Survival
-from hansa.analytics.t_test_anova import Comparison as Comparison
 from hansa.analytics.table import Table as Table
 
 __all__ = [

@@ -165,8 +165,15 @@ class Analysis(Protocol):
     def rests_on(self) -> int | None:
         """The minimum cell size of a released value; None under DP."""
         if self.row_noise is None:
-            return self.min_rows
+            return 1 if self.query.exposes_rows else self.min_rows
         return None if self.row_noise.suffices else 1
+
+    @property
+    def privacy_warnings(self) -> tuple[str, ...]:
+        warning = (
+            "The query reveals values of single rows, such as event times, despite min_rows and secure aggregation."
+        )
+        return (warning,) if self.query.exposes_rows else ()
 
     @property
     def dp_claims(self) -> tuple[DPClaim, ...]:
@@ -310,7 +317,7 @@ class Analysis(Protocol):
             sums = await me.compute(_compute_local_sums, self.query, me.data, state, limited)
             vector = _flatten(sums, shapes)
             if self.row_noise is None and not aggregation.hides:
-                self._require_no_small_cells(sums)
+                self._require_no_small_cells(sums, state)
             return vector
         # An error that recurs without rows, such as a misspelt column, reveals nothing about them and is reported.
         await me.compute(_compute_empty_sums, self.query, me.data, state)
@@ -356,14 +363,14 @@ class Analysis(Protocol):
             aggregation, question.round, size, question.parties, question.quorum, question.seconds, self.largest, hints
         )
 
-    def _require_no_small_cells(self, sums: Sums) -> None:
+    def _require_no_small_cells(self, sums: Sums, state: State) -> None:
         """Check that none of this party's local counts is a small cell.
 
         Raises:
             DataError: a count is nonzero but below the minimum.
         """
-        min_rows = max(self.min_rows, self.query.fewest) if self.min_rows > 1 else 1
         for name in self.query.cells & sums.keys():
+            min_rows = max(self.min_rows, self.query.get_min_local_rows(name, state)) if self.min_rows > 1 else 1
             if ((sums[name] > 0) & (sums[name] < min_rows)).any():
                 raise DataError(
                     f"small cell: a local count in '{name}' covers fewer than {min_rows} rows, and the server would see it; "

@@ -1,9 +1,4 @@
-"""Histograms, and contingency tables with Pearson's chi-squared test of independence.
-
-Bin edges and category values are fixed in the plan, because deriving them from the data would reveal rows.
-
-Reference: Pearson, "On the criterion that a given system of deviations ...", Philosophical Magazine 50, 1900.
-"""
+"""Histograms. Bin edges are fixed in the plan, because deriving them from the data would reveal rows."""
 
 from __future__ import annotations
 
@@ -14,7 +9,7 @@ from typing import ClassVar, final
 
 import numpy as np
 
-from hansa.analytics.p_values import run_chi_squared_test
+from hansa.analytics.inference.contingency import Contingency as Contingency  # noqa: PLC0414 - its module in 0.2.0
 from hansa.analytics.query import Answer, Query, State, Sums, format_label, require_finite, select_complete_rows
 from hansa.analytics.table import Table
 from hansa.config.settings import coerce_fields
@@ -77,57 +72,3 @@ def label_bins(edges: Sequence[float]) -> list[str]:
     """
     names = [*map(format_label, edges)]
     return [f"below {names[0]}", *map(" to ".join, pairwise(names)), f"from {names[-1]}"]
-
-
-@final
-@dataclass(frozen=True)
-class Contingency(Query):
-    """A contingency table of two columns, with Pearson's chi-squared test of independence.
-
-    Args:
-        rows, columns: the names of the two columns.
-        row_values, column_values: the categories to count. Rows with other values are excluded.
-    """
-
-    rows: str
-    columns: str
-    row_values: tuple[float, ...]
-    column_values: tuple[float, ...]
-
-    cells: ClassVar[frozenset[str]] = frozenset({"count"})
-    divided: ClassVar[frozenset[str]] = frozenset({"count"})
-    tests: ClassVar[bool] = True
-
-    def __post_init__(self) -> None:
-        coerce_fields(self)
-        require_finite(self, "row_values", "column_values")
-        for name, values in (("row_values", self.row_values), ("column_values", self.column_values)):
-            if len({*values}) < len(values) or len(values) < 2:
-                raise ConfigError(f"Contingency: {name} must be at least two different numbers")
-
-    def first(self) -> State:
-        """Return the initial public state."""
-        return {}
-
-    def shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
-        return {"count": (len(self.row_values) * len(self.column_values),)}
-
-    def sums(self, table: Table, state: State) -> Sums:
-        row_variable, column_variable = select_complete_rows(table, [self.rows, self.columns]).T
-        row_indicators = (row_variable[:, None] == table.round(self.row_values)).astype(float)
-        return {"count": (row_indicators.T @ (column_variable[:, None] == table.round(self.column_values))).ravel()}
-
-    def next(self, state: State, total: Sums) -> Answer:
-        """Return the next round's public state, or the answer, from the aggregated sums."""
-        count = total["count"].reshape(len(self.row_values), -1)
-        with np.errstate(divide="ignore", invalid="ignore"):
-            expected = np.outer(count.sum(axis=1), count.sum(axis=0)) / count.sum()
-            statistic = float(((count - expected) ** 2 / expected).sum())
-        return Answer.of(
-            [f"{self.rows} {format_label(value)}" for value in self.row_values],
-            {
-                f"{self.columns} {format_label(value)}": column.tolist()
-                for value, column in zip(self.column_values, count.T, strict=True)
-            },
-            run_chi_squared_test(statistic, (len(self.row_values) - 1) * (len(self.column_values) - 1)),
-        )

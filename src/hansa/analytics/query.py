@@ -17,7 +17,7 @@ from msgspec import UNSET, UnsetType, structs
 from hansa.analytics.table import Table, round_to_float32
 from hansa.core.message import Message
 from hansa.core.tensor import Array
-from hansa.errors import ConfigError, DataError, RunError
+from hansa.errors import ConfigError, RunError
 
 State: TypeAlias = Mapping[str, Array]
 """A round's public state, such as bin edges, coefficients or centroids. All parties see it."""
@@ -160,6 +160,15 @@ class Query(ABC):
         """The minimum rows of a party whose local sums are visible. With fewer, its sums could be solved for the rows."""
         return 1
 
+    def get_min_local_rows(self, cell: str, state: State) -> int:
+        """Return the minimum rows behind a party's visible count in one of ``cells``."""
+        return self.fewest
+
+    @property
+    def exposes_rows(self) -> bool:
+        """Whether even the pooled sums reveal values of single rows, so that a node must allow ``min_rows = 1``."""
+        return False
+
     def reach(self, state: State) -> float | None:
         """Return the L2 sensitivity of a party's sums in a round to one row, or None if it is unbounded.
 
@@ -223,19 +232,6 @@ def select_complete_rows(table: Table, names: Sequence[str]) -> Array:
     """Return a party's complete cases: the rows with a finite value in every named column."""
     rows = table.columns(names)
     return rows[np.isfinite(rows).all(axis=1)]
-
-
-def parse_events(event: Array, name: str) -> Array:
-    """Convert an event indicator column to booleans.
-
-    Raises:
-        DataError: it has values other than 0 and 1, such as the codes 1 and 2.
-    """
-    if not np.isin(event, (0, 1)).all():
-        raise DataError(
-            f"the column '{name}' must be an event indicator, 1 for an event and 0 otherwise, but it has other values"
-        )
-    return event == 1
 
 
 def require_rows(count: float, minimum: int = 1) -> None:

@@ -103,6 +103,11 @@ class Table:
             raise DataError(f"the weights in column '{self._table.weight}' must be finite and non-negative")
         return weights
 
+    def get_classes(self, name: str) -> tuple[str, ...]:
+        """Return the source's classes in code order if ``name`` is its target and holds strings; else nothing."""
+        is_target = name == TARGET or (self._table is not None and name == self._table.target)
+        return self._shard.classes if is_target and self.read_column(name).kind == "string" else ()
+
     def read_column(self, name: str) -> Column:
         """Return a column with its own type. ``COLUMN=CATEGORY`` is the indicator of a category.
 

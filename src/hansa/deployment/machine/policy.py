@@ -543,7 +543,8 @@ def _check_sizes(policy: Policy, plan: PlanSummary, request: RunRequest) -> None
             policy,
             "min_rows",
             f"= {policy.min_rows} does not allow statistics computed from {plan.rests_on} rows; raise the "
-            "protocol's min_rows, or set row_noise with an epsilon of at most 10",
+            "protocol's min_rows, or set row_noise with an epsilon of at most 10. A survival or Cox query also needs "
+            "a grid, and no robust errors",
         )
     if terms.common is not None and terms.common < policy.min_intersection:
         _refuse(

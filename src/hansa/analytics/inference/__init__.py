@@ -1,0 +1,1 @@
+"""Inferential queries: regressions, survival analysis and significance tests."""

@@ -1,0 +1,107 @@
+"""Contingency tables with Pearson's chi-squared test of independence, without Yates' continuity correction.
+
+References: Pearson, "On the criterion that a given system of deviations ...", Philosophical Magazine 50, 1900; Cochran,
+"Some Methods for Strengthening the Common Chi-Squared Tests", Biometrics 10(4), 1954 (small expected counts).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import ClassVar, final
+
+import numpy as np
+
+from hansa.analytics.inference.factors import PREPARATION_ROUNDS, Design, FactorQuery
+from hansa.analytics.inference.labels import Label, format_level, normalize_labels
+from hansa.analytics.inference.wide_sums import FLOAT_LIMBS, join_floats, split_floats
+from hansa.analytics.p_values import run_chi_squared_test
+from hansa.analytics.query import Answer, State, Sums
+from hansa.analytics.table import Table
+from hansa.config.settings import coerce_fields
+from hansa.core.tensor import Array
+from hansa.errors import ConfigError
+
+
+@final
+@dataclass(frozen=True)
+class Contingency(FactorQuery):
+    """A contingency table of two columns, with Pearson's chi-squared test of independence.
+
+    Empty categories are left out of the test. Weights count as frequencies.
+
+    Args:
+        rows, columns: the names of the two columns.
+        row_values, column_values: the categories to count. By default, all with at least ``min_rows`` rows.
+    """
+
+    rows: str
+    columns: str
+    row_values: tuple[Label, ...] = ()
+    column_values: tuple[Label, ...] = ()
+
+    cells: ClassVar[frozenset[str]] = frozenset({"count", "level rows"})
+    divided: ClassVar[frozenset[str]] = frozenset({"count"})
+    _counts_levels: ClassVar[bool] = False
+
+    def __post_init__(self) -> None:
+        coerce_fields(self)
+        if self.rows == self.columns:
+            raise ConfigError("Contingency: rows and columns must name different columns")
+        for name in ("row_values", "column_values"):
+            object.__setattr__(self, name, normalize_labels(f"Contingency: {name}", getattr(self, name), 2))
+
+    @property
+    def rounds(self) -> int:
+        return 1 if self.row_values and self.column_values else PREPARATION_ROUNDS + 1
+
+    def _declare_levels(self) -> Mapping[str, Sequence[Label]]:
+        return {self.rows: self.row_values, self.columns: self.column_values}
+
+    def _read_numbers(self, table: Table) -> Array:
+        return table.columns([])
+
+    def _get_shapes(self, design: Design, state: State) -> Mapping[str, tuple[int, ...]]:
+        size = len(design.levels[self.rows]) * len(design.levels[self.columns])
+        return {"count": (size,), "weight": (FLOAT_LIMBS, size), "weighted": ()}
+
+    def _compute_sums(self, table: Table, design: Design, state: State) -> Sums:
+        _, codes, weights = self._select_rows(table, design)
+        cells = codes[self.rows] * len(design.levels[self.columns]) + codes[self.columns]
+        (size,) = self._get_shapes(design, state)["count"]
+        return {
+            "count": np.bincount(cells, minlength=size),
+            "weight": split_floats(np.bincount(cells, weights, size)),
+            "weighted": np.asarray(table.weights is not None),
+        }
+
+    def _advance(self, design: Design, state: State, total: Sums) -> Answer:
+        rows, columns = (
+            [f"{name} {format_level(level)}" for level in design.levels[name]] for name in (self.rows, self.columns)
+        )
+        count = np.where(np.isnan(total["count"]), np.nan, join_floats(total["weight"])).reshape(len(rows), -1)
+        notes, remarks = _test_independence(count, [*rows, *columns])
+        if total["weighted"] > 0.5:
+            remarks.append("Weights count as frequencies, also in the test.")
+        table = dict(zip(columns, count.T.tolist(), strict=True))
+        return Answer.of(rows, table, notes, remarks=[*design.remarks, *remarks])
+
+
+def _test_independence(count: Array, labels: Sequence[str]) -> tuple[dict[str, float], list[str]]:
+    """Return the test of a table without its empty rows and columns, and the remarks on it."""
+    row_used, column_used = count.sum(axis=1) != 0, count.sum(axis=0) != 0
+    empty = [label for label, used in zip(labels, [*row_used, *column_used], strict=True) if not used]
+    remarks = [f"The test leaves out the empty categories {', '.join(empty)}."] if empty else []
+    count = count[row_used][:, column_used]
+    if min(count.shape) < 2:
+        return run_chi_squared_test(np.nan, 0), [*remarks, "There is no test, because a column has only one category."]
+    expected = np.outer(count.sum(axis=1), count.sum(axis=0)) / count.sum()
+    if np.isnan(count).any():
+        remarks.append(
+            "Small cells are suppressed, and so is the test, which would reveal them; leave out rare categories, or"
+            " lower min_rows."
+        )
+    elif small := int((expected < 5).sum()):
+        remarks.append(f"{small} of {count.size} expected counts are below 5, so the p-value may be inaccurate.")
+    statistic = float(((count - expected) ** 2 / expected).sum())
+    return run_chi_squared_test(statistic, (len(count) - 1) * (count.shape[1] - 1)), remarks

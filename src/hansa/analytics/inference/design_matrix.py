@@ -1,0 +1,113 @@
+"""The design matrix of a regression: numeric covariates, and factors in treatment coding."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+import numpy as np
+
+from hansa.analytics.inference.factors import Design, FactorQuery
+from hansa.analytics.inference.labels import Label, format_level, normalize_label, normalize_labels
+from hansa.analytics.table import Table
+from hansa.core.tensor import Array
+from hansa.errors import ConfigError, RunError, nearest
+
+
+class RegressionQuery(FactorQuery):
+    """The base of regressions, which have these settings in common."""
+
+    columns: tuple[str, ...]
+    factors: tuple[str, ...]
+    levels: Mapping[str, tuple[Label, ...]]
+    reference: Mapping[str, Label]
+
+    def _normalize_factors(self) -> None:
+        """Normalize the labels of ``levels`` and ``reference``.
+
+        Raises:
+            ConfigError: a factor is no covariate, or a reference level is not among the levels.
+        """
+        owner = type(self).__name__
+        for name in (*self.factors, *self.levels, *self.reference):
+            if name not in self.columns:
+                raise ConfigError(f"{owner}: the factor '{name}' is not in columns; {nearest(name, self.columns)}")
+        levels = {name: normalize_labels(f"{owner}: levels", values, 2) for name, values in self.levels.items()}
+        reference = {name: normalize_label(f"{owner}: reference", value) for name, value in self.reference.items()}
+        for name, value in reference.items():
+            if levels.get(name) and format_level(value) not in map(format_level, levels[name]):
+                raise ConfigError(f"{owner}: the reference {format_level(value)!r} is not among the levels of '{name}'")
+        object.__setattr__(self, "levels", levels)
+        object.__setattr__(self, "reference", reference)
+
+    def _list_covariates(self) -> Sequence[str]:
+        return [*dict.fromkeys(self.columns)]
+
+    def _declare_levels(self) -> Mapping[str, Sequence[Label]]:
+        declared = {*self.factors, *self.levels, *self.reference}
+        return {name: self.levels.get(name, ()) for name in self.columns if name in declared}
+
+    def _list_contrasts(self, design: Design, name: str) -> list[int]:
+        """Return the indices of a factor's levels other than the reference."""
+        labels = [*map(format_level, design.levels[name])]
+        reference = format_level(self.reference[name]) if name in self.reference else labels[0]
+        return [index for index, label in enumerate(labels) if label != reference]
+
+    def _name_coefficients(self, design: Design) -> list[str]:
+        """Return the names of the design matrix's columns, as in statsmodels: ``arm[T.drug]``, ``C(ward)[T.2]``."""
+        names = []
+        for name in self.columns:
+            if name not in design.levels:
+                names.append(name)
+                continue
+            labels = [*map(format_level, design.levels[name])]
+            is_numeric = all(label.removeprefix("-").replace(".", "", 1).isdecimal() for label in labels)
+            term = f"C({name})" if is_numeric else name
+            names += [f"{term}[T.{labels[index]}]" for index in self._list_contrasts(design, name)]
+        return names
+
+    def _describe_factors(self, design: Design) -> list[str]:
+        """Return the remarks that state the reference levels.
+
+        Raises:
+            RunError: a reference level has too few rows.
+        """
+        remarks = []
+        for name, levels in design.levels.items():
+            labels = [*map(format_level, levels)]
+            reference = format_level(self.reference.get(name, levels[0]))
+            if reference not in labels:
+                raise RunError(
+                    f"the reference level {reference!r} of '{name}' has too few rows",
+                    remedy=f"choose one of {', '.join(labels[:10])}",
+                )
+            only = ", its only level, so it has no coefficient" if len(labels) == 1 else ""
+            remarks.append(f"The reference level of {name} is {reference}{only}.")
+        return remarks
+
+    def _build_matrix(self, table: Table, design: Design) -> tuple[Array, Array, Array]:
+        """Return the design matrix without an intercept, the result of ``_read_numbers`` and the weights."""
+        mask, codes, weights = self._select_rows(table, design)
+        blocks = [
+            codes[name][:, None] == np.array(self._list_contrasts(design, name), int)
+            if name in codes
+            else table.columns([name])[mask]
+            for name in self.columns
+        ]
+        return np.hstack([np.empty((len(weights), 0)), *blocks]), self._read_numbers(table)[mask], weights
+
+
+def flag_weights(table: Table, weights: Array) -> Array:
+    """Return whether a party has sample weights, and whether one of them is fractional."""
+    return np.array([table.weights is not None, (weights != np.rint(weights)).any()], float)
+
+
+def describe_errors(flags: Array, robust: bool) -> list[str]:
+    """Return the remark on how the standard errors treat the weights, from the sum of :func:`flag_weights`."""
+    weighted = flags[0] > 0.5
+    if robust:
+        return [
+            f"Standard errors are robust (sandwich, HC0){', with the weights as sampling weights' * int(weighted)}."
+        ]
+    return ["Weights count as frequencies; for sampling weights, set robust to correct the standard errors."] * int(
+        weighted
+    )

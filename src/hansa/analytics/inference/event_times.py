@@ -1,0 +1,108 @@
+"""The time axis of a survival analysis: the plan's grid, or the distinct event times of all parties.
+
+The exact times come from one sum of invertible Bloom lookup tables (IBLTs). Each event adds 1, its time's 64 bits and
+a checksum to one cell in each of four hash tables. A cell that holds a single time yields it by division, and removing
+that time from its other cells frees more (peeling). The total is a function of the pooled event times alone, so it does
+not reveal which party has which.
+
+Reference: Goodrich and Mitzenmacher, "Invertible Bloom Lookup Tables", Allerton 2011.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+import numpy as np
+
+from hansa.analytics.query import State
+from hansa.core.tensor import Array
+from hansa.errors import ConfigError, RunError
+
+MAX_ATTEMPTS: Final = 4
+"""The maximum number of rounds. Peeling rarely fails, and each attempt doubles the table."""
+MAX_TIMES: Final = 2**18
+"""The maximum sum of the parties' numbers of distinct event times."""
+_TABLES: Final = 4
+_FIELDS: Final = 7
+"""A count, four 16-bit limbs of the time, and two of the checksum."""
+_SHIFTS: Final = np.arange(0, 64, 16, dtype=np.uint64)
+
+
+def require_increasing(owner: str, grid: Sequence[float]) -> None:
+    """Check a plan's grid.
+
+    Raises:
+        ConfigError: it is not strictly increasing.
+    """
+    if not (np.diff(grid) > 0).all():
+        raise ConfigError(f"{owner}: grid must be strictly increasing, got {grid}")
+
+
+def start_search(distinct: float) -> State:
+    """Return the public state for finding at most ``distinct`` times.
+
+    Raises:
+        RunError: they are too many.
+    """
+    if distinct > MAX_TIMES:
+        raise RunError(f"the parties have more than {MAX_TIMES:,} distinct event times", remedy="set a grid")
+    return {"width": np.array(round(distinct / 2) + 32), "attempt": np.array(1)}
+
+
+def get_shape(state: State) -> tuple[int, ...]:
+    """Return the shape of the IBLT."""
+    return (_TABLES * int(state["width"]), _FIELDS)
+
+
+def encode_times(times: Array, state: State) -> Array:
+    """Return the IBLT of a party's event times."""
+    values, counts = np.unique(times + 0.0, return_counts=True)  # -0.0 becomes 0.0
+    table = np.zeros(get_shape(state))
+    _insert(table, values.view(np.uint64), counts, state)
+    return table
+
+
+def decode_times(total: Array, state: State) -> State:
+    """Return the sorted distinct ``times`` and their ``counts`` of events, or the state of another attempt.
+
+    Raises:
+        RunError: the last attempt failed.
+    """
+    table, keys, counts = np.rint(total), [np.zeros(0, np.uint64)], [np.zeros(0)]
+    for _ in range(len(table)):
+        cells = table[table[:, 0] > 0]
+        limbs = np.rint(cells[:, 1:5] / cells[:, :1]).clip(0, 0xFFFF).astype(np.uint64)
+        candidates = (limbs << _SHIFTS).sum(axis=1, dtype=np.uint64)
+        pure = (cells == cells[:, :1] * _make_fields(candidates, state)).all(axis=1)
+        if not pure.any():
+            break
+        peeled, first = np.unique(candidates[pure], return_index=True)
+        keys.append(peeled)
+        counts.append(cells[pure, 0][first])
+        _insert(table, peeled, -counts[-1], state)
+    if not table.any():
+        times = np.concatenate(keys).view(np.float64)
+        return {"times": np.sort(times), "counts": np.concatenate(counts)[times.argsort()]}
+    if state["attempt"] >= MAX_ATTEMPTS:
+        raise RunError("the event times could not be decoded", remedy="set a grid")
+    return {"width": np.asarray(2 * state["width"]), "attempt": np.asarray(state["attempt"] + 1)}
+
+
+def _insert(table: Array, keys: Array, counts: Array, state: State) -> None:
+    width, fields = int(state["width"]), counts[:, None] * _make_fields(keys, state)
+    for index in range(_TABLES):
+        np.add.at(table, index * width + (_mix(keys, state, index) % np.uint64(width)).astype(np.int64), fields)
+
+
+def _make_fields(keys: Array, state: State) -> Array:
+    limbs = [keys[:, None] >> _SHIFTS, _mix(keys, state, _TABLES)[:, None] >> _SHIFTS[:2]]
+    return np.hstack([np.ones((len(keys), 1)), np.hstack(limbs) & np.uint64(0xFFFF)])
+
+
+def _mix(keys: Array, state: State, index: int) -> Array:
+    """Hash keys with the SplitMix64 finalizer, salted by the attempt and ``index``."""
+    mixed = keys + np.uint64((8 * int(state["attempt"]) + index) * 0x9E3779B97F4A7C15 % 2**64)
+    for shift, factor in ((30, 0xBF58476D1CE4E5B9), (27, 0x94D049BB133111EB)):
+        mixed = (mixed ^ mixed >> np.uint64(shift)) * np.uint64(factor)
+    return mixed ^ mixed >> np.uint64(31)

@@ -1,0 +1,177 @@
+"""The event of a survival analysis or a logistic regression: which values of a column count as 1."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from typing import Final, TypeAlias
+
+import numpy as np
+
+from hansa.analytics.inference.labels import Label, encode_levels, format_level, normalize_label, normalize_labels
+from hansa.analytics.table import Table
+from hansa.core.tensor import Array
+from hansa.errors import ConfigError, DataError
+
+EventValue: TypeAlias = tuple[Label, ...] | Label | None
+"""The value or values that count as the event; None if the column's coding is unambiguous."""
+
+SPELLING_SHAPE: Final = (2, 49)
+"""The shape of :func:`spell_event`."""
+
+_EVENTS: Final = frozenset(
+    [
+        "yes",
+        "y",
+        "true",
+        "t",
+        "ja",
+        "oui",
+        "si",
+        "dead",
+        "death",
+        "died",
+        "deceased",
+        "event",
+        "case",
+        "positive",
+        "pos",
+        "present",
+        "malignant",
+        "ill",
+        "sick",
+        "diseased",
+        "relapse",
+        "relapsed",
+        "recurrence",
+        "progressed",
+        "progression",
+        "failed",
+        "default",
+        "defaulted",
+        "churn",
+        "churned",
+        "fraud",
+    ]
+)
+_NON_EVENTS: Final = frozenset(
+    [
+        "no",
+        "n",
+        "false",
+        "f",
+        "nein",
+        "non",
+        "none",
+        "alive",
+        "living",
+        "survived",
+        "censored",
+        "control",
+        "negative",
+        "neg",
+        "absent",
+        "benign",
+        "healthy",
+        "paid",
+        "repaid",
+        "current",
+        "retained",
+    ]
+)
+
+
+def normalize_event(owner: str, value: EventValue) -> EventValue:
+    """Normalize the setting ``event_value`` of the query ``owner``.
+
+    Raises:
+        ConfigError: it is an empty list, or a label is invalid.
+    """
+    if value == ():
+        raise ConfigError(f"{owner}: event_value must name at least one value")
+    if isinstance(value, tuple):
+        return normalize_labels(f"{owner}: event_value", value)
+    return None if value is None else normalize_label(f"{owner}: event_value", value)
+
+
+def is_coded_as_text(table: Table, name: str) -> bool:
+    """Return whether a column has a category that is not a number."""
+    categories = table.get_classes(name) or table.read_column(name).categories
+    return not all(re.fullmatch(r"[-+]?\d*\.?\d+(e[-+]?\d+)?", text) for text in categories)
+
+
+def read_events(table: Table, name: str, value: EventValue) -> Array:
+    """Return 1 for the rows with the event, 0 for the others and NaN where it is missing.
+
+    Numbers are returned unchanged if ``value`` is None, and the caller checks them.
+
+    Raises:
+        DataError: the column's strings do not tell which is the event, or one is a variant spelling of ``value``.
+    """
+    if value is None and not is_coded_as_text(table, name):
+        return table.columns([name])[:, 0]
+    column = table.read_column(name)
+    labels = _infer_events(table, name) if value is None else _to_tuple(value)
+    folded = {label.strip().casefold() for label in labels if isinstance(label, str)}
+    for text in column.categories:
+        if text not in labels and text.strip().casefold() in folded:
+            raise DataError(f"the column '{name}' spells the event {text!r}; add this spelling to event_value")
+    return np.where(column.valid, encode_levels(table, name, labels) >= 0, np.nan)
+
+
+def require_indicator(events: Array, name: str) -> None:
+    """Check the result of :func:`read_events`.
+
+    Raises:
+        DataError: it has values other than 0 and 1, such as the codes 1 and 2.
+    """
+    if not np.isin(events[~np.isnan(events)], (0, 1)).all():
+        raise DataError(
+            f"the column '{name}' must be an event indicator, 1 for an event and 0 otherwise, but it has other values;"
+            " set event_value to the code or codes of the event"
+        )
+
+
+def spell_event(table: Table, name: str, value: EventValue) -> Array:
+    """Return the bytes of an inferred event's label and their squares, after a leading 1; zeros if none was inferred.
+
+    Their sums over the parties give the label if all agree on it, which the variance of zero confirms.
+    """
+    spelling = np.zeros(SPELLING_SHAPE[1])
+    if value is None and is_coded_as_text(table, name) and (labels := _infer_events(table, name)):
+        encoded = b"\x01" + " or ".join(labels).encode()[: len(spelling) - 1]
+        spelling[: len(encoded)] = [*encoded]
+    return np.stack([spelling, spelling**2]) / 256
+
+
+def describe_event(name: str, value: EventValue, spelling: Array) -> list[str]:
+    """Return the remark that states the event, from the sum of :func:`spell_event`; none for a 0/1 indicator."""
+    sums, squares = np.rint(spelling * 256)
+    if value is not None:
+        return [f"The event is {name} = {' or '.join(map(format_level, _to_tuple(value)))}."]
+    if not sums[0]:
+        return []
+    if (sums**2 != squares * sums[0]).any():
+        return [f"The event is each party's own word for it in {name}, such as yes or dead; set event_value to choose."]
+    label = bytes((sums[1:] / sums[0]).astype(np.uint8)).rstrip(b"\0").decode(errors="replace")
+    return [f"The event is {name} = {label}; set event_value for another."]
+
+
+def _to_tuple(value: tuple[Label, ...] | Label) -> tuple[Label, ...]:
+    return value if isinstance(value, tuple) else (value,)
+
+
+def _infer_events(table: Table, name: str) -> Sequence[str]:
+    """Return the categories that are the event by the source's own class order, or by their meaning."""
+    classes = table.get_classes(name)
+    if len(classes) == 2 and classes[0] > classes[1]:  # not the alphabet's order, so the source has coded them 0 and 1
+        return classes[1:]
+    categories = classes or table.read_column(name).categories
+    words = {text: re.sub(r"^[01]:", "", text.strip().casefold()) for text in categories}  # cBioPortal: "1:DECEASED"
+    events = [text for text, word in words.items() if word in _EVENTS]
+    if len({words[text] for text in events}) > 1 or not {*words.values()} <= _EVENTS | _NON_EVENTS:
+        raise DataError(
+            f"which value of the column '{name}' is the event? Set event_value to one or more of"
+            f" {', '.join(map(repr, categories[:6]))}"
+        )
+    return events

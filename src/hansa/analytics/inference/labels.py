@@ -1,0 +1,119 @@
+"""Labels: the values by which a plan names groups, factor levels and events."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Sequence
+from datetime import UTC, date, datetime, timedelta
+from typing import Final, TypeAlias
+
+import numpy as np
+
+from hansa.analytics.table import Table
+from hansa.core.table import Column
+from hansa.core.tensor import Array
+from hansa.errors import ConfigError, DataError
+
+Label: TypeAlias = bool | int | float | str | date
+"""A value of a column, as a plan gives it."""
+
+_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+
+
+def normalize_label(setting: str, value: object) -> float | str:
+    """Return a label in the form that a plan stores: a float if that is exact, else a string.
+
+    >>> [normalize_label("groups", value) for value in (2, 2**53 + 1, date(2024, 1, 31), "drug")]
+    [2.0, '9007199254740993', '2024-01-31', 'drug']
+
+    Raises:
+        ConfigError: it is no string, date or finite number.
+    """
+    if isinstance(value, date):
+        return value.isoformat()
+    if isinstance(value, str) or (isinstance(value, int) and abs(value) > 2**53):
+        return str(value)
+    if isinstance(value, int | float) and math.isfinite(value):
+        return float(value)
+    raise ConfigError(f"{setting} must be finite numbers, strings or dates, not {value!r}")
+
+
+def normalize_labels(setting: str, values: Iterable[object], minimum: int = 1) -> tuple[float | str, ...]:
+    """Normalize a list of labels, which may be empty.
+
+    Raises:
+        ConfigError: a label is invalid or repeated, or there are some but fewer than ``minimum``.
+    """
+    labels = tuple(normalize_label(setting, value) for value in values)
+    if len({*map(format_level, labels)}) < len(labels) or 0 < len(labels) < minimum:
+        raise ConfigError(f"{setting} must be {'at least two ' * (minimum > 1)}different numbers, strings or dates")
+    return labels
+
+
+def format_level(label: Label) -> str:
+    """Format a label without losing a digit.
+
+    >>> format_level(41000120.0), format_level(0.1), format_level("drug")
+    ('41000120', '0.1', 'drug')
+    """
+    if isinstance(label, float):
+        return str(int(label)) if label.is_integer() and abs(label) <= 2**53 else repr(label)
+    return str(label)
+
+
+def format_number(value: float) -> str:
+    """Format a number from the data. One that float32 holds exactly gets its shortest float32 spelling."""
+    is_float32 = not value.is_integer() and float(np.float32(value)) == value
+    return str(np.float32(value)) if is_float32 else format_level(value)
+
+
+def sort_levels(levels: Iterable[str]) -> list[str]:
+    """Sort labels as pandas sorts categories: by value if all are numbers, else by code point."""
+    ordered = sorted(levels)
+    try:
+        return sorted(ordered, key=lambda text: int(text) if text.isdecimal() else float(text))
+    except ValueError:
+        return ordered
+
+
+def factorize(column: Column) -> tuple[list[str], Array]:
+    """Return a column's distinct values as strings, and each row's index into them; -1 where it is missing."""
+    values, inverse = np.unique(column.values[column.valid], return_inverse=True)
+    codes = np.full(len(column), -1)
+    codes[column.valid] = inverse
+    if column.kind == "string":
+        return [column.categories[code] for code in values], codes
+    if column.kind == "date":
+        moments = (_EPOCH + timedelta(milliseconds=round(days * 86_400_000)) for days in values.tolist())
+        return [moment.replace(tzinfo=None).isoformat().removesuffix("T00:00:00") for moment in moments], codes
+    return [*map(str if column.kind == "integer" else format_number, values.tolist())], codes
+
+
+def encode_levels(table: Table, name: str, levels: Sequence[Label]) -> Array:
+    """Return each row's index into ``levels``; -1 if its value is missing or not among them."""
+    column = table.read_column(name)
+    texts, codes = factorize(column)
+    indices = {text: index for index, text in enumerate(texts)}
+    booleans = {"false": 0.0, "true": 1.0}
+    is_boolean = bool(texts) and all(text.lower() in booleans for text in texts)
+    encoded = np.full(len(column), -1)
+    for index, level in enumerate(levels):
+        if isinstance(level, str) and level in indices:
+            encoded[codes == indices[level]] = index
+        elif is_boolean and not isinstance(level, str):
+            encoded[np.isin(codes, [indices[text] for text in texts if booleans[text.lower()] == level])] = index
+        elif texts:
+            mask = table.matches(name, level if isinstance(level, float) else str(level))
+            encoded[mask & (encoded < 0)] = index
+    return encoded
+
+
+def holds_text(table: Table, name: str) -> bool:
+    """Return whether a column holds strings that have no numeric reading."""
+    if table.read_column(name).kind != "string":
+        return False
+    try:
+        table.columns([name])
+    except DataError:
+        return True
+    return False

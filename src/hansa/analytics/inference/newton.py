@@ -1,0 +1,141 @@
+"""Federated Newton-Raphson for maximum likelihood estimation, on standardized columns.
+
+The parties sum the log-likelihood, its gradient g and the information matrix I (the negative Hessian) at the current
+coefficients b, and the server steps to b + d with d = I^-1 g. A step that lowers the likelihood is halved.
+
+Near a finite maximum the Newton decrement g . d falls quadratically. Under complete or quasi-complete separation it
+falls only by a factor of e per step, while each step still moves the linear predictor of some rows by about 1. The
+step then points along the direction of divergence, which names the columns.
+
+Reference: Albert and Anderson, "On the existence of maximum likelihood estimates in logistic regression models",
+Biometrika 71(1), 1984.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+import numpy as np
+
+from hansa.analytics.query import State, Sums
+from hansa.core.tensor import Array
+from hansa.errors import RunError
+
+MAX_STEPS: Final = 80
+"""The maximum number of steps, halved ones included."""
+INTERCEPT: Final = "(intercept)"
+_SINGULAR_RATIO: Final = 1e-13
+"""The information matrix counts as singular if its smallest eigenvalue is below this fraction of the largest."""
+_TOLERANCE: Final = 1e-16
+"""The decrement at convergence: a step of 1e-8 standard errors."""
+_FLAT: Final = 1e-8
+"""Below this decrement, convergence that is not quadratic means separation or rounding noise."""
+
+
+class Maximum(NamedTuple):
+    """The maximum likelihood estimate, its covariance, the log-likelihood, and the number of steps taken."""
+
+    coefficients: Array
+    covariance: Array
+    likelihood: float
+    steps: int
+
+
+def start(beta: Array) -> State:
+    """Return the initial public state at the coefficients ``beta``."""
+    return {
+        "at": beta,
+        "before": beta,
+        "likelihood": np.array(-np.inf),
+        "decrement": np.array(np.inf),
+        "steps": np.array(0),
+    }
+
+
+def penalize(total: Sums, beta: Array, penalties: Array) -> Sums:
+    """Subtract the ridge penalty sum_j penalties_j b_j^2 / 2 from the log-likelihood and its derivatives."""
+    return {
+        "likelihood": total["likelihood"] - penalties @ beta**2 / 2,
+        "gradient": total["gradient"] - penalties * beta,
+        "information": total["information"] + np.diag(penalties),
+    }
+
+
+def step(state: State, total: Sums, names: Sequence[str], *, may_diverge: bool = True) -> State | Maximum:
+    """Take a Newton step, and return the next public state or, on convergence, the maximum.
+
+    Args:
+        state: this round's public state. Entries that :func:`start` did not make are kept.
+        total: the sums ``likelihood`` (the log-likelihood; NaN after an overflow), ``gradient`` and ``information``
+            at ``state["at"]``.
+        names: the coefficients' names, for error messages.
+        may_diverge: false if a finite maximum is certain, as with least squares or a ridge penalty.
+
+    Raises:
+        RunError: there is no unique maximum, because of collinearity or separation, or the steps do not converge.
+    """
+    beta, steps, likelihood = state["at"], int(state["steps"]) + 1, float(total["likelihood"])
+    if steps > MAX_STEPS:
+        raise RunError(
+            f"the fit did not converge in {MAX_STEPS} steps; {_name_largest(beta, names)} has the largest effect",
+            remedy="check it for outliers and separation, or set ridge",
+        )
+    previous_likelihood = float(state["likelihood"])
+    if not likelihood >= previous_likelihood - 1e-9 * (1 + abs(previous_likelihood)):  # also true for NaN
+        return {**state, "at": (beta + state["before"]) / 2, "steps": np.array(steps)}
+    covariance = _invert(total["information"])
+    if covariance is None:
+        # Collinearity shows in the first step. A matrix that becomes singular later means that there is no maximum.
+        if steps == 1 or not may_diverge:
+            raise _build_collinearity_error(total["information"], names)
+        raise build_separation_error(beta - state["before"], names)
+    delta = covariance @ total["gradient"]
+    decrement = float(delta @ total["gradient"])
+    stalled = float(state["decrement"]) < _FLAT and decrement > 0.1 * float(state["decrement"])
+    if stalled and may_diverge and np.abs(delta).max() > 1e-5 * (1 + np.abs(beta).max()):
+        raise build_separation_error(delta, names)
+    if steps > 1 and (stalled or decrement < _TOLERANCE):
+        return Maximum(beta + delta, covariance, likelihood, steps)
+    progress = {"likelihood": likelihood, "decrement": decrement, "steps": steps}
+    return {**state, "at": beta + delta, "before": beta, **{name: np.array(value) for name, value in progress.items()}}
+
+
+def _invert(information: Array) -> Array | None:
+    """Invert a symmetric matrix; return None if it is numerically singular."""
+    scale = _scale(information)
+    values, vectors = np.linalg.eigh(information / scale)
+    if not values[0] > _SINGULAR_RATIO * values[-1]:
+        return None
+    return (vectors / values) @ vectors.T / scale
+
+
+def _scale(information: Array) -> Array:
+    """Return the divisors that scale a matrix to unit diagonal. A diagonal entry that is rounding noise stays small."""
+    root = np.sqrt(np.where(np.diag(information) > 1e-12, np.diag(information), 1e6))
+    return np.outer(root, root)
+
+
+def _build_collinearity_error(information: Array, names: Sequence[str]) -> RunError:
+    """Build the error that names the columns in the null space."""
+    values, vectors = np.linalg.eigh(information / _scale(information))
+    loadings = np.linalg.norm(vectors[:, values <= max(values[0], _SINGULAR_RATIO * values[-1])], axis=1)
+    collinear = [name for name, loading in zip(names, loadings, strict=True) if loading > 1e-4 and name != INTERCEPT]
+    return RunError(
+        f"the columns {', '.join(collinear)} are collinear or constant", remedy="remove one of them, or set ridge"
+    )
+
+
+def _name_largest(direction: Array, names: Sequence[str], fraction: float = 1.0) -> str:
+    """Name the covariates whose entries are at least ``fraction`` of the largest, largest first."""
+    sizes = np.where([name == INTERCEPT and len(names) > 1 for name in names], -1.0, np.abs(direction))
+    return ", ".join(f"'{names[index]}'" for index in np.argsort(-sizes) if sizes[index] >= fraction * sizes.max())
+
+
+def build_separation_error(direction: Array, names: Sequence[str]) -> RunError:
+    """Build the error for a likelihood that rises without end along ``direction``."""
+    return RunError(
+        f"perfect separation (complete or quasi-complete) by {_name_largest(direction, names, 0.1)}: "
+        "the maximum likelihood estimate is infinite",
+        remedy="remove the column or level, or set ridge",
+    )

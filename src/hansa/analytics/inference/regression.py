@@ -1,0 +1,262 @@
+"""Generalized linear models (GLMs) by federated IRLS, with the standard errors and p-values of the pooled fit.
+
+For the canonical links used here, iteratively reweighted least squares (IRLS) is Newton's method. With the sample
+weights W, the fitted means mu and their variances V, each party sends its log-likelihood, the gradient X^T W (y - mu)
+and the information I = X^T W V X. The robust covariance is I^-1 M I^-1 with M = X^T W^2 diag(y - mu)^2 X.
+
+An earlier round pools each column's mean and standard deviation. The fit runs on standardized columns, so no result
+depends on a unit or an offset.
+
+References: Nelder and Wedderburn, "Generalized Linear Models", Journal of the Royal Statistical Society A 135(3), 1972;
+White, "A Heteroskedasticity-Consistent Covariance Matrix Estimator", Econometrica 48(4), 1980.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from dataclasses import KW_ONLY, dataclass, field
+from typing import ClassVar, Final, Literal, final
+
+import numpy as np
+
+from hansa.analytics.inference import events, newton
+from hansa.analytics.inference.design_matrix import RegressionQuery, describe_errors, flag_weights
+from hansa.analytics.inference.events import EventValue
+from hansa.analytics.inference.factors import PREPARATION_ROUNDS, Design
+from hansa.analytics.inference.labels import Label
+from hansa.analytics.inference.wide_sums import MOMENTS_SHAPE, choose_weight_unit, decode_moments, encode_moments
+from hansa.analytics.p_values import tabulate_coefficients
+from hansa.analytics.query import Answer, State, Sums, require_rows
+from hansa.analytics.table import TARGET, Table
+from hansa.config import validation
+from hansa.config.settings import coerce_fields
+from hansa.core.privacy.threat_model import ThreatModel
+from hansa.core.tensor import Array
+from hansa.errors import ConfigError, DataError, RunError
+
+THREAT_MODEL: Final = ThreatModel(
+    "The server sees the pooled log-likelihood, gradient and Hessian of every step. The parties receive the row count,"
+    " each column's pooled mean and standard deviation, and every step's coefficients and log-likelihood.",
+    extends="hansa.analytics.inference.factors",
+)
+
+_MAX_SUM: Final = 2.0**39
+"""A larger sum over standardized rows comes from a step that overshot. It is within the default range of a secure sum."""
+_ROWS_PER_COEFFICIENT: Final = 10
+"""With p coefficients each round reveals about p^2 / 2 sums, and most fits converge within 10 rounds."""
+
+
+@final
+@dataclass(frozen=True)
+class Regression(RegressionQuery):
+    """Linear, logistic or Poisson regression, with the coefficients of the pooled fit.
+
+    Rows with a missing value are excluded. The source's weights count as frequencies unless ``robust`` is set.
+
+    Args:
+        columns: the covariates. An intercept is added. A column of strings is a factor.
+        target: the response column.
+        family: ``"linear"``, ``"logistic"`` for a binary response, or ``"poisson"`` for counts.
+        ridge: the coefficient of the L2 penalty ``|b|**2 / 2`` on the log-likelihood; 0 for none. The intercept is not
+            penalized.
+        event_value: the value or values of the response that count as 1. Not needed for 0/1, booleans, or an
+            unambiguous pair such as no/yes.
+        exposure: for Poisson regression, the column with each row's time at risk. Its logarithm is an offset.
+        offset: a column that is added to the linear predictor with the coefficient 1.
+        factors: the numeric covariates that are categorical codes.
+        levels: for some factors, the levels to use. Otherwise those with at least ``min_rows`` rows are discovered.
+        reference: for some factors, the reference level. Otherwise it is the first.
+        robust: whether to report sandwich (HC0) standard errors, which sampling weights need.
+    """
+
+    columns: tuple[str, ...]
+    target: str = TARGET
+    family: Literal["linear", "logistic", "poisson"] = "linear"
+    ridge: float = 0.0
+    _: KW_ONLY
+    event_value: EventValue = None
+    exposure: str | None = None
+    offset: str | None = None
+    factors: tuple[str, ...] = ()
+    levels: Mapping[str, tuple[Label, ...]] = field(default_factory=dict, hash=False)
+    reference: Mapping[str, Label] = field(default_factory=dict, hash=False)
+    robust: bool = False
+
+    cells: ClassVar[frozenset[str]] = frozenset({"rows", "level rows"})
+
+    def __post_init__(self) -> None:
+        coerce_fields(self)
+        validation.choice("Regression.family", self.family, ("linear", "logistic", "poisson"))
+        validation.not_negative("Regression.ridge", self.ridge)
+        if self.exposure is not None and self.family != "poisson":
+            raise ConfigError(f"Regression: exposure needs family='poisson', not {self.family!r}; use offset instead")
+        object.__setattr__(self, "event_value", events.normalize_event("Regression", self.event_value))
+        self._normalize_factors()
+
+    @property
+    def fewest(self) -> int:
+        """The minimum number of rows at a party whose local sums are visible, if no covariate is a factor."""
+        return _ROWS_PER_COEFFICIENT * (1 + len(self.columns))
+
+    def get_min_local_rows(self, cell: str, state: State) -> int:
+        if cell != "rows":
+            return 1
+        return _ROWS_PER_COEFFICIENT * (1 + len(self._name_coefficients(self._read_design(state))))
+
+    @property
+    def rounds(self) -> int:
+        return PREPARATION_ROUNDS + 2 + newton.MAX_STEPS
+
+    def _is_binary(self, table: Table) -> bool:
+        return self.family == "logistic" or self.event_value is not None or events.is_coded_as_text(table, self.target)
+
+    def _read_numbers(self, table: Table) -> Array:
+        """Return the response and the offset."""
+        if self._is_binary(table):
+            y = events.read_events(table, self.target, self.event_value)
+        else:
+            y = table.columns([self.target])[:, 0]
+        offset = np.zeros(len(y)) if self.offset is None else table.columns([self.offset])[:, 0]
+        if self.exposure is not None:
+            exposure = table.columns([self.exposure])[:, 0]
+            if ((exposure < 0) | ((exposure == 0) & (y > 0))).any():
+                raise DataError(f"the exposure '{self.exposure}' must be positive, or zero in a row without events")
+            offset = offset + np.log(np.where(exposure > 0, exposure, np.nan))
+        return np.column_stack([y - offset, np.zeros(len(y))] if self.family == "linear" else [y, offset])
+
+    def _get_shapes(self, design: Design, state: State) -> Mapping[str, tuple[int, ...]]:
+        size = 1 + len(self._name_coefficients(design))
+        if "at" not in state:
+            moments = (size + 1, *MOMENTS_SHAPE)
+            return {"rows": (), "bad": (), "moments": moments, "weighted": (2,), "event": events.SPELLING_SHAPE}
+        shapes = {"rows": (), "overflow": (), "likelihood": (), "saturated": (), "gradient": (size,)}
+        return {**shapes, "information": (size, size), **({"meat": (size, size)} if self.robust else {})}
+
+    def _compute_sums(self, table: Table, design: Design, state: State) -> Sums:
+        x, numbers, weights = self._build_matrix(table, design)
+        if "at" in state:
+            return self._compute_derivatives(x, numbers, weights, state)
+        y = numbers[:, 0]
+        invalid = {"linear": False, "logistic": not np.isin(y, (0, 1)).all(), "poisson": (y < 0).any()}[self.family]
+        return {
+            "rows": np.asarray(len(x)),
+            "bad": np.asarray(invalid),  # counts parties, since a row count could be a small cell
+            "moments": np.array([encode_moments(column, weights) for column in (*x.T, *numbers.T)]),
+            "weighted": flag_weights(table, weights),
+            "event": events.spell_event(table, self.target, self.event_value),
+        }
+
+    def _compute_derivatives(self, x: Array, numbers: Array, weights: Array, state: State) -> Sums:
+        centre, scale = state["centre"], state["scale"]
+        x = np.column_stack([np.ones(len(x)), (x - centre[:-2]) / scale[:-2]])
+        y, offset = ((numbers - centre[-2:]) / scale[-2:]).T
+        weights, eta = weights / state["unit"], x @ state["at"] + offset
+        with np.errstate(all="ignore"):
+            residual, variance, likelihood = _evaluate(self.family, y, eta, bool(state["steps"] == 0))
+            scores = x * (weights * residual)[:, None]
+            sums = {
+                "likelihood": np.asarray(weights @ likelihood),
+                "saturated": np.asarray(weights @ _saturate(numbers[:, 0]) if self.family == "poisson" else 0.0),
+                "gradient": scores.sum(axis=0),
+                "information": (x * (weights * variance)[:, None]).T @ x,
+                **({"meat": scores.T @ scores} if self.robust else {}),
+            }
+        overflow = not all((np.abs(value) < _MAX_SUM).all() for value in sums.values())
+        sums = {name: np.zeros_like(value) if overflow else value for name, value in sums.items()}
+        return {"rows": np.asarray(len(x)), "overflow": np.asarray(overflow), **sums}
+
+    def _advance(self, design: Design, state: State, total: Sums) -> State | Answer:
+        names = [newton.INTERCEPT, *self._name_coefficients(design)]
+        if "at" not in state:
+            return self._start_fit(design, total, len(names))
+        # The sums are those of the log-likelihood divided by `multiplier`.
+        multiplier = float(state["unit"] * (state["scale"][-2] if self.family == "poisson" else 1.0))
+        penalties = np.append(0.0, self.ridge / state["scale"][:-2] ** 2 / multiplier)
+        sums = {**total, "likelihood": np.array(np.nan)} if total["overflow"] > 0.5 else total
+        may_diverge = self.family != "linear" and not self.ridge
+        result = newton.step(state, newton.penalize(sums, state["at"], penalties), names, may_diverge=may_diverge)
+        if isinstance(result, newton.Maximum):
+            return self._report(design, state, total, result, multiplier)
+        # The first step's likelihood is not that of its coefficients, so it is no bar for the second.
+        return result if state["steps"] else {**result, "likelihood": np.array(-np.inf), "decrement": np.array(np.inf)}
+
+    def _start_fit(self, design: Design, total: Sums, size: int) -> State:
+        rows = np.nan_to_num(total["rows"]).item()
+        require_rows(rows, size + 1)
+        if parties := round(total["bad"].item()):
+            raise RunError(
+                f"at {parties} of the parties, rows have a target that is invalid for {self.family} regression",
+                remedy="set event_value to the code or codes of the event" if self.family == "logistic" else "",
+            )
+        moments, beta = decode_moments(total["moments"]), np.zeros(size)
+        centre, scale, mean = moments.mean.copy(), moments.scale, float(moments.mean[-2])
+        scale[-1] = 1.0
+        if self.family != "linear":
+            if mean == 0 or (mean == 1 and self.family == "logistic"):
+                raise RunError(
+                    f"{'every' if mean else 'no'} row has the event in '{self.target}'",
+                    remedy="check the column, and event_value",
+                )
+            centre[-2], scale[-2] = 0.0, mean if self.family == "poisson" else 1.0
+            beta[0] = math.log(mean / (1 - mean)) if self.family == "logistic" else 0.0
+        design = design.add_remarks(
+            *events.describe_event(self.target, self.event_value, total["event"]),
+            *self._describe_factors(design),
+            *describe_errors(total["weighted"], self.robust),
+        )
+        weight = float(moments.weight[0])
+        arrays = {"centre": centre, "scale": scale, "weight": weight, "unit": choose_weight_unit(weight, rows)}
+        return design.to_state({**newton.start(beta), **{name: np.asarray(value) for name, value in arrays.items()}})
+
+    def _report(self, design: Design, state: State, total: Sums, fit: newton.Maximum, multiplier: float) -> Answer:
+        """Build the answer, in the columns' own units."""
+        names, centre, scale = [newton.INTERCEPT, *self._name_coefficients(design)], state["centre"], state["scale"]
+        dof, covariance, remarks = math.inf, fit.covariance / multiplier, design.remarks
+        if self.robust:
+            covariance = fit.covariance @ total["meat"] @ fit.covariance
+        elif self.family == "linear":
+            dof = float(state["weight"]) - len(names)
+            if dof <= 0:
+                dof, remarks = math.nan, [*remarks, "The weights sum to too little for standard errors; set robust."]
+            covariance = fit.covariance * (-2 * total["likelihood"].item() / dof)
+        transform = np.diag(np.append(1.0, 1 / scale[:-2]))
+        transform[0, 1:] = -centre[:-2] / scale[:-2]
+        transform *= scale[-2] if self.family == "linear" else 1.0
+        beta = transform @ fit.coefficients
+        beta[0] += centre[-2] if self.family == "linear" else math.log(scale[-2]) - centre[-1]
+        errors = np.sqrt(np.maximum(np.diag(transform @ covariance @ transform.T), 0.0))
+        notes = {"rows": float(np.rint(total["rows"])), "rounds": float(fit.steps)}
+        if self.family != "linear":
+            notes["log_likelihood"] = fit.likelihood * multiplier + float(total["saturated"] * state["unit"])
+        return Answer.of(names, tabulate_coefficients(beta, errors, dof), notes, remarks=remarks)
+
+
+def _evaluate(family: str, y: Array, eta: Array, is_first: bool) -> tuple[Array, Array, Array]:
+    """Return each row's residual y - mu, variance, and log-likelihood relative to the saturated model.
+
+    The first step expands about means between y and the centre of its range, as IRLS does, so that no offset can make
+    it overflow. A Poisson response has been divided by its mean.
+    """
+    if family == "linear":
+        return y - eta, np.ones_like(eta), -((y - eta) ** 2) / 2
+    if is_first:
+        mu = (y + (1.0 if family == "poisson" else 0.5)) / 2
+        variance, link = (mu, np.log(mu)) if family == "poisson" else (mu * (1 - mu), np.log(mu / (1 - mu)))
+        return y - mu + variance * (link - eta), variance, np.zeros_like(eta)
+    if family == "poisson":
+        mu = np.exp(eta)
+        return y - mu, mu, y * (eta - np.log(np.where(y > 0, y, 1.0))) + y - mu
+    log_p, log_q = -np.logaddexp(0, -eta), -np.logaddexp(0, eta)
+    return np.where(y == 1, np.exp(log_q), -np.exp(log_p)), np.exp(log_p + log_q), np.where(y == 1, log_p, log_q)
+
+
+def _saturate(counts: Array) -> Array:
+    """Return the Poisson log-likelihood of each count at the mean that equals it."""
+    values, inverse = np.unique(counts, return_inverse=True)
+    terms = [
+        # Stirling's series avoids the cancellation at large counts.
+        -math.log(2 * math.pi * y) / 2 - 1 / (12 * y) if y > 1e4 else y * math.log(y or 1.0) - y - math.lgamma(y + 1)
+        for y in values.tolist()
+    ]
+    return np.array(terms)[inverse]

@@ -1,0 +1,115 @@
+"""Comparison of group means: Welch's t-test for two groups, and one-way ANOVA for more.
+
+Once the groups are settled, one round sums each group's weights, values and squares exactly.
+
+References: Welch, "The generalization of 'Student's' problem when several different population variances are involved",
+Biometrika 34, 1947; Fisher, "Statistical Methods for Research Workers", 1925 (the analysis of variance).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import ClassVar, final
+
+import numpy as np
+
+from hansa.analytics.inference.factors import PREPARATION_ROUNDS, Design, FactorQuery
+from hansa.analytics.inference.labels import Label, format_level, normalize_labels
+from hansa.analytics.inference.wide_sums import MOMENTS_SHAPE, decode_moments, encode_moments
+from hansa.analytics.p_values import import_scipy_stats
+from hansa.analytics.query import Answer, State, Sums
+from hansa.analytics.table import Table
+from hansa.config.settings import coerce_fields
+from hansa.core.tensor import Array
+from hansa.errors import RunError
+
+
+@final
+@dataclass(frozen=True)
+class Comparison(FactorQuery):
+    """A column's count, mean and standard deviation by group, with Welch's t-test for two groups or ANOVA for more.
+
+    Weights count as frequencies. A group with fewer than ``min_rows`` rows is excluded, and the answer says so.
+
+    Args:
+        column: the column to compare.
+        by: the grouping column.
+        groups: the values of ``by`` to include. By default, all with at least ``min_rows`` rows.
+    """
+
+    column: str
+    by: str
+    groups: tuple[Label, ...] = ()
+
+    cells: ClassVar[frozenset[str]] = frozenset({"level rows"})
+
+    def __post_init__(self) -> None:
+        coerce_fields(self)
+        object.__setattr__(self, "groups", normalize_labels("Comparison: groups", self.groups, 2))
+
+    @property
+    def rounds(self) -> int:
+        return 2 if self.groups else PREPARATION_ROUNDS + 1
+
+    def _declare_levels(self) -> Mapping[str, Sequence[Label]]:
+        return {self.by: self.groups}
+
+    def _read_numbers(self, table: Table) -> Array:
+        return table.columns([self.column])
+
+    def _get_shapes(self, design: Design, state: State) -> Mapping[str, tuple[int, ...]]:
+        return {"moments": (len(design.levels[self.by]), *MOMENTS_SHAPE), "weighted": ()}
+
+    def _compute_sums(self, table: Table, design: Design, state: State) -> Sums:
+        mask, codes, weights = self._select_rows(table, design)
+        values = self._read_numbers(table)[mask, 0]
+        members = (codes[self.by] == index for index in range(len(design.levels[self.by])))
+        moments = [encode_moments(values[member], weights[member]) for member in members]
+        return {"moments": np.array(moments), "weighted": np.asarray(table.weights is not None)}
+
+    def _advance(self, design: Design, state: State, total: Sums) -> Answer:
+        levels, remarks = design.levels[self.by], [*design.remarks]
+        if len(levels) < 2:
+            raise RunError(
+                f"Comparison: a group has too few rows, and only one is left. {' '.join(remarks)}".rstrip(" .")
+            )
+        count, mean, squares, shifted_mean = decode_moments(total["moments"])
+        test = _run_welch_test if len(levels) == 2 else _run_anova
+        with np.errstate(divide="ignore", invalid="ignore"):
+            deviation = np.sqrt(squares / np.where(count > 1, count - 1, np.nan))
+            notes = test(count, shifted_mean, squares)
+        if total["weighted"] > 0.5:
+            remarks.append("Weights count as frequencies, also in the test.")
+        if (count <= 1).any() if len(levels) == 2 else count.sum() <= len(levels):
+            notes = dict.fromkeys(notes, np.nan)
+            remarks.append("The test is undefined, because a group's count is at most 1.")
+        elif not squares.any():
+            notes["p_value"] = 0.0 if shifted_mean.any() else np.nan
+            remarks.append(f"{self.column} is constant within every group, so the test is degenerate.")
+        if len(levels) == 2 < len(self.groups):
+            remarks.append("Two groups are left, so the test is Welch's t-test.")
+        columns = {"count": count.tolist(), "mean": mean.tolist(), "deviation": deviation.tolist()}
+        return Answer.of([f"{self.by} {format_level(level)}" for level in levels], columns, notes, remarks=remarks)
+
+
+def _run_welch_test(count: Array, mean: Array, squares: Array) -> dict[str, float]:
+    mean_variances = squares / (count - 1) / count
+    statistic = float((mean[0] - mean[1]) / np.sqrt(mean_variances.sum()))
+    dof = float(mean_variances.sum() ** 2 / (mean_variances**2 / (count - 1)).sum())
+    return {
+        "t": statistic,
+        "degrees_of_freedom": dof,
+        "p_value": 2 * float(import_scipy_stats().t.sf(abs(statistic), dof)),
+    }
+
+
+def _run_anova(count: Array, mean: Array, squares: Array) -> dict[str, float]:
+    rows, groups = float(count.sum()), len(count)
+    between = float((count * (mean - count @ mean / rows) ** 2).sum())
+    statistic = float(between / (groups - 1) / (squares.sum() / (rows - groups)))
+    return {
+        "f": statistic,
+        "degrees_of_freedom": groups - 1.0,
+        "p_value": float(import_scipy_stats().f.sf(statistic, groups - 1, rows - groups)),
+    }
