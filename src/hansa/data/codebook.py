@@ -73,6 +73,7 @@ def read(value: str | Mapping[str, Any]) -> dict[str, Code]:
 
 
 def _read_file(path: Path) -> Any:
+    text = ""
     try:
         text = normalize("NFC", read_toml_text(path))  # as the cells of a table are
         return json.loads(text) if text.lstrip().startswith("{") or path.suffix.lower() == ".json" else tables_of(text)

@@ -31,6 +31,7 @@ from hansa.data.readers.arrow import is_frame
 from hansa.data.readers.formats import table_sources
 from hansa.data.readers.formats.files import require_file
 from hansa.data.readers.formats.table_sources import csv, parquet
+from hansa.data.readers.limits import report_memory_error
 from hansa.data.readers.row_screening import screen_arrays
 from hansa.data.readers.torch_and_hf import convert_foreign, from_splits, is_foreign, load_foreign
 from hansa.data.train_test_split import get_split_column
@@ -106,7 +107,8 @@ def load(source: object, **options: Any) -> Dataset:
         merged_options[key] = value
     function: Source = registry.find("sources", scheme)
     _require_options(f"source '{scheme}'", function, merged_options)
-    return function(rest, **merged_options)
+    with report_memory_error(redact(f"{scheme}:{rest}")):
+        return function(rest, **merged_options)
 
 
 def _require_options(source_name: str, function: Source, names: Collection[str]) -> None:

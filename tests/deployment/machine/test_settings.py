@@ -271,7 +271,7 @@ def test_relative_paths_resolve_against_config_file(tmp_path: Path, monkeypatch:
 
 
 def test_unreadable_file_gives_one_line_error(tmp_path: Path) -> None:
-    (tmp_path / "bytes.toml").write_bytes(b"\xff\xfe")
+    (tmp_path / "bytes.toml").write_bytes(b"\xff\xfe\x80")
     for name in ("absent.toml", "bytes.toml", "."):
         for load in (load_node, load_hub):
             with pytest.raises(ConfigError) as caught:

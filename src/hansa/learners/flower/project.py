@@ -145,6 +145,7 @@ def import_project(
 
 
 def _read_pyproject(path: Path) -> dict[str, Any]:
+    text = ""
     try:
         text = decode_text(path.read_bytes())
         return tomllib.loads(text)

@@ -67,7 +67,7 @@ def adapt_options(
     actual = schemes[0]
     given = asdict(reader_options["layout"]) if scheme == "csv" else reader_options
     given = {key: value for key, value in given.items() if value not in ("", 0, (), "auto")}
-    accepted = inspect.signature({**_READERS, "libsvm": read_libsvm}[actual]).parameters
+    accepted = inspect.signature(read_libsvm if actual == "libsvm" else _READERS[actual]).parameters
     if unknown := [key for key in given if key not in accepted]:
         raise DataError(
             f"{paths[0]} has the format {actual}; use {actual}: instead of {scheme}:, and check {unknown[0]}="

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import re
-import sqlite3
 from collections.abc import Sequence
 from contextlib import closing
 from decimal import Decimal
@@ -24,9 +23,6 @@ Result = tuple[list[str], list[Sequence[Any]]]
 _CONNECT_TIMEOUT_SECONDS: Final = 30
 _POSTGRESQL_URL: Final = re.compile(r"postgres(?:ql)?(?:\+\w+)?://")
 _LITERAL_OR_COMMENT: Final = re.compile(r"""'[^']*'|"[^"]*"|--[^\n]*|/\*.*?\*/""", re.DOTALL)
-_SQLITE_READS: Final = frozenset(
-    {sqlite3.SQLITE_SELECT, sqlite3.SQLITE_READ, sqlite3.SQLITE_FUNCTION, sqlite3.SQLITE_RECURSIVE}
-)
 
 
 def resolve_connection(location: str) -> str:
@@ -57,12 +53,13 @@ def build_query(query: str, query_file: str, table: str) -> str:
 
 def read_sqlite(path: Path, options: TableOptions, *, query: str = "") -> RawTable:
     """Run a query on a SQLite file; without one, read its only table."""
+    import sqlite3  # slow to import, and few simulations need it
+
+    reads = {sqlite3.SQLITE_SELECT, sqlite3.SQLITE_READ, sqlite3.SQLITE_FUNCTION, sqlite3.SQLITE_RECURSIVE}
     try:
         with closing(sqlite3.connect(f"{path.absolute().as_uri()}?mode=ro", uri=True)) as connection:
             # mode=ro alone still lets ATTACH and VACUUM INTO create files.
-            connection.set_authorizer(
-                lambda action, *_: sqlite3.SQLITE_OK if action in _SQLITE_READS else sqlite3.SQLITE_DENY
-            )
+            connection.set_authorizer(lambda action, *_: sqlite3.SQLITE_OK if action in reads else sqlite3.SQLITE_DENY)
             if not query:
                 listing = "SELECT name FROM sqlite_master WHERE type IN ('table', 'view') AND name NOT LIKE 'sqlite_%'"
                 tables = [name for (name,) in connection.execute(listing)]
