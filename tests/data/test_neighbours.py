@@ -236,7 +236,20 @@ def test_label_skew_is_accepted_under_client_dp(names):
 @pytest.mark.parametrize("missing", ["mean", "drop", "refuse"])
 @pytest.mark.parametrize(
     "cells",
-    [{0: "abc"}, {0: "inf"}, {0: "5%"}, {0: "1e39"}, {2: "paris"}, {2: "Oslo"}, {2: "3"}, {6: "dead"}, {6: ""}],
+    [
+        {0: "abc"},
+        {0: "inf"},
+        {0: "5%"},
+        {0: "1e39"},
+        {2: "paris"},
+        {2: "osloo"},
+        {0: '"1,5"'},
+        {0: "5 kg"},
+        {0: "13/01/2024"},
+        {2: "3"},
+        {6: "dead"},
+        {6: ""},
+    ],
     ids=str,
 )
 def test_node_skips_an_invalid_row(tmp_path, cells, missing, declared):

@@ -170,8 +170,8 @@ def test_codebook_gives_parties_the_same_encoding(tmp_path: Path) -> None:
         ),
         ("patient_id,y\n" + "".join(f"{i},0\n" for i in range(21)), "?target=y", "drop=patient_id"),
         ("a,y\nGent,0\nGENT,0\n", "?target=y", "holds 'GENT' and 'Gent', which differ only in case"),
-        ("a,y\n1,Yes\n2,yes\n", "?target=y", "use one spelling, or set task=classes"),
-        ("kg,y\n" + "".join(f"{i} kg,0\n" for i in range(21)), "?target=y", "remove the unit"),
+        ("a,y\n1,Ill\n2,ill\n", "?target=y", "use one spelling, or set task=classes"),
+        ("kg,y\n" + "".join(f"{i} kg,0\n" for i in range(21)) + "3 lb,0\n", "?target=y", "'3 lb'"),
         ("a,y\n" + "".join(f"1,t{i}\n" for i in range(21)), "?target=y", "choose another target"),
         ("a,y\n1,0\n3a,0\n5,0\n", "?target=y", "'3a' (table.csv, line 3) is not numeric"),
         ("a,y\n1,2\n3,2a\n3,1\n", "?target=y", "'2a' (table.csv, line 3) is not numeric"),
@@ -189,7 +189,7 @@ def test_invalid_tables_are_rejected(tmp_path: Path, text: str, query: str, mess
 def test_missing_or_mismatched_files_are_rejected(tmp_path: Path) -> None:
     write(tmp_path, "a,y\n1,0\n", "one.csv")
     write(tmp_path, "b,y\n1,0\n", "two.csv")
-    (tmp_path / "latin.txt").write_bytes(b"a,y\n\xe9,1\n")
+    (tmp_path / "latin.txt").write_bytes(b"a,y\n\x81,1\n")
     for source, message in (
         (f"csv:{tmp_path}/*.csv?target=y", "differ in columns: a, b"),
         (f"csv:{tmp_path}/ona.csv?target=y", "did you mean 'one.csv'?"),

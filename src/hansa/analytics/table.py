@@ -75,7 +75,9 @@ class Table:
     def is_target(self, name: str) -> bool:
         """Return whether ``name`` denotes the source's target."""
         table = self._table
-        return name == TARGET if table is None else name == table.target or (name == TARGET and name not in table)
+        if table is None:
+            return name == TARGET
+        return table.resolve(name) == table.target or (name == TARGET and name not in table)
 
     def __len__(self) -> int:
         return len(self._shard.train) + len(self._shard.test) if self._table is None else len(self._table)
@@ -124,8 +126,8 @@ class Table:
             return Column("integer", (target.values > table.threshold).astype(np.int64), target.valid)
         if name.startswith(f"{TARGET}=") and TARGET not in table and table.target and table.threshold is None:
             name = table.target + name.removeprefix(TARGET)
-        base = next((name[:i] for i, char in enumerate(name) if char == "=" and name[:i] in table), "")
-        if name in table or not base:
+        base = next((name[:i] for i, char in enumerate(name) if char == "=" and table.resolve(name[:i]) in table), "")
+        if table.resolve(name) in table or not base:
             return self._read_own(name)
         valid, category = self._read_own(base).valid, name[len(base) + 1 :]
         if category == "missing":
@@ -134,6 +136,7 @@ class Table:
 
     def _read_own(self, name: str) -> Column:
         assert self._table is not None
+        name = self._table.resolve(name)
         if name in self._table.hidden:
             raise ColumnError(
                 f"the column {name!r} is this node's party, weight or split column, which no query may read"

@@ -29,6 +29,8 @@ from hansa.data.lazy.deferred import DeferredDataset, DeferredParties, holds_ten
 from hansa.data.lazy.parties import LocalDataset, federate
 from hansa.data.raw import Float64Features, Part, RawData, SeparateTables, describe_arrays, keep_float64, pool_float64
 from hansa.data.readers.arrow import is_frame
+from hansa.data.readers.detection.record import merge_recipes
+from hansa.data.readers.party_spellings import align_spellings
 from hansa.data.readers.torch_and_hf import convert_foreign
 from hansa.data.row_hash import derive_key, hash_names, score_rows
 from hansa.data.train_test_split import count_test_rows, split_party_rows
@@ -155,7 +157,7 @@ def _read_parties(
     split_by: str, missing: str,
 ) -> FederatedData:  # fmt: skip
     """Read all parties into shared arrays; the arguments are those of :func:`from_parties`."""
-    parties = {name: _convert_party(value, f"party '{name}'") for name, value in parties.items()}
+    parties = align_spellings({name: _convert_party(value, f"party '{name}'") for name, value in parties.items()})
     key = Key.root(seed).child("partition")
     keep = missing == "keep"
     splits = {
@@ -181,8 +183,8 @@ def _read_parties(
         missing="keep" if keep else missing,
         name="from_parties",
     )
-    shared_recipe = len(datasets) == len(parties) and all(ds.recipe == datasets[0].recipe for ds in datasets)
-    codes, recipe = datasets[0].codes if datasets else {}, datasets[0].recipe if shared_recipe else {}
+    recipe = merge_recipes({name: raw.recipe if isinstance(raw, Dataset) else {} for name, raw in parties.items()})
+    codes = datasets[0].codes if datasets else {}
     mixed_by, raw_data = (
         _find_cross_row_preprocessing(parties.values()),
         RawData(_keep_unrounded(parties, splits, dataset.x)),

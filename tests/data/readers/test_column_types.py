@@ -39,6 +39,30 @@ def parse_column(values: list[str], categories: bool = False, **value_format: An
         (["1970/01/02", "1970-1-3", "1970.1.4 12:00"], {"parse_dates": ("dose",)}, [1, 2, 3.5]),
         (["1970-01-02T00:00+01:00"], {"parse_dates": ("dose",)}, [1 - 1 / 24]),
         (["01/02/1970"], {"parse_dates": ("dose",), "date_format": "%d/%m/%Y"}, [31]),
+        (["01/02/1970"], {"date_format": "%m/%d/%Y"}, [1]),
+        (["1,5", "2,250", "-", "#DIV/0!"], {}, [1.5, 2.25, NAN, NAN]),
+        (["1,234", "2.5", "7"], {}, [1234, 2.5, 7]),
+        (["0,125", "1,500"], {}, [0.125, 1.5]),
+        (["1.234.567", "1.500"], {}, [1234567, 1500]),
+        (["1.234", "2.500"], {}, [1.234, 2.5]),
+        (["1\u202f234,5", "1,5E+03"], {}, [1234.5, 1500]),
+        (["1'234.50", "1’000"], {}, [1234.5, 1000]),
+        (["12,34,567.5", "1,000"], {}, [1234567.5, 1000]),
+        (["1.234,5", "2"], {"decimal": ","}, [1234.5, 2]),
+        (["$8,600.00", "($5.00)", "-$1.00", "$(2.00)", "$ -", "7"], {}, [8600, -5, -1, -2, 0, 7]),
+        (["1.234,50 €", "EUR 3", "12,50- €"], {}, [1234.5, 3, -12.5]),
+        (["(1,234.00)", "5"], {}, [-1234, 5]),
+        (["86 kg", "70.5KG", "0"], {}, [86, 70.5, 0]),
+        (["1 year", "2 years"], {}, [1, 2]),
+        (["5.5 mmol/L", "6 mmol/l"], {}, [5.5, 6]),
+        (["12,5 %", "3 %"], {}, [0.125, 0.03]),
+        (["1,5", "-9,0"], {"na_values": ("-9",)}, [1.5, NAN]),
+        (["13/01/1970", "01/02/1970", "."], {}, [12, 31, NAN]),
+        (["1/13/70 12:00 PM", "1/2/70 12:00 AM"], {}, [12.5, 1]),
+        (["01.01.1970", "02.02.1970"], {}, [0, 32]),
+        (["01FEB1970", "2-Feb-70", "Feb 3, 1970", "4th February 1970", "5. März 1970", "Feb-1970"], {}, [31, 32, 33, 34, 63, 31]),
+        (["02JAN1970:06:00:00", "Fri, 02 Jan 1970 12:00:00 GMT", "1970-01-02T00:00:00-06:00"], {}, [1.25, 1.5, 1.25]),
+        ([f"{hour}:30" for hour in range(24)], {}, [hour + 0.5 for hour in range(24)]),
     ],
 )  # fmt: skip
 def test_numbers_parse_in_every_format(values: list[str], value_format: dict[str, Any], numbers: list[float]) -> None:
@@ -47,11 +71,40 @@ def test_numbers_parse_in_every_format(values: list[str], value_format: dict[str
     assert parsed.absent.tolist() == np.isnan(numbers).tolist()
 
 
-def test_categories_are_canonicalized() -> None:
-    assert parse_column(["a", "None", "-"]).strings == ["a", "None", "-"]
-    assert parse_column(["1", "1.0", "007", "a"], categories=True).strings == ["1", "1", "7", "a"]
-    assert parse_column(["12345678901234567890"], categories=True).strings == ["12345678901234567890"]
-    assert parse_column(["NA", "SA"], keep_default_na=False).strings == ["NA", "SA"]
+@pytest.mark.parametrize(
+    ("values", "declared", "expected"),
+    [
+        (["a", "None", "-"], False, None),
+        (["1", "1.0", "2.50", "007", "a"], True, ["1", "1", "2.5", "007", "a"]),
+        (["12345678901234567890", "12E3", "12000"], True, None),
+        (["345.1", "345.10", "250.0", "250.00"], True, None),
+        (["042", "0042", "389"], False, None),
+        (["Yes", "YES", "Y", "No"], False, ["yes", "yes", "yes", "no"]),
+        (["TRUE", "FALSE"], False, None),
+        (["Y", "N", "F"], False, None),
+        (["New York", "New\u00a0York", "New  York"], False, ["New York"] * 3),
+        (["1st", "2nd", "3a", "4G", "5G"], False, None),
+        (["(1)", "(2)"], False, None),
+        (["6 months", "1 year"], False, None),
+        (["< 1 year", "1 year", "2 years", "10+ years"], False, None),
+        (["10-14", "15-19", "08:00"], False, None),
+    ],
+)
+def test_categories_keep_their_identity(values: list[str], declared: bool, expected: list[str] | None) -> None:
+    assert [*parse_column(values, categories=declared).strings] == (expected or values)
+
+
+def test_doubtful_readings_are_reported() -> None:
+    with pytest.warns(UserWarning, match="'1-Feb-55' .* is read as 1 February 1955"):
+        parse_column(["1-Feb-55"])
+    with pytest.warns(UserWarning, match="'02134' .* looks like a code; encode=dose"):
+        parse_column(["02134", "90210"])
+    with pytest.raises(DataError, match=r"'4.00123E\+11' .* rounded to scientific notation"):
+        parse_column(["400123456789", "4.00123E+11"], categories=True)
+
+
+def test_default_missing_markers_can_be_categories() -> None:
+    assert [*parse_column(["NA", "SA"], keep_default_na=False).strings] == ["NA", "SA"]
     assert parse_column(["NA", "SA"]).absent.tolist() == [True, False]
 
 
@@ -62,17 +115,21 @@ def test_categories_are_canonicalized() -> None:
         (["a", "b", "3"], {}, "holds strings, but '3' (t.csv, line 4) is a number; encode=dose"),
         (["1", "2", "1_0"], {}, "'1_0' (t.csv, line 4) is not numeric"),
         (["12%", "3"], {}, "'3' (t.csv, line 3) has no % sign"),
-        (["1,5", "2,25"], {}, "set decimal=,;"),
-        (["2.5", "1,234.5"], {}, "set decimal=. and thousands=,;"),
-        (["1,234.5", "2,234.5", "3"], {}, "'1,234.5' (t.csv, line 2): set decimal=. and thousands=,;"),
-        (["1,234", "2.5", "7"], {}, "'1,234' (t.csv, line 2): set decimal=. and thousands=,;"),
-        (["1,234", "2"], {}, "thousands=, if '1,234' is an integer, decimal=, if it is a fraction"),
-        (["1.5", "2"], {"decimal": ","}, "set decimal=.;"),
-        (["1.5", "2,5"], {"decimal": ",", "thousands": "."}, "'1.5' (t.csv, line 2): its numbers use inconsistent separators"),
-        (["1 234,5"], {}, "set decimal=, and thousands=' ';"),
-        (["2024-01-01", "2024-01-2"], {}, "parse_dates=dose converts dates"),
-        (["31.12.2024 10:30"], {}, "parse_dates=dose"),
-        (["2024-13-01"], {"parse_dates": ("dose",)}, "'2024-13-01' (t.csv, line 2) is not a date in the format YYYY-MM-DD"),
+        (["1,234", "2"], {}, "either 1234 (set thousands=,) or 1.234 (set decimal=,)"),
+        (["1.5", "2,5", "3,5"], {}, "'1.5' (t.csv, line 2): its numbers use inconsistent separators"),
+        (["1.5", "2"], {"decimal": ","}, "'1.5' (t.csv, line 2): it does not fit the option decimal=,"),
+        (["1,5", "2"], {"thousands": ","}, "'1,5' (t.csv, line 2): it does not fit the option decimal=."),
+        (["86 kg", "90 kg", "190 lb"], {}, "'190 lb' (t.csv, line 4): other values are in kg"),
+        (["86", "90", "91 kg"], {}, "'91 kg' (t.csv, line 4): other values have no unit"),
+        (["$5", "$6", "7 €"], {}, "'7 €' (t.csv, line 4): other values are in $"),
+        ([*(f"{n} kg" for n in range(30)), "not weighed"], {}, "set na_values=not weighed"),
+        (["01/02/2024"], {}, "1 February 2024 (day-first: set date_format=%d/%m/%Y) or 2 January 2024 (month-first"),
+        ([f"24/01/{day}" for day in range(13, 25)], {}, "(year-first: set date_format=%y/%m/%d)"),
+        (["13/01/2024", "14/01/2024", "01/15/2024"], {}, "'01/15/2024' (t.csv, line 4): it is not a valid day-first date"),
+        (["1 Jan 2024", "2 Jan 2024", "3 Jan 2024", "pending"], {}, "'pending' (t.csv, line 5) is not a date"),
+        (["2024-13-01"], {"parse_dates": ("dose",)}, "'2024-13-01' (t.csv, line 2): it is not a valid date"),
+        (["45322"], {"parse_dates": ("dose",)}, "a serial number's epoch"),
+        (["2024-01-31"], {"parse_dates": ("dose",), "date_format": "%d/%m/%Y"}, "not a date in the format %d/%m/%Y"),
         (["1"], {"decimal": ",", "thousands": ","}, "thousands must be empty or a single character"),
         (["1"], {"decimal": ""}, "decimal must be a single character"),
     ],

@@ -24,6 +24,7 @@ from hansa.cli.output import Json, emit, show, write
 from hansa.cli.plan_file import Overrides, read_plan
 from hansa.config.extras import require
 from hansa.data import ByColumn, FederatedData
+from hansa.data.readers.detection.record import describe_record
 from hansa.errors import ConfigError, nearest
 from hansa.monitoring.progress import progress
 from hansa.monitoring.run_folder import holds_run, numbered
@@ -83,6 +84,8 @@ def simulate(
         settings = replace(settings, on=on)
     data = load_role_data(plan)
     if isinstance(data, FederatedData):
+        for line in describe_record(data.recipe):
+            hint(f"detected in {line}")
         simulating.check(plan, data)
         if forecast := plan.protocol.forecast(len(data)):
             hint(forecast)

@@ -90,6 +90,14 @@ class Table:
     def __repr__(self) -> str:
         return f"<Table: {len(self):,} rows, {len(self._columns):,} columns>"
 
+    def resolve(self, name: str) -> str:
+        """Return the table's spelling of a column name, ignoring case and whitespace if only one column matches."""
+        if name in self._columns:
+            return name
+        key = name.casefold().split()
+        matches = [column for column in self._columns if column.casefold().split() == key]
+        return matches[0] if len(matches) == 1 else name
+
     def __contains__(self, name: object) -> bool:
         return name in self._columns
 

@@ -1,17 +1,19 @@
 """Column type inference and cell parsing: numbers, categories, dates and missing values.
 
-A column is numeric if all its values are numbers, and categorical if none is. A mixed column is rejected, and the error
-shows the odd cell. Numbers and dates in a format that the options do not specify are rejected too, rather than being
-mistaken for categories.
+A column is numeric if all its values are numbers or all are dates, and categorical if none is. A mixed column is
+rejected, and the error shows the odd cell. Cells that the options do not parse go to
+:mod:`hansa.data.readers.detection`, one file at a time, so each party's file may have its own format.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping, Sequence
+import warnings
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
+from functools import partial
 from itertools import repeat
 from operator import contains
 from typing import Final, final
@@ -19,8 +21,15 @@ from typing import Final, final
 import numpy as np
 import numpy.typing as npt
 
+from hansa.config.schema import ASIDE
 from hansa.data.conversion import find_case_collision
-from hansa.data.readers.cells.typed import DateCells, DictionaryCells, NumberCells, take_cells
+from hansa.data.readers.cells.typed import DateCells, DictionaryCells, NumberCells, match_cells, take_cells
+from hansa.data.readers.detection import categories as spellings
+from hansa.data.readers.detection.dates import infer_order
+from hansa.data.readers.detection.evidence import ColumnFormat, Evidence, split_by_file
+from hansa.data.readers.detection.numbers import DECIMAL_MARKS, find_period_grouped, split_quantity
+from hansa.data.readers.detection.record import require_same_units
+from hansa.data.readers.detection.values import UNAMBIGUOUS, Cells, Reading, detect_dates, detect_numbers
 from hansa.data.readers.row_origins import RowOrigins
 from hansa.errors import DataError
 
@@ -29,21 +38,22 @@ Floats = npt.NDArray[np.float64]
 MISSING: Final = frozenset((
     "", "?", "NA", "N/A", "n/a", "na", "NaN", "nan", "NAN", "Nan", "-NaN", "-nan", "NaT", "NULL", "null", "<NA>",
     "#N/A", "#NA", "#N/A N/A", "1.#QNAN", "-1.#QNAN", "1.#IND", "-1.#IND",
+    "#DIV/0!", "#VALUE!", "#REF!", "#NAME?", "#NUM!", "#NULL!", "#SPILL!", "#CALC!", "#NV", "#WERT!", "#BEZUG!", "#ZAHL!",
+    "#VALEUR!", "#N/D", "\\N",
 ))  # fmt: skip
-"""Strings that mean a missing value in any column."""
-NUMERIC_MISSING: Final = frozenset(
-    [".", "..", "-", "--", "---", "*", "None", "none", "NONE", "Missing", "missing", "Unknown", "unknown"]
-)
+"""Strings that mean a missing value in any column, among them Excel's error cells."""
+_BLANKS: Final = frozenset((".", "..", "-", "--", "---", "–", "—", "*", "n.a.", "N.A.", "N/a", "Null"))
+NUMERIC_MISSING: Final = _BLANKS | {
+    spell(word) for word in ("none", "missing", "unknown") for spell in (str.lower, str.title, str.upper)
+}
 """Strings that mean a missing value in a numeric column, but may be categories in a categorical one."""
 MAX_CATEGORIES: Final = 1000
 FEW_CATEGORIES: Final = 20
 """Up to this many distinct values are accepted as categories even if every row has a different one."""
 
-_TIME = r"([T ]+\d{1,2}:\d{2}\S*( ?[AaPp][Mm])?)?"
-_DATE = re.compile(rf"(\d{{4}}([-/.]\d{{1,2}}){{1,2}}|\d{{1,2}}([-/.])\d{{1,2}}\3(\d{{4}}|\d{{2}})){_TIME}")
-_LOCALIZED_NUMBER = re.compile(r"[-+]?(\d{1,3}(([.,'’\s])\d{3})(\3\d{3})*([.,]\d+)?|\d*[.,]\d+)")
-_YEAR_FIRST = re.compile(r"^(\d{4})[-/.](\d{1,2})[-/.](\d{1,2})(?!\d)")
-_NUMBER_WITH_UNIT = re.compile(r"([$€£¥]?) ?[-+]?\d[\d.,]* ?([^\d\s]{0,12})")
+_YEAR_FIRST: Final = re.compile(r"^(\d{4})[-/.](\d{1,2})[-/.](\d{1,2})(?!\d)")
+_LEADING_ZERO: Final = re.compile(r"\n0[0-9]{2}")
+_SAMPLE_ROWS: Final = 1000
 
 
 @final
@@ -57,7 +67,8 @@ class ValueFormat:
         na_values: additional strings that mean a missing value; a mapping sets them per column.
         keep_default_na: whether :data:`MISSING` and :data:`NUMERIC_MISSING` also mean a missing value.
         parse_dates: date columns, converted to days since 1970-01-01.
-        date_format: their ``strptime`` format; empty for ISO 8601.
+        date_format: their ``strptime`` format; empty detects it.
+        evidence: the context of the table being read, for detection; no part of a recipe.
 
     Raises:
         DataError: a separator is not a single character, or both are the same.
@@ -69,6 +80,7 @@ class ValueFormat:
     keep_default_na: bool = True
     parse_dates: tuple[str, ...] = ()
     date_format: str = ""
+    evidence: Evidence = field(default_factory=Evidence, repr=False, compare=False, metadata={ASIDE: True})
     _translation: Mapping[int, str | None] = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
@@ -80,6 +92,18 @@ class ValueFormat:
         if self.decimal != ".":
             marks |= {ord("."): "_", ord(self.decimal): "."}  # makes a period invalid in a number
         object.__setattr__(self, "_translation", marks)
+
+    @property
+    def decimal_marks(self) -> tuple[str, ...]:
+        """The decimal marks that the options leave possible."""
+        if self.decimal != ".":
+            return (self.decimal,) if self.decimal in DECIMAL_MARKS else ()
+        return (".",) if self.thousands == "," else DECIMAL_MARKS
+
+    @property
+    def placeholders(self) -> frozenset[str]:
+        """The further strings that mean a missing value among numbers and dates."""
+        return NUMERIC_MISSING if self.keep_default_na else frozenset()
 
     def missing_markers(self, column: str) -> frozenset[str]:
         """Return the strings that mean a missing value in a column."""
@@ -135,12 +159,19 @@ class Column:
         absent: the missing-value mask, shape (n,).
         numbers: numeric values with NaN for missing ones, shape (n,); None for a categorical column.
         strings: categorical values, with numbers in canonical form; empty for a numeric column.
+        formats: the detected format in each file; empty for plain numbers and categories.
     """
 
     name: str
     absent: npt.NDArray[np.bool_]
     numbers: Floats | None = None
     strings: Sequence[str] = ()
+    formats: tuple[ColumnFormat, ...] = ()
+
+    @property
+    def is_date(self) -> bool:
+        """Whether the numbers are days since 1970-01-01."""
+        return any(column_format.dates for column_format in self.formats)
 
     def select(self, rows: npt.NDArray[np.intp]) -> Column:
         """Select rows by their sorted indices."""
@@ -148,7 +179,7 @@ class Column:
             return self
         numbers = None if self.numbers is None else self.numbers[rows]
         texts = take_cells(self.strings, rows) if self.strings else ()
-        return Column(self.name, self.absent[rows], numbers, texts)
+        return Column(self.name, self.absent[rows], numbers, texts, self.formats)
 
 
 def read(
@@ -172,57 +203,291 @@ def read(
     Raises:
         DataError: a value's type differs from the rest; the message shows it.
     """
-    if not categories and (typed := _read_typed(name, values, value_format)) is not None:
-        return typed
-    if isinstance(values, NumberCells) and categories:
-        values = DictionaryCells.encode(values)
-    if isinstance(values, DictionaryCells):  # parse each distinct string once
-        first = origins.select(values.first_rows)
-        column, codes = read(name, values.distinct, first, value_format, categories, categorical_option), values.codes
-        if column.numbers is not None:
-            return replace(column, absent=column.absent[codes], numbers=column.numbers[codes])
-        strings = (
-            values if column.strings == values.distinct else DictionaryCells.of(column.strings, codes, values.order)
-        )
-        return replace(column, absent=column.absent[codes], strings=strings)
-    missing = value_format.missing_markers(name)
-    if name in value_format.parse_dates:
-        return _parse_dates(name, values, origins, value_format, missing)
-    if categories:
-        canonical = {value: canonicalize(value, value_format) for value in set(values) - missing}
-        absent = np.fromiter((value in missing for value in values), bool, len(values))
-        return Column(name, absent, None, [canonical.get(value, "") for value in values])
-    floats = (
-        _parse_plain_numbers(values, missing) if value_format == ValueFormat(na_values=value_format.na_values) else None
-    )
-    if floats is not None:
-        absent = np.isnan(floats)
-    else:
-        parsed: dict[str, float] = dict.fromkeys(missing, np.nan)
-        unparsed: list[str] = []
-        for value in dict.fromkeys(values):
-            if value not in parsed:
-                try:
-                    parsed[value] = value_format.parse_number(value)
-                except ValueError:
-                    unparsed.append(value)
-        numbers = [value for value in parsed if value not in missing]
-        if unparsed and value_format.keep_default_na and NUMERIC_MISSING.issuperset(unparsed):
-            parsed.update(dict.fromkeys(unparsed, np.nan))
-            missing, unparsed = missing | set(unparsed), []
-        absent = np.fromiter(map(missing.__contains__, values), bool, len(values))
-        if unparsed:
-            _require_categorical(name, values, origins, unparsed, numbers, categorical_option)
-            return Column(name, absent, None, values)
-        _reject_mixed_percentages(name, values, origins, numbers)
-        floats = np.fromiter(map(parsed.__getitem__, values), np.float64, len(values))
-    for text in missing - MISSING - NUMERIC_MISSING:  # a code such as -9 may be written as -9.0
-        try:
-            absent |= floats == value_format.parse_number(text)
-        except ValueError:
-            continue
+    source = _Source(name, values, origins, value_format, categorical_option)
+    if categories and name not in value_format.parse_dates:
+        return _read_categories(source, _index_cells(source), is_declared=True)
+    column = _read_typed(name, values, value_format) or _read_plain(source)
+    if column is not None and not _may_be_grouped(source, column):
+        return column
+    cells = _index_cells(source)
+    if _are_colliding_codes(source, cells):
+        return _read_categories(source, cells, is_declared=True)
+    has_many = len(cells.encoded.distinct) > FEW_CATEGORIES and not source.is_screened
+    readings = [_read_file(source, texts, file, has_many) for file, texts in enumerate(cells.by_file)]
+    if None not in readings:
+        return _merge_readings(source, cells, [*filter(None, readings)])
+    _require_categorical(source, cells, readings)
+    return _read_categories(source, cells, is_declared=False)
+
+
+@final
+@dataclass(frozen=True, slots=True)
+class _Source:
+    """The arguments of :func:`read`."""
+
+    name: str
+    values: Sequence[str]
+    origins: RowOrigins
+    format: ValueFormat
+    option: str
+
+    @property
+    def remedy(self) -> str:
+        return f"; {self.option} treats the column as categorical" if self.option else ""
+
+    @property
+    def is_screened(self) -> bool:
+        """Whether DP applies, so that no rule may depend on a single cell's presence."""
+        return any(layout.is_screened for layout in self.format.evidence.layouts)
+
+    def locate(self, text: str, file: int | None = None) -> str:
+        start = 0 if file is None else split_by_file(self.origins)[file].start
+        row = start + int(match_cells(self.values, frozenset([text]))[start:].argmax())
+        return f"'{text[:60]}' ({self.origins[row]})"
+
+
+@final
+@dataclass(frozen=True, slots=True)
+class _IndexedCells:
+    """A dictionary-encoded column, with each file's rows and its distinct cells that are not missing."""
+
+    encoded: DictionaryCells
+    rows: list[slice]
+    by_file: list[list[str]]
+    codes_by_file: list[list[int]]
+
+
+def _index_cells(source: _Source) -> _IndexedCells:
+    encoded, rows = DictionaryCells.encode(source.values), split_by_file(source.origins)
+    missing, distinct = source.format.missing_markers(source.name), encoded.distinct
+    used = [range(len(distinct))] if len(rows) == 1 else [np.unique(encoded.codes[part]).tolist() for part in rows]
+    codes = [[code for code in part if distinct[code] not in missing] for part in used]
+    return _IndexedCells(encoded, rows, [[distinct[code] for code in part] for part in codes], codes)
+
+
+def _read_plain(source: _Source) -> Column | None:
+    """Read a column of plain numbers without hashing its cells, or return None."""
+    value_format, values = source.format, source.values
+    if value_format != ValueFormat(na_values=value_format.na_values) or isinstance(values, DictionaryCells):
+        return None
+    floats = _parse_plain_numbers(values, value_format.missing_markers(source.name))
+    if floats is None or _LEADING_ZERO.search("\n" + "\n".join(values)):
+        return None
+    return _mask_missing_codes(source, floats)
+
+
+def _mask_missing_codes(source: _Source, floats: Floats, formats: tuple[ColumnFormat, ...] = ()) -> Column:
+    absent = np.isnan(floats)
+    if not any(column_format.dates for column_format in formats):
+        for text in source.format.missing_markers(source.name) - MISSING:  # a code such as -9 may be written as -9.0
+            with suppress(ValueError):
+                absent |= floats == source.format.parse_number(text)
     floats[absent] = np.nan
-    return Column(name, absent, floats)
+    return Column(source.name, absent, floats, formats=formats)
+
+
+def _may_be_grouped(source: _Source, column: Column) -> bool:
+    """Return whether the periods of a column of plain numbers, such as 21.500, may be thousands separators."""
+    is_typed = isinstance(source.values, NumberCells) and not source.values.is_text
+    if column.numbers is None or column.is_date or is_typed or "," not in source.format.decimal_marks:
+        return False
+    evidence = source.format.evidence
+    for file, rows in enumerate(split_by_file(source.origins)):
+        if not evidence.may_have_decimal_commas(file):
+            continue
+        numbers = column.numbers[rows][~column.absent[rows]]
+        if len(numbers) and np.abs(numbers).max() < 1000 and (numbers == numbers.round(3)).all():
+            head = source.values[rows.start : min(rows.stop, rows.start + _SAMPLE_ROWS)]
+            if find_period_grouped(head) or ((numbers % 1).any() and not any("." in text[1:] for text in head)):
+                return True
+    return False
+
+
+def _are_colliding_codes(source: _Source, cells: _IndexedCells) -> bool:
+    """Return whether a column of digits holds codes, such as 042 and 0042, that are equal as numbers."""
+    if source.is_screened or source.name in (*source.format.evidence.numeric, *source.format.parse_dates):
+        return False
+    for texts in cells.by_file:
+        codes = [text for text in texts if len(text) > 2]
+        if not any(map(spellings.is_zero_padded, codes)) or not are_numbers(texts, source.format.placeholders):
+            continue
+        if spellings.find_numeric_collision(text for text in codes if text.isdigit()):
+            return True
+        padded = next((text for text in codes if text.isdigit() and text[0] == "0" and len(text) > 3), "")
+        if padded and source.option:
+            warnings.warn(
+                f"column '{source.name}' is read as numbers, but {source.locate(padded)} looks like a code{source.remedy}",
+                stacklevel=2,
+            )
+    return False
+
+
+def _read_file(source: _Source, texts: Sequence[str], file: int, has_many: bool) -> Reading | None:
+    """Read one file's distinct cells as numbers or dates; return None if they are categories."""
+    value_format, name, evidence = source.format, source.name, source.format.evidence
+    placeholders = value_format.placeholders
+    texts = [text for text in texts if text not in placeholders]
+    cells = Cells(name, texts, file, evidence, partial(source.locate, file=file), source.remedy, has_many)
+    if not texts:
+        return Reading({}, ColumnFormat())
+    if name in value_format.parse_dates:
+        days = _parse_all(value_format.parse_date, texts)
+        if len(days) == len(texts):
+            return Reading(days, ColumnFormat(dates=UNAMBIGUOUS))
+        if value_format.date_format and evidence.recorded is None:
+            raise DataError(
+                f"column '{name}': {cells.locate(texts[len(days)])} is not a date in the format "
+                f"{value_format.date_format}; correct it, or change or remove date_format="
+            )
+        return detect_dates(cells, is_required=True)
+    numbers = _parse_all(value_format.parse_number, texts)
+    marks = value_format.decimal_marks
+    if len(numbers) == len(texts) and not (len(marks) > 1 and find_period_grouped(texts)):
+        bare = [text for text in texts if not text.endswith("%")]
+        if 0 < len(bare) < len(texts):
+            raise DataError(
+                f"column '{name}' holds percentages, but {cells.locate(bare[0])} has no % sign; use one format"
+            )
+        return Reading(numbers, ColumnFormat(unit="" if bare else "%"))
+    if marks and (reading := detect_numbers(cells, marks)):
+        return reading
+    if len(numbers) == len(texts):
+        return Reading(numbers, ColumnFormat())
+    if value_format.date_format and len(days := _parse_all(value_format.parse_date, texts)) == len(texts):
+        return Reading(days, ColumnFormat(dates=infer_order(value_format.date_format) or UNAMBIGUOUS))
+    return detect_dates(cells, is_required=False)
+
+
+def _parse_all(parse: Callable[[str], float], texts: Iterable[str]) -> dict[str, float]:
+    """Parse cells up to the first that fails."""
+    values: dict[str, float] = {}
+    with suppress(ValueError, OverflowError):
+        for text in texts:
+            values[text] = parse(text)
+    return values
+
+
+def _merge_readings(source: _Source, cells: _IndexedCells, readings: Sequence[Reading]) -> Column:
+    """Combine the files' readings into one numeric column, after checking that they measure the same."""
+    name, evidence = source.name, source.format.evidence
+    floats, lookup = np.empty(len(source.values)), np.full(len(cells.encoded.distinct), np.nan)
+    for rows, texts, codes, reading in zip(cells.rows, cells.by_file, cells.codes_by_file, readings, strict=True):
+        lookup[codes] = [reading.values.get(text, np.nan) for text in texts]
+        floats[rows] = lookup[cells.encoded.codes[rows]]
+    used = {file: reading for file, reading in enumerate(readings) if reading.values}
+    examples = {bool(reading.format.dates): (next(iter(reading.values)), file) for file, reading in used.items()}
+    if len(examples) > 1:
+        date, number = source.locate(*examples[True]), source.locate(*examples[False])
+        raise DataError(f"column '{name}' holds dates such as {date}, but {number} is a number; write it as a date")
+    if True in examples and evidence.recorded is not None and name not in source.format.parse_dates:
+        raise DataError(f"column '{name}' holds the date {source.locate(*examples[True])}, but was numeric in training")
+    if len({reading.format.unit for reading in used.values()}) > 1:
+        places = {source.origins.files[file].rpartition(",")[0]: reading.format.unit for file, reading in used.items()}
+        require_same_units(name, places)
+    column = _mask_missing_codes(source, floats, tuple(reading.format for reading in readings))
+    unknown = next((text for text in cells.encoded.distinct if text.lower() == "unknown"), "")
+    if unknown and name == evidence.target and unknown not in source.format.missing_markers(name):
+        labels = np.unique(floats[~column.absent])
+        if 0 < len(labels) <= FEW_CATEGORIES and not (labels % 1).any() and not source.is_screened:
+            raise DataError(
+                f"target '{name}' holds {source.locate(unknown)} among numbered classes; set na_values={unknown} if it "
+                "means a missing label, or task=classes if it is a class"
+            )
+    return column
+
+
+def _require_categorical(source: _Source, cells: _IndexedCells, readings: Sequence[Reading | None]) -> None:
+    """Reject a column that mixes strings with numbers, unless all are truth values."""
+    name, placeholders = source.name, source.format.placeholders
+    texts = [*dict.fromkeys(text for part in cells.by_file for text in part if text not in placeholders)]
+    if all(spellings.parse_boolean(text) is not None for text in texts):
+        return
+    parsed = {text for reading in readings if reading for text in reading.values}
+    is_number = {text: text in parsed or is_numeric_text(text, source.format) for text in texts}
+    numbers, strings = ([text for text in texts if is_number[text] == wanted] for wanted in (True, False))
+    if len(strings) > len(numbers) > 0:
+        raise DataError(f"column '{name}' holds strings, but {source.locate(numbers[0])} is a number{source.remedy}")
+    if numbers:
+        odd = (strings or numbers)[0]
+        raise DataError(
+            f"column '{name}' holds numbers, but {source.locate(odd)} is not numeric: correct it, or set "
+            f"na_values={odd[:60]} if it means a missing value{source.remedy}"
+        )
+
+
+def is_numeric_text(text: str, value_format: ValueFormat) -> bool:
+    """Return whether a cell is a number without a unit, in the options' format or with any separators."""
+    if _parse_all(value_format.parse_number, [text]):
+        return True
+    quantity = split_quantity(text)
+    is_bare = quantity is not None and not quantity.unit and not text.startswith("(")
+    return is_bare and quantity is not None and any(quantity.parse(mark) is not None for mark in DECIMAL_MARKS)
+
+
+def _read_categories(source: _Source, cells: _IndexedCells, is_declared: bool) -> Column:
+    """Label a column's cells; ``is_declared`` says that it is categorical even where its cells are numbers."""
+    value_format, name = source.format, source.name
+    texts, labels = [*dict.fromkeys(text for part in cells.by_file for text in part)], list[dict[str, str]]()
+    canonical = partial(canonicalize, value_format=value_format)
+    if declared := value_format.evidence.declared.get(name):
+        match = build_matcher(declared, value_format)
+        blank = _BLANKS & value_format.placeholders if name == value_format.evidence.target else frozenset()
+        labels = [{text: match(text) or ("" if text in blank else text) for text in texts}] * len(cells.by_file)
+    else:
+        blank = frozenset(() if is_declared else _find_missing_labels(source, texts))
+        if rounded := "" if source.is_screened else next(filter(spellings.is_rounded_code, texts), ""):
+            raise DataError(
+                f"column '{name}' holds {source.locate(rounded)}, a code that a spreadsheet has rounded to scientific "
+                "notation; export the column again as text"
+            )
+        for part in cells.by_file:
+            if source.is_screened:
+                labels.append({text: canonical(text) if is_declared else text for text in part})
+            elif is_declared:
+                labels.append(spellings.label_cells(part, canonical))
+            else:
+                labels.append(spellings.merge_stray_spellings([t for t in part if t not in blank], NUMERIC_MISSING))
+        aligned = spellings.align_vocabularies([dict.fromkeys(part.values()) for part in labels])
+        labels = [{text: aligned[label] for text, label in part.items()} for part in labels]
+    dictionary = {
+        label: code for code, label in enumerate(dict.fromkeys(["", *(v for part in labels for v in part.values())]))
+    }
+    codes, lookup = np.empty(len(source.values), np.int32), np.zeros(len(cells.encoded.distinct), np.int32)
+    for rows, part, part_codes, part_labels in zip(cells.rows, cells.by_file, cells.codes_by_file, labels, strict=True):
+        lookup[part_codes] = [dictionary[part_labels.get(text, "")] for text in part]
+        codes[rows] = lookup[cells.encoded.codes[rows]]
+    order = tuple(labels[0].get(text, text) for text in cells.encoded.order)
+    return Column(name, codes == 0, None, DictionaryCells.of([*dictionary], codes, order))
+
+
+def _find_missing_labels(source: _Source, texts: Collection[str]) -> set[str]:
+    """Return the placeholders in a text target that mean a missing label, and warn of those that may."""
+    placeholders = source.format.placeholders.intersection(texts)
+    if source.name != source.format.evidence.target or not placeholders:
+        return set()
+    others = [text for text in texts if text not in placeholders]
+    missing = set() if any("+" in text or "*" in text for text in others) else {*placeholders & _BLANKS}
+    if all(spellings.parse_boolean(text) is not None for text in others):
+        missing |= {text for text in placeholders if text.lower() in ("none", "missing")}
+    for text in sorted(placeholders - missing - _BLANKS):
+        warnings.warn(
+            f"target '{source.name}' holds {source.locate(text)}, which is read as a class; set na_values={text} if it "
+            "means a missing label, or task=classes to confirm it",
+            stacklevel=2,
+        )
+    return missing
+
+
+def label_declared(categories: Sequence[str], value_format: ValueFormat) -> tuple[str, ...]:
+    """Return a codebook's categories in canonical form. Those that are equal as numbers stay as written."""
+    labels = tuple(canonicalize(text, value_format) for text in categories)
+    return labels if len({*labels}) == len(labels) else tuple(categories)
+
+
+def build_matcher(categories: Sequence[str], value_format: ValueFormat) -> Callable[[str], str | None]:
+    """Return a function from a cell to the category of :func:`label_declared` that it means, or None."""
+    declared = spellings.DeclaredCategories(label_declared(categories, value_format))
+    return lambda text: declared.match(text) or declared.match(canonicalize(text, value_format))
 
 
 def _read_typed(name: str, values: Sequence[str], value_format: ValueFormat) -> Column | None:
@@ -230,7 +495,7 @@ def _read_typed(name: str, values: Sequence[str], value_format: ValueFormat) -> 
     custom = value_format.missing_markers(name) - MISSING
     if isinstance(values, DateCells) and not any(text[:4].isdigit() and "-" in text for text in custom):
         days = values.to_days()
-        return Column(name, np.isnan(days), days)
+        return Column(name, np.isnan(days), days, formats=(ColumnFormat(dates=UNAMBIGUOUS),))
     if not isinstance(values, NumberCells) or name in value_format.parse_dates:
         return None
     numbers, absent = values.to_float64(), values.absent
@@ -258,25 +523,19 @@ def _parse_plain_numbers(values: Sequence[str], missing: frozenset[str]) -> Floa
         return None
 
 
-def _reject_mixed_percentages(name: str, values: Sequence[str], origins: RowOrigins, numbers: list[str]) -> None:
-    """Reject a column that mixes percentages and plain numbers."""
-    bare = [value for value in numbers if not value.endswith("%")]
-    if 0 < len(bare) < len(numbers):
-        cell = _describe_cell(bare[0], values, origins)
-        raise DataError(f"column '{name}' holds percentages, but {cell} has no % sign; use one format")
-
-
 def are_numbers(values: Sequence[str], missing: frozenset[str]) -> bool:
     """Return whether all values that are not missing are plain numbers."""
     return isinstance(values, NumberCells) or _parse_plain_numbers(values, missing) is not None
 
 
 def canonicalize(text: str, value_format: ValueFormat) -> str:
-    """Canonicalize a category, so that equal numbers have the same string.
+    """Canonicalize a category, so that equal numbers have the same string. Codes such as 042 keep their zeros.
 
     >>> canonicalize("1.0", ValueFormat()), canonicalize("2.50", ValueFormat()), canonicalize("1a", ValueFormat())
     ('1', '2.5', '1a')
     """
+    if spellings.is_verbatim_code(text):
+        return text
     try:
         if re.fullmatch(r"[-+]?[0-9]{1,400}", text):  # a float would lose the last digits of a long one
             return str(int(text))
@@ -296,13 +555,13 @@ def sort_categories(values: Iterable[str], last: str = "") -> tuple[str, ...]:
     """
     distinct = set(values)
     try:
-        return tuple(sorted(distinct, key=lambda text: (text == last, 0.0 if text == last else float(text))))
+        return tuple(sorted(distinct, key=lambda text: (text == last, 0.0 if text == last else float(text), text)))
     except ValueError:
         return tuple(sorted(distinct))
 
 
 def require_categories(name: str, categories: Sequence[str], rows: int, hint: str, categorical_option: str) -> None:
-    """Reject implausible categories: case variants of one word, names, free text, and numbers with units.
+    """Reject implausible categories: case variants of one word, names and free text.
 
     Args:
         name: the column's name.
@@ -321,85 +580,7 @@ def require_categories(name: str, categories: Sequence[str], rows: int, hint: st
         )
     if len(categories) <= FEW_CATEGORIES or len(categories) <= min(MAX_CATEGORIES, rows // 2):
         return
-    units = {match.groups() if (match := _NUMBER_WITH_UNIT.fullmatch(text)) else None for text in categories}
-    unit_hint = "remove the unit from its numbers, or " if len(units) == 1 and None not in units else ""
     raise DataError(
         f"column '{name}' has {len(categories)} distinct values in {rows} rows, such as '{categories[0][:60]}', too many for "
-        f"a categorical column: {unit_hint}{hint}"
+        f"a categorical column: {hint}"
     )
-
-
-def _parse_dates(
-    name: str, values: Sequence[str], origins: RowOrigins, value_format: ValueFormat, missing: frozenset[str]
-) -> Column:
-    parsed: dict[str, float] = dict.fromkeys(missing, np.nan)
-    for value in dict.fromkeys(values):
-        if value not in parsed:
-            try:
-                parsed[value] = value_format.parse_date(value)
-            except (ValueError, OverflowError):
-                expected = value_format.date_format or "YYYY-MM-DD"
-                raise DataError(
-                    f"column '{name}': {_describe_cell(value, values, origins)} is not a date in the format {expected}; "
-                    "correct it, or set date_format=, such as %d/%m/%Y"
-                ) from None
-    days = np.fromiter((parsed[value] for value in values), np.float64, len(values))
-    return Column(name, np.isnan(days), days)
-
-
-def _require_categorical(
-    name: str,
-    values: Sequence[str],
-    origins: RowOrigins,
-    unparsed: list[str],
-    numbers: list[str],
-    categorical_option: str,
-) -> None:
-    """Reject dates or numbers in an unconfigured format, and columns that mix strings with numbers."""
-    cell = _describe_cell(unparsed[0], values, origins)
-    if hint := _suggest_format(name, unparsed, numbers):
-        raise DataError(f"column '{name}' holds {cell}: {hint}; {categorical_option} treats the column as categorical")
-    if len(unparsed) > len(numbers) > 0:
-        cell = _describe_cell(numbers[0], values, origins)
-        raise DataError(
-            f"column '{name}' holds strings, but {cell} is a number; {categorical_option} treats the column as categorical"
-        )
-    if numbers:
-        raise DataError(
-            f"column '{name}' holds numbers, but {cell} is not numeric: correct it, or set na_values={unparsed[0][:60]} if it means a "
-            f"missing value; {categorical_option} treats the column as categorical"
-        )
-
-
-def _suggest_format(name: str, unparsed: Sequence[str], numbers: Sequence[str]) -> str:
-    """Suggest the option that would parse the strings, if all look like dates or localized numbers; else return ""."""
-    if not numbers and all(_DATE.fullmatch(text) for text in unparsed):
-        return f"parse_dates={name} converts dates to days, drop={name} excludes them"
-    if not all(_LOCALIZED_NUMBER.fullmatch(text) for text in unparsed):
-        return ""
-    decimals, groups, mark = set(), set(), ""
-    for text in [*unparsed, *filter(_LOCALIZED_NUMBER.fullmatch, numbers)]:
-        marks = re.sub(r"[-+\d]", "", text)
-        if len(set(marks)) > 1:
-            groups.add(marks[0])
-            decimals.add(marks[-1])
-        elif len(marks) > 1 or marks not in ".,":
-            groups.add(marks[0])
-        elif re.fullmatch(r"[-+]?\d{1,3}\D\d{3}", text):
-            mark = mark or marks
-        else:
-            decimals.add(marks)
-    if decimals and mark:
-        groups |= {mark} - decimals
-    if len(decimals) > 1 or len(groups) > 1 or decimals & groups:
-        return "its numbers use inconsistent separators; use one format"
-    if not decimals | groups:
-        return f"set thousands={mark} if '{unparsed[0]}' is an integer, decimal={mark} if it is a fraction"
-    options = [f"decimal={mark}" for mark in decimals] + [
-        f"thousands={repr(' ') if mark.isspace() else mark}" for mark in groups
-    ]
-    return "set " + " and ".join(options)
-
-
-def _describe_cell(value: str, values: Sequence[str], origins: RowOrigins) -> str:
-    return f"'{value[:60]}' ({origins[list(values).index(value)]})"

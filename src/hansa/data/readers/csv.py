@@ -17,8 +17,10 @@ from unicodedata import normalize
 import numpy as np
 
 from hansa.data.readers import limits
+from hansa.data.readers.detection.encoding import detect_encoding
+from hansa.data.readers.detection.extra_rows import drop_extra_rows
 from hansa.data.readers.detection.layout import detect_layout, iter_rows
-from hansa.data.readers.raw_table import RawTable
+from hansa.data.readers.raw_table import FileLayout, RawTable
 from hansa.data.readers.row_origins import RowOrigins
 from hansa.data.readers.string_column import StringColumn
 from hansa.data.readers.tokenizing.blocks import IrregularCsv
@@ -51,8 +53,8 @@ class CsvDialect:
     Args:
         header: the column names, if the file has no header row.
         delimiter: the field separator, or a name such as ``tab``; empty detects it from the first lines.
-        encoding: a Python codec name; empty follows the byte-order mark, or else uses UTF-8.
-        skiprows: the number of lines to skip before the table.
+        encoding: a Python codec name; empty follows the byte-order mark, or else detects it.
+        skiprows: the number of lines to skip before the table; 0 detects the header.
     """
 
     header: tuple[str, ...] = ()
@@ -70,16 +72,26 @@ def read_csv(path: Path, layout: CsvDialect) -> RawTable:
     limits.apply_field_limit()
     with suppress(IrregularCsv):
         return _read_large(path, layout)
-    return _parse_text(_decode(b"".join(iter_line_chunks(path)), path, layout.encoding), path, layout)[0]
+    raw = b"".join(iter_line_chunks(path))
+    layout, inferred = _infer_encoding(raw, layout)
+    text = _decode(raw, path, layout.encoding)
+    del raw
+    return _parse_text(text, path, layout, inferred)[0]
 
 
-def _parse_text(text: str, path: Path, layout: CsvDialect) -> tuple[RawTable, str]:
+def _infer_encoding(raw: bytes, layout: CsvDialect) -> tuple[CsvDialect, str]:
+    """Return the dialect with the encoding that the bytes suggest, and that encoding; empty if none is needed."""
+    inferred = "" if layout.encoding or raw.startswith(tuple(bom for bom, _ in _BOMS)) else detect_encoding(raw)
+    return replace(layout, encoding=layout.encoding or inferred), inferred
+
+
+def _parse_text(text: str, path: Path, layout: CsvDialect, inferred: str) -> tuple[RawTable, str]:
     """Parse a file with the reference parser, and return the table and its delimiter."""
     # Split lines lazily: a list of millions of lines takes several times the memory of the text.
     delimiter, skipped = detect_layout(_iter_lines(text), path, layout.delimiter, layout.skiprows, layout.header)
     try:
         rows = iter_rows(islice(_iter_lines(text), skipped, None), delimiter, skipped)
-        return _transpose_rows(rows, layout.header, path), delimiter
+        return _transpose_rows(rows, layout.header, path, FileLayout(delimiter, inferred, skipped)), delimiter
     except csv.Error as error:
         hint = "; close its quote, or raise the environment variable HANSA_MAX_FIELD_LENGTH" * ("limit" in str(error))
         raise DataError(f"{path} cannot be read as CSV: {error}{hint}") from error
@@ -92,9 +104,10 @@ def _read_large(path: Path, layout: CsvDialect) -> RawTable:
         IrregularCsv: the file is small, or needs the reference parser throughout.
     """
     raw = _read_head(path, layout.skiprows + _HEAD_LINES)
+    layout, inferred = _infer_encoding(raw, layout)
     try:
         text = _decode(raw, path, layout.encoding)
-        head, delimiter = _parse_text(text, path, layout)
+        head, delimiter = _parse_text(text, path, layout, inferred)
         skipped = int(head.origins.number[0]) - 1
         width = len(next(iter_rows(islice(_iter_lines(text), skipped, None), delimiter, 0))[1])
     except (DataError, csv.Error, StopIteration):
@@ -137,7 +150,9 @@ def _iter_lines(text: str) -> Iterator[str]:
         start = end
 
 
-def _transpose_rows(rows: Iterator[tuple[int, list[str]]], header: Sequence[str], path: Path) -> RawTable:
+def _transpose_rows(
+    rows: Iterator[tuple[int, list[str]]], header: Sequence[str], path: Path, layout: FileLayout
+) -> RawTable:
     """Transpose rows into a table. The first row is the header unless ``header`` is given."""
     names, lookahead = list(header), [*islice(rows, 1 if header else 2)]
     if not names and lookahead:
@@ -158,9 +173,17 @@ def _transpose_rows(rows: Iterator[tuple[int, list[str]]], header: Sequence[str]
         for column, cells in zip(columns, zip(*records, strict=False), strict=False):
             column.extend(map(str.strip, cells))
     names = _validate_header(names, columns, ragged, path)
-    return RawTable(
-        dict(zip(names, columns, strict=False)), RowOrigins.of(f"{path.name}, line", line_numbers), (_stem(path),)
-    )
+    origins = RowOrigins.of(f"{path.name}, line", line_numbers)
+    table = RawTable(dict(zip(names, columns, strict=False)), origins, (_stem(path),), (layout,))
+    invalid = {line: width for line, width, used in ragged if width < len(names) or used > len(names)}
+    if invalid:  # they may be notes or comments
+        table = drop_extra_rows(table, invalid)
+    if line := min(invalid.keys() - {*table.layouts[0].skipped_lines}, default=0):
+        raise DataError(
+            f"{path}, line {line}: {invalid[line]} fields, but the table has {len(names)} columns; correct the line, "
+            "or set delimiter= or skiprows="
+        )
+    return table
 
 
 def _count_used_fields(row: Sequence[str]) -> int:
@@ -171,7 +194,7 @@ def _count_used_fields(row: Sequence[str]) -> int:
 def _validate_header(
     names: list[str], columns: Sequence[Sequence[str]], ragged: Sequence[tuple[int, int, int]], path: Path
 ) -> list[str]:
-    """Validate the header and row widths, and return the column names without trailing blank columns.
+    """Validate the header, and return the column names without trailing blank columns.
 
     Args:
         names, columns: the file's header and columns.
@@ -182,12 +205,6 @@ def _validate_header(
         if any(used >= len(names) for _, _, used in ragged):
             break
         names.pop()
-    for line, width, used in ragged:
-        if width < len(names) or used > len(names):
-            raise DataError(
-                f"{path}, line {line}: {width} fields, but the table has {len(names)} columns; correct the line, "
-                "or set delimiter= or skiprows="
-            )
     first_index: dict[str, int] = {}
     for index, name in enumerate(names):
         if first_index.setdefault(name, index) < index:

@@ -7,6 +7,7 @@ A dataset's *recipe* describes this preprocessing. It is plain data, so that it 
 ``reading``         the parsing options, with a code for each column
 ``layout``          the CSV dialect
 ``formats``         the reader options of another table format, by scheme
+``detected``        the layout and value formats detected in each file; see :mod:`~hansa.data.readers.detection.record`
 ``scale``           the divisor for all features
 ``mean``            the per-feature mean, if features were standardized; likewise ``deviation``
 ``parties``         per-party ``mean``, ``deviation`` and ``fill``; ``features`` then lists the feature names
@@ -32,6 +33,7 @@ from hansa.data.readers.csv import CsvDialect
 from hansa.data.readers.encoding.recipe import encode_new_rows
 from hansa.data.readers.formats.files import detect_scheme, read_new_rows
 from hansa.data.readers.raw_table import RawTable
+from hansa.data.readers.table_evidence import recall_formats
 from hansa.data.readers.table_options import TableOptions
 from hansa.errors import DataError, nearest
 
@@ -80,7 +82,7 @@ def read(
         DataError: the table is unreadable, lacks a column, or holds a value that the recipe cannot encode.
     """
     name = source.name if isinstance(source, Path) else "the data frame"
-    options = _parse_section(TableOptions, {"target": "", **recipe.get("reading", {})})
+    options = recall_formats(_parse_section(TableOptions, {"target": "", **recipe.get("reading", {})}), recipe)
     if isinstance(source, Path) and not source.is_file():
         raise DataError(f"the file {source} does not exist")
     if isinstance(source, Path):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import final
 
 from hansa.data.raw import skips_features
@@ -18,6 +18,30 @@ INDEX_COLUMN = re.compile(r"|Unnamed: 0(\.\d+)*|__index_level_\d+__")
 
 @final
 @dataclass(frozen=True, slots=True)
+class FileLayout:
+    """What was detected about one file of a table.
+
+    Args:
+        delimiter: the field separator; empty unless the file is delimited text.
+        encoding: the text encoding, if it had to be inferred from the bytes.
+        lines_above: the number of lines above the header.
+        skipped_lines: the lines below the header that hold no data, such as totals.
+        units: the units that a row below the header gives to columns.
+        renamed: the spelling of each column that was renamed to match the options or other files.
+        is_screened: whether the rows were screened for DP, so that one row must not change how others are read.
+    """
+
+    delimiter: str = ""
+    encoding: str = ""
+    lines_above: int = 0
+    skipped_lines: tuple[int, ...] = ()
+    units: Mapping[str, str] = field(default_factory=dict)
+    renamed: Mapping[str, str] = field(default_factory=dict)
+    is_screened: bool = False
+
+
+@final
+@dataclass(frozen=True, slots=True)
 class RawTable:
     """A table of unparsed columns, with each row's source location.
 
@@ -26,11 +50,17 @@ class RawTable:
             :mod:`hansa.data.readers.cells.typed`.
         origins: each row's file and line, for error messages.
         files: the stem of each file in ``origins``.
+        layouts: the layout of each file; by default nothing was detected.
     """
 
     columns: Mapping[str, Sequence[str]]
     origins: RowOrigins
     files: Sequence[str]
+    layouts: Sequence[FileLayout] = ()
+
+    def __post_init__(self) -> None:
+        if not self.layouts:
+            object.__setattr__(self, "layouts", (FileLayout(),) * len(self.files))
 
 
 def concatenate_tables(tables: Sequence[RawTable]) -> RawTable:
@@ -57,4 +87,5 @@ def concatenate_tables(tables: Sequence[RawTable]) -> RawTable:
         if name in common_columns
     }
     origins = RowOrigins.concatenate([table.origins for table in tables])
-    return RawTable(columns, origins, tuple(file for table in tables for file in table.files))
+    files = tuple(file for table in tables for file in table.files)
+    return RawTable(columns, origins, files, tuple(layout for table in tables for layout in table.layouts))

@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from functools import partial
@@ -24,9 +24,12 @@ from hansa.data.codebook import Code
 from hansa.data.raw import skips_features
 from hansa.data.readers import column_types
 from hansa.data.readers.cells.typed import DateCells, take_cells
+from hansa.data.readers.detection.majority import read_by_majority
+from hansa.data.readers.detection.names import match_columns
 from hansa.data.readers.encoding.columns import MISSING_CATEGORY
 from hansa.data.readers.raw_table import RawTable
 from hansa.data.readers.table import MAX_INFERRED_CLASSES, list_feature_columns
+from hansa.data.readers.table_evidence import list_named_columns
 from hansa.data.readers.table_options import TableOptions
 from hansa.data.train_test_split import get_split_column
 
@@ -73,6 +76,8 @@ def screen_table(table: RawTable, options: TableOptions) -> RawTable:
         return _screen_cells(table, options, screen)
     if screen is None or options.ids:
         return table
+    table = match_columns(table, list_named_columns(options))
+    table = replace(table, layouts=[replace(layout, is_screened=True) for layout in table.layouts])
     names = [*list_feature_columns(table, options), *({options.target} & table.columns.keys())]
     invalid = {name: _find_invalid_cells(name, table.columns[name], options, screen) for name in names}
     for name in {options.party, options.weight, get_split_column(options.split_by)} & table.columns.keys() - {""}:
@@ -82,7 +87,7 @@ def screen_table(table: RawTable, options: TableOptions) -> RawTable:
     if rows is None:
         return table
     columns = {name: take_cells(cells, rows) for name, cells in table.columns.items()}
-    return RawTable(columns, table.origins.select(rows), table.files)
+    return replace(table, columns=columns, origins=table.origins.select(rows))
 
 
 def _screen_cells(table: RawTable, options: TableOptions, screen: _Screen) -> RawTable:
@@ -156,28 +161,25 @@ def _find_invalid_cells(name: str, cells: Sequence[str], options: TableOptions, 
     if isinstance(cells, DateCells) and not options.is_categorical(name):
         return np.isnat(cells.values) & (not accepts_missing)
     markers, counts = spelling.missing_markers(name), Counter(cells)
-    parse = spelling.parse_date if name in spelling.parse_dates else spelling.parse_number
-    numbers = {text: _parse_or_none(parse, text) for text in counts.keys() - markers}
-    placeholders = column_types.NUMERIC_MISSING if spelling.keep_default_na else frozenset[str]()
-    # Without a declaration the majority decides the type; only a tie can depend on one row.
-    votes = sum(counts[text] * (-1 if numbers[text] is None else 1) for text in numbers.keys() - placeholders)
+    placeholders, texts = spelling.placeholders, counts.keys() - markers
     is_categorical = bool(declared) or name in options.encode or (has_classes and options.task == "classes")
+    candidates = {text: counts[text] for text in texts - placeholders}
+    numbers = {} if is_categorical else _read_numbers(name, candidates, options, has_classes)
+    # Without a declaration the majority decides the type; only a tie can depend on one row.
+    is_text = {text for text in texts if text not in numbers and not column_types.is_numeric_text(text, spelling)}
+    votes = sum(count * (-1 if text in is_text else 1) for text, count in candidates.items())
     canonicalize = partial(column_types.canonicalize, value_format=spelling)
     if is_categorical or votes < 0:
-        values = {text: canonicalize(text) for text in numbers if is_categorical or numbers[text] is None}
+        # The reader matches cells only to a codebook, and not to the classes of the binding.
+        match = column_types.build_matcher(declared, spelling) if code.categories else canonicalize
+        values = {text: match(text) or text for text in (texts if is_categorical else is_text)}
         if options.missing == "mean" and not is_target:
             values |= dict.fromkeys(markers, MISSING_CATEGORY)
-        known = {*map(canonicalize, declared)} or _list_shared_values(values, counts, screen)
+        known = {*column_types.label_declared(declared, spelling)} or _list_shared_values(values, counts, screen)
         valid = {text for text, value in values.items() if value in known}
         valid |= markers if options.missing == "drop" else set()
     else:
-        valid = {
-            text
-            for text, number in numbers.items()
-            if number is not None and abs((number - code.mean) / code.deviation) <= _FLOAT32_MAX
-        }
-        percentages = {text for text in valid if text.endswith("%")}
-        valid = max(valid - percentages, percentages, key=lambda texts: sum(counts[text] for text in texts))
+        valid = {text for text, number in numbers.items() if abs((number - code.mean) / code.deviation) <= _FLOAT32_MAX}
         if has_classes and screen.drops_unique and not skips_features():  # a query reads numbers as they are
             values = {text: canonicalize(text) for text in valid}
             shared = _list_shared_values(values, counts, screen)
@@ -196,8 +198,14 @@ def _list_shared_values(values: Mapping[str, str], counts: Mapping[str, int], sc
     return {value for value, total in totals.items() if total > screen.drops_unique}
 
 
-def _parse_or_none(parse: Callable[[str], float], text: str) -> float | None:
-    try:
-        return parse(text)
-    except (ValueError, OverflowError):
-        return None
+def _read_numbers(name: str, counts: Mapping[str, int], options: TableOptions, has_classes: bool) -> dict[str, float]:
+    """Return the value of each cell that is a number or date in the column's format."""
+    spelling = options.spelling
+    is_date = name in spelling.parse_dates
+    plain: dict[str, float] = {}
+    for text in counts:
+        with suppress(ValueError, OverflowError):
+            plain[text] = spelling.parse_date(text) if is_date else spelling.parse_number(text)
+    if (is_date and spelling.date_format) or (len(plain) == len(counts) and not any("%" in text for text in plain)):
+        return plain
+    return read_by_majority(name, counts, plain, spelling.decimal_marks, is_date=is_date, units=not has_classes)

@@ -37,8 +37,9 @@ from hansa.data.readers.encoding.provenance import Provenance, Rows
 from hansa.data.readers.encoding.recipe import build_recipe
 from hansa.data.readers.raw_table import INDEX_COLUMN, RawTable
 from hansa.data.readers.row_origins import RowOrigins
+from hansa.data.readers.table_evidence import attach_evidence, record_detection
 from hansa.data.readers.table_options import TableOptions
-from hansa.data.readers.typed_table import build_typed_table
+from hansa.data.readers.typed_table import build_typed_table, parse_formatted
 from hansa.data.train_test_split import get_split_column
 from hansa.errors import DataError, nearest
 
@@ -54,6 +55,7 @@ def build(table: RawTable, options: TableOptions, name: str, held_out: int = 0) 
     Raises:
         DataError: a column or option is unknown, or a value is missing or cannot be parsed.
     """
+    table, options = attach_evidence(table, options)
     _check_options(table, options, name)
     options = _declare_typed_dates(table, options)
     try:
@@ -66,7 +68,9 @@ def build(table: RawTable, options: TableOptions, name: str, held_out: int = 0) 
         if not (options.target or options.ids):
             error = f"{name} needs target=, the column to predict, or ids= if another party holds the labels"
             return _build_table_only(table, options, name, held_out, f"{error}; columns: {', '.join(table.columns)}")
-        return _build_dataset(table, options, name, held_out)
+        dataset = _build_dataset(table, options, name, held_out)
+        options.spelling.evidence.release_table()
+        return dataset
     except DataError as error:
         raise error if str(error).startswith(name) else DataError(f"{name}: {error}") from None
 
@@ -101,9 +105,10 @@ def _build_table_only(table: RawTable, options: TableOptions, name: str, held_ou
         row = int(provenance.owner_missing.argmax())
         raise DataError(f"column '{options.party}' names no party in {table.origins[row]}; add one or remove the row")
     party, empty = _get_party_column(table, options, provenance), np.zeros((len(rows), 0), np.float32)
-    typed = build_typed_table(table, options, {}).take(rows)
+    raw = RawData(table=build_typed_table(table, options, {}).take(rows), error=error)
     columns = {party: provenance.owners[rows]} if party else {}
-    return Dataset(empty, empty, columns=columns, name=name, party=party, raw=RawData(table=typed, error=error))
+    recipe = record_detection(table, parse_formatted(table, options))
+    return Dataset(empty, empty, columns=columns, name=name, recipe=recipe, party=party, raw=raw)
 
 
 def _get_party_column(table: RawTable, options: TableOptions, provenance: Provenance) -> str:
@@ -175,7 +180,7 @@ def _build_dataset(table: RawTable, options: TableOptions, name: str, held_out: 
         ),
         mappings=mappings,
         codes={block.column: block.code for block in blocks},
-        recipe=build_recipe(parsed, blocks, options),
+        recipe=build_recipe(parsed, blocks, options) | record_detection(table, unselected),
         mixed_by=dataset.mixed_by or next(filter(None, (find_mixing_option(column, options) for column in parsed)), ""),
         test=_select_test_set(x, y, weights, is_test) if is_test.any() else None,
         party=party,

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
+from itertools import islice
 
 import numpy as np
 
@@ -14,6 +17,9 @@ from hansa.data.readers.raw_table import INDEX_COLUMN, RawTable
 from hansa.data.readers.row_origins import RowOrigins
 from hansa.data.readers.table_options import TableOptions
 from hansa.data.train_test_split import get_split_column
+from hansa.errors import DataError
+
+_SAMPLE_ROWS = 200
 
 
 def build_typed_table(table: RawTable, options: TableOptions, parsed: Mapping[str, column_types.Column]) -> Table:
@@ -23,19 +29,19 @@ def build_typed_table(table: RawTable, options: TableOptions, parsed: Mapping[st
         table, options: the source.
         parsed: the columns that are already parsed. The others are parsed when they are read.
     """
-    hidden, dates = {*options.ids, *options.drop}, {*options.spelling.parse_dates}
+    hidden = {*options.ids, *options.drop}
     columns: dict[str, Callable[[], Column]] = {}
     for name, cells in table.columns.items():
         if name in hidden or (INDEX_COLUMN.fullmatch(name) and name not in options.encode):
             continue
         if name in parsed:
             needed = cells if _exceeds_float64(parsed[name]) else ()
-            columns[name] = partial(_convert, parsed[name], needed, name in dates)
+            columns[name] = partial(_convert, parsed[name], needed)
         else:
             columns[name] = partial(_parse, name, cells, table.origins, options)
     is_ordinal = options.categories == "ordinal"
     ordinal = {
-        name: tuple(column_types.canonicalize(text, options.spelling) for text in code.categories)
+        name: column_types.label_declared(code.categories, options.spelling)
         for name, code in options.codebook.items()
         if code.categories and (is_ordinal or name == options.target)
     }
@@ -47,15 +53,34 @@ def build_typed_table(table: RawTable, options: TableOptions, parsed: Mapping[st
 
 
 def _parse(name: str, cells: Sequence[str], origins: RowOrigins, options: TableOptions) -> Column:
-    column = column_types.read(name, cells, origins, options.spelling, options.is_categorical(name), f"encode={name}")
-    return _convert(column, cells, name in options.spelling.parse_dates)
+    return _convert(_read(name, cells, origins, options), cells)
+
+
+def _read(name: str, cells: Sequence[str], origins: RowOrigins, options: TableOptions) -> column_types.Column:
+    return column_types.read(name, cells, origins, options.spelling, options.is_categorical(name), f"encode={name}")
+
+
+def parse_formatted(table: RawTable, options: TableOptions) -> dict[str, column_types.Column]:
+    """Parse the columns that begin with numbers or dates in some format, so that it can be recorded.
+
+    Errors and warnings are left to the query that reads the column.
+    """
+    parsed: dict[str, column_types.Column] = {}
+    for name, cells in table.columns.items():
+        if isinstance(cells, NumberCells) or name in (*options.ids, *options.drop):
+            continue
+        head = [text for text in islice(cells, _SAMPLE_ROWS) if any(map(str.isdigit, text))]
+        if not column_types.are_numbers(head, frozenset()):
+            with suppress(DataError), warnings.catch_warnings(action="ignore"):
+                parsed[name] = _read(name, cells, table.origins, options)
+    return parsed
 
 
 def _exceeds_float64(column: column_types.Column) -> bool:
     return column.numbers is not None and bool(np.fmax.reduce(np.abs(column.numbers), initial=0) >= 2**53)
 
 
-def _convert(column: column_types.Column, cells: Sequence[str], is_date: bool) -> Column:
+def _convert(column: column_types.Column, cells: Sequence[str]) -> Column:
     valid = ~column.absent
     if column.numbers is None:
         encoded = DictionaryCells.encode(column.strings)
@@ -69,4 +94,4 @@ def _convert(column: column_types.Column, cells: Sequence[str], is_date: bool) -
             return Column("integer", np.array(integers, np.int64), valid)
         except (ValueError, OverflowError):
             return Column.from_numbers(column.numbers, "real")
-    return Column.from_numbers(column.numbers, "date" if is_date else None)
+    return Column.from_numbers(column.numbers, "date" if column.is_date else None)

@@ -123,7 +123,7 @@ def check_categories(
     strings: Sequence[str], categories: Sequence[str], name: str, origins: RowOrigins, value_format: ValueFormat
 ) -> tuple[str, ...]:
     """Return a codebook's categories after checking that the column contains no others."""
-    normalized = tuple(column_types.canonicalize(text, value_format) for text in categories)
+    normalized = column_types.label_declared(categories, value_format)
     cells, known = DictionaryCells.encode(strings), {*normalized}
     bad_row = next((row for row, text in zip(cells.first_rows, cells.distinct, strict=True) if text not in known), None)
     if bad_row is not None:

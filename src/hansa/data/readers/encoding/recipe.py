@@ -19,6 +19,7 @@ from hansa.data.readers.encoding.matrix import build_matrix, require_finite
 from hansa.data.readers.encoding.missing_values import select_rows
 from hansa.data.readers.encoding.provenance import Provenance, Rows
 from hansa.data.readers.raw_table import RawTable
+from hansa.data.readers.table_evidence import attach_evidence, require_recorded_units
 from hansa.data.readers.table_options import TableOptions
 from hansa.errors import DataError, nearest
 
@@ -53,17 +54,19 @@ def encode_new_rows(
     Raises:
         DataError: a column is absent, or a value is missing or incompatible with the recipe.
     """
+    options = replace(options, codebook={column: options.codebook.get(column, Code()) for column in columns})
+    table, options = attach_evidence(table, options)
     absent_columns = [column for column in columns if column not in table.columns]
     if absent_columns:
         raise DataError(
             f"{name} has no column '{absent_columns[0]}', which the model needs: {nearest(absent_columns[0], table.columns)}"
         )
-    options = replace(options, codebook={column: options.codebook.get(column, Code()) for column in columns})
     try:
         parsed, provenance = (
             [parse_column(column, table, options) for column in columns],
             Provenance.of(table, options, 0),
         )
+        require_recorded_units(table, dict(zip(columns, parsed, strict=True)), options)
         hint = "impute them or drop the rows, because the model was trained without missing values"
         rows = select_rows(parsed, [], provenance, options, hint)
         parsed, provenance = [column.select(rows) for column in parsed], provenance.select(rows)

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from hansa.data.option_values import Names, parse_count, parse_list
+from hansa.data.readers.detection.extra_rows import drop_extra_rows
 from hansa.data.readers.formats.columns import build_table, format_cell, import_library
 from hansa.data.readers.formats.workbook_limits import check_workbook_size
 from hansa.data.readers.raw_table import RawTable
@@ -61,7 +62,7 @@ def read_excel(
         names = ["" if (name := rows[start][1][index]) is None else format_cell(name) for index in used]
         columns = [columns[index] for index in used]
     origins = RowOrigins.of(f"{path.name}, row", [number for number, _ in body])
-    return build_table(names, columns, origins, where, path.stem, options.drop)
+    return drop_extra_rows(build_table(names, columns, origins, where, path.stem, options.drop))
 
 
 def has_sheet(path: Path, sheet: str | int) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import glob
 import inspect
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
@@ -13,6 +14,8 @@ from typing import Any, Final
 from hansa.config.source_strings import find_scheme
 from hansa.data.readers.arrow import read_parquet
 from hansa.data.readers.csv import CsvDialect, read_csv
+from hansa.data.readers.detection.extra_rows import drop_extra_rows
+from hansa.data.readers.detection.names import match_columns
 from hansa.data.readers.formats.csv_output import unescape_cell
 from hansa.data.readers.formats.excel import has_sheet, read_excel
 from hansa.data.readers.formats.feather import read_feather
@@ -28,7 +31,7 @@ from hansa.errors import DataError, nearest
 
 def _read_csv(path: Path, options: TableOptions, layout: CsvDialect | None = None) -> RawTable:
     """Read a CSV file, and undo the formula guard of Hansa's own output in names, ids and categories."""
-    table = read_csv(path, layout or CsvDialect())
+    table = drop_extra_rows(read_csv(path, layout or CsvDialect()))
     columns = {unescape_cell(name): cells for name, cells in table.columns.items()}
     categorical = [name for name, code in options.codebook.items() if code.categories]
     for name in {*options.ids, *categorical} & columns.keys():
@@ -102,6 +105,13 @@ def read_new_rows(path: Path, options: TableOptions, formats: Mapping[str, Mappi
     reader_options = dict(formats.get(scheme, {}))
     if "sheet" in reader_options and not has_sheet(path, reader_options["sheet"]):
         del reader_options["sheet"]
+    if (layout := reader_options.get("layout", CsvDialect())) != CsvDialect():
+        # The new file need not have the training file's layout; its own is right if it yields the model's columns.
+        with suppress(DataError):
+            table = _read_csv(path, options)
+            has_columns = options.codebook.keys() <= match_columns(table, options.codebook).columns.keys()
+            if options.codebook and has_columns and not (table.layouts[0].encoding == "cp1252" and layout.encoding):
+                return table
     return read_files([path], options, scheme, reader_options)[0]
 
 

@@ -12,6 +12,7 @@ from hansa.data.dataset import Dataset
 from hansa.data.option_values import Names, parse_count, parse_list
 from hansa.data.readers.arrow import is_frame, read_frame
 from hansa.data.readers.csv import CsvDialect
+from hansa.data.readers.detection.names import align_columns
 from hansa.data.readers.formats.files import adapt_options, expand_glob, read_files, require_file
 from hansa.data.readers.formats.libsvm import LABEL
 from hansa.data.readers.formats.shared_options import parse_table_options, takes_table_options
@@ -19,6 +20,7 @@ from hansa.data.readers.formats.sql import build_query, read_postgresql, resolve
 from hansa.data.readers.raw_table import RawTable, concatenate_tables
 from hansa.data.readers.row_screening import screen_table
 from hansa.data.readers.table import build
+from hansa.data.readers.table_evidence import list_named_columns
 from hansa.data.readers.table_options import TableOptions
 from hansa.errors import DataError
 
@@ -237,4 +239,5 @@ def _load_files(
 
 def _build(tables: Sequence[RawTable], test_tables: Sequence[RawTable], options: TableOptions, name: str) -> Dataset:
     test_rows = sum(len(table.origins) for table in test_tables)
-    return build(concatenate_tables([*tables, *test_tables]), options, name, test_rows)
+    aligned = align_columns([*tables, *test_tables], list_named_columns(options))
+    return build(concatenate_tables(aligned), options, name, test_rows)

@@ -1,0 +1,166 @@
+"""Spellings of categories: which cells are one category, and which only look alike."""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from decimal import Decimal
+from typing import Final, final
+from unicodedata import normalize
+
+_TRUE: Final = ("true", "yes", "wahr", "vrai", "verdadero", "ja", "oui", "y", "t", "1")
+_FALSE: Final = ("false", "no", "falsch", "faux", "falso", "nein", "non", "n", "f", "0")
+_BOOLEANS: Final = {**dict.fromkeys(_TRUE, True), **dict.fromkeys(_FALSE, False)}
+_INVISIBLE: Final = dict.fromkeys(map(ord, "\u200b\u200e\u200f\u2060\ufeff\u00ad"))
+_DECIMAL: Final = re.compile(r"[-+]?[0-9]{1,400}([.,][0-9]{1,400})?")
+_ZERO_PADDED: Final = re.compile(r"0[0-9]+(\.[0-9]+)?")
+_EXPONENT_CODE: Final = re.compile(r"[0-9]+[eE][0-9]+")
+_ROUNDED_CODE: Final = re.compile(r"[1-9](?:[.,]([0-9]+))?E\+([1-9][0-9])")
+
+
+def fold_spaces(text: str) -> str:
+    """Collapse whitespace and remove invisible characters."""
+    return " ".join(normalize("NFC", text).translate(_INVISIBLE).split())
+
+
+def fold(text: str) -> str:
+    """Return the key under which names that differ only in case and whitespace are equal."""
+    return fold_spaces(text).casefold()
+
+
+def parse_boolean(text: str) -> bool | None:
+    """Return the truth value of a cell such as TRUE, yes, N or 1.0, or None."""
+    return _BOOLEANS.get(fold(text).removesuffix(".0"))
+
+
+def is_zero_padded(text: str) -> bool:
+    """Return whether a cell is a number with leading zeros."""
+    return text.startswith("0") and bool(_ZERO_PADDED.fullmatch(text))
+
+
+def is_verbatim_code(text: str) -> bool:
+    """Return whether a cell parses as a number but would lose its identity as one, as 042 and 12E3 would."""
+    return is_zero_padded(text) or bool(_EXPONENT_CODE.fullmatch(text))
+
+
+def is_rounded_code(text: str) -> bool:
+    """Return whether a cell is a long code that Excel has rounded to scientific notation, such as 4.00123E+11."""
+    match = _ROUNDED_CODE.fullmatch(text)
+    return match is not None and int(match[2]) >= 11 and len(match[1] or "") < int(match[2])
+
+
+def find_numeric_collision(texts: Iterable[str]) -> tuple[str, str] | None:
+    """Return two different cells that are equal as numbers, or None."""
+    first: dict[object, str] = {}
+    return next(((first[_key(text)], text) for text in texts if first.setdefault(_key(text), text) != text), None)
+
+
+def label_cells(texts: Collection[str], canonicalize: Callable[[str], str]) -> dict[str, str]:
+    """Map one file's distinct cells to categories. 1 and 1.0 are one, but 345.1 and 345.10 are two if both occur."""
+    keeps_zeros = find_numeric_collision(text for text in texts if "." in text and not is_zero_padded(text))
+    return {text: text if keeps_zeros else canonicalize(text) for text in texts}
+
+
+def merge_stray_spellings(texts: Collection[str], placeholders: Collection[str]) -> dict[str, str]:
+    """Map one file's distinct cells to categories, merging whitespace variants and spellings of one truth value.
+
+    Case variants of other words stay apart, because the genotypes AA, Aa and aa differ.
+
+    >>> merge_stray_spellings(["Yes", "YES", "Y", "no"], ())
+    {'Yes': 'yes', 'YES': 'yes', 'Y': 'yes', 'no': 'no'}
+    """
+    is_boolean = all(text in placeholders or parse_boolean(text) is not None for text in texts)
+    groups = defaultdict[object, list[str]](list)
+    for text in texts:
+        key = fold(text) if fold(text) in ("yes", "no", "true", "false") else fold_spaces(text)
+        groups[parse_boolean(text) if is_boolean and text not in placeholders else key].append(text)
+    labels = {text: text for text in texts}
+    for group_key, group in groups.items():
+        label = group_key
+        if isinstance(group_key, bool):
+            words = {fold(text) for text in group}
+            label = next((word for word in (_TRUE if group_key else _FALSE) if word in words), "")
+            if len(label) < 2 and len(words) > 1:  # N and F need not both mean no
+                continue
+        if len(group) > 1:
+            labels |= dict.fromkeys(group, str(label))
+    if is_boolean and any(label != text for text, label in labels.items()):  # lower both, so that no sorts before yes
+        labels = {text: label if text in placeholders else label.casefold() for text, label in labels.items()}
+    return labels
+
+
+def align_vocabularies(vocabularies: Sequence[Collection[str]]) -> dict[str, str]:
+    """Map the categories of several files to one spelling each.
+
+    Variants are merged only if no single file tells any apart, and never codes with different amounts of padding.
+
+    >>> align_vocabularies([["Oslo", "01"], ["OSLO", "1"]])
+    {'Oslo': 'Oslo', '01': '01', 'OSLO': 'Oslo', '1': '01'}
+    """
+    texts = [*dict.fromkeys(text for vocabulary in vocabularies for text in vocabulary)]
+    if len(vocabularies) < 2:
+        return {text: text for text in texts}
+    is_boolean = all(parse_boolean(text) is not None for text in texts) and any(len(text) > 1 for text in texts)
+    key: Callable[[str], object] = parse_boolean if is_boolean else _key
+    if not _has_one_width(texts) or any(len({*map(key, words)}) < len(words) for words in vocabularies):
+        return {text: text for text in texts}
+    preferred: dict[object, str] = {}
+    for text in sorted(texts, key=lambda text: (not is_zero_padded(text), text.isupper() or text.isdigit())):
+        preferred.setdefault(key(text), text)
+    return {text: preferred[key(text)] for text in texts}
+
+
+@final
+class DeclaredCategories:
+    """Matches cells to the categories of a codebook or a recipe. Each cell is matched independently of the others.
+
+    >>> [*map(DeclaredCategories(["no", "yes"]).match, ["YES", "False", "maybe"])]
+    ['yes', 'no', None]
+    """
+
+    def __init__(self, categories: Sequence[str]) -> None:
+        self._exact = frozenset(categories)
+        self._has_padding = any(map(is_zero_padded, categories))
+        self._ignores_padding = _has_one_width(categories)
+        self._by_key = defaultdict[object, list[str]](list)
+        for category in categories:
+            self._by_key[_key(category)].append(category)
+        truths = {parse_boolean(category): category for category in categories if category != "missing"}
+        is_boolean = truths.keys() == {True, False} and len(self._exact - {"missing"}) == 2
+        self._by_truth = truths if is_boolean else {}
+
+    def match(self, text: str) -> str | None:
+        """Return the category that a cell means, or None if there is none or more than one."""
+        if text in self._exact:
+            return text
+        candidates = self._by_key.get(_key(text), [])
+        if self._has_padding and _DECIMAL.fullmatch(text) and (is_zero_padded(text) or not self._ignores_padding):
+            return None
+        return candidates[0] if len(candidates) == 1 else self._by_truth.get(parse_boolean(text))
+
+
+def _has_one_width(texts: Iterable[str]) -> bool:
+    """Return whether the zero-padded codes have one width that no other code exceeds, as ZIP codes and months do."""
+    codes = [text for text in texts if text.isdigit()]
+    width = max(map(len, codes), default=0)
+    return all(len(code) == width for code in codes if is_zero_padded(code))
+
+
+def _key(text: str) -> object:
+    return Decimal(text.replace(",", ".")) if _DECIMAL.fullmatch(text) else fold(text)
+
+
+def match_names(wanted: Iterable[str], names: Collection[str]) -> Mapping[str, str]:
+    """Map column names to the ``wanted`` spellings that they match, ignoring case and whitespace, if only they do.
+
+    >>> match_names(["age", "x"], ["AGE", "X", "x"])
+    {'AGE': 'age'}
+    """
+    wanted = dict.fromkeys(wanted)
+    absent = [name for name in wanted if name not in names]
+    by_key = defaultdict[str, list[str]](list)
+    for name in names if absent else ():
+        by_key[fold(name)].append(name)
+    matches = ((by_key[fold(name)], name) for name in absent)
+    return {found[0]: name for found, name in matches if len(found) == 1 and found[0] not in wanted}

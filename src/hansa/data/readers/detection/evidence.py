@@ -1,0 +1,137 @@
+"""What a column's reading may depend on besides its own cells: the options, the other columns and the training run."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Final, final
+
+import numpy as np
+
+from hansa.data.readers.cells.typed import NumberCells
+from hansa.data.readers.detection.dates import DAY_FIRST, MONTH_FIRST, split_date
+from hansa.data.readers.detection.numbers import DECIMAL_MARKS, is_known_unit, split_quantity
+from hansa.data.readers.raw_table import FileLayout, RawTable
+from hansa.data.readers.row_origins import RowOrigins
+
+MIN_LEAD: Final = 3
+"""Under DP, the number of rows by which a reading must lead, so that one row cannot turn it into another reading."""
+_SAMPLE_ROWS: Final = 2000
+
+
+@final
+@dataclass(frozen=True, slots=True)
+class ColumnFormat:
+    """The detected format of a column in one file. An empty field is unknown or does not apply.
+
+    Args:
+        decimal, thousands: the separators.
+        unit: the currency or unit that was stripped; ``hh:mm`` for times of day, which become hours.
+        dates: ``day-first``, ``month-first``, or ``unambiguous`` if the spelling needs no order.
+    """
+
+    decimal: str = ""
+    thousands: str = ""
+    unit: str = ""
+    dates: str = ""
+
+
+@final
+@dataclass(slots=True, eq=False)
+class Evidence:
+    """The context in which the columns of one table are read.
+
+    Args:
+        table: the table, whose other columns may settle an ambiguity.
+        layouts: each file's layout.
+        target: the column of class labels, if any.
+        numeric: the columns that the options or the recipe require to be numeric.
+        declared: each column's categories, if a codebook or the recipe lists them.
+        unread: the columns that are not read as numbers or dates.
+        recorded: at inference, each column's format in training; otherwise None.
+    """
+
+    table: RawTable | None = None
+    layouts: Sequence[FileLayout] = ()
+    target: str = ""
+    numeric: Collection[str] = ()
+    declared: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    unread: Collection[str] = ()
+    recorded: Mapping[str, ColumnFormat] | None = None
+    _conventions: dict[int, frozenset[str]] = field(default_factory=dict)
+    _has_commas: dict[int, bool] = field(default_factory=dict)
+
+    def get_layout(self, file: int) -> FileLayout:
+        """Return a file's layout; a source that is not text has the default one."""
+        return self.layouts[file] if file < len(self.layouts) else FileLayout()
+
+    def find_conventions(self, file: int) -> frozenset[str]:
+        """Return the decimal marks and date orders that the first rows of a file's columns prove."""
+        if file not in self._conventions and self.table is not None:
+            rows, layout = split_by_file(self.table.origins)[file], self.get_layout(file)
+            sample = slice(rows.start, min(rows.stop, rows.start + _SAMPLE_ROWS))
+            conventions = frozenset(
+                _prove_convention(_sample_cells(cells, sample), MIN_LEAD if layout.is_screened else 1)
+                for name, cells in self.table.columns.items()
+                # In a comma-separated file, a quoted 1,2 that is not read as a number is probably a list.
+                if name not in self.unread or layout.delimiter == ";"
+            )
+            # A typed source prints its floats with a period in any locale.
+            self._conventions[file] = conventions if layout.delimiter else conventions - {"."}
+        return self._conventions.get(file, frozenset())
+
+    def may_have_decimal_commas(self, file: int) -> bool:
+        """Return whether anything suggests that a file's periods could be thousands separators."""
+        if file not in self._has_commas:
+            rows = split_by_file(self.table.origins)[file] if self.table else slice(0, 0)
+            sample = slice(rows.start, min(rows.stop, rows.start + _SAMPLE_ROWS))
+            columns = self.table.columns.values() if self.table else ()
+            self._has_commas[file] = (
+                self.get_layout(file).delimiter == ";"
+                or any(column.decimal == "," for column in (self.recorded or {}).values())
+                or any("," in "".join(cells[sample]) for cells in columns if not isinstance(cells, NumberCells))
+            )
+        return self._has_commas[file]
+
+    def release_table(self) -> None:
+        """Drop the reference to the cells, which would otherwise live as long as the dataset."""
+        self.table = None
+
+
+def split_by_file(origins: RowOrigins) -> list[slice]:
+    """Return each file's rows."""
+    if len(origins.files) == 1:
+        return [slice(0, len(origins))]
+    ends = np.searchsorted(origins.file, np.arange(len(origins.files), dtype=origins.file.dtype), "right").tolist()
+    return [slice(start, end) for start, end in zip([0, *ends], ends, strict=False)]
+
+
+def _sample_cells(cells: Sequence[str], rows: slice) -> set[str]:
+    if isinstance(cells, NumberCells):  # avoid reading the text again if the values show decimal points
+        values = cells.values[rows].astype(np.float64)
+        values = values[np.isfinite(values)]
+        values = values[
+            (values % 1 != 0) & ((np.abs(values) < 1) | (np.abs(values) >= 1000) | (values != values.round(3)))
+        ]
+        if len(values) >= MIN_LEAD or not cells.is_text:
+            return {f"{value:f}" for value in values[:100].tolist()}
+    return {*cells[rows]}
+
+
+def _prove_convention(texts: Collection[str], min_cells: int) -> str:
+    """Return the only decimal mark or date order that fits a column's cells, or an empty string."""
+    votes = dict.fromkeys((*DECIMAL_MARKS, DAY_FIRST, MONTH_FIRST), 0)
+    for text in texts:
+        if text.isdigit() or not any(map(str.isdigit, text)):
+            continue
+        if date := split_date(text):
+            valid = [order for order in (DAY_FIRST, MONTH_FIRST) if date.parse(order) is not None]
+        elif (quantity := split_quantity(text)) and (not quantity.unit or is_known_unit(quantity.unit)):
+            valid = [mark for mark in DECIMAL_MARKS if quantity.parse(mark) is not None]
+        else:
+            return ""
+        if not valid:
+            return ""
+        votes[valid[0]] += len(valid) == 1
+    proven = [convention for convention, count in votes.items() if count]
+    return proven[0] if len(proven) == 1 and votes[proven[0]] >= min_cells else ""

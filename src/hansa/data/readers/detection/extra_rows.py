@@ -1,0 +1,146 @@
+"""Detection of the rows below a header that are not data: a row of units, repeated headers, comments, totals and notes."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
+from itertools import islice
+from math import isclose
+from typing import Final
+
+import numpy as np
+
+from hansa.data.readers.cells.typed import NumberCells, match_cells, take_cells
+from hansa.data.readers.detection.categories import fold
+from hansa.data.readers.detection.dates import split_date
+from hansa.data.readers.detection.numbers import DECIMAL_MARKS, canonicalize_unit, is_known_unit, split_quantity
+from hansa.data.readers.raw_table import RawTable
+
+_SAMPLE_ROWS: Final = 50
+_MAX_FOOTER_ROWS: Final = 30
+_SUMMARY: Final = re.compile(
+    r"((grand|sub|overall) ?)?(totals?|totale|totaal|totalt|sum|summe|somme|suma|gesamt\w*|insgesamt|mean|average|avg"
+    r"|median|mittelwert|moyenne|count|min|max|sd|overall|all|合計|合计|总计|итого)( ?\(.*\)| général| general)?:?"
+)
+_NOTE: Final = re.compile(
+    r"[#*©†]|```|-{3}|\(?\d+ (rows?|records?)\b|(sources?|notes?|quelle|fuente|exported|generated|printed|end of)\b"
+)
+
+
+def drop_extra_rows(table: RawTable, short_lines: Collection[int] = ()) -> RawTable:
+    """Return one file's table without the rows that are not data; its layout lists their lines.
+
+    Args:
+        table: the table, with short rows padded.
+        short_lines: the lines that had the wrong number of fields.
+    """
+    # Without its text source, a typed column prints its values instead of reading the file again.
+    columns = {
+        name: NumberCells(cells.to_float64()) if isinstance(cells, NumberCells) else cells
+        for name, cells in table.columns.items()
+    }
+    lines = table.origins.number
+    extra, units = _find_extra_rows(columns, {*np.searchsorted(lines, [*short_lines]).tolist()})
+    if not extra or len(extra) == len(lines):
+        return table
+    rows, (layout,) = np.delete(np.arange(len(lines)), extra), table.layouts
+    skipped = (*layout.skipped_lines, *lines[extra].tolist())
+    return replace(
+        table,
+        columns={name: take_cells(cells, rows) for name, cells in table.columns.items()},
+        origins=table.origins.select(rows),
+        layouts=[replace(layout, skipped_lines=skipped, units={**layout.units, **units})],
+    )
+
+
+def _find_extra_rows(
+    columns: Mapping[str, Sequence[str]], short_rows: Collection[int]
+) -> tuple[list[int], dict[str, str]]:
+    """Return the indices of the rows that are not data, and the units that a row of units gives to columns."""
+    names, cells = [*columns], [*columns.values()]
+    size = len(cells[0])
+    if size < 2 or len(names) < 2:
+        return [], {}
+    heads = [column[: min(_SAMPLE_ROWS, size - 1)] for column in cells]
+    numeric = [index for index, head in enumerate(heads) if _is_numeric(head)]
+    extra = {row for row in short_rows if cells[0][row].startswith("#")}
+    extra |= _find_repeated_headers(names, cells, numeric)
+    units = {names[index]: canonicalize_unit(heads[index][0].strip("[]()")) for index in numeric}
+    has_units = any(map(is_known_unit, units.values())) and not any(_is_value(heads[index][0]) for index in numeric)
+    if has_units:
+        extra.add(0)
+    for row in range(size - 1, max(size - 1 - _MAX_FOOTER_ROWS, 0), -1):
+        if row not in extra and not _is_footer(row, cells, heads, numeric, row in short_rows, extra):
+            break
+        extra.add(row)
+    return sorted(extra), {name: unit for name, unit in units.items() if has_units and is_known_unit(unit)}
+
+
+def _is_value(text: str) -> bool:
+    return text.replace(".", "", 1).isdigit() or split_quantity(text) is not None or split_date(text) is not None
+
+
+def _is_numeric(head: Sequence[str]) -> bool:
+    sample = [text for text in head if text][:5]
+    return 2 * sum(map(_is_value, sample)) > len(sample)
+
+
+def _find_repeated_headers(names: Sequence[str], cells: Sequence[Sequence[str]], numeric: Sequence[int]) -> set[int]:
+    """Find the headers that page breaks and concatenated files leave."""
+    probe = numeric[-1] if numeric else len(names) - 1
+    if any(isinstance(column, NumberCells) for column in cells):
+        return set()
+    spellings = frozenset((names[probe], names[probe].upper(), names[probe].lower()))
+    candidates: list[int] = np.flatnonzero(match_cells(cells[probe], spellings)).tolist()
+    for name, column in zip(names, cells, strict=True):
+        candidates = [row for row in candidates if fold(column[row]).strip('"') == fold(name)]
+    return {*candidates}
+
+
+def _is_footer(
+    row: int, cells: Sequence[Sequence[str]], heads: Sequence[Sequence[str]], numeric: Sequence[int], is_short: bool,
+    extra: Collection[int],
+) -> bool:  # fmt: skip
+    """Return whether the last remaining row is a note or a summary."""
+    texts = [column[row] for column in cells]
+    first = next((index for index, text in enumerate(texts) if text and not _is_value(text)), 0)
+    label, filled = fold(texts[first]), sum(map(bool, texts))
+    has_gaps = any(not text and all(head[:row]) for text, head in zip(texts, heads, strict=True))
+    is_misplaced = first in numeric and not _is_value(texts[first])
+    if _SUMMARY.fullmatch(label):
+        if texts[first] in islice(cells[first], row) and not is_misplaced:  # a category, as in total hip replacement
+            return False
+        return is_misplaced or has_gaps or label.startswith("grand") or _holds_sums(row, cells, numeric, extra, True)
+    if _NOTE.match(label) and (is_short or (has_gaps and (filled == 1 or is_misplaced))):
+        return True
+    if filled == 1 and label and not _is_value(texts[first]):
+        is_prose = len(label.split()) > max(len(text.split()) for text in heads[first][:row]) + 1
+        return (is_short or has_gaps) and (is_prose or (is_misplaced and len(label) > 7))
+    is_unlabelled = has_gaps and all(index in numeric for index, text in enumerate(texts) if text)
+    return is_unlabelled and row > 4 and _holds_sums(row, cells, numeric, extra, False)
+
+
+def _holds_sums(
+    row: int, cells: Sequence[Sequence[str]], numeric: Sequence[int], extra: Collection[int], is_labelled: bool
+) -> bool:
+    """Return whether a row holds the sums of the rows above: in every cell or, with a label, a sum or mean in any."""
+    matches = (
+        any(_is_sum(cells[index], row, extra, mark, is_labelled) for mark in DECIMAL_MARKS)
+        for index in numeric
+        if cells[index][row]
+    )
+    return any(matches) if is_labelled else all(matches)
+
+
+def _is_sum(column: Sequence[str], row: int, extra: Collection[int], mark: str, or_mean: bool) -> bool:
+    def parse(text: str) -> float | None:
+        quantity = split_quantity(text)
+        return quantity.parse(mark) if quantity else None
+
+    if not (total := parse(column[row])):
+        return False
+    values = [value for index, text in enumerate(islice(column, row)) if index not in extra and (value := parse(text))]
+    if len(values) < 2:
+        return False
+    return isclose(sum(values), total, rel_tol=1e-3) or (or_mean and isclose(sum(values) / row, total, rel_tol=1e-3))

@@ -1,0 +1,44 @@
+"""Matching of column names that differ in case or whitespace."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from dataclasses import replace
+
+from hansa.data.readers.detection.categories import fold, match_names
+from hansa.data.readers.raw_table import INDEX_COLUMN, RawTable
+
+
+def match_columns(table: RawTable, wanted: Collection[str]) -> RawTable:
+    """Rename the columns that unambiguously match a ``wanted`` name.
+
+    If a header in capitals matches names in lower case, its other names are lowered too, so that the features are
+    named as they are for a file with the lower-case header.
+    """
+    renamed = dict(match_names(wanted, table.columns))
+    if not renamed:
+        return table
+    is_capitals = all(name == name.upper() for name in table.columns if not INDEX_COLUMN.fullmatch(name))
+    if is_capitals and all(name.islower() for name in renamed.values()):
+        lowered = {name: name.lower() for name in table.columns if name not in wanted and name.isupper()}
+        renamed = lowered | renamed if len({*map(fold, table.columns)}) == len(table.columns) else renamed
+    layouts = [
+        replace(
+            layout,
+            units={renamed.get(name, name): unit for name, unit in layout.units.items()},
+            renamed={**layout.renamed, **renamed},
+        )
+        for layout in table.layouts
+    ]
+    return replace(
+        table, columns={renamed.get(name, name): cells for name, cells in table.columns.items()}, layouts=layouts
+    )
+
+
+def align_columns(tables: Sequence[RawTable], wanted: Collection[str]) -> list[RawTable]:
+    """Spell the columns of all tables alike: as ``wanted`` does, and otherwise as the first header not in capitals."""
+    reference = min(
+        tables, key=lambda table: all(name == name.upper() for name in table.layouts[0].renamed or table.columns)
+    )
+    names = dict.fromkeys([*wanted, *match_columns(reference, wanted).columns])
+    return [match_columns(table, names) for table in tables]

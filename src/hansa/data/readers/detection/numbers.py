@@ -1,0 +1,126 @@
+"""Numbers as spreadsheets and locales write them: with separators, currency signs, units and accounting negatives."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from typing import Final, NamedTuple
+from unicodedata import normalize
+
+DECIMAL_MARKS: Final = (".", ",")
+TIME_UNITS: Final = frozenset(("ms", "s", "min", "h", "day", "week", "month", "year"))
+SCALING_UNITS: Final = frozenset(("%", "‰", "k", "K", "M", "B", "bn", "mn"))
+"""Suffixes that scale a number, so that it cannot be compared with a bare one."""
+_CURRENCY_SIGNS: Final = "$€£¥₹₩₽₺₪₫฿₴₦₱"
+_CURRENCY_CODES: Final = "USD EUR GBP CHF JPY CNY INR CAD AUD NZD SEK NOK DKK PLN CZK HUF BRL MXN ZAR KRW SGD HKD"
+_UNIT_SPELLINGS: Final = (
+    "kg kgs kilo kilos, g, mg, μg ug mcg, ng, lb lbs, oz, km, m, cm, mm, μm, nm, mi mile miles, ft, in inch inches, "
+    "l L, ml, dl, cl, cc, m2 sqm, sqft, ha, mmHg, kPa, hPa, bar, psi, bpm, Hz, kHz, MHz, GHz, kcal, kJ, kW, kWh, MWh, "
+    "°C, °F, °, mph, kB, MB, GB, TB, IU, Gy, ppm, dB, ms, s sec secs second seconds, min mins minute minutes, "
+    "h hr hrs hour hours, day days d, week weeks wk wks, month months mo mos, year years y yr yrs, "
+    "$ USD US$, € EUR euro euros, £ GBP, ₹ INR Rs Rs., CHF Fr., kr kr., zł PLN, Kč CZK, R$ BRL, 円, 元, %"
+)
+_UNITS: Final = {
+    **{code.casefold(): code for code in _CURRENCY_CODES.split()},
+    **{
+        spelling.casefold() if len(spelling) > 1 else spelling: group.split()[0]  # 4G is not 4 grams
+        for group in _UNIT_SPELLINGS.split(", ")
+        for spelling in group.split()
+    },
+}
+_KNOWN_UNITS: Final = frozenset((*_UNITS.values(), *_CURRENCY_SIGNS))
+_RATIO_UNIT: Final = re.compile(r"([mμunpkc]?(g|m|mol|l|eq|u|iu)|cells|beats)?/([mμudkc]?(l|g|m[23]?|mol)|h|s|min|day)")
+_QUANTITY: Final = re.compile(
+    rf"(?P<outer>[-+]?) ?(?P<prefix>[A-Z]{{0,2}}[{_CURRENCY_SIGNS}]|{_CURRENCY_CODES.replace(' ', '|')}|Rs\.?|Fr\.|kr\.?)? ?"
+    r"(?P<inner>[-+(]?)(?P<digits>(?:\d+(?:[.,' ]\d+)*|[.,]\d+)(?:[eE][-+]?\d+)?|-)(?P<close>[-)]?) ?"
+    rf"(?P<suffix>(?:[^\W\d_]|[%‰°/{_CURRENCY_SIGNS}])(?:[^\W\d_]|[./]){{0,11}}(?:(?<=m)[23])?)?"
+)
+_DIGITS: Final = {
+    mark: re.compile(
+        rf"(?P<integer>\d*|[1-9]\d{{0,2}}(?P<group>[{other}' ])\d{{3}}(?:(?P=group)\d{{3}})*{indian})"
+        rf"(?:[{mark}](?P<fraction>\d+))?(?P<exponent>[eE][-+]?\d+)?"
+    )
+    for mark, other, indian in ((".", ",", r"|[1-9]\d?(?:,\d\d)+,\d{3}"), (",", ".", ""))
+}
+_PERIOD_GROUPED: Final = re.compile(r"[-+]?[1-9]\d{0,2}\.\d{3}%?")
+_PUNCTUATION: Final = str.maketrans({"\N{MINUS SIGN}": "-", "\N{EN DASH}": "-", "’": "'", "\u200b": None})
+
+
+class Quantity(NamedTuple):
+    """A cell split into its sign, its digits with their separators, and its canonical unit (empty for none)."""
+
+    sign: int
+    digits: str
+    unit: str
+
+    def parse(self, decimal: str) -> float | None:
+        """Return the value under a decimal mark, or None if the separators contradict it. 12% is 0.12."""
+        if not (match := _DIGITS[decimal].fullmatch(self.digits)):
+            return None
+        integer = re.sub(r"\D", "", match["integer"])
+        number = self.sign * float(f"{integer or 0}.{match['fraction'] or 0}{match['exponent'] or ''}")
+        return number / 100 if self.unit == "%" else number
+
+
+def split_quantity(text: str) -> Quantity | None:
+    """Split a cell into a quantity, or return None if it is not one.
+
+    >>> split_quantity("($8,600.00)"), split_quantity("86 KG")
+    (Quantity(sign=-1, digits='8,600.00', unit='$'), Quantity(sign=1, digits='86', unit='kg'))
+    """
+    if not text.isascii():
+        text = normalize("NFKC", text).translate(_PUNCTUATION)
+    is_enclosed = text.startswith("(") and text.endswith(")")
+    if not (match := _QUANTITY.fullmatch(" ".join((text[1:-1] if is_enclosed else text).split()))):
+        return None
+    outer, prefix, inner, digits, close, suffix = match.groups("")
+    unit = canonicalize_unit(prefix) + canonicalize_unit(suffix)
+    if (inner == "(") != (close == ")") or is_enclosed + bool(outer) + bool(inner) + (close == "-") > 1:
+        return None
+    if digits == "-":  # the accounting format's zero
+        return Quantity(1, "0", unit) if is_currency(unit) else None
+    if close == "-" and digits.isdigit():  # a grade such as 2-; ERP exports with a trailing minus have decimals
+        return None
+    return Quantity(-1 if is_enclosed or close or "-" in outer + inner else 1, digits, unit)
+
+
+def canonicalize_unit(unit: str) -> str:
+    """Return one spelling for the case variants, plurals and abbreviations of a unit."""
+    unit = normalize("NFKC", unit)
+    if len(unit) < 2:
+        return _UNITS.get(unit, unit)
+    return _UNITS.get(unit.casefold(), unit.casefold() if "/" in unit else unit)
+
+
+def is_known_unit(unit: str) -> bool:
+    """Return whether a canonical suffix is certainly a unit, unlike the letter of the stage 3a."""
+    return unit in _KNOWN_UNITS or is_currency(unit) or bool(_RATIO_UNIT.fullmatch(unit))
+
+
+def is_currency(unit: str) -> bool:
+    """Return whether a canonical unit is a currency."""
+    return bool(unit) and (unit[-1] in _CURRENCY_SIGNS or unit in _CURRENCY_CODES.split())
+
+
+def find_unit_conflict(units: Iterable[str]) -> tuple[str, str] | None:
+    """Return two incompatible units of one column in different tables. A bare number fits any unit but a scaling one."""
+    distinct = sorted(set(units))
+    if not any(unit[-1:] in SCALING_UNITS and (unit == "%" or not is_known_unit(unit)) for unit in distinct):
+        distinct = [unit for unit in distinct if unit]
+    return (distinct[0], distinct[1]) if len(distinct) > 1 else None
+
+
+def find_thousands_mark(quantities: Iterable[Quantity], decimal: str) -> str:
+    """Return the first thousands separator among quantities that are valid under ``decimal``; empty for none."""
+    return next((mark for quantity in quantities for mark in ".,' " if mark != decimal and mark in quantity.digits), "")
+
+
+def find_period_grouped(texts: Iterable[str]) -> str:
+    """Return a cell such as 21.500 if every period in a column may be a thousands separator; else an empty string."""
+    example = ""
+    for text in texts:
+        if "." in text and text != ".":
+            if not _PERIOD_GROUPED.fullmatch(text):
+                return ""
+            example = example or text
+    return example

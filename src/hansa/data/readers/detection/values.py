@@ -1,0 +1,275 @@
+"""Detection of one column's format in one file, from all its distinct cells.
+
+A reading is accepted if it alone fits every cell. Where two fit and give different values, the file's other columns
+decide, then the format that was recorded in training; otherwise the error names both readings and the deciding option.
+"""
+
+from __future__ import annotations
+
+import warnings
+from collections import Counter
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from typing import Final, NamedTuple, final
+
+from hansa.data.readers.detection import dates, numbers
+from hansa.data.readers.detection.categories import parse_boolean
+from hansa.data.readers.detection.dates import DAY_FIRST, MONTH_FIRST, YEAR_FIRST, DateFields
+from hansa.data.readers.detection.evidence import ColumnFormat, Evidence
+from hansa.data.readers.detection.numbers import Quantity, find_period_grouped
+from hansa.errors import DataError
+
+UNAMBIGUOUS: Final = "unambiguous"
+TIME_OF_DAY: Final = "hh:mm"
+_DIRECTIVES: Final = {DAY_FIRST: "dmy", MONTH_FIRST: "mdy", YEAR_FIRST: "ymd"}
+
+
+class Reading(NamedTuple):
+    """The value of each distinct cell, and the format that gives it."""
+
+    values: Mapping[str, float]
+    format: ColumnFormat
+
+
+@final
+@dataclass(frozen=True, slots=True)
+class Cells:
+    """The distinct cells of a column in one file.
+
+    Args:
+        name: the column's name.
+        texts: the cells that are not missing.
+        file: the file's index.
+        evidence: the table's context.
+        locate: quotes a cell with its file and line.
+        remedy: tells how to read the column as categorical.
+        has_many: whether the column has too many distinct cells to be presumed categorical.
+    """
+
+    name: str
+    texts: Sequence[str]
+    file: int
+    evidence: Evidence
+    locate: Callable[[str], str]
+    remedy: str
+    has_many: bool
+
+    @property
+    def recorded(self) -> ColumnFormat:
+        """The column's format in training."""
+        return (self.evidence.recorded or {}).get(self.name, ColumnFormat())
+
+    def reject(self, text: str, problem: str) -> DataError:
+        """Return the error for one cell."""
+        return DataError(f"column '{self.name}' holds {self.locate(text)}: {problem}{self.remedy}")
+
+
+def detect_numbers(cells: Cells, marks: Sequence[str]) -> Reading | None:
+    """Read a column as numbers with one of the decimal ``marks``; return None if it does not hold numbers.
+
+    Raises:
+        DataError: the units or separators are inconsistent, or two readings remain.
+    """
+    quantities = {text: quantity for text in cells.texts if (quantity := numbers.split_quantity(text))}
+    is_expected = cells.has_many or cells.name in cells.evidence.numeric
+    if len(quantities) < len(cells.texts):
+        _reject_stray_cell(cells, quantities)
+        return _detect_other_numbers(cells) if is_expected else None
+    if not is_expected and _are_labels(cells, quantities):
+        return None
+    unit = _require_one_unit(cells, quantities)
+    if unit is None:
+        return None
+    readings = _list_readings(quantities, marks)
+    if not readings:
+        if not unit and all(dates.split_date(text) for text in cells.texts):
+            return None
+        best = max(marks, key=lambda mark: sum(quantity.parse(mark) is not None for quantity in quantities.values()))
+        odd = next(text for text, quantity in quantities.items() if quantity.parse(best) is None)
+        if unit and not is_expected:
+            return None
+        fixed = (
+            f"it does not fit the option decimal={best}"
+            if len(marks) == 1
+            else "its numbers use inconsistent separators"
+        )
+        raise cells.reject(odd, f"{fixed}; use one format")
+    example = _find_disagreement(readings)
+    decimal = _choose_decimal(cells, example, readings, quantities[example]) if example else next(iter(readings))
+    thousands = numbers.find_thousands_mark(quantities.values(), decimal)
+    is_known = (bool(example) or len(readings) == 1) and (decimal == "," or bool(thousands))
+    return Reading(readings[decimal], ColumnFormat(decimal if is_known else "", thousands, unit))
+
+
+def detect_dates(cells: Cells, is_required: bool) -> Reading | None:
+    """Read a column as dates; return None if it does not hold dates and need not.
+
+    Raises:
+        DataError: a cell is not a date like the others, or two readings remain.
+    """
+    fields = {text: date for text in cells.texts if (date := dates.split_date(text))}
+    if len(fields) < len(cells.texts):
+        if not is_required and len(fields) <= max(len(cells.texts) / 2, 2):
+            return None
+        odd = next(text for text in cells.texts if text not in fields)
+        serial = " (a serial number's epoch depends on the program, so export dates as text)" if odd.isdigit() else ""
+        raise DataError(
+            f"column '{cells.name}': {cells.locate(odd)} is not a date{serial}; correct it, or set na_values= if it "
+            f"means a missing value, or date_format=, such as %d/%m/%Y{'' if is_required else cells.remedy}"
+        )
+    readings = _list_readings(fields, (DAY_FIRST, MONTH_FIRST))
+    if not readings or _suggests_year_first(fields.values()):
+        readings |= _list_readings(fields, (YEAR_FIRST,))
+    if not readings:
+        best = max(_DIRECTIVES, key=lambda order: sum(date.parse(order) is not None for date in fields.values()))
+        odd = next(text for text, date in fields.items() if date.parse(best) is None)
+        raise cells.reject(odd, f"it is not a valid {'' if fields[odd].order else best + ' '}date; correct it")
+    example = _find_disagreement(readings)
+    order = _choose_order(cells, example, readings, fields[example]) if example else next(iter(readings))
+    years = ((text, date.get_year(order)) for text, date in fields.items())
+    if odd := next((text for text, year in years if len(year) == 2 and dates.CENTURY_PIVOT <= int(year) < 69), ""):
+        warnings.warn(
+            f"column '{cells.name}' has two-digit years; {cells.locate(odd)} is read as {_format_days(readings[order][odd])}, "
+            "as in Excel. Write four-digit years, or set date_format= with %y for years up to 2068",
+            stacklevel=2,
+        )
+    return Reading(readings[order], ColumnFormat(dates=order if example or len(readings) == 1 else UNAMBIGUOUS))
+
+
+def _list_readings(
+    parts: Mapping[str, Quantity] | Mapping[str, DateFields], conventions: Sequence[str]
+) -> dict[str, dict[str, float]]:
+    """Return the values under each convention that fits every cell."""
+    readings: dict[str, dict[str, float]] = {}
+    for convention in conventions:
+        values: dict[str, float] = {}
+        for text, part in parts.items():
+            if (value := part.parse(convention)) is None:
+                break
+            values[text] = value
+        else:
+            readings[convention] = values
+    return readings
+
+
+def _find_disagreement(readings: Mapping[str, Mapping[str, float]]) -> str:
+    first, *others = readings.values()
+    return next((text for other in others for text, value in first.items() if other[text] != value), "")
+
+
+def _choose_decimal(cells: Cells, example: str, readings: Mapping[str, Mapping[str, float]], quantity: Quantity) -> str:
+    layout = cells.evidence.get_layout(cells.file)
+    proven = cells.evidence.find_conventions(cells.file) & readings.keys()
+    has_period = "." in quantity.digits
+    is_doubtful = layout.is_screened or (has_period and not layout.delimiter)  # a typed source's 1.234 may be a float
+    if has_period and is_doubtful and "," not in proven:
+        return "."
+    if len(proven) == 1 and not is_doubtful:
+        return next(iter(proven))
+    if not proven and (recalled := _recall_decimal(cells, layout.delimiter)):
+        return recalled
+    mark, other = (".", ",") if has_period else (",", ".")
+    choices = (
+        f"it is ambiguous, either {readings[other][example]:.15g} (set thousands={mark}{' and decimal=,' if has_period else ''}) or "
+        f"{readings[mark][example]:.15g} (set decimal={mark}{' and thousands=,' if has_period else ''})"
+    )
+    if not has_period or "," in proven or (quantity.unit == "€" and layout.delimiter == ";"):
+        raise cells.reject(example, choices)
+    if layout.delimiter == ";":
+        warnings.warn(
+            f"column '{cells.name}' holds {cells.locate(example)}, read as a fraction: {choices}", stacklevel=2
+        )
+    return "."
+
+
+def _recall_decimal(cells: Cells, delimiter: str) -> str:
+    """Return the decimal mark of the training data, unless the new file's delimiter speaks against it."""
+    if cells.evidence.recorded is None:
+        return ""
+    if cells.recorded.thousands and cells.recorded.decimal:
+        return cells.recorded.decimal
+    marks = {cells.recorded.decimal} - {""} or {column.decimal for column in cells.evidence.recorded.values()} - {""}
+    if len(marks) > 1:
+        return ""
+    if marks == {","}:
+        return "," if delimiter != "," or not find_period_grouped(cells.texts) else "."
+    return "." if delimiter != ";" or find_period_grouped(cells.texts) else ""
+
+
+def _choose_order(cells: Cells, example: str, readings: Mapping[str, Mapping[str, float]], date: DateFields) -> str:
+    proven = cells.evidence.find_conventions(cells.file) & readings.keys()
+    if len(proven) == 1 and YEAR_FIRST not in readings and not cells.evidence.get_layout(cells.file).is_screened:
+        return next(iter(proven))
+    if cells.recorded.dates in readings:
+        return cells.recorded.dates
+    separator = next(mark for mark in example if mark in "-/.")
+    year = "Y" if len(date.fields[2]) == 4 else "y"
+    choices = [
+        f"{_format_days(values[example])} ({order}: set date_format="
+        + separator.join(f"%{letter}" for letter in _DIRECTIVES[order].replace("y", year))
+        + ")"
+        for order, values in readings.items()
+    ]
+    raise cells.reject(example, f"it is ambiguous, either {' or '.join(choices)}")
+
+
+def _suggests_year_first(fields: Collection[DateFields]) -> bool:
+    """Return whether, as in 24/01/31, the last field varies like a day and the first like a year."""
+    firsts, lasts = ({date.fields[index] for date in fields if not date.order} for index in (0, 2))
+    return len(lasts) > 2 * len(firsts) + 2
+
+
+def _format_days(days: float) -> str:
+    moment = datetime(1970, 1, 1, tzinfo=UTC) + timedelta(days=days)
+    return f"{moment.day} {moment:%B %Y}"
+
+
+def _are_labels(cells: Cells, quantities: Mapping[str, Quantity]) -> bool:
+    """Return whether a few distinct cells are labels that resemble numbers: 3a, (1), or the classes 10mg and 20mg."""
+    units = {quantity.unit for quantity in quantities.values()} - {""}
+    if not units:
+        return all(text.startswith("(") and text[1:-1].isdigit() for text in quantities)
+    is_duration = len(units) > 1 and units <= numbers.TIME_UNITS  # terms such as 6 months and 1 year
+    return is_duration or cells.name == cells.evidence.target or not all(map(numbers.is_known_unit, units))
+
+
+def _require_one_unit(cells: Cells, quantities: Mapping[str, Quantity]) -> str | None:
+    """Return the column's unit, or None if its suffixes are part of codes. Zero and money may omit the unit."""
+    units = Counter(quantity.unit for quantity in quantities.values() if quantity.unit or quantity.digits.strip("0.,"))
+    if any(map(numbers.is_currency, units)):
+        del units[""]
+    if len(units) < 2:
+        return next(iter(units), "")
+    if not any(map(numbers.is_known_unit, units)) and not units.keys() <= numbers.SCALING_UNITS:
+        return None
+    (common, _), (rare, _) = units.most_common(2)
+    odd = next(text for text, quantity in quantities.items() if quantity.unit == rare)
+    if common == "%" or (rare == "%" and not common):
+        bare = next(text for text, quantity in quantities.items() if quantity.unit != "%")
+        raise DataError(
+            f"column '{cells.name}' holds percentages, but {cells.locate(bare)} has no % sign; use one format"
+        )
+    usual = f"are in {common}" if common else "have no unit"
+    raise cells.reject(odd, f"other values {usual}; convert the column to one unit")
+
+
+def _reject_stray_cell(cells: Cells, quantities: Mapping[str, Quantity]) -> None:
+    """Reject a column of many measurements with a few other cells, which would otherwise become categories."""
+    measured = sum(numbers.is_known_unit(quantity.unit) for quantity in quantities.values())
+    if cells.has_many and measured > len(cells.texts) / 2:
+        odd = next(text for text in cells.texts if text not in quantities)
+        raise cells.reject(odd, f"other values are numbers with a unit; correct it, or set na_values={odd[:60]}")
+
+
+def _detect_other_numbers(cells: Cells) -> Reading | None:
+    """Read times of day as hours, and truth values as 1 and 0."""
+    for parse, unit in ((dates.parse_time_of_day, TIME_OF_DAY), (parse_boolean, "")):
+        values: dict[str, float] = {}
+        for text in cells.texts:
+            if (value := parse(text)) is None:
+                break
+            values[text] = float(value)
+        else:
+            return Reading(values, ColumnFormat(unit=unit))
+    return None

@@ -1,0 +1,81 @@
+"""The link between a table's options and detection: column names are matched, and the evidence is attached."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any
+
+from hansa.data.readers.column_types import Column
+from hansa.data.readers.detection.dates import infer_order
+from hansa.data.readers.detection.evidence import ColumnFormat, Evidence
+from hansa.data.readers.detection.names import match_columns
+from hansa.data.readers.detection.numbers import DECIMAL_MARKS
+from hansa.data.readers.detection.record import build_record, get_formats, require_same_units
+from hansa.data.readers.raw_table import RawTable
+from hansa.data.readers.table_options import TableOptions
+
+
+def list_named_columns(options: TableOptions) -> dict[str, None]:
+    """Return the columns that the options name, as an ordered set."""
+    return dict.fromkeys(column for _, column in options.named_columns)
+
+
+def attach_evidence(table: RawTable, options: TableOptions) -> tuple[RawTable, TableOptions]:
+    """Return the table with its columns spelled as in the options, and the options with the table's evidence."""
+    table = match_columns(table, list_named_columns(options))
+    declared = {name: code.categories for name, code in options.codebook.items() if code.categories}
+    has_classes = options.task != "real" and options.threshold is None
+    numeric = {*options.codebook.keys() - declared.keys() - {*options.encode}, options.weight}
+    evidence = Evidence(
+        table,
+        table.layouts,
+        target=options.target if has_classes else "",
+        numeric=numeric,
+        declared=declared,
+        unread={*options.drop, *options.ids, *options.encode, *declared, options.party},
+        recorded=options.spelling.evidence.recorded,
+    )
+    return table, replace(options, spelling=replace(options.spelling, evidence=evidence))
+
+
+def record_detection(table: RawTable, columns: Mapping[str, Column]) -> dict[str, Any]:
+    """Return the recipe's ``detected`` entry, or nothing if every file is plain.
+
+    Raises:
+        DataError: the files' rows of units disagree.
+    """
+    for name in {name for layout in table.layouts for name in layout.units}:
+        pairs = zip(table.files, table.layouts, strict=True)
+        require_same_units(name, {file: layout.units[name] for file, layout in pairs if name in layout.units})
+    record = build_record(table.files, table.layouts, {name: column.formats for name, column in columns.items()})
+    return {"detected": record} if record else {}
+
+
+def recall_formats(options: TableOptions, recipe: Mapping[str, Any]) -> TableOptions:
+    """Return the options for inference, in which the training formats only settle what a new file leaves ambiguous."""
+    spelling, recorded = options.spelling, get_formats(recipe)
+    dates = (*spelling.parse_dates, *(name for name, column in recorded.items() if column.dates))
+    if order := infer_order(spelling.date_format):
+        recorded |= {name: ColumnFormat(dates=order) for name in spelling.parse_dates}
+    if spelling.decimal in DECIMAL_MARKS and spelling.thousands in ("", ".", ",", "'", " "):
+        if spelling.decimal == "," or spelling.thousands == ",":
+            for name in options.codebook.keys() - {*dates}:
+                column = recorded.get(name, ColumnFormat())
+                recorded[name] = replace(
+                    column, decimal=spelling.decimal, thousands=spelling.thousands or column.thousands
+                )
+        spelling = replace(spelling, decimal=".", thousands="")
+    return replace(options, spelling=replace(spelling, parse_dates=dates, evidence=Evidence(recorded=recorded)))
+
+
+def require_recorded_units(table: RawTable, columns: Mapping[str, Column], options: TableOptions) -> None:
+    """Check that new rows state no other unit than the training data did.
+
+    Raises:
+        DataError: a unit differs.
+    """
+    recorded = options.spelling.evidence.recorded or {}
+    for name, column in get_formats(record_detection(table, columns)).items():
+        if column.unit and name in recorded and recorded[name].unit:
+            require_same_units(name, {"the new rows": column.unit, "the training data": recorded[name].unit})
