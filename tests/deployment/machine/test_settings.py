@@ -221,7 +221,7 @@ def test_range_errors_have_line_numbers() -> None:
         (NodeSettings, '[data."../x"]\nsource = "csv:x"', "invalid dataset name"),
         (NodeSettings, '[data."x y"]\nsource = "csv:x"', "invalid dataset name"),
         (NodeSettings, 'data = "csv:hearts.csv"', "expected a table"),
-        (NodeSettings, '[data.x]\nsource = "hearts.csv"', "scheme:location"),
+        (NodeSettings, '[data.x]\nsource = "hearts"', "scheme:location"),
         (NodeSettings, "[data.x\n", "is not TOML"),
         (NodeSettings, "log = 'text'\nlog = 'text'", "is not TOML"),
     ],
