@@ -46,6 +46,7 @@ from bench import (
     scheduler,
     secure_aggregation,
     split_learning_pipeline,
+    tables,
     throughput,
 )
 from bench.figure import Disagreement, Figure, Size, Unavailable, as_json, as_row, as_text
@@ -94,6 +95,7 @@ SUITES: Final[dict[str, Callable[[Size], Iterable[Figure]]]] = {
     "crypto/log": merkle_log.measure,
     "crypto/committed_sum": proofs.measure_commitments,
     "crypto/norm_proof": proofs.measure_proofs,
+    "data/tables": tables.measure,
     "analytics/statistics": analytics.measure,
     "incentives/gtg_shapley": incentives.measure_gtg,
     "incentives/linear_shapley": incentives.measure_linear,

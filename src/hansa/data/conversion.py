@@ -103,9 +103,8 @@ def convert_features(
         return np.ascontiguousarray(array)
     with np.errstate(over="ignore"):
         converted = np.ascontiguousarray(array, dtype=np.float32)
-    invalid = np.isinf(converted) if missing else ~np.isfinite(converted)
-    if invalid.any():
-        index = np.argwhere(invalid)[0].tolist()
+    if np.isinf(converted).any() if missing else not np.isfinite(converted).all():
+        index = np.argwhere(np.isinf(converted) if missing else ~np.isfinite(converted))[0].tolist()
         where = _describe_cell(index, names)
         raise DataError(f"{name}: {where} is {converted[tuple(index)]}; remove or impute it before loading")
     return converted if scale is None else converted / np.float32(scale)

@@ -6,6 +6,8 @@ import gzip
 import os
 import pickle
 import random
+import re
+from itertools import compress
 
 import numpy as np
 import pytest
@@ -14,7 +16,7 @@ import hansa as hs
 from hansa.data.readers import csv as csv_reader
 from hansa.data.readers.cells.typed import NumberCells
 from hansa.data.readers.csv import CsvDialect, read_csv
-from hansa.data.readers.tokenizing import large_csv
+from hansa.data.readers.tokenizing import blocks, decimals, large_csv
 from hansa.errors import DataError
 
 ROWS = 150
@@ -36,15 +38,14 @@ ODD_CELLS = [
 ODD_LINES = ["", "   ", "1", "Source: registry"]
 
 
-@pytest.fixture(params=["pyarrow", "python"])
+@pytest.fixture(params=["pyarrow", "numpy"])
 def stream(request, monkeypatch):
     """Return a function that turns streaming on or off for small files."""
     if request.param == "pyarrow":
         pytest.importorskip("pyarrow")
-    else:
-        monkeypatch.setattr(large_csv, "_has_arrow", lambda: False)
+    monkeypatch.setattr(blocks, "_MAX_SLOW_SHARE", 0 if request.param == "pyarrow" else 2)
     monkeypatch.setattr(csv_reader, "_HEAD_LINES", 60)
-    monkeypatch.setattr(large_csv, "_BYTES_PER_COLUMN", 256 if request.param == "pyarrow" else 4096)
+    monkeypatch.setattr(large_csv, "_BYTES_PER_COLUMN", 256)
     monkeypatch.setattr(large_csv, "_MAX_DICTIONARY", 40)
     return lambda on: monkeypatch.setattr(csv_reader, "_MIN_LARGE_BYTES", 0 if on else 1 << 60)
 
@@ -95,6 +96,23 @@ def test_generated_files_match_the_reference_parser(tmp_path, stream):
         assert describe(path, options) == expected, f"seed {seed}"
         streamed += len(expected) > 1 and isinstance(read_csv(path, CsvDialect()).columns.get("y"), NumberCells)
     assert streamed > len(seeds) / 3
+
+
+def test_vectorized_decimals_have_the_bits_of_float():
+    rng = random.Random(0)
+    alphabets = ["0123456789"] * 3 + ["0123456789.", "09.", "9.", "0.", "0123456789.-/:e é"]
+    texts = [
+        rng.choice(["", "-"]) + "".join(rng.choices(rng.choice(alphabets), k=rng.randint(0, 17))) for _ in range(30_000)
+    ]
+    lengths, negative = np.array([len(text.encode()) for text in texts]), np.char.startswith(texts, "-")
+    data, ends = (
+        bytes(decimals.PADDING) + ",".join([*texts, ""]).encode(),
+        np.cumsum(lengths + 1) + decimals.PADDING - 1,
+    )
+    values, parsed = decimals.parse_decimals(data, ends, lengths, negative)
+    short = [text for text in texts if re.fullmatch(r"-?(?=.{1,15}$)(\d+\.?\d*|\.\d+)", text)]
+    assert [*compress(texts, parsed)] == short
+    assert values[parsed].tobytes() == np.array([*map(float, short)]).tobytes()
 
 
 def test_late_code_with_leading_zero_keeps_the_column_as_text(tmp_path, stream):

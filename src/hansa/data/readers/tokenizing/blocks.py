@@ -1,6 +1,6 @@
-"""Tokenizers for one block of complete CSV lines: PyArrow's if it is installed, otherwise Python's.
+"""Tokenizers for one block of complete CSV lines: in NumPy, in PyArrow and with :mod:`csv`.
 
-Both return the fields that :mod:`csv` would, and the numbers that ``float`` would. A column is *plain* if each cell is
+All return the fields that :mod:`csv` would, and the numbers that ``float`` would. A column is *plain* if each cell is
 a default missing-value marker, or a number below 1e15 in magnitude without a leading zero. Any other column may hold
 codes or long ids, so it is kept as text.
 """
@@ -18,8 +18,11 @@ import numpy as np
 
 from hansa.core.tensor import Array
 from hansa.data.readers.column_types import MISSING
+from hansa.data.readers.tokenizing.decimals import PADDING, load_words, parse_decimals
 
 _MAX_PLAIN: Final = 1e15
+_HASH_MULTIPLIER: Final = 0x9E3779B97F4A7C15
+_MAX_SLOW_SHARE: Final = 0.05
 _LEADING_ZERO: Final = re.compile(r"\n0[^.\n]")
 _NAN_FOR_MISSING: Final = dict.fromkeys(MISSING, "nan")
 
@@ -50,17 +53,18 @@ class Tokenized(NamedTuple):
 class Tokenizer:
     """Tokenizes the blocks of one file.
 
+    NumPy is faster for short numbers and needs no import. After a block with many other fields, such as floats of 17
+    digits, PyArrow takes over if it is installed.
+
     Args:
         delimiter: an ASCII character.
         width: the number of fields in each row, at least 2.
-        use_arrow: whether to use PyArrow if it is installed.
     """
 
-    def __init__(self, delimiter: str, width: int, use_arrow: bool = True) -> None:
+    def __init__(self, delimiter: str, width: int) -> None:
         self._delimiter, self._width = delimiter, width
         self._arrow: _ArrowTokenizer | None = None
-        with suppress(ImportError):
-            self._arrow = _ArrowTokenizer(delimiter, width) if use_arrow else None
+        self._previous: Block | None = None
 
     def tokenize(self, data: bytes) -> Tokenized:
         """Tokenize UTF-8 lines that each end with LF or CRLF.
@@ -72,20 +76,38 @@ class Tokenizer:
         ends = np.flatnonzero(octets == ord("\n"))
         if b"\r" in data and np.count_nonzero(octets == ord("\r")) != np.count_nonzero(octets[ends - 1] == ord("\r")):
             raise IrregularCsv
-        block: Block | None = None
-        if np.diff(ends, prepend=-1).max() <= csv.field_size_limit():
-            if self._arrow is not None and (b'"' not in data or _has_regular_quotes(octets, self._delimiter)):
+        previous, block = self._previous, None
+        if self._arrow is None and isinstance(previous, _NumpyBlock) and previous.slow_share >= _MAX_SLOW_SHARE:
+            with suppress(ImportError):
+                self._arrow = _ArrowTokenizer(self._delimiter, self._width)
+        quotes = np.flatnonzero(octets == ord('"')) if b'"' in data else np.zeros(0, np.intp)
+        if _has_regular_quotes(octets, quotes, self._delimiter):
+            # A line above the field limit needs the length of each field, which PyArrow does not check.
+            if self._arrow is not None and np.diff(ends, prepend=-1).max() <= csv.field_size_limit():
                 block = self._arrow.tokenize(data, len(ends))
-            elif b'"' not in data:
-                block = self._split(data, octets, ends)
+            else:
+                block = self._split(data, quotes, len(ends))
+        self._previous = block
         return self._parse(data, len(ends)) if block is None else Tokenized(block, np.arange(len(ends)) + 1, len(ends))
 
-    def _split(self, data: bytes, octets: Array, ends: Array) -> Block | None:
-        separators = np.flatnonzero(octets == ord(self._delimiter))
-        if (np.diff(np.searchsorted(separators, ends), prepend=0) != self._width - 1).any():
+    def _split(self, data: bytes, quotes: Array, lines: int) -> Block | None:
+        """Locate the fields with NumPy; return None unless each line is one row."""
+        octets = np.frombuffer(data, np.uint8)
+        ends = np.flatnonzero((octets == ord(self._delimiter)) | (octets == ord("\n")))
+        if len(ends) > lines * self._width and len(quotes):
+            ends = ends[np.searchsorted(quotes, ends) % 2 == 0]
+        line_ends = ends[self._width - 1 :: self._width]
+        if len(ends) != lines * self._width or (octets[line_ends] != ord("\n")).any():
             return None
-        text = data.replace(b"\r", b"").decode()[:-1]
-        return _PythonBlock(text.replace("\n", self._delimiter).split(self._delimiter), self._width)
+        if len(quotes) and (np.searchsorted(ends, quotes[::2]) != np.searchsorted(ends, quotes[1::2])).any():
+            return None
+        bounds = np.empty((self._width + 1, lines), np.intp)  # each field lies between two consecutive bounds
+        bounds[0, 0], bounds[0, 1:], bounds[1:] = -1, line_ends[:-1], ends.reshape(lines, -1).T
+        bounds[-1] -= octets[line_ends - 1] == ord("\r")
+        if (bounds[-1] - bounds[0]).max() > csv.field_size_limit() < np.diff(bounds, axis=0).max():
+            return None
+        bounds += PADDING
+        return _NumpyBlock(bytes(PADDING) + data + b"\n", bounds)
 
     def _parse(self, data: bytes, lines: int) -> Tokenized:
         """Tokenize with :mod:`csv`, which handles blank lines and line breaks within quotes."""
@@ -103,9 +125,8 @@ class Tokenizer:
         return Tokenized(_PythonBlock(fields, self._width), np.array(row_lines, np.int64), lines)
 
 
-def _has_regular_quotes(octets: Array, delimiter: str) -> bool:
-    """Return whether quotes only enclose whole fields, or are doubled within them. PyArrow accepts others too."""
-    quotes = np.flatnonzero(octets == ord('"'))
+def _has_regular_quotes(octets: Array, quotes: Array, delimiter: str) -> bool:
+    """Return whether quotes only enclose whole fields, or are doubled within them."""
     allowed = np.zeros(256, bool)
     allowed[[*f'{delimiter}"\r\n'.encode()]] = True
     # Before a quote at position 0, the index -1 reads the block's final line feed.
@@ -116,33 +137,97 @@ def _is_plain(numbers: Array, missing: int) -> bool:
     return bool(np.count_nonzero(np.abs(numbers) < _MAX_PLAIN) == len(numbers) - missing)
 
 
+def _has_leading_zero(octets: Array, starts: Array, lengths: Array, first: Array) -> bool:
+    """Return whether a field starts with a 0 that no point follows; ``first`` holds each field's first byte."""
+    candidates = (first == ord("0")) & (lengths > 1)
+    return bool(candidates.any() and (candidates & (octets.take(starts + 1, mode="clip") != ord("."))).any())
+
+
+def _parse_plain(cells: list[str]) -> Array | None:
+    """Parse fields with ``float``, or return None if they are not plain."""
+    cells = [*map(str.strip, cells)]
+    text = "\n" + "\n".join(cells)
+    if "_" in text or not text.isascii() or _LEADING_ZERO.search(text):
+        return None
+    try:
+        numbers = np.fromiter(map(float, map(_NAN_FOR_MISSING.get, cells, cells)), np.float64, len(cells))
+    except ValueError:
+        return None
+    missing = sum(cells[row] in MISSING for row in np.flatnonzero(np.isnan(numbers)).tolist())
+    return numbers if _is_plain(numbers, missing) else None
+
+
+def _encode(cells: list[str]) -> tuple[list[str], Array]:
+    index = {text: code for code, text in enumerate(dict.fromkeys(cells))}
+    return [*index], np.fromiter(map(index.__getitem__, cells), np.int32, len(cells))
+
+
 @final
 class _PythonBlock:
     def __init__(self, fields: list[str], width: int) -> None:
         self._fields, self._width = fields, width
 
     def read_numbers(self, column: int) -> Array | None:
-        cells = self._fields[column :: self._width]
-        text = "\n" + "\n".join(cells)
-        if " " in text or "\t" in text:
-            cells = [*map(str.strip, cells)]
-            text = "\n" + "\n".join(cells)
-        if "_" in text or not text.isascii() or _LEADING_ZERO.search(text):
-            return None
-        try:
-            numbers = np.fromiter(map(float, cells), np.float64, len(cells))
-        except ValueError:
-            try:
-                numbers = np.fromiter(map(float, map(_NAN_FOR_MISSING.get, cells, cells)), np.float64, len(cells))
-            except ValueError:
-                return None
-        missing = sum(cells[row] in MISSING for row in np.flatnonzero(np.isnan(numbers)).tolist())
-        return numbers if _is_plain(numbers, missing) else None
+        return _parse_plain(self._fields[column :: self._width])
 
     def read_strings(self, column: int) -> tuple[Sequence[str], Array]:
-        cells = self._fields[column :: self._width]
-        index = {text: code for code, text in enumerate(dict.fromkeys(cells))}
-        return [*index], np.fromiter(map(index.__getitem__, cells), np.int32, len(cells))
+        return _encode(self._fields[column :: self._width])
+
+
+@final
+class _NumpyBlock:
+    """A block whose fields stay in its bytes. ``slow_share`` is the share of them that became Python strings."""
+
+    def __init__(self, data: bytes, bounds: Array) -> None:
+        self._data, self._octets, self._bounds = data, np.frombuffer(data, np.uint8), bounds
+        self.slow_share = 0.0
+
+    def _locate(self, column: int) -> tuple[Array, Array, Array]:
+        """Return the start, the end and the first byte of each field, without its enclosing quotes."""
+        starts, ends = self._bounds[column] + 1, self._bounds[column + 1]
+        first = self._octets.take(starts)
+        if (quoted := first == ord('"')).any():
+            return starts + quoted, ends - quoted, self._octets.take(starts + quoted)
+        return starts, ends, first
+
+    def _decode(self, starts: Array, ends: Array) -> list[str]:
+        """Gather fields into one string, because splitting it is several times faster than slicing each field."""
+        self.slow_share += len(starts) / self._bounds[1:].size
+        lengths = ends - starts + 1
+        stops = np.cumsum(lengths)
+        gathered = self._octets.take(np.repeat(ends + 1 - stops, lengths) + np.arange(stops[-1]))
+        gathered[stops - 1] = 0
+        return gathered[:-1].tobytes().decode().replace('""', '"').split("\0")
+
+    def read_numbers(self, column: int) -> Array | None:
+        starts, ends, first = self._locate(column)
+        lengths = ends - starts
+        if _has_leading_zero(self._octets, starts, lengths, first):
+            return None
+        numbers, parsed = parse_decimals(self._data, ends, lengths, first == ord("-"))
+        if not parsed.all():
+            numbers[~parsed] = np.nan
+            if len(rows := np.flatnonzero(~parsed & (ends > starts))):
+                if (others := _parse_plain(self._decode(starts[rows], ends[rows]))) is None:
+                    return None
+                numbers[rows] = others
+        return numbers
+
+    def read_strings(self, column: int) -> tuple[Sequence[str], Array]:
+        starts, ends, _ = self._locate(column)
+        lengths = ends - starts
+        if lengths.max() <= PADDING:  # group by a hash of the bytes, and decode one field per group
+            words = [load_words(self._data, ends - skip, lengths - skip) for skip in range(0, lengths.max(), 8)]
+            hashes = lengths.astype(np.uint64)
+            for word in words:
+                hashes = (hashes ^ hashes >> 29) * _HASH_MULTIPLIER + word
+            ordered = np.sort(hashes)
+            distinct = ordered[np.append(True, ordered[1:] != ordered[:-1])]
+            codes, samples = np.searchsorted(distinct, hashes), np.empty(len(distinct), np.intp)
+            samples[codes] = np.arange(len(codes))
+            if all((part[samples][codes] == part).all() for part in (lengths, *words)):
+                return self._decode(starts[samples], ends[samples]), codes
+        return _encode(self._decode(starts, ends))
 
 
 @final
@@ -224,9 +309,7 @@ def _cast_plain(strings: Any) -> Array | None:
     if strings.null_count == len(strings):
         return np.full(len(strings), np.nan)
     offsets, octets = _view(strings, np.int32, 1), np.frombuffer(strings.buffers()[2], np.uint8)
-    zeros = np.flatnonzero(octets.take(offsets[:-1], mode="clip") == ord("0"))
-    starts = offsets[zeros]
-    if ((offsets[zeros + 1] - starts > 1) & (octets.take(starts + 1, mode="clip") != ord("."))).any():
+    if _has_leading_zero(octets, offsets[:-1], np.diff(offsets), octets.take(offsets[:-1], mode="clip")):
         return None
     if strings.null_count:
         valid = np.unpackbits(np.frombuffer(strings.buffers()[0], np.uint8), count=len(strings), bitorder="little")

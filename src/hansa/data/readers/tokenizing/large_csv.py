@@ -11,7 +11,6 @@ from collections.abc import Collection, Iterator, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import partial
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Final, final
 from unicodedata import normalize
@@ -42,6 +41,7 @@ class CsvBody:
         path, encoding, delimiter: the file and its dialect.
         skipped: the number of lines before the first row.
         width: the number of fields in each row.
+        expected_rows: an estimate of the number of rows, for preallocation.
     """
 
     path: Path
@@ -49,6 +49,7 @@ class CsvBody:
     delimiter: str
     skipped: int
     width: int
+    expected_rows: int = 0
 
 
 def read_body(body: CsvBody) -> tuple[list[Sequence[str]], Array]:
@@ -62,26 +63,29 @@ def read_body(body: CsvBody) -> tuple[list[Sequence[str]], Array]:
     if not is_supported or body.delimiter in ' "\r\n' or body.width < 2:
         raise IrregularCsv
     source = _TextSource(body)
-    # A bytearray grows in place, whereas concatenating blocks at the end would double the peak memory.
-    numbers = {column: bytearray() for column in range(body.width)}
-    strings, line_numbers, line = dict[int, _StringBuilder](), bytearray(), body.skipped
+    # The arrays grow in place, whereas concatenating blocks at the end would double the peak memory.
+    numbers = {column: np.empty(body.expected_rows) for column in range(body.width)}
+    strings, line_numbers, line, size = dict[int, _StringBuilder](), bytearray(), body.skipped, 0
     for block, row_lines, lines in _tokenize(body):
         for column in [*numbers]:
             if (values := block.read_numbers(column)) is not None:
-                numbers[column] += values.data
+                if size + len(values) > len(numbers[column]):
+                    numbers[column].resize((size + len(values)) * 9 // 8, refcheck=False)
+                numbers[column][size : size + len(values)] = values
                 continue
             del numbers[column]
-            if not line_numbers:  # otherwise the column's earlier text takes a second pass
+            if not size:  # otherwise the column's earlier text takes a second pass
                 strings[column] = _StringBuilder()
         for column, builder in strings.items():
             builder.extend(*block.read_strings(column))
         line_numbers += (row_lines + line).astype(np.uint32).data
-        line += lines
+        line, size = line + lines, size + len(row_lines)
     columns = {column: builder.finish() for column, builder in strings.items()}
     columns |= _read_strings(body, {*range(body.width)} - numbers.keys() - strings.keys())
     source.unread = {*numbers}
     for column, buffer in numbers.items():
-        columns[column] = NumberCells(np.frombuffer(buffer), None, partial(source.read, column), is_text=True)
+        buffer.resize(size, refcheck=False)
+        columns[column] = NumberCells(buffer, None, partial(source.read, column), is_text=True)
     return [columns[column] for column in range(body.width)], np.frombuffer(line_numbers, np.uint32)
 
 
@@ -105,16 +109,9 @@ def _read_strings(body: CsvBody, columns: Collection[int]) -> dict[int, Sequence
     return {column: builder.finish() for column, builder in builders.items()}
 
 
-def _has_arrow() -> bool:
-    return find_spec("pyarrow") is not None
-
-
 def _tokenize(body: CsvBody) -> Iterator[Tokenized]:
-    use_arrow = _has_arrow()
-    tokenizer = Tokenizer(body.delimiter, body.width, use_arrow)
-    # Python's strings take eight times the memory of their text, and are fastest while they fit in the CPU cache.
-    size = min(body.width * (_BYTES_PER_COLUMN if use_arrow else _BYTES_PER_COLUMN // 16), _MAX_BLOCK_BYTES)
-    for data in _iter_blocks(body, size):
+    tokenizer = Tokenizer(body.delimiter, body.width)
+    for data in _iter_blocks(body, min(body.width * _BYTES_PER_COLUMN, _MAX_BLOCK_BYTES)):
         if b"\0" in data:
             raise IrregularCsv
         try:
