@@ -196,7 +196,7 @@ def test_missing_or_mismatched_files_are_rejected(tmp_path: Path) -> None:
         (f"csv:{tmp_path}?target=y", "is a folder"),
         (f"csv:{tmp_path}/nowhere/x.csv?target=y", "nor does the folder"),
         (f"csv:{tmp_path}/*.tsv?target=y", "no file matches"),
-        (f"csv:{tmp_path}/latin.txt?target=y", "cannot be read as CSV"),
+        (f"csv:{tmp_path}/latin.txt?target=y", "cannot be read as text"),
     ):
         with pytest.raises(DataError) as caught:
             d.load(source)

@@ -329,3 +329,13 @@ def test_one_json_row_cannot_add_or_reorder_columns_under_dp():
     )
     with screen_rows("example"):
         assert hs.data.load("t.jsonl?target=y").x.tolist() == [[1, 2]] * 5
+
+
+def test_workbook_with_units_markers_and_a_total_keeps_its_numbers():
+    book = openpyxl.Workbook()
+    rows = [["a", 1.234, 0], ["b", "NA", 1], ["a", 2.345, 1], ["b", 3.456, 0]]
+    for row in (["Ward report"], ["Ward", "Weight", "Ill"], [None, "kg", None], *rows, ["Total", 7.035, 2]):
+        book.active.append(row)
+    book.save("t.xlsx")
+    dataset = hs.data.load("t.xlsx?target=ill&missing=drop")
+    np.testing.assert_allclose(dataset.x, [[1, 0, 1.234], [1, 0, 2.345], [0, 1, 3.456]], rtol=1e-6)

@@ -228,7 +228,7 @@ def _decode(raw: bytes, path: Path, encoding: str) -> str:
         raise DataError(f"{path} is a tar archive; extract it and load its files")
     codec_name = _choose_codec(raw, encoding)
     nul_error = DataError(
-        f"{path} cannot be read as CSV: it holds NUL characters; try encoding=utf-16-le, or save it as UTF-8"
+        f"{path} cannot be read as text: it holds NUL characters; try encoding=utf-16-le, or save it as UTF-8"
     )
     if codec_name == "utf-8" and b"\0" in raw:
         raise nul_error
@@ -240,7 +240,7 @@ def _decode(raw: bytes, path: Path, encoding: str) -> str:
         start = error.start if isinstance(error, UnicodeDecodeError) else 0
         line = raw[:start].count(b"\n") + 1
         raise DataError(
-            f"{path} cannot be read as CSV: line {line} is not {codec_name}; set the file's encoding, "
+            f"{path} cannot be read as text: line {line} is not {codec_name}; set the file's encoding, "
             "such as encoding=cp1252 for Windows or encoding=latin-1"
         ) from error
     if "\0" in text:

@@ -6,7 +6,7 @@ import datetime as dt
 import importlib
 import json
 from collections import Counter
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from decimal import Decimal
 from pathlib import Path
@@ -20,6 +20,7 @@ from hansa.data.readers import limits
 from hansa.data.readers.arrow import read_frame
 from hansa.data.readers.raw_table import RawTable
 from hansa.data.readers.row_origins import RowOrigins
+from hansa.data.readers.table_options import TableOptions
 from hansa.errors import DataError, MissingExtra
 
 
@@ -48,7 +49,7 @@ def check_dense_size(path: Path, rows: int, columns: int) -> None:
 
 
 def build_table(
-    names: Sequence[str], columns: Sequence[Any], origins: RowOrigins, where: str, stem: str, drop: Collection[str]
+    names: Sequence[str], columns: Sequence[Any], origins: RowOrigins, where: str, stem: str, options: TableOptions
 ) -> RawTable:
     """Build a table from one list or array of values per column, in which None and NaN are missing.
 
@@ -56,7 +57,7 @@ def build_table(
         names, columns: the header and the values.
         origins: the location of each row.
         where, stem: the table's name in errors, and its default party name.
-        drop: names of columns to leave empty.
+        options: the source's options, for the columns to leave empty and the missing-value markers.
 
     Raises:
         DataError: there are no rows, a name is duplicated, or a column holds nested or binary values.
@@ -69,13 +70,13 @@ def build_table(
     if not len(origins) or not names:
         raise DataError(f"{where} has no rows")
     arrays = [
-        pa.nulls(len(origins)) if name in drop else _convert_column(pa, values, name, where)
+        pa.nulls(len(origins)) if name in options.drop else _convert_column(pa, values, name, where, options)
         for name, values in zip(names, columns, strict=True)
     ]
-    return replace(read_frame(pa.table(arrays, names=names), drop, where), origins=origins, files=(stem,))
+    return replace(read_frame(pa.table(arrays, names=names), options.drop, where), origins=origins, files=(stem,))
 
 
-def _convert_column(pa: Any, values: Any, name: str, where: str) -> Any:
+def _convert_column(pa: Any, values: Any, name: str, where: str, options: TableOptions) -> Any:
     if isinstance(values, np.ndarray) and values.dtype.kind in "iuf":
         return pa.array(values, from_pandas=True)
     values = [None if isinstance(value, float | Decimal) and value != value else value for value in values]  # noqa: PLR0124
@@ -85,6 +86,10 @@ def _convert_column(pa: Any, values: Any, name: str, where: str) -> Any:
             f"{where}: column '{name}' holds nested or binary values (expected a number, string or date); "
             f"exclude it with drop={name}, or expand it into numeric columns"
         )
+    if str in kinds and len(kinds) > 1:  # a marker such as NA must not turn the numbers beside it into text
+        markers = options.spelling.missing_markers(name)
+        values = [None if isinstance(value, str) and value.strip() in markers else value for value in values]
+        kinds = {*map(type, values)} - {type(None)}
     if Decimal in kinds:
         values = [_convert_decimal(value) if isinstance(value, Decimal) else value for value in values]
         kinds = {*map(type, values)} - {type(None)}

@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import zipfile
 import zlib
-from collections import Counter
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
+import numpy as np
+
 from hansa.data.option_values import Names, parse_count, parse_list
 from hansa.data.readers.detection.extra_rows import drop_extra_rows
+from hansa.data.readers.detection.layout import find_header
 from hansa.data.readers.formats.columns import build_table, format_cell, import_library
 from hansa.data.readers.formats.workbook_limits import check_workbook_size
-from hansa.data.readers.raw_table import RawTable
+from hansa.data.readers.raw_table import FileLayout, RawTable
 from hansa.data.readers.row_origins import RowOrigins
 from hansa.data.readers.table_options import TableOptions
 from hansa.errors import DataError, nearest
@@ -25,7 +28,7 @@ Row = tuple[int, list[Any]]
 def read_excel(
     path: Path, options: TableOptions, *, sheet: str | int = "", header: Names = "", skiprows: str | int = 0
 ) -> RawTable:
-    """Read one worksheet, skipping titles above the header and empty rows and columns."""
+    """Read one worksheet, without titles above the header, totals and notes below the table, or empty rows and columns."""
     calamine = import_library("python_calamine", f"reading the Excel workbook {path}", "excel")
     skipped = parse_count("skiprows", skiprows)
     try:
@@ -44,7 +47,7 @@ def read_excel(
         raise DataError(f"{path} cannot be read as an Excel workbook: it is damaged") from None
     where = f"{path}, sheet '{worksheet.name}'"
     start = 0 if header or skipped else _find_header(rows, options)
-    body = _strip_footnotes(rows[start if header else start + 1 :])
+    body = rows[start if header else start + 1 :]
     if not body:
         raise DataError(f"{where} has no rows")
     columns = [*zip(*(cells for _, cells in body), strict=True)]
@@ -59,10 +62,12 @@ def read_excel(
                 f"{where}: column {unnamed[0] + 1} has values but no name in row {rows[start][0]}; name it, or skip the "
                 "rows above the header with skiprows="
             )
-        names = ["" if (name := rows[start][1][index]) is None else format_cell(name) for index in used]
+        names = _format_cells([rows[start][1][index] for index in used])
         columns = [columns[index] for index in used]
     origins = RowOrigins.of(f"{path.name}, row", [number for number, _ in body])
-    return drop_extra_rows(build_table(names, columns, origins, where, path.stem, options.drop))
+    layout = FileLayout(lines_above=rows[start][0] - 1)
+    text = dict(zip(names, map(_format_cells, columns), strict=True))
+    return _build(names, columns, RawTable(text, origins, (path.stem,), layouts=[layout]), where, options)
 
 
 def has_sheet(path: Path, sheet: str | int) -> bool:
@@ -123,15 +128,14 @@ def _read_rows(worksheet: Any, skipped: int, limit: int | None = None) -> list[R
     return [(number, cells) for number, cells in rows if number > skipped and _count_cells(cells)]
 
 
-def _strip_footnotes(rows: list[Row]) -> list[Row]:
-    """Remove the notes under a table: rows with a single sentence, which an empty row separates from wider rows."""
-    end = len(rows)
-    while end > 1 and _count_cells(cells := rows[end - 1][1]) == 1:
-        if not any(isinstance(cell, str) and " " in cell.strip() for cell in cells):
-            break
-        end -= 1
-    is_separate = end < len(rows) and rows[end][0] > rows[end - 1][0] + 1 and _count_cells(rows[end - 1][1]) > 1
-    return rows[:end] if is_separate else rows
+def _build(
+    names: Sequence[str], columns: Sequence[Sequence[Any]], text: RawTable, where: str, options: TableOptions
+) -> RawTable:
+    """Build the typed table of the rows that are data. Totals, units and notes would turn their columns into text."""
+    kept = drop_extra_rows(text)
+    rows = np.searchsorted(text.origins.number, kept.origins.number).tolist()
+    values = [[cells[row] for row in rows] for cells in columns]
+    return replace(build_table(names, values, kept.origins, where, text.files[0], options), layouts=kept.layouts)
 
 
 def _find_header(rows: Sequence[Row], options: TableOptions) -> int:
@@ -142,12 +146,14 @@ def _find_header(rows: Sequence[Row], options: TableOptions) -> int:
 
 
 def _find_first_full_row(rows: Sequence[Row]) -> int:
-    """Return the index of the first row with a cell above each column of the table; titles and notes are shorter."""
-    sample = [cells for _, cells in rows[: 4 * _HEADER_SEARCH_ROWS]]
-    counts = Counter(index for cells in sample for index, cell in enumerate(cells) if cell is not None)
-    dense = sorted(index for index, count in counts.items() if 2 * count > len(sample))
-    required = dense[1:] if len(dense) > 2 else dense  # an exported index has no name
-    return next((row for row, cells in enumerate(sample) if all(cells[index] is not None for index in required)), 0)
+    """Return the index of the first row that names every column; titles and notes do not."""
+    sample = [_format_cells(cells) for _, cells in rows[: 4 * _HEADER_SEARCH_ROWS]]
+    used = [column for column in zip(*sample, strict=True) if any(column[len(sample) // 2 :])]
+    return find_header([*zip(*used, strict=True)])
+
+
+def _format_cells(cells: Sequence[Any]) -> list[str]:
+    return ["" if cell is None else format_cell(cell).strip() for cell in cells]
 
 
 def _list_wanted(options: TableOptions) -> set[str]:

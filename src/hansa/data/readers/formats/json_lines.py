@@ -53,7 +53,7 @@ def read_json_lines(path: Path, options: TableOptions, *, encoding: str = "") ->
         if name in parents and column.count(None) == len(column):
             del columns[name]  # a null in place of a nested object
     origins = RowOrigins.of(f"{path.name}, {unit}", numbers)
-    return build_table([*columns], [*columns.values()], origins, str(path), get_stem(path), options.drop)
+    return build_table([*columns], [*columns.values()], origins, str(path), get_stem(path), options)
 
 
 def _parse_records(text: str, path: Path, *, is_array: bool) -> Iterator[tuple[int, Any]]:

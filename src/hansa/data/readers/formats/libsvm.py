@@ -91,4 +91,4 @@ def _densify(path: Path, entries: _Entries, indices: range, options: TableOption
     if any(column == "qid" for _, column in options.named_columns):
         table["qid"] = np.array(entries.queries, object)
     origins = RowOrigins.of(f"{path.name}, line", entries.lines)
-    return build_table([*table], [*table.values()], origins, f"{path} (libsvm)", get_stem(path), options.drop)
+    return build_table([*table], [*table.values()], origins, f"{path} (libsvm)", get_stem(path), options)

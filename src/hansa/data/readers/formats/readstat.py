@@ -48,7 +48,7 @@ def read_statistics_file(
         for name, cells in columns.items()
     ]
     origins = RowOrigins.of(f"{path.name}, row", range(1, len(values[0]) + 1 if values else 0))
-    return build_table([*columns], values, origins, str(path), path.stem, options.drop)
+    return build_table([*columns], values, origins, str(path), path.stem, options)
 
 
 def _read(pyreadstat: Any, path: Path, scheme: str, encoding: str) -> tuple[dict[str, Any], Any]:

@@ -124,7 +124,7 @@ def _build(result: Result, query: str, name: str, stem: str, options: TableOptio
         rows.sort(key=lambda row: [*map(_get_sort_key, row)])
     origins = RowOrigins.of(f"{name}, row", range(1, len(rows) + 1))
     columns = [*zip(*rows, strict=True)] or [() for _ in names]
-    return build_table(names, columns, origins, f"the query on {name}", stem, options.drop)
+    return build_table(names, columns, origins, f"the query on {name}", stem, options)
 
 
 def _is_ordered(query: str) -> bool:
