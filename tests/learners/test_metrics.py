@@ -80,7 +80,7 @@ def sklearn_metric(name: str, task: str, y: Array, score: Array) -> float:
 
 CASES = [(name, task) for name in CLASSIFICATION_METRICS for task in ("binary", "multiclass", "multilabel")]
 CASES = [case for case in CASES if case != ("top5_accuracy", "multilabel")]
-CASES += [(name, task) for name in REGRESSION_METRICS for task in ("regression", "multioutput")]
+CASES += [(name, task) for name in REGRESSION_METRICS if name != "c_index" for task in ("regression", "multioutput")]
 
 
 @pytest.mark.parametrize(("name", "task"), CASES)

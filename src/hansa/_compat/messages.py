@@ -1,4 +1,4 @@
-"""The messages of release 0.1.0 whose tags were retired. They are read from stored data and never sent."""
+"""The messages of earlier releases whose tags were retired. They are read from stored data and never sent."""
 
 from __future__ import annotations
 
@@ -18,6 +18,35 @@ class EvaluateTaskV1(Message, frozen=True):
 
     round: int
     params: Params
+
+
+class EdgeTaskV1(Message, frozen=True):
+    """One round of the search for the bin edges of boosted trees, up to release 0.2.0."""
+
+    tag = "hansa.edge-task/1"
+    discloses = "intervals that contain the quantiles of the features and of regression targets"
+
+    round: int
+    seconds: float
+    quorum: int
+    parties: int
+    told: dict[str, Tensor]
+    low: Tensor
+    high: Tensor
+    outputs: int
+    scale: tuple[float, float] | None = None
+
+
+class TreeTaskV1(Message, frozen=True):
+    """The request to grow trees on local data, up to release 0.2.0."""
+
+    tag = "hansa.tree-task/1"
+    discloses = "the trees that each party grew on its own rows: bin edges and leaf values"
+
+    round: int
+    number: int
+    grown: Params
+    whole: bool = False
 
 
 class TrainTaskV1(Message, frozen=True):

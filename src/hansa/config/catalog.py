@@ -322,6 +322,7 @@ _METRICS: Final[Families] = {
         "mean_absolute_percentage_error": "Mean absolute percentage error",
         "mape": "Alias of mean_absolute_percentage_error",
         "r2": "Coefficient of determination",
+        "c_index": "Harrell's concordance index of a survival model",
     },
 }
 

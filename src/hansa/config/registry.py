@@ -264,6 +264,7 @@ _ENTRIES: Final[Mapping[str, Mapping[str, str]]] = {
         "mae": "hansa.learners.metrics:mean_absolute_error",
         "mean_absolute_percentage_error": "hansa.learners.metrics:mean_absolute_percentage_error",
         "mape": "hansa.learners.metrics:mean_absolute_percentage_error",
+        "c_index": "hansa.learners.boosting.concordance:c_index",
         "r2": "hansa.learners.metrics:r2",
     },
     "budgets": {"privacy": "hansa.privacy:Privacy"},

@@ -173,7 +173,7 @@ def check_weights(learner: Learner, example: Examples) -> None:
     if not isinstance(learner, SupportsSampleWeights):
         raise ConfigError(
             f"the examples have weights, but the learner {type(learner).__name__} does not support sample weights; remove them, or"
-            " use Linear, Softmax, MLP, Sklearn or Torch"
+            " use Linear, Softmax, MLP, Sklearn, Torch or BoostedTrees"
         )
     learner.check_weights()
 

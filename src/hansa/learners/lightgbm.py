@@ -18,16 +18,25 @@ from hansa.learners.boosting.external_trees import (
     PER_MACHINE,
     LibraryTrees,
     ParsedNode,
+    compute_gradients,
     convert_tree,
     derive_seed,
+    finish_trees,
+    make_leaf,
     to_matrix,
-    zero_tree,
 )
 from hansa.learners.boosting.gradient_boosting import Trees
 from hansa.learners.boosting.grower import Tree
 from hansa.learners.boosting.model_formats import lightgbm_model
 
-_OBJECTIVES: Final = {"binary": "binary", "multiclass": "multiclass", "regression": "regression"}
+_OBJECTIVES: Final = {
+    "binary": "binary",
+    "multiclass": "multiclass",
+    "regression": "squared_error",
+    **dict.fromkeys(("regression_l1", "l1", "mae"), "absolute_error"),
+    "poisson": "poisson",
+    "cox": "cox",
+}
 _SUPPORTED_PARAMS: Final = (
     "objective", "num_class", "max_bin", "learning_rate", "num_leaves", "max_depth", "min_data_in_leaf", "min_child_samples",
     "min_sum_hessian_in_leaf", "min_child_weight", "bagging_fraction", "subsample", "bagging_freq", "subsample_freq", "feature_fraction",
@@ -56,7 +65,8 @@ class LightGBM(LibraryTrees):
     3
 
     Args:
-        params: by LightGBM's own names, as ``lightgbm.train`` takes them; ``objective`` is one of ``binary``, ``multiclass`` and ``regression``.
+        params: by LightGBM's own names, as ``lightgbm.train`` takes them; ``objective`` is one of ``binary``, ``multiclass``, ``regression``,
+            ``regression_l1``, ``poisson`` and ``cox``, which LightGBM itself lacks and which is stratified by party.
             Any positive ``bagging_freq`` resamples the rows in every round.
         metrics: as for :class:`~hansa.learners.BoostedTrees`.
 
@@ -72,23 +82,63 @@ class LightGBM(LibraryTrees):
         """The equivalent :class:`~hansa.learners.BoostedTrees` learner, which defines the model format."""
         return self._make_form(_OBJECTIVES)
 
-    def grow(self, model: Trees, codes: Array, y: Array, scores: Array, rng: Key) -> Sequence[Tree]:
+    def grow(
+        self, model: Trees, codes: Array, y: Array, scores: Array, rng: Key, *, weights: Array | None = None
+    ) -> Sequence[Tree]:
         """Run one LightGBM boosting round from the current ``scores`` and return the new trees."""
-        bins, outputs, is_regression = model.bins.count, len(model.start), self.form.numbers
+        bins, outputs = model.bins.count, len(model.start)
         if not len(y):
-            return [zero_tree(bins)] * outputs
+            return [make_leaf(bins)] * outputs
+        gradient, hessian, unit = compute_gradients(model.loss, scores, *self._weigh_classes(model.loss, y, weights))
+        if model.loss == "softmax":
+            hessian = hessian * outputs / (outputs - 1)  # as in LightGBM's own objective
+        trees = self._fit_trees(codes, bins, gradient, hessian, unit, rng) or [make_leaf(bins)] * outputs
+        rate = self._get_number(0.1, "learning_rate")
+        if len(y) < self._get_number(20, "min_data_in_leaf", "min_child_samples"):  # too few rows for any leaf
+            return [make_leaf(bins)] * outputs
+        # LightGBM leaves a tree without a split at 0, but a party with one class must still move the model.
+        trees = [
+            tree if len(tree.column) > 1 else make_leaf(bins, rate * self._fit_root(g.sum(), h.sum(), unit))
+            for tree, g, h in zip(trees, gradient.T, hessian.T, strict=True)
+        ]
+        return finish_trees(trees, unit, model.loss, codes, y - scores[:, 0], weights, rate)
+
+    def _weigh_classes(self, loss: str, y: Array, weights: Array | None) -> tuple[Array, Array | None, float]:
+        """Return the targets, the weights and the factor on class 1; ``is_unbalance`` upweights the rarer class."""
+        if loss == "logistic" and str(self.params.get("is_unbalance")).lower() in ("true", "+") and np.ptp(y):
+            counts = np.bincount(y)
+            weights = (counts.max() / counts)[y] * (1.0 if weights is None else weights)
+        return y, weights, self._get_number(1.0, "scale_pos_weight")
+
+    def _fit_trees(self, codes: Array, bins: int, gradient: Array, hessian: Array, unit: float, rng: Key) -> list[Tree]:
+        """Return LightGBM's tree for each output; none if the rows cannot be split, which LightGBM rejects."""
+        rows, outputs = gradient.shape
+        sampled = rows * self._get_number(1.0, "bagging_fraction", "subsample")
         settings = {
-            **self.params, "max_bin": bins, "min_data_in_bin": 1, "bin_construct_sample_cnt": len(y), "num_threads": 1, "verbosity": -1,
-            "seed": derive_seed(rng), "deterministic": True, "force_col_wise": True,
+            **self._rescale_params(unit), "objective": "none", "max_bin": bins, "min_data_in_bin": 1, "bin_construct_sample_cnt": rows,
+            "num_threads": 1, "verbosity": -1, "seed": derive_seed(rng), "deterministic": True, "force_col_wise": True,
+            "feature_pre_filter": False, "num_class": outputs,
         }  # fmt: skip
         groups = settings.get("interaction_constraints")
         if isinstance(groups, tuple):  # LightGBM ignores groups unless they are lists
             settings["interaction_constraints"] = [[*group] for group in groups]
-        # Fit regression to the residuals: float32 would lose a small residual next to a large target.
-        target, start = (y - scores[:, 0], np.zeros(len(y))) if is_regression else (y, scores.ravel(order="F"))
-        dataset = lightgbm.Dataset(to_matrix(codes, bins), target, init_score=start, params=settings)
+        dataset = lightgbm.Dataset(to_matrix(codes, bins), np.zeros(rows), params=settings).construct()  # checks them
+        if sampled < 1 or not np.ptp(codes, axis=1).any():
+            return []
+        settings["objective"] = lambda *_: (gradient, hessian) if outputs > 1 else (gradient[:, 0], hessian[:, 0])
         tree_info = lightgbm.train(settings, dataset, num_boost_round=1).dump_model()["tree_info"]
         return [_parse_tree(tree["tree_structure"], bins) for tree in tree_info]
+
+    def _fit_root(self, gradient: float, hessian: float, unit: float) -> float:
+        """Return LightGBM's leaf value, before shrinkage, for these sums over all rows."""
+        if hessian < max(self._get_number(1e-3, "min_sum_hessian_in_leaf", "min_child_weight"), 1e-300):
+            return 0.0
+        l1, l2 = (
+            self._get_number(0.0, "lambda_l1", "reg_alpha") / unit,
+            self._get_number(0.0, "lambda_l2", "reg_lambda"),
+        )
+        step, bound = max(abs(gradient) - l1, 0.0) / (hessian + l2), self._get_number(0.0, "max_delta_step") / unit
+        return float(-np.sign(gradient) * (min(step, bound) if bound > 0 else step))
 
     def restored(self, params: Params) -> Any:
         """Return a ``lightgbm.Booster`` with these trees."""

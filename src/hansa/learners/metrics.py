@@ -420,7 +420,7 @@ _SMALLER: Final = re.compile(
 _LARGER: Final = re.compile(
     "accuracy|acc|auc|auroc|auprc|ap|map|precision|recall|sensitivity|specificity|f1|f2|fbeta|score|r2|correlation|corr"
     "|pearson|spearman|kappa|mcc|iou|jaccard|dice|bleu|rouge|meteor|ndcg|mrr|likelihood|similarity|reward|gain|lift|ks|ppv|npv"
-    "|true|agreement|hits"
+    "|true|agreement|hits|concordance"
 )
 
 
@@ -442,7 +442,7 @@ def direction(name: str, known: Mapping[str, Metric] | None = None) -> Better | 
         metric = registry.find("metrics", stem)
     if metric is not None and metric.better is not None:
         return metric.better
-    words = stem.lower().split("_")
+    words = stem.lower().replace("c_index", "concordance").split("_")
     is_loss = any(part in stem.lower() for part in _SMALLER_PARTS) or any(map(_SMALLER.fullmatch, words))
     if not is_loss and not any(map(_LARGER.fullmatch, words)):
         return None

@@ -21,21 +21,27 @@ from hansa.learners.boosting.external_trees import (
     PER_MACHINE,
     LibraryTrees,
     ParsedNode,
+    compute_gradients,
     convert_tree,
     derive_seed,
+    finish_trees,
     get_positive_int,
+    make_leaf,
     to_matrix,
-    zero_tree,
 )
 from hansa.learners.boosting.gradient_boosting import Trees
 from hansa.learners.boosting.grower import Tree
+from hansa.learners.boosting.losses import POISSON_MAX_STEP
 from hansa.learners.boosting.model_formats import xgboost_model
 
 _OBJECTIVES: Final = {
     "binary:logistic": "binary",
     "multi:softprob": "multiclass",
     "multi:softmax": "multiclass",
-    "reg:squarederror": "regression",
+    "reg:squarederror": "squared_error",
+    "reg:absoluteerror": "absolute_error",
+    "count:poisson": "poisson",
+    "survival:cox": "cox",
 }
 _SUBSAMPLE_PARAMS: Final = ("subsample", "colsample_bytree", "colsample_bylevel", "colsample_bynode")
 _SUPPORTED_PARAMS: Final = (
@@ -70,8 +76,9 @@ class XGBoost(LibraryTrees):
     (True, 16)
 
     Args:
-        params: by XGBoost's own names, as ``xgboost.train`` takes them; ``objective`` is one of ``binary:logistic``, ``multi:softprob``, ``multi:softmax``
-            and ``reg:squarederror``. Constraints use column indices, as in ``interaction_constraints=[[0, 1], [2]]``.
+        params: by XGBoost's own names, as ``xgboost.train`` takes them; ``objective`` is one of ``binary:logistic``, ``multi:softprob``, ``multi:softmax``,
+            ``reg:squarederror``, ``reg:absoluteerror``, ``count:poisson`` and ``survival:cox``, which is stratified by
+            party. Constraints use column indices, as in ``interaction_constraints=[[0, 1], [2]]``.
         metrics: as for :class:`~hansa.learners.BoostedTrees`.
 
     Raises:
@@ -90,30 +97,41 @@ class XGBoost(LibraryTrees):
             raise ConfigError("XGBoost: 'num_parallel_tree' would grow identical trees; set 'subsample' below 1")
         return self._make_form(_OBJECTIVES, forest=forest, rows=1.0 if forest == 1 else min(sample_rates))
 
-    def grow(self, model: Trees, codes: Array, y: Array, scores: Array, rng: Key) -> Sequence[Tree]:
+    def grow(
+        self, model: Trees, codes: Array, y: Array, scores: Array, rng: Key, *, weights: Array | None = None
+    ) -> Sequence[Tree]:
         """Run one XGBoost boosting round from the current ``scores`` and return the new trees."""
         form, bins, outputs = self.form, model.bins.count, len(model.start)
         if not len(y):
-            return [zero_tree(bins)] * (outputs * form.forest)
-        # Fit regression to the residuals: float32 would lose a small residual next to a large target.
-        target, margin = (y - scores[:, 0], np.zeros(len(y))) if form.numbers else (y, scores)
-        dmatrix = xgboost.DMatrix(to_matrix(codes, bins), target, base_margin=margin, nthread=1)
+            return [make_leaf(bins)] * (outputs * form.forest)
+        positive_weight = self._get_number(1.0, "scale_pos_weight")
+        gradient, hessian, unit = compute_gradients(model.loss, scores, y, weights, positive_weight)
         settings = {
-            **self.params,
+            **self._rescale_params(unit),
             "max_bin": bins,
             "base_score": 0.5,
             "nthread": 1,
             "verbosity": 0,
             "seed": derive_seed(rng),
         }
+        if model.loss == "softmax":
+            hessian = 2 * hessian  # as in XGBoost's own objective
+        elif model.loss == "poisson":
+            settings["max_delta_step"] = self._get_number(POISSON_MAX_STEP, "max_delta_step")
+            hessian = hessian * np.exp(settings["max_delta_step"] - POISSON_MAX_STEP)
+        if form.numbers:
+            settings["objective"] = "reg:squarederror"  # the others would refit the leaves to the absent labels
         groups = settings.get("interaction_constraints")
         if isinstance(groups, tuple):  # XGBoost reads sequences as feature names; indices need a JSON string
             settings["interaction_constraints"] = json.dumps(groups)
-        booster = xgboost.train(settings, dmatrix, num_boost_round=1)
+        dmatrix = xgboost.DMatrix(to_matrix(codes, bins), np.zeros(len(y)), nthread=1)
+        booster = xgboost.train(settings, dmatrix, num_boost_round=1, obj=lambda *_: (gradient, hessian))
         trees = json.loads(booster.save_raw("json"))["learner"]["gradient_booster"]["model"]["trees"]
         # XGBoost groups its trees by class; interleave them.
         order = np.arange(len(trees)).reshape(outputs, -1).T.ravel()
-        return [_parse_tree(trees[index], bins) for index in order.tolist()]
+        parsed = [_parse_tree(trees[index], bins) for index in order.tolist()]
+        rate = self._get_number(0.3, "eta", "learning_rate") / form.forest
+        return finish_trees(parsed, unit, model.loss, codes, y - scores[:, 0], weights, rate)
 
     def restored(self, params: Params) -> Any:
         """Return an ``xgboost.Booster`` with these trees."""

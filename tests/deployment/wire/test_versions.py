@@ -46,7 +46,7 @@ def test_secure_aggregation_needs_protocol_2(name):
     [
         ('name = "secureboost"', 2),
         ('name = "secureboost"\nscheme = "oblivious_transfer"', 2),
-        ('name = "secureboost"\nscheme = "paillier"', 1),
+        ('name = "secureboost"\nscheme = "paillier"', 2),
         ('name = "vertical_regression"', 2),
         ('name = "mpc_regression"', 2),
         ('name = "mpc_regression"\nencryption = "112-bit"', 2),

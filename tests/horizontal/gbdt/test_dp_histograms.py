@@ -15,9 +15,10 @@ from hansa.core.examples import Examples, Shard
 from hansa.core.rng import Key
 from hansa.core.tensor import Tensor
 from hansa.errors import ConfigError, MessageRefused, PlanError, QuorumNotReached
-from hansa.horizontal.gbdt.client import LeafTask, RowScores, build_histograms
+from hansa.horizontal.gbdt.client import RowScores, build_histograms
 from hansa.horizontal.gbdt.dp_histograms import HistogramNoise
 from hansa.horizontal.gbdt.server import Boosting
+from hansa.horizontal.gbdt.tasks import LeafTask
 from hansa.learners import BoostedTrees
 from hansa.learners.boosting.boosted_trees import encode_trees
 from hansa.learners.boosting.gradient_boosting import Trees

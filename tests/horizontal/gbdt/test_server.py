@@ -16,8 +16,8 @@ from hansa.core.tensor import Array
 from hansa.deployment.machine.policy import Policy, RunRequest, check
 from hansa.errors import ConfigError, DataError, PlanError, PolicyRefused, QuorumNotReached
 from hansa.horizontal.gbdt.bagging_cyclic import OwnTrees, TreeTask
-from hansa.horizontal.gbdt.client import EdgeTask, LeafTask
 from hansa.horizontal.gbdt.server import Boosting
+from hansa.horizontal.gbdt.tasks import BinTask, LeafTask
 from hansa.learners import BoostedTrees, GradientBoosting
 from hansa.learners.boosting.boosted_trees import decode_trees as read
 from hansa.privacy.statement import statement
@@ -71,10 +71,6 @@ def test_trees_match_pooled_training(classes: int, more: Any) -> None:
     assert [tree.column.tolist() for tree in model.trees] == [tree.column.tolist() for tree in pooled.trees]
     # Gradients have 20 bits, scaled to the target range here and to the largest gradient in pooled training.
     np.testing.assert_allclose(model.scores(x), pooled.scores(x), atol=1e-5 * np.ptp(y), rtol=0)
-    for index, edges in enumerate(model.bins.edges):
-        quantiles = np.arange(1, 7) / 7
-        exact = np.quantile(x[np.isfinite(x[:, index]), index], quantiles, method="inverted_cdf")
-        np.testing.assert_allclose(edges, exact, rtol=1e-3, atol=1e-30)
 
 
 @pytest.mark.parametrize(("usual", "size"), [(0.0, 2.0), (0.0, 1e-7), (1e6, 1.0)])
@@ -97,7 +93,7 @@ def test_secure_aggregation_gives_identical_trees() -> None:
 
 def test_dropped_client_is_excluded_from_later_trees() -> None:
     data = pooled_data(2).partition(hs.data.IID(), parties=4, test=0.0)
-    faults = FaultPlan(crashes=(Crash("client-3", at=10.0),), delay=(0.6, 0.6))
+    faults = FaultPlan(crashes=(Crash("client-3", at=7.6),), delay=(0.6, 0.6))
     run = train_gbdt(data, quorum=0.7, deadline=5.0, faults=faults).raise_if_failed()
     contributors = [record.metrics.get("contributors") for record in run.history]
     assert contributors == [None, 4, 3, 3, 3]
@@ -117,12 +113,12 @@ def test_dropped_client_is_excluded_from_later_trees() -> None:
 def test_secure_aggregation_prevents_differencing_after_dropout() -> None:
     data = pooled_data(2).partition(hs.data.IID(), parties=4)
     statuses = dict[float, str]()
-    for at in (0.5, 8.0, 40.0):  # during the first sum, the bin edge search, and tree growth
+    for at in (0.5, 8.0, 28.0):  # during the first sum, the bin edge search, and tree growth
         faults = FaultPlan(crashes=(Crash("client-2", at=at),), delay=(0.6, 0.6))
         run = train_gbdt(data, SECURE, quorum=0.5, deadline=60.0, rounds=2, faults=faults)
         statuses[at] = run.status
         assert run.error is None or "client-2" in str(run.error)
-    assert statuses == {0.5: "completed", 8.0: "failed", 40.0: "failed"}
+    assert statuses == {0.5: "completed", 8.0: "failed", 28.0: "failed"}
 
 
 def test_resumed_secure_run_needs_all_clients() -> None:
@@ -135,17 +131,17 @@ def test_resumed_secure_run_needs_all_clients() -> None:
         me.agreement = bytes([attempt]) * 32
         with pytest.raises(QuorumNotReached):
             me.run(program)
-        quorums.append(next(message.quorum for _, message in me.sent if isinstance(message, EdgeTask)))
+        quorums.append(next(message.quorum for _, message in me.sent if isinstance(message, BinTask)))
         state = me.saved
     assert quorums == [2, 4]
 
 
 def test_discloses_only_histograms_and_trees() -> None:
     plan = hs.Plan(Boosting(rounds=2, shown=True, evaluation=QUIET), BoostedTrees(loss="squared_error", **SMALL))
-    declared: Any = {"server": {Contribution}, "client": {EdgeTask, LeafTask}}
+    declared: Any = {"server": {Contribution}, "client": {BinTask, LeafTask}}
     laws.discloses_only(plan, regression((30, 40, 35)), declared, single_updates={"server"})
     bags = hs.Plan(Boosting(rounds=2, bagging=True, shown=True, evaluation=QUIET), plan.learner)
-    declared = {"server": {Contribution, OwnTrees}, "client": {EdgeTask, TreeTask}}
+    declared = {"server": {Contribution, OwnTrees}, "client": {BinTask, TreeTask}}
     laws.discloses_only(bags, regression((30, 40, 35)), declared, single_updates={"server"})
 
 
@@ -229,7 +225,7 @@ def test_bagging_with_one_or_identical_clients_matches_boosting(classes: int, mo
 
 def test_bagging_excludes_dropout_or_misses_quorum() -> None:
     data = pooled_data(2).partition(hs.data.IID(), parties=4, test=0.0)
-    faults = FaultPlan(crashes=(Crash("client-3", at=1.6),), delay=(0.1, 0.1))
+    faults = FaultPlan(crashes=(Crash("client-3", at=1.2),), delay=(0.1, 0.1))
     small = BoostedTrees(**{**SMALL, "min_samples_leaf": 1})
     many: Any = {"bagging": True, "deadline": 5.0, "rounds": 6, "learner": small, "faults": faults}
     run = train_gbdt(data, quorum=0.7, **many).raise_if_failed()

@@ -57,6 +57,11 @@ class QuantileSearch:
         """The quantiles, or upper bounds on them if the search stopped early; float64 of shape (columns, quantiles)."""
         return from_ordinals(self.high)
 
+    @property
+    def thresholds(self) -> Array:
+        """The values up to which the next round counts, of shape :attr:`shape`."""
+        return from_ordinals(self._thresholds)
+
     def ended(self, max_width: int = 1) -> bool:
         """Return whether every interval contains at most ``max_width`` float32 values."""
         return bool((self.high - self.low <= max_width).all())
@@ -67,7 +72,7 @@ class QuantileSearch:
         Args:
             columns: each column's values, sorted and finite.
         """
-        thresholds, counts = from_ordinals(self._thresholds), np.empty(self.shape)
+        thresholds, counts = self.thresholds, np.empty(self.shape)
         for column, values in enumerate(columns):
             counts[column] = np.searchsorted(values, thresholds[column], side="right")
         return counts

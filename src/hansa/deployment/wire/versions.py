@@ -30,6 +30,14 @@ _LABEL_PROTECTION_TAGS: Final = (
     "hansa.tree-transfer-choices/1",  # secureboost with OT: the AES keys are salted
 )
 """Mark the vertical protocols whose protection of the labels needs protocol 2."""
+_BINNING_TAGS: Final = (
+    "hansa.leaf-task/1",
+    "hansa.edge-task/1",
+    "hansa.bin-task/1",
+    "hansa.bin-sums/1",
+    "hansa.label-sums/1",
+)
+"""Mark boosting, SecureBoost and the information value, in which a party of 0.2.0 would merge distinct values."""
 _VERTICAL_TAG: Final = "hansa.same-rows/1"
 _FIRST_RELEASE_FIELDS: Final = {
     api.Submit.tag: {"plan", "name", "data", "parties", "least", "server", "seconds"},
@@ -144,7 +152,7 @@ def required_protocol(plan: Described) -> int:
 
     The aggregation declares it. The tags cover descriptions stored by 0.2.0, and third-party code that wraps a secure sum.
     """
-    changed = any(tag.startswith(_SECURE_TAGS + _LABEL_PROTECTION_TAGS) for tag in plan.classes)
+    changed = any(tag.startswith(_SECURE_TAGS + _LABEL_PROTECTION_TAGS + _BINNING_TAGS) for tag in plan.classes)
     return max(plan.summary.min_protocol, 2 if changed or plan.summary.question else 1)
 
 
@@ -157,6 +165,10 @@ def _name_feature(plan: Described, required: int) -> tuple[str, str]:
         tag.startswith(_SECURE_TAGS) for tag in plan.classes
     ):
         return "LoRA", release
+    if {*_BINNING_TAGS} & {*plan.classes} and not any(
+        tag.startswith(_SECURE_TAGS + _LABEL_PROTECTION_TAGS) for tag in plan.classes
+    ):
+        return "feature binning", release
     return "label protection" if _VERTICAL_TAG in plan.classes else feature, release
 
 

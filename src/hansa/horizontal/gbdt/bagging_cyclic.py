@@ -1,8 +1,8 @@
 """Bagging and cyclic training of boosted trees: clients grow trees on their local data, and the server appends them.
 
-With bagging, every client grows trees in every round. All of them fit the residuals of the same model, so leaf values
-are divided by the number of clients; otherwise a round would take that many steps at once. With cyclic training, one
-client grows trees per round, at full weight.
+With bagging, every client grows trees in every round. All of them fit the residuals of the same model, so each client
+scales its leaf values by its share of the total sample weight; otherwise a round would take as many steps at once as
+there are clients. With cyclic training, one client grows trees per round, at full weight.
 
 Threat model: that of :mod:`hansa.horizontal.gbdt.server`.
 
@@ -22,7 +22,7 @@ from hansa.core.protocol import Numbered
 from hansa.core.rng import Key
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError
-from hansa.learners.boosting.boosted_trees import BoostedTrees, encode_trees
+from hansa.learners.boosting.boosted_trees import BoostedTrees, encode_without_covers
 from hansa.learners.boosting.external_trees import GrowsTrees
 from hansa.learners.boosting.gradient_boosting import Trees
 from hansa.learners.boosting.grower import Tree
@@ -35,14 +35,16 @@ class TreeTask(Numbered, frozen=True):
         number: the boosting round.
         grown: the previous round's trees, which the receiver adds to its cached scores.
         whole: whether ``grown`` holds the trees of all earlier rounds, so that the scores are recomputed from it.
+        total_weight: with bagging, the sample weight of all clients' rows. If None, the server averages the trees.
     """
 
-    tag = "hansa.tree-task/1"
-    discloses = "the trees that each party grew on its own rows: bin edges and leaf values"
+    tag = "hansa.tree-task/2"
+    discloses = "the trees that each party grew on its own rows: bin edges and leaf values; the total sample weight"
 
     number: int
     grown: Params
     whole: bool = False
+    total_weight: float | None = None
 
 
 class OwnTrees(Numbered, frozen=True):
@@ -58,26 +60,31 @@ class OwnTrees(Numbered, frozen=True):
 
 
 def grow_local_trees(
-    learner: GrowsTrees, data: Examples, codes: Array, scores: Array, before: Params, rng: Key
+    learner: GrowsTrees, data: Examples, codes: Array, scores: Array, task: TreeTask, rng: Key
 ) -> Params:
     """Grow one round's trees on a client's local data, and return them as a model.
 
     Args:
         learner: grows the trees.
-        data: the local rows; only their targets are read.
+        data: the local rows; only their targets and weights are read.
         codes, scores: the rows' bin indices and current scores, as in :class:`~hansa.horizontal.gbdt.client.RowScores`.
-        before: a model with the same bins.
+        task: the request.
         rng: the key for row and column subsampling.
     """
-    model = learner.form.trees(before)
+    model = learner.form.trees(task.grown)
     y = learner.form.targets(len(model.start), data)
-    return encode_trees(replace(model, trees=learner.grow(model, codes, y, scores, rng)))
+    if data.weights is None:
+        trees = learner.grow(model, codes, y, scores, rng)
+    else:
+        trees = learner.grow(model, codes, y, scores, rng, weights=data.weights)
+    share = 1.0 if task.total_weight is None else data.total / task.total_weight
+    return encode_without_covers(model, [replace(tree, value=tree.value * share) for tree in trees])
 
 
 async def gather_trees(
     me: Party, learner: BoostedTrees, parties: Sequence[str], task: TreeTask, seconds: float
 ) -> tuple[list[Tree], Arrived]:
-    """Return the responders' trees in the order of ``parties``, with leaf values divided by the responder count."""
+    """Return the responders' trees in the order of ``parties``, averaged unless the clients have scaled them."""
     before, by_party = learner.trees(task.grown), dict[str, Trees]()
 
     def take(party: str, answer: OwnTrees) -> str | None:
@@ -94,4 +101,5 @@ async def gather_trees(
     await broadcast(me, parties, task)
     arrived = await gather(me, OwnTrees, parties, round=task.round, until=me.now() + seconds, take=take)
     local_trees = [tree for party in parties if party in by_party for tree in by_party[party].trees]
-    return [replace(tree, value=tree.value / len(by_party)) for tree in local_trees], arrived
+    divisor = len(by_party) if task.total_weight is None else 1
+    return [replace(tree, value=tree.value / divisor) for tree in local_trees], arrived

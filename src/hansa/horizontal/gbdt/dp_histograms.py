@@ -18,11 +18,12 @@ from typing import final
 import numpy as np
 
 from hansa.aggregation.dp.record_level import RowNoise
+from hansa.core.examples import Examples
 from hansa.core.party import Party
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError, MessageRefused, RunError
 from hansa.horizontal.engine.evaluation import Evaluation
-from hansa.learners.boosting.binning import Bins
+from hansa.learners.boosting.binning import Bins, to_rounding_boundary
 from hansa.learners.boosting.boosted_trees import BoostedTrees
 from hansa.learners.boosting.grower import PRECISION, Limits
 
@@ -83,13 +84,13 @@ class HistogramNoise:
         deviation = self.deviation(sums.shape[1], trees)
         return self.rows.hidden(me, sums.ravel(), deviation, round).reshape(sums.shape)
 
-    def require_allowed(self, round: int, answered: int, leaves: Array, step: float) -> None:
+    def require_allowed(self, round: int, answered: int, leaves: Array, step: Array | float) -> None:
         """Check that the DP guarantee covers the answer to a request.
 
         Args:
             round: the request's sequence number.
             answered: the sequence number of the last request answered.
-            leaves, step: from the request.
+            leaves, step: from the request; the latter holds the fixed-point units of the gradients and Hessians.
 
         Raises:
             MessageRefused: the request is a replay, exceeds the budget, names a leaf twice or changes the fixed-point
@@ -101,7 +102,7 @@ class HistogramNoise:
                 " each once"
             )
         # Check the shape too: a third column could disguise a duplicate leaf.
-        if leaves.shape[1:] != (2,) or len(np.unique(leaves, axis=0)) < len(leaves) or step != 2.0**-PRECISION:
+        if leaves.shape[1:] != (2,) or len(np.unique(leaves, axis=0)) < len(leaves) or np.any(step != 2.0**-PRECISION):
             raise MessageRefused(
                 "the server asks for a leaf twice or for another fixed-point unit, which exceeds the sensitivity bound"
             )
@@ -130,13 +131,29 @@ class HistogramNoise:
                 " or one for all"
             )
         ranges = self.ranges * (columns if len(self.ranges) == 1 else 1)
-        return Bins(self.learner.bins, tuple(np.linspace(*bounds, self.learner.bins)[1:-1] for bounds in ranges))
+        edges = [np.linspace(*bounds, self.learner.bins)[1:-1] for bounds in ranges]
+        # Move each edge to a float32 rounding boundary, if there is one within a thousandth of a bin.
+        margins = [1e-3 * (high - low) / self.learner.bins for low, high in ranges]
+        moved = [(at, to_rounding_boundary(at), margin) for at, margin in zip(edges, margins, strict=True)]
+        return Bins(self.learner.bins, tuple(np.where(to - at < margin, to, at) for at, to, margin in moved))
 
     def limits(self, columns: int, trees: int, parties: int) -> Limits:
         """Return the learner's growth limits, tightened so that noise does not dominate any leaf."""
         base, bins = self.learner.limits, self.learner.bins
         noise = self.deviation(columns, trees) * math.sqrt(parties * bins)
         return replace(base, min_samples_leaf=max(base.min_samples_leaf, math.ceil(noise)), l2=base.l2 + noise)
+
+
+def require_unweighted(data: Examples) -> None:
+    """Check that the rows have no sample weights.
+
+    Raises:
+        ConfigError: they have.
+    """
+    if data.weights is not None:
+        raise ConfigError(
+            "Boosting: row_noise needs bounded gradients, but sample weights scale them; remove weight= or row_noise"
+        )
 
 
 def require_histograms_only(bagging: bool, evaluation: Evaluation) -> None:

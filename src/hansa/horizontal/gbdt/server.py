@@ -1,8 +1,10 @@
 """Horizontal federated GBDT: histogram-based gradient boosting that matches training on the pooled data.
 
-1. Binning. Clients count their values below the server's thresholds until these converge to each feature's quantiles.
+1. Setup. Clients count their values up to the server's thresholds until these resolve each feature's bins; see
+   :mod:`hansa.horizontal.gbdt.value_grid`.
 2. Boosting. For each new leaf, every client builds a histogram of (gradient, Hessian, count) per feature and bin. The
-   server aggregates the histograms and picks splits as a centralized booster would.
+   server aggregates the histograms and picks splits as a centralized booster would. With the Cox loss, a round starts
+   with the risk-set sums on a grid of times; with the absolute error, it ends with a search for each leaf's median.
 
 :mod:`hansa.horizontal.gbdt.client` has the client side.
 
@@ -13,17 +15,17 @@ Breiman, "Random forests", Machine Learning 45, 2001 (row subsampling per tree, 
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, Final, final
+from typing import Any, ClassVar, Final, final
 
 import numpy as np
 from msgspec.structs import replace as replaced
 
 from hansa.aggregation.dp.record_level import RowNoise
 from hansa.aggregation.statistics.exact_sum import is_noisy, require_linear
-from hansa.aggregation.statistics.quantile_search import QuantileSearch, compute_ranks
+from hansa.aggregation.statistics.quantile_search import QuantileSearch
+from hansa.aggregation.statistics.wide_sums import LIMBS, from_limbs
 from hansa.config import validation
 from hansa.config.settings import coerce_fields
 from hansa.core.learner import Learner
@@ -35,7 +37,7 @@ from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.protocol import Aggregation, Protocol, Role, Withdraw, sent_by
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms, share_of
-from hansa.errors import ConfigError, QuorumNotReached, RunError
+from hansa.errors import ConfigError, QuorumNotReached
 from hansa.horizontal.engine.early_stopping import Best, Stop
 from hansa.horizontal.engine.evaluation import (
     EvaluateTask,
@@ -46,40 +48,36 @@ from hansa.horizontal.engine.evaluation import (
     report,
 )
 from hansa.horizontal.gbdt.bagging_cyclic import OwnTrees, TreeTask, gather_trees
-from hansa.horizontal.gbdt.client import (
-    EdgeTask,
-    LeafTask,
-    RowScores,
-    SumTask,
-    get_fixed_point_units,
-    make_exact_sum,
-    run_histogram_client,
-    run_tree_client,
-)
-from hansa.horizontal.gbdt.dp_histograms import HistogramNoise, require_histograms_only
-from hansa.learners.boosting.binning import Bins
-from hansa.learners.boosting.boosted_trees import BoostedTrees, encode_trees, make_column_sampler
+from hansa.horizontal.gbdt.client import RowScores, run_histogram_client, run_tree_client
+from hansa.horizontal.gbdt.dp_histograms import HistogramNoise, require_histograms_only, require_unweighted
+from hansa.horizontal.gbdt.setup import SETUP_KEYS, TIME_BINS, BinSearch, Setup
+from hansa.horizontal.gbdt.tasks import BinTask, LeafTask, MedianTask, RiskTask, SumTask, make_exact_sum
+from hansa.learners.boosting.boosted_trees import BoostedTrees, encode_trees, encode_without_covers, make_column_sampler
+from hansa.learners.boosting.covers import estimate_cover
 from hansa.learners.boosting.external_trees import GrowsTrees
 from hansa.learners.boosting.gradient_boosting import Trees
 from hansa.learners.boosting.grower import PRECISION, Frontier, Tree
-from hansa.learners.boosting.losses import LOSSES
+from hansa.learners.boosting.losses import accumulate_hazards
 
 THREAT_MODEL: Final = ThreatModel(
     "Semi-honest parties, plus the assumptions of the plan's aggregation. The server sees the row count and the"
     " gradient and Hessian sums per leaf, feature and bin; under secure aggregation, only their totals over all"
     " clients. If a bin holds a single row, these reveal its target, although secure aggregation hides whose row it is."
+    " The search for bin edges shows the server each feature's pooled histogram, in cells of about a quarter of a bin:"
+    " frequent values exactly, and single rows approximately where values are sparse. With the Cox loss it also sees the"
+    " events and risk sums per time bin; with the absolute error a leaf value is one row's residual, to 0.05%."
     " Two runs with and without a client differ by that client's sums. Every client receives the trees: the bin edges,"
-    " and leaf values that each cover at least ``min_samples_leaf`` rows. With ``bagging`` or ``cyclic`` no histograms"
+    " leaf values that each cover at least ``min_samples_leaf`` rows and, in a model to evaluate, each node's pooled"
+    " row count and Hessian sum. With ``bagging`` or ``cyclic`` no histograms"
     " are sent, but the server and every client see each client's locally grown trees, even under secure aggregation."
     " An XGBoost leaf may cover a single row: ``min_child_weight`` sets only its minimum weight."
 )
 
 _RESOLUTION_ULPS: Final = 1 << 12
-"""The quantile search's resolution in float32 ULPs, about 0.05%, so that a bin edge is not a row's exact value."""
-_MIN_SPREAD: Final = 1e-30
-"""A target spread below this means that almost all targets are 0."""
+"""The resolution of a leaf's median in float32 ULPs, about 0.05%."""
 _MAX_ENTRIES: Final = 1 << 20
 """The maximum number of histogram entries per request, which keeps client messages small."""
+_LOSS_TASKS: Final[Mapping[str, tuple[type[Message], ...]]] = {"cox": (RiskTask,), "absolute_error": (MedianTask,)}
 
 
 class GroveState(Message, frozen=True):
@@ -92,7 +90,7 @@ class GroveState(Message, frozen=True):
         sums: the sequence number of the last aggregation request.
         parties: the clients that have answered every request so far.
         step: the fixed-point unit of the gradients, as in :class:`LeafTask`.
-        memory: the state of the aggregation's stages.
+        memory: the state of the aggregation's stages, and :attr:`setup`.
         agreement: identifies the run and the attempt.
         binned: whether the bin edges have been computed.
     """
@@ -110,6 +108,16 @@ class GroveState(Message, frozen=True):
     agreement: bytes = b""
     binned: bool = False
 
+    @property
+    def setup(self) -> Setup | None:
+        """The other results of the setup; None with DP, and in a checkpoint of 0.2.0."""
+        return Setup.from_tensors(self.memory)
+
+    @property
+    def stage_memory(self) -> dict[str, Tensor]:
+        """The state of the aggregation's stages."""
+        return {key: tensor for key, tensor in self.memory.items() if key not in SETUP_KEYS}
+
 
 @final
 @dataclass(frozen=True, kw_only=True)
@@ -125,6 +133,8 @@ class Boosting(Protocol):
     - All histograms of a tree cover the same clients. If one drops out, the round's trees restart without it. Under
       secure aggregation only the first sum may lack a client, and a later dropout ends the run, because sums with and
       without the client would reveal its own by differencing.
+    - The Cox loss uses the risk sets of all clients, with ties among the times in each of 256 bins. With ``bagging``
+      or ``cyclic`` it is stratified by client.
     - With ``row_noise``, each client's rows have the record-level DP of
       :class:`~hansa.aggregation.dp.record_level.RowNoise` against all other parties. With epsilon at most 10, secure
       aggregation is not required. The trees then depend on the noise.
@@ -139,8 +149,8 @@ class Boosting(Protocol):
 
     Args:
         rounds: the maximum number of boosting rounds; each adds one tree, or one per class for three or more classes.
-        bagging: whether every client grows a round's trees on its local data, and the server appends them all with
-            scaled leaf values. A boosting round then takes one communication round, but the trees differ from those of
+        bagging: whether every client grows a round's trees on its local data, and the server appends them all,
+            weighted by the clients' sizes. A boosting round then takes one communication round, but the trees differ from those of
             the pooled data. All parties see each client's trees, so policies must allow ``min_parties = 1``.
         cyclic: whether one client per round grows trees on its local data, on top of all earlier trees. All parties see
             these trees too.
@@ -157,6 +167,7 @@ class Boosting(Protocol):
     """
 
     sums = True
+    reads_float64: ClassVar[bool] = True
 
     rounds: int
     bagging: bool = False
@@ -245,7 +256,8 @@ class Boosting(Protocol):
             else:
                 await run_histogram_client(form, aggregation, noise, me)
 
-        requests = (EdgeTask, TreeTask if self.apart else LeafTask, EvaluateTask) if noise is None else (LeafTask,)
+        per_round = (TreeTask,) if self.apart else (LeafTask, *_LOSS_TASKS.get(form.loss, ()))
+        requests = (BinTask, *per_round, EvaluateTask) if noise is None else (LeafTask,)
         answers: tuple[type[Message], ...] = (*aggregation.messages, Withdraw, Scores)
         if self.apart:
             answers += (OwnTrees,)
@@ -278,10 +290,12 @@ class _Server:
         """Grow the trees, and return the model."""
         protocol, learner, me = self.protocol, self.learner, self.me
         self.aggregation.admit(me.roster["client"])
+        if self.noise is not None:
+            require_unweighted(me.data.test)
         state = me.saved
         if not isinstance(state, GroveState):
             params = get_initial_model(me, learner, me.rng("init"), me.data.test)
-            best = await report(protocol, learner, me, 0, params, Best(), {}, {}, last=False)
+            best = await report(protocol, learner, me, 0, params, Best(), {}, self._describe_loss(), last=False)
             state = GroveState(0, params, best, 0, [*me.roster["client"]], agreement=me.agreement)
             await me.save(state)
         elif state.agreement != me.agreement:
@@ -309,42 +323,27 @@ class _Server:
             await me.save(state)
         return state.params
 
+    def _describe_loss(self) -> dict[str, str]:
+        """Return the note that says which Cox model the run fits."""
+        pooled = f"risk sets span all parties, with Breslow's ties within each of at most {TIME_BINS} time bins"
+        stratified = "stratified by party: a risk set holds one party's rows"
+        return {"Cox loss": stratified if self.protocol.apart else pooled} if self.learner.loss == "cox" else {}
+
     async def _compute_bins(self, state: GroveState) -> GroveState:
-        """Run the quantile search; return the state with the bin edges and the base score."""
-        learner, model = self.learner, self.learner.trees(state.params)
-        columns, count, scale = len(model.bins.edges), model.bins.count, None
+        """Run the setup; return the state with the bin edges, the base score and the fixed-point units."""
+        model = self.learner.trees(state.params)
         if self.noise is not None:
-            return replaced(state, params=encode_trees(replace(model, bins=self.noise.bins(columns))))
-        quantiles = (np.arange(1, count - 1) / (count - 1)).tolist()
-        targets = 2 if learner.numbers else max(len(model.start), 2)
-        search = QuantileSearch.begin(columns + learner.numbers, count - 2)
-        while True:
-            ended = search.ended(_RESOLUTION_ULPS)
-            if ended and learner.numbers:
-                scale = _choose_target_scale(search.found[-1])
-            common = self._make_task_fields(state)
-            task = EdgeTask(*common, Tensor(search.low), Tensor(search.high), len(model.start), scale)
-            total, state = await self._aggregate(state, task, targets + len(search.low) + math.prod(search.shape))
+            return replaced(state, params=encode_trees(replace(model, bins=self.noise.bins(len(model.bins.edges)))))
+        search = BinSearch(self.learner, model)
+        while not search.done:
+            task = BinTask(*self._make_task_fields(state), *search.make_task_fields())
+            total, state = await self._aggregate(state, task, search.size)
             if total is None:
-                search = QuantileSearch.begin(*search.low.shape)
-                continue
-            target_sums, rows, counts = np.split(np.rint(total), [targets, targets + len(search.low)])
-            if ended:
-                break
-            target_ranks = compute_ranks(rows, quantiles)
-            if learner.numbers:
-                # Search for the targets' range, trimmed by less than a leaf: all quantiles may be 0.
-                trim = min(learner.min_samples_leaf, math.ceil(rows[-1] / 2))
-                target_ranks[-1, [0, -1]] = trim, rows[-1] + 1 - trim
-            search = search.narrowed(counts.reshape(search.shape), target_ranks)
-        if not target_sums.any():
-            raise RunError("the parties have no rows to train on")
-        if scale is None:
-            start, step = LOSSES[model.loss].start(np.arange(targets), target_sums), state.step
-        else:
-            start, step = np.array([scale[0] + scale[1] * target_sums[1] / target_sums[0]]), scale[1]
-        bins = Bins(count, tuple(search.found[:columns]))
-        return replaced(state, params=encode_trees(replace(model, bins=bins, start=start)), step=step)
+                search = BinSearch(self.learner, model)
+            else:
+                search.update(total)
+        model, step, setup = search.finish()
+        return replaced(state, params=encode_trees(model), step=step, memory=state.memory | setup.to_tensors())
 
     async def _collect_local_trees(self, state: GroveState) -> tuple[Params | None, GroveState]:
         """Run a round of bagging or cyclic training; return the new model and state.
@@ -357,8 +356,11 @@ class _Server:
         model, cyclic, active = self.learner.trees(state.params), self.protocol.cyclic, state.parties
         invited = [active[state.round % len(active)]] if cyclic else active
         before = model.trees if cyclic else model.trees[-len(active) * self.learner.forest * len(model.start) :]
-        task = TreeTask(state.sums + 1, state.round + 1, encode_trees(replace(model, trees=before)), whole=cyclic)
+        total_weight = None if cyclic or state.setup is None else state.setup.weight
+        task = TreeTask(state.sums + 1, state.round + 1, encode_without_covers(model, before), cyclic, total_weight)
         trees, arrived = await gather_trees(self.me, self.learner, invited, task, self.protocol.deadline)
+        if state.setup is not None:
+            trees = [estimate_cover(tree, state.setup.bin_rows.array) for tree in trees]
         parties = [party for party in active if party in arrived.parties or party not in invited]
         quorum = share_of(len(self.me.roster["client"]), self.protocol.quorum)
         if len(parties) < quorum:
@@ -377,40 +379,80 @@ class _Server:
             return await self._collect_local_trees(state)
         learner, model = self.learner, self.learner.trees(state.params)
         count, frontiers = len(model.start) * learner.forest, list[Frontier]()
-        before, growing = replace(model, trees=model.trees[-count:]), replace(model, trees=[_ROOT] * count)
+        before, growing = encode_without_covers(model, model.trees[-count:]), [_ROOT] * count
         leaves = np.array([(number, 0) for number in range(count)], np.int32)
         if self.noise is not None:
             self.noise.require_left(state.sums)
+        hazards = None
+        if model.loss == "cox":
+            hazards, state = await self._compute_hazards(state, before)
+            if hazards is None:
+                return None, state
+        hessian_step = 2.0**-PRECISION if state.setup is None else state.setup.hessian_step
         while len(leaves):
             parts = list[Array]()
             # With DP a level is never split across requests: the budget covers one release per level.
             n_batches = -(-len(leaves) * self._histogram_size(model) // _MAX_ENTRIES) if self.noise is None else 1
             for batch in np.array_split(leaves, n_batches):
-                grown = None if frontiers or parts else encode_trees(before)
+                grown = None if frontiers or parts else before
                 task = LeafTask(
                     *self._make_task_fields(state),
                     state.round + 1,
-                    encode_trees(growing),
+                    encode_without_covers(model, growing),
                     grown,
                     Tensor(batch),
                     state.step,
+                    hessian_step,
+                    hazards,
                 )
                 total, state = await self._aggregate(state, task, len(batch) * self._histogram_size(model))
                 if total is None:
                     return None, state
-                parts.append(total)
-            sums = np.rint(np.concatenate(parts)).reshape(len(leaves), -1, model.bins.count, 3) * get_fixed_point_units(
-                state.step
-            )
+                parts.append(np.rint(total).reshape(len(batch), -1, model.bins.count, 3) * task.units)
+            sums = np.concatenate(parts)
             if not frontiers:
                 frontiers = [self._start_tree(state, number, count, root) for number, root in enumerate(sums)]
             for number, frontier in enumerate(frontiers):
                 if frontier.pending:
                     frontier.find_splits(sums[leaves[:, 0] == number])
             leaves = _split_leaves(frontiers)
-            rate = learner.learning_rate / learner.forest
-            growing = replace(model, trees=[frontier.tree(rate) for frontier in frontiers])
-        return encode_trees(replace(model, trees=[*model.trees, *growing.trees])), state
+            growing = [frontier.tree(learner.learning_rate / learner.forest) for frontier in frontiers]
+        if model.loss == "absolute_error":
+            return await self._refit_medians(state, model, growing)
+        return encode_trees(replace(model, trees=[*model.trees, *growing])), state
+
+    async def _compute_hazards(self, state: GroveState, grown: Params) -> tuple[Tensor | None, GroveState]:
+        """Return the ``hazards`` of a :class:`LeafTask` (None after a dropout), and the new state."""
+        assert state.setup is not None
+        times = state.setup.times
+        task = RiskTask(*self._make_task_fields(state), state.round + 1, grown, times)
+        total, state = await self._aggregate(state, task, 2 * len(times.array) * LIMBS)
+        if total is None:
+            return None, state
+        return Tensor(np.column_stack([times.array, accumulate_hazards(from_limbs(total).reshape(2, -1).T)])), state
+
+    async def _refit_medians(
+        self, state: GroveState, model: Trees, trees: Sequence[Tree]
+    ) -> tuple[Params | None, GroveState]:
+        """Set each leaf to its pooled median residual; return the new model (None after a dropout) and state."""
+        setup, growing = state.setup, encode_without_covers(model, trees)
+        assert setup is not None
+        leaves = np.array(
+            [(index, node) for index, tree in enumerate(trees) for node in np.flatnonzero(tree.column < 0)], np.int32
+        )
+        search, is_filled = QuantileSearch.begin(len(leaves), 1), np.ones((len(leaves), 1), np.bool_)
+        while not search.ended(_RESOLUTION_ULPS):
+            fields = Tensor(leaves), Tensor(search.low), Tensor(search.high), setup.spread, setup.hessian_step
+            task = MedianTask(*self._make_task_fields(state), state.round + 1, growing, *fields)
+            total, state = await self._aggregate(state, task, len(leaves) * (search.shape[-1] + 1))
+            if total is None:
+                return None, state
+            counts = np.rint(total).reshape(len(leaves), 1, -1)
+            search, is_filled = search.narrowed(counts[..., :-1], np.ceil(counts[..., -1] / 2)), counts[..., -1] > 0
+        values = (search.found * is_filled)[:, 0] * setup.spread * self.learner.learning_rate / self.learner.forest
+        for (index, node), value in zip(leaves.tolist(), values.tolist(), strict=True):
+            trees[index].value[node] = value
+        return encode_trees(replace(model, trees=[*model.trees, *trees])), state
 
     def _histogram_size(self, model: Trees) -> int:
         """Return the number of histogram entries per leaf."""
@@ -431,15 +473,16 @@ class _Server:
         quorum = share_of(len(self.me.roster["client"]), self.protocol.quorum)
         if state.sums and self.aggregation.hides:
             quorum = len(state.parties)
-        hints = dict(self.aggregation.tell(state.memory))
+        hints = dict(self.aggregation.tell(state.stage_memory))
         return state.sums + 1, self.protocol.deadline, quorum, len(state.parties), hints
 
     async def _aggregate(self, state: GroveState, task: SumTask, size: int) -> tuple[Array | None, GroveState]:
         """Return the sum of the answers to ``task`` (None after a dropout), and the state with the responders."""
         await broadcast(self.me, state.parties, task)
         exact_sum = make_exact_sum(self.aggregation, task, size)
-        total, responders, memory = await exact_sum.collect(self.me, state.parties, state.memory)
-        after = replaced(state, sums=task.round, parties=responders, memory=dict(memory))
+        total, responders, memory = await exact_sum.collect(self.me, state.parties, state.stage_memory)
+        setup = {key: tensor for key, tensor in state.memory.items() if key in SETUP_KEYS}
+        after = replaced(state, sums=task.round, parties=responders, memory={**memory, **setup})
         return (total if len(responders) == len(state.parties) else None), after
 
 
@@ -447,18 +490,6 @@ _ROOT: Final = Tree(
     np.full(1, -1, np.int32), np.zeros((1, 1), np.bool_), np.zeros(1, np.int32), np.zeros(1), np.zeros(1)
 )
 """A tree before its first split."""
-
-
-def _choose_target_scale(quantiles: Array) -> tuple[float, float]:
-    """Return the centre of the regression targets, and the power of 2 that is the fixed-point unit of their gradients.
-
-    >>> _choose_target_scale(np.array([0.0, 0.0, 3.0])) == (0.0, 2.0**-18)
-    True
-    """
-    # A spread below the search's resolution cannot be measured.
-    spread = max(float(quantiles[-1] - quantiles[0]), abs(float(quantiles[0])) * _RESOLUTION_ULPS * 2.0**-23)
-    spread = spread if spread > _MIN_SPREAD else 1.0
-    return float(quantiles[len(quantiles) // 2]), 2.0 ** (math.ceil(math.log2(spread)) - PRECISION)
 
 
 def _split_leaves(frontiers: Sequence[Frontier]) -> Array:

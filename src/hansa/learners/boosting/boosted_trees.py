@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import pairwise
-from typing import Final, final
+from typing import ClassVar, Final, final
 
 import numpy as np
 
@@ -22,8 +22,9 @@ from hansa.errors import ConfigError, DataError
 from hansa.learners import metrics as measures
 from hansa.learners.boosting.binning import Bins
 from hansa.learners.boosting.gradient_boosting import Trees
-from hansa.learners.boosting.grower import Growth, Limits, Tree, grow_tree, quantize
-from hansa.learners.boosting.losses import LOSSES, LossName
+from hansa.learners.boosting.grower import Growth, Limits, Tree, grow_tree, quantize, refit_medians
+from hansa.learners.boosting.losses import LOSS_NAMES, LOSSES, LossName, check_numeric_targets, get_max_step
+from hansa.learners.boosting.weighted_metrics import measure_weighted, require_weighted
 from hansa.learners.loss_checks import infer_class_count
 
 
@@ -38,8 +39,12 @@ class BoostedTrees:
 
     With one round, ``forest`` trees, ``learning_rate=1`` and ``rows`` and ``columns`` below 1, it is a random forest.
 
+    Sample weights multiply the gradients and Hessians. As in XGBoost they are not normalized, so their scale matters
+    relative to ``l2`` and ``min_split_gain``.
+
     Args:
-        loss: ``"log_loss"`` for classes numbered from 0, ``"squared_error"`` for regression.
+        loss: ``"log_loss"`` for classes numbered from 0, ``"squared_error"`` or ``"absolute_error"`` for regression,
+            ``"poisson"`` for counts and rates, or ``"cox"`` for survival times, which are negative if censored.
         classes: the number of classes; None infers it as the largest label in the arrays that ``init`` reads, plus 1.
             With three or more classes, each round grows a tree per class.
         learning_rate: the shrinkage applied to each tree.
@@ -53,8 +58,10 @@ class BoostedTrees:
         rows: the fraction of each party's rows that is sampled for a tree.
         columns: the fraction of the features that is sampled for a split.
         metrics: names from ``hansa list metrics``, or functions ``(targets, predictions) -> number``; None for
-            ``accuracy``, or for ``mse`` and ``mae`` in regression.
+            ``accuracy``, for ``mse`` and ``mae`` in regression, or for ``c_index`` with ``cox``.
     """
+
+    reads_float64: ClassVar[bool] = True
 
     loss: LossName = "log_loss"
     classes: int | None = None
@@ -72,7 +79,7 @@ class BoostedTrees:
 
     def __post_init__(self) -> None:
         coerce_fields(self)
-        validation.choice("BoostedTrees.loss", self.loss, ("log_loss", "squared_error"))
+        validation.choice("BoostedTrees.loss", self.loss, LOSS_NAMES)
         validation.positive("BoostedTrees.learning_rate", self.learning_rate)
         for name in ("depth", "min_samples_leaf", "forest"):
             validation.count(f"BoostedTrees.{name}", getattr(self, name))
@@ -83,11 +90,10 @@ class BoostedTrees:
         for name in ("leaves", "classes"):
             if getattr(self, name) is not None:
                 validation.count(f"BoostedTrees.{name}", getattr(self, name), least=2)
-        min_bins = 4 if self.numbers else 3  # regression needs two edges to convey the targets' range
-        if not min_bins <= self.bins <= 256:
-            raise ConfigError(f"BoostedTrees.bins must be between {min_bins} and 256, not {self.bins}")
+        if not 3 <= self.bins <= 256:
+            raise ConfigError(f"BoostedTrees.bins must be between 3 and 256, not {self.bins}")
         if self.numbers and self.classes is not None:
-            raise ConfigError("BoostedTrees.classes has no meaning with loss = 'squared_error'; remove it")
+            raise ConfigError(f"BoostedTrees.classes has no meaning with loss = {self.loss!r}; remove it")
         if self.forest > 1 and self.rows == self.columns == 1:
             raise ConfigError("BoostedTrees: the trees of a forest would be equal; set rows or columns below 1")
         self._resolve_metrics()
@@ -100,12 +106,14 @@ class BoostedTrees:
     @property
     def numbers(self) -> bool:
         """Whether the task is regression rather than classification."""
-        return self.loss == "squared_error"
+        return self.loss != "log_loss"
 
     @property
     def limits(self) -> Limits:
         """The constraints and regularization of each tree."""
-        return Limits(self.depth, self.leaves, self.min_samples_leaf, self.min_split_gain, self.l2)
+        return Limits(
+            self.depth, self.leaves, self.min_samples_leaf, self.min_split_gain, self.l2, get_max_step(self.loss)
+        )
 
     @property
     def form(self) -> BoostedTrees:
@@ -131,13 +139,22 @@ class BoostedTrees:
         """Raise ``ConfigError``: trees of different parties cannot be averaged."""
         raise ConfigError("BoostedTrees: trees cannot be averaged; write protocol = 'boosting'")
 
+    def check_weights(self) -> None:
+        """Check that the metrics support sample weights."""
+        require_weighted(self._resolve_metrics())
+
     def evaluate(self, params: Params, data: Examples) -> Metrics:
-        """Return the mean ``loss``, and the metrics: by default ``accuracy``, or ``mse`` and ``mae``."""
-        trees = self.trees(params)
+        """Return the mean ``loss``, and the metrics: by default ``accuracy``, ``mse`` and ``mae``, or ``c_index``."""
+        trees, weights = self.trees(params), get_weights(data)
         y = self.targets(len(trees.start), data)
         scores, loss = trees.scores(data.x), LOSSES[trees.loss]
-        metrics = measures.measure(self._resolve_metrics(), y, loss.inverse_link(scores), numbers=self.numbers)
-        return {"loss": float(loss.pointwise(scores, y).mean()), **metrics}
+        if data.weights is None:
+            metrics = measures.measure(self._resolve_metrics(), y, loss.inverse_link(scores), numbers=self.numbers)
+        elif weights.any():
+            metrics = measure_weighted(self._resolve_metrics(), y, loss.inverse_link(scores), weights)
+        else:
+            return dict.fromkeys(("loss", *self._resolve_metrics()), float("nan"))
+        return {"loss": float(np.average(loss.pointwise(scores, y, weights), weights=data.shares())), **metrics}
 
     def predict(self, params: Params, x: Array) -> Array:
         """Return the probability of class 1, shape (n,), the probability of each class, or the regression values."""
@@ -147,10 +164,13 @@ class BoostedTrees:
         """Return the scale of the outputs, which follows from the loss."""
         return "numbers" if self.numbers else "probabilities"
 
-    def grow(self, model: Trees, codes: Array, y: Array, scores: Array, rng: Key) -> Sequence[Tree]:
+    def grow(
+        self, model: Trees, codes: Array, y: Array, scores: Array, rng: Key, *, weights: Array | None = None
+    ) -> Sequence[Tree]:
         """Grow one round's trees on one party's rows; see :class:`~hansa.learners.boosting.external_trees.GrowsTrees`."""
         outputs, columns, trees = len(model.start), len(codes), list[Tree]()
-        grad_hess = np.stack(LOSSES[model.loss].gradient_hessian(scores, y), axis=2)
+        weights = np.ones(len(y)) if weights is None else weights
+        grad_hess = LOSSES[model.loss].differentiate(scores, y, weights)
         for index in range(outputs * self.forest):
             key, sampled = rng.child("tree", index), np.ones(len(y), np.bool_)
             sampled[key.permutation(len(y))[round(self.rows * len(y)) :]] = False
@@ -160,7 +180,12 @@ class BoostedTrees:
             )
             growth = Growth(quantized, sampled, self.limits, np.zeros(columns, np.bool_), sample_columns)
             grow_tree(growth, codes, model.bins.count)
-            trees.append(growth.tree(self.learning_rate / self.forest))
+            rate = self.learning_rate / self.forest
+            tree = growth.tree(rate)
+            if self.loss == "absolute_error":
+                tree = refit_medians(tree, np.where(sampled, tree.leaves(codes), -1), y - scores[:, 0], weights, rate)
+            # A root with too few rows is no valid leaf: its value would disclose them.
+            trees.append(tree if sampled.sum() >= self.min_samples_leaf else replace(tree, value=0 * tree.value))
         return trees
 
     def trees(self, params: Params) -> Trees:
@@ -181,7 +206,7 @@ class BoostedTrees:
         if y.ndim != 1 or not np.isfinite(y).all():
             raise DataError(f"boosting needs one finite target for each row, not an array of shape {y.shape}")
         if self.numbers:
-            return y.astype(np.float64)
+            return check_numeric_targets(self.loss, y)
         labels = y.astype(np.int64)
         if (labels != y).any() or ((labels < 0) | (labels >= max(outputs, 2))).any():
             raise DataError(
@@ -192,8 +217,15 @@ class BoostedTrees:
 
     def _resolve_metrics(self) -> dict[str, measures.Metric]:
         """Return the configured metrics, or the default ones."""
-        specs = self.metrics if self.metrics is not None else ("mse", "mae") if self.numbers else ("accuracy",)
+        defaults = {"log_loss": ("accuracy",), "cox": ("c_index",)}.get(self.loss, ("mse", "mae"))
+        specs = defaults if self.metrics is None else self.metrics
         return measures.resolved("BoostedTrees.metrics", specs, numbers=self.numbers)
+
+
+def get_weights(data: Examples) -> Array:
+    """Return the sample weights as float64, or ones."""
+    weights = data.weights
+    return np.ones(len(data)) if weights is None else weights.astype(np.float64)
 
 
 def make_column_sampler(rng: Key, columns: int, fraction: float) -> Callable[[int], Array] | None:
@@ -210,14 +242,18 @@ def encode_trees(trees: Trees) -> Params:
     """Encode an ensemble as parameters, with one row per node and all trees concatenated.
 
     Args:
-        trees: the ensemble; every feature is numeric and has ``bins.count - 2`` edges.
+        trees: the ensemble; every feature is numeric. One with fewer than ``bins.count - 2`` edges repeats its last.
     """
     count, ensemble = trees.bins.count, trees.trees
     left = [np.zeros((len(tree.column), count), np.bool_) for tree in ensemble]
+    last_bins = np.array([len(edges) for edges in trees.bins.edges])
     for padded, tree in zip(left, ensemble, strict=True):
         padded[:, : tree.left.shape[1]] = tree.left  # a tree without a split has no bins
+        # Padding moves a feature's largest values to the last bin before that of missing values.
+        last = last_bins[tree.column]
+        padded[:, :-1] = np.take_along_axis(padded, np.minimum(np.arange(count - 1), last[:, None]), axis=1)
     tensors = {
-        "edges": np.stack(trees.bins.edges),
+        "edges": np.stack([_pad_edges(edges, count - 2) for edges in trees.bins.edges]),
         "start": trees.start,
         "ends": np.cumsum([len(tree.column) for tree in ensemble]),
         "column": _concatenate([tree.column for tree in ensemble]),
@@ -226,7 +262,19 @@ def encode_trees(trees: Trees) -> Params:
         "gain": _concatenate([tree.gain for tree in ensemble]),
         "left": np.packbits(np.concatenate([np.zeros((0, count), np.bool_), *left]), axis=1),
     }
+    if not trees.bins.float32:  # a model of 0.2.0 keeps its layout, which marks its inputs as float32
+        covers = [np.zeros((len(tree.column), 2)) if tree.cover is None else tree.cover for tree in ensemble]
+        tensors["cover"] = np.concatenate([np.zeros((0, 2)), *covers])
     return Params.of(tensors, dtype="float64")
+
+
+def encode_without_covers(model: Trees, trees: Sequence[Tree]) -> Params:
+    """Encode some of a model's trees for another party, without the row counts and Hessian sums of their nodes."""
+    return encode_trees(replace(model, trees=[replace(tree, cover=None) for tree in trees]))
+
+
+def _pad_edges(edges: Array, count: int) -> Array:
+    return np.append(edges, np.full(count - len(edges), edges[-1] if len(edges) else 0.0))
 
 
 def _concatenate(parts: Sequence[Array]) -> Array:
@@ -242,7 +290,9 @@ def decode_trees(params: Params, loss: LossName) -> Trees:
     if not _has_valid_layout(params.layout) or not np.isfinite(params.flat).all():
         raise ConfigError(_INVALID_PARAMS)
     edges, start = params["edges"], params["start"]
-    bins = Bins(edges.shape[1] + 2, tuple(edges))
+    has_covers = "cover" in params.layout.names
+    bins = Bins(edges.shape[1] + 2, tuple(edges), float32=not has_covers)
+    cover = params["cover"] if has_covers else np.zeros((0, 2))
     column, child = (params[name].astype(np.int32) for name in ("column", "child"))
     left = np.unpackbits(params["left"].astype(np.uint8), axis=1, count=bins.count).astype(np.bool_)
     ends = params["ends"].astype(np.int64).tolist()
@@ -253,6 +303,7 @@ def decode_trees(params: Params, loss: LossName) -> Trees:
             child[first:last],
             params["value"][first:last],
             params["gain"][first:last],
+            cover[first:last] if cover[first:last].any() else None,
         )
         for first, last in pairwise([0, *ends])
     ]
@@ -260,7 +311,7 @@ def decode_trees(params: Params, loss: LossName) -> Trees:
         _is_well_formed(tree, len(edges)) for tree in trees
     ):
         raise ConfigError(_INVALID_PARAMS)
-    name = "squared_error" if loss == "squared_error" else "logistic" if len(start) == 1 else "softmax"
+    name = loss if loss != "log_loss" else "logistic" if len(start) == 1 else "softmax"
     return Trees(name, bins, start, trees)
 
 
@@ -269,9 +320,12 @@ _TENSOR_NAMES: Final = ("edges", "start", "ends", "column", "child", "value", "g
 
 
 def _has_valid_layout(layout: Layout) -> bool:
-    if layout.names != _TENSOR_NAMES or [len(shape) for shape in layout.shapes] != [2, 1, 1, 1, 1, 1, 1, 2]:
+    names, shapes = layout.names, layout.shapes
+    if names[-1:] == ("cover",) and len(shapes) > 4 and shapes[-1] == (*shapes[3], 2):
+        names, shapes = names[:-1], shapes[:-1]
+    if names != _TENSOR_NAMES or [len(shape) for shape in shapes] != [2, 1, 1, 1, 1, 1, 1, 2]:
         return False
-    (columns, edges), (outputs,), _, *nodes, (_, width) = layout.shapes
+    (columns, edges), (outputs,), _, *nodes, (_, width) = shapes
     return bool(columns and outputs) and len({shape[0] for shape in nodes}) == 1 and width == -(-(edges + 2) // 8)
 
 

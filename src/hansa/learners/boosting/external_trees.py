@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass
-from typing import Any, Final, Protocol, TypeAlias, runtime_checkable
+from dataclasses import dataclass, replace
+from typing import Any, ClassVar, Final, Protocol, TypeAlias, runtime_checkable
 
 import numpy as np
 
@@ -24,7 +24,8 @@ from hansa.core.update import Update
 from hansa.errors import ConfigError, nearest
 from hansa.learners.boosting.boosted_trees import BoostedTrees
 from hansa.learners.boosting.gradient_boosting import Trees
-from hansa.learners.boosting.grower import Tree
+from hansa.learners.boosting.grower import Tree, refit_medians
+from hansa.learners.boosting.losses import LOSSES
 from hansa.learners.metrics import MetricSpec
 
 MAX_BINS: Final = 255
@@ -38,6 +39,11 @@ _REFUSED: Final = {
     **dict.fromkeys(("n_estimators", "num_boost_round"), "use the protocol's 'rounds'"),
     "early_stopping_rounds": "use the protocol's 'stop' for early stopping",
 }
+_UNIT_POWERS: Final = {
+    **dict.fromkeys(("alpha", "reg_alpha", "lambda_l1", "max_delta_step"), 1),
+    **dict.fromkeys(("gamma", "min_split_loss", "min_split_gain", "min_gain_to_split"), 2),
+}
+"""The parameters that carry the target's unit, with its power."""
 ParsedNode: TypeAlias = float | tuple[int, Array, float, Any, Any]
 """A node of a library's tree: a leaf value, or a split as (feature, bins that go left, gain, left child, right child)."""
 
@@ -54,7 +60,9 @@ class GrowsTrees(Protocol):
         """The native learner that encodes, decodes and evaluates these models."""
         ...
 
-    def grow(self, model: Trees, codes: Array, y: Array, scores: Array, rng: Key) -> Sequence[Tree]:
+    def grow(
+        self, model: Trees, codes: Array, y: Array, scores: Array, rng: Key, *, weights: Array | None = None
+    ) -> Sequence[Tree]:
         """Return the next trees, ``form.forest`` for each output.
 
         Args:
@@ -63,6 +71,7 @@ class GrowsTrees(Protocol):
             y: the targets, in the loss's dtype.
             scores: the raw scores under the trees so far, shape (rows, outputs).
             rng: the key for row and feature sampling.
+            weights: the positive sample weights; passed only if the rows have weights.
         """
         ...
 
@@ -70,6 +79,8 @@ class GrowsTrees(Protocol):
 @dataclass(frozen=True)
 class LibraryTrees(GrowsTrees):
     """A learner that grows trees with another library; its :attr:`form` does everything else."""
+
+    reads_float64: ClassVar[bool] = True
 
     params: Mapping[str, Any]
     metrics: tuple[MetricSpec, ...] | None = None
@@ -107,6 +118,28 @@ class LibraryTrees(GrowsTrees):
     def fit(self, params: Params, data: Examples, work: LocalWork, rng: Key) -> Update:
         """Raise ``ConfigError``: trees of different parties cannot be averaged."""
         return self.form.fit(params, data, work, rng)
+
+    def check_weights(self) -> None:
+        """Check that the metrics support sample weights."""
+        self.form.check_weights()
+
+    def _get_number(self, default: float, *names: str) -> float:
+        """Return a numeric parameter that may have several names."""
+        name = next((name for name in names if name in self.params), names[0])
+        value = self.params.get(name, default)
+        try:
+            return float(value)
+        except (TypeError, ValueError):
+            raise ConfigError(f"{type(self).__name__}: {name!r} must be a number, not {value!r}") from None
+
+    def _rescale_params(self, unit: float) -> dict[str, Any]:
+        """Return the parameters for gradients that are divided by ``unit``."""
+        scaled = {
+            name: self._get_number(0.0, name) / unit**power
+            for name, power in _UNIT_POWERS.items()
+            if name in self.params
+        }
+        return {**self.params, **scaled}
 
     def evaluate(self, params: Params, data: Examples) -> Metrics:
         """Return the mean ``loss``, and the metrics."""
@@ -151,7 +184,7 @@ def resolve_objective(name: str, params: Mapping[str, Any], tasks: Mapping[str, 
     Args:
         name: the learner's name.
         params: its parameters.
-        tasks: the task of each objective: ``"regression"``, ``"binary"`` or ``"multiclass"``.
+        tasks: the task of each objective: ``"binary"``, ``"multiclass"`` or the name of a numeric loss.
 
     Raises:
         ConfigError: the objective is missing or unsupported, or ``num_class`` is inconsistent with it.
@@ -164,7 +197,49 @@ def resolve_objective(name: str, params: Mapping[str, Any], tasks: Mapping[str, 
         raise ConfigError(f"{name}: {params['objective']!r} needs 'num_class' of at least 3")
     if kind != "multiclass" and classes not in (None, 0, 1):
         raise ConfigError(f"{name}: remove 'num_class'; it does not apply to {params['objective']!r}")
-    return ("squared_error", None) if kind == "regression" else ("log_loss", classes if kind == "multiclass" else 2)
+    return (kind, None) if kind in LOSSES else ("log_loss", classes if kind == "multiclass" else 2)
+
+
+def compute_gradients(
+    loss: str, scores: Array, y: Array, weights: Array | None, positive_weight: float
+) -> tuple[Array, Array, float]:
+    """Return the gradients and Hessians for a library's custom objective, shape (rows, outputs), and the gradients' unit.
+
+    The libraries' own objectives read float32 targets, which lose a small residual next to a large offset, and
+    LightGBM's train nothing on rows of one class. Squared-error gradients are divided by a unit near their size, because
+    the libraries have absolute tolerances.
+
+    Args:
+        loss: a name in :data:`~hansa.learners.boosting.losses.LOSSES`.
+        scores, y, weights: as in :meth:`GrowsTrees.grow`.
+        positive_weight: the factor on the weights of class 1 in binary classification.
+    """
+    weights = np.ones(len(y)) if weights is None else weights
+    if loss == "logistic":
+        weights = np.where(y == 1, positive_weight, 1.0) * weights
+    gradient, hessian = np.moveaxis(LOSSES[loss].differentiate(scores, y, weights), 2, 0)
+    size = np.abs(gradient).sum() / hessian.sum() if loss == "squared_error" else 0.0
+    unit = float(np.ldexp(1.0, np.frexp(size)[1]))
+    return gradient / unit, hessian, unit
+
+
+def finish_trees(
+    trees: Sequence[Tree], unit: float, loss: str, codes: Array, residuals: Array, weights: Array | None, rate: float
+) -> list[Tree]:
+    """Return a library's trees in the target's unit, with median leaves for the absolute error.
+
+    Args:
+        trees: the converted trees, whose gains lack Hansa's factor 1/2.
+        unit: from :func:`compute_gradients`.
+        loss, codes, weights: as in :meth:`GrowsTrees.grow`.
+        residuals: the targets minus the first output's scores.
+        rate: the learning rate of each tree.
+    """
+    scaled = [replace(tree, value=tree.value * unit, gain=tree.gain * unit**2 / 2) for tree in trees]
+    if loss != "absolute_error":
+        return scaled
+    weights = np.ones(len(residuals)) if weights is None else weights
+    return [refit_medians(tree, tree.leaves(codes), residuals, weights, rate) for tree in scaled]
 
 
 def get_positive_int(name: str, params: Mapping[str, Any], key: str, default: int) -> int:
@@ -251,6 +326,6 @@ def convert_tree(root: Any, parse_node: Callable[[Any], ParsedNode], bins: int) 
     return Tree(columns.astype(np.int32), np.stack(left), child.astype(np.int32), value, gains)
 
 
-def zero_tree(bins: int) -> Tree:
-    """Return a single leaf with value 0, such as the tree of a party without rows."""
-    return convert_tree(None, lambda _: 0.0, bins)
+def make_leaf(bins: int, value: float = 0.0) -> Tree:
+    """Return a tree that is a single leaf, such as that of a party without rows."""
+    return convert_tree(None, lambda _: value, bins)

@@ -23,8 +23,8 @@ from hansa.core.rng import Key
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError, DataError
 from hansa.learners.boosting.binning import Bins
-from hansa.learners.boosting.grower import Growth, Limits, Tree, grow_tree, quantize
-from hansa.learners.boosting.losses import LOSSES, LossName, resolve_loss
+from hansa.learners.boosting.grower import Growth, Limits, Tree, grow_tree, quantize, refit_medians
+from hansa.learners.boosting.losses import LOSS_NAMES, LOSSES, LossName, get_max_step, resolve_loss
 
 
 @final
@@ -89,7 +89,8 @@ class GradientBoosting:
         leaves: the maximum number of leaves, for leaf-wise (best-first) growth; None grows level by level.
         bins: the number of bins per feature, up to 256; the last one holds missing values.
         categorical: the indices of the categorical features.
-        loss: ``"log_loss"`` for classes numbered from 0, ``"squared_error"`` for regression.
+        loss: ``"log_loss"`` for classes numbered from 0, ``"squared_error"`` or ``"absolute_error"`` for regression,
+            ``"poisson"`` for counts and rates, or ``"cox"`` for survival times, which are negative if censored.
         min_samples_leaf: the minimum number of rows in a leaf.
         min_split_gain: the gain that a split must exceed.
         l2: the L2 penalty on leaf values.
@@ -122,7 +123,7 @@ class GradientBoosting:
         validation.positive("GradientBoosting.learning_rate", self.learning_rate)
         for name in ("min_split_gain", "l2"):
             validation.not_negative(f"GradientBoosting.{name}", getattr(self, name))
-        validation.choice("GradientBoosting.loss", self.loss, ("log_loss", "squared_error"))
+        validation.choice("GradientBoosting.loss", self.loss, LOSS_NAMES)
         validation.in_unit("GradientBoosting.held_out", self.held_out, one=False)
         validation.in_unit("GradientBoosting.top_rate", self.top_rate)
         validation.in_unit("GradientBoosting.other_rate", self.other_rate)
@@ -138,7 +139,9 @@ class GradientBoosting:
     @property
     def limits(self) -> Limits:
         """The constraints and regularization of each tree."""
-        return Limits(self.depth, self.leaves, self.min_samples_leaf, self.min_split_gain, self.l2)
+        return Limits(
+            self.depth, self.leaves, self.min_samples_leaf, self.min_split_gain, self.l2, get_max_step(self.loss)
+        )
 
     def train(
         self, x: Array, y: Array, weights: Array | None = None, rng: Key | None = None, bins: Bins | None = None
@@ -150,16 +153,19 @@ class GradientBoosting:
         Args:
             x: the features, shape (rows, columns); NaN marks a missing value.
             y: class indices or regression targets, shape (rows,).
-            weights: non-negative sample weights; None for equal weights.
+            weights: non-negative sample weights; None for equal weights. As in XGBoost they are not normalized, so
+                their scale matters relative to ``l2`` and ``min_split_gain``.
             rng: the key for the validation split and for row sampling; None uses seed 0.
             bins: the bins of the features; None fits quantile bins to ``x``.
 
         Raises:
             DataError: the arrays are inconsistent with the settings or with each other.
         """
-        bins = bins or Bins.of(x, self.bins, self.categorical)
         if len(x) != len(y) or (weights is not None and len(weights) != len(x)):
             raise DataError(f"length mismatch: x has {len(x)} rows, but y or weights has a different number")
+        if weights is not None and not (np.isfinite(weights).all() and (weights >= 0).all()):
+            raise DataError("sample weights must be finite and non-negative")
+        bins = bins or Bins.of(x, self.bins, self.categorical, weights=weights)
         codes = bins.codes(x)
         state = Training(self, y, weights, bins.is_categorical, rng or Key.root(0))
         while growth := state.next_tree():
@@ -192,8 +198,13 @@ class Training:
         self.weights = np.ones(len(y)) if weights is None else weights.astype(np.float64)
         order = rng.child("held out").permutation(len(y))
         n_validation = round(settings.held_out * len(y))
-        self.validation_rows, self.train_rows = np.sort(order[:n_validation]), np.sort(order[n_validation:])
-        self.start = LOSSES[self.loss].start(self.y[self.train_rows], self.weights[self.train_rows])
+        self.validation_rows, self.train_rows = (
+            np.sort(rows[self.weights[rows] > 0]) for rows in (order[:n_validation], order[n_validation:])
+        )
+        if not len(self.train_rows):
+            raise DataError("boosting needs a training row with a positive weight")
+        train_weights = self.weights[self.train_rows]
+        self.start = LOSSES[self.loss].start(self.y[self.train_rows], train_weights / train_weights.mean())
         self.scores = np.tile(self.start, (len(y) + n_test, 1))
         self.trees: list[Tree] = []
         self.history: list[float] = []
@@ -212,8 +223,10 @@ class Training:
             stale = len(self.history) - self.best_tree_count // len(self.start)
             if round == self.settings.rounds or (self.history and stale >= self.settings.patience):
                 return None
-            grad_hess = np.stack(LOSSES[self.loss].gradient_hessian(self.scores[: len(self.y)], self.y), axis=2)
-            self._grad_hess = grad_hess * self.weights[:, None, None]
+            train, self._grad_hess = self.train_rows, np.zeros((len(self.y), len(self.start), 2))
+            self._grad_hess[train] = LOSSES[self.loss].differentiate(
+                self.scores[train], self.y[train], self.weights[train]
+            )
         grad_hess, rows = self._sample_goss(self._grad_hess[:, output], self.rng.child("sample", round, output))
         sampled = None if len(rows) == len(self.scores) else np.isin(np.arange(len(self.scores)), rows)
         padded = np.zeros((len(self.scores), 2))
@@ -224,12 +237,19 @@ class Training:
         """Add a fully grown tree, and update the scores."""
         tree = growth.tree(self.settings.learning_rate)
         output = len(self.trees) % len(self.start)
+        if self.loss == "absolute_error":
+            leaves, train = np.zeros(len(self.scores), np.intp), self.train_rows
+            for leaf, rows in growth.rows.items():
+                leaves[rows] = leaf
+            residuals = self.y[train] - self.scores[train, 0]
+            tree = refit_medians(tree, leaves[train], residuals, self.weights[train], self.settings.learning_rate)
         for leaf, rows in growth.rows.items():
             self.scores[rows, output] += tree.value[leaf]
         self.trees.append(tree)
         if output == len(self.start) - 1 and len(self.validation_rows):
-            losses = LOSSES[self.loss].pointwise(self.scores[self.validation_rows], self.y[self.validation_rows])
-            self.history.append(float(np.average(losses, weights=self.weights[self.validation_rows])))
+            rows = self.validation_rows
+            losses = LOSSES[self.loss].pointwise(self.scores[rows], self.y[rows], self.weights[rows])
+            self.history.append(float(np.average(losses, weights=self.weights[rows])))
 
     def _sample_goss(self, grad_hess: Array, rng: Key) -> tuple[Array, Array]:
         """Apply GOSS: return all rows' gradients and Hessians, with the small-gradient sample upweighted, and the sample."""

@@ -11,7 +11,7 @@ child follow [2]. Categories are split in the order of their smoothed G / H [3].
 A :class:`Frontier` reads only histograms, and a :class:`Growth` also tracks the rows of each leaf. Neither reads a
 feature, so the same code grows trees from a local table and from histograms that other parties send.
 
-Gradients and Hessians are quantized to multiples of one power of 2, so their sums are exact in any order. Equal
+Gradients and Hessians are quantized to multiples of a power of 2, so their sums are exact in any order. Equal
 gradients therefore give bit-identical trees, however the features are partitioned among parties.
 
 References:
@@ -23,16 +23,17 @@ References:
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final, final
 
 import numpy as np
 
 from hansa.config.aliases import accepts_former_spellings
 from hansa.core.tensor import Array
+from hansa.learners.boosting.losses import compute_median
 
 PRECISION: Final = 20
-"""The fixed-point precision, in bits, of the largest gradient or Hessian of a tree."""
+"""The fixed-point precision, in bits, of the largest gradient and of the largest Hessian of a tree."""
 SMOOTHING: Final = 10.0
 """The weight that shrinks a category's G / H toward its node's, so that rare categories sort near the middle."""
 
@@ -52,6 +53,7 @@ class Limits:
         min_samples_leaf: the minimum number of rows in a leaf.
         min_split_gain: the gain that a split must exceed.
         l2: the L2 penalty on leaf values.
+        max_step: the largest magnitude of a leaf value, before shrinkage.
     """
 
     depth: int
@@ -59,6 +61,7 @@ class Limits:
     min_samples_leaf: int
     min_split_gain: float
     l2: float
+    max_step: float = np.inf
 
 
 @final
@@ -92,6 +95,8 @@ class Tree:
         child: the left child, whose right sibling is the next node; at a leaf, the node itself.
         value: the leaf value that is added to the raw score.
         gain: the split gain, or 0 at a leaf.
+        cover: the Hessian sum and the number of training rows of each node, shape (nodes, 2); None if unknown. A
+            Hessian sum of 0 at the root marks row counts that are estimates.
     """
 
     column: Array
@@ -99,6 +104,7 @@ class Tree:
     child: Array
     value: Array
     gain: Array
+    cover: Array | None = None
 
     def leaves(self, codes: Array) -> Array:
         """Return the leaf of each row, given the bin indices of shape (columns, rows)."""
@@ -109,21 +115,35 @@ class Tree:
         return nodes
 
 
+def refit_medians(tree: Tree, leaves: Array, residuals: Array, weights: Array, learning_rate: float) -> Tree:
+    """Set each leaf to the weighted median of its rows' residuals; ``leaves`` is each row's leaf, or -1 to skip it."""
+    value = np.zeros(len(tree.value))
+    for leaf in np.flatnonzero(tree.column < 0):
+        rows = np.flatnonzero(leaves == leaf)
+        value[leaf] = learning_rate * compute_median(residuals[rows], weights[rows])
+    return replace(tree, value=value)
+
+
 def quantize(grad_hess: Array) -> Array:
     """Round gradients and Hessians, shape (rows, 2), to multiples of a power of 2, so that all their sums are exact.
 
-    >>> quantize(np.array([[1 / 3, 1.0]])).tolist()
-    [[0.33333301544189453, 1.0]]
+    >>> quantize(np.array([[1 / 3, 1.0], [1.0, 1e-9]])).tolist()
+    [[0.33333301544189453, 1.0], [1.0, 0.0]]
     """
     step = quantization_step(grad_hess)
-    return np.rint(grad_hess / step) * step
+    rounded: Array = np.rint(grad_hess / step) * step
+    return rounded
 
 
-def quantization_step(grad_hess: Array) -> float:
-    """Return the power of 2 that :func:`quantize` rounds to; no value exceeds ``2 ** PRECISION`` times it."""
-    mantissa, exponent = np.frexp(np.abs(grad_hess).max(initial=0.0))
+def quantization_step(grad_hess: Array) -> Array:
+    """Return the powers of 2 that :func:`quantize` rounds to, shape (2,); no value exceeds ``2 ** PRECISION`` steps.
+
+    Gradients and Hessians have separate steps, because only the gradients carry the target's unit.
+    """
+    mantissa, exponent = np.frexp([np.abs(values).max(initial=0.0) for values in grad_hess.T])
     # A maximum that was rounded up to a power of 2 must keep its step.
-    return float(2.0 ** (exponent - (mantissa == 0.5) - PRECISION))
+    steps: Array = np.ldexp(1.0, np.maximum(exponent - (mantissa == 0.5) - PRECISION, -1022))
+    return steps
 
 
 def build_histograms(codes: Array, leaves: Sequence[Array], grad_hess: Array, bins: int) -> Array:
@@ -239,7 +259,8 @@ class Frontier:
         for node in self.leaves:
             grad_sum, hess_sum, _ = self._totals[node]
             value[node] = -learning_rate * grad_sum / (hess_sum + self.limits.l2) if hess_sum > 0 else 0.0
-        return Tree(column, left, np.array(self._children, np.int32), value, gain)
+        value = np.clip(value, -learning_rate * self.limits.max_step, learning_rate * self.limits.max_step)
+        return Tree(column, left, np.array(self._children, np.int32), value, gain, np.stack(self._totals)[:, 1:])
 
     def _may_split(self, node: int) -> bool:
         enough = self._totals[node][2] >= 2 * self.limits.min_samples_leaf
@@ -365,8 +386,20 @@ def _split_gains(left: Array, total: Array, limits: Limits) -> Array:
         (np.minimum(left[..., 2], right[..., 2]) >= limits.min_samples_leaf) & (left[..., 1] > 0) & (right[..., 1] > 0)
     )
     with np.errstate(divide="ignore", invalid="ignore"):
-        scores = [side[..., 0] ** 2 / (side[..., 1] + limits.l2) for side in (left, right, total)]
+        scores = [
+            _score_leaves(side[..., 0], side[..., 1] + limits.l2, limits.max_step) for side in (left, right, total)
+        ]
         return np.where(allowed, 0.5 * (scores[0] + scores[1] - scores[2]), -np.inf)
+
+
+def _score_leaves(gradient: Array, hessian: Array, max_step: float) -> Array:
+    """Return -(2 G w + H w^2) at the best leaf value w within the bound: G^2 / H if the bound does not bind."""
+    scores: Array = gradient**2 / hessian
+    if max_step == np.inf:
+        return scores
+    return np.where(
+        np.abs(gradient) > max_step * hessian, max_step * (2 * np.abs(gradient) - max_step * hessian), scores
+    )
 
 
 def _order_categories(bins: Array, totals: Array) -> Array:

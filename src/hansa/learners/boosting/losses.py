@@ -1,17 +1,42 @@
-"""The losses of gradient boosting, with their gradients and Hessians with respect to the raw scores."""
+"""The losses of gradient boosting, with their gradients g and Hessians h with respect to the raw score f.
+
+==================  ======================  =========================  =============
+loss                g                       h                          prediction
+==================  ======================  =========================  =============
+``log_loss``        p - y                   p (1 - p)                  probability p
+``squared_error``   f - y                   1                          mean
+``absolute_error``  sign(f - y)             1                          median
+``poisson``         exp(f) - y              exp(f + 0.7)               mean exp(f)
+``cox``             exp(f) A - [event]      exp(f) A - w exp(2 f) B    hazard ratio
+==================  ======================  =========================  =============
+
+With ``absolute_error``, each leaf is refitted to the median of its residuals [1]. With ``poisson``, the Hessian is
+inflated and a leaf's step is at most 0.7, as with XGBoost's ``max_delta_step``. ``cox`` is the partial likelihood with
+Breslow's ties [2]: the target is the time of the event, negated if censored. With d_t events at time t and R_t the sum
+of exp(f) over the rows at risk, both weighted by the sample weights w, A and B are the sums of d_t / R_t and
+d_t / R_t^2 up to the row's time.
+
+References:
+    [1] Friedman, "Greedy function approximation: A gradient boosting machine", Annals of Statistics 29(5), 2001.
+    [2] Breslow, "Covariance analysis of censored survival data", Biometrics 30(1), 1974.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Final, Literal, TypeAlias, final
+from typing import Final, Literal, TypeAlias, final, get_args
 
 import numpy as np
 
 from hansa.core.tensor import Array
 from hansa.errors import DataError
 
-LossName: TypeAlias = Literal["log_loss", "squared_error"]
+LossName: TypeAlias = Literal["log_loss", "squared_error", "absolute_error", "poisson", "cox"]
+LOSS_NAMES: Final[tuple[LossName, ...]] = get_args(LossName)
+POISSON_MAX_STEP: Final = 0.7
+_MAX_EXPONENT: Final = 150.0
+"""Bounds a score before exponentiation, so that squares and sums stay finite."""
 
 
 @final
@@ -21,15 +46,21 @@ class Loss:
 
     Args:
         start: returns the base score, the best constant for each output, from targets and sample weights.
-        gradient_hessian: returns the gradient and the diagonal Hessian, from scores and targets.
-        pointwise: returns the loss of each row, from scores and targets.
+        gradient_hessian: returns each row's unweighted gradient and diagonal Hessian, from scores, targets and sample
+            weights. Only the Cox loss, whose risk sets couple the rows, reads the weights.
+        pointwise: returns the unweighted loss of each row, from the same arguments.
         inverse_link: maps scores to predictions: probabilities or regression values.
     """
 
     start: Callable[[Array, Array], Array]
-    gradient_hessian: Callable[[Array, Array], tuple[Array, Array]]
-    pointwise: Callable[[Array, Array], Array]
+    gradient_hessian: Callable[[Array, Array, Array], tuple[Array, Array]]
+    pointwise: Callable[[Array, Array, Array], Array]
     inverse_link: Callable[[Array], Array]
+
+    def differentiate(self, scores: Array, y: Array, weights: Array) -> Array:
+        """Return the weighted gradients and Hessians, shape (rows, outputs, 2)."""
+        weighted: Array = np.stack(self.gradient_hessian(scores, y, weights), axis=2) * weights[:, None, None]
+        return weighted
 
 
 def _sigmoid(scores: Array) -> Array:
@@ -42,8 +73,9 @@ def _softmax(scores: Array) -> Array:
 
 
 def _class_priors(y: Array, weights: Array) -> Array:
-    """Return the weighted class frequencies; each class counts as at least half a row."""
-    counts = np.maximum(np.bincount(y, weights), 0.5)
+    """Return the weighted class frequencies; an absent class counts as half a row of weight 1."""
+    counts = np.bincount(y, weights)
+    counts[counts == 0] = 0.5
     return counts / counts.sum()
 
 
@@ -52,24 +84,88 @@ def _logistic_base_score(y: Array, weights: Array) -> Array:
     return np.log(priors[1:] / priors[0])
 
 
-def _logistic_grad_hess(scores: Array, y: Array) -> tuple[Array, Array]:
+def _logistic_grad_hess(scores: Array, y: Array, weights: Array) -> tuple[Array, Array]:
     p = _sigmoid(scores)
     return (p - y)[:, None], (p * (1 - p))[:, None]
 
 
-def _softmax_grad_hess(scores: Array, y: Array) -> tuple[Array, Array]:
+def _softmax_grad_hess(scores: Array, y: Array, weights: Array) -> tuple[Array, Array]:
     p = _softmax(scores)
     return p - (y[:, None] == np.arange(scores.shape[1])), p * (1 - p)
 
 
-def _softmax_loss(scores: Array, y: Array) -> Array:
+def _softmax_loss(scores: Array, y: Array, weights: Array) -> Array:
     return -np.log(np.maximum(_softmax(scores)[np.arange(len(y)), y], 1e-300))
+
+
+def _exp(scores: Array) -> Array:
+    return np.exp(np.clip(scores[:, 0], -_MAX_EXPONENT, _MAX_EXPONENT))
+
+
+def compute_log_mean(mean: float) -> Array:
+    """Return the base score of the Poisson loss, which is finite even if all counts are 0."""
+    return np.log([max(mean, 1e-30)])
+
+
+def _poisson_grad_hess(scores: Array, y: Array, weights: Array) -> tuple[Array, Array]:
+    mean = _exp(scores)
+    return (mean - y)[:, None], mean[:, None] * np.exp(POISSON_MAX_STEP)
+
+
+def _poisson_deviance(scores: Array, y: Array, weights: Array) -> Array:
+    deviance: Array = 2 * (y * (np.log(np.where(y > 0, y, 1.0)) - scores[:, 0]) - y + _exp(scores))
+    return deviance
+
+
+def compute_median(values: Array, weights: Array) -> float:
+    """Return the smallest value with at least half of the weight at or below it; 0 if there are no values."""
+    if not len(values):
+        return 0.0
+    order = np.argsort(values, kind="stable")
+    cumulative = weights[order].cumsum()
+    return float(values[order[np.searchsorted(cumulative, cumulative[-1] * (0.5 - 1e-12))]])
+
+
+def compute_risk_terms(scores: Array, y: Array, weights: Array) -> Array:
+    """Return each row's term of d_t and of R_t in the Cox loss, shape (rows, 2)."""
+    return np.stack([weights * (y > 0), weights * _exp(scores)], axis=1)
+
+
+def accumulate_hazards(sums: Array) -> Array:
+    """Return A and B of the Cox loss, shape (times, 2), from the sums of :func:`compute_risk_terms` at each time."""
+    at_risk = sums[::-1, 1].cumsum()[::-1]
+    at_risk = np.where(at_risk > 0, at_risk, np.inf)
+    hazard = sums[:, 0] / at_risk
+    return np.stack([hazard, hazard / at_risk], axis=1).cumsum(axis=0)
+
+
+def compute_cox_grad_hess(scores: Array, y: Array, weights: Array, hazards: Array) -> tuple[Array, Array]:
+    """Return the gradient and Hessian of the Cox loss, given A and B at each row's time, shape (rows, 2)."""
+    risk, (a, b) = _exp(scores), hazards.T
+    return (risk * a - (y > 0))[:, None], np.maximum(risk * (a - weights * risk * b), 0.0)[:, None]
+
+
+def _sum_by_time(scores: Array, y: Array, weights: Array) -> tuple[Array, Array]:
+    """Return the rank of each row's time, and the sums of :func:`compute_risk_terms` at each distinct time."""
+    ranks = np.unique(np.abs(y), return_inverse=True)[1]
+    return ranks, np.stack([np.bincount(ranks, terms) for terms in compute_risk_terms(scores, y, weights).T], axis=1)
+
+
+def _cox_grad_hess(scores: Array, y: Array, weights: Array) -> tuple[Array, Array]:
+    ranks, sums = _sum_by_time(scores, y, weights)
+    return compute_cox_grad_hess(scores, y, weights, accumulate_hazards(sums)[ranks])
+
+
+def _cox_loss(scores: Array, y: Array, weights: Array) -> Array:
+    ranks, sums = _sum_by_time(scores, y, weights / (weights.mean() or 1.0))
+    at_risk = np.maximum(sums[::-1, 1].cumsum()[::-1], np.finfo(float).tiny)
+    return np.where(y > 0, np.log(at_risk[ranks]) - scores[:, 0], 0.0)
 
 
 _LOGISTIC: Final = Loss(
     _logistic_base_score,
     _logistic_grad_hess,
-    lambda scores, y: np.logaddexp(0.0, np.where(y, -1, 1) * scores[:, 0]),
+    lambda scores, y, _: np.logaddexp(0.0, np.where(y, -1, 1) * scores[:, 0]),
     _sigmoid,
 )
 _SOFTMAX: Final = Loss(
@@ -77,12 +173,44 @@ _SOFTMAX: Final = Loss(
 )  # fmt: skip
 _SQUARED: Final = Loss(
     lambda y, weights: np.average(y, weights=weights, keepdims=True),
-    lambda scores, y: (scores - y[:, None], np.ones_like(scores)),
-    lambda scores, y: (scores[:, 0] - y) ** 2,
+    lambda scores, y, _: (scores - y[:, None], np.ones_like(scores)),
+    lambda scores, y, _: (scores[:, 0] - y) ** 2,
     lambda scores: scores[:, 0],
 )
-LOSSES: Final[Mapping[str, Loss]] = {"logistic": _LOGISTIC, "softmax": _SOFTMAX, "squared_error": _SQUARED}
+_ABSOLUTE: Final = Loss(
+    lambda y, weights: np.array([compute_median(y, weights)]),
+    lambda scores, y, _: (np.sign(scores - y[:, None]), np.ones_like(scores)),
+    lambda scores, y, _: np.abs(scores[:, 0] - y),
+    lambda scores: scores[:, 0],
+)
+_POISSON: Final = Loss(
+    lambda y, weights: compute_log_mean(np.average(y, weights=weights)), _poisson_grad_hess, _poisson_deviance, _exp
+)
+LOSSES: Final[Mapping[str, Loss]] = {
+    "logistic": _LOGISTIC,
+    "softmax": _SOFTMAX,
+    "squared_error": _SQUARED,
+    "absolute_error": _ABSOLUTE,
+    "poisson": _POISSON,
+    "cox": Loss(lambda *_: np.zeros(1), _cox_grad_hess, _cox_loss, _exp),
+}
 """The losses by name; ``log_loss`` resolves to ``logistic`` or ``softmax``."""
+
+
+def get_max_step(name: str) -> float:
+    """Return the largest magnitude of a leaf value, before shrinkage, for a loss."""
+    return POISSON_MAX_STEP if name == "poisson" else np.inf
+
+
+def check_numeric_targets(name: LossName, y: Array) -> Array:
+    """Return the targets of a regression or survival loss as float64.
+
+    Raises:
+        DataError: a target of the Poisson loss is negative.
+    """
+    if name == "poisson" and (y < 0).any():
+        raise DataError("loss='poisson' needs counts or rates of at least 0, but a target is negative")
+    return y.astype(np.float64)
 
 
 def resolve_loss(name: LossName, y: Array) -> tuple[str, Array]:
@@ -93,8 +221,8 @@ def resolve_loss(name: LossName, y: Array) -> tuple[str, Array]:
     """
     if y.ndim != 1 or not len(y) or not np.isfinite(y).all():
         raise DataError(f"boosting needs one finite target for each row, not an array of shape {y.shape}")
-    if name == "squared_error":
-        return name, y.astype(np.float64)
+    if name != "log_loss":
+        return name, check_numeric_targets(name, y)
     classes = y.astype(np.int64)
     if (classes != y).any() or classes.min() < 0 or not classes.max():
         raise DataError(

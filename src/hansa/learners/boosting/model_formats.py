@@ -1,5 +1,8 @@
 """Export of boosted trees to XGBoost's and LightGBM's model formats, without needing either library.
 
+TreeSHAP and the importance by cover read each node's cover: its Hessian sum in XGBoost, its row count in LightGBM. A
+file states where they come from in the attribute ``cover``; see :mod:`hansa.learners.boosting.covers`.
+
 References: XGBoost's documentation, "Introduction to Model IO", and its JSON model schema; the text format that
 LightGBM 4 writes.
 """
@@ -9,12 +12,16 @@ from __future__ import annotations
 import json
 import math
 import re
+import warnings
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Any, Final
 
 import numpy as np
 
 from hansa.core.tensor import Array
+from hansa.learners.boosting.binning import to_float32, to_rounding_boundary
+from hansa.learners.boosting.covers import compute_covers, describe_covers
 from hansa.learners.boosting.gradient_boosting import Trees
 from hansa.learners.boosting.grower import Tree
 
@@ -22,13 +29,23 @@ _XGBOOST_OBJECTIVES: Final = {
     "logistic": "binary:logistic",
     "softmax": "multi:softprob",
     "squared_error": "reg:squarederror",
+    "absolute_error": "reg:absoluteerror",
+    "poisson": "count:poisson",
+    "cox": "survival:cox",
 }
 _LIGHTGBM_OBJECTIVES: Final = {
     "logistic": "binary sigmoid:1",
     "softmax": "multiclass num_class:{}",
     "squared_error": "regression",
+    "absolute_error": "regression_l1",
+    "poisson": "poisson",
+    "cox": "poisson",
 }
-"""LightGBM's objective for each loss."""
+"""LightGBM's objective for each loss. It has no Cox loss, but the Poisson loss has the same link."""
+_ZERO_MARGINS: Final = {"squared_error": "0", "absolute_error": "0", "poisson": "1", "cox": "1"}
+"""XGBoost's base score is a prediction: these, and a classifier's 0.5, have a margin of 0."""
+_XGBOOST_SPELLINGS: Final = str.maketrans({"[": "(", "]": ")", "<": "lt_"})
+"""Replaces the characters that a ``DMatrix`` rejects in feature names."""
 _NO_PARENT: Final = 2**31 - 1
 _FLOAT32_MAX: Final = float(np.finfo(np.float32).max)
 _FLOAT64_MAX: Final = float(np.finfo(np.float64).max)
@@ -43,8 +60,19 @@ def xgboost_model(trees: Trees, recipe: Mapping[str, Any] | None = None, names: 
         trees: the ensemble.
         recipe: the feature scaling used in training. It is folded into the thresholds, so the file takes raw features;
             a value within rounding error of a threshold may then fall on either side.
-        names: the feature names; empty for none.
+        names: the feature names; empty for none. XGBoost allows no ``[``, ``]`` or ``<``; they become ``(``, ``)`` and
+            ``lt_``.
+
+    Warns:
+        UserWarning: float32, to which XGBoost rounds its inputs, cannot resolve the splits on some features.
     """
+    if coarse := _find_unresolved_columns(trees, recipe or {}):
+        listed = ", ".join(repr(names[column]) if names else str(column) for column in coarse)
+        warnings.warn(
+            f"XGBoost rounds features to float32, which cannot resolve the splits on column {listed}, so its"
+            " predictions differ from the model's; export for LightGBM (.txt), or subtract the column's offset",
+            stacklevel=2,
+        )
     outputs, columns = len(trees.start), len(trees.bins.edges)
     encoded = [
         _encode_xgboost_tree(trees, tree, index, recipe or {}) for index, tree in enumerate(_prepend_base_scores(trees))
@@ -59,19 +87,53 @@ def xgboost_model(trees: Trees, recipe: Mapping[str, Any] | None = None, names: 
     objective: dict[str, Any] = {"name": _XGBOOST_OBJECTIVES[trees.loss]}
     if trees.loss == "softmax":
         objective["softmax_multiclass_param"] = {"num_class": str(outputs)}
-    else:
+    elif trees.loss == "poisson":
+        objective["poisson_regression_param"] = {"max_delta_step": "0.7"}
+    elif trees.loss in ("logistic", "squared_error"):
         objective["reg_loss_param"] = {"scale_pos_weight": "1"}
-    # A classifier's base score is a probability, and 0.5 is a margin of 0.
-    base = "0" if trees.loss == "squared_error" else "0.5"
+    base = _ZERO_MARGINS.get(trees.loss, "0.5")
     learner = {
-        "attributes": {},
-        "feature_names": [*names],
+        "attributes": {"cover": describe_covers(trees)},
+        "feature_names": _deduplicate(names, [name.translate(_XGBOOST_SPELLINGS) for name in names]),
         "feature_types": ["float"] * len(names),
         "gradient_booster": {"model": model, "name": "gbtree"},
         "learner_model_param": {"base_score": base, "boost_from_average": "0", **sizes},
         "objective": objective,
     }
     return json.dumps({"learner": learner, "version": [2, 1, 0]}, separators=(",", ":")).encode()
+
+
+def _deduplicate(names: Sequence[str], cleaned: Sequence[str]) -> list[str]:
+    """Return the cleaned names, with ``_`` appended to each changed name that would collide with another."""
+    unique, taken = list[str](), {name for name, clean in zip(names, cleaned, strict=True) if name == clean}
+    for name, clean in zip(names, cleaned, strict=True):
+        candidate = clean
+        while name != clean and candidate in taken:
+            candidate += "_"
+        taken.add(candidate)
+        unique.append(candidate)
+    return unique
+
+
+def _find_unresolved_columns(trees: Trees, recipe: Mapping[str, Any]) -> list[int]:
+    """Return the features with a split where rounding to float32 moves more than a thousandth of a bin across it."""
+    splits = {
+        (int(tree.column[node]), _count_left_bins(tree.left[node]))
+        for tree in trees.trees
+        for node in np.flatnonzero(tree.column >= 0)
+    }
+    unresolved = list[int]()
+    for column in sorted({column for column, _ in splits}):
+        edges = _to_raw(trees.bins.edges[column], column, recipe)
+        used = edges[[bins - 1 for other, bins in splits if other == column and 0 < bins <= len(edges)]]
+        used = used[(to_float32(used) != used) & (to_rounding_boundary(used) != used)]
+        distances = np.abs(used[:, None] - edges)
+        widths = np.where(distances > 0, distances, np.inf).min(axis=1, initial=np.inf)
+        # A lone edge has no bin to compare with: a scaled one has the column's spread, any other splits equal float32s.
+        lone = recipe["deviation"][column] if "mean" in recipe else np.inf if recipe.get("scale", 1.0) != 1 else 0.0
+        if (np.abs(used) * 2.0**-24 > 1e-3 * np.where(np.isfinite(widths), widths, lone)).any():
+            unresolved.append(column)
+    return unresolved
 
 
 def _prepend_base_scores(trees: Trees) -> list[Tree]:
@@ -81,7 +143,8 @@ def _prepend_base_scores(trees: Trees) -> list[Tree]:
         Tree(np.array([-1]), np.zeros((1, trees.bins.count), np.bool_), np.array([0]), np.array([score]), no_gain)
         for score in trees.start
     ]
-    return [*base_trees, *trees.trees]
+    # Both libraries define the gain without the factor 1/2.
+    return [*base_trees, *(replace(tree, gain=2 * tree.gain) for tree in trees.trees)]
 
 
 def _encode_xgboost_tree(trees: Trees, tree: Tree, index: int, recipe: Mapping[str, Any]) -> dict[str, Any]:
@@ -108,7 +171,7 @@ def _encode_xgboost_tree(trees: Trees, tree: Tree, index: int, recipe: Mapping[s
         "split_conditions": conditions,
         "split_indices": np.maximum(tree.column, 0).tolist(),
         "split_type": [0] * count,
-        "sum_hessian": [0.0] * count,
+        "sum_hessian": compute_covers(tree, trees.bins)[:, 0].tolist(),
         "tree_param": {
             "num_deleted": "0",
             "num_feature": str(len(trees.bins.edges)),
@@ -121,7 +184,7 @@ def _encode_xgboost_tree(trees: Trees, tree: Tree, index: int, recipe: Mapping[s
 def _xgboost_threshold(edges: Array, left: Array, column: int, recipe: Mapping[str, Any]) -> float:
     """Return the float32 threshold t for which XGBoost's test x < t equals Hansa's test x <= edge."""
     edge = _raw_threshold(edges, left, column, recipe)
-    if np.isinf(edge):
+    if abs(edge) >= _FLOAT32_MAX:
         return float(np.copysign(_FLOAT32_MAX, edge))
     nearest = np.float32(edge)
     return _round_to_float32(nearest if float(nearest) > edge else np.nextafter(nearest, np.float32(np.inf)))
@@ -129,13 +192,21 @@ def _xgboost_threshold(edges: Array, left: Array, column: int, recipe: Mapping[s
 
 def _raw_threshold(edges: Array, left: Array, column: int, recipe: Mapping[str, Any]) -> float:
     """Return the largest raw value that a split sends left; +inf if all values go left, -inf if none do."""
-    bins = int(np.argmin([*left[:-1], False]))  # the number of bins that go left
+    bins = _count_left_bins(left)
     if not 0 < bins <= len(edges):
         return math.inf if bins else -math.inf
-    edge = float(edges[bins - 1])
+    return float(_to_raw(edges[bins - 1], column, recipe))
+
+
+def _count_left_bins(left: Array) -> int:
+    return len(left) - 1 if left[:-1].all() else int(left.argmin())
+
+
+def _to_raw(edges: Array, column: int, recipe: Mapping[str, Any]) -> Array:
+    """Undo the feature scaling of a column's edges."""
     if "mean" in recipe:
-        edge = edge * recipe["deviation"][column] + recipe["mean"][column]
-    return edge * float(recipe.get("scale", 1.0))
+        edges = edges * recipe["deviation"][column] + recipe["mean"][column]
+    return edges * float(recipe.get("scale", 1.0))
 
 
 def _round_to_float32(value: Any) -> float:
@@ -153,9 +224,8 @@ def lightgbm_model(trees: Trees, recipe: Mapping[str, Any] | None = None, names:
             feature name; each becomes ``_``.
     """
     outputs, columns = len(trees.start), len(trees.bins.edges)
-    feature_names = [re.sub(r'[\s,:"\[\]{}]', "_", name) for name in names] or [
-        f"Column_{index}" for index in range(columns)
-    ]
+    cleaned = [re.sub(r'[\s,:"\[\]{}]', "_", name) for name in names]
+    feature_names = _deduplicate(names, cleaned) or [f"Column_{index}" for index in range(columns)]
     head = {
         "version": "v4",
         "num_class": outputs,
@@ -165,6 +235,7 @@ def lightgbm_model(trees: Trees, recipe: Mapping[str, Any] | None = None, names:
         "objective": _LIGHTGBM_OBJECTIVES[trees.loss].format(outputs),
         "feature_names": " ".join(feature_names),
         "feature_infos": " ".join(["[-inf:inf]"] * columns),
+        "cover": describe_covers(trees),
     }
     blocks = [
         {"Tree": index, **_encode_lightgbm_tree(trees, tree, recipe or {})}
@@ -183,6 +254,7 @@ def _encode_lightgbm_tree(trees: Trees, tree: Tree, recipe: Mapping[str, Any]) -
         _raw_threshold(trees.bins.edges[tree.column[node]], tree.left[node], tree.column[node], recipe)
         for node in splits
     ]
+    hessians, rows = compute_covers(tree, trees.bins).T
     fields: dict[str, Sequence[Any]] = {
         "split_feature": tree.column[splits].tolist(),
         "split_gain": tree.gain[splits].tolist(),
@@ -192,6 +264,10 @@ def _encode_lightgbm_tree(trees: Trees, tree: Tree, recipe: Mapping[str, Any]) -
         "left_child": node_ids[tree.child[splits]].tolist(),
         "right_child": node_ids[tree.child[splits] + 1].tolist(),
         "leaf_value": tree.value[leaves].tolist(),
+        "leaf_weight": hessians[leaves].tolist(),
+        "leaf_count": rows[leaves].astype(np.int64).tolist(),
+        "internal_weight": hessians[splits].tolist(),
+        "internal_count": rows[splits].astype(np.int64).tolist(),
     }
     strings = {name: " ".join(map(repr, values)) for name, values in fields.items() if len(values)}
     return {"num_leaves": len(leaves), "num_cat": 0, **strings, "is_linear": 0, "shrinkage": 1}

@@ -9,13 +9,15 @@ from hansa.config import registry
 from hansa.core.tensor import Array
 from hansa.learners.metrics import measure, values
 
-Targets: TypeAlias = Literal["classes", "numbers", "counts"]
+Targets: TypeAlias = Literal["classes", "numbers", "counts", "medians", "times"]
 """The kind of target that a model predicts."""
 
 METRICS: Final[Mapping[Targets, tuple[str, ...]]] = {
     "classes": ("accuracy", "roc_auc", "ks", "lift", "log_loss"),
     "numbers": ("root_mean_squared_error", "r2"),
     "counts": ("root_mean_squared_error", "mean_absolute_error"),
+    "medians": ("mean_absolute_error", "root_mean_squared_error"),
+    "times": ("c_index",),
 }
 """The metrics for each kind of target."""
 

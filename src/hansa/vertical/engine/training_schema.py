@@ -22,29 +22,37 @@ class WeightedBins(msgspec.Struct, frozen=True, omit_defaults=True):
     Args:
         bins, edges, categorical: as in :class:`~hansa.learners.boosting.binning.Bins`.
         weights: the WoE of each bin, shape (columns, bins).
+        float64: whether the bins were fitted to unrounded features; those of 0.2.0 read float32.
     """
 
     bins: int
     edges: list[Tensor]
     categorical: list[int]
     weights: Tensor
+    float64: bool = False
 
     @classmethod
     def of(cls, bins: Bins, weights: Array) -> WeightedBins:
         """Build the encoding from fitted bins and their weights."""
-        return cls(bins.count, [Tensor(edges) for edges in bins.edges], list(bins.categorical), Tensor(weights))
+        return cls(bins.count, [Tensor(edges) for edges in bins.edges], list(bins.categorical), Tensor(weights), True)
 
     def part(self, columns: Array) -> WeightedBins:
         """Return the encoding of the features with these indices."""
         selected = columns.tolist()
         categorical = [index for index, column in enumerate(selected) if column in self.categorical]
         return WeightedBins(
-            self.bins, [self.edges[column] for column in selected], categorical, Tensor(self.weights.array[columns])
+            self.bins,
+            [self.edges[column] for column in selected],
+            categorical,
+            Tensor(self.weights.array[columns]),
+            self.float64,
         )
 
     def read(self, x: Array) -> Array:
         """Replace each value of ``x`` by the WoE of its bin."""
-        codes = Bins(self.bins, tuple(edges.array for edges in self.edges), tuple(self.categorical)).codes(x)
+        codes = Bins(
+            self.bins, tuple(edges.array for edges in self.edges), tuple(self.categorical), not self.float64
+        ).codes(x)
         return np.take_along_axis(self.weights.array, codes.astype(np.intp), axis=1).T
 
 

@@ -1,6 +1,6 @@
 """Information value (IV) of every party's features for a binary label, under additively homomorphic encryption.
 
-    guest -> host   Enc(y_i, 1 - y_i) for each aligned row
+    guest -> host   Enc(w_i y_i, w_i (1 - y_i)) for each aligned row, with its sample weight w_i
     host -> guest   the row count and the encrypted label sums of each bin of each feature
     guest -> host   the IV of the host's features and, optionally, the weight of evidence (WoE) of their bins
 
@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any, Final, Literal, final
+from typing import Any, ClassVar, Final, Literal, final
 
 import numpy as np
 
@@ -31,7 +31,7 @@ from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms
 from hansa.errors import ConfigError, DataError, MessageError
 from hansa.learners.boosting.binning import Bins
-from hansa.learners.boosting.grower import build_histograms, quantization_step
+from hansa.learners.boosting.grower import build_histograms, quantization_step, quantize
 from hansa.vertical.engine.aligned_rows import Aligned
 from hansa.vertical.engine.label_dp import list_label_claims
 from hansa.vertical.engine.receive import expect, needed
@@ -119,7 +119,8 @@ class InformationValue(Protocol):
     """Information value (IV) and weight of evidence (WoE) for a binary label, under homomorphic encryption. The guest
     learns the IV of every party's features; a host learns the IV of its own.
 
-    *Guarantees*: without ``label_epsilon``, the values equal those of the joined table.
+    *Guarantees*: without ``label_epsilon``, the values equal those of the joined table. The guest's sample weights,
+    normalized to mean 1, weight the class counts; the bins and ``min_bin_share`` count rows.
 
     >>> import hansa as hs
     >>> ids, x = np.arange(400), np.random.default_rng(0).normal(size=(400, 3))
@@ -146,6 +147,7 @@ class InformationValue(Protocol):
     """
 
     uses = frozenset()
+    reads_float64: ClassVar[bool] = True
 
     bins: int = 11
     min_bin_share: float | None = None
@@ -215,7 +217,7 @@ class InformationValue(Protocol):
         """Compute the IV and WoE from label histograms.
 
         Args:
-            sums: each bin's row counts for class 1, class 0 and both, shape (features, bins, 3).
+            sums: each bin's weight of class 1 and of class 0, and its row count, shape (features, bins, 3).
             categorical: whether each feature is categorical.
         """
         if self.min_bin_share is None:
@@ -251,7 +253,10 @@ async def run_guest(protocol: InformationValue, me: Party, rows: Aligned) -> All
     rows = await randomize_aligned_labels(me, rows, protocol.label_epsilon)
     if {*np.unique(rows.y).tolist()} != {0, 1}:
         raise DataError("information value needs binary labels, with both 0 and 1 among the aligned rows")
-    classes = np.stack([rows.y, 1 - rows.y], axis=1).astype(np.float64)
+    weights = np.ones(len(rows)) if rows.own.weights is None else rows.own.weights[rows.rows]
+    if not (weights[rows.y == 0].any() and weights[rows.y == 1].any()):
+        raise DataError("information value needs a positive sample weight in both classes among the aligned rows")
+    classes = quantize(np.stack([rows.y, 1 - rows.y], axis=1) * (weights / weights.mean())[:, None])
     encryption = HistogramCipher(protocol.scheme, protocol.level, len(rows), protocol.bins)
     zeros = await me.compute(encryption.encrypt_zeros, secret, me.secret("labels"))
     key, ciphertexts = await me.compute(

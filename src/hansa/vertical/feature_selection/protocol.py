@@ -99,6 +99,7 @@ class FeatureSelection(Protocol):
     """
 
     uses = frozenset()
+    reads_float64 = True
 
     min_information_value: float = 0.02
     max_vif: float = 10.0

@@ -32,7 +32,7 @@ def compute_iv_woe(sums: Array, groups: Array | None = None, min_rows: float = 1
     ([1.07], [[1.07, -1.07]])
 
     Args:
-        sums: each bin's row counts for class 1, class 0 and both, shape (features, bins, 3).
+        sums: each bin's weight of class 1 and of class 0, and its row count, shape (features, bins, 3).
         groups: the output of :func:`merge_bins`; None keeps the bins separate.
         min_rows: the minimum group size. A smaller group gets a WoE of 0.
     """
@@ -75,7 +75,7 @@ def find_monotonic_groups(bins: Array, totals: Array, min_rows: float) -> Array:
     [0, 0, 1, 1]
 
     Args:
-        bins: each bin's row counts for class 1 and class 0.
+        bins: each bin's weight of class 1 and of class 0 and, if these are not row counts, its row count.
         totals: the class counts of all rows, including missing values.
         min_rows: the minimum group size. If the bins have fewer rows in total, they form one group.
     """
@@ -84,7 +84,8 @@ def find_monotonic_groups(bins: Array, totals: Array, min_rows: float) -> Array:
     rows = np.maximum(ends[None] - ends[:, None], 0.0)  # class counts of the group [i, j)
     p = (rows + PSEUDOCOUNT) / totals
     woe = np.log(p[..., 0] / p[..., 1])
-    iv = np.where(rows.sum(axis=2) >= min_rows, (p[..., 0] - p[..., 1]) * woe, -np.inf)
+    sizes = np.append(0.0, (bins[:, 2] if bins.shape[1] > 2 else bins.sum(axis=1)).cumsum())
+    iv = np.where(sizes[None] - sizes[:, None] >= min_rows, (p[..., 0] - p[..., 1]) * woe, -np.inf)
     iv[np.tril_indices(count + 1)] = -np.inf
     best, starts = -np.inf, [0]
     for signed_woe in (woe, -woe):

@@ -153,6 +153,7 @@ class JointPrediction(Protocol):
     """
 
     uses = frozenset()
+    reads_float64 = True
 
     label_epsilon: float | None = None
     align: PSI = field(default_factory=PSI)

@@ -111,6 +111,7 @@ class OnlinePrediction(Protocol):
     """
 
     uses = frozenset()
+    reads_float64 = True
 
     key: tuple[str, ...] = field(default=("text",))
     deadline: float = 10.0

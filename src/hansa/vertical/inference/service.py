@@ -161,6 +161,7 @@ class PredictionService(Protocol):
     """
 
     uses = frozenset()
+    reads_float64 = True
 
     align: PSI = field(default_factory=PSI)
     deadline: float = 10.0

@@ -120,7 +120,7 @@ def _precompute_zeros(cipher: HistogramCipher, secret: bytes, coins: bytes) -> N
 
 
 def _encrypt_gradients(
-    cipher: HistogramCipher, secret: bytes, coins: bytes, grad_hess: Array, step: float
+    cipher: HistogramCipher, secret: bytes, coins: bytes, grad_hess: Array, step: Array
 ) -> tuple[list[bytes], Array]:
     """Encrypt gradients and Hessians, with the precomputed encryptions of 0 if they are cached."""
     return cipher.encrypt_gradients(secret, grad_hess, step, _encrypt_zeros(cipher, secret, coins))

@@ -51,14 +51,14 @@ class HistogramCipher:
         return secret_key(self.scheme, secret, self.level).zeros(self.rows, coins)
 
     def encrypt_gradients(
-        self, secret: bytes, grad_hess: Array, step: float, zeros: Array
+        self, secret: bytes, grad_hess: Array, step: Array, zeros: Array
     ) -> tuple[list[bytes], Array]:
         """Return the serialized public key and one ciphertext per row.
 
         Args:
             secret: the key seed, as in :meth:`encrypt_zeros`.
             grad_hess: gradients and Hessians, already rounded to multiples of ``step``; shape (rows, 2).
-            step: the fixed-point unit.
+            step: the fixed-point units of the gradients and the Hessians.
             zeros: the result of :meth:`encrypt_zeros`; never reuse it in another call.
         """
         key = secret_key(self.scheme, secret, self.level)
@@ -87,14 +87,14 @@ class HistogramCipher:
         packed = public.pack(np.concatenate(leaf_sums), self.lanes.total, self._sums_per_ciphertext(public))
         return counts.astype(np.int32), public.hide(packed, coins)
 
-    def decrypt_histograms(self, secret: bytes, counts: Array, packed: Array, totals: Array, step: float) -> Array:
+    def decrypt_histograms(self, secret: bytes, counts: Array, packed: Array, totals: Array, step: Array) -> Array:
         """Return a host's histograms: gradient sum, Hessian sum and row count, shape (leaves, columns, bins, 3).
 
         Args:
             secret: the key seed, as in :meth:`encrypt_zeros`.
             counts, packed: the host's result of :meth:`build_histograms`.
             totals: the gradient sum, Hessian sum and row count of each leaf, shape (leaves, 3).
-            step: the fixed-point unit.
+            step: as in :meth:`encrypt_gradients`.
 
         Raises:
             MessageError: the histograms are inconsistent with the leaves.

@@ -6,7 +6,8 @@ host's part therefore contains no labels, and the guest's part no thresholds or 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from typing import Final
 
 import msgspec
 import numpy as np
@@ -22,6 +23,13 @@ from hansa.vertical.engine.checkpoint import Resumable
 from hansa.vertical.engine.metrics import Targets
 from hansa.vertical.engine.training_schema import TrainedOn
 from hansa.vertical.secureboost.messages import HostColumns
+
+_TARGETS: Final[Mapping[str, Targets]] = {
+    "squared_error": "numbers",
+    "absolute_error": "medians",
+    "poisson": "counts",
+    "cox": "times",
+}
 
 
 class OwnSplits(Resumable, frozen=True):
@@ -40,6 +48,7 @@ class OwnSplits(Resumable, frozen=True):
         trained_on: the hosts and the party's features.
         before: a host's previous checkpoint; see :class:`~hansa.vertical.engine.checkpoint.Resumable`.
         numbers, salt: with the OT backend, a host's punctured PRF keys and their salt; dropped when training ends.
+        float64: true if the bins were fitted to unrounded features; unset in a part of 0.2.0, which reads float32.
     """
 
     tag = "hansa.own-splits/2"
@@ -58,6 +67,7 @@ class OwnSplits(Resumable, frozen=True):
     before: OwnSplits | None = None
     numbers: Tensor | None = None
     salt: bytes = b""
+    float64: bool | msgspec.UnsetType = msgspec.UNSET
 
     def table(self) -> dict[str, Array]:
         """Return the number of splits on each of the party's features."""
@@ -66,7 +76,8 @@ class OwnSplits(Resumable, frozen=True):
 
     def codes(self, x: Array) -> Array:
         """Return the bin index of each value in ``x``, shape (columns, rows)."""
-        return Bins(self.bins, tuple(edges.array for edges in self.edges), tuple(self.categorical)).codes(x)
+        edges = tuple(column.array for column in self.edges)
+        return Bins(self.bins, edges, tuple(self.categorical), float32=not self.float64).codes(x)
 
     def sides(self, x: Array) -> Array:
         """Return whether each row goes left at each split, bool of shape (splits, rows)."""
@@ -127,6 +138,7 @@ def init_splits(bins: Bins, alignment: Alignment, trained_on: TrainedOn) -> OwnS
         left=Tensor(np.zeros((0, bins.count), np.bool_)),
         alignment=alignment,
         trained_on=trained_on,
+        float64=True,
     )
 
 
@@ -171,7 +183,7 @@ class GuestTrees(Resumable, frozen=True):
     @property
     def predicts(self) -> Targets:
         """The kind of target that the model predicts."""
-        return "numbers" if self.loss == "squared_error" else "classes"
+        return _TARGETS.get(self.loss, "classes")
 
     def table(self) -> dict[str, Array]:
         """Return the party, the local index and the fraction of the total gain of each feature that a split uses."""

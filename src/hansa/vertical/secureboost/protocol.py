@@ -25,7 +25,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final, Literal, TypeVar, final
+from typing import Any, ClassVar, Final, Literal, TypeVar, final
 
 import msgspec
 import numpy as np
@@ -80,7 +80,8 @@ THREAT_MODEL: Final = ThreatModel(
     "Semi-honest parties; hosts may collude with each other, but not with the guest. A host sees which rows share a"
     " leaf, but no gradient, label or leaf value. Rows in one leaf have similar labels, so hosts that know some labels"
     " can infer others; ``label_epsilon`` bounds what they learn about each. With GOSS (``trees.top_rate`` below 1) a"
-    " host also sees which rows have large gradients, which in the first tree are the minority class. The guest sees"
+    " host also sees which rows have large gradients, which in the first tree are the minority class. It"
+    " sees which rows have a sample weight of 0. The guest sees"
     " which rows go left at each split and, for each leaf that it may split, the histogram of every host feature: row"
     " count, gradient sum and Hessian sum per bin. By combining the histograms of many trees it can recover the bin of"
     " every training row; a lower ``trees.bins`` reveals less about each, and with ``bin_noise`` the histograms show"
@@ -104,7 +105,8 @@ class SecureBoost(Protocol):
     """SecureBoost: gradient-boosted trees over all parties' features; each party keeps its features and its splits.
 
     *Guarantees*: without noise, the trees are bit-identical to those that
-    :class:`~hansa.learners.boosting.GradientBoosting` grows on the joined table. With ``label_epsilon``, everything that
+    :class:`~hansa.learners.boosting.GradientBoosting` grows on the joined table, except that
+    sample weights do not move the bin edges. With ``label_epsilon``, everything that
     the hosts receive, and the test metrics, satisfy label differential privacy at that epsilon.
 
     >>> import hansa as hs
@@ -138,6 +140,7 @@ class SecureBoost(Protocol):
     """
 
     uses = frozenset()
+    reads_float64: ClassVar[bool] = True
 
     trees: GradientBoosting = field(default_factory=GradientBoosting)
     categorical: Mapping[str, tuple[int, ...]] = field(default_factory=dict)
@@ -343,7 +346,7 @@ async def _run_guest(protocol: SecureBoost, me: Party) -> GuestTrees:
         columns = part.hosts
     categorical = [bins.is_categorical, *(layout.categorical.array for layout in columns)]
     weights = None if train.own.weights is None else train.own.weights[train.rows]
-    if protocol.trees.loss == "squared_error":
+    if protocol.trees.loss != "log_loss":
         require_numbers(me.data.classes)
     y = train.y if part is None else part.labels.array
     state = Training(protocol.trees, y, weights, np.concatenate(categorical), me.rng("boosting"), len(test))
@@ -357,7 +360,7 @@ async def _run_guest(protocol: SecureBoost, me: Party) -> GuestTrees:
     filled = {host: FilledBins(layout.filled.array) for host, layout in zip(hosts, columns, strict=True)}
     backends = await _setup_guest_backends(protocol, me, len(train), filled, outputs, part)
     mask_seed = backends[-1].saved_state
-    grower = _GuestGrower(me, protocol, bins.codes(rows.x), widths, outputs, part.own.round, backends)
+    grower = _GuestGrower(me, protocol, part.own.codes(rows.x), widths, outputs, part.own.round, backends)
     while growth := state.next_tree():
         await grower.grow(growth, len(state.trees))
         state.add(growth)

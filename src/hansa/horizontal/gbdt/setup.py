@@ -1,0 +1,198 @@
+"""The setup of horizontal GBDT: the bin edges, the base score and the fixed-point units, from sums over all clients.
+
+A client answers each :class:`~hansa.horizontal.gbdt.tasks.BinTask` with
+
+    rows, rows with a weight other than 1
+    sum w, and sum w per class or (sum w y, sum w |y - centre|)      in limbs, whatever their magnitude
+    rows and, if asked, sum w up to each threshold
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from typing import Final, final
+
+import numpy as np
+
+from hansa.aggregation.statistics.wide_sums import LIMBS, from_limbs, sum_to_limbs
+from hansa.core.examples import Examples
+from hansa.core.tensor import Array, Tensor
+from hansa.errors import MessageError, RunError
+from hansa.horizontal.gbdt.tasks import BinTask
+from hansa.horizontal.gbdt.value_grid import ValueGrid, make_first_thresholds
+from hansa.learners.boosting.binning import Bins
+from hansa.learners.boosting.boosted_trees import BoostedTrees, get_weights
+from hansa.learners.boosting.gradient_boosting import Trees
+from hansa.learners.boosting.grower import PRECISION
+from hansa.learners.boosting.losses import LOSSES, compute_log_mean
+
+TIME_BINS: Final = 256
+"""The number of bins of survival times. Times in one bin count as tied."""
+SETUP_KEYS: Final = ("setup/scalars", "setup/times", "setup/bin rows")
+_SUM_BITS: Final = 40
+"""The fixed-point size of a sum over all rows at the start of training; it may grow to 52 bits."""
+_MAX_ROUNDS: Final = 40
+"""Ends a search that inconsistent counts would prolong."""
+_SEARCHES_TARGET: Final = ("absolute_error", "cox")
+
+
+@final
+@dataclass(frozen=True)
+class Setup:
+    """What the server keeps of the setup, besides the model.
+
+    Args:
+        hessian_step: the fixed-point unit of the Hessians.
+        weight: the total weight of all rows.
+        spread: the mean absolute deviation of numeric targets, or 1.
+        times: with the Cox loss, the upper edge of each time bin.
+        bin_rows: the pooled number of rows per feature and bin, shape (columns, bins).
+    """
+
+    hessian_step: float
+    weight: float
+    spread: float
+    times: Tensor
+    bin_rows: Tensor
+
+    def to_tensors(self) -> dict[str, Tensor]:
+        """Return the entries that store it in the server's checkpoint."""
+        scalars = Tensor(np.array([self.hessian_step, self.weight, self.spread]))
+        return dict(zip(SETUP_KEYS, (scalars, self.times, self.bin_rows), strict=True))
+
+    @staticmethod
+    def from_tensors(tensors: Mapping[str, Tensor]) -> Setup | None:
+        """Invert :meth:`to_tensors`; return None if the entries are absent."""
+        if SETUP_KEYS[0] not in tensors:
+            return None
+        scalars, times, bin_rows = (tensors[key] for key in SETUP_KEYS)
+        hessian_step, weight, spread = scalars.array.tolist()
+        return Setup(hessian_step, weight, spread, times, bin_rows)
+
+
+def count_for_binning(learner: BoostedTrees, data: Examples, task: BinTask) -> Array:
+    """Return a client's answer to a round of the search."""
+    y, weights, columns = learner.targets(task.outputs, data), get_weights(data), [*data.x.T]
+    if learner.numbers:
+        targets = [sum_to_limbs(weights * values) for values in (y, np.abs(y - task.centre))]
+    else:
+        targets = [sum_to_limbs(weights, y, max(task.outputs, 2))]
+    if learner.loss in _SEARCHES_TARGET:
+        columns.append(np.abs(y) if learner.loss == "cox" else y)
+    if len(columns) != len(task.ends.array):
+        raise MessageError(f"a search in {len(task.ends.array)} columns, and this party has {len(columns)}")
+    counts = list[Array]()
+    for column, thresholds in zip(columns, np.split(task.thresholds.array, task.ends.array[:-1]), strict=True):
+        if not len(thresholds):
+            continue
+        present = ~np.isnan(column)
+        cells = np.searchsorted(thresholds, np.nan_to_num(column[present].astype(np.float64)))
+        terms = [None, np.rint(weights[present] / task.weight_step)] if task.weight_step else [None]
+        sums = np.stack([np.bincount(cells, term, len(thresholds) + 1) for term in terms], axis=1)
+        counts.append(sums.cumsum(axis=0)[:-1])
+    parts = [np.array([len(y), (weights != 1).sum()]), sum_to_limbs(weights), *targets, *counts]
+    return np.concatenate([part.ravel() for part in parts]).astype(np.float64)
+
+
+@final
+class BinSearch:
+    """The server's side of the setup: it sends :meth:`make_task_fields` and passes the sum to :meth:`update`."""
+
+    def __init__(self, learner: BoostedTrees, model: Trees) -> None:
+        self._learner, self._model, self._columns = learner, model, len(model.bins.edges)
+        self._thresholds = [make_first_thresholds()] * (self._columns + (learner.loss in _SEARCHES_TARGET))
+        self._grids = list[ValueGrid]()
+        self._targets: Array = np.zeros(2 if learner.numbers else max(len(model.start), 2))
+        self._rounds, self._rows, self._weight, self._centre, self._weight_step = 0, 0.0, 0.0, 0.0, 0.0
+
+    @property
+    def done(self) -> bool:
+        """Whether the search has ended. Numeric targets need a second round, for their deviations from the mean."""
+        is_fine = self._rounds > self._learner.numbers and not any(map(len, self._thresholds))
+        return is_fine or self._rounds >= _MAX_ROUNDS
+
+    @property
+    def size(self) -> int:
+        """The length of the next answer."""
+        return self._summary_size + sum(map(len, self._thresholds)) * (2 if self._weight_step else 1)
+
+    @property
+    def _summary_size(self) -> int:
+        return 2 + LIMBS * (1 + len(self._targets))
+
+    def make_task_fields(self) -> tuple[Tensor, Tensor, int, float, float]:
+        """Return the values of the next task's own fields."""
+        ends = np.cumsum([len(thresholds) for thresholds in self._thresholds])
+        thresholds = np.concatenate(self._thresholds)
+        return Tensor(thresholds), Tensor(ends), len(self._model.start), self._centre, self._weight_step
+
+    def update(self, total: Array) -> None:
+        """Refine the grids with the sum of the clients' answers.
+
+        Raises:
+            RunError: no client has a row.
+        """
+        (self._rows, weighted_rows), limbs, counts = np.split(np.rint(total), [2, self._summary_size])
+        sums, self._rounds = from_limbs(limbs), self._rounds + 1
+        self._weight, self._targets = float(sums[0]), sums[1:]
+        if not self._weight > 0:
+            raise RunError("the parties have no rows to train on")
+        if self._learner.numbers:
+            self._centre = float(self._targets[0] / self._weight)
+        if weighted_rows and not self._weight_step:  # repeat the first round with weights, now that their unit is known
+            self._weight_step = _choose_step(self._weight)
+            return
+        cumulative = counts.reshape(-1, 2) if self._weight_step else np.stack([counts, counts], axis=1)
+        answers = [*zip(self._thresholds, np.split(cumulative, self.make_task_fields()[1].array[:-1]), strict=True)]
+        if self._grids:
+            self._grids = [grid.refine(*answer) for grid, answer in zip(self._grids, answers, strict=True)]
+        else:
+            self._grids = [ValueGrid.begin(*answer) for answer in answers]
+        self._thresholds = [
+            grid.propose_thresholds(self._model.bins.count - 1) for grid in self._grids[: self._columns]
+        ]
+        if self._learner.loss == "cox":
+            self._thresholds.append(self._grids[-1].propose_thresholds(TIME_BINS))
+        elif self._learner.loss == "absolute_error":
+            tolerance = self._targets[1] / self._weight * 2.0**-12 if self._rounds > 1 else 0.0
+            self._thresholds.append(self._grids[-1].propose_median_thresholds(tolerance))
+
+    def finish(self) -> tuple[Trees, float, Setup]:
+        """Return the model with its bins and base score, the fixed-point unit of the gradients, and the rest."""
+        count, grids, loss = self._model.bins.count, self._grids, self._learner.loss
+        edges = [grid.choose_edges(count - 1) for grid in grids[: self._columns]]
+        bin_rows = np.zeros((self._columns, count))
+        for rows, grid, column_edges in zip(bin_rows, grids, edges, strict=False):
+            padded = np.append(column_edges, [column_edges[-1] if len(column_edges) else 0.0] * count)[: count - 2]
+            rows[:-1] = grid.count_rows(padded)
+            rows[-1] = self._rows - rows.sum()
+        start, step, hessian_step = self._choose_start_and_steps()
+        spread = float(self._targets[1] / self._weight) if self._learner.numbers else 0.0
+        times = np.append(grids[-1].choose_edges(TIME_BINS), np.finfo(np.float64).max) if loss == "cox" else np.zeros(0)
+        setup = Setup(hessian_step, self._weight, spread or 1.0, Tensor(times), Tensor(bin_rows))
+        return replace(self._model, bins=Bins(count, tuple(edges)), start=start), step, setup
+
+    def _choose_start_and_steps(self) -> tuple[Array, float, float]:
+        """Return the base score, and the fixed-point units of the gradients and the Hessians."""
+        loss, step = self._model.loss, _choose_step(self._weight)
+        if loss == "squared_error":
+            return np.array([self._centre]), _choose_step(self._targets[1] or self._weight), step
+        if loss == "poisson":
+            start = compute_log_mean(self._centre)
+            step = _choose_step(self._weight * math.exp(start[0]))
+            return start, step, step
+        if loss in _SEARCHES_TARGET:
+            return np.array([0.0 if loss == "cox" else self._grids[-1].median]), step, step
+        step = self._weight_step or 2.0**-PRECISION
+        return (
+            LOSSES[loss].start(np.arange(len(self._targets)), self._targets * (self._rows / self._weight)),
+            step,
+            step,
+        )
+
+
+def _choose_step(total: float) -> float:
+    """Return the power of 2 in which ``total`` has ``_SUM_BITS`` bits."""
+    return math.ldexp(1.0, math.frexp(total)[1] - _SUM_BITS)

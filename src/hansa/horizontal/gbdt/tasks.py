@@ -1,0 +1,130 @@
+"""The server's aggregation requests in horizontal GBDT, and the exact sum that answers each."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import numpy as np
+
+from hansa.aggregation.statistics.exact_sum import ExactSum
+from hansa.core.params import Params
+from hansa.core.protocol import Aggregation, Numbered
+from hansa.core.tensor import Array, Tensor
+from hansa.learners.boosting.grower import PRECISION
+
+_MAX_SUM: Final = 2.0**52
+"""A bound on the magnitude of a client's sums. Integers up to it are exact in float64."""
+
+
+class SumTask(Numbered, frozen=True):
+    """The base class of the server's aggregation requests; ``round`` is the request's sequence number."""
+
+    seconds: float
+    quorum: int
+    parties: int
+    told: dict[str, Tensor]
+
+
+class BinTask(SumTask, frozen=True):
+    """One round of the search for bin edges: the request for the row counts up to each threshold, and the target sums.
+
+    Args:
+        thresholds: those of all columns, concatenated. With the Cox and absolute-error losses the target comes last.
+        ends: the end offset of each column's thresholds.
+        outputs: the number of model outputs.
+        centre: the value from which the targets' absolute deviations are summed.
+        weight_step: the fixed-point unit in which weights are summed up to each threshold; 0 to count only rows.
+    """
+
+    tag = "hansa.bin-task/1"
+    discloses = (
+        "the targets' mean, the magnitude of the total weight, and thresholds that close in on the quantiles and the"
+        " repeated values of each feature, on the median target (absolute error) and on the survival times (Cox)"
+    )
+
+    thresholds: Tensor
+    ends: Tensor
+    outputs: int
+    centre: float
+    weight_step: float
+
+
+class LeafTask(SumTask, frozen=True, omit_defaults=True):
+    """The request for the gradient histograms of some leaves.
+
+    Args:
+        number: the boosting round.
+        growing: the trees being grown, in the format of :class:`~hansa.learners.boosting.BoostedTrees`.
+        grown: the previous round's trees, if the receiver has yet to add them to its cached scores.
+        leaves: the tree and node index of each leaf, int32 of shape (leaves, 2).
+        step, hessian_step: the fixed-point units of the gradients and the Hessians, powers of 2.
+        hazards: with the Cox loss, the upper edge of each time bin and the pooled sums A and B of
+            :mod:`hansa.learners.boosting.losses`, shape (bins, 3).
+    """
+
+    tag = "hansa.leaf-task/1"
+    discloses = "the trees: bin edges and leaf values; with the Cox loss, the pooled cumulative hazard per time bin"
+
+    number: int
+    growing: Params
+    grown: Params | None
+    leaves: Tensor
+    step: float
+    hessian_step: float = 2.0**-PRECISION
+    hazards: Tensor | None = None
+
+    @property
+    def units(self) -> Array:
+        """The fixed-point units of a histogram's gradient, Hessian and count."""
+        return np.array([self.step, self.hessian_step, 1.0])
+
+
+class RiskTask(SumTask, frozen=True):
+    """The request for the weighted events and the sum of the relative risks in each time bin, for the Cox loss.
+
+    Args:
+        number, grown: as in :class:`LeafTask`.
+        times: the upper edge of each time bin; the last is the largest float64.
+    """
+
+    tag = "hansa.risk-task/1"
+    discloses = "the trees, and the edges of the bins of survival times"
+
+    number: int
+    grown: Params
+    times: Tensor
+
+
+class MedianTask(SumTask, frozen=True):
+    """One round of the quantile search for the median residual of each leaf, for the absolute error.
+
+    Args:
+        number, growing, leaves: as in :class:`LeafTask`.
+        low, high: the search's current intervals.
+        scale: the unit of the residuals.
+        weight_step: the fixed-point unit of the weights.
+    """
+
+    tag = "hansa.median-task/1"
+    discloses = (
+        "the trees, the targets' mean absolute deviation, and intervals that contain each leaf's median residual"
+    )
+
+    number: int
+    growing: Params
+    leaves: Tensor
+    low: Tensor
+    high: Tensor
+    scale: float
+    weight_step: float
+
+
+def make_exact_sum(aggregation: Aggregation[Any, Any], task: SumTask, size: int) -> ExactSum:
+    """Return the exact sum that a task requests. Its context binds all clients to the task's public values."""
+    hints = dict(task.told)
+    for name in task.__struct_fields__[len(SumTask.__struct_fields__) :]:
+        value = getattr(task, name)
+        if isinstance(value, Params | Tensor | float | int):
+            tensor = value.tensor if isinstance(value, Params) else value
+            hints[f"task/{name}"] = tensor if isinstance(tensor, Tensor) else Tensor(np.array(float(tensor)))
+    return ExactSum(aggregation, task.round, size, task.parties, task.quorum, task.seconds, _MAX_SUM, hints)

@@ -1,0 +1,154 @@
+"""Bins resolve a column whatever its offset, unit and repeated values, on one table and across parties."""
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+import hansa as hs
+from hansa.core.examples import Examples
+from hansa.core.rng import Key
+from hansa.horizontal.gbdt.setup import BinSearch, count_for_binning
+from hansa.horizontal.gbdt.tasks import BinTask
+from hansa.learners import BoostedTrees, GradientBoosting
+from hansa.learners.boosting.binning import Bins
+from hansa.learners.boosting.boosted_trees import encode_trees
+
+RNG, ROWS = np.random.default_rng(0), 3000
+NORMAL, UNIFORM, WEEK = RNG.normal(size=ROWS), RNG.random(ROWS), RNG.integers(0, 7, ROWS)
+FEW = {
+    "months": 202400.0 + RNG.integers(1, 13, ROWS),
+    "days": 19720.0 + WEEK,
+    "shifted by 1e9": 1e9 + WEEK,
+    "nanoseconds": 1.7e18 + 1e9 * WEEK,
+    "scaled by 1e-9": 1e-9 * WEEK,
+    "beyond float32": 1e200 * (WEEK - 3),
+    "below float32": 1e-200 * (WEEK - 3),
+    "decimals": np.round(0.35 + 0.1 * WEEK, 2),
+    "float32 thirds": (WEEK / 3).astype(np.float32),
+    "logarithms": np.log1p(RNG.integers(0, 60, ROWS)),
+    "one 0 among ones": 1.0 * (np.arange(ROWS) > 0),
+    "two 1s among zeros": 1.0 * (np.arange(ROWS) < 2),
+    "codes with an offset and a 0": np.where(UNIFORM < 0.5, 0.0, 1e12 + WEEK),
+    "infinities": np.array([-np.inf, 0, 1, 2, 3, 4, np.inf])[WEEK],
+    "constant": np.full(ROWS, -5.0),
+}
+MANY = {
+    "normal": NORMAL,
+    "float32": NORMAL.astype(np.float32),
+    "latitudes": 48.85 + 0.012 * UNIFORM,
+    "Unix times": 1.7e9 + np.round(3600 * UNIFORM),
+    "normal shifted by 1e9": 1e9 + NORMAL,
+    "normal scaled by 1e-9": 1e-9 * NORMAL,
+    "heavy tails": NORMAL / UNIFORM**3,
+    "200 logarithms": np.log1p(RNG.integers(0, 200, ROWS)),
+    "largest dominates": np.where(UNIFORM < 0.9, 999.0, NORMAL),
+    "smallest dominates": np.where(UNIFORM < 0.9, -1.0, np.abs(NORMAL)),
+    "middle dominates": np.where(UNIFORM < 0.9, 0.0, NORMAL),
+    "imputed mean": np.where(UNIFORM < 0.5, NORMAL.mean(), NORMAL),
+    "two codes": np.where(UNIFORM < 0.4, 999999999.0, np.where(UNIFORM < 0.8, -1.0, np.abs(NORMAL))),
+}
+
+
+def search_bins(column, weights=None, bins=64):
+    """Run the federated search over three parties; return the bins and the number of rounds."""
+    learner, rounds = BoostedTrees(classes=2, bins=bins), 0
+    data = Examples(column[:, None], np.arange(len(column)) % 2, weights=weights)
+    search = BinSearch(learner, learner.trees(learner.init(Key.root(0), data)))
+    while not search.done:
+        task, rounds = BinTask(1, 1.0, 3, 3, {}, *search.make_task_fields()), rounds + 1
+        search.update(sum(count_for_binning(learner, data.subset(np.arange(n, len(data), 3)), task) for n in range(3)))
+    return learner.trees(encode_trees(search.finish()[0])).bins, rounds
+
+
+def fit_bins(how, column, weights=None):
+    return search_bins(column, weights)[0] if how == "federated" else Bins.of(column[:, None], 64, weights=weights)
+
+
+@pytest.mark.parametrize("how", ["pooled", "federated"])
+@pytest.mark.parametrize("name", FEW)
+def test_each_of_few_values_gets_a_bin(name, how):
+    codes = fit_bins(how, FEW[name]).codes(FEW[name][:, None])[0]
+    np.testing.assert_array_equal(*(np.unique(values, return_inverse=True)[1] for values in (codes, FEW[name])))
+
+
+@pytest.mark.parametrize("how", ["pooled", "federated"])
+@pytest.mark.parametrize("name", MANY)
+def test_frequent_values_are_isolated_and_the_rest_is_balanced(name, how):
+    column = MANY[name]
+    codes = fit_bins(how, column).codes(column[:, None])[0]
+    values, counts = np.unique(column, return_counts=True)
+    is_frequent = np.isin(column, values[counts > ROWS / 10])
+    assert not {*codes[is_frequent]} & {*codes[~is_frequent]}
+    assert len({*codes}) >= 62 and np.bincount(codes[~is_frequent]).max() <= 1.6 * (~is_frequent).sum() / 60
+
+
+@pytest.mark.parametrize(("name", "most"), [("normal", 3), ("latitudes", 4), ("months", 5), ("logarithms", 14)])
+def test_search_takes_few_rounds(name, most):
+    assert search_bins({**FEW, **MANY}[name])[1] <= most
+
+
+@pytest.mark.parametrize("how", ["pooled", "federated"])
+@pytest.mark.parametrize("name", ["decimals", "months", "normal", "middle dominates", "float32 thirds"])
+def test_float32_and_float64_inputs_share_bins(name, how):
+    column = {**FEW, **MANY}[name]
+    bins = fit_bins(how, column)
+    (edges,) = bins.edges
+    x = np.concatenate([column, edges, np.nextafter(edges, np.inf), np.arange(120) / 100])[:, None]
+    np.testing.assert_array_equal(bins.codes(x), bins.codes(x.astype(np.float32)))
+
+
+@pytest.mark.parametrize("how", ["pooled", "federated"])
+@pytest.mark.parametrize("unit", [1.0, 1e-9, 1e9])
+def test_bins_hold_equal_weights(how, unit):
+    weights = unit * np.where(NORMAL > 0, 5.0, 1.0)
+    masses = np.bincount(fit_bins(how, NORMAL, weights).codes(NORMAL[:, None])[0], weights)
+    assert masses.max() < 1.3 * weights.sum() / 63
+
+
+def test_missing_column_and_float32_categories():
+    assert not (search_bins(np.full(9, np.nan))[0].codes(np.full((2, 1), np.nan)) - 63).any()
+    x = np.array([[0.1], [0.35], [0.7]])
+    assert Bins.of(x, 8, (0,)).codes(x.astype(np.float32)).tolist() == [[0, 1, 2]]
+
+
+def test_model_of_0_2_rounds_its_inputs_to_float32():
+    x, learner = np.repeat([[0.35], [0.7]], 30, axis=0), BoostedTrees(bins=3)
+    bins = Bins(3, (np.array([float(np.float32(0.35))]),), float32=True)
+    params = encode_trees(replace(GradientBoosting(rounds=3).train(x, x[:, 0] > 0.5, bins=bins)))
+    assert "cover" not in params.layout.names
+    assert ((learner.predict(params, x) > 0.5) == (x[:, 0] > 0.5)).all()
+
+
+@pytest.mark.parametrize(
+    ("settings", "aggregation"),
+    [
+        ({"shown": True}, hs.mean()),
+        ({"shown": True, "bagging": True}, hs.mean()),
+        ({"shown": True, "cyclic": True}, hs.mean()),
+        pytest.param({}, hs.clip(1.0) | hs.secure_sum(), marks=pytest.mark.slow),
+        ({"row_noise": hs.analytics.RowNoise(epsilon=10.0), "ranges": ((1e9 - 0.5, 1e9 + 6.5),)}, hs.mean()),
+    ],
+)
+def test_run_separates_values_that_float32_merges(settings, aggregation):
+    x, learner = FEW["shifted by 1e9"][:, None], BoostedTrees(depth=1, bins=8, learning_rate=1.0)
+    data = hs.data.arrays(x, (WEEK > 3).astype(int)).partition(hs.data.IID(), parties=3)
+    run = hs.simulate(hs.Plan(hs.Boosting(rounds=1, **settings), learner, aggregation), data).raise_if_failed()
+    assert run.metrics["test_accuracy"] == 1
+
+
+def test_vertical_protocols_separate_values_that_float32_merges():
+    ids, week = np.arange(200), WEEK[:200]
+    data = {
+        "guest": hs.data.arrays(NORMAL[:200, None], (week > 3).astype(int), ids=ids),
+        "host": hs.data.arrays(np.column_stack([1e9 + week, week]), None, ids=ids),
+    }
+    run = hs.simulate(hs.Plan(hs.vertical.InformationValue(level="toy")), data).raise_if_failed()
+    shifted, plain = run.results["host"].values.array
+    assert shifted == plain > 5
+    data["host"] = hs.data.arrays(1e9 + week[:, None], None, ids=ids)
+    plan = hs.Plan(hs.vertical.SecureBoost(trees=GradientBoosting(rounds=1, depth=1, learning_rate=1.0), level="toy"))
+    model = hs.simulate(plan, data).raise_if_failed()
+    scoring = hs.Plan(hs.vertical.JointPrediction(), inputs={"model": "run:model"})
+    joint = hs.simulate(scoring, data, inputs={"model": model}).raise_if_failed()
+    assert model.metrics["test_accuracy"] == joint.metrics["test_accuracy"] == 1
