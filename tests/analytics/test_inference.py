@@ -7,7 +7,7 @@ from datetime import date
 
 import numpy as np
 import pytest
-from scipy import stats
+from scipy import optimize, stats
 
 import hansa as hs
 from hansa.analytics import Analysis, Comparison, Contingency, Cox, Regression, Survival
@@ -342,3 +342,49 @@ def test_settings_round_trip_and_are_validated():
     ):
         with pytest.raises(ConfigError, match=message):
             Regression(("a",), **settings)
+
+
+def test_codes_among_words_are_matched(ask):
+    frame = COHORT.assign(ward=COHORT.ward.astype(str).replace("41000121", "other"))
+    answer = ask(Comparison("age", "ward", (2, "other")), frame, "&encode=ward")
+    assert answer.columns["count"] == [(frame.ward == label).sum() for label in ("2", "other")]
+
+
+def test_perfect_fit_has_no_error(ask):
+    answer = ask(Regression(("age",), "pressure"), COHORT.assign(pressure=3.0), secure=True)
+    assert answer.columns["coefficient"] == [3.0, 0.0] and answer.columns["standard_error"] == [0.0, 0.0]
+
+
+@pytest.mark.slow
+def test_cox_keeps_its_digits_when_hazards_span_twenty_orders_of_magnitude(ask):
+    rng = np.random.default_rng(0)
+    dose = rng.lognormal(0, 1.3, 500)[: len(COHORT)]
+    frame = COHORT.assign(dose=dose, days=rng.exponential(size=len(dose)) * np.exp(-dose), died=1)
+    fit = pytest.importorskip("statsmodels.api").PHReg(frame.days, frame[["dose"]], frame.died).fit()
+    answer = ask(Cox(("dose",), "days", event="died"), frame, secure=True)
+    assert_coefficients(answer, pd.Series(fit.params, ["dose"]), pd.Series(fit.bse, ["dose"]))
+
+
+@pytest.mark.slow
+def test_separation_is_reported_when_a_linear_program_finds_it():
+    outcomes = set()
+    for seed in range(20 * len(SEEDS)):
+        rng = np.random.default_rng(seed)
+        x = np.column_stack([rng.lognormal(0, 2, 40), np.arange(40) < 4, rng.normal(size=40)])
+        y = (rng.logistic(size=40) < 3 * x[:, 2] + x[:, 0] - 1).astype(int)
+        signed = np.column_stack([np.ones(40), x]) * (2 * y - 1)[:, None]
+        separable = optimize.linprog(-signed.sum(axis=0), -signed, np.zeros(40), bounds=(-1, 1)).fun < -1e-7
+        data = hs.data.arrays(x, y, features=[*"abc"]).partition(hs.data.IID(), parties=1)
+        run = hs.simulate(hs.Plan(Analysis(query=Regression((*"abc",), family="logistic"))), data)
+        reported = "perfect separation" in str(run.error)
+        assert reported or (run.status == "completed" and not separable)
+        if reported and not separable:  # the maximum is finite, but the likelihood is flat around it
+            assert (
+                not pytest.importorskip("statsmodels.api")
+                .Logit(y, signed * signed[:, :1])
+                .fit(disp=0, maxiter=200)
+                .bse.max()
+                < 1e3
+            )
+        outcomes.add(separable)
+    assert outcomes == {False, True}

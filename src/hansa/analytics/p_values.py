@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from types import ModuleType
 
+import numpy as np
+
 from hansa.core.tensor import Array
 from hansa.errors import MissingExtra
 
@@ -40,10 +42,12 @@ def tabulate_coefficients(values: Array, errors: Array, dof: float) -> dict[str,
     """
     student = import_scipy_stats().t(dof)
     margin = student.ppf(0.975) * errors
+    with np.errstate(divide="ignore", invalid="ignore"):  # a perfect fit has no error
+        statistics = abs(values / errors)
     columns = {
         "coefficient": values,
         "standard_error": errors,
-        "p_value": 2 * student.sf(abs(values / errors)),
+        "p_value": 2 * student.sf(statistics),
         "low": values - margin,
         "high": values + margin,
     }

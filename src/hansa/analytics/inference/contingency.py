@@ -98,8 +98,8 @@ def _test_independence(count: Array, labels: Sequence[str]) -> tuple[dict[str, f
     expected = np.outer(count.sum(axis=1), count.sum(axis=0)) / count.sum()
     if np.isnan(count).any():
         remarks.append(
-            "Small cells are suppressed, and so is the test, which would reveal them; leave out rare categories, or"
-            " lower min_rows."
+            "Small cells are suppressed, and so is the test, which would reveal them. Expected counts may be small too;"
+            " leave out rare categories, or lower min_rows."
         )
     elif small := int((expected < 5).sum()):
         remarks.append(f"{small} of {count.size} expected counts are below 5, so the p-value may be inaccurate.")

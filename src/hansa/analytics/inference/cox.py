@@ -130,7 +130,7 @@ class Cox(RegressionQuery):
 
     def _compute_sums(self, table: Table, design: Design, state: State) -> Sums:
         x, numbers, weights = self._build_matrix(table, design)
-        time, died, grid = numbers[:, 0], numbers[:, 1] == 1, table.round(self.grid)
+        time, died, grid = numbers[:, 0], numbers[:, 1] == 1, table.round(self.grid, self.time)
         if self.grid:  # from here on, a time is its index in the grid
             cells = np.searchsorted(grid, time)
             within = cells < len(grid)

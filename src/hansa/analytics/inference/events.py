@@ -10,6 +10,7 @@ import numpy as np
 
 from hansa.analytics.inference.labels import Label, encode_levels, format_level, normalize_label, normalize_labels
 from hansa.analytics.table import Table
+from hansa.core.table import ColumnError
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError, DataError
 
@@ -170,8 +171,8 @@ def _infer_events(table: Table, name: str) -> Sequence[str]:
     words = {text: re.sub(r"^[01]:", "", text.strip().casefold()) for text in categories}  # cBioPortal: "1:DECEASED"
     events = [text for text, word in words.items() if word in _EVENTS]
     if len({words[text] for text in events}) > 1 or not {*words.values()} <= _EVENTS | _NON_EVENTS:
-        raise DataError(
-            f"which value of the column '{name}' is the event? Set event_value to one or more of"
-            f" {', '.join(map(repr, categories[:6]))}"
+        raise ColumnError(
+            f"which value of the column '{name}' is the event? Set event_value",
+            f"its values include {', '.join(map(repr, categories[:6]))}",
         )
     return events

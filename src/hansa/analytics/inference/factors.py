@@ -101,8 +101,11 @@ class FactorQuery(Query):
 
     def check(self, table: Table) -> None:
         self._read_numbers(table)
-        for name in (*self._list_covariates(), *self._declare_levels()):
-            table.read_column(name)
+        # Each column is read as the rounds will read it, so that the parties can compare their category orders.
+        for name in self._list_undeclared():
+            holds_text(table, name)
+        for name, levels in self._declare_levels().items():
+            encode_levels(table, name, levels)
 
     def first(self) -> State:
         """Return the initial public state."""
@@ -127,6 +130,7 @@ class FactorQuery(Query):
         design = self._read_design(state)
         if design.stage == "query":
             return self._compute_sums(table, design, state)
+        self._read_numbers(table)  # invalid values fail in the first round, not after the discovery
         if design.stage == "types":
             kinds = [(holds_text(table, name), table.read_column(name).valid.any()) for name in self._list_undeclared()]
             return {"types": np.array([(text and present, present and not text) for text, present in kinds], float)}

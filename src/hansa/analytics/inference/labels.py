@@ -94,17 +94,17 @@ def encode_levels(table: Table, name: str, levels: Sequence[Label]) -> Array:
     column = table.read_column(name)
     texts, codes = factorize(column)
     indices = {text: index for index, text in enumerate(texts)}
-    booleans = {"false": 0.0, "true": 1.0}
-    is_boolean = bool(texts) and all(text.lower() in booleans for text in texts)
     encoded = np.full(len(column), -1)
     for index, level in enumerate(levels):
-        if isinstance(level, str) and level in indices:
-            encoded[codes == indices[level]] = index
-        elif is_boolean and not isinstance(level, str):
-            encoded[np.isin(codes, [indices[text] for text in texts if booleans[text.lower()] == level])] = index
-        elif texts:
+        if isinstance(level, str):
+            mask = codes == indices[level] if level in indices else table.matches(name, level)
+        elif (words := {text.lower() for text in column.categories}) and words <= {"false", "true"}:
+            mask = np.isin(codes, [code for text, code in indices.items() if (text.lower() == "true") == level])
+        elif holds_text(table, name):  # a code among words, such as 1, 2 and "other"
+            mask = codes == indices.get(format_level(level), len(texts))
+        else:
             mask = table.matches(name, level if isinstance(level, float) else str(level))
-            encoded[mask & (encoded < 0)] = index
+        encoded[mask & (encoded < 0)] = index
     return encoded
 
 

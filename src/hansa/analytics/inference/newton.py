@@ -136,6 +136,6 @@ def build_separation_error(direction: Array, names: Sequence[str]) -> RunError:
     """Build the error for a likelihood that rises without end along ``direction``."""
     return RunError(
         f"perfect separation (complete or quasi-complete) by {_name_largest(direction, names, 0.1)}: "
-        "the maximum likelihood estimate is infinite",
+        "the maximum likelihood estimate is infinite, or too large to determine",
         remedy="remove the column or level, or set ridge",
     )

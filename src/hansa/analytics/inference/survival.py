@@ -130,7 +130,7 @@ class Survival(FactorQuery):
             }
         if not self.grid and "times" not in state:
             return {"times": event_times.encode_times(time[died], state)}
-        axis = table.round(self.grid) if self.grid else state["times"]
+        axis = table.round(self.grid, self.time) if self.grid else state["times"]
         # Bin 2k is the open interval before time k, and bin 2k + 1 is time k itself.
         bins = np.searchsorted(axis, time) + np.searchsorted(axis, time, side="right")
         groups, width = len(self._name_groups(design)), 2 * len(axis) + 1
