@@ -81,7 +81,7 @@ def test_declared_sensitivity_bounds_every_row(query: Query) -> None:
             {"found": np.full((2, size), 1700)} for size in (2, 50)
         ]  # the second requests 25 times as many counts
     if isinstance(query, FrequencySketch):
-        states += [{"values": np.arange(1 << 31, (1 << 31) + 50)}]
+        states += [{"kinds": np.zeros(50, int), "keys": np.arange(50, dtype=np.uint64) // 2 + np.uint64(1 << 63)}]
     if isinstance(query, KMeans):
         states += [{**state, "centres": np.full((2, 2), far)} for far in (1e9, np.nan)]
     for public in states:

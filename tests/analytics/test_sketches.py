@@ -29,7 +29,7 @@ def test_heavy_hitters_match_pooled_counts() -> None:
 @pytest.mark.parametrize("value", [0.0, -1.5, 3e38, -1e-40])
 def test_any_float_can_be_a_heavy_hitter(value: float) -> None:
     data = hs.data.arrays([[value]] * 9 + [[1.0]], [0, 1] * 5, features=["x"]).partition(hs.data.IID(), parties=2)
-    assert answer(FrequentValues("x", 9), data)["count"] == {f"{float(np.float32(value)):g}": 9}
+    assert answer(FrequentValues("x", 9), data)["count"] == {f"{value:g}": 9}
 
 
 def zipf() -> Any:
@@ -44,10 +44,10 @@ def test_sketch_finds_heavy_hitters_in_two_rounds(settings: Any) -> None:
         hs.data.IID(), parties=3
     )
     values, counts = np.unique(numbers, return_counts=True)
-    expected = {f"{value:g}": count for value, count in zip(values, counts, strict=True) if count >= 150}
+    expected = {f"{value:.0f}": count for value, count in zip(values, counts, strict=True) if count >= 150}
     query = FrequencySketch("x", 150)
     result = answer(query, data, **settings)["count"]
-    assert query.rounds == 2 and len(values) > 2000 and len(expected) > 10
+    assert query.noisy_rounds == 2 and len(values) > 2000 and len(expected) > 10
     if "aggregation" in settings:
         assert result == expected and [*result.values()] == sorted(result.values(), reverse=True)
     else:

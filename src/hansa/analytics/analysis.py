@@ -8,12 +8,14 @@ from dataclasses import dataclass
 from typing import Any, Final, final
 
 import numpy as np
+from msgspec import UNSET, UnsetType, field
 from msgspec.structs import replace
 
 from hansa.aggregation.dp.failures import conceal_failure
 from hansa.aggregation.dp.record_level import RowNoise
 from hansa.aggregation.statistics.exact_sum import ExactSum, is_noisy, require_linear
-from hansa.analytics.query import Answer, Query, State, Sums
+from hansa.aggregation.statistics.limb_encoding import PRECISION_BITS
+from hansa.analytics.query import NOISY, Answer, Query, State, Sums
 from hansa.analytics.table import Table
 from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
@@ -44,6 +46,8 @@ THREAT_MODEL: Final = ThreatModel(
     " local sums; with ``secure_sum`` it sees only their total. Exact answers are open to differencing attacks: two"
     " answers, one with a person's row and one without, reveal that row. Only DP noise limits this."
 )
+_DEFAULT_LARGEST: Final = 2.0**40
+_LAYOUT: Final = 2
 
 
 class Question(Message, frozen=True):
@@ -60,7 +64,7 @@ class Question(Message, frozen=True):
     parties: int = 1
 
 
-class Inquiry(Message, frozen=True):
+class Inquiry(Message, frozen=True, omit_defaults=True):
     """The server's checkpoint between two rounds.
 
     Args:
@@ -69,6 +73,7 @@ class Inquiry(Message, frozen=True):
         parties: the contributors to every sum so far. All sums of a query cover the same parties.
         memory: the state of the aggregation stages.
         agreement: identifies the run and the attempt.
+        layout: the version of the queries' states; unset in a checkpoint of 0.2.0, whose query restarts.
     """
 
     tag = "hansa.inquiry/1"
@@ -77,8 +82,10 @@ class Inquiry(Message, frozen=True):
     round: int
     state: dict[str, Tensor]
     parties: list[str]
-    memory: dict[str, Tensor] = {}
-    agreement: bytes = b""
+    # A lambda keeps a released field in the encoding despite omit_defaults.
+    memory: dict[str, Tensor] = field(default_factory=lambda: {})  # noqa: PIE807
+    agreement: bytes = field(default_factory=lambda: b"")
+    layout: int | UnsetType = UNSET
 
 
 class LastAnswer(Message, frozen=True):
@@ -130,7 +137,7 @@ class Analysis(Protocol):
             answered in the first round must answer in all later ones.
         row_noise: the row-level DP noise that each party adds to its local sums; None for exact answers.
         largest: a strict bound on the magnitude of any local sum. Secure aggregation encodes this range in 96 bits, so
-            its sums are as precise as plaintext ones.
+            its sums are as precise as plaintext ones. At the default, built-in queries use a range of their own.
 
     Raises:
         PlanError: a stage of the plan's aggregation would alter the sums, or reveal what the query needs hidden.
@@ -141,7 +148,7 @@ class Analysis(Protocol):
     deadline: float = 600.0
     quorum: float = 1.0
     row_noise: RowNoise | None = None
-    largest: float = 2.0**40
+    largest: float = _DEFAULT_LARGEST
 
     uses = frozenset({"aggregation"})
     sums = True
@@ -155,7 +162,12 @@ class Analysis(Protocol):
 
     def terms(self) -> Terms:
         # Doubled, because a dropout restarts the query.
-        return Terms(2 * self.query.rounds, self.deadline, None, self.quorum)
+        return Terms(
+            2 * (self.query.rounds if self.row_noise is None else self.query.noisy_rounds),
+            self.deadline,
+            None,
+            self.quorum,
+        )
 
     @property
     def question(self) -> Query:
@@ -254,8 +266,10 @@ class Analysis(Protocol):
         aggregation.admit(me.roster["client"])
         initial_state = {name: Tensor(value) for name, value in self.query.first().items()}
         checkpoint = me.saved
+        if isinstance(checkpoint, Inquiry) and checkpoint.layout != _LAYOUT:
+            checkpoint = replace(checkpoint, state=initial_state, layout=_LAYOUT)
         if not isinstance(checkpoint, Inquiry):
-            checkpoint = Inquiry(0, initial_state, list(me.roster["client"]), agreement=me.agreement)
+            checkpoint = Inquiry(0, initial_state, list(me.roster["client"]), agreement=me.agreement, layout=_LAYOUT)
             await me.save(checkpoint)
         elif checkpoint.agreement != me.agreement:
             # The interrupted attempt may have revealed the next sum. Skip that round, so that it is never repeated
@@ -282,14 +296,15 @@ class Analysis(Protocol):
                     dict(initial_state),
                 )
             else:
-                result = self.query.next(state, self._unflatten_and_suppress(state, total))
+                result = self.query.next(state, self._unflatten_and_suppress(aggregation, state, total))
                 if isinstance(result, Answer):
-                    note = " ".join(result.sentences)
-                    await me.send(OBSERVER, Progress(round, {"parties": len(contributors)}, note=note))
+                    await me.send(OBSERVER, Progress(round, {"parties": len(contributors)}))
+                    if missing := len(me.roster["client"]) - len(contributors):
+                        result = result.with_remarks(f"The answer omits {missing} of the parties, which dropped out.")
                     return _note_clipping(result, aggregation)
                 note, next_state = "", {name: Tensor(value) for name, value in result.items()}
             await me.send(OBSERVER, Progress(round, {"parties": len(contributors)}, note=note))
-            checkpoint = Inquiry(round, next_state, contributors, dict(memory), me.agreement)
+            checkpoint = Inquiry(round, next_state, contributors, dict(memory), me.agreement, _LAYOUT)
             await me.save(checkpoint)
 
     async def _run_client(self, aggregation: Aggregation[Any, Any], me: Party) -> None:
@@ -312,10 +327,14 @@ class Analysis(Protocol):
 
     async def _compute_vector(self, aggregation: Aggregation[Any, Any], me: Party, state: State) -> Array:
         """Return this party's flattened sums; under client-level DP, zeros if its rows cause an error."""
-        shapes, limited = self.query.shapes(state), self.row_noise is not None
+        shapes, limited = self._list_shapes(aggregation, state), self.row_noise is not None
         with conceal_failure(aggregation, me):
             sums = await me.compute(_compute_local_sums, self.query, me.data, state, limited)
-            vector = _flatten(sums, shapes)
+            optional = self.query.optional_shapes(state)
+            sums = {name: np.zeros(shape) for name, shape in optional.items()} | dict(sums)
+            vector = _flatten(
+                {name: part for name, part in sums.items() if name in shapes or name not in optional}, shapes
+            )
             if self.row_noise is None and not aggregation.hides:
                 self._require_no_small_cells(sums, state)
             return vector
@@ -357,11 +376,21 @@ class Analysis(Protocol):
 
     def _make_sum(self, aggregation: Aggregation[Any, Any], question: Question) -> ExactSum:
         """Return the exact summation for a question's round."""
-        size = sum(map(math.prod, self.query.shapes(_to_arrays(question.state)).values()))
+        size = sum(map(math.prod, self._list_shapes(aggregation, _to_arrays(question.state)).values()))
         hints = {**question.told, **{f"state/{name}": value for name, value in question.state.items()}}
+        exponent = self.query.dynamic_range
+        largest = 2.0**exponent if exponent and self.largest == _DEFAULT_LARGEST else self.largest
         return ExactSum(
-            aggregation, question.round, size, question.parties, question.quorum, question.seconds, self.largest, hints
-        )
+            aggregation, question.round, size, question.parties, question.quorum, question.seconds, largest, hints,
+            precision=max(PRECISION_BITS, 2 * exponent),
+        )  # fmt: skip
+
+    def _list_shapes(self, aggregation: Aggregation[Any, Any], state: State) -> Mapping[str, tuple[int, ...]]:
+        """Return the shapes of the sums that are sent."""
+        return {
+            **self.query.shapes(state),
+            **({} if self._has_noise(aggregation) else self.query.optional_shapes(state)),
+        }
 
     def _require_no_small_cells(self, sums: Sums, state: State) -> None:
         """Check that none of this party's local counts is a small cell.
@@ -377,12 +406,19 @@ class Analysis(Protocol):
                     "end the aggregation with 'secure_sum'"
                 )
 
-    def _unflatten_and_suppress(self, state: State, total: Array) -> Sums:
+    def _unflatten_and_suppress(self, aggregation: Aggregation[Any, Any], state: State, total: Array) -> Sums:
         """Unflatten the total into named sums, with NaN for suppressed counts."""
-        sums, start = dict[str, Array](), 0
-        for name, shape in self.query.shapes(state).items():
+        optional, start = self.query.optional_shapes(state), 0
+        sums: dict[str, Array] = {NOISY: np.ones(())} if optional and self._has_noise(aggregation) else {}
+        for name, shape in self._list_shapes(aggregation, state).items():
             part = total[start : start + math.prod(shape)].reshape(shape)
             start += part.size
+            if name in optional and not part.any():
+                continue
+            if (
+                name in self.query.cells or name in optional
+            ):  # a mean times the number of parties is off in its last bits
+                part = np.where(np.isclose(part, np.rint(part), rtol=1e-14, atol=0), np.rint(part), part)
             if name in self.query.cells:
                 part = np.where(
                     _find_suppressed(np.rint(part), self.min_rows, name in self.query.divided), np.nan, part

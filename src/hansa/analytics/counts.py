@@ -2,15 +2,28 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from datetime import datetime
 from itertools import pairwise
-from typing import ClassVar, final
+from typing import Any, ClassVar, cast, final
 
 import numpy as np
 
 from hansa.analytics.inference.contingency import Contingency as Contingency  # noqa: PLC0414 - its module in 0.2.0
-from hansa.analytics.query import Answer, Query, State, Sums, format_label, require_finite, select_complete_rows
+from hansa.analytics.inference.labels import Label, normalize_label
+from hansa.analytics.query import (
+    WEIGHTED,
+    Answer,
+    Query,
+    State,
+    Sums,
+    format_label,
+    get_weighted,
+    get_weights,
+    if_weighted,
+)
 from hansa.analytics.table import Table
 from hansa.config.settings import coerce_fields
 from hansa.core.tensor import Array
@@ -24,20 +37,20 @@ class Histogram(Query):
 
     Args:
         column: the column's name.
-        edges: strictly increasing bin edges. Each bin includes its left edge.
+        edges: strictly increasing bin edges. Each bin includes its left edge. For a date column they may be dates.
     """
 
     column: str
-    edges: tuple[float, ...]
+    edges: tuple[Label, ...]
 
     cells: ClassVar[frozenset[str]] = frozenset({"count"})
     divided: ClassVar[frozenset[str]] = frozenset({"count"})
+    supports_weights: ClassVar[bool] = True
+    dynamic_range: ClassVar[int] = 64
 
     def __post_init__(self) -> None:
         coerce_fields(self)
-        require_finite(self, "edges")
-        if not self.edges or not (np.diff(self.edges) > 0).all():
-            raise ConfigError(f"Histogram: edges must be non-empty and strictly increasing, got {self.edges}")
+        object.__setattr__(self, "edges", normalize_edges("Histogram", self.edges))
 
     def reach(self, state: State) -> float:
         """Return the L2 sensitivity of a round's sums to one row."""
@@ -50,25 +63,60 @@ class Histogram(Query):
     def shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
         return {"count": (len(self.edges) + 1,)}
 
+    def optional_shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
+        return {"weight": (len(self.edges) + 1,)}
+
     def sums(self, table: Table, state: State) -> Sums:
-        return {"count": count_bins(select_complete_rows(table, [self.column])[:, 0], table.round(self.edges))}
+        count, weight = count_weighted(table, self.column, self.edges)
+        return {"count": count, **if_weighted(table, weight)}
 
     def next(self, state: State, total: Sums) -> Answer:
         """Return the next round's public state, or the answer, from the aggregated sums."""
-        return Answer.of(label_bins(self.edges), {"count": total["count"].tolist()})
+        return Answer.of(
+            label_bins(self.edges), {"count": get_weighted(total).tolist()}, remarks=[WEIGHTED] * ("weight" in total)
+        )
 
 
-def count_bins(values: Array, edges: Array) -> Array:
-    """Return the histogram of ``values``, including the underflow and overflow bins."""
-    bins = np.searchsorted(edges, values, side="right")
-    return np.bincount(bins, minlength=len(edges) + 1)
+def normalize_edges(owner: str, edges: Sequence[Label]) -> tuple[float | str, ...]:
+    """Return bin edges in the form that a plan stores.
+
+    Raises:
+        ConfigError: they are not finite numbers or dates in strictly increasing order.
+    """
+    if any(isinstance(edge, float) and not math.isfinite(edge) for edge in edges):
+        raise ConfigError(f"{owner}: edges must be finite numbers")
+    stored = tuple(normalize_label(f"{owner}: edges", edge) for edge in edges)
+    try:
+        values: list[Any] = [
+            edge
+            if isinstance(edge, float)
+            else int(edge)
+            if edge.lstrip("-").isdecimal()
+            else datetime.fromisoformat(edge)
+            for edge in stored
+        ]
+        increasing = all(left < right for left, right in pairwise(values))
+    except (ValueError, TypeError):
+        raise ConfigError(
+            f"{owner}: edges must be all numbers, or all dates such as 2024-01-31, got {stored}"
+        ) from None
+    if not stored or not increasing:
+        raise ConfigError(f"{owner}: edges must be non-empty and strictly increasing, got {stored}")
+    return stored
 
 
-def label_bins(edges: Sequence[float]) -> list[str]:
+def count_weighted(table: Table, name: str, edges: Sequence[Label]) -> Array:
+    """Return the rows and the weight in each bin, including the underflow and overflow bins; shape (2, bins)."""
+    bins, weights = table.locate(name, cast("Sequence[float | str]", edges)), get_weights(table)
+    kept = (bins >= 0) & (weights > 0)
+    return np.array([np.bincount(bins[kept], part, len(edges) + 1) for part in (None, weights[kept])], np.float64)
+
+
+def label_bins(edges: Sequence[Label]) -> list[str]:
     """Return the labels of the bins that ``edges`` define.
 
     >>> label_bins([1.0, 2.5])
     ['below 1', '1 to 2.5', 'from 2.5']
     """
-    names = [*map(format_label, edges)]
+    names = [format_label(edge) if isinstance(edge, int | float) else str(edge) for edge in edges]
     return [f"below {names[0]}", *map(" to ".join, pairwise(names)), f"from {names[-1]}"]

@@ -13,9 +13,21 @@ from typing import ClassVar, Final, final
 
 import numpy as np
 
-from hansa.analytics.counts import count_bins, label_bins
+from hansa.analytics.counts import count_weighted, label_bins, normalize_edges
+from hansa.analytics.inference.labels import Label
 from hansa.analytics.p_values import run_chi_squared_test
-from hansa.analytics.query import Answer, Query, State, Sums, require_columns, require_finite, select_complete_rows
+from hansa.analytics.query import (
+    WEIGHTED,
+    Answer,
+    Query,
+    State,
+    Sums,
+    get_weighted,
+    get_weights,
+    if_weighted,
+    require_columns,
+    require_finite,
+)
 from hansa.analytics.table import Table
 from hansa.config.settings import coerce_fields
 from hansa.errors import ConfigError, RunError
@@ -33,20 +45,24 @@ class Quality(Query):
 
     Args:
         columns: the column names.
-        low, high: each column's valid range, inclusive.
+        low, high: each column's valid range, inclusive. Without them only missing values are counted, in columns of any type.
     """
 
     columns: tuple[str, ...]
-    low: tuple[float, ...]
-    high: tuple[float, ...]
+    low: tuple[float, ...] = ()
+    high: tuple[float, ...] = ()
 
     cells: ClassVar[frozenset[str]] = frozenset({"rows", *_FAULTS, "possible"})
+    supports_weights: ClassVar[bool] = True
+    dynamic_range: ClassVar[int] = 64
 
     def __post_init__(self) -> None:
         coerce_fields(self)
         require_columns(self, self.columns)
         require_finite(self, "low", "high")
-        if not len(self.columns) == len(self.low) == len(self.high) or (np.array(self.low) > self.high).any():
+        if (self.low or self.high) and (
+            not len(self.columns) == len(self.low) == len(self.high) or (np.array(self.low) > self.high).any()
+        ):
             raise ConfigError("Quality: low and high need one value per column, with low <= high")
 
     def reach(self, state: State) -> float:
@@ -60,15 +76,21 @@ class Quality(Query):
     def shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
         return dict.fromkeys(("rows", *_FAULTS, "possible"), (len(self.columns),))
 
+    def optional_shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
+        return {"weight": (4, len(self.columns))}
+
     def sums(self, table: Table, state: State) -> Sums:
-        rows = table.columns(self.columns)
-        return {
-            "rows": np.full(len(self.columns), len(rows)),
-            "missing": np.isnan(rows).sum(axis=0),
-            "below": (rows < table.round(self.low)).sum(axis=0),
-            "above": (rows > table.round(self.high)).sum(axis=0),
-            "possible": ((rows >= table.round(self.low)) & (rows <= table.round(self.high))).sum(axis=0),
-        }
+        weights, masks = get_weights(table), []
+        for index, name in enumerate(self.columns):
+            missing = ~table.read_column(name).valid
+            below = above = np.zeros(len(table), bool)
+            if self.low:
+                (values,), (low, high) = table.columns([name]).T, table.round([self.low[index], self.high[index]], name)
+                below, above = values < low, values > high
+            masks.append([missing, below, above, ~(missing | below | above)])
+        parts = np.stack(masks, axis=1) & (weights > 0)
+        counts = dict(zip((*_FAULTS, "possible"), parts.sum(axis=2), strict=True))
+        return {"rows": parts.sum(axis=(0, 2)), **counts, **if_weighted(table, parts @ weights)}
 
     def next(self, state: State, total: Sums) -> Answer:
         """Return the next round's public state, or the answer, from the aggregated sums."""
@@ -76,8 +98,12 @@ class Quality(Query):
         # Complementary suppression: the total and three categories determine the fourth.
         for column in np.flatnonzero(np.isnan(parts).any(axis=0)):
             parts[np.where(parts[:, column] > 0, parts[:, column], np.inf).argmin(), column] = np.nan
-        counts = {"rows": total["rows"], **dict(zip(_FAULTS, parts, strict=False))}
-        return Answer.of([*self.columns], {name: count.tolist() for name, count in counts.items()})
+        rows = total["rows"]
+        if "weight" in total:
+            rows, parts = 0 * rows + total["weight"].sum(axis=0), 0 * parts + total["weight"]  # NaN stays
+        counts = {"rows": rows, **dict(zip(_FAULTS if self.low else _FAULTS[:1], parts, strict=False))}
+        columns = {name: count.tolist() for name, count in counts.items()}
+        return Answer.of([*self.columns], columns, remarks=[WEIGHTED] * ("weight" in total))
 
 
 @final
@@ -94,16 +120,16 @@ class Drift(Query):
     """
 
     column: str
-    edges: tuple[float, ...]
+    edges: tuple[Label, ...]
 
     cells: ClassVar[frozenset[str]] = frozenset({"count"})
     tests: ClassVar[bool] = True
+    supports_weights: ClassVar[bool] = True
+    dynamic_range: ClassVar[int] = 64
 
     def __post_init__(self) -> None:
         coerce_fields(self)
-        require_finite(self, "edges")
-        if not self.edges or not (np.diff(self.edges) > 0).all():
-            raise ConfigError(f"Drift: edges must be non-empty and strictly increasing, got {self.edges}")
+        object.__setattr__(self, "edges", normalize_edges("Drift", self.edges))
 
     @property
     def rounds(self) -> int:
@@ -116,10 +142,13 @@ class Drift(Query):
     def shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
         return {"statistic": (), "parties": ()} if state else {"count": (len(self.edges) + 1,)}
 
+    def optional_shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
+        return {} if state else {"weight": (len(self.edges) + 1,)}
+
     def sums(self, table: Table, state: State) -> Sums:
-        observed = count_bins(select_complete_rows(table, [self.column])[:, 0], table.round(self.edges))
+        count, observed = count_weighted(table, self.column, self.edges)
         if not state:
-            return {"count": observed}
+            return {"count": count, **if_weighted(table, observed)}
         expected = observed.sum() * state["count"] / state["count"].sum()
         nonempty = expected > 0
         statistic = ((observed - expected)[nonempty] ** 2 / expected[nonempty]).sum()
@@ -130,11 +159,16 @@ class Drift(Query):
         if not state:
             if np.isnan(total["count"]).any():
                 raise RunError(f"Drift: a bin of '{self.column}' has too few rows", remedy="remove one of its edges")
-            return {"count": total["count"]}
+            return {"count": get_weighted(total), "weighted": np.array("weight" in total)}
         count, parties, statistic = state["count"], round(total["parties"].item()), total["statistic"].item()
         min_dim = min(parties, int((count > 0).sum())) - 1
         if min_dim < 1:
             raise RunError("Drift: the test needs at least two parties with rows and two non-empty bins")
         test = run_chi_squared_test(statistic, (parties - 1) * (int((count > 0).sum()) - 1))
         cramers_v = math.sqrt(statistic / (count.sum() * min_dim))
-        return Answer.of(label_bins(self.edges), {"count": count.tolist()}, {"cramers_v": cramers_v, **test})
+        return Answer.of(
+            label_bins(self.edges),
+            {"count": count.tolist()},
+            {"cramers_v": cramers_v, **test},
+            remarks=[WEIGHTED] * bool(state["weighted"]),
+        )

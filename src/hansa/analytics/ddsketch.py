@@ -12,13 +12,24 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import ClassVar, Final, final
 
 import numpy as np
 
-from hansa.aggregation.statistics.quantile_search import compute_ranks
-from hansa.analytics.query import Answer, Query, State, Sums, require_columns, require_rows
+from hansa.analytics.query import (
+    NOISY,
+    Answer,
+    Query,
+    State,
+    Sums,
+    flag_dates,
+    format_date,
+    if_weighted,
+    require_columns,
+    require_rows,
+    select_weighted_rows,
+)
 from hansa.analytics.table import Table
 from hansa.config import validation
 from hansa.config.settings import coerce_fields
@@ -36,7 +47,7 @@ THREAT_MODEL: Final = ThreatModel(
 class QuantileSketch(Query):
     """Approximate quantiles by DDSketch, each within the relative error ``accuracy``.
 
-    It takes two rounds, whereas the exact :class:`~hansa.analytics.Quantiles` takes up to nine. A quantile with too few
+    It takes two rounds, whereas the exact :class:`~hansa.analytics.Quantiles` takes 17. A quantile with too few
     rows on either side is suppressed. Under ``row_noise`` the exact query is more accurate, because here the noise of
     all buckets below a quantile accumulates.
 
@@ -44,7 +55,8 @@ class QuantileSketch(Query):
         columns: the column names.
         shares: the quantile levels, each in (0, 1].
         accuracy: the relative error, in (0, 1).
-        smallest, largest: the range of magnitudes. A smaller value counts as 0, and a larger one is clipped.
+        smallest, largest: the range of magnitudes. A smaller value counts as 0, and a larger one is clipped. If the
+            default range would bind, one more round widens it; another range that binds is reported.
     """
 
     columns: tuple[str, ...]
@@ -55,6 +67,8 @@ class QuantileSketch(Query):
 
     cells: ClassVar[frozenset[str]] = frozenset({"below", "above"})
     searches: ClassVar[bool] = True
+    supports_weights: ClassVar[bool] = True
+    dynamic_range: ClassVar[int] = 64
 
     def __post_init__(self) -> None:
         coerce_fields(self)
@@ -67,43 +81,89 @@ class QuantileSketch(Query):
 
     @property
     def rounds(self) -> int:
+        return 3
+
+    @property
+    def noisy_rounds(self) -> int:
         return 2
 
     def reach(self, state: State) -> float:
         """Return the L2 sensitivity of a round's sums to one row."""
         # Two counts per bucket index in the state. A malicious server may send more indices than there are levels.
-        return math.sqrt(2 * state["found"].size if state else len(self.columns))
+        return math.sqrt(2 * state["found"].size if "found" in state else len(self.columns))
 
     def first(self) -> State:
         """Return the initial public state."""
         return {}
 
     def shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
-        if state:
+        if "found" in state:
             return dict.fromkeys(("below", "above"), state["found"].shape)
-        return {"count": (len(self.columns), 2 * self._buckets + 1)}
+        return {"count": (len(self.columns), 2 * self._get_sketch(state)._buckets + 1)}
+
+    def optional_shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
+        return dict.fromkeys(("dates",) if "found" in state else ("weighted", "tiny"), (len(self.columns),))
 
     def sums(self, table: Table, state: State) -> Sums:
-        rows = [column[np.isfinite(column)] for column in table.columns(self.columns).T]
-        buckets = [self._to_buckets(values) for values in rows]
-        if not state:
-            return {"count": np.stack([np.bincount(indices, minlength=2 * self._buckets + 1) for indices in buckets])}
+        sketch, (rows, weights) = self._get_sketch(state), select_weighted_rows(table, self.columns)
+        present = ~np.isnan(rows).T
+        buckets = [sketch._to_buckets(values[mask]) for values, mask in zip(rows.T, present, strict=True)]
+        if "found" not in state:
+            counts = [
+                np.bincount(indices, weights[mask], 2 * sketch._buckets + 1)
+                for indices, mask in zip(buckets, present, strict=True)
+            ]
+            tiny = ((rows != 0) & (np.abs(rows) < sketch.smallest)).sum(axis=0)
+            return {
+                "count": np.stack(counts),
+                **({} if table.noisy else {"tiny": tiny}),
+                **if_weighted(table, present.sum(axis=1), "weighted"),
+            }
         ends = [*zip(buckets, state["found"], strict=True)]
         return {
             "below": np.array([(indices[:, None] <= end).sum(axis=0) for indices, end in ends]),
             "above": np.array([(indices[:, None] >= end).sum(axis=0) for indices, end in ends]),
+            **flag_dates(table, self.columns),
         }
 
     def next(self, state: State, total: Sums) -> State | Answer:
         """Return the next round's public state, or the answer, from the aggregated sums."""
-        if not state:
-            rows = total["count"].sum(axis=1)
-            require_rows(rows.min())
-            reached = np.rint(total["count"]).cumsum(axis=1)[:, None] >= compute_ranks(rows, self.shares)[..., None]
-            return {"found": reached.argmax(axis=2)}
-        quantiles = np.where(np.isnan(total["below"] + total["above"]), np.nan, self._from_buckets(state["found"]))
-        shares = [f"{share:g}" for share in self.shares]
-        return Answer.of([*self.columns], dict(zip(shares, quantiles.T.tolist(), strict=True)))
+        sketch = self._get_sketch(state)
+        if "found" in state:
+            return sketch._build_answer(state, total)
+        counts = total["count"] if "weighted" in total else np.rint(total["count"])
+        weight = counts.sum(axis=1)
+        require_rows(total.get("weighted", weight).max())
+        found = (counts.cumsum(axis=1)[:, None] >= (weight[:, None] * self.shares * (1 - 1e-12))[..., None]).argmax(
+            axis=2
+        )
+        steps, has_tiny = np.abs(found - sketch._buckets), total.get("tiny", np.zeros(len(weight))) > 0.5
+        binds = ((steps == sketch._buckets) | (steps == 0) & has_tiny[:, None]).any(axis=1) & (weight > 0)
+        is_default = (self.smallest, self.largest) == (QuantileSketch.smallest, QuantileSketch.largest)
+        if binds.any() and is_default and not state and NOISY not in total:
+            return {"widened": np.array(True)}
+        return {**state, "found": found, "binds": binds, "empty": weight <= 0}
+
+    def _get_sketch(self, state: State) -> QuantileSketch:
+        return replace(self, smallest=1e-30, largest=1e30) if "widened" in state else self
+
+    def _build_answer(self, state: State, total: Sums) -> Answer:
+        hidden = np.isnan(total["below"] + total["above"]) | state["empty"][:, None]
+        quantiles = np.where(hidden, np.nan, self._from_buckets(state["found"])).T.tolist()
+        remarks = [f"The quantiles are approximate, within a relative error of {self.accuracy:g}; Quantiles is exact."]
+        remarks += [
+            f"A quantile of '{name}' is clipped to the range from {self.smallest:g} to {self.largest:g}; widen smallest and largest."
+            for name, binds in zip(self.columns, state["binds"], strict=True)
+            if binds
+        ]
+        columns = dict(zip([f"{share:g}" for share in self.shares], quantiles, strict=True))
+        dates = total.get("dates", np.zeros(len(self.columns)))
+        remarks += ["The error of a date is relative to its distance from 1970."] * bool(dates.any())
+        texts = {
+            share: [format_date(np.rint(days)) if is_date else "" for days, is_date in zip(values, dates, strict=True)]
+            for share, values in columns.items()
+        }
+        return Answer.of([*self.columns], columns, remarks=remarks, texts=texts)
 
     @property
     def _gamma(self) -> float:

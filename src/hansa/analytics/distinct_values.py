@@ -16,12 +16,12 @@ from typing import ClassVar, Final, final
 
 import numpy as np
 
-from hansa.analytics.query import Answer, Query, State, Sums, require_columns, select_complete_rows
+from hansa.analytics.query import Answer, Query, State, Sums, get_weights, require_columns
 from hansa.analytics.table import Table
+from hansa.analytics.value_keys import encode_values, mix_bits
 from hansa.config import validation
 from hansa.config.settings import coerce_fields
 from hansa.core.privacy.threat_model import ThreatModel
-from hansa.core.tensor import Array
 from hansa.errors import RunError
 
 THREAT_MODEL: Final = ThreatModel(
@@ -49,6 +49,7 @@ class DistinctValues(Query):
     seed: int = 0
 
     searches: ClassVar[bool] = True
+    supports_weights: ClassVar[bool] = True  # only a weight of 0 matters
 
     def __post_init__(self) -> None:
         coerce_fields(self)
@@ -63,8 +64,13 @@ class DistinctValues(Query):
         return {"marked": (self.size,)}
 
     def sums(self, table: Table, state: State) -> Sums:
+        hashes, complete = np.full(len(table), self.seed % 2**64, np.uint64), get_weights(table) > 0
+        for column in map(table.read_column, self.columns):
+            kinds, keys = encode_values(column)
+            hashes = mix_bits(mix_bits(hashes ^ kinds.astype(np.uint64)) ^ keys)
+            complete &= column.valid
         bitmap = np.zeros(self.size)
-        bitmap[_hash_rows(select_complete_rows(table, self.columns), self.seed) % np.uint64(self.size)] = 1
+        bitmap[hashes[complete] % np.uint64(self.size)] = 1
         return {"marked": bitmap}
 
     def next(self, state: State, total: Sums) -> Answer:
@@ -75,15 +81,7 @@ class DistinctValues(Query):
             raise RunError("the sketch of distinct values is full", remedy="raise size")
         load = math.log(size / empty)
         error = math.sqrt(size * (math.exp(load) - load - 1))
-        return Answer.of([", ".join(self.columns)], {"distinct": [size * load], "standard_error": [error]})
-
-
-def _hash_rows(rows: Array, seed: int) -> Array:
-    """Hash each row to uint64 by applying the SplitMix64 finalizer to the bits of each value in turn."""
-    h = np.full(len(rows), seed, np.uint64)
-    for column in (rows + 0.0).T:  # adding 0.0 maps -0.0 to 0.0
-        h = (h ^ np.ascontiguousarray(column).view(np.uint64)) + np.uint64(0x9E3779B97F4A7C15)
-        h = (h ^ (h >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
-        h = (h ^ (h >> np.uint64(27))) * np.uint64(0x94D049BB133111EB)
-        h ^= h >> np.uint64(31)
-    return h
+        columns = {"distinct": [size * load], "standard_error": [error]}
+        return Answer.of(
+            [", ".join(self.columns)], columns, remarks=["The number is an estimate; raise size for a better one."]
+        )

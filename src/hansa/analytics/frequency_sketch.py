@@ -2,11 +2,11 @@
 
 A Count Sketch estimates a key's count as the median over its rows of sign(key) * row[bucket(key)]. In the paper, the
 party that fills the sketch also sees the keys; here the server must discover them. So the first round sums one sketch
-per prefix length, from one byte to four, and the server extends frequent prefixes byte by byte. The second round counts
-the resulting candidates exactly.
+per prefix length, from one byte to eight, and the server extends frequent prefixes byte by byte. The second round counts
+the resulting candidates exactly, and a third spells those that are strings.
 
 :func:`~hansa.aggregation.compression.count_sketch` samples a bucket for each coordinate of a short vector. Here there
-are 2^32 possible keys, so buckets come from a hash function.
+are 2^64 possible keys, so buckets come from a hash function.
 
 Reference: Charikar, Chen and Farach-Colton, "Finding Frequent Items in Data Streams", ICALP 2002.
 """
@@ -20,10 +20,19 @@ from typing import ClassVar, Final, final
 
 import numpy as np
 
-from hansa.aggregation.statistics.quantile_search import to_ordinals
-from hansa.analytics.heavy_hitters import count_candidates, rank_heavy_hitters
-from hansa.analytics.query import Answer, Query, State, Sums, select_complete_rows
+from hansa.analytics.heavy_hitters import (
+    KeyedRows,
+    count_indices,
+    list_heavy_hitters,
+    list_spelling_shapes,
+    rank_heavy_hitters,
+    reaches,
+    require_spellable,
+    spell_strings,
+)
+from hansa.analytics.query import Answer, Query, State, Sums, get_weighted
 from hansa.analytics.table import Table
+from hansa.analytics.value_keys import KINDS, mix_bits
 from hansa.config import validation
 from hansa.config.settings import coerce_fields
 from hansa.core.privacy.threat_model import ThreatModel
@@ -33,11 +42,12 @@ from hansa.errors import RunError
 
 THREAT_MODEL: Final = ThreatModel(
     "From the sketch, the server can estimate the count of any value that it guesses. Every party receives the second"
-    " round's candidates, some of which may occur in a single row. ``row_noise`` protects each row."
+    " round's candidates, some of which may occur in a single row. The server learns the text of the frequent strings."
+    " ``row_noise`` protects each row."
 )
 
-_BYTES: Final = 4
-"""Bytes in a float32."""
+_BYTES: Final = 8
+"""Bytes in a key."""
 _ROWS: Final = 5
 _CANDIDATES_PER_VALUE: Final = 4
 """Candidates that the second round counts per value that the answer may hold."""
@@ -50,15 +60,15 @@ _MAX_PREFIXES: Final = 1024
 class FrequencySketch(Query):
     """Heavy hitters by Count Sketch: the values that occur in at least ``least`` rows, most frequent first, in two rounds.
 
-    :class:`~hansa.analytics.FrequentValues` finds all of them in eight rounds. This query may miss a value whose count
+    :class:`~hansa.analytics.FrequentValues` finds all of them in about eight rounds. This query may miss a value whose count
     is below a few times the sketch's error, sqrt(sum of squared counts / ``width``), where values that share their
-    first two digits count as one. The reported counts are exact. Under ``row_noise``, the other query is more accurate.
+    leading bytes count as one. The reported counts are exact. Under ``row_noise``, the other query is more accurate.
 
     Args:
         column: the column's name.
         least: the minimum count.
         most: the maximum number of values in the answer.
-        width: buckets per sketch row. A party sends 20 times as many numbers.
+        width: buckets per sketch row. A party sends 40 times as many numbers.
         seed: the public hash seed.
     """
 
@@ -70,6 +80,7 @@ class FrequencySketch(Query):
 
     cells: ClassVar[frozenset[str]] = frozenset({"count"})
     searches: ClassVar[bool] = True
+    supports_weights: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
         coerce_fields(self)
@@ -78,6 +89,10 @@ class FrequencySketch(Query):
 
     @property
     def rounds(self) -> int:
+        return 3
+
+    @property
+    def noisy_rounds(self) -> int:
         return 2
 
     def reach(self, state: State) -> float:
@@ -89,27 +104,48 @@ class FrequencySketch(Query):
         return {}
 
     def shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
-        return {"count": state["values"].shape} if state else {"sketch": (_BYTES, _ROWS, self.width)}
+        if "counts" in state:
+            return list_spelling_shapes(state)
+        return {"count": state["keys"].shape} if state else {"sketch": (_BYTES, _ROWS, self.width)}
+
+    def optional_shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
+        return {"weight": state["keys"].shape} if state and "counts" not in state else {}
+
+    def check(self, table: Table) -> None:
+        require_spellable(table, self.column)
+        table.read_column(self.column)
 
     def sums(self, table: Table, state: State) -> Sums:
-        keys = to_ordinals(select_complete_rows(table, [self.column])[:, 0]) + (1 << 31)
+        if "counts" in state:
+            return spell_strings(table, self.column, state)
+        rows = KeyedRows.read(table, self.column)
         if state:
-            return {"count": count_candidates(state["values"], keys)}
+            return count_indices(table, rows.find(state["kinds"], state["keys"]), rows.weights, len(state["keys"]))
         sketch = np.zeros((_BYTES, _ROWS, self.width))
         for size, row in np.ndindex(_BYTES, _ROWS):
-            buckets, signs = self._hash(keys >> 8 * (_BYTES - 1 - size), size, row)
-            sketch[size, row] = np.bincount(buckets, signs, self.width)
+            buckets, signs = self._hash(rows.kinds, rows.keys >> np.uint64(8 * (_BYTES - 1 - size)), size, row)
+            sketch[size, row] = np.bincount(buckets, signs * rows.weights, self.width)
         return {"sketch": sketch}
 
     def next(self, state: State, total: Sums) -> State | Answer:
         """Return the next round's public state, or the answer, from the aggregated sums."""
-        if state:
-            self._require_candidates(total["count"] > self.least - 0.5)
-            return rank_heavy_hitters(self.column, state["values"], total["count"], self.least, self.most)
-        prefixes = np.zeros(1, np.int64)
-        for size, table in enumerate(total["sketch"]):
-            extended = (prefixes[:, None] * 256 + np.arange(256)).ravel()
-            rows = [self._hash(extended, size, row) for row in range(_ROWS)]
+        if not state:
+            return self._find_candidates(total["sketch"])
+        if "counts" in state:
+            result: State | Answer = list_heavy_hitters(state, total)
+        else:
+            self._require_candidates(frequent := reaches(total, self.least))
+            kinds, keys, counts = state["kinds"][frequent], state["keys"][frequent], get_weighted(total)[frequent]
+            result = rank_heavy_hitters(kinds, keys, counts, total, self.most)
+        remark = "The sketch may have missed values; FrequentValues finds all."
+        return result.with_remarks(remark) if isinstance(result, Answer) else result
+
+    def _find_candidates(self, sketch: Array) -> State:
+        kinds, prefixes = np.array(KINDS), np.zeros(len(KINDS), np.uint64)
+        for size, table in enumerate(sketch):
+            kinds = np.repeat(kinds, 256)
+            extended = (prefixes[:, None] << np.uint64(8) | np.arange(256, dtype=np.uint64)).ravel()
+            rows = [self._hash(kinds, extended, size, row) for row in range(_ROWS)]
             count = np.median(
                 [counters[buckets] * signs for counters, (buckets, signs) in zip(table, rows, strict=True)], axis=0
             )
@@ -119,8 +155,8 @@ class FrequencySketch(Query):
             self._require_candidates(likely)
             limit = _MAX_PREFIXES if size < _BYTES - 1 else _CANDIDATES_PER_VALUE * self.most
             top = np.argsort(np.where(likely, -count, np.inf), kind="stable")[: min(limit, likely.sum())]
-            prefixes = extended[np.sort(top)]
-        return {"values": prefixes}
+            kinds, prefixes = kinds[np.sort(top)], extended[np.sort(top)]
+        return {"kinds": kinds, "keys": prefixes}
 
     def _require_candidates(self, candidates: Array) -> None:
         """Check that at least one candidate remains.
@@ -134,12 +170,14 @@ class FrequencySketch(Query):
                 remedy="lower least, or raise width",
             )
 
-    def _hash(self, keys: Array, size: int, row: int) -> tuple[Array, Array]:
+    def _hash(self, kinds: Array, keys: Array, size: int, row: int) -> tuple[Array, Array]:
         """Return each key's bucket and sign in one sketch row, by pairwise independent multiply-shift hashing."""
         key = Key.root(self.seed).child("frequency sketch", size, row)
         # The raw words of a bit generator are the same in every version of NumPy; those of its distributions are not.
         factor, term, sign_factor, sign_term = key.generator().bit_generator.random_raw(4)
-        keys = keys.astype(np.uint64)
+        keys = mix_bits(mix_bits(keys ^ term) ^ kinds.astype(np.uint64)) >> np.uint64(
+            32
+        )  # multiply-shift takes 32 bits
         buckets = ((keys * factor + term) >> np.uint64(32)) * np.uint64(self.width) >> np.uint64(32)
         signs = (keys * sign_factor + sign_term) >> np.uint64(63)
         return buckets.astype(np.int64), np.where(signs, 1.0, -1.0)

@@ -11,20 +11,22 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from itertools import combinations_with_replacement
+from itertools import combinations, combinations_with_replacement
 from typing import ClassVar, Final, final
 
 import numpy as np
 
 from hansa.analytics.query import (
+    WEIGHTED,
     Answer,
     Query,
     State,
     Sums,
+    if_weighted,
     require_columns,
     require_finite,
     require_rows,
-    select_complete_rows,
+    select_weighted_rows,
 )
 from hansa.analytics.table import Table
 from hansa.config import validation
@@ -67,6 +69,8 @@ class GaussianMixture(Query):
 
     cells: ClassVar[frozenset[str]] = frozenset({"share"})
     searches: ClassVar[bool] = True  # responsibilities depend on a row's values and change every round
+    supports_weights: ClassVar[bool] = True
+    dynamic_range: ClassVar[int] = 96
 
     def __post_init__(self) -> None:
         coerce_fields(self)
@@ -97,35 +101,47 @@ class GaussianMixture(Query):
         width = len(self.columns)
         return {"rows": (), "share": each, "sum": (*each, width), "product": (*each, width, width), "likelihood": ()}
 
+    def optional_shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
+        return {"weight": (self.groups,)}
+
     def sums(self, table: Table, state: State) -> Sums:
-        rows = self._rescale(select_complete_rows(table, self.columns))
+        values, weights = select_weighted_rows(table, self.columns, complete=True)
+        rows = self._rescale(values)
         density = np.log(state["share"]) + _log_density(rows, state["mean"], state["covariance"])
         highest = density.max(axis=1, keepdims=True, initial=-np.inf)
         unnormalized = np.exp(density - highest)
         responsibilities = unnormalized / unnormalized.sum(axis=1, keepdims=True)
+        weighted = weights[:, None] * responsibilities
         return {
             "rows": np.array(float(len(rows))),
             "share": responsibilities.sum(axis=0),
-            "sum": responsibilities.T @ rows,
-            "product": np.einsum("ng,na,nb->gab", responsibilities, rows, rows),
-            "likelihood": (highest[:, 0] + np.log(unnormalized.sum(axis=1))).sum(),
+            "sum": weighted.T @ rows,
+            "product": np.einsum("ng,na,nb->gab", weighted, rows, rows),
+            "likelihood": weights @ (highest[:, 0] + np.log(unnormalized.sum(axis=1))),
+            **if_weighted(table, weighted.sum(axis=0)),
         }
 
     def next(self, state: State, total: Sums) -> State | Answer:
         """Return the next round's public state, or the answer, from the aggregated sums."""
         require_rows(float(total["rows"]), self.groups * (len(self.columns) + 1))
-        round, share = int(state["round"]) + 1, total["share"] / total["rows"]
+        mass, weight = total.get("weight", total["share"]), total.get("weight", total["rows"]).sum()
+        round, share = int(state["round"]) + 1, mass / weight
         with np.errstate(divide="ignore", invalid="ignore"):
-            mean = total["sum"] / total["share"][:, None]
-            covariance = total["product"] / total["share"][:, None, None] - mean[:, :, None] * mean[:, None]
-        covariance += _VARIANCE_FLOOR * np.eye(len(self.columns))
+            mean = total["sum"] / mass[:, None]
+            covariance = total["product"] / mass[:, None, None] - mean[:, :, None] * mean[:, None]
+        # The pooled variances, not the range, set the scale of the floor, so that a wide range does not make it bind.
+        pooled = np.diag(total["product"].sum(axis=0)) / weight - (total["sum"].sum(axis=0) / weight) ** 2
+        floor = _VARIANCE_FLOOR * pooled.clip(0, 1) + 1e-14 * np.diag(total["product"].sum(axis=0)) / weight + 1e-100
+        is_floored = (np.diagonal(covariance, axis1=1, axis2=2) < 100 * floor).any(axis=1)
+        covariance += np.diag(floor)
         # A component keeps its parameters if its total responsibility is below 1 or was suppressed.
         active = total["share"] >= 1
         share = np.where(active, share, state["share"])
         mean = np.where(active[:, None], mean, state["mean"])
         covariance = np.where(active[:, None, None], covariance, state["covariance"])
-        likelihood = total["likelihood"] / total["rows"]
-        if round < self.rounds and likelihood - state["likelihood"] > self.gain:
+        likelihood = total["likelihood"] / weight
+        improves = likelihood - state["likelihood"] > self.gain
+        if round < self.rounds and improves:
             new = {"share": share / share.sum(), "mean": mean, "covariance": covariance}
             return {**new, "likelihood": likelihood, "round": np.array(round)}
         half = (np.array(self.high) - self.low) / 2
@@ -137,8 +153,24 @@ class GaussianMixture(Query):
             )
             columns[name] = (covariance[:, a, b] * half[a] * half[b]).tolist()
         names = [f"group {k}" for k in range(1, self.groups + 1)]
+        remarks = {
+            WEIGHTED: "weight" in total,
+            f"EM did not converge in {round} rounds; raise rounds.": improves,
+            "A component has almost no variance in some column, so a lower bound on it affects the answer.": (
+                is_floored & active
+            ).any(),
+            "A component is empty or a small cell; use fewer groups, another seed, or a range closer to the data.": not active.all(),
+            "Two components coincide; use another seed, or a range closer to the data.": _has_duplicate(
+                mean[active], np.sqrt(pooled.clip(0))
+            ),
+        }
         # Subtract the log Jacobian of the rescaling, to report the likelihood in the original units.
-        return Answer.of(names, columns, {"likelihood": float(likelihood - np.log(half).sum()), "rounds": float(round)})
+        return Answer.of(
+            names,
+            columns,
+            {"likelihood": float(likelihood - np.log(half).sum()), "rounds": float(round)},
+            remarks=[*filter(remarks.get, remarks)],
+        )
 
     def _rescale(self, rows: Array) -> Array:
         """Rescale rows so that each column's range maps to [-1, 1]."""
@@ -146,7 +178,11 @@ class GaussianMixture(Query):
 
 
 _VARIANCE_FLOOR = 1e-6
-"""Added to each rescaled variance, so that a component of identical rows is not singular."""
+"""This fraction of a column's variance is added to each component's, so that one of identical rows is not singular."""
+
+
+def _has_duplicate(means: Array, std: Array) -> bool:
+    return any((np.abs(first - second) < 0.01 * std).all() for first, second in combinations(means, 2))
 
 
 def _log_density(rows: Array, means: Array, covariances: Array) -> Array:

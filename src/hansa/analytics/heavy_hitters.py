@@ -1,8 +1,10 @@
 """Heavy hitters by a prefix tree, after TrieHH.
 
-Values are read as eight hexadecimal digits. Each round counts the rows under every candidate prefix, and extends by one
-digit the prefixes that reach the threshold. The paper gets its privacy from sampling a few voters per level. Here all
-rows count, so the answer is exact, and privacy comes from :class:`~hansa.analytics.RowNoise`.
+Values are read as :mod:`64-bit keys <hansa.analytics.value_keys>`. Each round counts the rows under every candidate
+prefix, and extends the prefixes that reach the threshold by a byte, or by half a byte if there are many. A last round
+spells the frequent strings: the sum of their UTF-8 bytes, divided by their count, is the string. The paper gets its
+privacy from sampling a few voters per level. Here all rows count, so the answer is exact, and privacy comes from
+:class:`~hansa.analytics.RowNoise`.
 
 Reference: Zhu, Kairouz, McMahan, Sun and Li, "Federated Heavy Hitters Discovery with Differential Privacy", AISTATS
 2020.
@@ -11,54 +13,119 @@ Reference: Zhu, Kairouz, McMahan, Sun and Li, "Federated Heavy Hitters Discovery
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
-from typing import ClassVar, Final, final
+from dataclasses import dataclass, field
+from typing import ClassVar, Final, NamedTuple, final
 
 import numpy as np
 
-from hansa.aggregation.statistics.quantile_search import from_ordinals, to_ordinals
-from hansa.analytics.query import Answer, Query, State, Sums, format_label, select_complete_rows
+from hansa.analytics.inference.labels import Label, encode_levels, format_level, normalize_labels
+from hansa.analytics.query import NOISY, WEIGHTED, Answer, Query, State, Sums, get_weighted, get_weights, if_weighted
 from hansa.analytics.table import Table
+from hansa.analytics.value_keys import KINDS, TEXT, encode_text, encode_values, format_key
 from hansa.config import validation
 from hansa.config.settings import coerce_fields
 from hansa.core.privacy.threat_model import ThreatModel
+from hansa.core.table import ColumnError
 from hansa.core.tensor import Array
 from hansa.errors import RunError
 
 THREAT_MODEL: Final = ThreatModel(
-    "The server also sees the count of every candidate prefix, even a count of one. ``row_noise`` protects each row."
+    "Unless the plan lists the values, the server also sees the count of every candidate prefix, even a count of one,"
+    " against which it can test a guessed value. It learns the text of the frequent strings; a server that deviates from"
+    " the protocol could spell rare ones too. ``row_noise`` protects each row."
 )
 
-_DIGITS: Final = 8
-"""Hexadecimal digits in a float32."""
+_KEY_BITS: Final = 64
+_MAX_WIDE_PREFIXES: Final = 256
+"""Up to this many prefixes are extended by a whole byte."""
+_MAX_NOISY_PREFIXES: Final = 1024
+"""Under DP noise at most this many prefixes are kept, since false positives would multiply."""
+_TEXT_BYTES: Final = 256
+"""A longer string is truncated in the answer."""
+
+
+class KeyedRows(NamedTuple):
+    """The kind, key and weight of each row that has a value and a positive weight."""
+
+    kinds: Array
+    keys: Array
+    weights: Array
+
+    @staticmethod
+    def read(table: Table, name: str) -> KeyedRows:
+        """Read a column."""
+        column, weights = table.read_column(name), get_weights(table)
+        kept = column.valid & (weights > 0)
+        kinds, keys = encode_values(column)
+        return KeyedRows(kinds[kept], keys[kept], weights[kept])
+
+    def find(self, kinds: Array, prefixes: Array, bits: int = _KEY_BITS) -> Array:
+        """Return each row's index into candidates, which are the first ``bits`` bits of keys; -1 if it matches none."""
+        own = self.keys >> np.uint64(_KEY_BITS - bits) if bits else np.zeros_like(self.keys)
+        found = np.full(len(own), -1)
+        for kind in KINDS:
+            rows, candidates = np.flatnonzero(self.kinds == kind), np.flatnonzero(kinds == kind)
+            if len(candidates):
+                candidates = candidates[np.argsort(prefixes[candidates])]
+                index = candidates[np.searchsorted(prefixes[candidates], own[rows]).clip(max=len(candidates) - 1)]
+                found[rows] = np.where(prefixes[index] == own[rows], index, -1)
+        return found
+
+
+def count_indices(table: Table, indices: Array, weights: Array, size: int) -> Sums:
+    """Return the sums ``count`` and ``weight`` of each index; -1 is not counted."""
+    kept = (indices >= 0) & (weights > 0)
+    weight = np.bincount(indices[kept], weights[kept], size)
+    return {"count": np.bincount(indices[kept], minlength=size), **if_weighted(table, weight)}
 
 
 @final
 @dataclass(frozen=True)
 class FrequentValues(Query):
-    """Heavy hitters: the values that occur in at least ``least`` rows, most frequent first.
+    """A frequency table, or heavy hitters: the values that occur in at least ``least`` rows, most frequent first.
+
+    The column may hold numbers, dates or strings. A value in fewer than ``min_rows`` rows is neither counted nor named.
 
     Args:
         column: the column's name.
         least: the minimum count. Under DP noise, set it well above the noise level to avoid false positives.
         most: the maximum number of values in the answer.
+        values: the values to count, if they are public. The answer then lists them all, in this order, after one
+            round that needs no secure aggregation. Strings under DP noise require it.
     """
 
     column: str
-    least: int
+    least: int = 1
     most: int = 100
+    values: tuple[Label, ...] = field(default=(), kw_only=True)
 
     cells: ClassVar[frozenset[str]] = frozenset({"count"})
-    searches: ClassVar[bool] = True
+    supports_weights: ClassVar[bool] = True
+    dynamic_range: ClassVar[int] = 64
 
     def __post_init__(self) -> None:
         coerce_fields(self)
         validation.count("FrequentValues.least", self.least)
         validation.count("FrequentValues.most", self.most)
+        object.__setattr__(self, "values", normalize_labels("FrequentValues: values", self.values))
+
+    @property
+    def searches(self) -> bool:  # type: ignore[override]
+        """Whether the values must be discovered."""
+        return not self.values
+
+    @property
+    def divided(self) -> frozenset[str]:  # type: ignore[override]
+        """Listed values may cover all rows, like the bins of a histogram."""
+        return self.cells if self.values else frozenset()
 
     @property
     def rounds(self) -> int:
-        return _DIGITS
+        return 1 if self.values else _KEY_BITS // 4 + 1
+
+    @property
+    def noisy_rounds(self) -> int:
+        return 1 if self.values else _KEY_BITS // 8
 
     def reach(self, state: State) -> float:
         """Return the L2 sensitivity of a round's sums to one row."""
@@ -66,50 +133,131 @@ class FrequentValues(Query):
 
     def first(self) -> State:
         """Return the initial public state."""
-        return {"prefixes": np.arange(16), "digits": np.array(1)}
+        roots = {"kinds": np.array(KINDS), "keys": np.zeros(len(KINDS), np.uint64)}
+        return {} if self.values else {**roots, "bits": np.array(0), "step": np.array(8)}
 
     def shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
-        return {"count": state["prefixes"].shape}
+        if "counts" in state:
+            return list_spelling_shapes(state)
+        return {"count": (len(self.values) or len(state["keys"]) << int(state["step"]),)}
+
+    def optional_shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
+        return {} if "counts" in state else {"weight": self.shapes(state)["count"]}
+
+    def check(self, table: Table) -> None:
+        super().check(table)
+        if not self.values:
+            require_spellable(table, self.column)
 
     def sums(self, table: Table, state: State) -> Sums:
-        prefixes, (values,) = state["prefixes"], select_complete_rows(table, [self.column]).T
-        local_prefixes = (to_ordinals(values) + (1 << 31)) >> (4 * (_DIGITS - int(state["digits"])))
-        return {"count": count_candidates(prefixes, local_prefixes)}
+        if "counts" in state:
+            return spell_strings(table, self.column, state)
+        (size,) = self.shapes(state)["count"]
+        if self.values:
+            return count_indices(table, encode_levels(table, self.column, self.values), get_weights(table), size)
+        rows, bits, step = KeyedRows.read(table, self.column), int(state["bits"]), int(state["step"])
+        parents = rows.find(state["kinds"], state["keys"], bits)
+        digits = (rows.keys >> np.uint64(_KEY_BITS - bits - step)).astype(np.int64) & ((1 << step) - 1)
+        return count_indices(table, np.where(parents < 0, -1, (parents << step) + digits), rows.weights, size)
 
     def next(self, state: State, total: Sums) -> State | Answer:
         """Return the next round's public state, or the answer, from the aggregated sums."""
-        digits, prefixes, count = int(state["digits"]), state["prefixes"], total["count"]
-        if digits == _DIGITS:
-            return rank_heavy_hitters(self.column, prefixes, count, self.least, self.most)
-        frequent = _apply_threshold(self.column, count, self.least)
-        return {"prefixes": (16 * prefixes[frequent, None] + np.arange(16)).ravel(), "digits": np.array(digits + 1)}
+        if "counts" in state:
+            return list_heavy_hitters(state, total)
+        count = get_weighted(total)
+        if self.values:
+            labels = [*map(format_level, self.values)]
+            return Answer.of(labels, {"count": count.tolist()}, remarks=[WEIGHTED] * ("weight" in total))
+        step, bits = int(state["step"]), int(state["bits"] + state["step"])
+        frequent = np.flatnonzero(reaches(total, self.least))
+        if not len(frequent):
+            raise RunError(f"no value of '{self.column}' is in {self.least} rows, or in min_rows", remedy="lower least")
+        if NOISY in total:
+            frequent = np.sort(frequent[np.argsort(-count[frequent], kind="stable")[:_MAX_NOISY_PREFIXES]])
+        kinds = state["kinds"][frequent >> step]
+        keys = state["keys"][frequent >> step] << np.uint64(step) | (frequent & ((1 << step) - 1)).astype(np.uint64)
+        suppressed = np.asarray(state.get("suppressed", False) | np.isnan(count).any())
+        if bits == _KEY_BITS:
+            return rank_heavy_hitters(kinds, keys, count[frequent], total, self.most, bool(suppressed))
+        is_wide = bits % 8 == 0 and (NOISY in total or len(keys) <= _MAX_WIDE_PREFIXES)
+        return {
+            "kinds": kinds,
+            "keys": keys,
+            "bits": np.array(bits),
+            "step": np.array(8 if is_wide else 4),
+            "suppressed": suppressed,
+        }
 
 
-def count_candidates(candidates: Array, values: Array) -> Array:
-    """Return how often each of the sorted ``candidates`` occurs in ``values``."""
-    index = np.searchsorted(candidates, values).clip(max=len(candidates) - 1)
-    return np.bincount(index[candidates[index] == values], minlength=len(candidates))
+def reaches(total: Sums, least: int) -> Array:
+    """Return the mask of the counts that reach ``least``. With weights, a ``least`` of 1 accepts any weight."""
+    slack = 0.5 if "weight" not in total else 1e-9 if least > 1 else 1.0
+    mask: Array = get_weighted(total) > least - slack
+    return mask
 
 
-def rank_heavy_hitters(column: str, ordinals: Array, count: Array, min_count: int, max_values: int) -> Answer:
-    """Return the values with at least ``min_count`` rows, most frequent first, from their unsigned float32 ordinals.
+def require_spellable(table: Table, name: str) -> None:
+    """Check that the values of a column can be discovered.
 
     Raises:
-        RunError: there are none.
+        DataError: they are strings, which noisy sums cannot spell.
     """
-    frequent = _apply_threshold(column, count, min_count)
-    values, count = from_ordinals(ordinals[frequent] - (1 << 31)), count[frequent]
-    order = np.argsort(-count, kind="stable")[:max_values]
-    return Answer.of([*map(format_label, values[order])], {"count": count[order].tolist()})
+    if table.noisy and any(encode_text(text)[0] == TEXT for text in table.read_column(name).categories):
+        raise ColumnError(
+            f"the column '{name}' holds strings, which row_noise hides; list them in FrequentValues(values=...)"
+        )
 
 
-def _apply_threshold(column: str, count: Array, min_count: int) -> Array:
-    """Return a mask of the counts that reach ``min_count``.
+def rank_heavy_hitters(
+    kinds: Array, keys: Array, counts: Array, total: Sums, most: int, suppressed: bool = False
+) -> State | Answer:
+    """Return the ``most`` frequent values as the answer or, if some are strings, as the state of the round that spells them.
 
     Raises:
-        RunError: none does.
+        RunError: there are only strings, and DP noise hides them.
     """
-    frequent: Array = count > min_count - 0.5
-    if not frequent.any():
-        raise RunError(f"no value of '{column}' is in {min_count} rows", remedy="lower least")
-    return frequent
+    # Under noise a string's key cannot be spelled; in a numeric column it is a false positive.
+    order = np.flatnonzero((kinds != TEXT) | (NOISY not in total))
+    if not len(order):
+        raise RunError("DP noise hides the frequent strings", remedy="list them in FrequentValues(values=...)")
+    omitted, order = max(len(order) - most, 0), order[np.argsort(-counts[order], kind="stable")[:most]]
+    flags = np.array([omitted, suppressed, "weight" in total], np.int64)
+    state = {"kinds": kinds[order], "keys": keys[order], "counts": counts[order], "flags": flags}
+    return state if (state["kinds"] == TEXT).any() else list_heavy_hitters(state, {})
+
+
+def list_spelling_shapes(state: State) -> Mapping[str, tuple[int, ...]]:
+    """Return the shapes of the sums of :func:`spell_strings`."""
+    return {"count": state["keys"].shape, "bytes": (len(state["keys"]), _TEXT_BYTES)}
+
+
+def spell_strings(table: Table, name: str, state: State) -> Sums:
+    """Return the rows of each string among the state's keys, and the sum of their UTF-8 bytes."""
+    sums = {name: np.zeros(shape) for name, shape in list_spelling_shapes(state).items()}
+    if table.noisy:  # the noise is not calibrated for these sums
+        return sums
+    found = KeyedRows.read(table, name).find(state["kinds"], state["keys"])
+    sums["count"] += np.bincount(found[found >= 0], minlength=len(state["keys"]))
+    positions = {pair: at for at, pair in enumerate(zip(state["kinds"].tolist(), state["keys"].tolist(), strict=True))}
+    for text in table.read_column(name).categories:
+        if (at := positions.get(encode_text(text))) is not None:
+            spelled = np.frombuffer(text.encode(errors="replace")[:_TEXT_BYTES], np.uint8)
+            sums["bytes"][at, : len(spelled)] = sums["count"][at] * spelled
+    return sums
+
+
+def list_heavy_hitters(state: State, total: Sums) -> Answer:
+    """Return the answer from the state of :func:`rank_heavy_hitters` and the totals of :func:`spell_strings`."""
+    labels: list[str] = []
+    for at, (kind, key) in enumerate(zip(state["kinds"].tolist(), state["keys"].tolist(), strict=True)):
+        if kind != TEXT:
+            labels.append(format_key(kind, key))
+            continue
+        spelled = np.rint(total["bytes"][at] / total["count"][at]).astype(np.uint8).tobytes()
+        text = spelled.rstrip(b"\0").decode(errors="ignore")
+        labels.append(text if encode_text(text) == (kind, key) else f"{text}... ({key:x})")
+    kinds, counts, (omitted, suppressed, weighted) = state["kinds"], state["counts"], state["flags"].tolist()
+    order = sorted(range(len(labels)), key=lambda at: (-counts[at], kinds[at], labels[at] if kinds[at] == TEXT else ""))
+    remarks = [*[WEIGHTED] * weighted, *["Values in fewer than min_rows rows are not listed."] * suppressed]
+    remarks += [f"{omitted} further values are not listed; raise most."] * bool(omitted)
+    return Answer.of([labels[at] for at in order], {"count": counts[order].tolist()}, remarks=remarks)

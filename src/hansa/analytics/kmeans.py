@@ -12,7 +12,19 @@ from typing import ClassVar, Final, final
 
 import numpy as np
 
-from hansa.analytics.query import Answer, Query, State, Sums, require_columns, require_finite, select_complete_rows
+from hansa.analytics.query import (
+    NOISY,
+    WEIGHTED,
+    Answer,
+    Query,
+    State,
+    Sums,
+    get_weighted,
+    if_weighted,
+    require_columns,
+    require_finite,
+    select_weighted_rows,
+)
 from hansa.analytics.table import Table
 from hansa.config import validation
 from hansa.config.settings import coerce_fields
@@ -55,6 +67,8 @@ class KMeans(Query):
 
     cells: ClassVar[frozenset[str]] = frozenset({"count"})
     searches: ClassVar[bool] = True  # a row that changes its cluster is the difference of two rounds' sums
+    supports_weights: ClassVar[bool] = True
+    dynamic_range: ClassVar[int] = 96
 
     def __post_init__(self) -> None:
         coerce_fields(self)
@@ -77,35 +91,51 @@ class KMeans(Query):
     def shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
         return {"count": (self.clusters,), "sum": (self.clusters, len(self.columns)), "distance": ()}
 
+    def optional_shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
+        return {"weight": (self.clusters,)}
+
     def sums(self, table: Table, state: State) -> Sums:
-        rows, (middle, half) = select_complete_rows(table, self.columns), self._range
+        (rows, weights), (middle, half) = select_weighted_rows(table, self.columns, complete=True), self._range
         if self.clipped:
             rows = rows.clip(self.low, self.high)
         nearest, distance = _assign_clusters(rows, state["centres"])
         member = (nearest[:, None] == np.arange(self.clusters)).astype(float)
         # Rescaled, so that a row within the range adds at most 1 to each coordinate.
-        sums = member.T @ ((rows - middle) / half)
+        sums = (weights * member.T) @ ((rows - middle) / half)
         distance /= 4 * half @ half
         if self.clipped:  # bounds the sensitivity even if the server sends out-of-range or NaN centroids
             distance = np.fmin(distance, 1)
-        return {"count": member.sum(axis=0), "sum": sums, "distance": distance.sum()}
+        return {
+            "count": member.sum(axis=0),
+            "sum": sums,
+            "distance": weights @ distance,
+            **if_weighted(table, weights @ member),
+        }
 
     def next(self, state: State, total: Sums) -> State | Answer:
         """Return the next round's public state, or the answer, from the aggregated sums."""
         count, centres, round, (middle, half) = total["count"], state["centres"], int(state["round"]) + 1, self._range
         # A centroid does not move if its cluster is empty or its count was suppressed.
         with np.errstate(divide="ignore", invalid="ignore"):
-            mean = middle + half * total["sum"] / count[:, None]
+            mean = middle + half * total["sum"] / get_weighted(total)[:, None]
             updated = np.where((np.nan_to_num(count) > 0.5)[:, None], mean, centres)
         if self.clipped:
             updated = updated.clip(self.low, self.high)
-        if round < self.rounds and np.abs(updated - centres).max() > 1e-9 * np.abs(centres).max():
+        # The second term is the rounding error of a centroid with a large offset.
+        converged = (np.abs(updated - centres) <= 1e-9 * half + 4 * np.spacing(np.abs(centres))).all()
+        if round < self.rounds and not converged:
             return {"centres": updated, "round": np.array(round)}
-        columns = {"count": count.tolist(), **dict(zip(self.columns, updated.T.tolist(), strict=True))}
+        remarks = {
+            WEIGHTED: "weight" in total,
+            f"k-means did not converge in {round} rounds; raise rounds.": not converged and NOISY not in total,
+            "Values outside [low, high] are clipped to that range.": self.clipped,
+            "A cluster is empty or a small cell, so its centroid is not the mean of its rows; use fewer clusters, another"
+            " seed, or a range closer to the data.": not (np.nan_to_num(count) > 0.5).all(),
+        }
+        columns = {"count": get_weighted(total).tolist(), **dict(zip(self.columns, updated.T.tolist(), strict=True))}
         names = [f"cluster {k}" for k in range(1, self.clusters + 1)]
-        return Answer.of(
-            names, columns, {"distance": total["distance"].item() * float(4 * half @ half), "rounds": float(round)}
-        )
+        notes = {"distance": total["distance"].item() * float(4 * half @ half), "rounds": float(round)}
+        return Answer.of(names, columns, notes, remarks=[*filter(remarks.get, remarks)])
 
     @property
     def _range(self) -> tuple[Array, Array]:

@@ -3,6 +3,9 @@
 Squares are summed about the pooled mean in a second round (the two-pass algorithm), or about the midpoint of a known
 range. Raw sums of squares would suffer catastrophic cancellation when the mean is large.
 
+With weights w, the variance is sum w (x - mean)^2 / (sum w - 1), so a weight of 2 equals a duplicated row. Weights
+that add up to less than 2 are first rescaled to a mean of 1.
+
 Reference: Chan, Golub and LeVeque, "Algorithms for Computing the Sample Variance", The American Statistician 37(3),
 1983.
 """
@@ -13,25 +16,41 @@ import math
 from abc import abstractmethod
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import ClassVar, final
+from itertools import compress
+from typing import ClassVar, Final, final
 
 import numpy as np
 
+from hansa.analytics.counts import count_weighted
 from hansa.analytics.query import (
+    NOISY,
+    WEIGHTED,
     Answer,
     Query,
     State,
     Sums,
+    flag_dates,
+    format_date,
+    get_weighted,
+    if_weighted,
     require_columns,
     require_finite,
     require_rows,
-    select_complete_rows,
+    select_weighted_rows,
 )
 from hansa.analytics.table import Table
 from hansa.config import validation
 from hansa.config.settings import coerce_fields
+from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError, RunError
+
+THREAT_MODEL: Final = ThreatModel(
+    "If values are missing, the sums for a pair of columns cover fewer rows than those for either column. Their"
+    " difference is the sum over the incomplete rows, even over one, as it would be between two queries."
+)
+_DYNAMIC_RANGE: Final = 160
+"""Enough for the squares of values from 1e-18 to 1e19."""
 
 
 @final
@@ -56,6 +75,8 @@ class Statistics(Query):
 
     cells: ClassVar[frozenset[str]] = frozenset({"count", "bins"})
     divided: ClassVar[frozenset[str]] = frozenset({"bins"})
+    supports_weights: ClassVar[bool] = True
+    dynamic_range: ClassVar[int] = _DYNAMIC_RANGE
 
     def __post_init__(self) -> None:
         coerce_fields(self)
@@ -89,44 +110,73 @@ class Statistics(Query):
             return {"count": (size,), "sum": (size,), "squares": (size,), **bins}
         return {"squares": (size,)} if state else {"count": (size,), "sum": (size,)}
 
+    def optional_shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
+        size = len(self.columns)
+        return {} if state else {"weight": (size,), "dates": (size,), "bin weights": (size, self.bins)}
+
     def sums(self, table: Table, state: State) -> Sums:
-        if not self.low:
-            rows = table.columns(self.columns)
-            if state:
-                return {"squares": np.nansum((rows - state["mean"]) ** 2, axis=0)}
-            return {"count": np.isfinite(rows).sum(axis=0), "sum": np.nansum(rows, axis=0)}
-        middle, half = self._range
-        rows = (table.limited(self.columns, self.low, self.high) - middle) / half
-        sums = {
-            "count": np.isfinite(rows).sum(axis=0),
-            "sum": np.nansum(rows, axis=0),
-            "squares": np.nansum(rows**2, axis=0),
+        rows, weights = select_weighted_rows(table, self.columns)
+        present, weights = ~np.isnan(rows), weights[:, None]
+        if state:
+            return {"squares": np.nansum(weights * (rows - state["mean"]) ** 2, axis=0)}
+        counts = {
+            "count": present.sum(axis=0),
+            **if_weighted(table, (weights * present).sum(axis=0)),
+            **flag_dates(table, self.columns),
         }
+        if not self.low:
+            return {**counts, "sum": np.nansum(weights * rows, axis=0)}
+        middle, half = self._range
+        scaled = ((rows.clip(self.low, self.high) if table.noisy else rows) - middle) / half
+        sums = {**counts, "sum": np.nansum(weights * scaled, axis=0), "squares": np.nansum(weights * scaled**2, axis=0)}
         if self.bins:
-            positions = ((rows + 1) / 2 * self.bins).clip(0, self.bins - 1)
-            sums["bins"] = np.stack(
-                [np.bincount(column[np.isfinite(column)].astype(int), minlength=self.bins) for column in positions.T]
-            )
+            edges = np.linspace(self.low, self.high, self.bins + 1)[1:-1].T
+            counted = [
+                count_weighted(table, name, inner.tolist()) for name, inner in zip(self.columns, edges, strict=True)
+            ]
+            sums["bins"], bin_weights = np.stack(counted, axis=1)
+            sums |= if_weighted(table, bin_weights, "bin weights")
         return sums
 
     def next(self, state: State, total: Sums) -> State | Answer:
         """Return the next round's public state, or the answer, from the aggregated sums."""
-        if not state:
-            require_rows(np.nanmax(total["count"], initial=0))
+        remarks = []
         with np.errstate(divide="ignore", invalid="ignore"):
-            if self.low:
-                (middle, half), count = self._range, total["count"]
-                mean = total["sum"] / count
-                variance = half**2 * (total["squares"] - count * mean**2) / (count - 1)
-                mean = middle + half * mean
-            elif not state:
-                return {"count": total["count"], "mean": total["sum"] / total["count"]}
+            if state:
+                moments, squares = state, total["squares"]
             else:
-                count, mean = state["count"], state["mean"]
-                variance = total["squares"] / (count - 1)
-        columns = {"count": count, "mean": mean, "deviation": np.sqrt(np.maximum(variance, 0))}
-        columns |= {f"{i + 1}/{self.bins}": total["bins"][:, i] for i in range(self.bins)}
-        return Answer.of([*self.columns], {name: column.tolist() for name, column in columns.items()})
+                require_rows(np.nanmax(total["count"], initial=0))
+                weight = get_weighted(total)
+                flags = {name: total[name] for name in ("weight", "dates") if name in total}
+                moments = {**flags, "count": total["count"], "total": weight, "mean": total["sum"] / weight}
+                if "weight" in moments:
+                    moments["weight"] = np.ones(())  # all parties see the state, so it holds no suppressed sum
+                if not self.low:
+                    return moments
+                (middle, half), mean = self._range, moments["mean"]
+                squares = total["squares"] - weight * mean**2
+                remarks = self._describe_range(squares < 1e-9 * total["squares"], NOISY in total)
+                moments["mean"], squares = middle + half * mean, half**2 * squares
+            variance = squares / _count_degrees(moments["total"], moments["count"])
+        columns = {"count": moments["total"], "mean": moments["mean"], "deviation": np.sqrt(np.maximum(variance, 0))}
+        bins = get_weighted(total, "bins", "bin weights").T if self.bins else ()
+        columns |= {f"{index}/{self.bins}": counts for index, counts in enumerate(bins, 1)}
+        dates = moments.get("dates", np.zeros(len(self.columns)))
+        # Rounded to seconds.
+        means = [
+            format_date(np.rint(mean * 86400) / 86400) if is_date else ""
+            for mean, is_date in zip(moments["mean"], dates, strict=True)
+        ]
+        remarks += [WEIGHTED] * ("weight" in moments) + ["The deviation of a date is in days."] * bool(dates.any())
+        values = {name: column.tolist() for name, column in columns.items()}
+        return Answer.of([*self.columns], values, remarks=remarks, texts={"mean": means})
+
+    def _describe_range(self, cancelled: Array, noisy: bool) -> list[str]:
+        if noisy:
+            return ["The answer has DP noise. Under row_noise, values outside [low, high] are clipped to that range."]
+        names = ", ".join(f"'{name}'" for name in compress(self.columns, cancelled))
+        advice = "the values vary little compared with their distance from the middle of [low, high]; omit the range"
+        return [f"The deviation of {names} is inexact: {advice}."] if names else []
 
     @property
     def _range(self) -> tuple[Array, Array]:
@@ -135,13 +185,22 @@ class Statistics(Query):
         return (low + high) / 2, (high - low) / 2
 
 
+def _count_degrees(weight: Array, rows: Array) -> Array:
+    """Return the divisor of a variance, or NaN if there are fewer than two rows."""
+    with np.errstate(divide="ignore", invalid="ignore"):
+        degrees = np.where(weight < 2, weight * (1 - 1 / rows), weight - 1)
+    return np.where((degrees > 0) & (rows > 0.5), degrees, np.nan)
+
+
 @dataclass(frozen=True)
 class CrossProducts(Query):
-    """Base class of queries on the covariance matrix of the complete rows, such as :class:`Correlation`."""
+    """Base class of queries on the covariance matrix of the complete rows."""
 
     columns: tuple[str, ...]
 
     cells: ClassVar[frozenset[str]] = frozenset({"count"})
+    supports_weights: ClassVar[bool] = True
+    dynamic_range: ClassVar[int] = _DYNAMIC_RANGE
 
     def __post_init__(self) -> None:
         coerce_fields(self)
@@ -164,21 +223,31 @@ class CrossProducts(Query):
         size = len(self.columns)
         return {"products": (size, size)} if state else {"count": (), "sum": (size,)}
 
+    def optional_shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
+        return {} if state else {"weight": ()}
+
     def sums(self, table: Table, state: State) -> Sums:
-        rows = select_complete_rows(table, self.columns)
+        rows, weights = select_weighted_rows(table, self.columns, complete=True)
         if not state:
-            return {"count": np.asarray(len(rows)), "sum": rows.sum(axis=0)}
+            return {"count": np.asarray(len(rows)), "sum": weights @ rows, **if_weighted(table, weights.sum())}
         centred = rows - state["mean"]
-        return {"products": centred.T @ centred}
+        return {"products": (weights * centred.T) @ centred}
 
     def next(self, state: State, total: Sums) -> State | Answer:
         """Return the next round's public state, or the answer, from the aggregated sums."""
         if not state:
             require_rows(np.nan_to_num(total["count"]).item(), 2)
-            return {"count": total["count"], "mean": total["sum"] / total["count"]}
-        varies = np.diag(total["products"]) > state["count"] * (1e-15 * state["mean"]) ** 2
-        return self.answer(
-            total["products"] * np.outer(varies, varies) / (state["count"] - 1), {"rows": state["count"].item()}
+            weight = get_weighted(total)
+            return {
+                "count": total["count"],
+                "total": weight,
+                "mean": total["sum"] / weight,
+                "weighted": np.array("weight" in total),
+            }
+        varies = _varies(np.diag(total["products"]), state["total"], state["mean"])
+        covariance = total["products"] * np.outer(varies, varies) / _count_degrees(state["total"], state["count"])
+        return self.answer(covariance, {"rows": state["total"].item()}).with_remarks(
+            *[WEIGHTED] * bool(state["weighted"])
         )
 
     @abstractmethod
@@ -186,14 +255,71 @@ class CrossProducts(Query):
         """Return the answer, given the covariance matrix."""
 
 
+def _varies(squares: Array, weight: Array, mean: Array) -> Array:
+    """Return whether sums of squares about a mean exceed what the rounding of that mean gives for a constant column."""
+    varies: Array = squares > weight * (4e-15 * mean) ** 2
+    return varies
+
+
 @final
 @dataclass(frozen=True)
 class Correlation(CrossProducts):
-    """The Pearson correlation matrix of the complete rows.
+    """The Pearson correlation matrix. As in pandas, each entry uses the rows in which both its columns have a value.
 
     Args:
         columns: at least two column names.
     """
+
+    def shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
+        size = len(self.columns)
+        return (
+            dict.fromkeys(("count", "sum", "squares", "products"), (size, size))
+            if state
+            else {"count": (size,), "sum": (size,)}
+        )
+
+    def optional_shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
+        return {"weight": self.shapes(state)["count"]}
+
+    def sums(self, table: Table, state: State) -> Sums:
+        rows, weights = select_weighted_rows(table, self.columns)
+        present = (~np.isnan(rows)).astype(np.float64)
+        if not state:
+            return {
+                "count": present.sum(axis=0),
+                "sum": weights @ np.nan_to_num(rows),
+                **if_weighted(table, weights @ present),
+            }
+        centred = np.nan_to_num(rows - state["mean"])
+        weighted = weights * centred.T
+        # Entry (i, j) sums column i over the rows in which column j has a value.
+        return {
+            "count": present.T @ present,
+            "sum": weighted @ present,
+            "squares": (weighted * centred.T) @ present,
+            "products": weighted @ centred,
+            **if_weighted(table, (weights * present.T) @ present),
+        }
+
+    def next(self, state: State, total: Sums) -> State | Answer:
+        """Return the next round's public state, or the answer, from the aggregated sums."""
+        require_rows(np.nan_to_num(total["count"]).max(), 2)
+        weight = get_weighted(total)
+        with np.errstate(divide="ignore", invalid="ignore"):
+            if not state:
+                return {"mean": total["sum"] / weight}
+            shift = total["sum"] / weight
+            squares = total["squares"] - weight * shift**2
+            varies = _varies(squares, weight, state["mean"][:, None]) & (squares > 1e-14 * total["squares"])
+            std = np.sqrt(np.where(varies, squares, np.nan))
+            correlation = ((total["products"] - weight * shift * shift.T) / (std * std.T)).clip(-1, 1)
+        remarks = [WEIGHTED] * ("weight" in total)
+        if NOISY not in total and np.ptp(np.rint(total["count"])) != 0:
+            remarks.append(
+                "Each entry uses the rows in which both columns have a value; 'rows' is the smallest number."
+            )
+        columns = dict(zip(self.columns, correlation.tolist(), strict=True))
+        return Answer.of([*self.columns], columns, {"rows": float(np.nanmin(weight))}, remarks=remarks)
 
     def answer(self, covariance: Array, notes: dict[str, float]) -> Answer:
         std = np.sqrt(np.diag(covariance))
@@ -221,8 +347,8 @@ class PrincipalComponents(CrossProducts):
                 raise RunError(f"the columns {', '.join(constant)} are constant", remedy="remove them")
             covariance = covariance / np.outer(std, std)
         values, vectors = (part[..., ::-1] for part in np.linalg.eigh(covariance))
-        # An eigenvector's sign is arbitrary; make its largest loading positive.
-        vectors = vectors * np.sign(vectors[np.abs(vectors).argmax(axis=0), np.arange(len(values))])
+        # An eigenvector's sign is arbitrary; make its largest loading, or the first of equal ones, positive.
+        vectors = vectors * np.sign(vectors[np.abs(vectors).round(9).argmax(axis=0), np.arange(len(values))])
         ratios = values / values.sum()
         columns = {f"component {k}": column.tolist() for k, column in enumerate(vectors.T, 1)}
         return Answer.of(

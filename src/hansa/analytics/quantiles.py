@@ -1,25 +1,50 @@
-"""Exact quantiles, by :mod:`interval search <hansa.aggregation.statistics.quantile_search>` until one value remains."""
+"""Exact quantiles by 16-ary search over the bits of a value.
+
+Each round counts the rows up to 15 thresholds and so fixes one hexadecimal digit of the quantile's sort key: 16 digits
+for a float64, and 3 more for an integer above 2^53. A last round counts the rows on either side, for suppression.
+"""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass
-from typing import ClassVar, Final, final
+from dataclasses import dataclass, field
+from typing import ClassVar, Final, Literal, final
 
 import numpy as np
 
-from hansa.aggregation.statistics.quantile_search import MAX_ROUNDS, QuantileSearch, compute_ranks
-from hansa.analytics.query import Answer, Query, State, Sums, require_columns, require_rows
+from hansa.analytics.query import (
+    NOISY,
+    Answer,
+    Query,
+    State,
+    Sums,
+    flag_dates,
+    format_date,
+    get_weighted,
+    get_weights,
+    if_weighted,
+    require_columns,
+    require_rows,
+)
 from hansa.analytics.table import Table
+from hansa.analytics.value_keys import from_sort_keys, to_sort_keys
 from hansa.config.settings import coerce_fields
 from hansa.core.privacy.threat_model import ThreatModel
+from hansa.core.tensor import Array
 from hansa.errors import ConfigError
 
 THREAT_MODEL: Final = ThreatModel(
     "The search's counts converge on the value of one row. Secure aggregation hides which party holds it; with"
     " ``mean()`` the local counts reveal that too. ``row_noise`` protects each row."
 )
+_KEY_DIGITS: Final = 16
+_REMAINDER_DIGITS: Final = 3
+_NOISY_DIGITS: Final = 13
+"""The digits found under DP noise, where every round costs privacy. They give 12 significant decimal digits."""
+_NO_REMAINDER: Final = 2048
+"""The code of a remainder of 0. An int64 differs from the nearest float64 by at most 512."""
+_THRESHOLDS: Final = 15
 
 
 @final
@@ -27,70 +52,171 @@ THREAT_MODEL: Final = ThreatModel(
 class Quantiles(Query):
     """The exact quantiles of the pooled columns.
 
-    The q-quantile is the smallest value that at least the fraction q of the rows do not exceed, so it is the value of
-    some row. A quantile with too few rows on either side is suppressed.
+    By default the q-quantile is the smallest value that at least the fraction q of the rows, or of their weight, do not
+    exceed, so it is the value of some row. A quantile with too few rows on either side is suppressed.
 
     Args:
         columns: the column names.
         shares: the quantile levels q, each in (0, 1].
+        method: as in ``numpy.quantile``. ``"linear"`` interpolates between two rows, as pandas and R do by default.
     """
 
     columns: tuple[str, ...]
     shares: tuple[float, ...] = (0.25, 0.5, 0.75)
+    method: Literal["inverted_cdf", "linear"] = field(default="inverted_cdf", kw_only=True)
 
     cells: ClassVar[frozenset[str]] = frozenset({"rows", "below", "above"})
     searches: ClassVar[bool] = True
+    supports_weights: ClassVar[bool] = True
+    dynamic_range: ClassVar[int] = 64
 
     def __post_init__(self) -> None:
         coerce_fields(self)
         require_columns(self, self.columns)
         if not self.shares or not all(0 < share <= 1 for share in self.shares):
             raise ConfigError(f"Quantiles: shares must be above 0 and at most 1, not {self.shares}")
+        if self.method not in ("inverted_cdf", "linear"):
+            raise ConfigError(f"Quantiles: method must be 'inverted_cdf' or 'linear', not {self.method!r}")
 
     @property
     def rounds(self) -> int:
-        return 1 + MAX_ROUNDS
+        return _KEY_DIGITS + _REMAINDER_DIGITS + 1
+
+    @property
+    def noisy_rounds(self) -> int:
+        return _NOISY_DIGITS + 1
 
     def reach(self, state: State) -> float:
         """Return the L2 sensitivity of a round's sums to one row."""
-        # Per column, a row adds to the row count and, for each level, to every threshold's count and two more.
-        columns, shares, thresholds = _to_search(state).shape
-        return math.sqrt(columns * (1 + shares * (thresholds + 2)))
+        # Per column, a row adds to the row count and, for each search, to every threshold's count or to both sides.
+        return math.sqrt(len(self.columns) + state["key"].size * (2 if state["ended"] else _THRESHOLDS))
 
     def first(self) -> State:
         """Return the initial public state."""
-        return _to_state(QuantileSearch.begin(len(self.columns), len(self.shares)))
+        shape = (len(self.columns), len(self.shares) * (2 if self.method == "linear" else 1))
+        start = {"key": np.zeros(shape, np.uint64), "remainder": np.zeros(shape, np.int64)}
+        return {**start, "digits": np.array(0), "ended": np.array(False)}
 
     def shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
-        size = state["low"].shape
-        return {"rows": size[:1], "up to": _to_search(state).shape, "below": size, "above": size}
+        size = state["key"].shape
+        return {
+            "rows": size[:1],
+            **({"below": size, "above": size} if state["ended"] else {"up to": (*size, _THRESHOLDS)}),
+        }
+
+    def optional_shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
+        return dict.fromkeys(("weight", "dates"), (len(self.columns),))
 
     def sums(self, table: Table, state: State) -> Sums:
-        search = _to_search(state)
-        rows = [np.sort(column[np.isfinite(column)]) for column in table.columns(self.columns).T]
-        ends = [*zip(rows, search.found, strict=True)]
+        keys, remainders = _list_thresholds(state)
+        rows, weight, up_to, above = [], [], [], []
+        for name, key, remainder in zip(self.columns, keys, remainders, strict=True):
+            column = _SortedColumn(table, name)
+            rows.append(len(column.keys))
+            weight.append(column.cumulative[-1])
+            positions = column.count_up_to(key, remainder)
+            up_to.append(positions if state["ended"] else column.cumulative[positions])
+            above += [len(column.keys) - column.count_up_to(key, remainder - 1)] * bool(state["ended"])
+        counts = {"below": np.array(up_to), "above": np.array(above)} if state["ended"] else {"up to": np.array(up_to)}
         return {
-            "rows": np.array([len(values) for values in rows]),
-            "up to": search.counts(rows),
-            "below": np.array([np.searchsorted(values, end, side="right") for values, end in ends]),
-            "above": np.array([len(values) - np.searchsorted(values, end) for values, end in ends]),
+            "rows": np.array(rows),
+            **counts,
+            **if_weighted(table, np.array(weight)),
+            **flag_dates(table, self.columns),
         }
 
     def next(self, state: State, total: Sums) -> State | Answer:
         """Return the next round's public state, or the answer, from the aggregated sums."""
-        require_rows(np.nan_to_num(total["rows"]).min())
-        search = _to_search(state)
-        if search.ended():
-            quantiles = np.where(np.isnan(total["below"] + total["above"]), np.nan, search.found)
-            return Answer.of(
-                [*self.columns], dict(zip([f"{share:g}" for share in self.shares], quantiles.T.tolist(), strict=True))
+        require_rows(np.nan_to_num(total["rows"]).max())
+        ranks, fractions = self._compute_ranks(total)
+        if state["ended"]:
+            return self._build_answer(state, total, fractions)
+        counts = total["up to"] if "weight" in total else np.rint(total["up to"])
+        digit, digits = (counts < ranks[..., None] * (1 - 1e-12)).sum(axis=-1), int(state["digits"]) + 1
+        key, remainder, ended = state["key"], state["remainder"], digits == _KEY_DIGITS + _REMAINDER_DIGITS
+        if digits > _KEY_DIGITS:
+            remainder = remainder | digit << 4 * (_KEY_DIGITS + _REMAINDER_DIGITS - digits)
+        else:
+            key = key | digit.astype(np.uint64) << np.uint64(4 * (_KEY_DIGITS - digits))
+        if NOISY in total and digits == _NOISY_DIGITS:
+            # Take the roundest value of the interval, whose last bits are zero; those of a negative one are inverted.
+            key = np.where(key >> np.uint64(63), key, key | np.uint64(16 ** (_KEY_DIGITS - digits) - 1))
+            key = key.clip(*to_sort_keys(np.array([np.finfo(np.float64).min, np.finfo(np.float64).max])))
+            ended, remainder = True, remainder + _NO_REMAINDER
+        elif (
+            digits == _KEY_DIGITS
+            and not ((np.abs(from_sort_keys(key)) >= 2**53) & (np.abs(from_sort_keys(key)) <= 2**63)).any()
+        ):
+            ended, remainder = True, remainder + _NO_REMAINDER
+        return {"key": key, "remainder": remainder, "digits": np.array(digits), "ended": np.array(ended)}
+
+    def _compute_ranks(self, total: Sums) -> tuple[Array, Array]:
+        """Return the cumulative weight that each search must reach, and the interpolation weights of ``"linear"``."""
+        rows = np.rint(total["rows"])[:, None]
+        weight, shares = get_weighted(total, "rows")[:, None] if "weight" in total else rows, np.array(self.shares)
+        if self.method == "inverted_cdf":
+            return weight * shares, np.zeros((len(rows), len(shares)))
+        with np.errstate(divide="ignore", invalid="ignore"):
+            unit = np.where(weight < 2, weight / rows, 1)  # as in Statistics
+            position = (weight / unit - 1) * shares
+        lower = np.floor(position + 1e-9)
+        ranks = np.minimum(np.hstack([lower + 1, lower + 2]) * unit, weight)
+        return ranks, np.where(position - lower > 1e-9, position - lower, 0)
+
+    def _build_answer(self, state: State, total: Sums, fractions: Array) -> Answer:
+        hidden = np.isnan(total["below"] + total["above"]) | ~(total["rows"][:, None] > 0.5)
+        found = np.where(hidden, np.nan, from_sort_keys(state["key"]))
+        values, upper = found[:, : len(self.shares)], found[:, -len(self.shares) :]
+        with np.errstate(invalid="ignore"):
+            values = np.where(fractions > 0, values + fractions * (upper - values), values)
+        texts = np.full(values.shape, "", object)
+        for at in np.ndindex(values.shape):
+            if "dates" in total and total["dates"][at[0]]:
+                texts[at] = format_date(values[at])
+            elif 2**53 <= abs(values[at]) <= 2**63:
+                ends = (at, (at[0], at[1] + len(self.shares)) if fractions[at] else at)
+                low, high = (int(found[end]) + int(state["remainder"][end]) - _NO_REMAINDER for end in ends)
+                texts[at] = str(low + round(fractions[at] * (high - low)))
+        names = [f"{share:g}" for share in self.shares]
+        columns = dict(zip(names, values.T.tolist(), strict=True))
+        return Answer.of([*self.columns], columns, texts=dict(zip(names, texts.T.tolist(), strict=True)))
+
+
+def _list_thresholds(state: State) -> tuple[Array, Array]:
+    """Return the keys and remainders up to which the parties count: the largest under each next digit, or the result."""
+    key, remainder, digits = state["key"], state["remainder"], int(state["digits"]) + 1
+    if state["ended"]:
+        return key, remainder
+    if digits > _KEY_DIGITS:
+        step = 16 ** (_KEY_DIGITS + _REMAINDER_DIGITS - digits)
+        remainders = remainder[..., None] + step * np.arange(1, _THRESHOLDS + 1) - 1
+        return np.broadcast_to(key[..., None], remainders.shape), remainders
+    keys = (
+        key[..., None]
+        + np.uint64(16 ** (_KEY_DIGITS - digits)) * np.arange(1, _THRESHOLDS + 1, dtype=np.uint64)
+        - np.uint64(1)
+    )
+    return keys, np.full(keys.shape, 16**_REMAINDER_DIGITS)
+
+
+class _SortedColumn:
+    """A column's values with positive weight, sorted, as float64 sort keys and the remainders of large integers."""
+
+    def __init__(self, table: Table, name: str) -> None:
+        column, (values,), weights = table.read_column(name), table.columns([name]).T, get_weights(table)
+        kept = np.flatnonzero(~np.isnan(values) & (weights > 0))
+        kept = kept[np.argsort((column.values if column.kind == "integer" else values)[kept])]
+        self.keys, self.remainders = to_sort_keys(values[kept]), np.full(len(kept), _NO_REMAINDER)
+        if column.kind == "integer":  # modulo 2^64, since the largest int64 rounds to 2^63
+            nearest = np.where(values[kept] < 2.0**63, values[kept], -(2.0**63)).astype(np.int64)
+            self.remainders += column.values[kept] - nearest
+        self.cumulative = np.concatenate([[0.0], np.cumsum(weights[kept])])
+
+    def count_up_to(self, keys: Array, remainders: Array) -> Array:
+        """Count the values that are at most each threshold."""
+        start, counts = np.searchsorted(self.keys, keys), np.searchsorted(self.keys, keys, side="right")
+        for at in zip(*np.nonzero(counts > start), strict=True):
+            counts[at] = start[at] + np.searchsorted(
+                self.remainders[start[at] : counts[at]], remainders[at], side="right"
             )
-        return _to_state(search.narrowed(total["up to"], compute_ranks(total["rows"], self.shares)))
-
-
-def _to_search(state: State) -> QuantileSearch:
-    return QuantileSearch(state["low"], state["high"])
-
-
-def _to_state(search: QuantileSearch) -> State:
-    return {"low": search.low, "high": search.high}
+        return counts

@@ -9,23 +9,28 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
-from typing import ClassVar, TypeAlias
+from datetime import datetime, timedelta
+from typing import ClassVar, Final, TypeAlias
 
 import numpy as np
-from msgspec import UNSET, UnsetType, structs
+from msgspec import UNSET, UnsetType, field, structs
 
-from hansa.analytics.table import Table, round_to_float32
+from hansa.analytics.table import Table
 from hansa.core.message import Message
 from hansa.core.tensor import Array
-from hansa.errors import ConfigError, RunError
+from hansa.errors import ConfigError, DataError, RunError
 
 State: TypeAlias = Mapping[str, Array]
 """A round's public state, such as bin edges, coefficients or centroids. All parties see it."""
 Sums: TypeAlias = Mapping[str, Array]
 """Sums over rows, float64, by name."""
+NOISY: Final = "noisy"
+"""An entry of the totals of a query with :meth:`Query.optional_shapes`, present if they carry DP noise."""
+WEIGHTED: Final = "The rows are weighted as frequencies: a count is a sum of weights."
+_EPOCH: Final = datetime(1970, 1, 1)
 
 
-class Answer(Message, frozen=True):
+class Answer(Message, frozen=True, omit_defaults=True):
     """The answer to a query: a table of numbers.
 
     >>> print(Answer.of(["age"], {"count": [303.0], "mean": [54.4]}, {"parties": 4}))
@@ -49,7 +54,8 @@ class Answer(Message, frozen=True):
     rows: list[str]
     names: list[str]
     values: list[list[float]]
-    notes: dict[str, float] = {}
+    # Unlike dict, a lambda keeps this released field in the encoding despite omit_defaults.
+    notes: dict[str, float] = field(default_factory=lambda: {})  # noqa: PIE807
     remarks: list[str] | UnsetType = UNSET
     texts: dict[str, list[str]] | UnsetType = UNSET
 
@@ -114,13 +120,27 @@ class Answer(Message, frozen=True):
 
 
 def format_label(value: float) -> str:
-    """Format a number with the fewest significant digits, at least six, that round-trip through float32.
+    """Format a number with the fewest significant digits, at least six, that round-trip.
 
-    >>> format_label(2.5), format_label(1234567.0), format_label(1e6)
-    ('2.5', '1234567', '1e+06')
+    >>> format_label(2.5), format_label(20240100.0), format_label(1e6)
+    ('2.5', '20240100', '1e+06')
     """
-    candidates = (f"{value:.{digits}g}" for digits in range(6, 18))
-    return next(text for text in candidates if (round_to_float32([float(text)]) == round_to_float32([value])).all())
+    if float(value).is_integer() and abs(value) < 2**63 and float(f"{value:.2g}") != value:
+        return f"{value:.0f}"
+    return next((text for digits in range(6, 18) if float(text := f"{value:.{digits}g}") == value), str(value))
+
+
+def format_date(days: float) -> str:
+    """Format days since 1970-01-01 in ISO 8601; return an empty string if they are no date.
+
+    >>> format_date(1.0), format_date(1.5), format_date(float("nan"))
+    ('1970-01-02', '1970-01-02T12:00:00', '')
+    """
+    try:
+        moment = _EPOCH + timedelta(microseconds=10 * round(days * 8_640_000_000))
+    except (OverflowError, ValueError):
+        return ""
+    return moment.isoformat().removesuffix("T00:00:00")
 
 
 def _format_cell(value: float, text: str = "") -> str:
@@ -142,6 +162,8 @@ class Query(ABC):
         searches: whether the counts of several rounds jointly reveal individual rows. If so, the server must not see
             any party's local counts.
         supports_weights: whether the query applies :attr:`Table.weights`. If not, a weighted source is rejected.
+        dynamic_range: if positive, secure aggregation encodes the sums from 2^-dynamic_range to 2^dynamic_range, so
+            that they need not suit ``Analysis.largest``. Messages grow in proportion.
     """
 
     cells: ClassVar[frozenset[str]] = frozenset()
@@ -149,11 +171,17 @@ class Query(ABC):
     tests: ClassVar[bool] = False
     searches: ClassVar[bool] = False
     supports_weights: ClassVar[bool] = False
+    dynamic_range: ClassVar[int] = 0
 
     @property
     def rounds(self) -> int:
         """The maximum number of rounds."""
         return 1
+
+    @property
+    def noisy_rounds(self) -> int:
+        """The maximum number of rounds under ``row_noise``, for which the noise is calibrated."""
+        return self.rounds
 
     @property
     def fewest(self) -> int:
@@ -175,6 +203,13 @@ class Query(ABC):
         Under DP noise, :meth:`hansa.analytics.Table.limited` clips columns to a range.
         """
         return None
+
+    def optional_shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
+        """Return the shapes of further sums, such as those of weights, which a party may omit.
+
+        They are never sent under DP noise, and the totals lack those that are all zero.
+        """
+        return {}
 
     def check(self, table: Table) -> None:
         """Check before round 1 that a party's columns suit the query. ``table`` has no rows.
@@ -232,6 +267,48 @@ def select_complete_rows(table: Table, names: Sequence[str]) -> Array:
     """Return a party's complete cases: the rows with a finite value in every named column."""
     rows = table.columns(names)
     return rows[np.isfinite(rows).all(axis=1)]
+
+
+def select_weighted_rows(table: Table, names: Sequence[str], complete: bool = False) -> tuple[Array, Array]:
+    """Return the rows with a positive weight, with NaN for missing values, and their weights; 1 if there are none.
+
+    Args:
+        table, names: the party's table, and the columns to read.
+        complete: whether to drop the rows with a missing value.
+
+    Raises:
+        DataError: a value is infinite. Under DP noise it counts as missing instead.
+    """
+    rows, weights = table.columns(names), get_weights(table)
+    if (infinite := np.isinf(rows)).any():
+        if not table.noisy:
+            name = names[int(infinite.any(axis=0).argmax())]
+            raise DataError(f"the column '{name}' holds an infinite value; correct it, or add it to na_values")
+        rows[infinite] = np.nan
+    kept = (weights > 0) & ~(complete & np.isnan(rows).any(axis=1))
+    return rows[kept], weights[kept]
+
+
+def get_weights(table: Table) -> Array:
+    """Return each row's weight; 1 if the source has none."""
+    weights = table.weights
+    return np.ones(len(table)) if weights is None else weights
+
+
+def if_weighted(table: Table, weights: Array, name: str = "weight") -> dict[str, Array]:
+    """Return sums of weights as an optional sum; nothing if the source has no weights."""
+    return {} if table.weights is None else {name: np.asarray(weights, np.float64)}
+
+
+def get_weighted(total: Sums, cell: str = "count", name: str = "weight") -> Array:
+    """Return the sums of weights in place of the row counts ``cell``, suppressed wherever those are."""
+    return np.where(np.isnan(total[cell]), np.nan, total.get(name, total[cell]))
+
+
+def flag_dates(table: Table, names: Sequence[str]) -> dict[str, Array]:
+    """Return the optional sum ``dates``, which is 1 for each date column."""
+    flags = np.array([table.read_column(name).kind == "date" for name in names], np.float64)
+    return {"dates": flags} if flags.any() else {}
 
 
 def require_rows(count: float, minimum: int = 1) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import Final, final
@@ -156,7 +157,9 @@ class Table:
                     f"the column '{name}' is kept only in float32, which has rounded its values above 2^24; query the"
                     " source itself, or write a stored population again with hansa partition"
                 )
-            return Column.from_numbers(values)
+            return (
+                Column("real", values, ~np.isnan(values)) if values.dtype == np.float32 else Column.from_numbers(values)
+            )
         if name != TARGET or not shard.train.labelled:
             raise ColumnError(f"the table has no column {name!r}", nearest(name, [*shard.features, TARGET]))
         y = np.concatenate([part.y for part in parts])
@@ -169,24 +172,26 @@ class Table:
         is_single = self._table is None or (column and self.read_column(column).values.dtype == np.float32)
         return round_to_float32(values) if is_single else np.array(values, np.float64)
 
-    def compare(self, name: str, value: str | float) -> Array:
-        """Return the sign of each row's difference from a number or an ISO 8601 date, exactly; NaN where it is missing.
+    def locate(self, name: str, edges: Sequence[float | str]) -> Array:
+        """Return the number of increasing edges that each row's value reaches, or -1 where it is missing.
+
+        An edge is a number, the digits of a large integer, or an ISO 8601 date.
 
         Raises:
-            DataError: the column holds strings, or ``value`` is a date and the column holds none.
+            DataError: the column holds strings, or an edge is a date and the column holds none.
         """
         column = self.read_column(name)
-        number = _parse_value(value, column) if isinstance(value, str) else value
-        if isinstance(value, str) and column.kind != "date":
+        numbers = [_parse_value(edge, column) if isinstance(edge, str) else edge for edge in edges]
+        if any(map(math.isnan, numbers)):
             raise ColumnError(
-                f"the column {name!r} holds no dates, so it cannot be compared with {value!r}", "set parse_dates="
+                f"the column {name!r} holds no dates, but the query's edges are dates", "set parse_dates="
             )
-        if column.kind == "integer" and float(number).is_integer() and abs(number) < 2**63:
-            values, number = column.values, int(number)
+        if column.kind == "integer":  # float64 cannot tell integers above 2^53 apart
+            bounds = [max(math.ceil(number), -(2**63)) for number in numbers if number < 2**63]
+            bins = np.searchsorted(np.array(bounds, np.int64), column.values, side="right")
         else:
-            values, number = self._to_numbers(name, column), self.round([number], name)[0]
-        signs = (values > number).astype(np.float64) - (values < number)
-        return np.where(column.valid, signs, np.nan)
+            bins = np.searchsorted(self.round(numbers, name), self._to_numbers(name, column), side="right")
+        return np.where(column.valid, bins, -1)
 
     def matches(self, name: str, value: str | float) -> Array:
         """Return the mask of the rows in which a column equals ``value``: a string, a number or an ISO 8601 date."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any, final
 
@@ -16,7 +16,7 @@ import numpy as np
 
 from hansa.aggregation.clipping import Clip
 from hansa.aggregation.robust.rule import Rule
-from hansa.aggregation.statistics.limb_encoding import LimbEncoding
+from hansa.aggregation.statistics.limb_encoding import PRECISION_BITS, LimbEncoding
 from hansa.core.params import Params
 from hansa.core.party import Party
 from hansa.core.pipeline import ClientStage, Pipeline, stages
@@ -76,6 +76,7 @@ class ExactSum:
         largest: a strict upper bound on the magnitude of each party's values.
         told: the public state that the sum is bound to, including that of the pipeline's stages. A server that sent
             different values to different parties cannot unmask their secure sum.
+        precision: the number of bits below ``largest`` that a secure sum keeps.
     """
 
     aggregation: Aggregation[Any, Any]
@@ -86,6 +87,7 @@ class ExactSum:
     seconds: float
     largest: float
     told: StageState
+    precision: int = field(default=PRECISION_BITS, kw_only=True)
 
     async def contribute(self, me: Party, to: str, vector: Array) -> None:
         """Contribute this party's vector, float64 of shape (size,).
@@ -121,7 +123,7 @@ class ExactSum:
         from hansa.aggregation.secure.secure_sum_base import SecureSumBase  # it imports cryptography
 
         bits = next((stage.bits for stage in stages(self.aggregation) if isinstance(stage, SecureSumBase)), 32)
-        return LimbEncoding(self.size, self.parties, bits, self.largest)
+        return LimbEncoding(self.size, self.parties, bits, self.largest, precision=self.precision)
 
     @property
     def _weight(self) -> float:

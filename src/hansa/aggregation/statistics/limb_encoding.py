@@ -7,7 +7,7 @@ of a limb's sum stays below half a unit, so rounding recovers that sum exactly.
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Final, final
 
@@ -16,8 +16,8 @@ import numpy as np
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError, DataError
 
-_PRECISION_BITS: Final = 96
-"""The precision in bits, excluding the sign. It keeps all 53 bits of a float64 whose leading bit is among the first 43."""
+PRECISION_BITS: Final = 96
+"""The default precision in bits, excluding the sign. It keeps all 53 bits of a float64 whose leading bit is among the first 43."""
 
 
 @final
@@ -34,6 +34,7 @@ class LimbEncoding:
         parties: the maximum number of summands.
         bits: the bit width of the secure sum.
         largest: a strict upper bound on each value's magnitude.
+        precision: the number of bits below ``largest`` that are kept.
 
     Raises:
         ConfigError: the secure sum has too few bits for this many parties.
@@ -43,6 +44,7 @@ class LimbEncoding:
     parties: int
     bits: int
     largest: float
+    precision: int = field(default=PRECISION_BITS, kw_only=True)
 
     def __post_init__(self) -> None:
         if self._layout[1] < 2:
@@ -63,7 +65,7 @@ class LimbEncoding:
         while True:
             count += 1
             bits = math.floor(math.log2(0.4 * levels / (self.parties * math.sqrt(self.size * count)))) + 1
-            if bits < 2 or count * (bits - 1) >= _PRECISION_BITS:
+            if bits < 2 or count * (bits - 1) >= self.precision:
                 return count, bits
 
     def encode(self, values: Array) -> Array:

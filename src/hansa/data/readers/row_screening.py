@@ -8,6 +8,7 @@ are still errors.
 from __future__ import annotations
 
 import logging
+import re
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -102,6 +103,13 @@ def _screen_cells(table: RawTable, options: TableOptions, screen: _Screen) -> Ra
             continue
         # Only a target's classes are numbered by what occurs; a rare value in another column affects no other row.
         invalid = _find_invalid_cells(name, cells, lenient, screen if name == options.target else _Screen((), False))
+        if 2 * sum(len(text) > 15 and text.lstrip("-").isdecimal() for text in cells) > sum(map(bool, cells)):
+            # One other number would make the column real, and round all its integers.
+            markers = options.spelling.missing_markers(name)
+            invalid |= [
+                text not in markers and not (re.fullmatch(r"-?\d{1,19}", text) and abs(int(text)) < 2**63)
+                for text in cells
+            ]
         if 0 < invalid.sum() < len(cells) / 2:
             _log.warning(
                 "read %d cells of '%s' as missing (first: %s), because under DP an error would reveal them",

@@ -5,6 +5,7 @@ from __future__ import annotations
 import warnings
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from itertools import islice
 
@@ -53,7 +54,15 @@ def build_typed_table(table: RawTable, options: TableOptions, parsed: Mapping[st
 
 
 def _parse(name: str, cells: Sequence[str], origins: RowOrigins, options: TableOptions) -> Column:
-    return _convert(_read(name, cells, origins, options), cells)
+    try:
+        return _convert(_read(name, cells, origins, options), cells)
+    except DataError:
+        # Codes such as E11 and 250 are all categories. A stray word among numbers remains an error.
+        markers = options.spelling.missing_markers(name) | column_types.NUMERIC_MISSING
+        is_word = [text[0].isalpha() for text in cells if text not in markers]
+        if 2 * sum(is_word) <= len(is_word) or options.is_categorical(name) or name in options.spelling.parse_dates:
+            raise
+    return _convert(_read(name, cells, origins, replace(options, encode=(name,))), cells)
 
 
 def _read(name: str, cells: Sequence[str], origins: RowOrigins, options: TableOptions) -> column_types.Column:
