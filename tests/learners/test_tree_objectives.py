@@ -100,7 +100,7 @@ def test_scale_of_weights_does_not_matter_without_a_penalty(loss, unit, how):
 @pytest.mark.parametrize("how", ["single", "horizontal", "xgboost", "lightgbm"])
 @pytest.mark.parametrize(
     ("loss", "unit", "offset"),
-    [("squared_error", 1e-9, 0), ("squared_error", 1e9, 0), ("squared_error", 1, 1e5), ("absolute_error", 2.0**30, 0)],
+    [("squared_error", 1e-9, 0), ("squared_error", 1e9, 0), ("squared_error", 1, 1e9), ("absolute_error", 2.0**30, 0)],
 )
 def test_unit_and_offset_of_target_do_not_matter(loss, unit, offset, how):
     plain, moved = (train(how, loss, y).predict(X) for y in (TARGETS[loss], TARGETS[loss] * unit + offset))
@@ -126,7 +126,7 @@ def test_secure_aggregation_and_partition_do_not_change_the_trees(loss):
     ],
 )
 def test_secureboost_matches_the_single_table(loss, unit, scheme):
-    ids, x, y, weights = np.arange(100), X[:100], (TARGETS[loss][:100] * unit).astype(np.float32), WEIGHTS[:100] - 1
+    ids, x, y, weights = np.arange(100), X[:100], TARGETS[loss][:100] * unit, WEIGHTS[:100] - 1
     trees = GradientBoosting(rounds=2, loss=loss, **{**SETTINGS, "min_samples_leaf": 5})
     data = {
         "guest": hs.data.arrays(x[:, 1:], y, ids=ids, weights=weights),
@@ -253,6 +253,59 @@ def test_cox_run_reports_its_risk_sets_and_concordance(bagging, note):
     plan = hs.Plan(hs.Boosting(rounds=2, bagging=bagging, shown=True), BoostedTrees(loss="cox", **SETTINGS))
     run = hs.simulate(plan, data).raise_if_failed()
     assert note in run.history[0].note and run.metrics["test_c_index"] > 0.6
+
+
+def load_table(tmp_path, options, **columns):
+    lines = [",".join(map(str, row)) for row in zip(*X.T, *columns.values(), strict=True)]
+    (tmp_path / "rows.csv").write_text("\n".join([",".join(["a", "b", "c", *columns]), *lines]))
+    return hs.data.load(f"csv:{tmp_path / 'rows.csv'}?{options}")
+
+
+def fit_table(data, loss, folder=None):
+    learner = BoostedTrees(loss=loss, **SETTINGS)
+    plan = hs.Plan(hs.Boosting(rounds=3, shown=True), learner)
+    return learner.trees(hs.simulate(plan, data, folder=folder).raise_if_failed().params)
+
+
+@pytest.mark.parametrize(
+    ("codes", "option"),
+    [
+        ((0, 1), ""),
+        ((0.0, 1.0), ""),
+        (("FALSE", "TRUE"), ""),
+        ((1, 2), "&event_value=2"),
+        (("LIVING", "DECEASED"), "&event_value=deceased"),
+    ],
+)
+def test_event_column_marks_censored_times(tmp_path, codes, option):
+    times, is_event = np.floor(4 * np.abs(TARGETS["cox"])).clip(max=9), TARGETS["cox"] > 0
+    columns = {"months": times, "status": np.array(codes)[1 * is_event]}
+    data = load_table(tmp_path, f"target=months&event=status{option}", **columns)
+    assert data.features == ("a", "b", "c") and ((data.y > 0) == is_event).all()
+    np.testing.assert_allclose(np.abs(data.y), times, atol=1e-9)
+    if option:
+        with pytest.raises(HansaError, match="which value of column 'status' is the event"):
+            load_table(tmp_path, "target=months&event=status", **columns)
+
+
+def test_exposure_equals_a_log_offset(tmp_path):
+    data = load_table(tmp_path, "target=claims&exposure=years", claims=TARGETS["poisson"], years=WEIGHTS / 2)
+    model = fit_table(data.partition(hs.data.IID(), parties=2, test=0.0), "poisson", tmp_path / "run")
+    rows = xgboost.DMatrix(X, TARGETS["poisson"], base_margin=model.start + np.log(WEIGHTS / 2))
+    params = {"objective": "count:poisson", "eta": 0.5, "max_depth": 2, "min_child_weight": 0, "nthread": 1}
+    rates = np.array(hs.read_run(tmp_path / "run").predict(tmp_path / "rows.csv"), float)
+    np.testing.assert_allclose(rates * WEIGHTS / 2, xgboost.train(params, rows, 3).predict(rows), rtol=1e-4)
+
+
+@pytest.mark.parametrize("source", ["csv", "standardized", "parties"])
+def test_target_keeps_its_digits_under_an_offset(tmp_path, source):
+    y = TARGETS["squared_error"] + 1e9
+    if source == "parties":
+        data = hs.data.from_parties({"a": (X[::2], y[::2]), "b": hs.data.arrays(X[1::2], y[1::2])}, test=0.0)
+    else:
+        options = "target=y" + ("&standardize=global" if source == "standardized" else "")
+        data = load_table(tmp_path, options, y=y).partition(hs.data.IID(), parties=2, test=0.0)
+    assert fit_table(data, "squared_error").start[0] == pytest.approx(y.mean(), abs=1e-5, rel=0)
 
 
 def test_weights_under_dp_and_negative_counts_are_rejected():

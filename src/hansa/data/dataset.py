@@ -17,7 +17,7 @@ from hansa.core.party import Roster
 from hansa.core.rng import Key
 from hansa.data import conversion
 from hansa.data.federated import FederatedData, Origin, Packed, mask_test_rows
-from hansa.data.raw import PartyTables, RawData, describe_arrays, keep_float64
+from hansa.data.raw import PartyTables, RawData, describe_arrays, keep_float64, keep_float64_targets
 from hansa.data.train_test_split import count_test_rows, get_split_column, split_party_rows
 from hansa.errors import DataError, nearest
 
@@ -340,7 +340,7 @@ def arrays(
         inputs, target, feature_names, names, test_set, extra_columns, {}, name, standardize, split_by=split_by, weights=sample_weights,
         ids=row_ids, recipe={"columns": feature_names, "scale": divisor} if feature_names else {}, inferred_classes=inferred_classes,
         raw=RawData(keep_float64(x, None if test is None else test[0], inputs) if divisor == 1 else None,
-                    arrays=describe_arrays(parts, feature_names, names, scale)),
+                    arrays=describe_arrays(parts, feature_names, names, scale), targets=keep_float64_targets(y, None if test is None else test[1], target)),
     )  # fmt: skip
 
 

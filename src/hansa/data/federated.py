@@ -191,15 +191,17 @@ class Packed(FederatedData):
         """The source's predefined test set, or None."""
         return self._central
 
-    def with_features(self, x: Array, test_x: Array | None) -> Packed:
+    def with_features(self, x: Array, test_x: Array | None, *, unround_targets: bool = False) -> Packed:
         """Return the same parties with other features; ``test_x`` holds those of the predefined test set."""
-        central = self._central
+        central, raw = self._central, self.origin.raw if unround_targets else RawData()
+        y = raw.unround_targets(self.y)
         if central is not None and central.rows is not None:  # pooled from the parties' test rows
-            central = Examples(x, self.y, central.rows, weights=self.weights)
-        elif central is not None and test_x is not None:
-            central = Examples(test_x, central.y, weights=central.weights)
+            central = Examples(x, y, central.rows, weights=self.weights)
+        elif central is not None:
+            test_x = central.x if test_x is None else test_x
+            central = Examples(test_x, raw.unround_targets(central.y, 1), weights=central.weights)
         return Packed(
-            x, self.y, self.rows, self.offsets, self.train, names=self.names, classes=self.classes, features=self.features,
+            x, y, self.rows, self.offsets, self.train, names=self.names, classes=self.classes, features=self.features,
             codes=self.codes, standardize=self.standardize, mixed_by=self.mixed_by, central=central, recipe=self.recipe,
             weights=self.weights, origin=self.origin,
         )  # fmt: skip

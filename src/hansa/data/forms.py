@@ -2,7 +2,7 @@
 
 ==============  =========================================================================================
 ``features``    float32 arrays, or token IDs: the default
-``float64``     the same features unrounded, for a protocol or learner that declares ``reads_float64 = True``
+``float64``     the features and regression targets unrounded, for a protocol or learner that declares ``reads_float64 = True``
 ``table``       the source's own typed columns, for a query
 ==============  =========================================================================================
 """
@@ -24,7 +24,7 @@ from hansa.core.table import Table
 from hansa.data.dataset import Dataset, Partitioner
 from hansa.data.federated import FederatedData, Packed
 from hansa.data.partitioners import IID, ByColumn
-from hansa.data.raw import SeparateTables, skip_features
+from hansa.data.raw import RawData, SeparateTables, skip_features
 from hansa.data.vertical import Columns
 from hansa.errors import DataError
 from hansa.plan import Plan
@@ -126,19 +126,27 @@ def _add_keys(dataset: Dataset, partitioner: Partitioner | None) -> Dataset:
 
 
 def _unround_dataset(dataset: Dataset) -> Dataset:
-    if dataset.raw.float64 is None or dataset.standardize != "none":  # standardization already keeps the digits
+    raw = dataset.raw
+    float64 = raw.float64 if dataset.standardize == "none" else None  # standardization already keeps the digits
+    if float64 is None and raw.targets is None:
         return dataset
-    return replace(dataset, x=dataset.raw.float64()[0], raw=replace(dataset.raw, float64=None))
+    x = dataset.x if float64 is None else float64()[0]
+    return replace(dataset, x=x, y=raw.unround_targets(dataset.y), raw=_forget_unrounded(raw, dataset.standardize))
 
 
 def _unround_packed(data: Packed) -> Packed:
     raw = data.origin.raw
-    if raw.float64 is None or data.standardize != "none":
+    float64 = raw.float64 if data.standardize == "none" else None
+    if float64 is None and raw.targets is None:
         return data
-    x, test_x = raw.float64()
-    unrounded = data.with_features(x, test_x)
-    unrounded.origin = replace(data.origin, raw=replace(raw, float64=None))
+    x, test_x = (data.x, None) if float64 is None else float64()
+    unrounded = data.with_features(x, test_x, unround_targets=True)
+    unrounded.origin = replace(data.origin, raw=_forget_unrounded(raw, data.standardize))
     return unrounded
+
+
+def _forget_unrounded(raw: RawData, standardize: str) -> RawData:
+    return replace(raw, float64=None if standardize == "none" else raw.float64, targets=None)
 
 
 @final

@@ -27,7 +27,16 @@ from hansa.data.dataset import (
 from hansa.data.federated import TEST, TRAIN, FederatedData, Origin, Packed
 from hansa.data.lazy.deferred import DeferredDataset, DeferredParties, holds_tensors, is_lazy, open_lazily
 from hansa.data.lazy.parties import LocalDataset, federate
-from hansa.data.raw import Float64Features, Part, RawData, SeparateTables, describe_arrays, keep_float64, pool_float64
+from hansa.data.raw import (
+    Float64Features,
+    Part,
+    RawData,
+    SeparateTables,
+    describe_arrays,
+    keep_float64,
+    keep_float64_targets,
+    pool_float64,
+)
 from hansa.data.readers.arrow import is_frame
 from hansa.data.readers.detection.record import merge_recipes
 from hansa.data.readers.party_spellings import align_spellings
@@ -187,7 +196,10 @@ def _read_parties(
     codes = datasets[0].codes if datasets else {}
     mixed_by, raw_data = (
         _find_cross_row_preprocessing(parties.values()),
-        RawData(_keep_unrounded(parties, splits, dataset.x)),
+        RawData(
+            _keep_unrounded(parties, splits, dataset.x),
+            targets=_keep_unrounded(parties, splits, dataset.y, targets=True),
+        ),
     )
     dataset = replace(dataset, codes=codes, recipe=recipe, mixed_by=mixed_by, raw=raw_data)
     sizes = np.array([sum(len(part) for part in parts) for parts in splits.values()], dtype=np.int64)
@@ -216,14 +228,16 @@ def _read_parties(
 
 
 def _keep_unrounded(
-    parties: Mapping[str, Any], splits: Mapping[str, Sequence[Examples]], pooled: Array
+    parties: Mapping[str, Any], splits: Mapping[str, Sequence[Examples]], pooled: Array, *, targets: bool = False
 ) -> Float64Features | None:
-    """Return the unrounded form of the pooled features; None if no party has one."""
+    """Return the unrounded form of the pooled features or targets; None if no party has one."""
     parts: list[Part] = []
     start = 0
     for name, value in parties.items():
-        source = value.raw.float64 if isinstance(value, Dataset) else None
-        if isinstance(value, tuple | list):
+        source = (value.raw.targets if targets else value.raw.float64) if isinstance(value, Dataset) else None
+        if isinstance(value, tuple | list) and targets:
+            source = keep_float64_targets(value[1], value[3] if len(value) == 4 else None, splits[name][0].base[1])
+        elif isinstance(value, tuple | list):
             source = keep_float64(value[0], value[2] if len(value) == 4 else None, splits[name][0].base[0])
         for side, part in enumerate(splits[name]):
             if source is not None:  # a temporal or grouped split selects both sides from the training features

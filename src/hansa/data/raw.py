@@ -52,6 +52,7 @@ class RawData:
         error: why the table yields no features, such as a missing ``target``. Only a query can then use the dataset.
         arrays: the arrays from which a table can be built, if the source is a matrix with feature names.
         derived: the dataset's ``x`` and ``y``. If a caller replaces either, the table no longer describes the dataset.
+        targets: the unrounded regression targets, like ``float64``; None if the source has none.
     """
 
     float64: Float64Features | None = None
@@ -61,6 +62,7 @@ class RawData:
     error: str = ""
     arrays: SourceArrays | None = None
     derived: tuple[Array, Array] | None = None
+    targets: Float64Features | None = None
 
     @property
     def has_table(self) -> bool:
@@ -73,6 +75,11 @@ class RawData:
             return self.table
         assert self.arrays is not None
         return self.arrays.table
+
+    def unround_targets(self, y: Array, side: int = 0) -> Array:
+        """Return the training (``side`` 0) or test (1) targets in float64, if ``y`` is still their rounding."""
+        exact = None if self.targets is None else self.targets()[side]
+        return exact if exact is not None and np.array_equal(exact.astype(np.float32), y) else y
 
     def restore_offsets(self, x: Array, test_x: Array | None = None) -> tuple[Array, Array | None]:
         """Return features in which the columns with a large offset, such as timestamps, are unrounded."""
@@ -231,6 +238,17 @@ def keep_float64(x: Any, test_x: Any, features: Array) -> Float64Features | None
     if isinstance(x, np.ndarray) and (x.dtype != np.float64 or x.size != features.size):
         return None
     return partial(_to_float64, x, test_x, features.shape[1]) if features.shape[1] else None
+
+
+def keep_float64_targets(y: Any, test_y: Any, targets: Array) -> Float64Features | None:
+    """Return the unrounded form of what became the float32 regression ``targets``; None for other targets."""
+    if targets.ndim != 1 or targets.dtype != np.float32 or getattr(y, "dtype", None) == np.float32:
+        return None
+    return partial(_to_float64_targets, y, test_y)
+
+
+def _to_float64_targets(y: Any, test_y: Any) -> tuple[Array, Array | None]:
+    return np.asarray(y, np.float64).ravel(), None if test_y is None else np.asarray(test_y, np.float64).ravel()
 
 
 def _to_float64(x: Any, test_x: Any, width: int) -> tuple[Array, Array | None]:

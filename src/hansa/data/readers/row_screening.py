@@ -33,6 +33,7 @@ from hansa.data.readers.table import MAX_INFERRED_CLASSES, list_feature_columns
 from hansa.data.readers.table_evidence import list_named_columns
 from hansa.data.readers.table_options import TableOptions
 from hansa.data.train_test_split import get_split_column
+from hansa.errors import DataError
 
 Mask = npt.NDArray[np.bool_]
 _FLOAT32_MAX: Final = float(np.finfo(np.float32).max)
@@ -77,6 +78,8 @@ def screen_table(table: RawTable, options: TableOptions) -> RawTable:
         return _screen_cells(table, options, screen)
     if screen is None or options.ids:
         return table
+    if options.event or options.exposure:
+        raise DataError("event= and exposure= are not supported under row-level differential privacy; remove them")
     table = match_columns(table, list_named_columns(options))
     table = replace(table, layouts=[replace(layout, is_screened=True) for layout in table.layouts])
     names = [*list_feature_columns(table, options), *({options.target} & table.columns.keys())]

@@ -19,7 +19,7 @@ import numpy.typing as npt
 from hansa.core.examples import Examples
 from hansa.data.codebook import Code
 from hansa.data.dataset import Dataset, arrays
-from hansa.data.raw import RawData, skips_features
+from hansa.data.raw import RawData, keep_float64_targets, skips_features
 from hansa.data.readers import column_types
 from hansa.data.readers.cells.typed import DateCells, DictionaryCells, match_cells, to_string_array
 from hansa.data.readers.column_types import Column
@@ -33,6 +33,7 @@ from hansa.data.readers.encoding.columns import (
 from hansa.data.readers.encoding.fitted_steps import describe_fitted_steps, find_mixing_option
 from hansa.data.readers.encoding.matrix import build_matrix, require_finite
 from hansa.data.readers.encoding.missing_values import select_rows
+from hansa.data.readers.encoding.outcomes import combine_outcome, parse_outcome_columns
 from hansa.data.readers.encoding.provenance import Provenance, Rows
 from hansa.data.readers.encoding.recipe import build_recipe
 from hansa.data.readers.raw_table import INDEX_COLUMN, RawTable
@@ -90,6 +91,7 @@ def list_feature_columns(table: RawTable, options: TableOptions) -> list[str]:
     """Return the columns that become features."""
     split_column = get_split_column(options.split_by)
     skipped = {options.target, options.party, split_column, options.weight, *options.ids, *options.drop}
+    skipped |= {options.event, options.exposure}
     return [
         column
         for column in table.columns
@@ -134,7 +136,8 @@ def _build_dataset(table: RawTable, options: TableOptions, name: str, held_out: 
     weight = [parse_column(options.weight, table, options)] if options.weight else []
     if weight and weight[0].numbers is None:
         raise DataError(f"column '{options.weight}' for weight holds strings; weights must be non-negative numbers")
-    rows = select_rows(parsed, [target, *split_columns, *weight], provenance, options)
+    outcome = parse_outcome_columns(table, options)
+    rows = select_rows(parsed, [target, *split_columns, *weight, *outcome], provenance, options)
     unselected, all_rows = {column.name: column for column in (*parsed, target, *weight)}, provenance
     parsed = [column.select(rows) for column in parsed]
     target, provenance = target.select(rows), provenance.select(rows)
@@ -144,11 +147,13 @@ def _build_dataset(table: RawTable, options: TableOptions, name: str, held_out: 
     require_finite(
         x, blocks, provenance.origins, allow_nan=options.missing == "keep", standardized=options.standardize != "none"
     )
+    weights = _values(weight[0].select(rows)) if weight else None
+    if outcome:
+        target, weights = combine_outcome(target, outcome[0].select(rows), weights, options)
     y, classes = _encode_target(target, provenance.origins, options) if options.target else (None, ())
     party = _get_party_column(table, options, provenance)
     columns = {party: provenance.owners} if party else {}
     columns |= {column.name: _values(column.select(rows)) for column in split_columns}
-    weights = _values(weight[0].select(rows)) if weight else None
     train, is_test = slice(np.count_nonzero(~provenance.is_test)), provenance.is_test  # a slice does not copy x
     dataset = arrays(
         x[train],
@@ -177,6 +182,9 @@ def _build_dataset(table: RawTable, options: TableOptions, name: str, held_out: 
             typed.take(np.arange(size)) if held_out else typed,
             kept,
             all_rows.owners if party and kept is not None else None,
+            targets=None
+            if y is None
+            else keep_float64_targets(y[train], y[is_test] if is_test.any() else None, dataset.y),
         ),
         mappings=mappings,
         codes={block.column: block.code for block in blocks},
@@ -212,7 +220,8 @@ def _read_ids(table: RawTable, options: TableOptions, rows: Rows) -> Array:
 def _select_test_set(x: Array, y: Array | None, weights: Array | None, is_test: npt.NDArray[np.bool_]) -> Examples:
     if y is None:
         raise DataError("a table without a target cannot have a predefined test set; remove test=")
-    return Examples(x[is_test], y[is_test], weights=None if weights is None else weights[is_test])
+    targets = y[is_test].astype(np.float32) if y.dtype.kind == "f" else y[is_test]
+    return Examples(x[is_test], targets, weights=None if weights is None else weights[is_test])
 
 
 def _check_options(table: RawTable, options: TableOptions, name: str) -> None:
@@ -244,7 +253,7 @@ def _values(column: Column) -> Array:
 
 
 def _encode_target(column: Column, origins: RowOrigins, options: TableOptions) -> tuple[Array, tuple[str, ...]]:
-    """Encode the target as class indices with class names, or as float32 with no names."""
+    """Encode the target as class indices with class names, or as numbers with no names."""
     numbers, name = column.numbers, options.target
     if numbers is None:
         if options.threshold is not None or options.task == "real":
@@ -276,11 +285,16 @@ def _encode_target(column: Column, origins: RowOrigins, options: TableOptions) -
         return (numbers > options.threshold).astype(np.int64), (f"<= {limit}", f"> {limit}")
     distinct = np.unique(numbers)
     all_integers = bool((distinct == np.floor(distinct)).all())
-    if options.task == "auto" and all_integers and len(distinct) <= MAX_INFERRED_CLASSES:
+    if (
+        options.task == "auto"
+        and not (options.event or options.exposure)
+        and all_integers
+        and len(distinct) <= MAX_INFERRED_CLASSES
+    ):
         return np.searchsorted(distinct, numbers).astype(np.int64), tuple(
             str(int(value)) for value in distinct.tolist()
         )
-    return numbers.astype(np.float32), ()
+    return numbers.astype(np.float64), ()
 
 
 def _is_number(text: str) -> bool:

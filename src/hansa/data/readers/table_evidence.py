@@ -25,8 +25,8 @@ def attach_evidence(table: RawTable, options: TableOptions) -> tuple[RawTable, T
     """Return the table with its columns spelled as in the options, and the options with the table's evidence."""
     table = match_columns(table, list_named_columns(options))
     declared = {name: code.categories for name, code in options.codebook.items() if code.categories}
-    has_classes = options.task != "real" and options.threshold is None
-    numeric = {*options.codebook.keys() - declared.keys() - {*options.encode}, options.weight}
+    has_classes = options.task != "real" and options.threshold is None and not (options.event or options.exposure)
+    numeric = {*options.codebook.keys() - declared.keys() - {*options.encode}, options.weight, options.exposure}
     evidence = Evidence(
         table,
         table.layouts,

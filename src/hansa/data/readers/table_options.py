@@ -33,6 +33,7 @@ class TableOptions:
         split_by: as in :class:`Dataset`; its column is not a feature.
         weight: the column of sample weights, which is not a feature; empty for none.
         ids: the row identifier columns, which are not features. A table with ids needs no target.
+        event, event_value, exposure: see :mod:`hansa.data.readers.encoding.outcomes`; the columns are not features.
     """
 
     target: str
@@ -50,6 +51,9 @@ class TableOptions:
     split_by: str = "random"
     weight: str = ""
     ids: tuple[str, ...] = ()
+    event: str = ""
+    event_value: tuple[str, ...] = ()
+    exposure: str = ""
 
     def is_categorical(self, column: str) -> bool:
         """Return whether the options declare a column categorical, even if its values are numbers."""
@@ -65,6 +69,8 @@ class TableOptions:
             ("party", self.party),
             ("split_by", get_split_column(self.split_by)),
             ("weight", self.weight),
+            ("event", self.event),
+            ("exposure", self.exposure),
         )
         multi_valued: list[tuple[str, Iterable[str]]] = [
             ("ids", self.ids), ("drop", self.drop), ("encode", self.encode), ("parse_dates", self.spelling.parse_dates), ("codebook", self.codebook)

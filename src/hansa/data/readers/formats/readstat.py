@@ -72,7 +72,7 @@ def _apply_labels(
     markers = options.spelling.missing_markers(name)
     codes = {cell: format_cell(cell) for cell in {*cells} if cell is not None and cell == cell}  # noqa: PLR0124
     present = {cell: text for cell, text in codes.items() if text not in markers and labels.get(cell) not in markers}
-    if name in (options.weight, *options.ids):
+    if name in (options.weight, options.exposure, *options.ids):
         use_labels = False
     elif name in options.codebook:
         use_labels = not {label.strip() for label in labels.values()}.isdisjoint(options.codebook[name].categories)

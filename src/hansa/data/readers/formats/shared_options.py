@@ -39,6 +39,9 @@ def parse_table_options(
     split_by: str = "random",
     weight: str = "",
     ids: Names = "",
+    event: str = "",
+    event_value: Names = "",
+    exposure: str = "",
 ) -> TableOptions:
     """Parse the options that define how a table becomes a dataset.
 
@@ -68,6 +71,11 @@ def parse_table_options(
         weight: the column of sample weights for training and evaluation, such as survey weights; not a feature.
         ids: the row identifier columns, on which a vertical protocol computes the intersection; not features. A table
             with ids needs no target.
+        event: for boosting with ``loss="cox"``, the column that says whether the time in ``target`` is that of an
+            event or is censored; not a feature. The targets are then the times, negated if censored.
+        event_value: the values of ``event`` that mean an event; needed unless it holds 0/1, true/false or yes/no.
+        exposure: for a Poisson loss, the column with the exposure of the count in ``target``; not a feature. The
+            targets and predictions are then rates per unit of exposure, which multiplies the sample weights.
     """
     return TableOptions(
         target=_parse_column("target", target),
@@ -85,6 +93,9 @@ def parse_table_options(
         split_by=split_by,
         weight=_parse_column("weight", weight),
         ids=parse_list(ids),
+        event=_parse_column("event", event),
+        event_value=parse_list(str(event_value) if isinstance(event_value, int) else event_value),
+        exposure=_parse_column("exposure", exposure),
     )
 
 
