@@ -45,13 +45,13 @@ QUIET = hs.Evaluation(every=0, parties=0)
 def train(how, loss, y, weights=None, x=X, parties=3, aggregation=None, **more):
     """Return the trees of three rounds; ``how`` is the setting or the library."""
     if how == "single":
-        return GradientBoosting(rounds=3, loss=loss, **SETTINGS, **more).train(x, y, weights)
+        return GradientBoosting(rounds=3, loss=loss, **SETTINGS | more).train(x, y, weights)
     learner = {
         "xgboost": lambda: XGBoost({"objective": XGBOOST[loss], "eta": 0.5, "max_depth": 2}),
         "lightgbm": lambda: LightGBM(
             {"objective": LIGHTGBM[loss], "learning_rate": 0.5, "max_depth": 2, "lambda_l2": 1.0}
         ),
-    }.get(how, lambda: BoostedTrees(loss=loss, **SETTINGS, **more))()
+    }.get(how, lambda: BoostedTrees(loss=loss, **SETTINGS | more))()
     data = hs.data.arrays(x, y, weights=weights).partition(hs.data.IID(), parties=parties, test=0.0)
     protocol = hs.Boosting(rounds=3, bagging=how != "horizontal", shown=True, evaluation=QUIET)
     return learner.form.trees(
@@ -239,6 +239,14 @@ def test_weighted_metrics_equal_those_of_repeated_rows(loss, metrics):
     if loss == "cox":  # the partial likelihood grows with the number of rows at risk
         del weighted["loss"], repeated["loss"]
     assert weighted == pytest.approx(repeated)
+
+
+@pytest.mark.parametrize("how", ["single", "horizontal"])
+def test_outlier_leaves_the_other_rows_resolved(how):
+    x, y = np.column_stack([np.arange(ROWS) < 2, X]), np.append([1e7, -1e7], TARGETS["squared_error"][2:])
+    x[:2, 0] = [1, -1]
+    settings = {"depth": 4, "learning_rate": 1.0, "l2": 0.0}
+    assert np.abs(train(how, "squared_error", y, x=x, **settings).predict(x) - y)[2:].mean() < 0.8
 
 
 def test_c_index_matches_lifelines():

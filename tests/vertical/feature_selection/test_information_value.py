@@ -98,3 +98,18 @@ def test_single_row_feature_leaks_its_label_unless_bins_are_merged() -> None:
     host_result = hs.simulate(hs.Plan(safe), {"guest": bank, "host": shop}).raise_if_failed().results["host"]
     assert isinstance(host_result, Evidence)
     assert len(np.unique(host_result.values.array)) == 1 and len(np.unique(host_result.weights.array[:, :-1])) == 1
+
+
+@pytest.mark.parametrize("unit", [1.0, 1e-9, 1e9])
+def test_sample_weights_weight_the_class_counts(unit: float) -> None:
+    rng, ids = np.random.default_rng(0), np.arange(120)
+    x, weights = rng.integers(0, 3, 120), rng.integers(0, 9, 120).astype(float)
+    y = (rng.random(120) < 0.2 + 0.3 * x).astype(int)
+    data = {
+        "guest": hs.data.arrays(1.0 * x[:, None], y, ids=ids, weights=unit * weights),
+        "host": hs.data.arrays(1.0 * x[:, None], None, ids=ids),
+    }
+    run = hs.simulate(hs.Plan(hs.vertical.InformationValue(level="toy")), data).raise_if_failed()
+    counts = np.array([np.bincount(x, weights * (y == label)) for label in (1, 0)]) / weights.mean()
+    p, q = (counts + 0.5) / counts.sum(axis=1, keepdims=True)
+    np.testing.assert_allclose(run.results["guest"].table()["value"], (p - q) @ np.log(p / q), rtol=1e-6)

@@ -33,7 +33,9 @@ from hansa.core.tensor import Array
 from hansa.learners.boosting.losses import compute_median
 
 PRECISION: Final = 20
-"""The fixed-point precision, in bits, of the largest gradient and of the largest Hessian of a tree."""
+"""The fractional bits of the log loss's gradients and Hessians in horizontal boosting without sample weights."""
+GRADIENT_BITS: Final = 30
+"""The fixed-point size of a tree's largest gradient and largest Hessian. It resolves ordinary rows beside an outlier."""
 SMOOTHING: Final = 10.0
 """The weight that shrinks a category's G / H toward its node's, so that rare categories sort near the middle."""
 
@@ -127,8 +129,8 @@ def refit_medians(tree: Tree, leaves: Array, residuals: Array, weights: Array, l
 def quantize(grad_hess: Array) -> Array:
     """Round gradients and Hessians, shape (rows, 2), to multiples of a power of 2, so that all their sums are exact.
 
-    >>> quantize(np.array([[1 / 3, 1.0], [1.0, 1e-9]])).tolist()
-    [[0.33333301544189453, 1.0], [1.0, 0.0]]
+    >>> quantize(np.array([[1 / 3, 1.0], [1.0, 1e-10]])).tolist()
+    [[0.3333333330228925, 1.0], [1.0, 0.0]]
     """
     step = quantization_step(grad_hess)
     rounded: Array = np.rint(grad_hess / step) * step
@@ -136,13 +138,14 @@ def quantize(grad_hess: Array) -> Array:
 
 
 def quantization_step(grad_hess: Array) -> Array:
-    """Return the powers of 2 that :func:`quantize` rounds to, shape (2,); no value exceeds ``2 ** PRECISION`` steps.
+    """Return the powers of 2 that :func:`quantize` rounds to, shape (2,); no value exceeds ``2 ** GRADIENT_BITS`` steps.
 
     Gradients and Hessians have separate steps, because only the gradients carry the target's unit.
     """
     mantissa, exponent = np.frexp([np.abs(values).max(initial=0.0) for values in grad_hess.T])
+    bits = min(GRADIENT_BITS, 53 - len(grad_hess).bit_length())  # the sum over all rows must be exact in float64
     # A maximum that was rounded up to a power of 2 must keep its step.
-    steps: Array = np.ldexp(1.0, np.maximum(exponent - (mantissa == 0.5) - PRECISION, -1022))
+    steps: Array = np.ldexp(1.0, np.maximum(exponent - (mantissa == 0.5) - bits, -1022))
     return steps
 
 

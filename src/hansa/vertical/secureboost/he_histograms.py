@@ -22,7 +22,7 @@ from hansa.core.tensor import Array
 from hansa.crypto.he.additive import Level, Packing, PublicKey
 from hansa.crypto.he.schemes import Scheme, public_key, secret_key
 from hansa.errors import MessageError
-from hansa.learners.boosting.grower import PRECISION
+from hansa.learners.boosting.grower import GRADIENT_BITS
 
 
 @final
@@ -44,7 +44,7 @@ class HistogramCipher:
     @property
     def lanes(self) -> Packing:
         """The two plaintext slots of a (gradient, Hessian) pair, wide enough for the sum over all rows."""
-        return Packing.for_sums(1 << PRECISION, self.rows, 2)
+        return Packing.for_sums(1 << GRADIENT_BITS, self.rows, 2)
 
     def encrypt_zeros(self, secret: bytes, coins: bytes) -> Array:
         """Return one encryption of 0 per row. The key derives from ``secret``, the randomness from 32 other secret bytes."""
