@@ -7,11 +7,13 @@ codes or long ids, so it is kept as text.
 
 from __future__ import annotations
 
+import codecs
 import csv
 import io
 import re
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Collection, Sequence
+from functools import cache, partial
+from importlib.util import find_spec
 from typing import Any, Final, NamedTuple, Protocol, final
 
 import numpy as np
@@ -53,7 +55,7 @@ class Tokenized(NamedTuple):
 class Tokenizer:
     """Tokenizes the blocks of one file.
 
-    NumPy is faster for short numbers and needs no import. After a block with many other fields, such as floats of 17
+    NumPy is faster for short numbers and needs no import. After a block with many other numbers, such as floats of 17
     digits, PyArrow takes over if it is installed.
 
     Args:
@@ -63,11 +65,11 @@ class Tokenizer:
 
     def __init__(self, delimiter: str, width: int) -> None:
         self._delimiter, self._width = delimiter, width
-        self._arrow: _ArrowTokenizer | None = None
+        self._uses_arrow = False
         self._previous: Block | None = None
 
-    def tokenize(self, data: bytes) -> Tokenized:
-        """Tokenize UTF-8 lines that each end with LF or CRLF.
+    def tokenize(self, data: bytes, numeric: Collection[int], textual: Collection[int]) -> Tokenized:
+        """Tokenize UTF-8 lines that each end with LF or CRLF, for reading some columns as numbers and some as strings.
 
         Raises:
             IrregularCsv: a row has another width, or the quoting is invalid.
@@ -76,21 +78,23 @@ class Tokenizer:
         ends = np.flatnonzero(octets == ord("\n"))
         if b"\r" in data and np.count_nonzero(octets == ord("\r")) != np.count_nonzero(octets[ends - 1] == ord("\r")):
             raise IrregularCsv
-        previous, block = self._previous, None
-        if self._arrow is None and isinstance(previous, _NumpyBlock) and previous.slow_share >= _MAX_SLOW_SHARE:
-            with suppress(ImportError):
-                self._arrow = _ArrowTokenizer(self._delimiter, self._width)
+        if isinstance(self._previous, _NumpyBlock) and self._previous.slow_share >= _MAX_SLOW_SHARE:
+            self._uses_arrow = find_spec("pyarrow") is not None
         quotes = np.flatnonzero(octets == ord('"')) if b'"' in data else np.zeros(0, np.intp)
+        block: Block | None = None
         if _has_regular_quotes(octets, quotes, self._delimiter):
+            split = cache(partial(self._split, data, quotes, len(ends)))
             # A line above the field limit needs the length of each field, which PyArrow does not check.
-            if self._arrow is not None and np.diff(ends, prepend=-1).max() <= csv.field_size_limit():
-                block = self._arrow.tokenize(data, len(ends))
-            else:
-                block = self._split(data, quotes, len(ends))
+            if self._uses_arrow and (numeric or textual) and np.diff(ends, prepend=-1).max() <= csv.field_size_limit():
+                table = _read_arrow(data, self._delimiter, self._width, numeric, textual)
+                needs_text = _may_have_leading_zero(octets, self._delimiter)
+                if table is not None and table.num_rows == len(ends) and not (needs_text and split() is None):
+                    block = _ArrowBlock(table, split() if needs_text else None)
+            block = block or split()
         self._previous = block
         return self._parse(data, len(ends)) if block is None else Tokenized(block, np.arange(len(ends)) + 1, len(ends))
 
-    def _split(self, data: bytes, quotes: Array, lines: int) -> Block | None:
+    def _split(self, data: bytes, quotes: Array, lines: int) -> _NumpyBlock | None:
         """Locate the fields with NumPy; return None unless each line is one row."""
         octets = np.frombuffer(data, np.uint8)
         ends = np.flatnonzero((octets == ord(self._delimiter)) | (octets == ord("\n")))
@@ -176,7 +180,7 @@ class _PythonBlock:
 
 @final
 class _NumpyBlock:
-    """A block whose fields stay in its bytes. ``slow_share`` is the share of them that became Python strings."""
+    """A block whose fields stay in its bytes. ``slow_share`` is the share of them that ``float`` has parsed."""
 
     def __init__(self, data: bytes, bounds: Array) -> None:
         self._data, self._octets, self._bounds = data, np.frombuffer(data, np.uint8), bounds
@@ -192,12 +196,17 @@ class _NumpyBlock:
 
     def _decode(self, starts: Array, ends: Array) -> list[str]:
         """Gather fields into one string, because splitting it is several times faster than slicing each field."""
-        self.slow_share += len(starts) / self._bounds[1:].size
         lengths = ends - starts + 1
         stops = np.cumsum(lengths)
         gathered = self._octets.take(np.repeat(ends + 1 - stops, lengths) + np.arange(stops[-1]))
         gathered[stops - 1] = 0
         return gathered[:-1].tobytes().decode().replace('""', '"').split("\0")
+
+    def is_padded(self, column: int) -> bool:
+        """Return whether a field starts with white space or a leading zero."""
+        starts, ends, first = self._locate(column)
+        is_blank = (first <= ord(" ")) & (ends > starts)
+        return bool(is_blank.any()) or _has_leading_zero(self._octets, starts, ends - starts, first)
 
     def read_numbers(self, column: int) -> Array | None:
         starts, ends, first = self._locate(column)
@@ -211,6 +220,7 @@ class _NumpyBlock:
                 if (others := _parse_plain(self._decode(starts[rows], ends[rows]))) is None:
                     return None
                 numbers[rows] = others
+                self.slow_share += len(rows) / self._bounds[1:].size
         return numbers
 
     def read_strings(self, column: int) -> tuple[Sequence[str], Array]:
@@ -230,88 +240,56 @@ class _NumpyBlock:
         return _encode(self._decode(starts, ends))
 
 
-@final
-class _ArrowTokenizer:
-    def __init__(self, delimiter: str, width: int) -> None:
-        import pyarrow as pa
-        from pyarrow import csv as arrow_csv
+def _may_have_leading_zero(octets: Array, delimiter: str) -> bool:
+    """Return whether a 0 and another digit follow a delimiter, a quote or white space."""
+    before = octets[:-2]
+    is_start = ((before <= ord('"')) | (before == ord(delimiter))) & (octets[1:-1] == ord("0"))
+    return bool(octets[0] == ord("0") or (is_start & (octets[2:] - ord("0") < 10)).any())
 
-        self._names = [*map(str, range(width))]
-        self._parse_options = arrow_csv.ParseOptions(delimiter=delimiter)
-        # Read text: converting here would hide leading zeros, and accept hexadecimal integers.
-        self._convert_options = arrow_csv.ConvertOptions(
-            column_types=dict.fromkeys(self._names, pa.string()), check_utf8=False
-        )
-        self._needs_cleaning: set[int] = set()
 
-    def tokenize(self, data: bytes, lines: int) -> Block | None:
-        import pyarrow as pa
-        from pyarrow import csv as arrow_csv
+def _read_arrow(data: bytes, delimiter: str, width: int, numeric: Collection[int], textual: Collection[int]) -> Any:
+    """Return a table whose columns are named by their indices, or None if a row or a number is invalid."""
+    import pyarrow as pa
+    from pyarrow import csv as arrow_csv
 
-        if data.startswith("\ufeff".encode()):  # PyArrow would strip it
-            return None
-        options = arrow_csv.ReadOptions(use_threads=False, block_size=len(data) + 1, column_names=self._names)
-        try:
-            table = arrow_csv.read_csv(pa.BufferReader(data), options, self._parse_options, self._convert_options)
-        except (pa.ArrowInvalid, OverflowError):
-            return None
-        return _ArrowBlock(table, self._needs_cleaning) if table.num_rows == lines else None
+    if data.startswith(codecs.BOM_UTF8):  # PyArrow would strip it
+        return None
+    # Integers are read as floats too, because PyArrow's integers may be hexadecimal, and lose the sign of -0.
+    types = dict.fromkeys(map(str, numeric), pa.float64())
+    types |= dict.fromkeys(map(str, textual), pa.dictionary(pa.int32(), pa.string()))
+    try:
+        return arrow_csv.read_csv(
+            pa.BufferReader(data),
+            arrow_csv.ReadOptions(use_threads=False, block_size=len(data) + 1, column_names=[*map(str, range(width))]),
+            arrow_csv.ParseOptions(delimiter=delimiter),
+            arrow_csv.ConvertOptions(column_types=types, include_columns=[*types], null_values=[*MISSING]),
+        ).combine_chunks()
+    except (pa.ArrowInvalid, OverflowError):
+        return None
 
 
 @final
 class _ArrowBlock:
-    """A block of Arrow strings. ``needs_cleaning`` collects the columns with missing values or padding."""
+    """A block that PyArrow has converted. ``text`` holds its fields too if one may have a leading zero."""
 
-    def __init__(self, table: Any, needs_cleaning: set[int]) -> None:
-        self._table, self._needs_cleaning = table, needs_cleaning
-
-    def _get_column(self, column: int) -> Any:
-        chunks = self._table.column(column)
-        return chunks.chunk(0) if chunks.num_chunks == 1 else chunks.combine_chunks()
+    def __init__(self, table: Any, text: _NumpyBlock | None) -> None:
+        self._table, self._text = table, text
 
     def read_numbers(self, column: int) -> Array | None:
-        strings = self._get_column(column)
-        if column not in self._needs_cleaning and (numbers := _cast_plain(strings)) is not None:
-            return numbers
-        self._needs_cleaning.add(column)  # a failed cast is slow
-        return _cast_plain(_clean(strings))
+        if self._text is not None and self._text.is_padded(column):
+            return self._text.read_numbers(column)
+        array = self._table[str(column)].chunk(0)
+        numbers = _view(array, np.float64)
+        if array.null_count:
+            valid = np.unpackbits(np.frombuffer(array.buffers()[0], np.uint8), count=len(array), bitorder="little")
+            numbers = np.where(valid.view(bool), numbers, np.nan)
+        return numbers if _is_plain(numbers, array.null_count) else None
 
     def read_strings(self, column: int) -> tuple[Sequence[str], Array]:
-        encoded = self._get_column(column).dictionary_encode()
-        return encoded.dictionary.to_pylist(), _view(encoded.indices, np.int32)
+        array = self._table[str(column)].chunk(0)
+        return array.dictionary.to_pylist(), _view(array.indices, np.int32)
 
 
-def _view(array: Any, dtype: Any, extra: int = 0) -> Array:
-    """View an Arrow array's values or offsets. ``to_numpy`` would import pandas."""
-    return np.frombuffer(array.buffers()[1], dtype, array.offset + len(array) + extra)[array.offset :]
-
-
-def _clean(strings: Any) -> Any:
-    """Strip strings, and replace missing-value markers with nulls."""
-    import pyarrow as pa
-    from pyarrow import compute
-
-    markers = [text.encode() for text in MISSING]
-    offsets = np.cumsum([0, *map(len, markers)], dtype=np.int32)
-    value_set = pa.StringArray.from_buffers(len(markers), pa.py_buffer(offsets), pa.py_buffer(b"".join(markers)))
-    stripped = compute.ascii_trim_whitespace(strings)
-    valid = compute.invert(compute.is_in(stripped, value_set=value_set))
-    return pa.Array.from_buffers(pa.string(), len(stripped), [valid.buffers()[1], *stripped.buffers()[1:]])
-
-
-def _cast_plain(strings: Any) -> Array | None:
-    import pyarrow as pa
-
-    try:
-        numbers = _view(strings.cast(pa.float64()), np.float64)
-    except pa.ArrowInvalid:
-        return None
-    if strings.null_count == len(strings):
-        return np.full(len(strings), np.nan)
-    offsets, octets = _view(strings, np.int32, 1), np.frombuffer(strings.buffers()[2], np.uint8)
-    if _has_leading_zero(octets, offsets[:-1], np.diff(offsets), octets.take(offsets[:-1], mode="clip")):
-        return None
-    if strings.null_count:
-        valid = np.unpackbits(np.frombuffer(strings.buffers()[0], np.uint8), count=len(strings), bitorder="little")
-        numbers = np.where(valid.view(bool), numbers, np.nan)
-    return numbers if _is_plain(numbers, strings.null_count) else None
+def _view(array: Any, dtype: Any) -> Array:
+    """View the values of an unsliced Arrow array. ``to_numpy`` would import pandas."""
+    return np.frombuffer(array.buffers()[1], dtype, len(array))

@@ -66,7 +66,7 @@ def read_body(body: CsvBody) -> tuple[list[Sequence[str]], Array]:
     # The arrays grow in place, whereas concatenating blocks at the end would double the peak memory.
     numbers = {column: np.empty(body.expected_rows) for column in range(body.width)}
     strings, line_numbers, line, size = dict[int, _StringBuilder](), bytearray(), body.skipped, 0
-    for block, row_lines, lines in _tokenize(body):
+    for block, row_lines, lines in _tokenize(body, numbers, strings):
         for column in [*numbers]:
             if (values := block.read_numbers(column)) is not None:
                 if size + len(values) > len(numbers[column]):
@@ -74,7 +74,7 @@ def read_body(body: CsvBody) -> tuple[list[Sequence[str]], Array]:
                 numbers[column][size : size + len(values)] = values
                 continue
             del numbers[column]
-            if not size:  # otherwise the column's earlier text takes a second pass
+            if line == body.skipped:  # otherwise the column's earlier text takes a second pass
                 strings[column] = _StringBuilder()
         for column, builder in strings.items():
             builder.extend(*block.read_strings(column))
@@ -103,13 +103,14 @@ def find_blank_rows(columns: Sequence[Sequence[str]]) -> Array:
 
 def _read_strings(body: CsvBody, columns: Collection[int]) -> dict[int, Sequence[str]]:
     builders = {column: _StringBuilder() for column in columns}
-    for tokenized in _tokenize(body) if builders else ():
+    for tokenized in _tokenize(body, (), builders) if builders else ():
         for column, builder in builders.items():
             builder.extend(*tokenized.block.read_strings(column))
     return {column: builder.finish() for column, builder in builders.items()}
 
 
-def _tokenize(body: CsvBody) -> Iterator[Tokenized]:
+def _tokenize(body: CsvBody, numeric: Collection[int], textual: Collection[int]) -> Iterator[Tokenized]:
+    """Tokenize each block for the given columns, which the caller may change between blocks."""
     tokenizer = Tokenizer(body.delimiter, body.width)
     for data in _iter_blocks(body, min(body.width * _BYTES_PER_COLUMN, _MAX_BLOCK_BYTES)):
         if b"\0" in data:
@@ -120,7 +121,7 @@ def _tokenize(body: CsvBody) -> Iterator[Tokenized]:
             )
         except UnicodeError:
             raise IrregularCsv from None
-        yield tokenizer.tokenize(utf8)
+        yield tokenizer.tokenize(utf8, numeric, textual)
 
 
 def _iter_blocks(body: CsvBody, size: int) -> Iterator[bytes]:
