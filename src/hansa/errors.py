@@ -37,7 +37,9 @@
 from __future__ import annotations
 
 import difflib
+import heapq
 from collections.abc import Iterable, Sequence
+from itertools import pairwise
 
 
 class HansaError(Exception):
@@ -207,6 +209,9 @@ class Unavailable(StoreError):
     """A database is unreachable or locked by another process. A retry may succeed."""
 
 
+_MAX_COMPARED = 500
+
+
 def nearest(name: str, known: Iterable[str]) -> str:
     """Return a hint for an unknown ``name``: the closest known name, or else the list of all known names.
 
@@ -216,5 +221,19 @@ def nearest(name: str, known: Iterable[str]) -> str:
     'known: fedavg, fedprox'
     """
     names = sorted(known)
-    close = difflib.get_close_matches(name, names, n=1)
-    return f"did you mean '{close[0]}'?" if close else f"known: {', '.join(names)}"
+    candidates = names
+    if len(names) > 2 * _MAX_COMPARED:  # difflib takes tens of microseconds per name, so compare only likely ones
+        pairs = {*pairwise(name)}
+        candidates = heapq.nlargest(_MAX_COMPARED, names, key=lambda other: len(pairs.intersection(pairwise(other))))
+    close = difflib.get_close_matches(name, candidates, n=1)
+    return f"did you mean '{close[0]}'?" if close else f"known: {join_names(names)}"
+
+
+def join_names(names: Iterable[str], limit: int = 100) -> str:
+    """List names for a message, up to ``limit`` of them.
+
+    >>> join_names("abc", 2)
+    'a, b and 1 more'
+    """
+    listed = [*names]
+    return ", ".join(listed[:limit]) + (f" and {len(listed) - limit:,} more" if len(listed) > limit else "")

@@ -24,6 +24,7 @@ from hansa.data.partitioners import QuantitySkew as QuantitySkew
 from hansa.data.partitioners import Shards as Shards
 from hansa.data.population import from_function as from_function
 from hansa.data.population import from_parties as from_parties
+from hansa.data.preprocessor import Preprocessor as Preprocessor
 from hansa.data.skew import SkewReport as SkewReport
 from hansa.data.sources import SOURCES as SOURCES
 from hansa.data.sources import load as load
@@ -43,6 +44,7 @@ __all__ = [
     "FederatedData",
     "LabelLimited",
     "Partitioner",
+    "Preprocessor",
     "QuantitySkew",
     "Shards",
     "SkewReport",

@@ -109,11 +109,12 @@ def codebook_of(dataset: Dataset) -> dict[str, dict[str, Any]]:
     if not dataset.codes:
         raise DataError(f"{dataset.name} is not a table; a codebook needs a table source such as csv:")
     codebook: dict[str, dict[str, Any]] = {}
+    x, positions = dataset.raw.restore_offsets(dataset.x)[0], {name: at for at, name in enumerate(dataset.features)}
     for column in dataset.codes:
         if column in dataset.mappings:
             codebook[column] = {"categories": list(dataset.mappings[column])}
         else:
-            mean, std = moments(dataset.x[:, [dataset.features.index(column)]])
+            mean, std = moments(x[:, [positions[column]]])
             codebook[column] = {"fill": float(mean[0]), "mean": float(mean[0]), "deviation": float(std[0])}
     return codebook
 

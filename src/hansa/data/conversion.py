@@ -67,7 +67,13 @@ def to_column(values: npt.ArrayLike) -> Array:
 
 
 def convert_features(
-    x: npt.ArrayLike, names: Sequence[str], name: str, scale: float | None, missing: bool = False
+    x: npt.ArrayLike,
+    names: Sequence[str],
+    name: str,
+    scale: float | None,
+    missing: bool = False,
+    *,
+    saturate: bool = False,
 ) -> Array:
     """Convert features to float32, or keep them as integers if they are token ids.
 
@@ -77,6 +83,7 @@ def convert_features(
         name: the dataset's name, for error messages.
         scale: the divisor; None means 255 for ``uint8`` outside a data frame, and 1 otherwise.
         missing: whether to allow missing values, which stay NaN.
+        saturate: whether to clip finite values to the range of float32 instead of rejecting them.
 
     Raises:
         DataError: a value is non-numeric, missing or infinite.
@@ -103,6 +110,8 @@ def convert_features(
         return np.ascontiguousarray(array)
     with np.errstate(over="ignore"):
         converted = np.ascontiguousarray(array, dtype=np.float32)
+    if saturate and np.isinf(converted).any() and np.isfinite(array).all():
+        converted = np.nan_to_num(converted)
     if np.isinf(converted).any() if missing else not np.isfinite(converted).all():
         index = np.argwhere(np.isinf(converted) if missing else ~np.isfinite(converted))[0].tolist()
         where = _describe_cell(index, names)

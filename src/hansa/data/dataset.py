@@ -17,7 +17,7 @@ from hansa.core.party import Roster
 from hansa.core.rng import Key
 from hansa.data import conversion
 from hansa.data.federated import FederatedData, Origin, Packed, mask_test_rows
-from hansa.data.raw import PartyTables, RawData, describe_arrays, keep_float64, keep_float64_targets
+from hansa.data.raw import PartyTables, RawData, can_keep_float64, describe_arrays, keep_float64, keep_float64_targets
 from hansa.data.train_test_split import count_test_rows, get_split_column, split_party_rows
 from hansa.errors import DataError, nearest
 
@@ -27,6 +27,8 @@ STANDARDIZE = ("none", "global", "party")
 MAX_RECIPE_PARTIES = 1000
 """With per-party standardization, the maximum number of parties whose moments a recipe stores."""
 _PARTIES_PER_BLOCK = 65_536
+_ROUNDING_NOISE = 2.0**-46
+"""A column is constant if its range is at most this share of its magnitude, as with 0.3 and 0.1 + 0.2."""
 
 
 @dataclass(frozen=True, slots=True, eq=False, repr=False)
@@ -305,7 +307,9 @@ def arrays(
     """
     _check_settings(name, standardize, missing, scale)
     features = features or conversion.get_column_names(x)
-    inputs = _reshape_examples(conversion.convert_features(x, features, name, scale, missing == "keep"), shape, name)
+    saturate = standardize != "none" and scale is None and can_keep_float64(x)  # standardization reads those
+    converted = conversion.convert_features(x, features, name, scale, missing == "keep", saturate=saturate)
+    inputs = _reshape_examples(converted, shape, name)
     if len(inputs) == 0:
         raise DataError(f"{name} has no rows")
     row_ids = None if ids is None else validate_ids(ids, len(inputs), name)
@@ -328,7 +332,9 @@ def arrays(
     test_set = None
     if test is not None:
         require_same_columns(features, test[0], f"{name} (test)")
-        test_x = _reshape_examples(conversion.convert_features(test[0], features, f"{name} (test)", scale), shape, name)
+        test_x = _reshape_examples(
+            conversion.convert_features(test[0], features, f"{name} (test)", scale, saturate=saturate), shape, name
+        )
         test_set, names = _encode_test_set(test_x, test[1], inputs, target, names, f"{name} (test)")
     inferred_classes = "" if len(classes) or not names else "largest" if has_index_names(names) else "distinct"
     feature_names = (tuple(features) or tuple(str(i) for i in range(inputs.shape[1]))) if inputs.ndim == 2 else ()
@@ -526,7 +532,7 @@ def standardize_features(
         test_set = Examples(((test_x - mean) / std).astype(np.float32), test_set.y, weights=test_set.weights)
     if dataset.standardize == "global":
         return ((x - mean) / std).astype(np.float32), test_set
-    scaled = x.astype(np.float32)
+    scaled = dataset.x.astype(np.float32)
     for start, end, count in zip(starts, assignment.offsets[1:], train, strict=True):
         party_rows = rows[start:end]
         mean, std = moments(x[party_rows[:count]])
@@ -564,5 +570,16 @@ def _moments_for_recipe(x: Array) -> dict[str, list[float]]:
 
 def moments(x: Array) -> tuple[Array, Array]:
     """Return each column's mean and standard deviation (float64, ddof=0); the latter is 1 for a constant column."""
-    std = x.std(axis=0, dtype=np.float64)
-    return x.mean(axis=0, dtype=np.float64), np.where(std > 1e-12, std, 1.0)
+    with np.errstate(over="ignore", invalid="ignore"):
+        mean, std = x.mean(axis=0, dtype=np.float64), x.std(axis=0, dtype=np.float64)
+        # Elsewhere, rounding in the mean may dominate the deviations, or their squares may overflow or underflow.
+        is_reliable = np.isfinite(std) & (std > np.maximum(1e-7 * np.abs(mean), 1e-140))
+        if len(x) and not is_reliable.all():
+            columns = x[:, ~is_reliable].astype(np.float64)
+            exponent = np.frexp(np.abs(columns).max(axis=0))[1]
+            scaled = np.ldexp(columns, -exponent)
+            offsets = scaled - scaled[0]
+            mean[~is_reliable] = np.ldexp(scaled[0] + offsets.mean(axis=0), exponent)
+            is_constant = np.ptp(offsets, axis=0) <= _ROUNDING_NOISE
+            std[~is_reliable] = np.where(is_constant, 1.0, np.ldexp(offsets.std(axis=0), exponent))
+    return mean, std

@@ -82,10 +82,14 @@ class RawData:
         return exact if exact is not None and np.array_equal(exact.astype(np.float32), y) else y
 
     def restore_offsets(self, x: Array, test_x: Array | None = None) -> tuple[Array, Array | None]:
-        """Return features in which the columns with a large offset, such as timestamps, are unrounded."""
+        """Return features in which the columns with a large offset, such as timestamps, or an extreme scale are unrounded."""
         if self.float64 is None or x.ndim != 2:
             return x, test_x
         large = np.abs(x.mean(axis=0, dtype=np.float64)) > _MAX_OFFSET * x.std(axis=0, dtype=np.float64)
+        magnitude = np.maximum(x.max(axis=0), -x.min(axis=0))
+        large |= (magnitude < 1e-30) | (magnitude > 1e38)  # float32 has underflowed or saturated
+        if test_x is not None:
+            large |= (np.abs(test_x) > 1e38).any(axis=0)
         if not large.any():
             return x, test_x
         exact, exact_test = self.float64()
@@ -227,13 +231,14 @@ def _is_plain(y: Any) -> bool:
     return isinstance(y, np.ndarray | list) or hasattr(y, "to_numpy")
 
 
+def can_keep_float64(x: object) -> bool:
+    """Return whether features are of a type whose unrounded values a dataset keeps."""
+    return hasattr(x, "columns") or isinstance(x, np.ndarray | list)
+
+
 def keep_float64(x: Any, test_x: Any, features: Array) -> Float64Features | None:
     """Return the unrounded form of a matrix or data frame that became the float32 ``features``; None if it has none."""
-    if (
-        features.ndim != 2
-        or features.dtype != np.float32
-        or not (hasattr(x, "columns") or isinstance(x, np.ndarray | list))
-    ):
+    if features.ndim != 2 or features.dtype != np.float32 or not can_keep_float64(x):
         return None
     if isinstance(x, np.ndarray) and (x.dtype != np.float64 or x.size != features.size):
         return None

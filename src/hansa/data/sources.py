@@ -31,7 +31,7 @@ from hansa.data.readers.arrow import is_frame
 from hansa.data.readers.formats import table_sources
 from hansa.data.readers.formats.files import require_file
 from hansa.data.readers.formats.table_sources import csv, parquet
-from hansa.data.readers.limits import report_memory_error
+from hansa.data.readers.limits import check_decompressed_size, report_memory_error
 from hansa.data.readers.row_screening import screen_arrays
 from hansa.data.readers.torch_and_hf import convert_foreign, from_splits, is_foreign, load_foreign
 from hansa.data.train_test_split import get_split_column
@@ -72,7 +72,8 @@ def load(source: object, **options: Any) -> Dataset:
         return load_foreign(source, type(source).__name__, **options)
     if is_frame(source) or isinstance(source, Mapping):
         _require_options("a data frame", parquet, options)
-        return parquet(source, **options)
+        with report_memory_error("the data frame"):
+            return parquet(source, **options)
     if callable(source):
         return _to_dataset(source(**options), getattr(source, "__name__", "callable"))
     if isinstance(source, Path):
@@ -220,6 +221,8 @@ def npz(
                     raise DataError(
                         f"{name} has no array '{key}': {nearest(key, available)}; its keys: {', '.join(available)}"
                     )
+            sizes = {member.filename.removesuffix(".npy"): member.file_size for member in archive.zip.infolist()}
+            check_decompressed_size(Path(rest), sum(sizes[key] for key in {*keys}))
             contents = {key: archive[key] for key in keys}
     except (ValueError, BadZipFile, EOFError, OSError) as error:
         raise DataError(f"{name} cannot be read as an archive of non-object arrays: {error}") from error

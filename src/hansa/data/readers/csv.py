@@ -114,10 +114,7 @@ def _read_large(path: Path, layout: CsvDialect) -> RawTable:
         raise IrregularCsv from None
     if width < len(head.columns):
         raise IrregularCsv
-    expected_rows = len(head.origins) * path.stat().st_size // len(raw) * 5 // 4
-    columns, lines = read_body(
-        CsvBody(path, _choose_codec(raw, layout.encoding), delimiter, skipped, width, expected_rows)
-    )
+    columns, lines = read_body(CsvBody(path, _choose_codec(raw, layout.encoding), delimiter, skipped, width))
     if not np.array_equal(lines[: len(head.origins)], head.origins.number) or len(find_blank_rows(columns)):
         raise IrregularCsv
     if any(any(cells) for cells in columns[len(head.columns) :]):  # values after a trailing delimiter

@@ -42,7 +42,7 @@ from hansa.data.readers.table_evidence import attach_evidence, record_detection
 from hansa.data.readers.table_options import TableOptions
 from hansa.data.readers.typed_table import build_typed_table, parse_formatted
 from hansa.data.train_test_split import get_split_column
-from hansa.errors import DataError, nearest
+from hansa.errors import DataError, join_names, nearest
 
 Array = npt.NDArray[Any]
 MAX_INFERRED_CLASSES = 20
@@ -68,7 +68,7 @@ def build(table: RawTable, options: TableOptions, name: str, held_out: int = 0) 
             return _build_table_only(table, options, name, held_out, f"{error}; to train, choose missing=drop")
         if not (options.target or options.ids):
             error = f"{name} needs target=, the column to predict, or ids= if another party holds the labels"
-            return _build_table_only(table, options, name, held_out, f"{error}; columns: {', '.join(table.columns)}")
+            return _build_table_only(table, options, name, held_out, f"{error}; columns: {join_names(table.columns)}")
         dataset = _build_dataset(table, options, name, held_out)
         options.spelling.evidence.release_table()
         return dataset
@@ -95,7 +95,7 @@ def list_feature_columns(table: RawTable, options: TableOptions) -> list[str]:
     return [
         column
         for column in table.columns
-        if column not in skipped and (column in options.encode or not INDEX_COLUMN.fullmatch(column))
+        if column not in skipped and (column in options.encoded or not INDEX_COLUMN.fullmatch(column))
     ]
 
 
@@ -228,7 +228,7 @@ def _check_options(table: RawTable, options: TableOptions, name: str) -> None:
     for option, column in options.named_columns:
         if column not in table.columns:
             hint = nearest(column, table.columns)
-            listing = "" if hint.startswith("known") else f" (columns: {', '.join(table.columns)})"
+            listing = "" if hint.startswith("known") else f" (columns: {join_names(table.columns)})"
             raise DataError(f"{name} has no column '{column}' for {option}: {hint}{listing}")
     for option, value, allowed in (
         ("missing", options.missing, ("refuse", "drop", "mean", "keep")),

@@ -54,12 +54,16 @@ class TableOptions:
     event: str = ""
     event_value: tuple[str, ...] = ()
     exposure: str = ""
+    encoded: frozenset[str] = field(init=False, repr=False, compare=False)
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "encoded", frozenset(self.encode))  # a wide table has too many names to scan
 
     def is_categorical(self, column: str) -> bool:
         """Return whether the options declare a column categorical, even if its values are numbers."""
         if column == self.target and self.task == "classes" and self.threshold is None:
             return True
-        return column in self.encode or bool(column in self.codebook and self.codebook[column].categories)
+        return column in self.encoded or bool(column in self.codebook and self.codebook[column].categories)
 
     @property
     def named_columns(self) -> list[tuple[str, str]]:

@@ -33,7 +33,7 @@ def build_typed_table(table: RawTable, options: TableOptions, parsed: Mapping[st
     hidden = {*options.ids, *options.drop}
     columns: dict[str, Callable[[], Column]] = {}
     for name, cells in table.columns.items():
-        if name in hidden or (INDEX_COLUMN.fullmatch(name) and name not in options.encode):
+        if name in hidden or (INDEX_COLUMN.fullmatch(name) and name not in options.encoded):
             continue
         if name in parsed:
             needed = cells if _exceeds_float64(parsed[name]) else ()
@@ -75,8 +75,9 @@ def parse_formatted(table: RawTable, options: TableOptions) -> dict[str, column_
     Errors and warnings are left to the query that reads the column.
     """
     parsed: dict[str, column_types.Column] = {}
+    hidden = {*options.ids, *options.drop}
     for name, cells in table.columns.items():
-        if isinstance(cells, NumberCells) or name in (*options.ids, *options.drop):
+        if isinstance(cells, NumberCells) or name in hidden:
             continue
         head = [text for text in islice(cells, _SAMPLE_ROWS) if any(map(str.isdigit, text))]
         if not column_types.are_numbers(head, frozenset()):

@@ -7,6 +7,7 @@ Ray processes trust each other and unpickle what they receive, so use only trust
 
 from __future__ import annotations
 
+import copy
 import warnings
 from collections import deque
 from collections.abc import Collection, Mapping
@@ -26,6 +27,7 @@ from hansa.core.message import decode, encode
 from hansa.core.params import Params
 from hansa.core.tensor import Array
 from hansa.core.threads import limit_threads
+from hansa.data.federated import Origin, Packed
 from hansa.errors import ConfigError, WorkerLost
 from hansa.simulation.workers.backend import MODEL_SLOTS, Answer, Form, Workers, decode_answer
 from hansa.simulation.workers.worker import REQUESTS, Population, Run, Worker
@@ -94,7 +96,7 @@ class RayWorkers(Workers):
             # Deferred Forget requests, piggybacked on the next request to each worker.
             self._deferred: list[list[bytes]] = [[] for _ in range(self.count)]
             self._actor_class = ray.remote(num_cpus=threads, num_gpus=gpus, scheduling_strategy="SPREAD")(_Actor)
-            self._arguments: tuple[Any, ...] = (_put(learner, data), params, threads)
+            self._arguments: tuple[Any, ...] = (_put(learner, _drop_origin(data)), params, threads)
             self._actors = [self._actor_class.remote(*self._arguments) for _ in range(self.count)]
             self._wait_for_start(self._actors)
         except BaseException:
@@ -313,6 +315,15 @@ def _count_workers(count: int, threads: int, gpus: float) -> int:
             f"workers with {threads} CPUs and {gpus:g} GPUs each; use fewer workers"
         )
     return count or capacity
+
+
+def _drop_origin(data: Population) -> Population:
+    """Return the data without its source table and unrounded features, which would triple what is sent."""
+    if not isinstance(data, Packed):
+        return data
+    shards = copy.copy(data)
+    shards.origin = Origin(examples=data.origin.examples)
+    return shards
 
 
 def _put(learner: BatchLearner, data: Population) -> Any:

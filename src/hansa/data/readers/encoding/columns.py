@@ -91,7 +91,7 @@ def _encode_categories(column: Column, origins: RowOrigins, options: TableOption
         categories = check_categories(cells, agreed, name, origins, options.spelling)
     else:
         categories = column_types.sort_categories(cells.distinct, MISSING_CATEGORY)
-        if name not in options.encode:
+        if name not in options.encoded:
             column_types.require_categories(
                 name, categories, len(cells), f"exclude it with drop={name}", f"encode={name}"
             )

@@ -41,7 +41,6 @@ class CsvBody:
         path, encoding, delimiter: the file and its dialect.
         skipped: the number of lines before the first row.
         width: the number of fields in each row.
-        expected_rows: an estimate of the number of rows, for preallocation.
     """
 
     path: Path
@@ -49,7 +48,6 @@ class CsvBody:
     delimiter: str
     skipped: int
     width: int
-    expected_rows: int = 0
 
 
 def read_body(body: CsvBody) -> tuple[list[Sequence[str]], Array]:
@@ -63,15 +61,13 @@ def read_body(body: CsvBody) -> tuple[list[Sequence[str]], Array]:
     if not is_supported or body.delimiter in ' "\r\n' or body.width < 2:
         raise IrregularCsv
     source = _TextSource(body)
-    # The arrays grow in place, whereas concatenating blocks at the end would double the peak memory.
-    numbers = {column: np.empty(body.expected_rows) for column in range(body.width)}
-    strings, line_numbers, line, size = dict[int, _StringBuilder](), bytearray(), body.skipped, 0
+    # A bytearray grows in place, whereas concatenating blocks at the end would double the peak memory.
+    numbers = {column: bytearray() for column in range(body.width)}
+    strings, line_numbers, line = dict[int, _StringBuilder](), bytearray(), body.skipped
     for block, row_lines, lines in _tokenize(body, numbers, strings):
         for column in [*numbers]:
             if (values := block.read_numbers(column)) is not None:
-                if size + len(values) > len(numbers[column]):
-                    numbers[column].resize((size + len(values)) * 9 // 8, refcheck=False)
-                numbers[column][size : size + len(values)] = values
+                numbers[column] += values.data
                 continue
             del numbers[column]
             if line == body.skipped:  # otherwise the column's earlier text takes a second pass
@@ -79,13 +75,12 @@ def read_body(body: CsvBody) -> tuple[list[Sequence[str]], Array]:
         for column, builder in strings.items():
             builder.extend(*block.read_strings(column))
         line_numbers += (row_lines + line).astype(np.uint32).data
-        line, size = line + lines, size + len(row_lines)
+        line += lines
     columns = {column: builder.finish() for column, builder in strings.items()}
     columns |= _read_strings(body, {*range(body.width)} - numbers.keys() - strings.keys())
     source.unread = {*numbers}
     for column, buffer in numbers.items():
-        buffer.resize(size, refcheck=False)
-        columns[column] = NumberCells(buffer, None, partial(source.read, column), is_text=True)
+        columns[column] = NumberCells(np.frombuffer(buffer), None, partial(source.read, column), is_text=True)
     return [columns[column] for column in range(body.width)], np.frombuffer(line_numbers, np.uint32)
 
 
