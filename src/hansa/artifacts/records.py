@@ -132,6 +132,7 @@ class RunEnd:
         failures: the last traceback line of each party whose program raised.
         baselines: the metrics of centralized and local-only training, if requested.
         remedy: a hint on how to fix the problem, unless ``cause`` includes one.
+        answer: a query's answer, from :func:`~hansa.artifacts.result_table.describe_answer`.
     """
 
     status: Status
@@ -141,6 +142,7 @@ class RunEnd:
     failures: Mapping[str, str] = field(default_factory=dict)
     baselines: Mapping[str, Mapping[str, float]] = field(default_factory=dict)
     remedy: str = ""
+    answer: Mapping[str, str] = field(default_factory=dict, kw_only=True)
 
 
 _UPDATES: Final = ("Contribution", "Coded", "Masked", "MaskedShare", "Encrypted")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Protocol, runtime_checkable
+from typing import Literal, Protocol, runtime_checkable
 
 from hansa.core.tensor import Array
 from hansa.data.readers.formats.csv_output import format_csv
@@ -31,8 +31,27 @@ def write(folder: Path, party: str, result: object) -> Path | None:
     """Write a party's result to the run folder and return its path, or None if the result is not tabular."""
     if not isinstance(result, Tabular):
         return None
-    columns = result.table()
     written = path(folder, party)
-    rows = zip(*(column.tolist() for column in columns.values()), strict=True)
-    written.write_text(format_csv(columns, rows), encoding="utf-8", newline="")
+    written.write_text(_to_csv(result), encoding="utf-8", newline="")
     return written
+
+
+def _to_csv(result: Tabular) -> str:
+    columns = result.table()
+    return format_csv(columns, zip(*(column.tolist() for column in columns.values()), strict=True))
+
+
+def describe_answer(result: object) -> dict[str, str]:
+    """Return the answer to a query as printed ``text`` and as ``csv``; nothing for any other result.
+
+    A run's status carries it in this form, so that the hub and the report need no code of the query.
+    """
+    if not (isinstance(result, Tabular) and hasattr(result, "sentences")):
+        return {}
+    return {"text": str(result), "csv": _to_csv(result)}
+
+
+def get_answer(status: Mapping[str, object], form: Literal["text", "csv"]) -> str:
+    """Return a form of the answer in a run's status; empty if it has none."""
+    answer = status.get("answer")
+    return str(answer.get(form, "")) if isinstance(answer, Mapping) else ""

@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
+from hansa.artifacts import result_table, saved_run
 from hansa.core.message import Message
 from hansa.core.params import Params
 from hansa.core.tensor import Array
@@ -62,6 +63,10 @@ def fetch(
             if local_params and "status.json" in names:
                 record_lineage(staging)
         names += [path.name for path in local_models.write_results(tables, staging)]
+        if "status.json" in names and (csv := result_table.get_answer(saved_run.read_tail(staging).status, "csv")):
+            answer = result_table.path(staging, "server")
+            answer.write_text(csv, encoding="utf-8", newline="")
+            names = [*dict.fromkeys([*names, answer.name])]
         staging.rename(folder)
     except OSError as error:
         raise StoreError(f"{folder} cannot be written: {error.strerror or error}") from None

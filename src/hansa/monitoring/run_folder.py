@@ -144,6 +144,7 @@ class RunFolder:
             "seconds": end.seconds,
             "failures": dict(end.failures),
             "baselines": {name: dict(metrics) for name, metrics in end.baselines.items()},
+            **({"answer": dict(end.answer)} if end.answer else {}),
         }
         self._replace("status.json", _encode_json(self._status))
         self.write_report()

@@ -13,7 +13,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final
 
-from hansa.artifacts import saved_run
+from hansa.artifacts import result_table, saved_run
 from hansa.artifacts.records import mean_message_sizes
 from hansa.artifacts.saved_run import SavedRun
 from hansa.artifacts.strict_json import finite
@@ -189,6 +189,8 @@ def _get_primary_metric(run: SavedRun) -> tuple[str, list[tuple[int, float | Non
 
 
 def _render_result(run: SavedRun) -> str:
+    if answer := result_table.get_answer(run.status, "text"):
+        return f"<pre>{text(answer)}</pre>"
     metric, points, baselines = _get_primary_metric(run)
     if not metric:
         return paragraph(f"{_NO_METRIC[0].upper()}{_NO_METRIC[1:]}.")

@@ -327,8 +327,9 @@ class Session:
                 result_table.write(self.folder.path, name, result)
         traffic = {name: {"messages": t.messages, "bytes": t.nbytes} for name, t in run.traffic.items()}
         failures = {failure.party: f"{type(failure.error).__name__}: {failure.error}" for failure in self.failures}
+        answer = result_table.describe_answer(results.get("server"))
         for tracker in self.trackers:
-            tracker.end(RunEnd(status, cause, run.seconds, traffic, failures, baselines))
+            tracker.end(RunEnd(status, cause, run.seconds, traffic, failures, baselines, answer=answer))
         return run
 
     def _observe(self, sender: str, message: Message) -> None:

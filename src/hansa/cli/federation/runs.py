@@ -175,6 +175,7 @@ def fetch(
     On a node, also writes that party's personalized model.
     """
     home_dir = home_of(home, "hansa fetch")
+    from hansa.artifacts.result_table import get_answer
     from hansa.artifacts.saved_run import read_tail
     from hansa.deployment import client, fetching
     from hansa.deployment.node import local_models
@@ -206,7 +207,10 @@ def fetch(
             show(f"personalized model: {path}")
         if path.name.startswith("part-"):
             show(f"this party's part of the model: {path}")
-    if not tables and not any(path.suffix == ".safetensors" for path in written):
+    answer = get_answer(read_tail(folder).status, "text") if folder / "status.json" in written else ""
+    for line in answer.splitlines():
+        show(printable(line, 4000))
+    if not (tables or answer) and not any(path.suffix == ".safetensors" for path in written):
         show(f"model not fetched: {_explain_missing_model(view)}")
     statement = read_tail(folder).statement if folder / "status.json" in written else None
     for guarantee in () if statement is None else statement.model_guarantees:

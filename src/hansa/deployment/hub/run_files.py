@@ -92,6 +92,7 @@ def write_run(
                 end_time - start_time,
                 _traffic_by_class(plan, traffic),
                 remedy=record.remedy,
+                answer=result.answer or {},
             )
         )
     else:

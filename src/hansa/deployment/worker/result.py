@@ -6,13 +6,19 @@ from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
 from hansa.artifacts.model_file import collect_unshared
+from hansa.artifacts.result_table import describe_answer
 from hansa.core.learner import Learner
-from hansa.core.message import Message, wire_size
+from hansa.core.message import Message, encode, wire_size
 from hansa.core.params import Params
 from hansa.core.party import HasParams
 from hansa.core.tensor import Tensor
 from hansa.deployment.wire.worker_messages import Result
 from hansa.errors import ConfigError, MalformedMessage
+
+
+def wrap_message(result: object) -> Result:
+    """Return the result of a program that returned no model; it is empty unless that is a message."""
+    return Result(None, encode(result) if isinstance(result, Message) else b"", answer=describe_answer(result) or UNSET)
 
 
 def fit_result(final: Params, best: Params | None, state: Message | None, max_bytes: int) -> Result:

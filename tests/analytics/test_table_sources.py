@@ -1,0 +1,151 @@
+"""A query reads only its own columns, from every kind of source, and never a feature that preprocessing has altered."""
+
+from dataclasses import replace
+
+import numpy as np
+import pandas as pd
+import pytest
+
+import hansa as hs
+from hansa.analytics import Analysis, FrequentValues, Histogram, RowNoise, Statistics
+from hansa.data.memory_mapped import write
+from hansa.deployment.machine.policy import _resolve_columns
+from hansa.deployment.worker import binding, setup
+from hansa.errors import DataError
+from hansa.simulation.fingerprint import fingerprint
+from hansa.simulation.modified_data import TransformedData
+from hansa.simulation.plan_data import select_form
+from hansa.unlearning import WithoutParty
+
+ROWS = 60
+FRAME = pd.DataFrame({
+    "site": np.resize(["a", "b", "c"], ROWS), "id": np.arange(ROWS), "time": 1.7e9 + np.arange(ROWS) / 8,
+    "age": [np.nan if row % 7 == 0 else 20 + row for row in range(ROWS)], "ill": np.resize(["no", "yes", "yes", None], ROWS),
+    "note": [f"free text {row}" if row % 3 else row for row in range(ROWS)], "stage": np.resize(["I", "II"], ROWS),
+})  # fmt: skip
+
+
+def make_plan(query, **settings):
+    return hs.Plan(Analysis(query=query, min_rows=1, **settings))
+
+
+def mean_of(column, data):
+    return hs.simulate(make_plan(Statistics((column,))), data).raise_if_failed().results["server"]["mean"][column]
+
+
+def measure(file, query, options="", entries=None, **settings):
+    table = {"source": f"csv:{file}?target=ill{options}", binding.PLAN: [make_plan(query, **settings).to_toml(), []]}
+    return setup.measure_binding(table | (entries or {}))
+
+
+@pytest.mark.parametrize("data", [
+    'source = "csv:all.csv?target=ill&party=site&standardize=global"',
+    'source = "csv:all.csv?target=ill"\npartition = { name = "dirichlet", alpha = 5.0 }\nparties = 2',
+    'source = "csv:all.csv?target=ill"\npartition = { name = "by_column", column = "stage" }',
+    'source = "csv:site-*.csv?target=ill"',
+    'source = "csv:?target=ill"\nsites.a = { path = "site-a.csv" }\nsites.b = { path = "site-b.csv" }',
+])  # fmt: skip
+def test_other_columns_never_block_a_plan_file(tmp_path, data):
+    FRAME.to_csv(tmp_path / "all.csv", index=False)
+    FRAME[:20].assign(extra=1).to_csv(tmp_path / "site-a.csv", index=False)
+    FRAME[20:].iloc[:, ::-1].to_csv(tmp_path / "site-b.csv", index=False)
+    plan = make_plan(Statistics(("age", "ill"))).to_toml()
+    (tmp_path / "plan.toml").write_text(f"{plan}\n[data]\n{data}\n")
+    run = hs.simulate(tmp_path / "plan.toml", folder=tmp_path / "run").raise_if_failed()
+    assert run.results["server"]["mean"] == pytest.approx({"age": FRAME.age.mean(), "ill": 2 / 3})
+    assert f"{FRAME.age.mean():.6g}" in (tmp_path / "run" / "report.html").read_text(encoding="utf-8")
+
+
+def test_target_with_gaps_loads_with_missing_keep():
+    data = hs.data.load(FRAME, target="ill", missing="keep").partition(hs.data.IID(), parties=2)
+    assert mean_of("target", data) == pytest.approx(2 / 3)
+
+
+def test_parties_share_the_indices_of_classes():
+    parts = {"a": FRAME[FRAME.ill == "yes"], "b": FRAME[FRAME.ill != "yes"]}
+    data = hs.data.from_parties(
+        {
+            name: hs.data.load(part, target="ill", missing="keep")
+            if name == "b"
+            else hs.data.load(part[["age", "ill"]], target="ill", missing="keep")
+            for name, part in parts.items()
+        }
+    )
+    assert mean_of("ill", data) == pytest.approx(2 / 3)
+
+
+def test_nodes_must_agree_only_on_the_queried_columns(tmp_path):
+    FRAME.to_csv(tmp_path / "a.csv", index=False)
+    FRAME[FRAME.ill == "yes"][["ill", "age"]].to_csv(tmp_path / "b.csv", index=False)
+
+    def compare(column, entries=None):
+        first, second = (measure(tmp_path / name, Statistics((column,)), "", entries) for name in ("a.csv", "b.csv"))
+        first.shape.require_same(second.shape)
+
+    compare("age"), compare("ill=yes"), compare("ill", {"classes": ["no", "yes"]})
+    with pytest.raises(DataError, match="numbers the categories"):
+        compare("ill")
+
+
+def test_node_refuses_without_quoting_its_table(tmp_path):
+    FRAME.to_csv(file := tmp_path / "a.csv", index=False)
+    public, private = measure(file, Statistics(("tim",))).refusal
+    assert "'time'" in private and "'time'" not in public
+    assert "no query may read" in measure(file, FrequentValues("id"), "&split_by=group:id").refusal[0]
+    assert _resolve_columns(["ill=yes"], "ill") == _resolve_columns(["target"], "ill")
+
+
+def test_one_row_changes_nothing_else_under_row_noise(tmp_path):
+    """An invalid cell becomes missing, and neither it nor a rare category removes a row."""
+    frame = FRAME.astype({"age": object}).assign(code=[str(2**60 + row) for row in range(ROWS)])
+    frame.loc[1, ["age", "stage", "ill", "code"]] = ["old", "IV", "maybe", "1.5"]
+    frame.to_csv(file := tmp_path / "a.csv", index=False)
+    noise, options = {"row_noise": RowNoise(1.0)}, "&standardize=party&missing=mean&categories=ordinal"
+    for column in ("age", "ill"):
+        measured = measure(file, Histogram(column, (1,)), options, {binding.SCREEN: "example"}, **noise)
+        assert (measured.train_rows, measured.mixed_by) == (ROWS, "")
+    assert "categories=ordinal" in measure(file, Histogram("stage", (1,)), options, **noise).reason
+    table = binding.load(binding.Binding(f"csv:{file}?target=ill"), True, screen="example", form="table").table
+    assert table["age"].to_list()[:3] == [None, None, 22] and table["stage"].to_list()[1] == "IV"
+    assert table["code"].to_list()[:3] == [2**60, None, 2**60 + 2]
+
+
+TIMES = FRAME[["time"]].to_numpy()
+SOURCES = {
+    "table": lambda: hs.data.load(FRAME[["time", "age", "stage"]], target="stage", missing="drop", standardize="party"),
+    "float64": lambda: hs.data.arrays(TIMES, np.zeros(ROWS), features=["time"]),
+    "standardized": lambda: hs.data.arrays(FRAME[["time"]], FRAME.stage, standardize="global"),
+}
+
+
+@pytest.mark.parametrize("source", SOURCES)
+def test_arrays_and_stored_populations_keep_their_values(tmp_path, source):
+    data = SOURCES[source]().partition(hs.data.IID(), parties=3)
+    for form in (data, write(data, tmp_path / "stored")):
+        assert mean_of("time", form) == pytest.approx(TIMES.mean(), abs=1e-5)
+
+
+def test_arrays_of_parties_keep_their_targets_and_test_rows():
+    parts = {"a": (TIMES[:9], TIMES[:9, 0], TIMES[9:30], TIMES[9:30, 0]), "b": (TIMES[30:], TIMES[30:, 0])}
+    data = hs.data.from_parties(parts, features=["time"], standardize="party")
+    assert [mean_of("time", data), mean_of("target", data)] == pytest.approx([TIMES.mean()] * 2, abs=1e-5)
+
+
+def test_altered_data_is_not_answered_from_its_old_table():
+    dataset = hs.data.arrays(np.arange(6.0), np.zeros(6), features=["x"])
+    assert mean_of("x", replace(dataset, x=2 * dataset.x).partition(hs.data.IID(), parties=2)) == 5
+    data = SOURCES["standardized"]().partition(hs.data.IID(), parties=2)
+    with pytest.raises(DataError, match="standardize=global"):
+        mean_of("time", TransformedData(data, lambda _, rows: rows))
+    sites = hs.data.load(FRAME, party="site").partition(hs.data.ByColumn("site"))
+    assert mean_of("age", WithoutParty(sites, "b")) == pytest.approx(FRAME.age[FRAME.site != "b"].mean())
+
+
+def test_fingerprint_covers_the_queried_cells():
+    plan = make_plan(Statistics(("age",)))
+
+    def digest(frame):
+        data = hs.data.load(frame, party="site").partition(hs.data.ByColumn("site"))
+        return fingerprint(plan, select_form(plan, data), hs.Simulation())
+
+    assert digest(FRAME) == digest(FRAME.assign(time=0)) != digest(FRAME.assign(age=FRAME.age + 1))
