@@ -106,6 +106,7 @@ def test_one_row_changes_nothing_else_under_row_noise(tmp_path):
         assert (measured.train_rows, measured.mixed_by) == (ROWS, "")
     assert "categories=ordinal" in measure(file, Histogram("stage", (1,)), options, **noise).reason
     table = binding.load(binding.Binding(f"csv:{file}?target=ill"), True, screen="example", form="table").table
+    table = table.take_all()
     assert table["age"].to_list()[:3] == [None, None, 22] and table["stage"].to_list()[1] == "IV"
     assert table["code"].to_list()[:3] == [2**60, None, 2**60 + 2]
 

@@ -108,8 +108,9 @@ class Table:
 
     def get_classes(self, name: str) -> tuple[str, ...]:
         """Return the source's classes in code order if ``name`` is its target and holds strings; else nothing."""
-        is_target = name == TARGET or (self._table is not None and name == self._table.target)
-        return self._shard.classes if is_target and self.read_column(name).kind == "string" else ()
+        if not self.is_target(name) or self.read_column(name).kind != "string":
+            return ()
+        return (self._table is not None and self._table.ordinal.get(self._table.target)) or self._shard.classes
 
     def read_column(self, name: str) -> Column:
         """Return a column with its own type. ``COLUMN=CATEGORY`` is the indicator of a category.

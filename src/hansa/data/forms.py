@@ -98,12 +98,14 @@ def _require_source_values(data: FederatedData) -> None:
         )
 
 
-def read_for_query(source: str, partitioner: Partitioner | None, read: Callable[[], T]) -> T:
-    """Call ``read`` without encoding the features of a tabular ``source``, unless the partitioner may need them."""
+def read_for_query(
+    source: str, partitioner: Partitioner | None, read: Callable[[], T], *, prefers_features: bool = False
+) -> T:
+    """Call ``read`` without encoding the features of a tabular ``source``, unless the caller or partitioner may need them."""
     if add_scheme(source).partition(":")[0] not in TABLE_SCHEMES:
         return read()
     needs_rows_only = partitioner is None or isinstance(partitioner, IID)
-    if not needs_rows_only:
+    if prefers_features or not needs_rows_only:
         with suppress(DataError):
             return read()
     with skip_features():
@@ -167,7 +169,10 @@ class Tables(FederatedData):
         shard, table = self.source.shard(party), self._tables(party)
         if self.classes and not self.origin.inferred_classes and table.target not in table.ordinal:
             table = table.with_classes(self.classes)
-        return structs.replace(shard, table=table, mixed_by="")  # no preprocessing has touched the table
+        classes = () if self.origin.raw.error else shard.classes  # else they are only a partitioner's keys
+        return structs.replace(
+            shard, table=table, classes=classes, mixed_by=""
+        )  # no preprocessing has touched the table
 
     @property
     def sizes(self) -> npt.NDArray[np.int64]:

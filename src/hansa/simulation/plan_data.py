@@ -69,7 +69,9 @@ def load_data(plan: Plan, scratch: Path | None = None) -> FederatedData:
         return _load_sites(plan, spec)
     read = partial(read_source, plan, spec.source, spec.options)
     source: Dataset | LocalDataset | FederatedData = (
-        read_for_query(spec.source, spec.partition, read) if choose_form(plan) == "table" else read(scratch)
+        read_for_query(spec.source, spec.partition, read, prefers_features=scratch is not None)
+        if choose_form(plan) == "table"
+        else read(scratch)
     )
     if isinstance(source, FederatedData):
         if spec.partition is not None or spec.parties is not None:

@@ -20,6 +20,7 @@ import numpy as np
 from hansa.core.examples import Examples, Shard
 from hansa.core.message import Message, decode, encode
 from hansa.core.params import Params
+from hansa.core.table import Reading
 from hansa.data import FederatedData
 from hansa.data.forms import convert_form
 from hansa.data.neighbours import split_for_unit
@@ -38,7 +39,7 @@ from hansa.deployment.process.metrics import Metrics
 from hansa.deployment.transport.hub_client import Caller, calling, join
 from hansa.deployment.wire import api
 from hansa.deployment.wire.bodies import read
-from hansa.deployment.wire.data_shape import shape_of
+from hansa.deployment.wire.data_shape import shape_of, shape_of_reading
 from hansa.deployment.wire.worker_messages import Body, Described, Measured, Receiver, Result, Setup
 from hansa.deployment.worker.binding import DP_UNIT, FORM, Binding
 from hansa.deployment.worker.inline import InlineWorker, InlineWorkers
@@ -219,6 +220,8 @@ class _Workers:
         return await self._inline.describe(plan, code)
 
     async def measure(self, data: Mapping[str, Any]) -> Measured:
+        if self._data.origin.raw.error:  # only a query can read it
+            return Measured(shape_of_reading(Reading()))
         return Measured(shape_of(self._data), self._data.mixed_by)
 
     async def start(self, setup: Setup, receive: Receiver) -> InlineWorker:
