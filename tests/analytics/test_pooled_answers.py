@@ -84,7 +84,7 @@ WEIGHTED_QUERIES = [
     Statistics(("x", "gappy")), Statistics(("x",), (-5,), (11,), bins=4), Correlation(("x", "y", "gappy")),
     PrincipalComponents(("x", "gappy")), Histogram("x", (0, 5)), Quantiles(("gappy",)), Quantiles(("x",), method="linear"),
     QuantileSketch(("x",)), KMeans(("x", "y"), 2, (-5, -5), (11, 11)), GaussianMixture(("x",), 2, (-5,), (11,)),
-    FrequentValues("ward"), FrequencySketch("code", 5, width=64), DistinctValues(("x",)), Quality(("gappy",), (0,), (6,)),
+    FrequentValues("ward"), pytest.param(FrequencySketch("code", 5, width=64), marks=pytest.mark.slow), DistinctValues(("x",)), Quality(("gappy",), (0,), (6,)),
     Drift("x", (3,)),
 ]  # fmt: skip
 
@@ -112,6 +112,7 @@ def test_weights_are_rejected_where_they_cannot_apply(monkeypatch):
         ask(Histogram("x", (0,)), options={"weight": "w"})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("column", ["code", "ward", "dose", "day"])
 def test_frequency_table_equals_value_counts(column):
     expected = {str(value).removesuffix(".0"): count for value, count in FRAME[column].value_counts().items()}
@@ -173,3 +174,10 @@ def test_missing_values_are_handled_per_column():
 ])  # fmt: skip
 def test_binding_limits_are_stated(query, remark):
     assert remark in str(ask(query))
+
+
+def test_booleans_and_float32_keep_their_meaning():
+    frame = FRAME.assign(flag=np.resize(["TRUE", "FALSE", "FALSE"], ROWS), dose=np.resize(np.float32([0.1, 0.7]), ROWS))
+    assert ask(Statistics(("flag",)), frame)["mean"]["flag"] == pytest.approx(1 / 3)
+    assert ask(FrequentValues("dose"), frame)["count"] == {"0.1": 75, "0.7": 75}
+    assert ask(Histogram("dose", (0.7,)), frame)["count"]["from 0.7"] == 75

@@ -171,7 +171,10 @@ class FrequentValues(Query):
         step, bits = int(state["step"]), int(state["bits"] + state["step"])
         frequent = np.flatnonzero(reaches(total, self.least))
         if not len(frequent):
-            raise RunError(f"no value of '{self.column}' is in {self.least} rows, or in min_rows", remedy="lower least")
+            raise RunError(
+                f"no value of '{self.column}' is in {self.least} rows and outside a small cell",
+                remedy="lower least or min_rows",
+            )
         if NOISY in total:
             frequent = np.sort(frequent[np.argsort(-count[frequent], kind="stable")[:_MAX_NOISY_PREFIXES]])
         kinds = state["kinds"][frequent >> step]

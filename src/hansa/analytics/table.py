@@ -223,6 +223,9 @@ class Table:
     def _to_numbers(self, name: str, column: Column) -> Array:
         if column.kind != "string" or not column.categories:
             return column.to_float64()
+        words = [text.lower() for text in column.categories]
+        if {*words} <= {"false", "true"} and not self._noisy:  # under DP one other word must not decide the type
+            return np.where(column.valid, np.array([word == "true" for word in words])[column.values], np.nan)
         order = self._find_order(name, column)
         if not order:
             return np.where(column.valid, np.array(column.categories, np.float64)[column.values], np.nan)

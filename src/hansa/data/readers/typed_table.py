@@ -40,6 +40,8 @@ def build_typed_table(table: RawTable, options: TableOptions, parsed: Mapping[st
             columns[name] = partial(_convert, parsed[name], needed)
         else:
             columns[name] = partial(_parse, name, cells, table.origins, options)
+        if isinstance(cells, NumberCells) and cells.values.dtype == np.float32:
+            columns[name] = partial(_narrow, columns[name])
     is_ordinal = options.categories == "ordinal"
     ordinal = {
         name: column_types.label_declared(code.categories, options.spelling)
@@ -51,6 +53,12 @@ def build_typed_table(table: RawTable, options: TableOptions, parsed: Mapping[st
         columns, len(table.origins), target=options.target, weight=options.weight, threshold=options.threshold,
         ordinal=ordinal, infers_ordinal=is_ordinal, auxiliary=frozenset(private),
     )  # fmt: skip
+
+
+def _narrow(read: Callable[[], Column]) -> Column:
+    """Restore a column's float32 type, in which it equals a plan's 0.1."""
+    column = read()
+    return replace(column, values=column.values.astype(np.float32)) if column.kind == "real" else column
 
 
 def _parse(name: str, cells: Sequence[str], origins: RowOrigins, options: TableOptions) -> Column:
