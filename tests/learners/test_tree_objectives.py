@@ -316,6 +316,13 @@ def test_target_keeps_its_digits_under_an_offset(tmp_path, source):
     assert fit_table(data, "squared_error").start[0] == pytest.approx(y.mean(), abs=1e-5, rel=0)
 
 
+@pytest.mark.parametrize(("loss", "largest"), [("poisson", 1), ("poisson", 3), ("squared_error", 3)])
+def test_small_counts_are_predicted_as_numbers(tmp_path, loss, largest):
+    data = load_table(tmp_path, "target=claims", claims=TARGETS["poisson"].clip(max=largest).astype(int))
+    model = fit_table(data.partition(hs.data.IID(), parties=2), loss, tmp_path / "run")
+    np.testing.assert_allclose(hs.read_run(tmp_path / "run").predict(tmp_path / "rows.csv"), model.predict(X))
+
+
 def test_weights_under_dp_and_negative_counts_are_rejected():
     protocol = hs.Boosting(rounds=1, row_noise=hs.analytics.RowNoise(epsilon=5.0), ranges=((0.0, 11.0),))
     data = hs.data.arrays(X, TARGETS["log_loss"], weights=WEIGHTS).partition(hs.data.IID(), parties=2)

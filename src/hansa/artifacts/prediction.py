@@ -14,7 +14,7 @@ import numpy as np
 
 from hansa.artifacts import formats
 from hansa.artifacts.strict_json import dumps
-from hansa.core.examples import LocalData
+from hansa.core.examples import LocalData, has_index_names
 from hansa.core.learner import Learner, Scale, SupportsOutputScale, SupportsPredict
 from hansa.core.params import Params
 from hansa.core.tensor import Array
@@ -22,6 +22,7 @@ from hansa.data import FederatedData
 from hansa.data.readers import inference_rows
 from hansa.data.readers.raw_table import RawTable
 from hansa.errors import ConfigError, DataError
+from hansa.learners.boosting.external_trees import GrowsTrees
 
 FILE: Final = "features.json"
 """The run folder's feature schema: feature shape and names, preprocessing recipe and class names."""
@@ -126,7 +127,7 @@ def predict(
         raise ConfigError(f"{folder} is a regression model, so it has no class probabilities")
     predictions = (
         [classes[number] for number in predict_classes(learner, params, x, output).tolist()]
-        if classes
+        if classes and not _regresses_on_indices(learner, classes, output)
         else _to_regression_values(output)
     )
     # A learner may have been given more classes than the data have.
@@ -165,6 +166,13 @@ def predict_classes(learner: Learner, params: Params, x: Array, output: Array) -
         return output.reshape(len(output)).astype(np.int64, copy=False)  # already a class index
     is_margin = _get_output_scale(learner, params, x) in ("logits", "scores")
     return (output.reshape(len(output)) > (0.0 if is_margin else 0.5)).astype(np.int64)
+
+
+def _regresses_on_indices(learner: Learner, classes: list[str], output: Array) -> bool:
+    """Return whether a regression model was fitted to small integers, such as counts, that the source read as classes."""
+    if isinstance(learner, GrowsTrees) and learner.form.loss in ("poisson", "cox"):
+        return True
+    return len(classes) > 2 and output.dtype.kind == "f" and output.size == len(output) and has_index_names(classes)
 
 
 def probabilities(learner: Learner, params: Params, x: Array, output: Array) -> Array:
