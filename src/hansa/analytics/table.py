@@ -199,7 +199,7 @@ class Table:
         column = self.read_column(name)
         mask: Array
         if column.kind == "string" and isinstance(value, str):
-            mask = column.values == (column.categories.index(value) if value in column.categories else -1)
+            mask = np.isin(column.values, self._find_categories(column, value))
         elif column.kind == "string":
             mask = self._to_numbers(name, column) == value
         else:
@@ -208,6 +208,15 @@ class Table:
                 number = int(number)
             mask = column.values == (number if self._table is not None else np.float32(number))
         return mask & column.valid
+
+    def _find_categories(self, column: Column, value: str) -> list[int]:
+        """Return the codes of the categories that ``value`` names. Case matters only among categories that differ in it."""
+        key = value.casefold()
+        similar = [code for code, text in enumerate(column.categories) if text.casefold() == key]
+        # Under DP, one row's spelling must not decide whether other rows match.
+        if key in ("true", "false", "yes", "no") or (len(similar) == 1 and not self._noisy):
+            return similar
+        return [code for code in similar if column.categories[code] == value]
 
     def columns(self, names: Sequence[str]) -> Array:
         """Return columns in the order of ``names``, float64 of shape (rows, len(names)), with NaN for missing values.

@@ -83,6 +83,7 @@ def test_numbers_parse_in_every_format(values: list[str], value_format: dict[str
         (["TRUE", "FALSE"], False, None),
         (["Y", "N", "F"], False, None),
         (["New York", "New\u00a0York", "New  York"], False, ["New York"] * 3),
+        (["red", "red.", "ｒｅｄ"], False, ["red"] * 3),
         (["1st", "2nd", "3a", "4G", "5G"], False, None),
         (["(1)", "(2)"], False, None),
         (["6 months", "1 year"], False, None),

@@ -190,3 +190,24 @@ def test_unreadable_data_refusal_hides_path(tmp_path: Path) -> None:
             assert "cannot be used" in view.cause and "secret" not in view.cause
 
     drive(scenario())
+
+
+def test_tables_agree_in_any_case_but_not_in_any_unit(tmp_path: Path) -> None:
+    def measure_table(text: str, target: str = "ill") -> DataShape:
+        (tmp_path / "t.csv").write_text(text, "utf-8")
+        return measure(Binding(f"csv:{tmp_path}/t.csv?target={target}", test=0.0)).shape
+
+    clean = measure_table("bmi,mass,city,ill\n20,60,genève,no\n30,70,oslo,yes\n")
+    metric = measure_table("BMI,MASS,CITY,ILL\n20,60 kg,GENÈVE,NO\n30,70 kg,OSLO,YES\n", "ILL")
+    imperial = measure_table("BMI,Mass,City,ill\n20,130 lb,Genève,No\n30,150 lb,Oslo,Yes\n")
+    assert clean == clean.without_spelling()
+    for shape in (metric, imperial):
+        shape.require_same(clean)
+        shape.require_same(metric)
+    with pytest.raises(DataError, match="different categories"):
+        measure_table("BMI,MASS,CITY,ILL\n20,60,BERN,NO\n30,70,OSLO,YES\n").require_same(clean)
+    shapes = [imperial, clean, metric, metric]
+    clean.require_same_units(shapes)
+    metric.require_same_units(shapes)
+    with pytest.raises(DataError, match="another unit"):
+        imperial.require_same_units(shapes)

@@ -9,10 +9,9 @@ from __future__ import annotations
 
 import re
 import warnings
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
-from datetime import UTC, datetime
+from dataclasses import dataclass
 from functools import partial
 from itertools import repeat
 from operator import contains
@@ -21,132 +20,26 @@ from typing import Final, final
 import numpy as np
 import numpy.typing as npt
 
-from hansa.config.schema import ASIDE
 from hansa.data.conversion import find_case_collision
 from hansa.data.readers.cells.typed import DateCells, DictionaryCells, NumberCells, match_cells, take_cells
 from hansa.data.readers.detection import categories as spellings
 from hansa.data.readers.detection.dates import infer_order
-from hansa.data.readers.detection.evidence import ColumnFormat, Evidence, split_by_file
+from hansa.data.readers.detection.evidence import ColumnFormat, split_by_file
 from hansa.data.readers.detection.numbers import DECIMAL_MARKS, find_period_grouped, split_quantity
 from hansa.data.readers.detection.record import require_same_units
 from hansa.data.readers.detection.values import UNAMBIGUOUS, Cells, Reading, detect_dates, detect_numbers
 from hansa.data.readers.row_origins import RowOrigins
+from hansa.data.readers.value_format import BLANKS, MISSING, NUMERIC_MISSING, ValueFormat
 from hansa.errors import DataError
 
 Floats = npt.NDArray[np.float64]
 
-MISSING: Final = frozenset((
-    "", "?", "NA", "N/A", "n/a", "na", "NaN", "nan", "NAN", "Nan", "-NaN", "-nan", "NaT", "NULL", "null", "<NA>",
-    "#N/A", "#NA", "#N/A N/A", "1.#QNAN", "-1.#QNAN", "1.#IND", "-1.#IND",
-    "#DIV/0!", "#VALUE!", "#REF!", "#NAME?", "#NUM!", "#NULL!", "#SPILL!", "#CALC!", "#NV", "#WERT!", "#BEZUG!", "#ZAHL!",
-    "#VALEUR!", "#N/D", "\\N",
-))  # fmt: skip
-"""Strings that mean a missing value in any column, among them Excel's error cells."""
-_BLANKS: Final = frozenset((".", "..", "-", "--", "---", "–", "—", "*", "n.a.", "N.A.", "N/a", "Null"))
-NUMERIC_MISSING: Final = _BLANKS | {
-    spell(word) for word in ("none", "missing", "unknown") for spell in (str.lower, str.title, str.upper)
-}
-"""Strings that mean a missing value in a numeric column, but may be categories in a categorical one."""
 MAX_CATEGORIES: Final = 1000
 FEW_CATEGORIES: Final = 20
 """Up to this many distinct values are accepted as categories even if every row has a different one."""
 
-_YEAR_FIRST: Final = re.compile(r"^(\d{4})[-/.](\d{1,2})[-/.](\d{1,2})(?!\d)")
 _LEADING_ZERO: Final = re.compile(r"\n0[0-9]{2}")
 _SAMPLE_ROWS: Final = 1000
-
-
-@final
-@dataclass(frozen=True, slots=True)
-class ValueFormat:
-    """The format of a table's numbers, dates and missing values. The option names follow ``pandas.read_csv``.
-
-    Args:
-        decimal: the decimal separator.
-        thousands: the thousands separator; empty for none.
-        na_values: additional strings that mean a missing value; a mapping sets them per column.
-        keep_default_na: whether :data:`MISSING` and :data:`NUMERIC_MISSING` also mean a missing value.
-        parse_dates: date columns, converted to days since 1970-01-01.
-        date_format: their ``strptime`` format; empty detects it.
-        evidence: the context of the table being read, for detection; no part of a recipe.
-
-    Raises:
-        DataError: a separator is not a single character, or both are the same.
-    """
-
-    decimal: str = "."
-    thousands: str = ""
-    na_values: tuple[str, ...] | Mapping[str, Sequence[str]] = ()
-    keep_default_na: bool = True
-    parse_dates: tuple[str, ...] = ()
-    date_format: str = ""
-    evidence: Evidence = field(default_factory=Evidence, repr=False, compare=False, metadata={ASIDE: True})
-    _translation: Mapping[int, str | None] = field(init=False, repr=False, compare=False)
-
-    def __post_init__(self) -> None:
-        if len(self.decimal) != 1 or self.decimal.isdigit():
-            raise DataError(f"decimal must be a single character such as '.' or ',', not {self.decimal!r}")
-        if len(self.thousands) > 1 or self.thousands.isdigit() or self.thousands == self.decimal:
-            raise DataError(f"thousands must be empty or a single character other than decimal, not {self.thousands!r}")
-        marks: dict[int, str | None] = {ord("\N{MINUS SIGN}"): "-"}
-        if self.decimal != ".":
-            marks |= {ord("."): "_", ord(self.decimal): "."}  # makes a period invalid in a number
-        object.__setattr__(self, "_translation", marks)
-
-    @property
-    def decimal_marks(self) -> tuple[str, ...]:
-        """The decimal marks that the options leave possible."""
-        if self.decimal != ".":
-            return (self.decimal,) if self.decimal in DECIMAL_MARKS else ()
-        return (".",) if self.thousands == "," else DECIMAL_MARKS
-
-    @property
-    def placeholders(self) -> frozenset[str]:
-        """The further strings that mean a missing value among numbers and dates."""
-        return NUMERIC_MISSING if self.keep_default_na else frozenset()
-
-    def missing_markers(self, column: str) -> frozenset[str]:
-        """Return the strings that mean a missing value in a column."""
-        custom = self.na_values.get(column, ()) if isinstance(self.na_values, Mapping) else self.na_values
-        return frozenset(str(text).strip() for text in custom) | (MISSING if self.keep_default_na else {""})
-
-    def parse_number(self, text: str) -> float:
-        """Parse a number; 12% is 0.12.
-
-        >>> ValueFormat(decimal=",", thousands=".").parse_number("1.234,5")
-        1234.5
-
-        Raises:
-            ValueError: the string is not a number in this format.
-        """
-        thousands = " " if self.thousands.isspace() else self.thousands
-        if thousands and thousands in (text := re.sub(r"\s", " ", text)):
-            mark, point = re.escape(thousands), re.escape(self.decimal)
-            if not re.fullmatch(rf"\D?\d{{1,3}}({mark}\d{{3}})+({point}\d*)?%?", text):
-                raise ValueError(text)
-            text = text.replace(thousands, "")
-        text = text.translate(self._translation)
-        if "_" in text:  # Python reads 1_000 as a number
-            raise ValueError(text)
-        return float(text[:-1]) / 100 if text.endswith("%") else float(text)
-
-    def parse_date(self, text: str) -> float:
-        """Parse a date as days since 1970-01-01, assuming UTC if it has no time zone.
-
-        >>> ValueFormat().parse_date("1970-01-02 12:00")
-        1.5
-
-        Raises:
-            ValueError: the string is not a date in this format.
-        """
-        if self.date_format:
-            moment = datetime.strptime(text, self.date_format)
-        else:
-            moment = datetime.fromisoformat(
-                _YEAR_FIRST.sub(lambda part: "{}-{:0>2}-{:0>2}".format(*part.groups()), text)
-            )
-        moment = moment if moment.tzinfo else moment.replace(tzinfo=UTC)
-        return moment.timestamp() / 86400
 
 
 @final
@@ -217,6 +110,8 @@ def read(
     if None not in readings:
         return _merge_readings(source, cells, [*filter(None, readings)])
     _require_categorical(source, cells, readings)
+    if has_many and len(distinct := cells.encoded.distinct) <= min(MAX_CATEGORIES, len(values) // 2):
+        _warn_of_unparsed_values(source, distinct)
     return _read_categories(source, cells, is_declared=False)
 
 
@@ -415,6 +310,15 @@ def _require_categorical(source: _Source, cells: _IndexedCells, readings: Sequen
         )
 
 
+def _warn_of_unparsed_values(source: _Source, texts: Sequence[str]) -> None:
+    if example := spellings.find_unparsed_value(texts):
+        warnings.warn(
+            f"column '{source.name}' is read as {len(texts)} categories, but {source.locate(example)} looks like a number "
+            f"or date in an unknown format; convert it, or set {source.option} to confirm the categories",
+            stacklevel=2,
+        )
+
+
 def is_numeric_text(text: str, value_format: ValueFormat) -> bool:
     """Return whether a cell is a number without a unit, in the options' format or with any separators."""
     if _parse_all(value_format.parse_number, [text]):
@@ -431,7 +335,7 @@ def _read_categories(source: _Source, cells: _IndexedCells, is_declared: bool) -
     canonical = partial(canonicalize, value_format=value_format)
     if declared := value_format.evidence.declared.get(name):
         match = build_matcher(declared, value_format)
-        blank = _BLANKS & value_format.placeholders if name == value_format.evidence.target else frozenset()
+        blank = BLANKS & value_format.placeholders if name == value_format.evidence.target else frozenset()
         labels = [{text: match(text) or ("" if text in blank else text) for text in texts}] * len(cells.by_file)
     else:
         blank = frozenset(() if is_declared else _find_missing_labels(source, texts))
@@ -466,10 +370,10 @@ def _find_missing_labels(source: _Source, texts: Collection[str]) -> set[str]:
     if source.name != source.format.evidence.target or not placeholders:
         return set()
     others = [text for text in texts if text not in placeholders]
-    missing = set() if any("+" in text or "*" in text for text in others) else {*placeholders & _BLANKS}
+    missing = set() if any("+" in text or "*" in text for text in others) else {*placeholders & BLANKS}
     if all(spellings.parse_boolean(text) is not None for text in others):
         missing |= {text for text in placeholders if text.lower() in ("none", "missing")}
-    for text in sorted(placeholders - missing - _BLANKS):
+    for text in sorted(placeholders - missing - BLANKS):
         warnings.warn(
             f"target '{source.name}' holds {source.locate(text)}, which is read as a class; set na_values={text} if it "
             "means a missing label, or task=classes to confirm it",

@@ -6,7 +6,7 @@ import codecs
 import csv
 import io
 from array import array
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass, replace
 from itertools import chain, islice
@@ -63,20 +63,22 @@ class CsvDialect:
     skiprows: int = 0
 
 
-def read_csv(path: Path, layout: CsvDialect) -> RawTable:
+def read_csv(path: Path, layout: CsvDialect, *, wanted: Collection[str] = ()) -> RawTable:
     """Read one CSV file, detecting gzip, bzip2, xz or zip compression from its magic bytes.
+
+    ``wanted`` lists columns that the header is known to have, which tells it from notes above it.
 
     Raises:
         DataError: the file is empty or not text, exceeds a limit, or has a line with the wrong number of fields.
     """
     limits.apply_field_limit()
     with suppress(IrregularCsv):
-        return _read_large(path, layout)
+        return _read_large(path, layout, wanted)
     raw = b"".join(iter_line_chunks(path))
     layout, inferred = _infer_encoding(raw, layout)
     text = _decode(raw, path, layout.encoding)
     del raw
-    return _parse_text(text, path, layout, inferred)[0]
+    return _parse_text(text, path, layout, inferred, wanted)[0]
 
 
 def _infer_encoding(raw: bytes, layout: CsvDialect) -> tuple[CsvDialect, str]:
@@ -85,10 +87,14 @@ def _infer_encoding(raw: bytes, layout: CsvDialect) -> tuple[CsvDialect, str]:
     return replace(layout, encoding=layout.encoding or inferred), inferred
 
 
-def _parse_text(text: str, path: Path, layout: CsvDialect, inferred: str) -> tuple[RawTable, str]:
+def _parse_text(
+    text: str, path: Path, layout: CsvDialect, inferred: str, wanted: Collection[str]
+) -> tuple[RawTable, str]:
     """Parse a file with the reference parser, and return the table and its delimiter."""
     # Split lines lazily: a list of millions of lines takes several times the memory of the text.
-    delimiter, skipped = detect_layout(_iter_lines(text), path, layout.delimiter, layout.skiprows, layout.header)
+    delimiter, skipped = detect_layout(
+        _iter_lines(text), path, layout.delimiter, layout.skiprows, layout.header, wanted
+    )
     try:
         rows = iter_rows(islice(_iter_lines(text), skipped, None), delimiter, skipped)
         return _transpose_rows(rows, layout.header, path, FileLayout(delimiter, inferred, skipped)), delimiter
@@ -97,7 +103,7 @@ def _parse_text(text: str, path: Path, layout: CsvDialect, inferred: str) -> tup
         raise DataError(f"{path} cannot be read as CSV: {error}{hint}") from error
 
 
-def _read_large(path: Path, layout: CsvDialect) -> RawTable:
+def _read_large(path: Path, layout: CsvDialect, wanted: Collection[str] = ()) -> RawTable:
     """Read a file's first lines with the reference parser, and then stream all its rows in the same layout.
 
     Raises:
@@ -107,7 +113,7 @@ def _read_large(path: Path, layout: CsvDialect) -> RawTable:
     layout, inferred = _infer_encoding(raw, layout)
     try:
         text = _decode(raw, path, layout.encoding)
-        head, delimiter = _parse_text(text, path, layout, inferred)
+        head, delimiter = _parse_text(text, path, layout, inferred, wanted)
         skipped = int(head.origins.number[0]) - 1
         width = len(next(iter_rows(islice(_iter_lines(text), skipped, None), delimiter, 0))[1])
     except (DataError, csv.Error, StopIteration):

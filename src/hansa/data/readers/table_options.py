@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import final
 
 from hansa.data.codebook import Code
-from hansa.data.readers.column_types import ValueFormat
+from hansa.data.readers.value_format import ValueFormat
 from hansa.data.train_test_split import get_split_column
 
 

@@ -12,11 +12,13 @@ from itertools import islice
 import numpy as np
 
 from hansa.core.table import Column, Table
+from hansa.data.conversion import find_case_collision
 from hansa.data.readers import column_types
 from hansa.data.readers.cells.typed import DictionaryCells, NumberCells
 from hansa.data.readers.raw_table import INDEX_COLUMN, RawTable
 from hansa.data.readers.row_origins import RowOrigins
 from hansa.data.readers.table_options import TableOptions
+from hansa.data.readers.value_format import NUMERIC_MISSING
 from hansa.data.train_test_split import get_split_column
 from hansa.errors import DataError
 
@@ -63,14 +65,21 @@ def _narrow(read: Callable[[], Column]) -> Column:
 
 def _parse(name: str, cells: Sequence[str], origins: RowOrigins, options: TableOptions) -> Column:
     try:
-        return _convert(_read(name, cells, origins, options), cells)
+        column = _convert(_read(name, cells, origins, options), cells)
     except DataError:
         # Codes such as E11 and 250 are all categories. A stray word among numbers remains an error.
-        markers = options.spelling.missing_markers(name) | column_types.NUMERIC_MISSING
+        markers = options.spelling.missing_markers(name) | NUMERIC_MISSING
         is_word = [text[0].isalpha() for text in cells if text not in markers]
         if 2 * sum(is_word) <= len(is_word) or options.is_categorical(name) or name in options.spelling.parse_dates:
             raise
-    return _convert(_read(name, cells, origins, replace(options, encode=(name,))), cells)
+        return _convert(_read(name, cells, origins, replace(options, encode=(name,))), cells)
+    if not options.is_categorical(name) and (pair := find_case_collision(column.categories)):
+        warnings.warn(
+            f"column '{name}' holds '{pair[0][:60]}' and '{pair[1][:60]}', which differ only in case but are two "
+            f"categories; use one spelling, or set encode={name} to confirm it",
+            stacklevel=2,
+        )
+    return column
 
 
 def _read(name: str, cells: Sequence[str], origins: RowOrigins, options: TableOptions) -> column_types.Column:

@@ -332,6 +332,7 @@ class Joining:
         for seat, shape in seat_shapes:
             try:
                 shape.require_same(max(shapes, key=shapes.count))
+                shape.require_same_units(shapes)
             except DataError as error:
                 self._table.set_answer(record.run, seat.host, "refused", str(error))
                 self._run_events.record(record.run, "answer", f"{seat.host} is excluded: {error}", party=seat.party)

@@ -133,4 +133,4 @@ def shape_of(plan: Described, seats: Iterable[Seat]) -> DataShape | None:
     """Return the parties' common data shape, or None if several roles own data, each with its own shape."""
     if sum(role.owns for role in plan.roles.values()) > 1:
         return None
-    return next((seat.shape for seat in seats if seat.shape is not None), None)
+    return next((seat.shape.without_spelling() for seat in seats if seat.shape is not None), None)

@@ -313,8 +313,11 @@ class Offers:
             check_local_data(settings.policy, described.summary, offer.data, rows, data.labelled)
             if described.summary.hides_rows:
                 require_independent_rows(data.mixed_by or (data.unstable_split if described.summary.learner else ""))
+            shape = data.shape.without_spelling()
+            if shape != data.shape and (await self._hub_version()).protocol > 1:
+                shape = data.shape
             if self._is_current(offer):
-                self._runs.keep_shape(offer.run, data.shape)
+                self._runs.keep_shape(offer.run, shape)
 
     async def _measure(self, offer: Offer, table: Mapping[str, Any]) -> Measured:
         """Load a dataset in a worker, for as long as the offer stands and ``[limits] reading`` allows.

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import math
+from collections import Counter
+from collections.abc import Mapping, Sequence
 from hashlib import sha256
 from typing import TYPE_CHECKING, Annotated, final
 
@@ -25,6 +27,7 @@ MAX_CODES = 1 << 10
 _MAX_EXAMPLE_ELEMENTS = 1 << 28
 _LAZY = "lazy:"
 _QUERY = "query:"
+ShortDigest = Annotated[str, msgspec.Meta(max_length=16)]
 
 
 @final
@@ -44,6 +47,9 @@ class DataShape(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
         standardize: "party" or "global" if the features were standardized; omitted otherwise.
         codes: for each column of a table, a digest of its categories and agreed scale; omitted if all columns are
             plain numbers.
+        folded: a digest of ``names`` and ``codes`` with a table's names in lower case; omitted if they are already, and
+            under protocol 1.
+        units: digests of the name and the unit of each table column that states a unit; omitted under protocol 1.
     """
 
     features: Annotated[tuple[Side, ...], msgspec.Meta(max_length=8)]
@@ -53,6 +59,16 @@ class DataShape(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
     names: Annotated[str, msgspec.Meta(max_length=64)]
     standardize: Annotated[str, msgspec.Meta(max_length=16)] = "none"
     codes: Annotated[tuple[Annotated[str, msgspec.Meta(max_length=16)], ...], msgspec.Meta(max_length=MAX_CODES)] = ()
+    folded: ShortDigest = ""
+    units: Annotated[tuple[tuple[ShortDigest, ShortDigest], ...], msgspec.Meta(max_length=MAX_CODES)] = ()
+
+    def without_spelling(self) -> DataShape:
+        """Return the shape without the fields that protocol 1 lacks, which only the hub's comparison needs."""
+        return msgspec.structs.replace(self, folded="", units=())
+
+    @property
+    def _folded(self) -> str:
+        return self.folded or _digest_shortly(json.dumps([self.names, self.codes]))
 
     @property
     def is_lazy(self) -> bool:
@@ -99,7 +115,7 @@ class DataShape(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
         Raises:
             DataError: the shapes differ. The message is phrased about the party that has this shape.
         """
-        if self.names.startswith(_QUERY) and self != other:
+        if self.names.startswith(_QUERY) and self.without_spelling() != other.without_spelling():
             if self.names != other.names:
                 raise DataError("only some parties have weights; set weight= at all nodes or at none")
             raise DataError(
@@ -118,12 +134,13 @@ class DataShape(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
             raise DataError(
                 f"its features use standardize={self.standardize}, but the other parties use standardize={other.standardize}"
             )
+        is_respelled = self._folded == other._folded
         mismatched = [
             column
             for column, (code, other_code) in enumerate(zip(self.codes, other.codes, strict=False), 1)
             if code != other_code
         ]
-        if mismatched:
+        if mismatched and not is_respelled:
             raise DataError(
                 f"feature column {mismatched[0]} of its table has different categories or a different scale than the "
                 "other parties'; add a codebook to the plan"
@@ -132,13 +149,56 @@ class DataShape(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
             other.features, other.tokens, other.targets, other._class_count,
         ):  # fmt: skip
             raise DataError(f"its dataset has {self}, but the other parties have {other}")
-        if self.names != other.names or len(self.codes) != len(other.codes):
+        if not is_respelled and (self.names != other.names or len(self.codes) != len(other.codes)):
             raise DataError("its feature or class names, or their order, differ from the other parties'")
+
+    def require_same_units(self, shapes: Sequence[DataShape]) -> None:
+        """Check that each column has the unit that most of ``shapes`` state for it.
+
+        Raises:
+            DataError: a unit differs. The message is phrased about the party that has this shape.
+        """
+        counts = Counter(pair for shape in (shapes if self.units else ()) for pair in shape.units)
+        usual = dict(pair for pair, _ in reversed(counts.most_common()))
+        if any(usual.get(column, unit) != unit for column, unit in self.units):
+            raise DataError(
+                "a column of its table has another unit than at the other parties; convert it to their unit"
+            )
+
+
+def add_units(shape: DataShape, units: Mapping[str, str]) -> DataShape:
+    """Return a shape with the units of its table's columns."""
+    pairs = sorted((_digest_shortly(column.casefold()), _digest_shortly(unit)) for column, unit in units.items())
+    return msgspec.structs.replace(shape, units=tuple(pairs[:MAX_CODES]))
+
+
+def _digest_shortly(text: str) -> str:
+    return sha256(text.encode()).hexdigest()[:16]
+
+
+def _digest_encoding(
+    features: Sequence[str], classes: Sequence[str], codes: Sequence[str]
+) -> tuple[str, tuple[str, ...]]:
+    """Return :attr:`DataShape.names` and :attr:`DataShape.codes`."""
+    digests = tuple(map(_digest_shortly, codes))
+    names = sha256(json.dumps([list(features), list(classes)]).encode()).hexdigest()
+    return names, (_digest_shortly("".join(digests)),) if len(digests) > MAX_CODES else digests
+
+
+def _fold_code(code: str) -> str:
+    """Lower the categories in a column's code, which is a JSON list if the column is categorical."""
+    return (
+        json.dumps(json.loads(json.dumps(json.loads(code), ensure_ascii=False).lower()))
+        if code.startswith("[")
+        else code
+    )
 
 
 def shape_of_reading(reading: Reading) -> DataShape:
     """Return the shape that parties must share to answer a query. It ignores the columns that the query does not read."""
-    orders = sha256(json.dumps(reading.orders, sort_keys=True).encode()).hexdigest()[:16]
+    orders = sha256(
+        json.dumps({name.lower(): order for name, order in reading.orders.items()}, sort_keys=True).encode()
+    ).hexdigest()[:16]
     return DataShape((1,), False, (), 0, _QUERY + "weighted" * reading.weighted, codes=(orders,))
 
 
@@ -159,14 +219,15 @@ def shape_of(data: FederatedData) -> DataShape:
         return DataShape(features if len(features) <= 8 and all(features) else (), False, (), 0, _LAZY + digest)
     x, y = data.example.base
     is_regression = y.dtype.kind == "f"
-    names = sha256(json.dumps([list(data.features), list(data.classes)]).encode()).hexdigest()
+    names, codes = _digest_encoding(data.features, data.classes, data.codes)
     classes = 0 if is_regression else len(data.classes) or int(y.max(initial=0)) + 1
     if math.prod(y.shape[1:]) > 1:
         classes = min(classes, 1)
-    codes = tuple(sha256(code.encode()).hexdigest()[:16] for code in data.codes)
-    if len(codes) > MAX_CODES:
-        codes = (sha256("".join(codes).encode()).hexdigest()[:16],)
     shape = DataShape(x.shape[1:], x.dtype.kind in "iu", y.shape[1:], classes, names, data.standardize, codes)
+    if "reading" in data.recipe:
+        features, labels = ([text.lower() for text in texts] for texts in (data.features, data.classes))
+        if (folded := _digest_encoding(features, labels, [*map(_fold_code, data.codes)])) != (names, codes):
+            shape = msgspec.structs.replace(shape, folded=_digest_shortly(json.dumps(folded)))
     try:
         return msgspec.convert(msgspec.to_builtins(shape), DataShape)
     except msgspec.ValidationError as error:

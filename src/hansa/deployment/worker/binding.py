@@ -36,9 +36,10 @@ from hansa.data.forms import Form, Tables, convert_form, read_for_query
 from hansa.data.lazy.deferred import DeferredDataset
 from hansa.data.lazy.parties import LocalDataset, federate
 from hansa.data.neighbours import find_dependence, format_declarations, require_independent_clients, split_for_unit
+from hansa.data.readers.detection.record import get_units
 from hansa.data.readers.row_screening import screen_rows
 from hansa.data.sources import load_one, load_party
-from hansa.deployment.wire.data_shape import shape_of, shape_of_reading
+from hansa.deployment.wire.data_shape import add_units, shape_of, shape_of_reading
 from hansa.deployment.wire.worker_messages import Measured
 from hansa.deployment.worker import source_cache
 from hansa.errors import ConfigError, DataError, HansaError, nearest
@@ -354,7 +355,7 @@ def measure(
             "the privacy budget does not cover classes and categories that are inferred from the rows; declare every"
             f" possible value in the binding (codebook goes into its options). The rows hold:\n{settings}"
         )
-    mixed_by, shape = find_dependence(data, "example", trains=False), shape_of(data)
+    mixed_by, shape = find_dependence(data, "example", trains=False), add_units(shape_of(data), get_units(data.recipe))
     unstable_split = data.origin.unstable_split if data.origin.test else ""
     train = data.shard(_get_party_index(binding, data)).train
     if isinstance(train, LocalData):
@@ -369,7 +370,9 @@ def measure(
 def _measure_for_query(binding: Binding, data: FederatedData, check: _Check, declared_only: bool) -> Measured:
     shard = _get_own_shard(binding, data)
     try:
-        shape = shape_of_reading(check(shard, declared_only))
+        reading = check(shard, declared_only)
+        units = {name: unit for name, unit in get_units(data.recipe).items() if name in reading.columns}
+        shape = add_units(shape_of_reading(reading), units)
     except ConfigError as error:
         if isinstance(error, DataError) and not isinstance(error, ColumnError):
             raise  # it may quote a cell

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from decimal import Decimal
 from typing import Final, final
@@ -20,8 +20,8 @@ _ROUNDED_CODE: Final = re.compile(r"[1-9](?:[.,]([0-9]+))?E\+([1-9][0-9])")
 
 
 def fold_spaces(text: str) -> str:
-    """Collapse whitespace and remove invisible characters."""
-    return " ".join(normalize("NFC", text).translate(_INVISIBLE).split())
+    """Collapse whitespace, narrow full-width characters and remove invisible characters."""
+    return " ".join(normalize("NFKC", text).translate(_INVISIBLE).split())
 
 
 def fold(text: str) -> str:
@@ -50,6 +50,15 @@ def is_rounded_code(text: str) -> bool:
     return match is not None and int(match[2]) >= 11 and len(match[1] or "") < int(match[2])
 
 
+def find_unparsed_value(texts: Collection[str]) -> str:
+    """Return an example if most cells follow one pattern of digits, as 120/80 and 5'11" do; else an empty string."""
+    patterns = {text: re.sub(r"[^\W\d]+", "a", re.sub(r"\d+(?:[.,]\d+)*", "9", text)) for text in texts}
+    for pattern, count in Counter(patterns.values()).most_common(1):
+        if count > 0.8 * len(texts) and (re.match(r"\W*9\W", pattern) or "9:9" in pattern):
+            return next(text for text in texts if patterns[text] == pattern)
+    return ""
+
+
 def find_numeric_collision(texts: Iterable[str]) -> tuple[str, str] | None:
     """Return two different cells that are equal as numbers, or None."""
     first: dict[object, str] = {}
@@ -63,7 +72,7 @@ def label_cells(texts: Collection[str], canonicalize: Callable[[str], str]) -> d
 
 
 def merge_stray_spellings(texts: Collection[str], placeholders: Collection[str]) -> dict[str, str]:
-    """Map one file's distinct cells to categories, merging whitespace variants and spellings of one truth value.
+    """Map one file's distinct cells to categories, merging variants in whitespace or a final period, and in a truth value.
 
     Case variants of other words stay apart, because the genotypes AA, Aa and aa differ.
 
@@ -73,7 +82,7 @@ def merge_stray_spellings(texts: Collection[str], placeholders: Collection[str])
     is_boolean = all(text in placeholders or parse_boolean(text) is not None for text in texts)
     groups = defaultdict[object, list[str]](list)
     for text in texts:
-        key = fold(text) if fold(text) in ("yes", "no", "true", "false") else fold_spaces(text)
+        key = fold(text) if fold(text) in ("yes", "no", "true", "false") else _strip_period(fold_spaces(text))
         groups[parse_boolean(text) if is_boolean and text not in placeholders else key].append(text)
     labels = {text: text for text in texts}
     for group_key, group in groups.items():
@@ -148,7 +157,11 @@ def _has_one_width(texts: Iterable[str]) -> bool:
 
 
 def _key(text: str) -> object:
-    return Decimal(text.replace(",", ".")) if _DECIMAL.fullmatch(text) else fold(text)
+    return Decimal(text.replace(",", ".")) if _DECIMAL.fullmatch(text) else _strip_period(fold(text))
+
+
+def _strip_period(text: str) -> str:
+    return text[:-1] if text.endswith(".") and text[-2:-1].isalpha() else text
 
 
 def match_names(wanted: Iterable[str], names: Collection[str]) -> Mapping[str, str]:

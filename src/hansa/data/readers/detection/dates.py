@@ -37,6 +37,7 @@ _CLOCK: Final = r"(?P<hour>\d{1,2}):(?P<minute>[0-5]\d)(?::(?P<second>[0-5]\d(?:
 _TIME_OF_DAY: Final = re.compile(_CLOCK)
 _TIME_SUFFIX: Final = re.compile(rf"(?:,? |t|:| at ){_CLOCK} ?(?:z|utc|gmt)?(?P<offset>[-+]\d\d(?::?\d\d)?)?$")
 _WEEKDAY: Final = re.compile(r"^(mon|tue|wed|thu|fri|sat|sun)[a-z]*\.?,? ")
+_CTIME: Final = re.compile(r"^([a-z]{3} \d{1,2}) (\d\d:\d\d:\d\d) (\d{4})$")
 _NAME: Final = r"(?P<month>[^\W\d_]{3,10})\.?"
 _DAY: Final = r"(?P<day>\d{1,2})(?:st|nd|rd|th|er|\.)?"
 _YEAR: Final = r"(?P<year>\d{4}|\d\d)"
@@ -92,6 +93,7 @@ def split_date(text: str) -> DateFields | None:
     if not 6 <= len(text) <= 60:
         return None
     text, time = _WEEKDAY.sub("", " ".join(text.casefold().split())), timedelta()
+    text = _CTIME.sub(r"\1 \3 \2", text)
     if clock := _TIME_SUFFIX.search(text):
         if (hours := _to_hours(clock)) > 24:
             return None

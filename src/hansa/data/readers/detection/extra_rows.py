@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
-from itertools import islice
+from itertools import islice, pairwise
 from math import isclose
 from typing import Final
 
@@ -23,8 +23,9 @@ _SUMMARY: Final = re.compile(
     r"((grand|sub|overall) ?)?(totals?|totale|totaal|totalt|sum|summe|somme|suma|gesamt\w*|insgesamt|mean|average|avg"
     r"|median|mittelwert|moyenne|count|min|max|sd|overall|all|合計|合计|总计|итого)( ?\(.*\)| général| general)?:?"
 )
+_TOTAL: Final = re.compile(r"(sub-?)?totals?\b.*|.* (sub-?)?total:?|zwischensumme")
 _NOTE: Final = re.compile(
-    r"[#*©†]|```|-{3}|\(?\d+ (rows?|records?)\b|(sources?|notes?|quelle|fuente|exported|generated|printed|end of)\b"
+    r"[#*©†\x1a]|```|-{3}|\(?\d+ (rows?|records?)\b|(sources?|notes?|quelle|fuente|exported|generated|printed|end of|page \d|confidential)\b"
 )
 
 
@@ -68,8 +69,12 @@ def _find_extra_rows(
     extra |= _find_repeated_headers(names, cells, numeric)
     units = {names[index]: canonicalize_unit(heads[index][0].strip("[]()")) for index in numeric}
     has_units = any(map(is_known_unit, units.values())) and not any(_is_value(heads[index][0]) for index in numeric)
-    if has_units:
+    if has_units or not any(head[0].strip("-=–[]()") for head in heads):  # dashes stand for no unit, or rule a line
         extra.add(0)
+    # Subtotal is also a kind of gastrectomy, so such rows are summaries only above a total.
+    if any(_TOTAL.fullmatch(fold(column[size - 1])) for column in cells[:2]):
+        subtotals = _find_subtotals(cells) - {size - 1}
+        extra |= subtotals if _is_footer(size - 1, cells, heads, numeric, False, extra | subtotals) else set()
     for row in range(size - 1, max(size - 1 - _MAX_FOOTER_ROWS, 0), -1):
         if row not in extra and not _is_footer(row, cells, heads, numeric, row in short_rows, extra):
             break
@@ -98,6 +103,16 @@ def _find_repeated_headers(names: Sequence[str], cells: Sequence[Sequence[str]],
     return {*candidates}
 
 
+def _find_subtotals(cells: Sequence[Sequence[str]]) -> set[int]:
+    """Find the rows that a spreadsheet inserts after each group: "Subtotal", or the label above and "Total"."""
+    rows: set[int] = set()
+    for column in (cells[index] for index in range(2) if not isinstance(cells[index], NumberCells)):
+        for row, (above, text) in enumerate(pairwise(column), 1):
+            if text.casefold() in ("subtotal", "sub-total", "zwischensumme", f"{above.casefold()} total"):
+                rows.add(row)
+    return rows
+
+
 def _is_footer(
     row: int, cells: Sequence[Sequence[str]], heads: Sequence[Sequence[str]], numeric: Sequence[int], is_short: bool,
     extra: Collection[int],
@@ -108,10 +123,15 @@ def _is_footer(
     label, filled = fold(texts[first]), sum(map(bool, texts))
     has_gaps = any(not text and all(head[:row]) for text, head in zip(texts, heads, strict=True))
     is_misplaced = first in numeric and not _is_value(texts[first])
+    is_new = bool(_SUMMARY.fullmatch(label) or _TOTAL.fullmatch(label)) and texts[first] not in islice(
+        cells[first], row
+    )
     if _SUMMARY.fullmatch(label):
-        if texts[first] in islice(cells[first], row) and not is_misplaced:  # a category, as in total hip replacement
+        if not is_new and not is_misplaced:  # a category, as in total hip replacement
             return False
         return is_misplaced or has_gaps or label.startswith("grand") or _holds_sums(row, cells, numeric, extra, True)
+    if _TOTAL.fullmatch(label) and (is_misplaced or (is_new and _holds_sums(row, cells, numeric, extra, True))):
+        return True
     if _NOTE.match(label) and (is_short or (has_gaps and (filled == 1 or is_misplaced))):
         return True
     if filled == 1 and label and not _is_value(texts[first]):
@@ -130,7 +150,7 @@ def _holds_sums(
         for index in numeric
         if cells[index][row]
     )
-    return any(matches) if is_labelled else all(matches)
+    return any(matches) if is_labelled else any(cells[index][row] for index in numeric) and all(matches)
 
 
 def _is_sum(column: Sequence[str], row: int, extra: Collection[int], mark: str, or_mean: bool) -> bool:

@@ -5,11 +5,12 @@ from __future__ import annotations
 import csv
 import re
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from itertools import islice
 from pathlib import Path
 from typing import Final
 
+from hansa.data.readers.detection.categories import fold
 from hansa.errors import DataError
 
 DELIMITERS: Final = {"tab": "\t", "\\t": "\t", "comma": ",", "semicolon": ";", "pipe": "|", "space": " ", "blank": " "}
@@ -19,11 +20,13 @@ _SNIFF_LINES: Final = 300
 """The number of lines sampled to detect the delimiter and the header."""
 _SNIFF_CHARS: Final = 1 << 20
 _MAX_FOOTER_ROWS: Final = 10
+_NAME: Final = re.compile(r"[^\W\d_]")
+_ABSENT: Final = frozenset(("na", "n/a", "#n/a", "<na>", "nan", "nat", "null", "none", "missing", "unknown", "inf"))
 _STARTS_LIKE_NUMBER: Final = re.compile(r"[-+(−$€£¥ ]*[.,]?\d")
 
 
 def detect_layout(
-    lines: Iterable[str], path: Path, delimiter: str, skiprows: int, header: Sequence[str]
+    lines: Iterable[str], path: Path, delimiter: str, skiprows: int, header: Sequence[str], wanted: Collection[str] = ()
 ) -> tuple[str, int]:
     """Return the delimiter and the number of lines above the table. Only the first of ``lines`` are consumed.
 
@@ -31,6 +34,7 @@ def detect_layout(
         lines: the file's lines, with their terminators.
         path: the file.
         delimiter, skiprows, header: the source's options. With ``header`` or ``skiprows``, no further line is skipped.
+        wanted: the columns that the options name, by which the header is recognized.
     """
     first: list[str] = []
     size = 0
@@ -46,10 +50,16 @@ def detect_layout(
     if len(separator) > 1:
         raise DataError(f"{path}: delimiter must be one character, or tab or space, not {delimiter!r}")
     is_tsv = {".tsv", ".tab"} & {suffix.lower() for suffix in path.suffixes}
-    fits = []
+    fits, keys = [], {*map(fold, wanted)}
     for candidate in separator or ("\t" if is_tsv else _CANDIDATE_DELIMITERS):
         starts, rows = _split_sample(first, candidate)
-        index = 0 if is_start_fixed else find_header(rows)
+        after_blank = {
+            index for index, start in enumerate(starts) if start and not first[start - 1].strip(candidate + " \r\n")
+        }
+        index = 0 if is_start_fixed else find_header(rows, after_blank)
+        if keys and not is_start_fixed:
+            indices = (index, *range(len(rows) - 1)) if rows else ()
+            index = next((i for i in indices if len(rows[i]) > 1 and keys <= {*map(fold, rows[i])}), index)
         fits.append((_score(rows, index), candidate, starts[index] if index else 0))
     _, separator, lines_above = max(fits, key=lambda fit: fit[0])
     return separator, skiprows + lines_above
@@ -65,11 +75,11 @@ def iter_rows(lines: Iterable[str], delimiter: str, skipped: int) -> Iterator[tu
             yield reader.line_num + skipped, row
 
 
-def find_header(rows: Sequence[Sequence[str]]) -> int:
+def find_header(rows: Sequence[Sequence[str]], after_blank: Collection[int] = ()) -> int:
     """Return the index of the header among a table's first non-blank rows of stripped cells; 0 if none is found.
 
     The header is the first row that names every column with values, unless a better one follows before the data. A row
-    that looks like data is never skipped.
+    that looks like data is never skipped. ``after_blank`` holds the rows that follow a blank line.
 
     >>> find_header([["Ward 3", "", ""], ["Exported", "2024-12-31"], ["age", "dose", "ill"], ["61", "2.5", "no"]])
     2
@@ -92,8 +102,9 @@ def find_header(rows: Sequence[Sequence[str]]) -> int:
                 header = index
             elif fits and not is_sparse and not row[0].startswith("#") and not (numeric and is_text):
                 break
-        elif is_complete and is_text and numeric and _is_note(rows[header], width, numeric):
-            header = index if all(re.search(r"[^\W\d_]", row[column - width]) for column in numeric) else header
+        elif is_complete and is_text and numeric and (index in after_blank or _is_note(rows[header], width, numeric)):
+            names = [cells[column] for column in numeric]
+            header = index if all(_NAME.search(name) and fold(name) not in _ABSENT for name in names) else header
         elif fits and not is_sparse and not _is_note(row, width, ()):
             break
     return header or 0

@@ -33,7 +33,7 @@ _RATIO_UNIT: Final = re.compile(r"([mμunpkc]?(g|m|mol|l|eq|u|iu)|cells|beats)?/
 _QUANTITY: Final = re.compile(
     rf"(?P<outer>[-+]?) ?(?P<prefix>[A-Z]{{0,2}}[{_CURRENCY_SIGNS}]|{_CURRENCY_CODES.replace(' ', '|')}|Rs\.?|Fr\.|kr\.?)? ?"
     r"(?P<inner>[-+(]?)(?P<digits>(?:\d+(?:[.,' ]\d+)*|[.,]\d+)(?:[eE][-+]?\d+)?|-)(?P<close>[-)]?) ?"
-    rf"(?P<suffix>(?:[^\W\d_]|[%‰°/{_CURRENCY_SIGNS}])(?:[^\W\d_]|[./]){{0,11}}(?:(?<=m)[23])?)?"
+    rf"(?P<suffix>(?:[^\W\d_]|[%‰°/\"{_CURRENCY_SIGNS}])(?:[^\W\d_]|/1\.73 ?|[./ ]){{0,19}}(?:(?<=m)\^?[23])?)?"
 )
 _DIGITS: Final = {
     mark: re.compile(

@@ -14,12 +14,13 @@ from hansa.core.tensor import Array
 from hansa.data.codebook import Code
 from hansa.data.readers import column_types
 from hansa.data.readers.cells.typed import DictionaryCells
-from hansa.data.readers.column_types import Column, Floats, ValueFormat
+from hansa.data.readers.column_types import Column, Floats
 from hansa.data.readers.encoding.missing_values import compute_fills
 from hansa.data.readers.encoding.provenance import Provenance
 from hansa.data.readers.raw_table import RawTable
 from hansa.data.readers.row_origins import RowOrigins
 from hansa.data.readers.table_options import TableOptions
+from hansa.data.readers.value_format import ValueFormat
 from hansa.errors import DataError
 
 MISSING_CATEGORY: Final = "missing"

@@ -25,13 +25,14 @@ from hansa.data.readers.formats.readstat import read_statistics_file
 from hansa.data.readers.formats.sniffing import sniff_scheme
 from hansa.data.readers.formats.sql import read_sqlite
 from hansa.data.readers.raw_table import RawTable
+from hansa.data.readers.table_evidence import list_named_columns
 from hansa.data.readers.table_options import TableOptions
 from hansa.errors import DataError, nearest
 
 
 def _read_csv(path: Path, options: TableOptions, layout: CsvDialect | None = None) -> RawTable:
     """Read a CSV file, and undo the formula guard of Hansa's own output in names, ids and categories."""
-    table = drop_extra_rows(read_csv(path, layout or CsvDialect()))
+    table = drop_extra_rows(read_csv(path, layout or CsvDialect(), wanted=list_named_columns(options)))
     columns = {unescape_cell(name): cells for name, cells in table.columns.items()}
     categorical = [name for name, code in options.codebook.items() if code.categories]
     for name in {*options.ids, *categorical} & columns.keys():

@@ -10,8 +10,8 @@ import numpy as np
 
 from hansa.data import codebook as codebooks
 from hansa.data.option_values import Names, parse_flag, parse_list, parse_number
-from hansa.data.readers.column_types import ValueFormat
 from hansa.data.readers.table_options import TableOptions
+from hansa.data.readers.value_format import ValueFormat
 from hansa.errors import DataError
 
 Function = TypeVar("Function", bound=Callable[..., Any])
@@ -50,12 +50,12 @@ def parse_table_options(
         party: the column that names each row's party, used by a plan without a partitioner; not a feature.
         drop: comma-separated columns to exclude.
         encode: columns to treat as categorical even if they are numeric.
-        decimal, thousands: the decimal and thousands separators.
+        decimal, thousands: the decimal and thousands separators, where a column leaves them ambiguous.
         na_values: additional strings that mean a missing value, such as ``-9``; a mapping sets them per column.
         keep_default_na: whether an empty field, ?, NA, NaN, null and similar count as missing, as well as ``.``, ``-``
             and None in numeric columns.
-        parse_dates: date columns, converted to days since 1970-01-01.
-        date_format: their format, such as ``%d/%m/%Y``; empty for YYYY-MM-DD with an optional time.
+        parse_dates: columns that must be dates. Dates become days since 1970-01-01.
+        date_format: their format, such as ``%d/%m/%Y``; empty detects it.
         missing: "refuse" (raise), "drop" (the row), "mean" (impute the party's column mean) or "keep" (for vertical
             trees).
         categories: the categorical encoding, "onehot" or "ordinal".

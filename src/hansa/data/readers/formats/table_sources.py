@@ -47,8 +47,8 @@ def csv(
             a partitioner. Files may be compressed with gzip, bzip2 or xz, or be a zip archive of one file.
         header: the column names, if the file has no header row.
         delimiter: the field separator, or ``tab`` or ``space``; empty detects it from the first lines.
-        encoding: the text encoding, such as ``cp1252``; empty follows the byte-order mark, or else uses UTF-8.
-        skiprows: the number of lines to skip before the table.
+        encoding: the text encoding, such as ``cp1252``; empty detects UTF-8, UTF-16 and Western cp1252.
+        skiprows: the number of lines to skip before the table; 0 detects the header.
         test: a file with the same columns to use as the central test set.
     """
     dialect = CsvDialect(parse_list(header), delimiter, encoding, parse_count("skiprows", skiprows))

@@ -19,8 +19,8 @@ from typing import Any, Final, NamedTuple, Protocol, final
 import numpy as np
 
 from hansa.core.tensor import Array
-from hansa.data.readers.column_types import MISSING
 from hansa.data.readers.tokenizing.decimals import PADDING, load_words, parse_decimals
+from hansa.data.readers.value_format import MISSING
 
 _MAX_PLAIN: Final = 1e15
 _HASH_MULTIPLIER: Final = 0x9E3779B97F4A7C15

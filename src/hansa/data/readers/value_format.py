@@ -1,0 +1,122 @@
+"""The options that say how a table writes numbers, dates and missing values."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from typing import Final, final
+
+from hansa.config.schema import ASIDE
+from hansa.data.readers.detection.evidence import Evidence
+from hansa.data.readers.detection.numbers import DECIMAL_MARKS
+from hansa.errors import DataError
+
+MISSING: Final = frozenset((
+    "", "?", "NA", "N/A", "n/a", "na", "NaN", "nan", "NAN", "Nan", "-NaN", "-nan", "NaT", "NULL", "null", "<NA>",
+    "#N/A", "#NA", "#N/A N/A", "1.#QNAN", "-1.#QNAN", "1.#IND", "-1.#IND",
+    "#DIV/0!", "#VALUE!", "#REF!", "#NAME?", "#NUM!", "#NULL!", "#SPILL!", "#CALC!", "#NV", "#WERT!", "#BEZUG!", "#ZAHL!",
+    "#VALEUR!", "#N/D", "\\N",
+))  # fmt: skip
+"""Strings that mean a missing value in any column, among them Excel's error cells."""
+BLANKS: Final = frozenset((".", "..", "-", "--", "---", "–", "—", "*", "n.a.", "N.A.", "N/a", "Null"))
+"""Placeholders that name no class, so they also mean a missing label."""
+NUMERIC_MISSING: Final = BLANKS | {
+    spell(word) for word in ("none", "missing", "unknown") for spell in (str.lower, str.title, str.upper)
+}
+"""Strings that mean a missing value in a numeric column, but may be categories in a categorical one."""
+_YEAR_FIRST: Final = re.compile(r"^(\d{4})[-/.](\d{1,2})[-/.](\d{1,2})(?!\d)")
+
+
+@final
+@dataclass(frozen=True, slots=True)
+class ValueFormat:
+    """The format of a table's numbers, dates and missing values. The option names follow ``pandas.read_csv``.
+
+    Args:
+        decimal: the decimal separator.
+        thousands: the thousands separator; empty for none.
+        na_values: additional strings that mean a missing value; a mapping sets them per column.
+        keep_default_na: whether :data:`MISSING` and :data:`NUMERIC_MISSING` also mean a missing value.
+        parse_dates: date columns, converted to days since 1970-01-01.
+        date_format: their ``strptime`` format; empty detects it.
+        evidence: the context of the table being read, for detection; no part of a recipe.
+
+    Raises:
+        DataError: a separator is not a single character, or both are the same.
+    """
+
+    decimal: str = "."
+    thousands: str = ""
+    na_values: tuple[str, ...] | Mapping[str, Sequence[str]] = ()
+    keep_default_na: bool = True
+    parse_dates: tuple[str, ...] = ()
+    date_format: str = ""
+    evidence: Evidence = field(default_factory=Evidence, repr=False, compare=False, metadata={ASIDE: True})
+    _translation: Mapping[int, str | None] = field(init=False, repr=False, compare=False)
+
+    def __post_init__(self) -> None:
+        if len(self.decimal) != 1 or self.decimal.isdigit():
+            raise DataError(f"decimal must be a single character such as '.' or ',', not {self.decimal!r}")
+        if len(self.thousands) > 1 or self.thousands.isdigit() or self.thousands == self.decimal:
+            raise DataError(f"thousands must be empty or a single character other than decimal, not {self.thousands!r}")
+        marks: dict[int, str | None] = {ord("\N{MINUS SIGN}"): "-"}
+        if self.decimal != ".":
+            marks |= {ord("."): "_", ord(self.decimal): "."}  # makes a period invalid in a number
+        object.__setattr__(self, "_translation", marks)
+
+    @property
+    def decimal_marks(self) -> tuple[str, ...]:
+        """The decimal marks that the options leave possible."""
+        if self.decimal != ".":
+            return (self.decimal,) if self.decimal in DECIMAL_MARKS else ()
+        return (".",) if self.thousands == "," else DECIMAL_MARKS
+
+    @property
+    def placeholders(self) -> frozenset[str]:
+        """The further strings that mean a missing value among numbers and dates."""
+        return NUMERIC_MISSING if self.keep_default_na else frozenset()
+
+    def missing_markers(self, column: str) -> frozenset[str]:
+        """Return the strings that mean a missing value in a column."""
+        custom = self.na_values.get(column, ()) if isinstance(self.na_values, Mapping) else self.na_values
+        return frozenset(str(text).strip() for text in custom) | (MISSING if self.keep_default_na else {""})
+
+    def parse_number(self, text: str) -> float:
+        """Parse a number; 12% is 0.12.
+
+        >>> ValueFormat(decimal=",", thousands=".").parse_number("1.234,5")
+        1234.5
+
+        Raises:
+            ValueError: the string is not a number in this format.
+        """
+        thousands = " " if self.thousands.isspace() else self.thousands
+        if thousands and thousands in (text := re.sub(r"\s", " ", text)):
+            mark, point = re.escape(thousands), re.escape(self.decimal)
+            if not re.fullmatch(rf"\D?\d{{1,3}}({mark}\d{{3}})+({point}\d*)?%?", text):
+                raise ValueError(text)
+            text = text.replace(thousands, "")
+        text = text.translate(self._translation)
+        if "_" in text:  # Python reads 1_000 as a number
+            raise ValueError(text)
+        return float(text[:-1]) / 100 if text.endswith("%") else float(text)
+
+    def parse_date(self, text: str) -> float:
+        """Parse a date as days since 1970-01-01, assuming UTC if it has no time zone.
+
+        >>> ValueFormat().parse_date("1970-01-02 12:00")
+        1.5
+
+        Raises:
+            ValueError: the string is not a date in this format.
+        """
+        if self.date_format:
+            moment = datetime.strptime(text, self.date_format)
+        else:
+            moment = datetime.fromisoformat(
+                _YEAR_FIRST.sub(lambda part: "{}-{:0>2}-{:0>2}".format(*part.groups()), text)
+            )
+        moment = moment if moment.tzinfo else moment.replace(tzinfo=UTC)
+        return moment.timestamp() / 86400
