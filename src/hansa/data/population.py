@@ -38,8 +38,8 @@ from hansa.data.raw import (
     pool_float64,
 )
 from hansa.data.readers.arrow import is_frame
+from hansa.data.readers.detection.party_spellings import align_spellings
 from hansa.data.readers.detection.record import merge_recipes
-from hansa.data.readers.party_spellings import align_spellings
 from hansa.data.readers.torch_and_hf import convert_foreign
 from hansa.data.row_hash import derive_key, hash_names, score_rows
 from hansa.data.train_test_split import count_test_rows, split_party_rows

@@ -53,6 +53,8 @@ def parse_column(values: list[str], categories: bool = False, **value_format: An
         (["1.234,50 €", "EUR 3", "12,50- €"], {}, [1234.5, 3, -12.5]),
         (["(1,234.00)", "5"], {}, [-1234, 5]),
         (["86 kg", "70.5KG", "0"], {}, [86, 70.5, 0]),
+        ([f"{n} mL/min/1.73m2" for n in range(30)], {}, [*range(30)]),
+        (["Fri Jan  2 12:00:00 1970"], {}, [1.5]),
         (["1 year", "2 years"], {}, [1, 2]),
         (["5.5 mmol/L", "6 mmol/l"], {}, [5.5, 6]),
         (["12,5 %", "3 %"], {}, [0.125, 0.03]),
@@ -100,6 +102,10 @@ def test_doubtful_readings_are_reported() -> None:
         parse_column(["1-Feb-55"])
     with pytest.warns(UserWarning, match="'02134' .* looks like a code; encode=dose"):
         parse_column(["02134", "90210"])
+    with pytest.warns(UserWarning, match="a spreadsheet has rounded it"):
+        parse_column(["400123456789", "4.00123E+11"])
+    with pytest.warns(UserWarning, match="30 categories, but '110/70'"):
+        parse_column([f"{110 + n}/70" for n in range(30)] * 2)
     with pytest.raises(DataError, match=r"'4.00123E\+11' .* rounded to scientific notation"):
         parse_column(["400123456789", "4.00123E+11"], categories=True)
 
@@ -124,6 +130,8 @@ def test_default_missing_markers_can_be_categories() -> None:
         (["86", "90", "91 kg"], {}, "'91 kg' (t.csv, line 4): other values have no unit"),
         (["$5", "$6", "7 €"], {}, "'7 €' (t.csv, line 4): other values are in $"),
         ([*(f"{n} kg" for n in range(30)), "not weighed"], {}, "set na_values=not weighed"),
+        ([*(f"{n} mg" for n in range(6)), "<1 mg"], {}, "'<1 mg' (t.csv, line 8): other values are numbers with a unit"),
+        ([*(f"${n}K" for n in range(30)), "$1.2M"], {}, "other values are in $K"),
         (["01/02/2024"], {}, "1 February 2024 (day-first: set date_format=%d/%m/%Y) or 2 January 2024 (month-first"),
         ([f"24/01/{day}" for day in range(13, 25)], {}, "(year-first: set date_format=%y/%m/%d)"),
         (["13/01/2024", "14/01/2024", "01/15/2024"], {}, "'01/15/2024' (t.csv, line 4): it is not a valid day-first date"),

@@ -169,6 +169,7 @@ def test_decisions_are_recorded(tmp_path):
     "text",
     [
         "kind,age,ill\nPartial,60,no\nTotal,70,yes\nPartial,50,no\nTotal,180,yes\n",
+        "kind,age,ill\nSubtotal,60,no\nTotal,70,yes\nSubtotal,50,no\nTotal,80,yes\n",
         "rating,age,ill\nGood,60,no\nPoor,70,yes\nAverage,55,no\n",
         "colour,age,ill\n#fff,60,no\n#000,70,yes\n#abc,55,no\n",
         "country,2019,ill\nPeru,NA,no\nChad,2,yes\nCuba,3,no\n",
@@ -177,6 +178,21 @@ def test_decisions_are_recorded(tmp_path):
 )
 def test_data_rows_are_never_skipped(tmp_path, text):
     assert len(load(tmp_path, text, missing="mean")) == text.count("\n") - 1
+
+
+@pytest.mark.parametrize(
+    ("above", "below"),
+    [
+        ("Exported,2024-12-31\nFilter,none\n\n", ""),
+        ("Patients, ward three, spring\n", "Page 1 of 1\n"),
+        ("".join(f"Key {n},value\n" for n in range(9)), "\x1a"),
+        ("", "Total of all wards,7,1\n"),
+        ("", "b Total,6,1\nGrand Total,7,1\n"),
+    ],
+)
+def test_short_table_among_notes(tmp_path, above, below):
+    data = load(tmp_path, f"{above}ward,dose,ill\na,1,0\nb,2,1\nb,4,0\n{below}")
+    assert data.x.tolist() == [[1, 0, 1], [0, 1, 2], [0, 1, 4]]
 
 
 def test_placeholders_in_a_target(tmp_path):

@@ -101,6 +101,7 @@ def read(
         return _read_categories(source, _index_cells(source), is_declared=True)
     column = _read_typed(name, values, value_format) or _read_plain(source)
     if column is not None and not _may_be_grouped(source, column):
+        _warn_of_rounded_codes(source, column)
         return column
     cells = _index_cells(source)
     if _are_colliding_codes(source, cells):
@@ -196,6 +197,24 @@ def _may_be_grouped(source: _Source, column: Column) -> bool:
             if find_period_grouped(head) or ((numbers % 1).any() and not any("." in text[1:] for text in head)):
                 return True
     return False
+
+
+def _warn_of_rounded_codes(source: _Source, column: Column) -> None:
+    """Warn of scientific notation in a column of numbers that all have the same twelve or more digits."""
+    if column.numbers is None or not column.numbers[int(column.absent.argmin())] >= 1e11:
+        return
+    numbers = column.numbers[~column.absent]
+    has_one_length = np.isfinite(numbers.max()) and len(f"{numbers.min():.0f}") == len(f"{numbers.max():.0f}")
+    if (
+        has_one_length
+        and (numbers % 1e6 == 0).any()
+        and (code := next(filter(spellings.is_rounded_code, source.values), ""))
+    ):
+        warnings.warn(
+            f"column '{source.name}' holds {source.locate(code)}; if it is a code, a spreadsheet has rounded it, so "
+            "export the column again as text",
+            stacklevel=2,
+        )
 
 
 def _are_colliding_codes(source: _Source, cells: _IndexedCells) -> bool:

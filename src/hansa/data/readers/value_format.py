@@ -20,7 +20,7 @@ MISSING: Final = frozenset((
     "#VALEUR!", "#N/D", "\\N",
 ))  # fmt: skip
 """Strings that mean a missing value in any column, among them Excel's error cells."""
-BLANKS: Final = frozenset((".", "..", "-", "--", "---", "–", "—", "*", "n.a.", "N.A.", "N/a", "Null"))
+BLANKS: Final = frozenset((".", "..", "-", "--", "---", "–", "—", "*", "n.a.", "N.A.", "N/a", "n/A", "Null"))
 """Placeholders that name no class, so they also mean a missing label."""
 NUMERIC_MISSING: Final = BLANKS | {
     spell(word) for word in ("none", "missing", "unknown") for spell in (str.lower, str.title, str.upper)

@@ -22,6 +22,7 @@ from hansa.errors import DataError
 
 UNAMBIGUOUS: Final = "unambiguous"
 TIME_OF_DAY: Final = "hh:mm"
+_MIN_MEASUREMENTS: Final = 6
 _DIRECTIVES: Final = {DAY_FIRST: "dmy", MONTH_FIRST: "mdy", YEAR_FIRST: "ymd"}
 
 
@@ -241,7 +242,9 @@ def _require_one_unit(cells: Cells, quantities: Mapping[str, Quantity]) -> str |
         del units[""]
     if len(units) < 2:
         return next(iter(units), "")
-    if not any(map(numbers.is_known_unit, units)) and not units.keys() <= numbers.SCALING_UNITS:
+    if not any(map(numbers.is_known_unit, units)) and not all(
+        unit[-1:] in numbers.SCALING_UNITS for unit in units if unit
+    ):
         return None
     (common, _), (rare, _) = units.most_common(2)
     odd = next(text for text, quantity in quantities.items() if quantity.unit == rare)
@@ -256,8 +259,9 @@ def _require_one_unit(cells: Cells, quantities: Mapping[str, Quantity]) -> str |
 
 def _reject_stray_cell(cells: Cells, quantities: Mapping[str, Quantity]) -> None:
     """Reject a column of many measurements with a few other cells, which would otherwise become categories."""
-    measured = sum(numbers.is_known_unit(quantity.unit) for quantity in quantities.values())
-    if cells.has_many and measured > len(cells.texts) / 2:
+    units = [quantity.unit for quantity in quantities.values() if numbers.is_known_unit(quantity.unit)]
+    is_scale = not cells.has_many and (len(units) < _MIN_MEASUREMENTS or {*units} <= numbers.TIME_UNITS)  # "10+ years"
+    if not is_scale and len(units) > len(cells.texts) / 2 and not cells.evidence.get_layout(cells.file).is_screened:
         odd = next(text for text in cells.texts if text not in quantities)
         raise cells.reject(odd, f"other values are numbers with a unit; correct it, or set na_values={odd[:60]}")
 
