@@ -170,6 +170,8 @@ def test_decisions_are_recorded(tmp_path):
     [
         "kind,age,ill\nPartial,60,no\nTotal,70,yes\nPartial,50,no\nTotal,180,yes\n",
         "kind,age,ill\nSubtotal,60,no\nTotal,70,yes\nSubtotal,50,no\nTotal,80,yes\n",
+        "age,dose,rating,ill\n60,1,Good,no\n70,2,Poor,yes\n55,,Average,no\n",
+        "age,dose,ill\n60,1,no\n70,2,yes\n*,,no\n",
         "rating,age,ill\nGood,60,no\nPoor,70,yes\nAverage,55,no\n",
         "colour,age,ill\n#fff,60,no\n#000,70,yes\n#abc,55,no\n",
         "country,2019,ill\nPeru,NA,no\nChad,2,yes\nCuba,3,no\n",

@@ -136,7 +136,7 @@ class DeclaredCategories:
         for category in categories:
             self._by_key[_key(category)].append(category)
         truths = {parse_boolean(category): category for category in categories if category != "missing"}
-        is_boolean = truths.keys() == {True, False} and len(self._exact - {"missing"}) == 2
+        is_boolean = None not in truths and len(truths) == len(self._exact - {"missing"})
         self._by_truth = truths if is_boolean else {}
 
     def match(self, text: str) -> str | None:

@@ -19,6 +19,8 @@ from hansa.data.readers.raw_table import RawTable
 
 _SAMPLE_ROWS: Final = 50
 _MAX_FOOTER_ROWS: Final = 30
+_MIN_DATA_ROWS: Final = 8
+"""Below this many rows, a category may occur only in the last one by chance."""
 _SUMMARY: Final = re.compile(
     r"((grand|sub|overall) ?)?(totals?|totale|totaal|totalt|sum|summe|somme|suma|gesamt\w*|insgesamt|mean|average|avg"
     r"|median|mittelwert|moyenne|count|min|max|sd|overall|all|合計|合计|总计|итого)( ?\(.*\)| général| general)?:?"
@@ -123,16 +125,16 @@ def _is_footer(
     label, filled = fold(texts[first]), sum(map(bool, texts))
     has_gaps = any(not text and all(head[:row]) for text, head in zip(texts, heads, strict=True))
     is_misplaced = first in numeric and not _is_value(texts[first])
-    is_new = bool(_SUMMARY.fullmatch(label) or _TOTAL.fullmatch(label)) and texts[first] not in islice(
-        cells[first], row
-    )
-    if _SUMMARY.fullmatch(label):
-        if not is_new and not is_misplaced:  # a category, as in total hip replacement
-            return False
-        return is_misplaced or has_gaps or label.startswith("grand") or _holds_sums(row, cells, numeric, extra, True)
-    if _TOTAL.fullmatch(label) and (is_misplaced or (is_new and _holds_sums(row, cells, numeric, extra, True))):
+    is_leading = not any(texts[:first]) and label != "*"  # a lone asterisk is a missing value
+    is_word, is_total = bool(_SUMMARY.fullmatch(label)), bool(_TOTAL.fullmatch(label))
+    if (is_word or is_total) and is_misplaced:
         return True
-    if _NOTE.match(label) and (is_short or (has_gaps and (filled == 1 or is_misplaced))):
+    # A label that also occurs above is a category, as in total hip replacement.
+    if (is_word or is_total) and texts[first] not in islice(cells[first], row):
+        is_evident = is_word and is_leading and (has_gaps or "grand" in label or (is_total and row >= _MIN_DATA_ROWS))
+        if is_evident or _holds_sums(row, cells, numeric, extra, True):
+            return True
+    if is_leading and _NOTE.match(label) and (is_short or (has_gaps and (filled == 1 or is_misplaced))):
         return True
     if filled == 1 and label and not _is_value(texts[first]):
         is_prose = len(label.split()) > max(len(text.split()) for text in heads[first][:row]) + 1
