@@ -225,8 +225,8 @@ def shape_of(data: FederatedData) -> DataShape:
         classes = min(classes, 1)
     shape = DataShape(x.shape[1:], x.dtype.kind in "iu", y.shape[1:], classes, names, data.standardize, codes)
     if "reading" in data.recipe:
-        features, labels = ([text.lower() for text in texts] for texts in (data.features, data.classes))
-        if (folded := _digest_encoding(features, labels, [*map(_fold_code, data.codes)])) != (names, codes):
+        columns, labels = ([text.lower() for text in texts] for texts in (data.features, data.classes))
+        if (folded := _digest_encoding(columns, labels, [*map(_fold_code, data.codes)])) != (names, codes):
             shape = msgspec.structs.replace(shape, folded=_digest_shortly(json.dumps(folded)))
     try:
         return msgspec.convert(msgspec.to_builtins(shape), DataShape)

@@ -20,6 +20,8 @@ SHAPE = {
     "names": "cd" * 32,
     "standardize": "party",
     "codes": ["ef" * 8],
+    "folded": "ab" * 8,
+    "units": [["12" * 8, "34" * 8]],
 }
 Fields = dict[str, Any]
 

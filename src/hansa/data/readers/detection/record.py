@@ -51,7 +51,8 @@ def get_formats(recipe: Mapping[str, Any]) -> dict[str, ColumnFormat]:
             key: {entry.get(key, "") for entry in entries} - {""} for key in ("decimal", "thousands", "unit", "dates")
         }
         order = _get_only(values["dates"] - {UNAMBIGUOUS}) or (UNAMBIGUOUS if values["dates"] else "")
-        formats[name] = ColumnFormat(*(_get_only(values[key]) for key in ("decimal", "thousands", "unit")), order)
+        decimal, thousands, unit = (_get_only(values[key]) for key in ("decimal", "thousands", "unit"))
+        formats[name] = ColumnFormat(decimal, thousands, unit, order)
     return formats
 
 
