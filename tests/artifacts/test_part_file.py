@@ -20,7 +20,7 @@ from hansa.errors import ConfigError
 from hansa.vertical.engine.aligned_rows import Alignment
 from hansa.vertical.engine.checkpoint import Resumable
 from hansa.vertical.engine.training_schema import TrainedOn
-from hansa.vertical.linear.he_regression import RegressionPart
+from hansa.vertical.linear.model import RegressionPart
 from hansa.vertical.split_learning.protocol import NetworkPart
 
 KINDS = (Alignment, NetworkPart)

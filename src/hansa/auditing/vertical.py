@@ -36,8 +36,9 @@ from hansa.simulation.simulate import simulate
 from hansa.vertical.engine.aligned_rows import count_train_rows
 from hansa.vertical.engine.metrics import compute_metrics
 from hansa.vertical.inference.batch import JointPrediction
+from hansa.vertical.linear.design import encode_features
 from hansa.vertical.linear.glm import FEATURE_FRAC_BITS
-from hansa.vertical.linear.he_regression import VerticalRegression, encode_features
+from hansa.vertical.linear.he_regression import VerticalRegression
 from hansa.vertical.linear.mpc_regression import MPCRegression
 from hansa.vertical.secureboost.protocol import SecureBoost
 from hansa.vertical.split_learning.protocol import NetworkPart, SplitLearning
@@ -161,7 +162,9 @@ def audit_vertical(plan: Plan, data: Mapping[str, Any]) -> VerticalLeak:
             )
             if attacks[-1].score == 1:
                 refuted.append("hosts cannot solve their gradients for all labels")
-    exact = _has_exact_metrics(run, data, aligned[n_train:], y[n_train:]) if n_train < rows else None
+    weights = by_role["guest"].shard(0).train.weights
+    test_weights = None if weights is None else weights[aligned[n_train:]]
+    exact = _has_exact_metrics(run, data, aligned[n_train:], y[n_train:], test_weights) if n_train < rows else None
     if exact and _must_flip(protocol.label_epsilon, rows - n_train):
         refuted.append("label_epsilon covers the metrics")
     if protocol.label_epsilon is not None:
@@ -261,7 +264,9 @@ def _attack_first_gradient(
     return VerticalAttack("lattice", "the hosts", f"the {batch} labels of the first batch", "accuracy", score, majority)
 
 
-def _has_exact_metrics(run: Any, data: Mapping[str, Any], test_rows: Array, y: Array) -> bool | None:
+def _has_exact_metrics(
+    run: Any, data: Mapping[str, Any], test_rows: Array, y: Array, weights: Array | None
+) -> bool | None:
     """Return whether the run's metrics are those of the true test labels; None if they cannot be recomputed."""
     scoring = Plan(JointPrediction(), inputs={"model": "run:training"})
     predictions: Any = simulate(scoring, data, inputs={"model": run}, progress=False).raise_if_failed().results["guest"]
@@ -270,7 +275,7 @@ def _has_exact_metrics(run: Any, data: Mapping[str, Any], test_rows: Array, y: A
     part = run.results["guest"]
     is_network = isinstance(part, NetworkPart)
     exact = compute_metrics(
-        ("numbers" if y.dtype.kind == "f" else "classes") if is_network else part.predicts, y, predicted
+        ("numbers" if y.dtype.kind == "f" else "classes") if is_network else part.predicts, y, predicted, weights
     )
     if is_network and "test_log_loss" in exact and getattr(part.network.top, "loss", None) == "cross_entropy":
         exact["test_loss"] = exact["test_log_loss"]

@@ -73,7 +73,9 @@ class Columns(FederatedData):
                 f"{code} {mean} {scale}"
                 for code, mean, scale in zip(codes, *moments(table.raw.restore_offsets(table.x)[0]), strict=True)
             ]
-        return Shard(rows, no_rows, table.features, tuple(codes), classes=table.classes, mixed_by=table.mixed_by)
+        return Shard(
+            rows, no_rows, table.features, tuple(codes), table.classes, table.mixed_by, scaling=_find_scaling(table)
+        )
 
     @property
     def sizes(self) -> npt.NDArray[np.int64]:
@@ -103,3 +105,15 @@ class Columns(FederatedData):
     def _as_single_party(table: Dataset) -> tuple[npt.NDArray[np.int64], Assignment, npt.NDArray[np.int64]]:
         rows = np.arange(len(table))
         return rows, Assignment(rows, np.array([0, len(table)])), np.array([len(table)])
+
+
+def _find_scaling(table: Dataset) -> tuple[tuple[float, float], ...]:
+    """Return :attr:`Shard.scaling`: ``standardize=`` composed with a codebook's scales, or with ``scale=``."""
+    codebook = table.recipe.get("reading", {}).get("codebook", {})
+    codes = [codebook.get(name, {}) for name in table.features]
+    center = np.array([code.get("mean", 0.0) for code in codes])
+    scale = np.array([code.get("deviation", 1.0) for code in codes]) * table.recipe.get("scale", 1.0)
+    if table.standardize != "none" and codes:
+        mean, std = moments(table.raw.restore_offsets(table.x)[0])
+        center, scale = center + mean * scale, std * scale
+    return tuple(zip(center.tolist(), scale.tolist(), strict=True)) if center.any() or (scale != 1).any() else ()

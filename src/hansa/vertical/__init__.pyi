@@ -16,8 +16,8 @@ from hansa.vertical.inference.batch import JointPrediction as JointPrediction
 from hansa.vertical.inference.batch import Predictions as Predictions
 from hansa.vertical.inference.online import OnlinePrediction as OnlinePrediction
 from hansa.vertical.inference.service import PredictionService as PredictionService
-from hansa.vertical.linear.he_regression import RegressionPart as RegressionPart
 from hansa.vertical.linear.he_regression import VerticalRegression as VerticalRegression
+from hansa.vertical.linear.model import RegressionPart as RegressionPart
 from hansa.vertical.linear.mpc_regression import MPCRegression as MPCRegression
 from hansa.vertical.psi.common_rows import GUEST as GUEST
 from hansa.vertical.psi.common_rows import HOST as HOST

@@ -25,9 +25,11 @@ from tests.vertical.secureboost import test_protocol as test_secureboost
 from tests.vertical.split_learning import test_protocol as test_split_learning
 from tests.vertical.transfer_learning import test_protocol as test_transfer_learning
 
+TARGET = (test_he_regression.SCORE / 10).astype(np.float32)
 RUNS: dict[str, tuple[hs.Plan, Any, int]] = {
     "regression": (test_he_regression.plan(epochs=2), test_he_regression.data(), 4),
-    "mpc regression": (test_mpc_regression.plan(epochs=2), test_he_regression.data(), 4),
+    # Not logistic, where stochastic rounding can change the last digit of the calibration slope.
+    "mpc regression": (test_mpc_regression.plan("linear", 0.3, epochs=2), test_he_regression.data(y=TARGET), 4),
     "trees": (test_secureboost.plan(), test_secureboost.data(), 4),
     "trees of three classes": (test_secureboost.plan(scheme=None), test_secureboost.data("three classes"), 4),
     "split learning": (test_split_learning.plan(), test_split_learning.data(), 4),

@@ -21,6 +21,7 @@ from hansa.vertical import MPCRegression, RegressionPart, VerticalRegression
 from hansa.vertical.engine import masked_scores
 from hansa.vertical.engine.checkpoint import SavedStates
 from hansa.vertical.linear import glm, he_regression
+from hansa.vertical.linear.conclusion import FitReport, WeightSummary
 from hansa.vertical.linear.glm import Family
 from hansa.vertical.linear.he_gradients import EncryptedGLM, derive_public_key
 from hansa.vertical.psi import protocol as intersection
@@ -170,17 +171,17 @@ def test_discloses_only_declared_messages() -> None:
         he_regression.EncryptedParts,
     }
     laws.discloses_only(plan(epochs=2), data(), {
-        "guest": {*psi_messages, *answers, masked_scores.HostScores, he_regression.FeatureCount},
-        "host": {*psi_messages, *answers, intersection.Common, he_regression.EncryptedResiduals, masked_scores.MaskKey},
+        "guest": {*psi_messages, *answers, masked_scores.HostScores, he_regression.FeatureCount, WeightSummary},
+        "host": {*psi_messages, *answers, intersection.Common, he_regression.EncryptedResiduals, masked_scores.MaskKey, FitReport},
         "coordinator": {he_regression.Begin, he_regression.MaskedGradient},
     })  # fmt: skip
 
 
 def test_coordinator_decrypts_only_masked_gradients() -> None:
     run = hs.simulate(plan(epochs=2), data(), record=("coordinator", *COLUMNS))
-    key = EncryptedGLM(tuple(part_of(run, "shop").key), "okamoto-uchiyama", "toy", "logistic", 3)
+    key = EncryptedGLM(tuple(part_of(run, "shop").key), "okamoto-uchiyama", "toy", "logistic", 3, True)
     opened = [message for name in COLUMNS for message in run.view(name).of(he_regression.OpenedGradient)]
-    assert len(opened) == 2 * len(COLUMNS)
+    assert len(opened) == 3 * len(COLUMNS)  # two epochs and the calibration
     for message in opened:
         assert isinstance(message, he_regression.OpenedGradient)
         numbers = [int.from_bytes(row.tobytes(), "little", signed=True) for row in message.values.array]
@@ -290,11 +291,6 @@ def test_table_that_does_not_fit_its_role_is_rejected() -> None:
     assert error in str(hs.simulate(plan(), tables | {"host": hs.data.Columns({"shop": empty})}).error)
     outcome = hs.simulate(plan(), tables | {"guest": hs.data.Columns({"guest": unlabelled})})
     assert "the guest 'guest' has no labels" in str(outcome.error)
-
-
-def test_sample_weights_are_rejected() -> None:
-    rows = hs.data.arrays(X[:, :1], TARGETS["logistic"], ids=np.arange(ROWS), weights=np.ones(ROWS))
-    assert "remove weight=" in str(hs.simulate(plan(), data() | {"guest": hs.data.Columns({"guest": rows})}).error)
 
 
 def test_invalid_settings_are_rejected() -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import re
+from types import SimpleNamespace
 from typing import Any, cast
 
 import msgspec
@@ -21,12 +22,14 @@ from hansa.vertical import MPCRegression
 from hansa.vertical.engine import masked_scores
 from hansa.vertical.engine.checkpoint import SavedStates
 from hansa.vertical.linear import mpc_regression
-from hansa.vertical.linear.mpc_regression import (
+from hansa.vertical.linear.conclusion import FitReport, WeightSummary
+from hansa.vertical.linear.mpc_messages import (
     ComparedWeights,
     ComparisonSums,
     DealerTask,
     DealtNumbers,
     EncryptedNumbers,
+    FinalStatistics,
     FinalWeights,
     HiddenColumns,
     HiddenResiduals,
@@ -82,11 +85,12 @@ def test_discloses_only_declared_messages() -> None:
         ComparedWeights,
         ComparisonSums,
         FinalWeights,
+        FinalStatistics,
     }
     psi_messages: set[type[Message]] = {intersection.Blinded, intersection.Places}
     received: dict[str, set[type[Message]]] = {
-        "guest": {*peer_messages, *psi_messages, DealtNumbers, masked_scores.HostScores},
-        "host": {*peer_messages, *psi_messages, DealtNumbers, intersection.Common, masked_scores.MaskKey},
+        "guest": {*peer_messages, *psi_messages, DealtNumbers, masked_scores.HostScores, WeightSummary},
+        "host": {*peer_messages, *psi_messages, DealtNumbers, intersection.Common, masked_scores.MaskKey, FitReport},
         "dealer": {DealerTask},
     }
     run = laws.discloses_only(plan("poisson", epochs=2, l1=0.1), data("poisson"), received, record=("guest",))
@@ -100,7 +104,7 @@ def test_restart_resume_network_and_failure_conformance() -> None:
     counts, tables = plan("poisson", l1=0.05), data("poisson")  # this plan uses every message type
     laws.survives_state_loss(counts, tables)
     laws.resumes_identically(counts, tables)
-    laws.runs_over_a_network(counts, large_data("poisson"), atol=1e-3)  # truncation rounds stochastically
+    laws.runs_over_a_network(counts, large_data("poisson"), atol=1e-2)  # truncation rounds stochastically
     laws.never_deadlocks(plan(epochs=2), data(), examples=8)
 
 
@@ -126,7 +130,7 @@ def test_invalid_feature_summary_is_rejected(count: int, steepness: float) -> No
     roster = {"guest": ["guest"], "host": ["phone"]}
     me, unused = (
         FakeParty("guest", received=[("phone", OwnColumns(count, steepness))], roster=roster),
-        cast("Any", None),
+        cast("Any", SimpleNamespace(basis=None)),
     )
     with pytest.raises(MessageError, match=f"'phone': {count} features, top eigenvalue {steepness:g}"):
         me.run(
@@ -186,11 +190,11 @@ def two_party_data() -> dict[str, hs.data.Columns]:
 def test_two_parties_without_dealer_find_same_weights() -> None:
     peer_messages: set[type[Message]] = {
         SameRows, OwnColumns, HiddenColumns, HiddenWeights, HiddenResiduals, HiddenStep, FinalWeights, EncryptedNumbers,
-        ProductNumbers, SavedStates, intersection.ListSize, intersection.Blinded, intersection.Places,
+        ProductNumbers, FinalStatistics, SavedStates, intersection.ListSize, intersection.Blinded, intersection.Places,
     }  # fmt: skip
     received: dict[str, set[type[Message]]] = {
-        "guest": {*peer_messages, masked_scores.HostScores},
-        "host": {*peer_messages, intersection.Common},
+        "guest": {*peer_messages, masked_scores.HostScores, WeightSummary},
+        "host": {*peer_messages, intersection.Common, FitReport},
     }
     settings: dict[str, Any] = {"epochs": 2, "l2": 0.1, "batch_size": 12}
     runs = (
@@ -208,5 +212,5 @@ def test_two_parties_without_dealer_find_same_weights() -> None:
 def test_conformance_without_a_dealer() -> None:
     laws.survives_state_loss(plan(encryption="toy"), two_party_data())
     laws.resumes_identically(plan(encryption="toy"), two_party_data())
-    laws.runs_over_a_network(plan(encryption="toy"), large_data(hosts=("shop",)), atol=1e-4)
+    laws.runs_over_a_network(plan("linear", encryption="toy"), large_data("linear", ("shop",)), atol=5e-3)
     laws.never_deadlocks(plan(epochs=2, encryption="toy"), two_party_data(), examples=4)

@@ -9,7 +9,7 @@ from hansa.attacks import lattice_attack
 from hansa.vertical import MPCRegression, VerticalRegression
 from hansa.vertical.linear import he_regression
 from hansa.vertical.linear import target_noise as noise_module
-from hansa.vertical.linear.he_regression import encode_features
+from hansa.vertical.linear.design import encode_features
 from hansa.vertical.linear.target_noise import calibrate_noise
 
 ROWS, FEATURES = 60, 12

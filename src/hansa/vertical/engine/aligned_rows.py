@@ -108,6 +108,12 @@ class Aligned:
         """
         return self.own.y[self.rows]
 
+    @cached_property
+    def weights(self) -> Array | None:
+        """The row weights as float64, shape (n,); None if this party has none."""
+        weights = self.own.weights
+        return None if weights is None else weights[self.rows].astype(np.float64)
+
     @property
     def labelled(self) -> bool:
         """Whether this party has the labels."""

@@ -66,6 +66,7 @@ class TrainedOn(msgspec.Struct, frozen=True, omit_defaults=True):
         weighted: the WoE encoding of these features, if they have one.
         names: the feature names.
         classes: the class names, if the party has class labels.
+        target: in split learning, the center and scale of standardized real targets, shape (2, outputs).
     """
 
     hosts: list[str]
@@ -73,6 +74,7 @@ class TrainedOn(msgspec.Struct, frozen=True, omit_defaults=True):
     weighted: WeightedBins | None = None
     names: list[str] = []
     classes: list[str] = []
+    target: Tensor | None = None
 
     @classmethod
     def of(cls, me: Party) -> TrainedOn:

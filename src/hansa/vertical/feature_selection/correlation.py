@@ -30,9 +30,9 @@ from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.protocol import OBSERVER, Aggregation, Progress, Protocol, Role, Withdraw, sent_by
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms
-from hansa.data.dataset import moments
 from hansa.errors import ConfigError, DataError, MessageError
 from hansa.vertical.engine.receive import expect, needed
+from hansa.vertical.engine.row_weights import compute_moments, normalize_weights
 from hansa.vertical.feature_selection.he_inner_products import EncryptedInnerProducts
 from hansa.vertical.psi import common_rows as opening
 from hansa.vertical.psi.common_rows import common_rows
@@ -46,6 +46,7 @@ THREAT_MODEL: Final = ThreatModel(
     " features. As many features as rows would reveal all values, so a host rejects a run in which all parties"
     " together have that many. A host learns each party's number of features, and the VIFs of its own. The VIF of a"
     " feature that is nonzero in a single row reveals how far that row lies from the mean of the other features."
+    " With ``share_weights``, hosts learn the guest's row weights up to a factor."
 )
 
 _MIN_EIGENVALUE: Final = 1e-5
@@ -68,6 +69,15 @@ class MaskedProducts(Message, frozen=True):
 
     tag = "hansa.joint-correlation.products/1"
     discloses = "the sender's number of features; the inner products are masked"
+
+    values: Tensor
+
+
+class RowWeights(Message, frozen=True):
+    """The guest's weights of the aligned rows, scaled to mean 1."""
+
+    tag = "hansa.joint-correlation.weights/1"
+    discloses = "the weight of each aligned row, up to a factor"
 
     values: Tensor
 
@@ -170,14 +180,18 @@ class JointCorrelation(Protocol):
             ``"textbook-paillier"`` uses full-length randomizers, and is much slower than ``"paillier"``.
         level: the security level of the parties' keys.
         deadline: the timeout for each message, in seconds.
+        share_weights: whether the guest sends its row weights to the hosts, who need them for weighted correlations.
+            Weights that depend on the labels reveal them. Without it, a table with weights is rejected.
     """
 
     uses = frozenset()
+    reads_float64 = True
 
     align: PSI = field(default_factory=PSI)
     scheme: Literal["paillier", "textbook-paillier", "okamoto-uchiyama"] = "paillier"
     level: Literal["112-bit", "128-bit", "toy"] = "112-bit"
     deadline: float = 600.0
+    share_weights: bool = False
 
     def __post_init__(self) -> None:
         coerce_fields(self)
@@ -200,27 +214,53 @@ class JointCorrelation(Protocol):
 
     def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:
         async def guest(me: Party) -> Correlations:
-            correlations = await run_guest(self, me, (await common_rows(me, self.align, labelled=False)).x)
+            correlations = await run_guest(self, me, *await _read_rows(self, me))
             await me.send(OBSERVER, Progress(0, {"columns": float(len(correlations.parties))}))
             return correlations
 
         async def host(me: Party) -> Inflation:
-            return await run_host(self, me, (await common_rows(me, self.align, labelled=False)).x)
+            return await run_host(self, me, *await _read_rows(self, me))
 
+        weights = sent_by("guest", kinds=(RowWeights,)) if self.share_weights else {}
         return {
             "guest": Role(
                 guest, opening.GUEST | GUEST | sent_by("host", kinds=(Withdraw,)), starts=True, owns=True,
                 result=Correlations,
             ),
             "host": Role(
-                needed(host), opening.HOST | HOST, starts=True, several=True, owns=True, peers=True, result=Inflation
+                needed(host), opening.HOST | HOST | weights, starts=True, several=True, owns=True, peers=True, result=Inflation
             ),
         }  # fmt: skip
 
 
-async def run_guest(protocol: JointCorrelation, me: Party, x: Array) -> Correlations:
+async def _read_rows(protocol: JointCorrelation, me: Party) -> tuple[Array, Array | None]:
+    """Return this party's features of the aligned rows that count, and the guest's weights of those rows.
+
+    Raises:
+        ConfigError: the guest has weights that the plan does not let it share.
+    """
+    rows, guest = await common_rows(me, protocol.align, labelled=False), me.roster["guest"][0]
+    weights = normalize_weights(rows, is_guest=me.name == guest)
+    if not protocol.share_weights:
+        if weights is not None:
+            raise ConfigError(
+                "JointCorrelation: hosts need the row weights for weighted correlations; set share_weights = true if"
+                " they may see them, or remove weight="
+            )
+        return rows.x, None
+    if me.name == guest:
+        weights = np.ones(len(rows)) if weights is None else weights
+        await broadcast(me, me.roster["host"], RowWeights(Tensor(weights)))
+    else:
+        weights = (await expect(me, RowWeights, [guest], protocol.deadline))[1].values.array
+        if weights.shape != (len(rows),) or not (np.isfinite(weights).all() and weights.min() >= 0 and weights.any()):
+            raise MessageError(f"malformed row weights from '{guest}': expected {len(rows)} non-negative numbers")
+    return rows.x[weights > 0], weights[weights > 0]
+
+
+async def run_guest(protocol: JointCorrelation, me: Party, x: Array, weights: Array | None = None) -> Correlations:
     """Assemble the correlation matrix at the guest, whose features of the aligned rows are ``x``."""
-    features, hosts = _standardize(me, x), me.roster["host"]
+    features, hosts = _standardize(me, x, weights), me.roster["host"]
     key, products, _ = await _request_products(protocol, me, features, hosts)
     parts = {me.name: HostProducts(Tensor(features.T @ features / len(features)), [], products, key)}
     for host in hosts:
@@ -233,16 +273,18 @@ async def run_guest(protocol: JointCorrelation, me: Party, x: Array) -> Correlat
     return Correlations(parties, Tensor(matrix), Tensor(vifs))
 
 
-async def run_host(protocol: JointCorrelation, me: Party, x: Array) -> Inflation:
+async def run_host(protocol: JointCorrelation, me: Party, x: Array, weights: Array | None = None) -> Inflation:
     """Multiply each earlier party's encrypted features by this host's, then have each later host do the same."""
-    features = _standardize(me, x)
+    features = _standardize(me, x, weights)
     (guest,), hosts = me.roster["guest"], me.roster["host"]
     position, masks, n_other = hosts.index(me.name), list[bytes](), 0
     for i, other in enumerate([guest, *hosts[:position]]):
         _, columns = await expect(me, EncryptedColumns, [other], protocol.deadline)
         n_other += columns.columns
-        encryption = EncryptedInnerProducts(protocol.scheme, protocol.level, len(features), columns.columns)
         masks.append(me.secret("mask", i))
+        if not columns.columns:
+            continue
+        encryption = EncryptedInnerProducts(protocol.scheme, protocol.level, len(features), columns.columns)
         products = await me.compute(
             encryption.multiply,
             columns.key,
@@ -273,6 +315,9 @@ async def _request_products(
     """
     if not others:
         return [], [], 0
+    if not features.shape[1]:  # a guest with labels only
+        await broadcast(me, others, EncryptedColumns([], 0, Tensor(np.zeros(0, np.uint8))))
+        return [], [Tensor(np.zeros(0, np.uint8)) for _ in others], 0
     encryption, secret = EncryptedInnerProducts(protocol.scheme, protocol.level, *features.shape), me.secret("key")
     key, values = await me.compute(
         encryption.encrypt_features, secret, encryption.encode(features), me.secret("columns")
@@ -299,15 +344,15 @@ def _assemble_matrix(protocol: JointCorrelation, rows: int, parts: Sequence[Host
             raise MessageError("malformed HostProducts: wrong block shape, or wrong number of masks or products")
         matrix[ends[i] : ends[i + 1], ends[i] : ends[i + 1]] = part.own.array
         encryption = EncryptedInnerProducts(protocol.scheme, protocol.level, rows, widths[i])
-        for j, masked in enumerate(part.opened, i + 1):
+        for j, masked in enumerate(part.opened if widths[i] else (), i + 1):
             block = encryption.unmask(part.key, masked.array, parts[j].masks[i], widths[j])
             matrix[ends[i] : ends[i + 1], ends[j] : ends[j + 1]] = block
             matrix[ends[j] : ends[j + 1], ends[i] : ends[i + 1]] = block.T
     return matrix
 
 
-def _standardize(me: Party, x: Array) -> Array:
-    """Standardize a party's features to mean 0 and standard deviation 1.
+def _standardize(me: Party, x: Array, weights: Array | None) -> Array:
+    """Standardize a party's features to mean 0 and standard deviation 1, times the roots of the row weights.
 
     Raises:
         DataError: the features are not a numeric table, or one is constant.
@@ -317,8 +362,9 @@ def _standardize(me: Party, x: Array) -> Array:
     x = x.astype(np.float64)
     if len(constant := np.flatnonzero((x == x[:1]).all(axis=0))):
         raise DataError(f"column {constant[0]} of '{me.name}' is constant on the aligned rows; remove it")
-    center, scale = moments(x)
-    return (x - center) / scale
+    center, scale = compute_moments(x, weights)
+    features: Array = (x - center) / scale
+    return features if weights is None else features * np.sqrt(weights / weights.mean())[:, None]
 
 
 def compute_vif(correlations: Array) -> Array:

@@ -42,18 +42,20 @@ from hansa.vertical.engine.metrics import Targets, compute_metrics
 from hansa.vertical.engine.receive import expect, needed
 from hansa.vertical.engine.training_schema import check_no_selection
 from hansa.vertical.linear.glm import inverse_link
-from hansa.vertical.linear.he_regression import RegressionPart
+from hansa.vertical.linear.model import RegressionPart
 from hansa.vertical.psi import common_rows as opening
 from hansa.vertical.psi.common_rows import common_rows, randomize_aligned_labels
 from hansa.vertical.psi.protocol import PSI
 from hansa.vertical.secureboost.model import GuestTrees, OwnSplits
-from hansa.vertical.split_learning.protocol import NetworkPart, Representation, Side, predict_top
+from hansa.vertical.split_learning.messages import Representation
+from hansa.vertical.split_learning.protocol import NetworkPart, Side, predict_top
 
 THREAT_MODEL: Final = ThreatModel(
     "Semi-honest parties. For trees, the guest sees the direction of each of its rows at every host split, which"
     " places each value between two thresholds, whatever ``bin_noise`` the training had. For a regression it sees the"
-    " sum of the hosts' scores of each row, which for a single host feature is its value up to scale and shift. For"
-    " split learning it sees what it saw in training. A host sees which of its rows the guest queries, and receives no"
+    " sum of the hosts' scores of each row, which for a single host feature is its value up to scale, given the"
+    " intercept. For split learning it sees what it saw in training."
+    " A host sees which of its rows the guest queries, and receives no"
     " prediction. If the guest's rows have labels, every node can fetch the metrics, which over few rows reveal labels"
     " and predictions; ``label_epsilon`` bounds what they reveal about each label."
 )
@@ -270,7 +272,7 @@ async def _evaluate(
         return {}  # randomized response needs classes
     classes = outputs.shape[1] if outputs.ndim == 2 else 2
     rows = await randomize_aligned_labels(me, rows, protocol.label_epsilon, classes)
-    return compute_metrics(kind, rows.y, outputs)
+    return compute_metrics(kind, rows.y, outputs, rows.weights)
 
 
 def unpack_directions(bits: Array, splits: int, rows: int, host: str) -> Array:

@@ -37,7 +37,7 @@ from hansa.vertical.engine.receive import expect, expect_from_each, needed
 from hansa.vertical.engine.training_schema import check_no_selection
 from hansa.vertical.inference.batch import BATCH, Predictions, missing_model_error, unpack_directions
 from hansa.vertical.linear.glm import inverse_link
-from hansa.vertical.linear.he_regression import RegressionPart
+from hansa.vertical.linear.model import RegressionPart
 from hansa.vertical.psi.ids import RULES, hash_ids
 from hansa.vertical.secureboost.model import GuestTrees, OwnSplits
 

@@ -40,7 +40,7 @@ from hansa.vertical.engine.receive import expect, expect_from_each, needed
 from hansa.vertical.engine.training_schema import check_no_selection
 from hansa.vertical.inference.batch import BATCH, ModelPart, missing_model_error
 from hansa.vertical.inference.online import combine_partials, predict_partial
-from hansa.vertical.linear.he_regression import RegressionPart
+from hansa.vertical.linear.model import RegressionPart
 from hansa.vertical.psi import common_rows as opening
 from hansa.vertical.psi.common_rows import common_rows
 from hansa.vertical.psi.ids import hash_ids

@@ -56,9 +56,19 @@ def residual_term(family: Family, u: Array) -> Array:
         u = np.concatenate([u, -u]) / 2
     with np.errstate(over="ignore"):
         term: Array = np.exp(u) if family in ("exponential", "poisson") else u / (4 if family == "logistic" else 1)
+    return check_terms(term)
+
+
+def check_terms(term: Array) -> Array:
+    """Return ``term`` if it fits in fixed point.
+
+    Raises:
+        NonFinite: it does not.
+    """
     if not (np.abs(term) < 2**TERM_INT_BITS).all():
         raise NonFinite(
-            f"training diverged: a residual term exceeds 2^{TERM_INT_BITS}", remedy="lower the learning rate"
+            f"training diverged: a residual term exceeds 2^{TERM_INT_BITS}",
+            remedy="lower the learning rate, and check the features and targets for extreme values",
         )
     return term
 

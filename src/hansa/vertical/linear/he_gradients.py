@@ -23,9 +23,11 @@ from hansa.crypto.he.additive import Level, PublicKey
 from hansa.crypto.he.schemes import Scheme, public_key, secret_key
 from hansa.crypto.primitives.prg import keystream, subkey
 from hansa.errors import ConfigError, MessageError
-from hansa.vertical.linear.glm import FEATURE_FRAC_BITS, TERM_INT_BITS, Family
+from hansa.vertical.linear.glm import FEATURE_FRAC_BITS, TERM_INT_BITS, Family, check_terms
 
 TERM_FRAC_BITS: Final = 24
+ROW_WEIGHT_BITS: Final = 16
+"""Fractional bits of a row weight that multiplies an encrypted sum of terms, which needs twice as many bits of headroom."""
 _HEADROOM_BITS: Final = 48
 """Headroom for the sum over rows: up to 2^24 rows with features up to 2^12, plus their :data:`FEATURE_FRAC_BITS`."""
 _STATISTICAL_BITS: Final = 64
@@ -47,6 +49,7 @@ class EncryptedGLM:
         scheme, level: the key's scheme and security level.
         family: the GLM family.
         parties: the number of parties with features.
+        takes_weights: whether the masks leave room for row weights.
 
     Raises:
         MessageError: the public key is invalid.
@@ -58,6 +61,7 @@ class EncryptedGLM:
     level: Level
     family: Family
     parties: int
+    takes_weights: bool = False
 
     def __post_init__(self) -> None:
         if 8 * self.width >= self.key.plaintext_bits:
@@ -77,9 +81,15 @@ class EncryptedGLM:
         return self.parties if self.family in ("exponential", "poisson") else 1
 
     @property
+    def weight_bits(self) -> int:
+        """The fractional bits that row weights add to a residual. A product takes them into the guest's term."""
+        return ROW_WEIGHT_BITS if self.takes_weights and self.factors == 1 else 0
+
+    @property
     def width(self) -> int:
         """Bytes per coordinate of a masked gradient."""
-        return -(-(self.factors * (TERM_FRAC_BITS + TERM_INT_BITS) + _HEADROOM_BITS + _STATISTICAL_BITS) // 8) + 1
+        residual = self.factors * (TERM_FRAC_BITS + TERM_INT_BITS) + 2 * self.weight_bits
+        return -(-(residual + _HEADROOM_BITS + _STATISTICAL_BITS) // 8) + 1
 
     def accumulate(self, accumulated: Array | None, term: Array, coins: bytes) -> Array:
         """Combine this party's term with the encrypted terms of the preceding hosts (None at the first host)."""
@@ -89,20 +99,31 @@ class EncryptedGLM:
             return self.key.refresh(self.key.scale(accumulated, encode_fixed_point(term)), coins)
         return self.key.add(accumulated, self.key.encrypt(encode_fixed_point(term), coins))
 
-    def residuals(self, host_terms: Array, term: Array, y: Array, noise: Array, coins: bytes) -> Array:
-        """Return the encrypted residuals from the hosts' encrypted terms and the guest's term, targets and their noise."""
-        noisy = y + noise
+    def residuals(
+        self, host_terms: Array, term: Array, y: Array, noise: Array, coins: bytes, weights: Array | None = None
+    ) -> Array:
+        """Return the encrypted residuals from the hosts' encrypted terms and the guest's term, targets and their noise.
+
+        With row ``weights``, additive residuals have :data:`ROW_WEIGHT_BITS` more fractional bits.
+
+        Raises:
+            NonFinite: a weighted term is out of range.
+        """
+        noisy, factors = y + noise, np.ones(len(y)) if weights is None else weights
         if self.family == "exponential":
             selected = np.arange(len(y)) + np.where(y > 0, len(y), 0)
-            return self.key.refresh(
-                self.key.scale(host_terms[selected], encode_fixed_point((0.5 - noisy) * term[selected])), coins
-            )
+            scales = encode_fixed_point(check_terms(factors * (0.5 - noisy) * term[selected]))
+            return self.key.refresh(self.key.scale(host_terms[selected], scales), coins)
         if self.family == "poisson":
             shift = TERM_FRAC_BITS * (self.factors - 1)
-            targets = [-(number << shift) for number in encode_fixed_point(noisy)]
-            return self.key.add(self.key.scale(host_terms, encode_fixed_point(term)), self.key.encrypt(targets, coins))
-        half = 0.5 if self.family == "logistic" else 0.0
-        return self.key.add(host_terms, self.key.encrypt(encode_fixed_point(term + half - noisy), coins))
+            targets = [-(number << shift) for number in encode_fixed_point(check_terms(factors * noisy))]
+            predictions = self.key.scale(host_terms, encode_fixed_point(check_terms(factors * term)))
+            return self.key.add(predictions, self.key.encrypt(targets, coins))
+        local = term + (0.5 if self.family == "logistic" else 0.0) - noisy
+        if weights is not None:
+            factors = np.rint(weights * 2.0**ROW_WEIGHT_BITS)
+            host_terms = self.key.scale(host_terms, [int(factor) for factor in factors.tolist()])
+        return self.key.add(host_terms, self.key.encrypt(encode_fixed_point(local * factors), coins))
 
     def masked_gradient(self, columns: Array, residuals: Array, mask: bytes, coins: bytes) -> Array:
         """Return Enc(``columns.T @ residuals`` + r). If multiclass, the classes are concatenated."""

@@ -1,6 +1,6 @@
 """Vertical linear, logistic and Poisson regression with additively homomorphic encryption and a coordinator.
 
-Each step equals a gradient descent step on the joined table, and party k updates only the weights w_k of its own
+Each step computes the gradient of the joined table, and party k updates only the weights w_k of its own
 features X_k. All ciphertexts are under the coordinator's key; :mod:`hansa.vertical.linear.glm` defines the terms and
 the residuals d.
 
@@ -8,6 +8,9 @@ the residuals d.
     guest -> hosts               Enc(d), after including its own term and the targets plus their noise
     party -> coordinator         Enc(X_k^T d + r_k), with a fresh mask r_k
     coordinator -> party         X_k^T d + r_k
+
+By default the parties then take a BFGS step (:mod:`hansa.vertical.linear.quasi_newton`), for which the hosts send the
+guest the inner products of their gradients.
 
 Reference: Hardy, Henecka, Ivey-Law, Nock, Patrini, Smith and Thorne, "Private federated learning on vertically
 partitioned data via entity resolution and additively homomorphic encryption", arXiv 1711.10677, 2017. In the paper the
@@ -19,38 +22,56 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from itertools import pairwise
-from typing import TYPE_CHECKING, Any, Final, Literal, final
+from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar, final
 
-import msgspec
 import numpy as np
+from msgspec.structs import replace
 
 from hansa.config import validation
 from hansa.config.settings import coerce_fields
-from hansa.core.examples import require_numbers
 from hansa.core.learner import Learner, LocalWork
 from hansa.core.message import Message
 from hansa.core.party import Party, broadcast
 from hansa.core.privacy.claim import DPClaim
 from hansa.core.privacy.threat_model import ThreatModel
-from hansa.core.protocol import OBSERVER, Aggregation, Numbered, Progress, Protocol, Role, Withdraw, sent_by
+from hansa.core.protocol import OBSERVER, Aggregation, Progress, Protocol, Role, Withdraw, sent_by
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms
-from hansa.data.dataset import moments
-from hansa.errors import ConfigError, DataError, MessageError, MissingExtra
+from hansa.errors import ConfigError, MessageError, MissingExtra
 from hansa.learners.numpy import optimizer_step
 from hansa.learners.optimizers import SGD, Adam, Optimizer, learning_rate
 from hansa.vertical.engine import checkpoint as resumption
 from hansa.vertical.engine import masked_scores as joint
-from hansa.vertical.engine.aligned_rows import Aligned, Alignment
-from hansa.vertical.engine.checkpoint import Resumable, finalize_part, resume_checkpoint, save_checkpoint
+from hansa.vertical.engine.aligned_rows import Aligned
+from hansa.vertical.engine.checkpoint import finalize_part, resume_checkpoint, save_checkpoint
 from hansa.vertical.engine.label_dp import list_label_claims
-from hansa.vertical.engine.masked_scores import aggregate_scores
-from hansa.vertical.engine.metrics import Targets, compute_metrics
-from hansa.vertical.engine.receive import expect, needed
-from hansa.vertical.engine.training_schema import TrainedOn
-from hansa.vertical.linear.glm import FEATURE_FRAC_BITS, TARGETS, Family, inverse_link, residual_term
-from hansa.vertical.linear.target_noise import draw_target_noise
+from hansa.vertical.engine.receive import expect, expect_from_each, needed
+from hansa.vertical.linear import conclusion
+from hansa.vertical.linear.conclusion import Outcome, conclude, evaluate, find_anchor_epoch, make_probes
+from hansa.vertical.linear.design import (
+    Response,
+    check_offset_settings,
+    check_weighted_rows,
+    compute_basis,
+    encode_features,
+    init_part,
+    split_batches,
+)
+from hansa.vertical.linear.glm import FEATURE_FRAC_BITS, TARGETS, Family, residual_term
+from hansa.vertical.linear.he_messages import (
+    Begin,
+    CoordinatorKey,
+    EncryptedParts,
+    EncryptedResiduals,
+    FeatureCount,
+    GradientProducts,
+    MaskedGradient,
+    NextPoint,
+    OpenedGradient,
+)
+from hansa.vertical.linear.model import RegressionPart
+from hansa.vertical.linear.quasi_newton import Iterate, find_next_point
+from hansa.vertical.linear.target_noise import draw_target_noise, measure_noise
 from hansa.vertical.psi import common_rows as opening
 from hansa.vertical.psi.common_rows import common_rows, randomize_aligned_labels
 from hansa.vertical.psi.protocol import PSI
@@ -71,142 +92,14 @@ THREAT_MODEL: Final = ThreatModel(
     " targets' entropy. With few rows per feature, or features that predict the targets, a host still guesses"
     " many targets, and a party rejects batches with no more rows than it has features. Separate training runs add"
     " equations: if two intersections differ in one row, a host can compute that row's target (a differencing attack)."
-    " ``label_epsilon`` bounds what all of this reveals about each label."
+    " ``label_epsilon`` bounds what all of this reveals about each label. With the default solver, the guest also learns"
+    " the inner products of each host's gradients, and hosts learn the step's coefficients, which are functions of all"
+    " parties' inner products." + conclusion.DISCLOSURE
 )
 
-
-class Begin(Message, frozen=True, omit_defaults=True):
-    """The guest's invitation to the coordinator."""
-
-    tag = "hansa.regression-begin/1"
-    discloses = "that the training begins"
-
-    count_features: bool = False  # False in a journal of 0.2.0, whose replay must not send a FeatureCount
-
-
-class FeatureCount(Message, frozen=True):
-    """A host's number of features, from which the guest calibrates the noise on its targets."""
-
-    tag = "hansa.regression-feature-count/1"
-    discloses = "a host's number of features"
-
-    count: int
-
-
-class CoordinatorKey(Message, frozen=True, omit_defaults=True):
-    """The coordinator's public key. Only the coordinator can decrypt."""
-
-    tag = "hansa.coordinator-key/1"
-    discloses = "nothing: a public key"
-
-    numbers: list[bytes]
-    count_features: bool = False  # relays that of Begin to the hosts
-
-
-class EncryptedParts(Numbered, frozen=True):
-    """The encrypted residual terms of a batch, accumulated over the hosts so far."""
-
-    tag = "hansa.encrypted-parts/1"
-    discloses = "the batch size; only the coordinator could decrypt the values, and it does not receive them"
-
-    values: Tensor
-
-
-class EncryptedResiduals(Numbered, frozen=True):
-    """The encrypted residuals of a batch."""
-
-    tag = "hansa.encrypted-residuals/1"
-    discloses = "the batch size; only the coordinator could decrypt the values, and it does not receive them"
-
-    values: Tensor
-
-
-class MaskedGradient(Numbered, frozen=True):
-    """A party's gradient, masked and encrypted."""
-
-    tag = "hansa.masked-gradient/1"
-    discloses = "a party's number of features; the gradient is masked"
-
-    values: Tensor
-
-
-class OpenedGradient(Numbered, frozen=True):
-    """A party's gradient, decrypted but still masked."""
-
-    tag = "hansa.opened-gradient/1"
-    discloses = "the gradient of the receiver's own features, to the receiver"
-
-    values: Tensor
-
-
-class RegressionPart(Resumable, frozen=True):
-    """A party's part of a vertical linear model, with the state needed to resume training.
-
-    Args:
-        family: the GLM family.
-        epoch: the number of completed epochs.
-        weights: float64 weights of the standardized features, shape (classes, features) if multiclass. The guest's last
-            weight is the intercept.
-        center, scale: each feature's mean and standard deviation over the aligned training rows.
-        target: the mean and standard deviation of the guest's targets, if the model predicts standardized targets.
-        slots: the optimizer's state.
-        key: the coordinator's public key for the current attempt at the run.
-        alignment: the alignment of the training rows.
-        trained_on: the hosts and this party's features.
-        labels: the guest's training labels after randomized response, if it was applied.
-        before: the checkpoint of the previous epoch; see :class:`~hansa.vertical.engine.checkpoint.Resumable`.
-        host_features: at the guest, the number of features of all hosts together, which calibrates the noise on the
-            targets. It is 0 in a training that 0.2.0 began, which continues with its exact targets.
-    """
-
-    tag = "hansa.regression-part/1"
-    discloses = "nothing: it stays with the party"
-
-    family: Family
-    epoch: int
-    weights: Tensor
-    center: Tensor
-    scale: Tensor
-    target: tuple[float, float]
-    slots: list[Tensor]
-    key: list[bytes]
-    alignment: Alignment
-    trained_on: TrainedOn
-    labels: Tensor | None = None
-    before: RegressionPart | None = None
-    host_features: int = 0
-
-    @property
-    def predicts(self) -> Targets:
-        """The model's target type."""
-        return TARGETS[self.family]
-
-    def targets(self, train: Aligned) -> Array:
-        """Return the guest's training targets: standardized for a linear model, one-hot if multiclass."""
-        y, weights = train.y if self.labels is None else self.labels.array, self.weights.array
-        encoded: Array = (y - self.target[0]) / self.target[1]
-        if weights.ndim == 2:
-            encoded = (y[:, None] == np.arange(len(weights))).astype(np.float64)
-        return encoded
-
-    def scores(self, x: Array) -> Array:
-        """Return this party's partial scores, shape (n,), or (n, classes) if multiclass."""
-        columns, weights = (x - self.center.array) / self.scale.array, self.weights.array
-        return columns @ weights[..., : columns.shape[1]].T + weights[..., columns.shape[1] :].sum(axis=-1)
-
-    def table(self) -> dict[str, Array]:
-        """Return the coefficient table. A feature adds ``weight * (value - center) / scale`` to the score.
-
-        The guest's last row is the intercept.
-        """
-        center, scale, weights = self.center.array, self.scale.array, np.atleast_2d(self.weights.array)
-        names = self.trained_on.names or [str(number) for number in range(len(center))]
-        extra = weights.shape[1] - len(center)
-        return {
-            "column": np.array([*names, *["(intercept)"] * extra]),
-            "center": np.append(center, np.zeros(extra)),
-            "scale": np.append(scale, np.ones(extra)),
-        } | {"weight" if len(weights) == 1 else f"weight_{k}": row for k, row in enumerate(weights)}
+_Ciphertexts = TypeVar("_Ciphertexts", EncryptedParts, EncryptedResiduals)
+_MAX_EXPONENT: Final = 16.0
+"""Caps a party's Poisson score in BFGS, so that a step that overshoots is shortened instead of overflowing."""
 
 
 @final
@@ -215,20 +108,24 @@ class VerticalRegression(Protocol):
     """Vertical linear, logistic or Poisson regression under homomorphic encryption (Hardy et al., 2017). Each party keeps
     its features and their weights, and a coordinator decrypts masked gradients.
 
-    *Guarantees*: the weights equal those of centralized gradient descent on the joined table, up to fixed-point
-    rounding (12 fractional bits for features, 24 for encrypted values) and to the noise of
-    :mod:`~hansa.vertical.linear.target_noise`, which is negligible from about 20 rows per batch and host feature
-    (and per epoch, with ``family="exponential"``). ``family="logistic"`` minimizes the Taylor approximation of the log
-    loss. With ``label_epsilon``, the views of the hosts and the coordinator, and the test metrics, satisfy label
-    differential privacy with that epsilon.
+    *Guarantees*: with the default ``optimizer`` and ``batch_size``, the parties run BFGS on locally whitened features
+    until they reach the fit of the joined table. With other values the weights equal those of that optimizer on the
+    joined table; for ``family="exponential"`` the default is Adam with a decaying rate. Both hold up to fixed-point rounding (12 fractional bits for features, 24
+    for encrypted values) and to the noise of :mod:`~hansa.vertical.linear.target_noise`, which is negligible from about
+    20 rows per batch and host feature (and per epoch, with ``family="exponential"``). ``family="logistic"`` minimizes
+    the Taylor approximation of the log loss, and then calibrates the probabilities
+    (:mod:`~hansa.vertical.linear.calibration`). The result states these approximations, and whether it has converged.
+    With ``label_epsilon``, the views of the hosts and the coordinator, and the test metrics, satisfy label differential
+    privacy with that epsilon.
 
-    Each party standardizes its features locally, over the aligned training rows.
+    Each party standardizes its features locally, over the aligned training rows. The guest's row weights apply to the
+    loss and the metrics; hosts do not see them, and standardize without them, which matters only to the penalties.
 
     >>> import hansa as hs
     >>> ids, x = np.arange(60), np.random.default_rng(0).normal(size=(60, 3))
     >>> bank = hs.data.arrays(x[:, :1], (x.sum(axis=1) > 0).astype(int), ids=ids)
     >>> shop = hs.data.arrays(x[:, 1:], None, ids=ids)
-    >>> plan = hs.Plan(VerticalRegression(epochs=8, optimizer=hs.SGD(2.0), level="toy"))
+    >>> plan = hs.Plan(VerticalRegression(level="toy"))
     >>> run = hs.simulate(plan, {"guest": bank, "host": shop}).raise_if_failed()
     >>> run.metrics["test_roc_auc"] > 0.9
     True
@@ -237,11 +134,14 @@ class VerticalRegression(Protocol):
         family: ``"linear"`` for real targets, ``"poisson"`` for counts, and ``"logistic"`` or ``"exponential"`` for
             classification. The exponential loss needs no Taylor approximation but doubles the hosts' encryptions.
         classes: the number of classes, for classification. Three or more are trained one-vs-rest.
-        epochs: the number of passes over the aligned training rows.
+        epochs: the number of passes over the aligned training rows; BFGS stops earlier once it has converged.
         batch_size: rows per step; None for full-batch. Batches are nearly equal in size and the same in every epoch.
-        optimizer: the optimizer that each party applies to its own weights.
+        optimizer: the optimizer that each party applies to its own weights. The default value selects BFGS.
         l1, l2: the coefficients of the penalties ``|w|`` and ``w**2 / 2`` on the weights of the standardized features.
             The intercept is not penalized.
+        exposure: the name of the guest's column with each row's time at risk, for ``family="poisson"``. The model then
+            describes rates, and prediction reads the same column.
+        offset: the name of a guest's column that enters the linear predictor with the coefficient 1, also in prediction.
         label_epsilon: the epsilon of randomized response on the labels (label DP); None trains on the true labels.
             Each training run randomizes afresh, so the epsilons of several runs add up.
         test: the fraction of the aligned rows held out for evaluation.
@@ -255,6 +155,7 @@ class VerticalRegression(Protocol):
     """
 
     uses = frozenset()
+    reads_float64 = True
 
     family: Family = "logistic"
     classes: int = 2
@@ -270,6 +171,8 @@ class VerticalRegression(Protocol):
     scheme: Literal["paillier", "textbook-paillier", "okamoto-uchiyama"] = "paillier"
     level: Literal["112-bit", "128-bit", "toy"] = "112-bit"
     deadline: float = 600.0
+    exposure: str | None = None
+    offset: str | None = None
 
     def __post_init__(self) -> None:
         coerce_fields(self)
@@ -305,6 +208,7 @@ class VerticalRegression(Protocol):
             )
         if self.align.output != "all":
             raise ConfigError(f"{name}: every party needs the intersection to train; remove align.output")
+        check_offset_settings(name, self)
 
     @property
     def dp_claims(self) -> tuple[DPClaim, ...]:
@@ -322,9 +226,10 @@ class VerticalRegression(Protocol):
 
         responses = (CoordinatorKey, OpenedGradient)
         guest = resumption.GUEST | opening.GUEST | joint.GUEST | sent_by("host", kinds=(FeatureCount, EncryptedParts))
+        guest |= conclusion.GUEST | sent_by("host", kinds=(GradientProducts,))
         guest |= sent_by("host", "coordinator", kinds=(Withdraw,))
         host = resumption.HOST | opening.HOST | joint.HOST | sent_by("host", kinds=(EncryptedParts,))
-        host |= sent_by("guest", kinds=(EncryptedResiduals,))
+        host |= conclusion.HOST | sent_by("guest", kinds=(EncryptedResiduals, NextPoint))
         requests: dict[type[Message], tuple[str, ...]] = {Begin: ("guest",), MaskedGradient: ("guest", "host")}
         return {
             "guest": Role(
@@ -362,49 +267,135 @@ def _import_he_gradients() -> Any:
 
 def _make_encrypted_glm(protocol: VerticalRegression, me: Party, key: Sequence[bytes]) -> EncryptedGLM:
     parties = len(me.roster["host"]) + 1
-    return _import_he_gradients().EncryptedGLM(tuple(key), protocol.scheme, protocol.level, protocol.family, parties)
+    settings = protocol.scheme, protocol.level, protocol.family
+    return _import_he_gradients().EncryptedGLM(tuple(key), *settings, parties, takes_weights=True)
 
 
 async def _train(protocol: VerticalRegression, me: Party) -> RegressionPart:
     """Run the program of the guest or of a host."""
-    is_guest = me.name == me.roster["guest"][0]
     part = await resume_checkpoint(me, RegressionPart, protocol.deadline)
     rows = await common_rows(me, protocol.align, None if part is None else part.alignment)
     rows = await randomize_aligned_labels(me, rows, protocol.label_epsilon, protocol.classes)
     train, test = rows.divided(protocol.test)
-    if part is None:
-        part = await init_part(protocol, me, train)
-    if part.attempt != me.agreement:  # the coordinator generates a new key in each attempt
-        if is_guest:
-            await me.send(me.roster["coordinator"][0], Begin(count_features=True))
-        _, key = await expect(me, CoordinatorKey, me.roster["coordinator"], protocol.deadline)
-        if is_guest:
-            host_features = await _count_host_features(me, protocol.deadline)
-            if part.epoch == 0:
-                part = msgspec.structs.replace(part, host_features=host_features)
-        elif key.count_features:
-            await me.send(me.roster["guest"][0], FeatureCount(train.x.shape[1]))
-        part = msgspec.structs.replace(part, key=key.numbers)
+    part = await _fetch_key(protocol, me, _init_solver(protocol, me, train) if part is None else part, train)
     side = _GradientExchange(me, protocol, _make_encrypted_glm(protocol, me, part.key))
     columns = encode_features(part, train.x)
     batches = split_batches(len(train), protocol.batch_size, columns.shape[1])
-    y, noise, batch_rows = None, np.zeros(len(train)), len(train) // len(batches)
-    if is_guest:
-        y = part.targets(train)
-        noise = await draw_target_noise(me, y, batch_rows, part.host_features)
-    for epoch in range(part.epoch + 1, protocol.epochs + 1):
-        previous = part
-        if y is not None and protocol.family == "exponential":
-            noise = await draw_target_noise(me, y, batch_rows, part.host_features * protocol.epochs, epoch=epoch)
-        for index, batch in enumerate(batches):
-            step = (epoch - 1) * len(batches) + index + 1
-            gradient = await side.gradient(part, columns[batch], None if y is None else y[batch], noise[batch], step)
-            part = apply_step(protocol, part, gradient, epoch, step)
-        metrics = await evaluate(protocol, me, part, test, epoch)
-        if is_guest:
-            await me.send(OBSERVER, Progress(epoch, metrics))
-        part = await save_checkpoint(me, msgspec.structs.replace(part, epoch=epoch), previous)
+    response, noise = Response.of(part, train) if train.labelled else None, np.zeros(0)
+    if response is not None:
+        check_weighted_rows(response, batches, part.host_features)
+        noise = await draw_target_noise(me, response.y, response.count_effective_rows(batches), part.host_features)
+    while part.fit is None and part.epoch < protocol.epochs:
+        previous, epoch, is_optimal, change = part, part.epoch + 1, False, 0.0
+        if response is not None and protocol.family == "exponential":
+            sizes = response.count_effective_rows(batches), part.host_features * protocol.epochs
+            noise = await draw_target_noise(me, response.y, *sizes, epoch=epoch)
+        if part.basis is not None:
+            part, iterate = await _run_bfgs_epoch(side, part, columns, response, noise)
+            is_optimal, change = iterate.is_optimal, iterate.change
+        else:
+            if part.anchor is None and part.epoch >= find_anchor_epoch(protocol.epochs):
+                part = replace(part, anchor=part.weights)
+            for index, batch in enumerate(batches):
+                step, scores = part.epoch * len(batches) + index + 1, _score(columns[batch], part.weights.array)
+                inputs = None if response is None else _select_rows(response, batch)
+                gradient = await side.gradient(columns[batch], scores, inputs, noise[batch], step)
+                part = apply_step(protocol, part, gradient, epoch, step)
+        part, every = replace(part, epoch=epoch), protocol.evaluate_every
+        if is_optimal or epoch == protocol.epochs:
+            moments = await side.probe(part, train, response, epoch * len(batches) + 1)
+            drift = part.weights.array - (part.weights if part.anchor is None else part.anchor).array
+            remedy = "raise epochs" + ", or unset optimizer and batch_size" * (
+                part.basis is None and protocol.family != "exponential"
+            )
+            outcome = Outcome(
+                drift, moments, remedy, change, 0.0 if response is None else measure_noise(response.y, noise)
+            )
+            part, progress = await conclude(protocol, me, part, train, test, outcome)
+        else:
+            is_due = len(test) and every and epoch % every == 0
+            progress = Progress(epoch, await evaluate(me, part, train, test, protocol.deadline) if is_due else {})
+        if progress is not None and response is not None:
+            await me.send(OBSERVER, progress)
+        part = await save_checkpoint(me, part, previous)
     return await finalize_part(me, part, protocol.deadline)
+
+
+def _init_solver(protocol: VerticalRegression, me: Party, train: Aligned) -> RegressionPart:
+    """Return a party's initial part, with the state of BFGS or of the plan's optimizer."""
+    part, is_default = init_part(protocol, me, train), protocol.optimizer == VerticalRegression().optimizer
+    # The exponential family draws fresh noise in each epoch, which would invalidate the curvature pairs of BFGS.
+    if is_default and protocol.batch_size is None and protocol.family != "exponential":
+        ridge = protocol.l2 * (4 if protocol.family == "logistic" else 1)
+        return replace(part, basis=Tensor(compute_basis(part, train, ridge)))
+    weights = part.weights.array.copy()
+    if is_default and protocol.family == "exponential" and train.labelled:
+        response = Response.of(part, train)
+        frequency = response.average(response.y)
+        weights[..., -1] += np.log(frequency / (1 - frequency))
+    slots = [Tensor(slot) for slot in optimizer_step.start(protocol.optimizer, np.atleast_2d(weights))]
+    return replace(part, weights=Tensor(weights), slots=slots)
+
+
+async def _fetch_key(protocol: VerticalRegression, me: Party, part: RegressionPart, train: Aligned) -> RegressionPart:
+    """Return the part with the coordinator's key, which is new in each attempt, and the hosts' number of features."""
+    if part.attempt == me.agreement:
+        return part
+    if train.labelled:
+        await me.send(me.roster["coordinator"][0], Begin(count_features=True))
+    _, key = await expect(me, CoordinatorKey, me.roster["coordinator"], protocol.deadline)
+    if train.labelled:
+        host_features = await _count_host_features(me, protocol.deadline)
+        if part.epoch == 0:
+            part = replace(part, host_features=host_features)
+    elif key.count_features:
+        await me.send(me.roster["guest"][0], FeatureCount(train.x.shape[1]))
+    return replace(part, key=key.numbers)
+
+
+def _score(columns: Array, weights: Array) -> Array:
+    scores: Array = columns @ weights.T / 2**FEATURE_FRAC_BITS
+    return scores
+
+
+def _select_rows(response: Response, rows: slice) -> Response:
+    return Response(
+        response.y[rows], None if response.weights is None else response.weights[rows], response.offset[rows]
+    )
+
+
+async def _run_bfgs_epoch(
+    side: _GradientExchange, part: RegressionPart, columns: Array, response: Response | None, noise: Array
+) -> tuple[RegressionPart, Iterate]:
+    """Evaluate the gradient of the whitened weights theta, and move to the next point.
+
+    The slots hold theta, which is relative to the initial weights, and all gradients so far. The guest adds the Gram
+    matrix and the points of :func:`~hansa.vertical.linear.quasi_newton.find_next_point`.
+    """
+    assert part.basis is not None
+    protocol, basis, shape, step = side.protocol, part.basis.array, part.weights.shape, part.epoch + 1
+    initial = [np.zeros(shape), np.zeros((0, part.weights.array.size)), np.zeros((0, 0)), np.zeros((1, 0))]
+    theta, gradients, *history = [slot.array for slot in part.slots] or initial
+    scores, curvature = _score(columns, theta), 0.25 if protocol.family == "logistic" else 1.0
+    if response is not None and protocol.family == "logistic":
+        response = Response(response.standardize_labels(response.y + noise), response.weights, response.offset)
+        noise = np.zeros_like(noise)
+    elif response is not None and protocol.family == "poisson":
+        # Dividing by the mean count keeps the terms in range. Only a penalty needs the loss at its own scale.
+        mean, weights = float(response.average(response.y)), response.weights
+        if protocol.l2:
+            curvature, weights = mean, mean * (np.ones(len(scores)) if weights is None else weights)
+        response, noise = Response(response.y / mean, weights, response.center_offset()), noise / mean
+    if protocol.family == "poisson":
+        scores = np.minimum(scores, _MAX_EXPONENT)
+    gradient = await side.gradient(columns, scores, response, noise, step)
+    penalized = basis[: part.center.array.size]  # all but the intercept
+    gradient = gradient.reshape(shape) + protocol.l2 * theta @ penalized.T @ penalized
+    gradients = np.vstack([gradients, gradient.ravel()])
+    iterate, history = await side.agree_on_point(gradients @ gradients[-1], history, curvature, step)
+    moved = (iterate.coefficients @ gradients).reshape(shape)
+    weights = part.weights.array + (moved - theta) @ basis.T
+    return replace(part, weights=Tensor(weights), slots=[*map(Tensor, (moved, gradients, *history))]), iterate
 
 
 async def _count_host_features(me: Party, seconds: float) -> int:
@@ -426,131 +417,89 @@ class _GradientExchange:
     protocol: VerticalRegression
     encryption: EncryptedGLM
 
-    async def gradient(self, part: RegressionPart, columns: Array, y: Array | None, noise: Array, step: int) -> Array:
-        """Return the gradient of a batch's mean loss with respect to this party's weights.
+    async def gradient(
+        self, columns: Array, scores: Array, response: Response | None, noise: Array, step: int
+    ) -> Array:
+        """Return ``columns.T @ d / n`` for a batch's weighted residuals d; if multiclass, concatenated over the classes.
 
-        ``y`` is None at a host; ``noise`` is the noise on the guest's targets.
+        ``scores`` are this party's partial scores. ``response`` and the ``noise`` on its targets are the guest's.
         """
         me, encryption, coordinator = self.me, self.encryption, self.me.roster["coordinator"]
-        weights = part.weights.array
-        # If multiclass, the classes are concatenated.
-        term = residual_term(self.protocol.family, (columns @ weights.T / 2**FEATURE_FRAC_BITS).T.ravel())
+        classes = scores.size // len(scores)
+        term = residual_term(
+            self.protocol.family, (scores.T if response is None else scores.T + response.offset).ravel()
+        )
         (guest,), hosts = me.roster["guest"], me.roster["host"]
-        position = len(hosts) if y is not None else hosts.index(me.name)
+        position = len(hosts) if response is not None else hosts.index(me.name)
         accumulated, coins = None, me.secret("part", step)
         if position:
-            accumulated = await self._receive(EncryptedParts, hosts[position - 1], len(term), step)
-        if accumulated is not None and y is not None:
-            residuals = await me.compute(encryption.residuals, accumulated, term, y.T.ravel(), noise.T.ravel(), coins)
-            await broadcast(me, hosts, EncryptedResiduals(step, Tensor(residuals)))
+            accumulated = (await self._receive(EncryptedParts, hosts[position - 1], len(term), step)).values.array
+        if accumulated is not None and response is not None:
+            weights = None if response.weights is None else np.tile(response.weights, classes)
+            y, noise = response.y.T.ravel(), noise.T.ravel()
+            residuals = await me.compute(encryption.residuals, accumulated, term, y, noise, coins, weights)
+            message = EncryptedResiduals(step, Tensor(residuals), 0 if weights is None else encryption.weight_bits)
+            await broadcast(me, hosts, message)
         else:
             terms = await me.compute(encryption.accumulate, accumulated, term, coins)
             await me.send([*hosts, guest][position + 1], EncryptedParts(step, Tensor(terms)))
-            count = len(columns) * weights.size // weights.shape[-1]
-            residuals = await self._receive(EncryptedResiduals, guest, count, step)
+            message = await self._receive(EncryptedResiduals, guest, scores.size, step)
+            if message.weight_bits not in (0, encryption.weight_bits):
+                raise MessageError(f"invalid scale of the residuals from '{guest}': {message.weight_bits} bits")
         mask, coins = me.secret("mask", step), me.secret("gradient", step)
-        masked = await me.compute(encryption.masked_gradient, columns, residuals, mask, coins)
+        masked = await me.compute(encryption.masked_gradient, columns, message.values.array, mask, coins)
         await me.send(coordinator[0], MaskedGradient(step, Tensor(masked)))
         _, decrypted = await expect(me, OpenedGradient, coordinator, self.protocol.deadline, step)
-        return encryption.gradient(decrypted.values.array, mask, len(columns))
+        gradient = encryption.gradient(decrypted.values.array, mask, len(columns) << message.weight_bits)
+        if gradient.size != classes * columns.shape[1]:
+            raise MessageError(
+                f"gradient size mismatch: expected {classes * columns.shape[1]} values, got {gradient.size}"
+            )
+        return gradient
 
-    async def _receive(
-        self, kind: type[EncryptedParts] | type[EncryptedResiduals], sender: str, rows: int, step: int
-    ) -> Array:
+    async def probe(self, part: RegressionPart, train: Aligned, response: Response | None, step: int) -> Array | None:
+        """Return :attr:`Outcome.moments`, as the gradient of the probe columns for the residual h / 4."""
+        if part.family != "logistic":
+            return None
+        probes, norms = make_probes(part, train.x, response)
+        columns, scores = np.rint(np.hstack([*probes]) * 2**FEATURE_FRAC_BITS).astype(np.int64), part.scores(train.x)
+        if response is not None:
+            scores, response = (
+                np.zeros_like(scores),
+                Response(np.full_like(scores, 0.5), response.weights, response.offset),
+            )
+        products = await self.gradient(columns, scores, response, np.zeros_like(scores), step)
+        moments: Array = 4 * norms * np.einsum("kkc->kc", products.reshape(len(norms), *norms.shape))
+        return moments
+
+    async def agree_on_point(
+        self, products: Array, history: list[Array], curvature: float, step: int
+    ) -> tuple[Iterate, list[Array]]:
+        """Return the next point of BFGS and the guest's updated history, from this party's inner products."""
+        me, seconds, (guest,), hosts = self.me, self.protocol.deadline, self.me.roster["guest"], self.me.roster["host"]
+        if me.name != guest:
+            await me.send(guest, GradientProducts(step, Tensor(products)))
+            _, point = await expect(me, NextPoint, [guest], seconds, step)
+            return Iterate(_validate_vector(point.coefficients, step, guest), point.is_optimal, 0.0), []
+        for host, message in (await expect_from_each(me, GradientProducts, hosts, seconds, step)).items():
+            products = products + _validate_vector(message.values, step, host)
+        gram, points = np.pad(history[0], (0, 1)), np.pad(history[1], ((0, 0), (0, 1)))
+        gram[-1] = gram[:, -1] = products
+        iterate = find_next_point(gram, points, 1 / curvature, is_quadratic=self.protocol.family != "poisson")
+        await broadcast(me, hosts, NextPoint(step, Tensor(iterate.coefficients), iterate.is_optimal))
+        return iterate, [gram, np.vstack([points, iterate.coefficients])]
+
+    async def _receive(self, kind: type[_Ciphertexts], sender: str, rows: int, step: int) -> _Ciphertexts:
         _, message = await expect(self.me, kind, [sender], self.protocol.deadline, step)
-        values = message.values.array
-        if len(values) != rows:
-            raise MessageError(f"batch size mismatch: expected {rows} ciphertexts from '{sender}', got {len(values)}")
-        return values
+        if (count := len(message.values.array)) != rows:
+            raise MessageError(f"batch size mismatch: expected {rows} ciphertexts from '{sender}', got {count}")
+        return message
 
 
-async def evaluate(
-    protocol: VerticalRegression, me: Party, part: RegressionPart, test: Aligned, epoch: int
-) -> dict[str, float]:
-    """Evaluate on the test rows if this epoch calls for it. Only the guest returns metrics."""
-    every = protocol.evaluate_every
-    if not len(test) or not (epoch == protocol.epochs or (every and epoch % every == 0)):
-        return {}
-    score = await aggregate_scores(me, part.scores(test.x), epoch, protocol.deadline)
-    if score is None:
-        return {}
-    center, scale = part.target
-    return compute_metrics(part.predicts, test.y, inverse_link(protocol.family, score * scale + center))
-
-
-async def init_part(protocol: VerticalRegression, me: Party, train: Aligned) -> RegressionPart:
-    """Initialize a party's part of the model.
-
-    Raises:
-        DataError: the features are not tabular, or the targets do not fit the family.
-    """
-    if train.x.ndim != 2:
-        raise DataError(f"vertical regression needs tabular features, got rows of shape {train.x.shape[1:]}")
-    if train.own.weights is not None:
-        raise DataError("vertical regression does not support sample weights; remove weight=")
-    center, scale = moments(train.x)
-    target, weights = (0.0, 1.0), np.zeros((protocol.classes, train.x.shape[1] + train.labelled))
-    if protocol.classes == 2:
-        weights = weights[0]
-    if train.labelled:
-        if TARGETS[protocol.family] != "classes":
-            require_numbers(me.data.classes)
-        target, weights[..., -1] = _init_target(protocol, train.y)
-    labels = Tensor(train.y) if train.labelled and protocol.label_epsilon is not None else None
-    slots = [Tensor(slot) for slot in optimizer_step.start(protocol.optimizer, np.atleast_2d(weights))]
-    return RegressionPart(
-        protocol.family,
-        0,
-        Tensor(weights),
-        Tensor(center),
-        Tensor(scale),
-        target,
-        slots,
-        [],
-        train.alignment,
-        TrainedOn.of(me),
-        labels,
-    )
-
-
-def _init_target(protocol: VerticalRegression, y: Array) -> tuple[tuple[float, float], float]:
-    """Return the mean and standard deviation that standardize the targets, and the initial intercept."""
-    if y.ndim != 1:
-        raise DataError(f"vertical regression needs one target per row, got shape {y.shape[1:]}")
-    family, classes = protocol.family, protocol.classes
-    if TARGETS[family] == "classes" and (distinct := np.unique(y)).tolist() != [*range(classes)]:
-        raise DataError(
-            f"with classes = {classes} the targets must be 0 to {classes - 1}, and each must occur in the aligned"
-            f" training rows, which have {len(distinct)} distinct targets; set classes, or family = 'linear' for real targets"
-        )
-    if family == "poisson" and not ((y >= 0).all() and y.any()):
-        raise DataError("Poisson regression needs counts as targets: non-negative and not all 0")
-    if family == "linear":
-        return (float(y.mean()), float(y.std()) or 1.0), 0.0
-    return (0.0, 1.0), float(np.log(y.mean())) if family == "poisson" else 0.0
-
-
-def encode_features(part: RegressionPart, x: Array, frac_bits: int = FEATURE_FRAC_BITS) -> Array:
-    """Return the standardized features in fixed point, int64, with a final intercept column at the guest."""
-    columns = np.rint((x - part.center.array) / part.scale.array * 2**frac_bits).astype(np.int64)
-    extra = part.weights.shape[-1] - x.shape[1]
-    return np.concatenate([columns, np.full((len(x), extra), 2**frac_bits)], axis=1)
-
-
-def split_batches(rows: int, size: int | None, columns: int) -> list[slice]:
-    """Split the rows into the batches of every epoch: nearly equal, with ``size`` rows or slightly more.
-
-    Raises:
-        ConfigError: a batch has no more rows than the party has features.
-    """
-    count = 1 if size is None else max(1, rows // size)
-    ends = [rows * i // count for i in range(count + 1)]
-    if rows // count <= columns:
-        raise ConfigError(
-            f"batch too small: with {columns} features and batches of {rows // count} rows, a party could solve its "
-            "gradient for the residuals; raise batch_size"
-        )
-    return [slice(start, end) for start, end in pairwise(ends)]
+def _validate_vector(values: Tensor, size: int, sender: str) -> Array:
+    if values.shape != (size,) or not np.isfinite(values.array).all():
+        raise MessageError(f"malformed BFGS message from '{sender}': expected {size} finite values")
+    return values.array
 
 
 def apply_step(
@@ -559,15 +508,16 @@ def apply_step(
     """Apply one optimizer step, with the L2 gradient and the L1 proximal step, and return the updated part."""
     weights, slots = part.weights.array.copy(), [slot.array.copy() for slot in part.slots]
     penalized = slice(part.center.array.size)  # all but the intercept
-    if gradient.size != weights.size:
-        raise MessageError(f"gradient size mismatch: expected {weights.size} values, got {gradient.size}")
     gradient = gradient.reshape(weights.shape)
     gradient[..., penalized] += protocol.l2 * weights[..., penalized]
     rate = learning_rate(protocol.optimizer, LocalWork(round=epoch), epoch - 1, step - 1)
-    models = np.atleast_2d(weights), np.atleast_2d(gradient)
-    optimizer_step.step(protocol.optimizer, *models, tuple(slots), rate, step - 1)
+    optimizer, models = protocol.optimizer, (np.atleast_2d(weights), np.atleast_2d(gradient))
+    if protocol.family == "exponential" and optimizer == VerticalRegression().optimizer:
+        # Less momentum ends the oscillation within the default epochs, and the decay averages each epoch's noise.
+        optimizer, rate = Adam(betas=(0.5, 0.9)), 2 * rate * (1 - (epoch - 1) / protocol.epochs) ** 1.5
+    optimizer_step.step(optimizer, *models, tuple(slots), rate, step - 1)
     # Soft thresholding, the proximal operator of the L1 penalty.
     weights[..., penalized] = np.sign(weights[..., penalized]) * np.maximum(
         np.abs(weights[..., penalized]) - rate * protocol.l1, 0.0
     )
-    return msgspec.structs.replace(part, weights=Tensor(weights), slots=[Tensor(slot) for slot in slots])
+    return replace(part, weights=Tensor(weights), slots=[Tensor(slot) for slot in slots])

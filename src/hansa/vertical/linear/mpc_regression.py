@@ -28,11 +28,10 @@ from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.core.learner import Learner
-from hansa.core.message import Message
 from hansa.core.party import Party, broadcast
 from hansa.core.privacy.claim import DPClaim
 from hansa.core.privacy.threat_model import ThreatModel
-from hansa.core.protocol import OBSERVER, Aggregation, Numbered, Progress, Protocol, Role, Withdraw, sent_by
+from hansa.core.protocol import OBSERVER, Aggregation, Progress, Protocol, Role, Withdraw, sent_by
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms
 from hansa.crypto.he.additive import Level
@@ -41,28 +40,53 @@ from hansa.errors import ConfigError, DataError, MessageError
 from hansa.learners.optimizers import SGD
 from hansa.vertical.engine import checkpoint as resumption
 from hansa.vertical.engine import masked_scores as joint
+from hansa.vertical.engine.aligned_rows import Aligned
 from hansa.vertical.engine.checkpoint import finalize_part, resume_checkpoint, save_checkpoint
 from hansa.vertical.engine.label_dp import list_label_claims
 from hansa.vertical.engine.receive import expect, needed
-from hansa.vertical.linear.he_beaver_triples import TripleCiphertexts, TripleGenerator
-from hansa.vertical.linear.he_regression import (
-    RegressionPart,
-    VerticalRegression,
+from hansa.vertical.linear import conclusion
+from hansa.vertical.linear.conclusion import Outcome, conclude, find_anchor_epoch, make_probes
+from hansa.vertical.linear.design import (
+    Response,
+    check_weighted_rows,
+    compute_basis,
     encode_features,
-    evaluate,
     init_part,
     split_batches,
 )
+from hansa.vertical.linear.he_beaver_triples import TripleCiphertexts, TripleGenerator
+from hansa.vertical.linear.he_regression import VerticalRegression
+from hansa.vertical.linear.model import RegressionPart
+from hansa.vertical.linear.mpc_messages import (
+    ComparedWeights,
+    ComparisonSums,
+    DealerTask,
+    DealtNumbers,
+    EncryptedNumbers,
+    Exchange,
+    FinalStatistics,
+    FinalWeights,
+    HiddenColumns,
+    HiddenResiduals,
+    HiddenScores,
+    HiddenStep,
+    HiddenWeights,
+    OwnColumns,
+    ProductNumbers,
+    SharedNumbers,
+    WeightedResiduals,
+)
 from hansa.vertical.linear.mpc_sgd import (
     FEATURE_BITS,
+    MAX_ACCUMULATED_ROWS,
     WEIGHT_BITS,
     Corrections,
     EpochParams,
     EpochRandomness,
     SharedSGD,
-    top_eigenvalue,
 )
-from hansa.vertical.linear.target_noise import draw_target_noise
+from hansa.vertical.linear.mpc_step_size import choose_learning_rate, choose_momentum, summarize_columns
+from hansa.vertical.linear.target_noise import draw_target_noise, measure_noise
 from hansa.vertical.psi import common_rows as opening
 from hansa.vertical.psi.common_rows import common_rows, randomize_aligned_labels
 from hansa.vertical.psi.protocol import PSI
@@ -71,143 +95,37 @@ THREAT_MODEL: Final = ThreatModel(
     "Semi-honest parties, all but one of which may collude; the dealer colludes with none. The dealer learns the"
     " number of aligned rows, each party's number of features and the learning rate. A party learns the final weights"
     " of its own features. Before that it sees only masked values, apart from each other party's number of features,"
-    " one eigenvalue that measures their correlation, and whether a Poisson prediction is out of range. The guest also"
+    " one eigenvalue that measures their correlation and tails, and whether a Poisson prediction is out of range. The guest also"
     " learns the sum of the hosts' scores for each test row, and every node can fetch the test metrics. Each weight is"
     " an equation in the training targets: the weight of a feature that is nonzero in a single row reveals that row's"
     " target, as do two trainings that differ in one row. Exact weights over few rows would determine discrete"
     " targets, so the guest adds noise as in ``vertical_regression``. A host with half as many features as rows can"
     " still guess most targets, and as many features as rows are rejected. ``label_epsilon`` bounds what the weights"
-    " and metrics reveal about each label."
+    " and metrics reveal about each label. A party also learns how much its weights changed over the last quarter of the"
+    " epochs, to 12 fractional bits. With row weights or exposures, hosts learn the ratio of the largest to the mean."
+    + conclusion.DISCLOSURE
 )
-
-
-class OwnColumns(Message, frozen=True):
-    """A party's number of features, and their Lipschitz constant: the top eigenvalue of X^T X / n over all batches."""
-
-    tag = "hansa.shared-regression.columns/1"
-    discloses = "a party's number of features, and one eigenvalue that measures their correlation"
-
-    count: int
-    steepness: float
-
-
-class DealerTask(Numbered, frozen=True):
-    """The guest's request for one epoch of correlated randomness."""
-
-    tag = "hansa.shared-regression.task/1"
-    discloses = "the number of aligned rows, each party's number of features, and the learning rate"
-
-    rows: int
-    columns: list[int]
-    rate: float
-
-
-class DealtNumbers(Numbered, frozen=True):
-    """The dealer's correlated randomness for one party and epoch: a seed and correction terms."""
-
-    tag = "hansa.shared-regression.dealt/1"
-    discloses = "correlated randomness, independent of the data"
-
-    deal: bytes
-    seed: bytes
-    corrections: list[Tensor]
-
-
-class EncryptedNumbers(Numbered, frozen=True):
-    """A triple request: a party's encrypted masks. See :mod:`hansa.vertical.linear.he_beaver_triples`."""
-
-    tag = "hansa.shared-regression.encrypted/1"
-    discloses = "nothing: encrypted random masks"
-
-    key: list[bytes]
-    weights: Tensor
-    residuals: Tensor
-    cuts: Tensor
-
-
-class ProductNumbers(Numbered, frozen=True):
-    """A triple response: the receiver's encrypted shares of the products of both parties' masks."""
-
-    tag = "hansa.shared-regression.products/1"
-    discloses = "correlated randomness, independent of the data"
-
-    weights: Tensor
-    residuals: Tensor
-    cuts: Tensor
-
-
-class SharedNumbers(Numbered, frozen=True):
-    """Base class of the online phase's messages.
-
-    Args:
-        deal: identifies the dealer's randomness that the sender uses.
-        values: integers modulo 2^64.
-    """
-
-    deal: bytes
-    values: Tensor
-
-
-class HiddenColumns(SharedNumbers, frozen=True):
-    """A party's masked feature matrix."""
-
-    tag = "hansa.shared-regression.matrix/1"
-    discloses = "the number of rows and features; the values are masked"
-
-
-class HiddenWeights(SharedNumbers, frozen=True):
-    """A party's masked share of the receiver's weights."""
-
-    tag = "hansa.shared-regression.weights/1"
-    discloses = "masked shares"
-
-
-class HiddenScores(SharedNumbers, frozen=True):
-    """A party's masked share of a batch's scores."""
-
-    tag = "hansa.shared-regression.scores/1"
-    discloses = "masked shares"
-
-
-class HiddenResiduals(SharedNumbers, frozen=True):
-    """A party's masked share of a batch's residuals."""
-
-    tag = "hansa.shared-regression.residuals/1"
-    discloses = "masked shares; in Poisson regression, also whether a prediction is out of range, which aborts the run"
-
-
-class HiddenStep(SharedNumbers, frozen=True):
-    """A party's masked share of a step, for truncation."""
-
-    tag = "hansa.shared-regression.step/1"
-    discloses = "masked shares"
-
-
-class ComparedWeights(SharedNumbers, frozen=True):
-    """A party's masked share of the updated weights, for soft thresholding."""
-
-    tag = "hansa.shared-regression.compared/1"
-    discloses = "masked shares"
-
-
-class ComparisonSums(SharedNumbers, frozen=True):
-    """A party's share of the comparison sums modulo 251. See :mod:`hansa.crypto.mpc.secure_comparison`."""
-
-    tag = "hansa.shared-regression.sums/1"
-    discloses = "masked shares"
-
-
-class FinalWeights(SharedNumbers, frozen=True):
-    """A party's share of the receiver's weights, after the last epoch."""
-
-    tag = "hansa.shared-regression.final/1"
-    discloses = "together with the other shares, the weights of the receiver's own features"
 
 
 SCHEME: Final = "okamoto-uchiyama"
 """The scheme for triple generation. Only a key's owner sees what it decrypts, so the faster scheme is safe here."""
 
-_ONLINE_MESSAGES = (OwnColumns, HiddenColumns, HiddenWeights, HiddenResiduals, HiddenStep, FinalWeights)
+_MIN_MOMENTUM_EPOCHS: Final = 30
+"""With fewer epochs, the many steps of mini-batch SGD get further than full-batch steps."""
+_DRIFT_MASK: Final = ~np.uint64(2 ** (WEIGHT_BITS - 12) - 1)
+"""Clears the low bits of a share of the drift, which the convergence test does not need."""
+_PROBE_SCALE: Final = 8.0
+"""Divides the hosts' scores in the calibration pass, because those of correlated parties can be large and cancel."""
+
+_ONLINE_MESSAGES = (
+    OwnColumns,
+    HiddenColumns,
+    HiddenWeights,
+    HiddenResiduals,
+    HiddenStep,
+    FinalWeights,
+    FinalStatistics,
+)
 
 
 @final
@@ -217,19 +135,22 @@ class MPCRegression(Protocol):
     """Vertical linear, logistic or Poisson regression on additive secret shares (SecureML). Gradients stay secret-shared,
     and each party receives only the final weights of its own features.
 
-    *Guarantees*: the weights equal those of centralized gradient descent on the joined table, up to fixed-point
-    rounding (10 fractional bits for features, 18 for weights) and to the noise of
+    *Guarantees*: by default, each epoch is one full-batch step with momentum on locally whitened features, which
+    converges to the fit of the joined table. With ``learning_rate`` or ``l1``, and with several batches and either a
+    ``batch_size`` or fewer than 30 epochs, the weights equal those of mini-batch SGD on the joined table. Both hold up to
+    fixed-point rounding (10 fractional bits for features, 18 for weights) and to the noise of
     :mod:`~hansa.vertical.linear.target_noise`. ``family="logistic"`` minimizes the Taylor approximation of the log
-    loss. ``"poisson"`` minimizes the loss divided by the mean count, so that no host learns the mean; each step
-    rounds the predictions stochastically, by at most 0.8% of the mean count and 0.08% of the prediction.
+    loss, and then calibrates the probabilities (:mod:`~hansa.vertical.linear.calibration`). ``"poisson"`` minimizes the
+    loss divided by the mean count, so that no host learns the mean; each step rounds the predictions stochastically, by
+    at most 0.8% of the mean count and 0.08% of the prediction. The result states whether it has converged.
 
     Compared with :class:`~hansa.vertical.VerticalRegression`, there is no coordinator, no party sees a gradient, and a
-    step is a hundred times faster. In exchange, the optimizer is plain SGD and a dealer takes part. Without a dealer,
+    step is a hundred times faster. In exchange, training needs more epochs and a dealer takes part. Without a dealer,
     an epoch takes about as long as in that protocol.
 
     A step takes three communication rounds, one more with ``family="poisson"`` and two more with ``l1``; on a slow link
     they dominate the running time. With those two options the dealer also sends the guest, respectively, 256 B per row
-    and epoch, and 2 kB per weight and step.
+    and epoch, and 2 kB per weight and step. The guest's row weights, which hosts do not see, take two more rounds.
 
     >>> import hansa as hs
     >>> ids, x = np.arange(60), np.random.default_rng(0).normal(size=(60, 3))
@@ -243,7 +164,8 @@ class MPCRegression(Protocol):
         family: ``"logistic"`` for classification, ``"linear"`` for real targets, ``"poisson"`` for counts. A Poisson
             run fails if a prediction exceeds 400 times the mean count, or a count exceeds 4,096 times the mean.
         classes: the number of classes. Three or more are trained one-vs-rest.
-        epochs: the number of passes over the aligned training rows. Plain SGD needs more than a stateful optimizer.
+        epochs: the number of passes over the aligned training rows. The default suffices for correlations up to about
+            0.99 between the parties.
         batch_size: rows per step, or all rows if there are fewer. Batches are nearly equal in size and the same in
             every epoch.
         learning_rate: the step size. None derives one from the Lipschitz constant, which guarantees convergence except
@@ -251,16 +173,18 @@ class MPCRegression(Protocol):
             no party could see the secret-shared weights diverge.
         l1, l2: the coefficients of the penalties ``|w|`` and ``w**2 / 2`` on the weights of the standardized features.
             The intercept is not penalized. ``l1`` sets the weights of uninformative features to 0.
+        exposure, offset: a column of the guest, as in :class:`~hansa.vertical.VerticalRegression`.
         label_epsilon: the epsilon of randomized response on the labels, which makes the hosts' views label-DP; None
             trains on the true labels. Each training run randomizes afresh, so the epsilons of several runs add up.
         test: the fraction of the aligned rows held out for evaluation after the last epoch.
         encryption: the security level of the keys with which the guest and a single host generate their own Beaver
-            triples. None uses a dealer, which Poisson regression and ``l1`` require.
+            triples. None uses a dealer, which Poisson regression, ``l1`` and row weights require.
         align: the PSI protocol that aligns the rows, unless an earlier run did.
         deadline: the timeout for each message, in seconds.
     """
 
     uses = frozenset()
+    reads_float64 = True
 
     family: Literal["linear", "logistic", "poisson"] = "logistic"
     classes: int = 2
@@ -274,6 +198,8 @@ class MPCRegression(Protocol):
     encryption: Level | None = None
     align: PSI = field(default_factory=PSI)
     deadline: float = 600.0
+    exposure: str | None = None
+    offset: str | None = None
 
     def __post_init__(self) -> None:
         coerce_fields(self)
@@ -288,7 +214,7 @@ class MPCRegression(Protocol):
         self.descent()
 
     def descent(self) -> VerticalRegression:
-        """Return the equivalent :class:`VerticalRegression`, which differs only in not dividing counts by their mean."""
+        """Return the :class:`VerticalRegression` that runs the same mini-batch SGD, without dividing counts by their mean."""
         return VerticalRegression(
             family=self.family,
             classes=self.classes,
@@ -301,6 +227,8 @@ class MPCRegression(Protocol):
             test=self.test,
             align=self.align,
             deadline=self.deadline,
+            exposure=self.exposure,
+            offset=self.offset,
         )
 
     @property
@@ -319,11 +247,20 @@ class MPCRegression(Protocol):
 
         online_messages = (
             *_ONLINE_MESSAGES,
+            *((WeightedResiduals,) if self.encryption is None else ()),
             *((HiddenScores,) if self.family == "poisson" else ()),
             *((ComparedWeights, ComparisonSums) if self.l1 else ()),
         )
-        guest = resumption.GUEST | opening.GUEST | joint.GUEST | sent_by("host", kinds=online_messages)
-        host = resumption.HOST | opening.HOST | joint.HOST | sent_by("guest", "host", kinds=online_messages)
+        guest = (
+            resumption.GUEST | opening.GUEST | joint.GUEST | conclusion.GUEST | sent_by("host", kinds=online_messages)
+        )
+        host = (
+            resumption.HOST
+            | opening.HOST
+            | joint.HOST
+            | conclusion.HOST
+            | sent_by("guest", "host", kinds=online_messages)
+        )
         if self.encryption is not None:
             triple_messages = (EncryptedNumbers, ProductNumbers)
             return {
@@ -355,9 +292,19 @@ def _owners(me: Party) -> list[str]:
     return [*me.roster["guest"], *me.roster["host"]]
 
 
-def _make_epoch(protocol: MPCRegression, columns: Mapping[str, int], rows: int, rate: float, epoch: int) -> EpochParams:
-    ends = tuple(batch.stop for batch in split_batches(rows, protocol.batch_size, 0))
-    return EpochParams(columns, ends, protocol.family, rate, epoch, protocol.l1, protocol.l2)
+def _make_epoch(protocol: MPCRegression, owners: Sequence[str], task: DealerTask) -> EpochParams:
+    """Return the parameters of a pass over the rows. Those after the last epoch calibrate, and have no penalties."""
+    ends = tuple(batch.stop for batch in split_batches(task.rows, protocol.batch_size, 0))
+    l1, l2 = (protocol.l1, protocol.l2) if task.round <= _count_passes(protocol) else (0.0, 0.0)
+    columns = dict(zip(owners, task.columns, strict=True))
+    return EpochParams(
+        columns, ends, protocol.family, task.rate, task.round, l1, l2, task.accumulates, task.is_weighted
+    )
+
+
+def _count_passes(protocol: MPCRegression) -> int:
+    """Return the number of training passes: one-vs-rest models take turns in each epoch."""
+    return protocol.epochs * (1 if protocol.classes == 2 else protocol.classes)
 
 
 async def _deal(protocol: MPCRegression, me: Party) -> None:
@@ -365,8 +312,7 @@ async def _deal(protocol: MPCRegression, me: Party) -> None:
     _, task = await me.recv(DealerTask, within=None)
     owners = _owners(me)
     seeds = {name: me.secret("seed", task.round, index) for index, name in enumerate(owners)}
-    descent = _make_epoch(protocol, dict(zip(owners, task.columns, strict=True)), task.rows, task.rate, task.round)
-    dealt = await me.compute(descent.deal, seeds)
+    dealt = await me.compute(_make_epoch(protocol, owners, task).deal, seeds)
     deal = me.secret("name", task.round)
     for name, corrections in dealt.items():
         await me.send(name, DealtNumbers(task.round, deal, seeds[name], [Tensor(part) for part in corrections]))
@@ -374,9 +320,8 @@ async def _deal(protocol: MPCRegression, me: Party) -> None:
 
 async def _train(protocol: MPCRegression, me: Party) -> RegressionPart:
     """Run the program of the guest or of a host."""
-    settings, owners = protocol.descent(), _owners(me)
-    guest, others = owners[0], [name for name in owners if name != me.name]
-    if protocol.encryption is not None and len(others) > 1:
+    owners = _owners(me)
+    if protocol.encryption is not None and len(owners) > 2:
         raise ConfigError(
             f"triple generation without a dealer supports two parties, got {len(owners)}; remove encryption="
         )
@@ -385,76 +330,182 @@ async def _train(protocol: MPCRegression, me: Party) -> RegressionPart:
     rows = await randomize_aligned_labels(me, rows, protocol.label_epsilon, protocol.classes)
     train, test = rows.divided(protocol.test)
     if part is None:
-        part = msgspec.structs.replace(await init_part(settings, me, train), slots=[])
+        part = init_part(protocol, me, train)
+        if _uses_momentum(protocol, len(train)):
+            # The penalty on shares must be public, so it cannot follow a party's private whitening.
+            basis = np.eye(part.weights.shape[-1]) if protocol.l2 else compute_basis(part, train)
+            part = msgspec.structs.replace(part, basis=Tensor(basis))
     if part.epoch == protocol.epochs:
         return await finalize_part(me, part, protocol.deadline)
-    matrix = encode_features(part, train.x, FEATURE_BITS)
-    if not part.slots:
-        part = await _init_shares(me, protocol, part, matrix, owners)
-    *slots, rate = part.slots
-    columns = dict(zip(owners, (slot.shape[-1] for slot in slots), strict=True))
-    exchange, pending, previous = _Exchange(me, protocol.deadline), list[EpochRandomness](), part
-    weights = np.concatenate([np.atleast_2d(slot.array) for slot in slots], axis=1)
-    targets = None
-    if me.name == guest:
-        exact = part.targets(train)
-        targets = np.atleast_2d((exact + await draw_target_noise(me, exact, len(train), part.host_features)).T)
-    for turn in range(part.epoch * len(weights), protocol.epochs * len(weights)):
-        epoch, model = turn // len(weights) + 1, turn % len(weights)  # one-vs-rest models take turns
-        descent = _make_epoch(protocol, columns, len(train), float(rate.array[0]), turn + 1)
-        if protocol.encryption is None:
-            exchange, randomness = await _fetch_randomness(protocol, me, descent)
-            pending = [randomness]
-        elif not pending:
-            pending = await _generate_triples(protocol, me, descent, len(weights))
-        y = None if targets is None else descent.targets(targets[model])
-        sgd = SharedSGD(descent, me.name, pending.pop(0), matrix, y, weights[model])
-        await exchange.run_epoch(sgd, descent, others)
-        weights[model] = sgd.weights
-        if model + 1 < len(weights):
-            continue
-        slots = [Tensor(share) for share in np.split(weights.copy(), np.cumsum([*columns.values()])[:-1], axis=1)]
-        part = msgspec.structs.replace(part, epoch=epoch, slots=[*slots, rate])
-        if epoch < protocol.epochs:
-            if me.name == guest:
-                await me.send(OBSERVER, Progress(epoch, {}))
-            if not pending:  # a restarted party could not recover unused triples
-                part = previous = await save_checkpoint(me, part, previous)
-    shares = {name: slot.array.ravel() for name, slot in zip(owners, slots, strict=True)}
-    outgoing, local_share = {name: shares[name] for name in others}, shares[me.name]
-    received = await exchange.all_to_all(
-        FinalWeights, outgoing, dict.fromkeys(others, local_share.shape), protocol.epochs
+    matrix, response = (
+        encode_features(part, train.x, FEATURE_BITS),
+        Response.of(part, train) if train.labelled else None,
     )
-    offset = sum_shares([local_share, *received.values()]).view(np.int64) / 2.0**WEIGHT_BITS
-    final_weights = part.weights.array + offset.reshape(part.weights.shape)
-    part = msgspec.structs.replace(part, weights=Tensor(final_weights), slots=[])
-    metrics = await evaluate(settings, me, part, test, protocol.epochs)
-    if me.name == guest:
-        await me.send(OBSERVER, Progress(protocol.epochs, metrics))
+    if not part.slots:
+        part = await _init_shares(me, protocol, part, matrix, owners, response)
+    targets, noise = None, 0.0
+    if response is not None:
+        check_weighted_rows(response, [slice(None)], part.host_features)
+        drawn = await draw_target_noise(
+            me, response.y, response.count_effective_rows([slice(None)]), part.host_features
+        )
+        targets, noise = response.y + drawn, measure_noise(response.y, drawn)
+        if protocol.family == "logistic" and part.basis is not None:
+            targets = response.standardize_labels(targets)
+    session = _Session(protocol, me, len(train), response, part.slots[-1].array.size > 1)
+    part, previous = await _descend(session, part, matrix, targets)
+    part, drift = await _open_weights(session, part)
+    moments = await _probe(session, part, train) if protocol.family == "logistic" else None
+    remedy = "raise epochs" + ", or unset learning_rate and batch_size" * (part.basis is None and not protocol.l1)
+    part, progress = await conclude(protocol, me, part, train, test, Outcome(drift, moments, remedy, noise=noise))
+    if progress is not None:
+        await me.send(OBSERVER, progress)
     part = await save_checkpoint(me, part, previous)
     return await finalize_part(me, part, protocol.deadline)
 
 
-async def _fetch_randomness(
-    protocol: MPCRegression, me: Party, descent: EpochParams
-) -> tuple[_Exchange, EpochRandomness]:
-    """Fetch one epoch's correlated randomness from the dealer, and return it with the exchange that uses it."""
-    if me.name == me.roster["guest"][0]:
-        task = DealerTask(descent.epoch, descent.ends[-1], [*descent.columns.values()], descent.rate)
-        await me.send(me.roster["dealer"][0], task)
-    _, dealt = await expect(me, DealtNumbers, me.roster["dealer"], protocol.deadline, descent.epoch)
-    corrections = Corrections(*(tensor.array for tensor in dealt.corrections))
-    return _Exchange(me, protocol.deadline, dealt.deal), descent.numbers(me.name, dealt.seed, corrections)
+def _uses_momentum(protocol: MPCRegression, rows: int) -> bool:
+    """Return whether the plan leaves the choice of the optimizer to the protocol, and full-batch steps suit it."""
+    if protocol.learning_rate is not None or protocol.l1 or rows > MAX_ACCUMULATED_ROWS:
+        return False
+    is_default = protocol.batch_size == MPCRegression.batch_size and protocol.epochs >= _MIN_MOMENTUM_EPOCHS
+    return is_default or rows < min(2 * protocol.batch_size, MAX_ACCUMULATED_ROWS // 8)
 
 
-async def _generate_triples(
-    protocol: MPCRegression, me: Party, descent: EpochParams, models: int
-) -> list[EpochRandomness]:
+@dataclass
+class _Session:
+    """One party's passes over the training rows, with the correlated randomness that it has not used yet."""
+
+    protocol: MPCRegression
+    me: Party
+    rows: int
+    response: Response | None
+    is_weighted: bool
+    pending: list[EpochRandomness] = field(default_factory=list)
+    deal: bytes = b""
+
+    @property
+    def others(self) -> list[str]:
+        return [name for name in _owners(self.me) if name != self.me.name]
+
+    @property
+    def exchange(self) -> Exchange:
+        return Exchange(self.me, self.protocol.deadline, self.deal)
+
+    async def prepare(
+        self, turn: int, columns: list[int], rate: float, *, accumulates: bool
+    ) -> tuple[EpochParams, EpochRandomness]:
+        """Return the parameters and the correlated randomness of pass number ``turn``."""
+        protocol, me = self.protocol, self.me
+        task = DealerTask(turn, self.rows, columns, rate, accumulates, self.is_weighted)
+        descent = _make_epoch(protocol, _owners(me), task)
+        if protocol.encryption is not None:
+            self.pending = self.pending or await _generate_triples(protocol, me, descent)
+            return descent, self.pending.pop(0)
+        if self.response is not None:
+            await me.send(me.roster["dealer"][0], task)
+        _, dealt = await expect(me, DealtNumbers, me.roster["dealer"], protocol.deadline, turn)
+        self.deal, corrections = dealt.deal, Corrections(*(tensor.array for tensor in dealt.corrections))
+        return descent, descent.numbers(me.name, dealt.seed, corrections)
+
+    async def run(self, sgd: SharedSGD, descent: EpochParams) -> None:
+        """Run one pass."""
+        await self.exchange.run_epoch(
+            sgd, descent, self.others, None if self.response is None else self.response.weights
+        )
+
+    async def open(self, kind: type[SharedNumbers], shares: Array, columns: Sequence[int], turn: int) -> Array:
+        """Reveal to each party its own columns of a shared array, and return this party's as a flat array of floats."""
+        blocks = np.split(shares, np.cumsum(columns)[:-1], axis=-1)
+        outgoing = {name: block.flatten() for name, block in zip(_owners(self.me), blocks, strict=True)}
+        local = outgoing.pop(self.me.name)
+        received = await self.exchange.all_to_all(kind, outgoing, dict.fromkeys(outgoing, local.shape), turn)
+        values: Array = sum_shares([local, *received.values()]).view(np.int64) / 2.0**WEIGHT_BITS
+        return values
+
+
+def _join_shares(part: RegressionPart) -> tuple[Array, list[int]]:
+    """Return this party's shares of all weights, shape (models, weights), and each party's number of weights."""
+    blocks = [np.atleast_2d(slot.array) for slot in part.slots[:-1]]
+    return np.concatenate(blocks, axis=1), [block.shape[1] for block in blocks]
+
+
+async def _descend(
+    session: _Session, part: RegressionPart, matrix: Array, targets: Array | None
+) -> tuple[RegressionPart, RegressionPart]:
+    """Run the remaining epochs. Return the part with its final shares, and the last checkpoint."""
+    protocol, me, response, previous, rate = session.protocol, session.me, session.response, part, part.slots[-1]
+    weights, columns = _join_shares(part)
+    velocity = np.zeros_like(weights) if part.velocity is None else part.velocity.array.copy()
+    for epoch in range(part.epoch + 1, protocol.epochs + 1):
+        if part.anchor is None and part.epoch >= find_anchor_epoch(protocol.epochs):
+            part = msgspec.structs.replace(part, anchor=Tensor(weights.copy()))
+        for model in range(len(weights)):
+            turn, y, offsets = (epoch - 1) * len(weights) + model + 1, None, None
+            descent, numbers = await session.prepare(
+                turn, columns, float(rate.array[0]), accumulates=part.basis is not None
+            )
+            if response is not None and targets is not None:
+                y = descent.targets(np.atleast_2d(targets.T)[model], float(response.average(response.y).mean()))
+                offsets = None if part.offset is None else descent.encode_offsets(response.center_offset())
+            momentum = choose_momentum(protocol, epoch) if descent.accumulates else 0.0
+            sgd = SharedSGD(descent, me.name, numbers, matrix, y, weights[model], offsets, velocity[model], momentum)
+            await session.run(sgd, descent)
+            weights[model], velocity[model] = sgd.weights, sgd.velocity
+        slots = [Tensor(share) for share in np.split(weights.copy(), np.cumsum(columns)[:-1], axis=1)]
+        part = msgspec.structs.replace(part, epoch=epoch, slots=[*slots, rate], velocity=Tensor(velocity.copy()))
+        if epoch < protocol.epochs:
+            if response is not None:
+                await me.send(OBSERVER, Progress(epoch, {}))
+            if not session.pending:  # a restarted party could not recover unused triples
+                part = previous = await save_checkpoint(me, part, previous)
+    return part, previous
+
+
+async def _open_weights(session: _Session, part: RegressionPart) -> tuple[RegressionPart, Array]:
+    """Return the part with its final weights, and their drift since the anchor."""
+    assert part.anchor is not None
+    shares, columns = _join_shares(part)
+    # Adding half of the cleared range rounds each share to the nearest multiple.
+    drift_shares = (shares - part.anchor.array + (~_DRIFT_MASK >> np.uint64(1))) & _DRIFT_MASK
+    change = await session.open(FinalWeights, shares, columns, session.protocol.epochs)
+    movement = await session.open(FinalStatistics, drift_shares, columns, _count_passes(session.protocol))
+    opened = np.stack([change, movement]).reshape(2, len(shares), -1)
+    change, drift = opened if part.basis is None else opened @ part.basis.array.T
+    weights = Tensor(part.weights.array + change.reshape(part.weights.shape))
+    # Whitening magnifies the rounding of a nearly collinear direction, so the smaller measure counts.
+    return msgspec.structs.replace(part, weights=weights), min(drift, opened[1], key=np.linalg.norm)
+
+
+async def _probe(session: _Session, part: RegressionPart, train: Aligned) -> Array:
+    """Return :attr:`Outcome.moments`, as one accumulated step on the probe columns for the residual h."""
+    me, owners, moments = session.me, _owners(session.me), []
+    # The order of the rows is pseudorandom, so the first rows of a larger table are a random sample.
+    session, columns = replace(session, rows=min(session.rows, MAX_ACCUMULATED_ROWS)), [3] + [1] * (len(owners) - 1)
+    for model, (probes, norms) in enumerate(zip(*make_probes(part, train.x, session.response), strict=True)):
+        turn, weights = _count_passes(session.protocol) + model + 1, np.zeros(sum(columns), np.uint64)
+        if session.response is None:
+            weights[2 + owners.index(me.name)] = round(norms[0] / _PROBE_SCALE * 2**WEIGHT_BITS)
+        descent, numbers = await session.prepare(turn, columns, 4 * _PROBE_SCALE, accumulates=True)
+        matrix = np.rint(probes[: session.rows] * 2**FEATURE_BITS).astype(np.int64)
+        sgd = SharedSGD(descent, me.name, numbers, matrix, None, weights)
+        await session.run(sgd, descent)
+        moments.append(
+            await session.open(FinalStatistics, sgd.velocity, columns, turn)
+            * norms
+            * descent.rate
+            / descent.effective_rate
+        )
+    return np.array(moments)
+
+
+async def _generate_triples(protocol: MPCRegression, me: Party, descent: EpochParams) -> list[EpochRandomness]:
     """Generate triples with the other party, for this pass and as many later ones as fit in a plaintext."""
     assert protocol.encryption is not None
     (other,) = (name for name in descent.columns if name != me.name)
-    first = descent.epoch
-    last = min(first + TripleGenerator.epochs_per_plaintext(SCHEME, protocol.encryption) - 1, protocol.epochs * models)
+    first, models = descent.epoch, _count_passes(protocol) // protocol.epochs
+    end = _count_passes(protocol) + (models if first > _count_passes(protocol) else 0)
+    last = min(first + TripleGenerator.epochs_per_plaintext(SCHEME, protocol.encryption) - 1, end)
     if (boundary := last // models * models) >= first:  # end on an epoch boundary, where parties can checkpoint
         last = boundary
     descents = tuple(replace(descent, epoch=epoch) for epoch in range(first, last + 1))
@@ -472,41 +523,33 @@ async def _generate_triples(
     )
 
 
-def _choose_learning_rate(protocol: MPCRegression, eigenvalue: float) -> float:
-    """Return the learning rate, given an upper bound on the top eigenvalue of X^T X / n.
-
-    Raises:
-        ConfigError: the plan's learning rate exceeds 2 / L, where L is the Lipschitz constant of the gradient.
-    """
-    # The top eigenvalue of the joined features is at most the sum of the parties' top eigenvalues.
-    lipschitz = eigenvalue / (4 if protocol.family == "logistic" else 1) + protocol.l2
-    if protocol.learning_rate is None:
-        # The curvature of the Poisson loss grows beyond its initial value as the predictions spread.
-        return 1 / lipschitz / (2 if protocol.family == "poisson" else 1)
-    if protocol.learning_rate * lipschitz > 2:
-        raise ConfigError(
-            f"with learning_rate = {protocol.learning_rate:g} gradient descent could diverge undetected; lower it to"
-            f" {2 / lipschitz:.2g}, or remove it"
-        )
-    return protocol.learning_rate
-
-
 async def _init_shares(
-    me: Party, protocol: MPCRegression, part: RegressionPart, matrix: Array, owners: Sequence[str]
+    me: Party,
+    protocol: MPCRegression,
+    part: RegressionPart,
+    matrix: Array,
+    owners: Sequence[str],
+    response: Response | None = None,
 ) -> RegressionPart:
     """Agree on the learning rate, and fill the part's slots with each party's weight shares followed by that rate.
 
+    With row weights, the rate's slot has a second entry.
+
     Raises:
-        ConfigError: the plan's learning rate is too large.
+        ConfigError: the plan's learning rate is too large, or row weights lack a dealer.
         DataError: there are at least as many features as rows.
     """
     waiting = {name for name in owners if name != me.name}
-    local = OwnColumns(matrix.shape[1], top_eigenvalue(matrix, split_batches(len(matrix), protocol.batch_size, 0)))
+    accumulates = part.basis is not None
+    if response is not None and response.weights is not None and protocol.encryption is not None:
+        raise ConfigError("MPCRegression: row weights need a dealer's correlated randomness; remove encryption")
+    batches = split_batches(len(matrix), None if accumulates else protocol.batch_size, 0)
+    local = summarize_columns(protocol, matrix, batches, response, uses_momentum=accumulates)
     summaries = {me.name: local}
     await broadcast(me, sorted(waiting), local)
     while waiting:
         sender, message = await expect(me, OwnColumns, waiting, protocol.deadline)
-        if message.count < 1 or not 0 <= message.steepness < math.inf:
+        if message.count < 1 or not 0 <= message.steepness < math.inf or not 1 <= message.max_weight < math.inf:
             raise MessageError(
                 f"invalid feature summary from '{sender}': {message.count} features, top eigenvalue {message.steepness:g}"
             )
@@ -517,80 +560,12 @@ async def _init_shares(
             f"too many features: with {count} features and {len(matrix)} aligned training rows, hosts could solve "
             "their weights for the targets; select fewer columns"
         )
-    rate = _choose_learning_rate(protocol, math.fsum(columns.steepness for columns in summaries.values()))
+    guest = summaries[owners[0]]
+    eigenvalue = guest.steepness + guest.max_weight * math.fsum(summaries[name].steepness for name in owners[1:])
+    rate = choose_learning_rate(protocol, protocol.learning_rate, eigenvalue, uses_momentum=accumulates)
     models = part.weights.shape[:-1]
     # The shares encode the offset from the initial weights, so they start at 0.
     shares = (Tensor(np.zeros((*models, summaries[name].count), np.uint64)) for name in owners)
-    slots = [*shares, Tensor(np.array([rate]))]
+    slots = [*shares, Tensor(np.array([rate, 1.0] if guest.is_weighted else [rate]))]
     host_features = count - local.count if me.name == owners[0] else 0
     return msgspec.structs.replace(part, slots=slots, host_features=host_features)
-
-
-@dataclass(frozen=True)
-class _Exchange:
-    """One party's all-to-all communication rounds, bound to one batch of correlated randomness."""
-
-    me: Party
-    deadline: float
-    deal: bytes = b""
-
-    async def all_to_all(
-        self, kind: type[SharedNumbers], outgoing: Mapping[str, Array], shapes: Mapping[str, tuple[int, ...]], step: int
-    ) -> dict[str, Array]:
-        """Send each other party its array, and return the arrays received.
-
-        Args:
-            kind: the message class.
-            outgoing: the array for each other party.
-            shapes: the shape expected from each other party.
-            step: the index of this round among those of the same message class.
-
-        Raises:
-            QuorumNotReached: a party timed out.
-            MessageError: an array has the wrong dtype or shape, or the sender uses different correlated randomness.
-        """
-        for other, values in outgoing.items():
-            await self.me.send(other, kind(step, self.deal, Tensor(values)))
-        incoming: dict[str, Array] = {}
-        while len(incoming) < len(outgoing):
-            sender, message = await expect(self.me, kind, set(outgoing) - set(incoming), self.deadline, step)
-            received = message.values
-            if received.dtype != outgoing[sender].dtype or received.shape != shapes[sender]:
-                raise MessageError(
-                    f"malformed {kind.__name__} from '{sender}': expected shape {shapes[sender]}, got {received.shape}"
-                )
-            if message.deal != self.deal:
-                raise MessageError(
-                    f"correlated randomness mismatch between '{sender}' and '{self.me.name}'; run the plan again"
-                )
-            incoming.setdefault(sender, received.array)
-        # Arrival order does not matter: modular sums are exact.
-        return incoming
-
-    async def all_gather(
-        self, kind: type[SharedNumbers], values: Array, others: Sequence[str], step: int
-    ) -> dict[str, Array]:
-        """Broadcast an array and return the others' arrays of the same shape. Raises as :meth:`all_to_all` does."""
-        return await self.all_to_all(kind, dict.fromkeys(others, values), dict.fromkeys(others, values.shape), step)
-
-    async def run_epoch(self, sgd: SharedSGD, descent: EpochParams, others: Sequence[str]) -> None:
-        """Run the steps of one epoch."""
-        rows, n_local = descent.ends[-1], descent.columns[self.me.name]
-        masked = dict.fromkeys(others, sgd.mask_features())
-        sizes = {name: (rows, descent.columns[name]) for name in others}
-        sgd.receive(await self.all_to_all(HiddenColumns, masked, sizes, descent.epoch))
-        for batch in range(len(descent.ends)):
-            step = descent.step(batch)
-            weights = await self.all_to_all(
-                HiddenWeights, sgd.mask_weights(batch), dict.fromkeys(others, (n_local,)), step
-            )
-            sgd.score(batch, weights)
-            if descent.family == "poisson":
-                sgd.predict(await self.all_gather(HiddenScores, sgd.mask_scores(batch), others, step))
-            residuals = await self.all_gather(HiddenResiduals, sgd.mask_residuals(batch), others, step)
-            sgd.apply_step(batch, await self.all_gather(HiddenStep, sgd.mask_step(batch, residuals), others, step))
-            if descent.l1:
-                shrinkage = sgd.shrinkage(batch)
-                shares = await self.all_gather(ComparedWeights, shrinkage.mask(), others, step)
-                sums = await self.all_gather(ComparisonSums, shrinkage.compare(shares.values()), others, step)
-                sgd.weights = shrinkage.finish(sums.values())

@@ -13,7 +13,11 @@ in three all-to-all communication rounds, in which each party sends
 3. its masked share of the step, which is truncated to the precision of the weights.
 
 Poisson regression adds a round after the first to exponentiate the scores (:mod:`hansa.crypto.mpc.secure_exponential`).
-An L1 penalty adds two at the end (:mod:`hansa.vertical.linear.mpc_soft_threshold`).
+Row weights add two before the second (:mod:`hansa.vertical.linear.mpc_row_weights`), and an L1 penalty two at the end
+(:mod:`hansa.vertical.linear.mpc_soft_threshold`).
+
+With gradient accumulation, the batches' steps are summed and applied at the end of the epoch, together with a multiple
+of the previous epoch's step: the heavy-ball method (Polyak, 1964) on the full batch.
 
 Reference: Mohassel and Zhang, "SecureML: A System for Scalable Privacy-Preserving Machine Learning", IEEE S&P 2017.
 Unlike in the paper, each party keeps its features in the clear, and truncation is interactive.
@@ -55,6 +59,7 @@ from hansa.crypto.mpc.secure_exponential import (
     start_exponential,
 )
 from hansa.errors import ConfigError, DataError, NonFinite
+from hansa.vertical.linear.mpc_row_weights import RowWeighting, deal_row_weights
 from hansa.vertical.linear.mpc_soft_threshold import MAX_THRESHOLD, SoftThreshold, deal_soft_threshold
 
 FEATURE_BITS: Final = 10
@@ -63,6 +68,8 @@ _MAX_GRADIENT: Final = 2.0**5
 """Bound on a coordinate of the mean loss's gradient, for standardized features without outliers."""
 _MIN_FACTOR: Final = 2.0**4
 """The smallest integer that may encode a learning rate, for a rounding error of at most 3%."""
+MAX_ACCUMULATED_ROWS: Final = 2**21
+"""The number of rows up to which an accumulated gradient fits in the ring, even if a single row dominates it."""
 _GOLDEN: Final = (math.sqrt(5) - 1) / 2
 """Generates a low-discrepancy sequence: its multiples are equidistributed modulo 1, and so is every n-th of them."""
 _EMPTY: Final = np.empty((0, 0), np.uint64)
@@ -77,6 +84,7 @@ class Corrections(NamedTuple):
         upper, top: for truncation, shape (batches, all features). Leader only, else empty.
         flips, products, sums: for the L1 comparisons, one row per batch. Leader only, else empty.
         powers, inside: for the Poisson exponentials, one row per training row. Leader only, else empty.
+        row_weights: for the row weights, one row per training row. Leader only, else empty.
     """
 
     scores: Array
@@ -88,6 +96,7 @@ class Corrections(NamedTuple):
     sums: Array = _EMPTY
     powers: Array = _EMPTY
     inside: Array = _EMPTY
+    row_weights: Array = _EMPTY
 
 
 @final
@@ -103,6 +112,8 @@ class EpochParams:
         rate: the learning rate.
         epoch: the epoch's index, from 1.
         l1, l2: the coefficients of the penalties ``|w|`` and ``w**2 / 2``. The intercept is not penalized.
+        accumulates: whether the epoch is one full-batch step.
+        is_weighted: whether the guest has row weights.
 
     Raises:
         ConfigError: a batch's gradient sum could overflow 64 bits.
@@ -115,9 +126,12 @@ class EpochParams:
     epoch: int
     l1: float = 0.0
     l2: float = 0.0
+    accumulates: bool = False
+    is_weighted: bool = False
 
     def __post_init__(self) -> None:
-        if self._max_factor < _MIN_FACTOR:
+        # All batches of an accumulated step share one factor, so its rounding only lowers the learning rate.
+        if self._max_factor < (2 if self.accumulates else _MIN_FACTOR):
             rows = max(batch.stop - batch.start for batch in self.batches)
             raise ConfigError(f"a batch of {rows} rows could overflow the 64-bit ring; lower batch_size")
 
@@ -139,6 +153,9 @@ class EpochParams:
     def _max_factor(self) -> float:
         """The largest integer by which any batch's gradient sum can be multiplied without overflow."""
         rows: int = max(batch.stop - batch.start for batch in self.batches)
+        if self.accumulates:
+            bound = max(rows * _MAX_GRADIENT, 4 * self.ends[-1])
+            return TRUNCATION_BOUND / (bound * 2.0 ** (2 * FEATURE_BITS + WEIGHT_BITS))
         return TRUNCATION_BOUND / (
             rows * max(_MAX_GRADIENT, self._outlier_bound) * 2.0 ** (FEATURE_BITS + self._residual_bits)
         )
@@ -169,7 +186,7 @@ class EpochParams:
 
     def _rate(self, batch: slice) -> float:
         """Return the factor from a batch's gradient sum to the step. Logistic residuals are stored multiplied by 4."""
-        rows: int = batch.stop - batch.start
+        rows: int = self.ends[-1] if self.accumulates else batch.stop - batch.start
         return self.rate / rows / (4 if self.family == "logistic" else 1)
 
     @property
@@ -184,7 +201,23 @@ class EpochParams:
 
     def factor(self, batch: slice) -> int:
         """Return the fixed-point factor from a batch's gradient sum to the step."""
-        return round(self._rate(batch) * 2.0**self._factor_bits)
+        exact = self._rate(batch) * 2.0**self._factor_bits
+        return math.floor(exact) if self.accumulates else round(exact)
+
+    @property
+    def effective_rate(self) -> float:
+        """The learning rate of an accumulated step, after the rounding of its factor."""
+        batch = next(self.batches)
+        return self.rate * self.factor(batch) / (self._rate(batch) * 2.0**self._factor_bits)
+
+    @property
+    def row_weight_bits(self) -> int:
+        """Fractional bits of a row weight."""
+        return self._residual_bits // 2
+
+    def encode_offsets(self, offsets: Array) -> Array:
+        """Encode the guest's offsets at the scores' scale."""
+        return np.rint(offsets * 2.0 ** (FEATURE_BITS + WEIGHT_BITS)).astype(np.int64).view(np.uint64)
 
     def threshold(self, batch: int) -> Array:
         """Return each weight's soft threshold, rate * l1, in fixed point, int64."""
@@ -194,13 +227,13 @@ class EpochParams:
         thresholds[self.intercept] = 0
         return thresholds
 
-    def targets(self, y: Array) -> Array:
-        """Encode targets at the residuals' scale. Binary labels become -2 and 2; counts are divided by their mean.
+    def targets(self, y: Array, mean: float | None = None) -> Array:
+        """Encode targets at the residuals' scale. Binary labels become -2 and 2; counts are divided by their ``mean``.
 
         Raises:
             DataError: a count is too large to encode.
         """
-        scaled = {"linear": y, "logistic": 4.0 * y - 2.0, "poisson": y / (y.mean() or 1.0)}[self.family]
+        scaled = {"linear": y, "logistic": 4.0 * y - 2.0, "poisson": y / (mean or y.mean() or 1.0)}[self.family]
         if self.family == "poisson" and scaled.max() > MAX_EXP_RESULT:
             raise DataError(
                 f"a target is {scaled.max():,.0f} times the mean, but MPC regression supports at most "
@@ -238,6 +271,10 @@ class EpochParams:
                 for step, rows in zip(steps, self.batches, strict=True)
             )
             leader_terms |= zip(("powers", "inside"), map(np.concatenate, zip(*parts, strict=True)), strict=True)
+        if self.is_weighted:
+            sizes = zip(steps, np.diff((0, *self.ends)).tolist(), strict=True)
+            terms = [deal_row_weights(keys, step, size, self.row_weight_bits) for step, size in sizes]
+            leader_terms["row_weights"] = np.concatenate(terms)
         return {**corrections, leader: corrections[leader]._replace(**leader_terms)}
 
     def numbers(self, name: str, seed: bytes, dealt: Corrections) -> EpochRandomness:
@@ -340,6 +377,8 @@ class SharedSGD:
         matrix: its features with :data:`FEATURE_BITS` fractional bits, int64 of shape (rows, features).
         targets: the output of :meth:`EpochParams.targets` at the guest, else None.
         weights: its share of all weights, ``uint64``, in party order.
+        offsets: the output of :meth:`EpochParams.encode_offsets` at the guest, else None.
+        velocity, momentum: its share of the previous accumulated step, and the multiple of it that this step adds.
     """
 
     def __init__(
@@ -350,11 +389,18 @@ class SharedSGD:
         matrix: Array,
         targets: Array | None,
         weights: Array,
+        offsets: Array | None = None,
+        velocity: Array | None = None,
+        momentum: float = 0.0,
     ) -> None:
-        self.weights = weights
+        self.weights, self.velocity, self._offsets = weights, np.zeros_like(weights), offsets
+        # Each batch applies an equal part of the penalty and the momentum, which keeps its step within the ring.
+        unit = 2.0**descent.bits / (len(descent.ends) if descent.accumulates else 1)
+        rate = descent.effective_rate if descent.accumulates else descent.rate
+        self._inertia = (self.velocity if velocity is None else velocity) * np.uint64(round(momentum * unit))
         self._descent, self._name, self._randomness = descent, name, numbers
         self._features, self._targets, self._batches = matrix.view(np.uint64), targets, [*descent.batches]
-        self._penalty = np.full(weights.size, round(descent.rate * descent.l2 * 2.0**descent.bits), np.uint64)
+        self._penalty = np.full(weights.size, round(rate * descent.l2 * unit), np.uint64)
         self._penalty[descent.intercept] = 0
         self._masked_features: Mapping[str, Array] = {}
         self._scores = self._residuals = self._step = self._sent = self._range_check = weights[:0]
@@ -386,7 +432,7 @@ class SharedSGD:
         )
         for other, matrix in self._masked_features.items():
             score_share += multiply_as_peer(matrix[rows], shares[other], numbers.scores[other][rows])
-        self._scores = score_share
+        self._scores = score_share if self._offsets is None else score_share + self._offsets[rows]
 
     def mask_scores(self, batch: int) -> Array:
         """Return the masked share of the scores, broadcast in Poisson regression."""
@@ -404,14 +450,23 @@ class SharedSGD:
         opened = sum_shares([self._sent, *scores.values()])
         self._scores, self._range_check = finish_exponential(opened, FEATURE_BITS + WEIGHT_BITS, self._exponential)
 
-    def mask_residuals(self, batch: int) -> Array:
-        """Return the masked share of the residuals, to be broadcast.
+    def _compute_residuals(self, batch: int) -> Array:
+        return self._scores if self._targets is None else self._scores - self._targets[self._batches[batch]]
+
+    def weighting(self, batch: int, row_weights: Array | None) -> RowWeighting:
+        """Return this party's side of multiplying the residuals by the guest's ``row_weights``."""
+        descent, rows, dealt = self._descent, self._batches[batch], self._randomness.corrections
+        return RowWeighting(
+            self._randomness.seed, descent.step(batch), self._compute_residuals(batch), descent.row_weight_bits,
+            None if row_weights is None else row_weights[rows], None if dealt is None else dealt.row_weights[rows],
+        )  # fmt: skip
+
+    def mask_residuals(self, batch: int, weighted: Array | None = None) -> Array:
+        """Return the masked share of the residuals, or of the ``weighted`` ones, to be broadcast.
 
         Poisson regression appends a share of a range check that is 0 if all predictions are in range.
         """
-        rows, share = self._batches[batch], self._scores
-        if self._targets is not None:
-            share = share - self._targets[rows]
+        rows, share = self._batches[batch], self._compute_residuals(batch) if weighted is None else weighted
         self._residuals = share
         masked: Array = share - self._randomness.residuals[rows]
         return np.concatenate([masked, self._range_check]) if len(self._range_check) else masked
@@ -429,7 +484,7 @@ class SharedSGD:
         ):
             raise NonFinite(
                 f"the model predicts counts above e^{MAX_EXPONENT} or below e^{MIN_EXPONENT} times their mean",
-                remedy="lower the learning rate, and check the features for outliers",
+                remedy="lower the learning rate, check the features for outliers, or use 'vertical_regression'",
             )
         for name in self._descent.columns:
             if name == self._name:
@@ -442,13 +497,20 @@ class SharedSGD:
                     multiply_as_peer(self._masked_features[name][rows].T, share, numbers.gradients[name][batch])
                 )
         step = np.concatenate(parts) * np.uint64(self._descent.factor(rows)) + self.weights * self._penalty
+        step += self._inertia
         self._step, self._sent = step, numbers.cuts.start(batch, step)
         return self._sent
 
     def apply_step(self, batch: int, steps: Mapping[str, Array]) -> None:
         """Truncate the step, given the others' masked shares of it, and subtract it from the weights."""
         sent = [self._sent, *steps.values()]
-        self.weights = self.weights - self._randomness.cuts.finish(batch, self._step, sent)
+        step = self._randomness.cuts.finish(batch, self._step, sent)
+        if not self._descent.accumulates:
+            self.weights = self.weights - step
+            return
+        self.velocity = self.velocity + step
+        if batch + 1 == len(self._batches):
+            self.weights = self.weights - self.velocity
 
     def shrinkage(self, batch: int) -> SoftThreshold:
         """Return this party's side of the L1 proximal step that follows a gradient step."""

@@ -70,3 +70,8 @@ async def draw_target_noise(me: Party, targets: Array, rows: int, features: int,
     # Hosts' features are centered, so a mean would hide nothing and only shift the intercept.
     centered: Array = noise - noise.mean(axis=0)
     return centered
+
+
+def measure_noise(targets: Array, noise: Array) -> float:
+    """Return the noise's standard deviation relative to the targets'."""
+    return float(noise.std() / (targets.std() or 1.0))

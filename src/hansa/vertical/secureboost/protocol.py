@@ -367,7 +367,7 @@ async def _run_guest(protocol: SecureBoost, me: Party) -> GuestTrees:
         part = part.with_tree(state.trees[-1], grower.offsets)
         if len(state.trees) % outputs == 0:
             predictions = LOSSES[state.loss].inverse_link(state.scores[len(train) :])
-            metrics = compute_metrics(part.predicts, test.y, predictions) if len(test) else {}
+            metrics = compute_metrics(part.predicts, test.y, predictions, test.weights) if len(test) else {}
             await me.send(OBSERVER, Progress(len(state.trees) // outputs, metrics))
             part = previous = await save_checkpoint(me, part.after_round(state, grower.sequence, mask_seed), previous)
     part = part.complete(state.best_tree_count)

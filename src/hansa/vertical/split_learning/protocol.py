@@ -26,7 +26,7 @@ from typing import Any, Final, Literal, final
 import msgspec
 import numpy as np
 
-from hansa._compat.splits import loss_and_grad, supports_split
+from hansa._compat.splits import supports_split
 from hansa.config import schema, validation
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
@@ -36,11 +36,10 @@ from hansa.core.params import Params
 from hansa.core.party import Party
 from hansa.core.privacy.claim import DPClaim
 from hansa.core.privacy.threat_model import ThreatModel
-from hansa.core.protocol import OBSERVER, Aggregation, Numbered, Progress, Protocol, Role, sent_by
+from hansa.core.protocol import OBSERVER, Aggregation, Progress, Protocol, Role, sent_by
 from hansa.core.rng import Key
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms
-from hansa.data.dataset import moments
 from hansa.errors import ConfigError, MessageError, MissingExtra, NonFinite
 from hansa.learners import MLP
 from hansa.learners.metrics import probabilities, values
@@ -53,11 +52,19 @@ from hansa.vertical.engine.checkpoint import Resumable, finalize_part, resume_ch
 from hansa.vertical.engine.label_dp import list_label_claims
 from hansa.vertical.engine.masked_scores import aggregate_scores
 from hansa.vertical.engine.receive import expect_from_each, needed
+from hansa.vertical.engine.row_weights import compute_moments, normalize_weights
 from hansa.vertical.engine.training_schema import TrainedOn
 from hansa.vertical.psi import common_rows as opening
 from hansa.vertical.psi.common_rows import common_rows, randomize_aligned_labels
 from hansa.vertical.psi.protocol import PSI
 from hansa.vertical.split_learning.distance_correlation import dcor_and_grad
+from hansa.vertical.split_learning.messages import Representation, Slopes
+from hansa.vertical.split_learning.targets import (
+    compute_loss_and_grad,
+    evaluate_regression,
+    fit_target_scale,
+    restore_outputs,
+)
 
 THREAT_MODEL: Final = ThreatModel(
     "Semi-honest parties. The guest sees each host's embedding of each aligned row, from which it can reconstruct much"
@@ -65,30 +72,12 @@ THREAT_MODEL: Final = ThreatModel(
     " epoch and every later prediction, which resend a row with fresh noise. ``column_penalty`` reduces the leakage"
     " without any guarantee. With ``secure_sum`` the guest sees only sums over the hosts; if it colludes with all hosts"
     " but one it learns that host's embeddings, and the sums of several epochs can reveal every host's features. A host"
-    " sees the cut-layer gradient of each training row, which can reveal the guest's labels. ``hide_labels`` weakens"
+    " sees the cut-layer gradient of each training row, which can reveal the guest's labels and row weights. ``hide_labels`` weakens"
     " the norm and direction attacks without any guarantee, and less with every epoch. A host also keeps a bottom model shaped by"
     " the labels, so a few known labels let it infer others (model completion); ``label_penalty`` reduces this"
     " slightly, without any guarantee. ``label_epsilon`` gives label differential privacy against any attack by"
     " hosts. No host sees another host's features or embeddings."
 )
-
-
-class Representation(Numbered, frozen=True):
-    """A host's cut-layer embeddings of a batch, shape (rows, width)."""
-
-    tag = "hansa.representation/1"
-    discloses = "an embedding of each aligned row, which can reveal much of the host's features"
-
-    values: Tensor
-
-
-class Slopes(Numbered, frozen=True):
-    """The gradient of the loss with respect to a host's embeddings, shape (rows, width)."""
-
-    tag = "hansa.slopes/1"
-    discloses = "a gradient for each row of a batch, which can reveal the guest's labels"
-
-    values: Tensor
 
 
 class NetworkPart(Resumable, frozen=True):
@@ -121,6 +110,12 @@ class NetworkPart(Resumable, frozen=True):
     trained_on: TrainedOn
     labels: Tensor | None
     before: NetworkPart | None = None
+    # A further field would be the 16th, which changes the MessagePack header and thus the digest of released parts.
+
+    @property
+    def target(self) -> Tensor | None:
+        """The center and scale of the guest's real targets, if they are standardized."""
+        return self.trained_on.target
 
     @property
     def network(self) -> SplitLearning:
@@ -136,7 +131,9 @@ class NetworkPart(Resumable, frozen=True):
         return protocol
 
     def standardized(self, x: Array) -> Array:
-        """Return the standardized features, float32."""
+        """Return the standardized features, float32. A guest without features gets one constant column."""
+        if not self.center.array.size:
+            return np.zeros((len(x), 1), np.float32)
         return ((x - self.center.array) / self.scale.array).astype(np.float32)
 
 
@@ -148,7 +145,8 @@ class SplitLearning(Protocol):
     their embeddings.
 
     *Guarantees*: without noise, penalties and pipelining, training equals centralized training of the same network on
-    the joined table with the same batches.
+    the joined table with the same batches and the guest's row weights. Features are standardized, and so are the
+    targets of a top model with the loss ``"mse"`` or ``"mae"``; predictions and metrics are in the targets' units.
 
     >>> import hansa as hs
     >>> ids, x = np.arange(200), np.random.default_rng(0).normal(size=(200, 4))
@@ -188,6 +186,7 @@ class SplitLearning(Protocol):
     """
 
     uses = frozenset()
+    reads_float64 = True
 
     epochs: int = 20
     batch_size: int = 64
@@ -289,7 +288,7 @@ async def _train(protocol: SplitLearning, me: Party) -> NetworkPart:
         keys = me.rng("bottom"), me.rng("top")
         part = await me.compute(init_part, protocol, train, TrainedOn.of(me), *keys)
     y = None if part.labels is None else part.labels.array
-    side = Side(me, protocol)
+    side, weights = Side(me, protocol), normalize_weights(train, is_guest=y is not None)
     x, test_x = part.standardized(train.x), part.standardized(test.x)
     for epoch in range(part.epoch + 1, protocol.epochs + 1):
         previous, losses, batches = part, list[float](), shuffle_batches(protocol, part.alignment, epoch)
@@ -297,7 +296,8 @@ async def _train(protocol: SplitLearning, me: Party) -> NetworkPart:
             part = await side.run_host_epoch(part, x, batches, epoch)
         else:
             for number, batch in batches.items():
-                part, loss = await side.run_guest_step(part, x[batch], y[batch], epoch, number)
+                batch_weights = None if weights is None else weights[batch]
+                part, loss = await side.run_guest_step(part, x[batch], y[batch], epoch, number, batch_weights)
                 losses.append(loss)
         metrics = await side.evaluate_if_due(part, test_x, test, epoch, max(batches) + 1)
         if y is not None:
@@ -349,13 +349,13 @@ class Side:
             await me.send(me.roster["guest"][0], Representation(number, Tensor(embeddings)))
 
     async def run_guest_step(
-        self, part: NetworkPart, x: Array, y: Array, epoch: int, number: int
+        self, part: NetworkPart, x: Array, y: Array, epoch: int, number: int, weights: Array | None = None
     ) -> tuple[NetworkPart, float]:
         """Run the guest's step on a batch: send each host its gradient, and return the updated part and the loss."""
         me, key = self.me, self.me.rng("step", number)
         host_embeddings = await self.gather_embeddings(part, len(x), number)
         result = await me.compute(
-            top_step, self.protocol, part, x, host_embeddings, y, key, me.secret("slopes", number)
+            top_step, self.protocol, part, x, host_embeddings, y, key, me.secret("slopes", number), weights
         )
         loss, cut_grads, gradients = result
         for i, host in enumerate(me.roster["host"]):
@@ -390,8 +390,10 @@ class Side:
         if part.top is None:
             await self.send_embeddings(part, x, number)
             return {}
-        examples = Examples(await self.join_embeddings(part, x, number), test.y)
-        metrics = await self.me.compute(protocol.top.evaluate, part.top, examples)
+        joined = await self.join_embeddings(part, x, number)
+        if test.weights is not None and not test.weights.any():
+            return {}
+        metrics = await self.me.compute(_evaluate_top, protocol, part, Examples(joined, test.y, weights=test.weights))
         return {f"test_{name}": value for name, value in values(metrics).items()}
 
     def _validate(self, tensor: Array, sender: str, rows: int) -> Array:
@@ -421,22 +423,22 @@ def init_part(protocol: SplitLearning, train: Aligned, trained_on: TrainedOn, bo
     Raises:
         ConfigError: the bottom model's output width differs from the plan's.
     """
-    center, scale = moments(train.x)
-    width = protocol.width
-    bottom_params = protocol.bottom.init(
-        bottom, Examples(train.x[:1].astype(np.float32), np.zeros((1, width), np.float32))
-    )
-    shape = (
-        _as_split_model(protocol.bottom).forward(bottom_params, np.zeros_like(train.x[:1], np.float32), bottom).shape
-    )
+    weights, width = normalize_weights(train, is_guest=train.labelled), protocol.width
+    center, scale = compute_moments(train.x, weights)
+    sample = train.x[:1].astype(np.float32) if center.size else np.zeros((1, 1), np.float32)
+    bottom_params = protocol.bottom.init(bottom, Examples(sample, np.zeros((1, width), np.float32)))
+    shape = _as_split_model(protocol.bottom).forward(bottom_params, np.zeros_like(sample), bottom).shape
     if shape != (1, width):
         raise ConfigError(
             f"SplitLearning.bottom returns shape (n, {', '.join(map(str, shape[1:]))}) and width is {width}; make them equal"
         )
-    top_params = None
+    top_params = target = None
     if train.labelled:
         n_inputs = 2 if protocol.secure_sum else 1 + len(trained_on.hosts)
-        top_params = protocol.top.init(top, Examples(np.zeros((len(train), n_inputs * width), np.float32), train.y))
+        examples = Examples(np.zeros((len(train), n_inputs * width), np.float32), train.y, weights=train.weights)
+        top_params, target = protocol.top.init(top, examples), fit_target_scale(protocol.top, train.y, weights)
+        if weights is not None and target is None:
+            protocol.top.evaluate(top_params, examples)  # rejects metrics that cannot take weights, before round 1
     slots = [
         [Tensor(slot) for slot in optimizer_step.start(protocol.optimizer, model.flat[None])]
         for model in (bottom_params, top_params)
@@ -444,18 +446,18 @@ def init_part(protocol: SplitLearning, train: Aligned, trained_on: TrainedOn, bo
     ]
     settings = json.dumps(schema.write(protocol, False), default=str)
     labels = Tensor(train.y) if train.labelled else None
+    trained_on = msgspec.structs.replace(trained_on, target=None if target is None else Tensor(target))
     return NetworkPart(
-        0,
-        bottom_params,
-        top_params,
-        slots,
-        Tensor(center),
-        Tensor(scale),
-        train.alignment,
-        settings,
-        trained_on,
-        labels,
-    )
+        0, bottom_params, top_params, slots, Tensor(center), Tensor(scale), train.alignment, settings, trained_on, labels
+    )  # fmt: skip
+
+
+def _evaluate_top(protocol: SplitLearning, part: NetworkPart, examples: Examples) -> Mapping[str, float]:
+    assert part.top is not None
+    if part.target is None:
+        return protocol.top.evaluate(part.top, examples)
+    predicted = restore_outputs(_as_split_model(protocol.top).predict(part.top, examples.x), part.target.array)
+    return evaluate_regression(protocol.top, examples.y, predicted, examples.weights)
 
 
 def protect_embeddings(protocol: SplitLearning, bottom: Params, x: Array, key: Key | None, secret: bytes) -> Array:
@@ -499,12 +501,14 @@ def top_step(
     y: Array,
     key: Key,
     secret: bytes,
+    weights: Array | None = None,
 ) -> tuple[float, list[Array], list[Array]]:
     """Return a batch's loss, each host's protected cut-layer gradients, and the gradients of the guest's two models."""
     bottom, top, width = _as_split_model(protocol.bottom), _as_split_model(protocol.top), protocol.width
     assert part.top is not None
     joined = np.concatenate([bottom.forward(part.bottom, x, key), *host_embeddings], axis=1)
-    loss, output_grad = loss_and_grad(top, top.forward(part.top, joined, key), y)
+    scale = None if part.target is None else part.target.array
+    loss, output_grad = compute_loss_and_grad(top, top.forward(part.top, joined, key), y, weights, scale)
     if not math.isfinite(loss):
         raise NonFinite(f"non-finite batch loss: {loss}", remedy="lower the learning rate")
     top_grad, cut_grad = top.backward(part.top, joined, output_grad, key)
@@ -548,7 +552,7 @@ def predict_top(part: NetworkPart, joined: Array) -> Array:
     """Apply the top model to the output of :meth:`Side.join_embeddings`: class probabilities, or raw outputs."""
     top = part.network.top
     assert isinstance(top, SupportsPredict) and part.top is not None
-    output = top.predict(part.top, joined)
+    output = restore_outputs(top.predict(part.top, joined), None if part.target is None else part.target.array)
     return probabilities(output) if getattr(top, "loss", "") == "cross_entropy" else output
 
 

@@ -37,7 +37,6 @@ from hansa.core.protocol import OBSERVER, Aggregation, Numbered, Progress, Proto
 from hansa.core.rng import Key
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms
-from hansa.data.dataset import moments
 from hansa.errors import ConfigError, DataError, MessageError, NonFinite
 from hansa.learners.numpy import optimizer_step
 from hansa.learners.optimizers import Adam, Optimizer, learning_rate
@@ -48,6 +47,7 @@ from hansa.vertical.engine.label_dp import list_label_claims
 from hansa.vertical.engine.metrics import compute_metrics
 from hansa.vertical.engine.randomized_response import randomize_labels
 from hansa.vertical.engine.receive import expect, needed
+from hansa.vertical.engine.row_weights import compute_moments
 from hansa.vertical.linear.glm import inverse_link
 from hansa.vertical.linear.he_gradients import derive_public_key
 from hansa.vertical.psi import common_rows as opening
@@ -209,6 +209,7 @@ class TransferLearning(Protocol):
     """
 
     uses = frozenset()
+    reads_float64 = True
 
     epochs: int = 40
     width: int = 4
@@ -300,7 +301,9 @@ async def _init_part(protocol: TransferLearning, me: Party, train: Aligned) -> T
     if x.ndim != 2:
         raise DataError(f"transfer learning needs tabular features, got rows of shape {x.shape[1:]}")
     if train.own.weights is not None:
-        raise DataError("transfer learning does not support sample weights; remove weight=")
+        raise DataError(
+            "transfer learning does not support sample weights, which both parties would need; remove weight="
+        )
     require_enough_rows(me.name, protocol.width * (x.shape[1] + 1), len(train))
     labels = None
     if train.labelled:
@@ -311,7 +314,7 @@ async def _init_part(protocol: TransferLearning, me: Party, train: Aligned) -> T
         if not binary or y.min() == y.max():  # checked after randomization, since the host sees the run fail
             raise DataError("transfer learning needs binary labels, with both 0 and 1 present")
         labels = Tensor(2.0 * y - 1.0)
-    center, scale = moments(x)
+    center, scale = compute_moments(x)
     weights = init_weights(x.shape[1], protocol.width, me.rng("network"))
     slots = [Tensor(slot) for slot in optimizer_step.start(protocol.optimizer, weights.reshape(1, -1))]
     return TransferPart(0, Tensor(weights), slots, Tensor(center), Tensor(scale), train.alignment, labels)

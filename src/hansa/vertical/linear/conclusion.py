@@ -1,0 +1,237 @@
+"""The end of a vertical regression: calibration, the intercept in the data's units, and the report on convergence.
+
+host -> guest   sums over its weights and over its scores of the training rows
+guest -> host   the factors that convert its weights to coefficients, and the report
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from typing import Final, final
+
+import msgspec
+import numpy as np
+
+from hansa.core.message import Message
+from hansa.core.party import Party, broadcast
+from hansa.core.protocol import Progress, sent_by
+from hansa.core.tensor import Array, Tensor
+from hansa.errors import MessageError
+from hansa.vertical.engine.aligned_rows import Aligned
+from hansa.vertical.engine.masked_scores import aggregate_scores
+from hansa.vertical.engine.metrics import compute_metrics
+from hansa.vertical.engine.receive import expect
+from hansa.vertical.linear.calibration import fit_calibration
+from hansa.vertical.linear.design import Response, Settings
+from hansa.vertical.linear.glm import inverse_link
+from hansa.vertical.linear.model import Fit, RegressionPart
+
+DISCLOSURE: Final = (
+    " When training ends, the guest learns five sums from each host: two norms of its weights and the norm of their last"
+    " change, its part of the intercept, and one moment of its scores. The part of the intercept reveals the mean of a"
+    " host's only feature, in standard deviations. To calibrate a logistic model, the guest also learns the covariances"
+    " of the hosts' summed score with its own score and with the labels, but no score of a training row. Hosts learn the"
+    " factor that converts their weights to coefficients: the targets' standard deviation, or the calibration slope to"
+    " three digits, which suggests the class frequency. Every node can fetch the notes on convergence and on the size of"
+    " the noise. Row weights and offsets stay with the guest, but enter the hosts' equations as the targets do."
+)
+"""The part of the threat model that both regression protocols share."""
+
+_TOLERANCE: Final = 0.01
+"""A fit has converged if its weights last changed by at most this fraction of their norm."""
+_MIN_NORM: Final = 0.05
+"""Smaller weights count as this large, so that rounding noise around a fit of 0 is not taken for a change."""
+_NOTABLE_NOISE: Final = 0.01
+"""The noise on the targets is reported from this fraction of their standard deviation."""
+
+
+class WeightSummary(Message, frozen=True):
+    """A host's sums for each one-vs-rest model, shape (models, 5)."""
+
+    tag = "hansa.regression-summary/1"
+    discloses = (
+        "the L1 and L2 norms of a host's weights, the norm of their last change, its part of the intercept and, in"
+        " logistic regression, the covariance of its score with the hosts' summed score"
+    )
+
+    sums: Tensor
+
+
+class FitReport(Message, frozen=True):
+    """The fields of the guest's :class:`~hansa.vertical.linear.model.Fit` that a host needs for its coefficients."""
+
+    tag = "hansa.regression-report/1"
+    discloses = "the standard deviation of real targets, or the calibration slope to three digits; the run's notes"
+
+    converged: bool
+    notes: list[str]
+    slope: list[float]
+    unit: float
+
+
+GUEST: Final = sent_by("host", kinds=(WeightSummary,))
+"""The messages that the guest receives in :func:`conclude`, besides the test scores."""
+HOST: Final = sent_by("guest", kinds=(FitReport,))
+"""The messages that a host receives in :func:`conclude`."""
+
+
+@final
+@dataclass(frozen=True, eq=False)
+class Outcome:
+    """What a party knows about a training when its last epoch ends.
+
+    Args:
+        drift: the change of its weights over the last quarter of the epochs; 0 if the solver measures ``change``.
+        moments: in logistic regression, the weighted mean of the hosts' summed score times each column of
+            :func:`make_probes`, shape (models, columns); else None.
+        remedy: what to do if the training has not converged.
+        change: at the guest, the relative size of the solver's last steps.
+        noise: at the guest, the standard deviation of the noise on the targets, relative to theirs.
+    """
+
+    drift: Array
+    moments: Array | None
+    remedy: str
+    change: float = 0.0
+    noise: float = 0.0
+
+
+def find_anchor_epoch(epochs: int) -> int:
+    """Return the number of epochs after which the weights are saved, to measure their drift until the end."""
+    return epochs * 3 // 4
+
+
+def make_probes(part: RegressionPart, x: Array, response: Response | None) -> tuple[Array, Array]:
+    """Return the columns whose means with the hosts' score calibrate a model, and the factors that they were divided by.
+
+    A host has one column, its score. The guest has three: its score, the label and 1. The columns have the shape
+    (models, rows, columns) and a root mean square of 1, which suits fixed point; the factors have (models, columns).
+    """
+    scores = np.atleast_2d(part.scores(x).T)
+    columns = [scores] if response is None else [scores, np.atleast_2d(response.y.T), np.ones_like(scores)]
+    probes = np.stack(columns, axis=2)
+    norms = np.sqrt(np.square(probes).mean(axis=1))
+    return probes / np.where(norms > 0, norms, 1.0)[:, None], norms
+
+
+async def evaluate(me: Party, part: RegressionPart, train: Aligned, test: Aligned, seconds: float) -> dict[str, float]:
+    """Evaluate an unfinished model on the test rows. Only the guest returns metrics."""
+    score = await aggregate_scores(me, part.scores(test.x), part.epoch, seconds)
+    if score is None:
+        return {}
+    if part.family == "logistic":
+        # The score estimates the probability linearly; expand the logit around the class frequency.
+        response = Response.of(part, train)
+        p = response.average(response.y)
+        excess = score / 4 + 0.5 - p if part.basis is None else score * np.sqrt(p * (1 - p))
+        score = np.log(p / (1 - p)) + excess / (p * (1 - p))
+    return _measure(part, test, score)
+
+
+def _measure(part: RegressionPart, test: Aligned, score: Array) -> dict[str, float]:
+    predicted = inverse_link(part.family, score * part.target[1] + part.target[0])
+    return compute_metrics(part.predicts, test.y, predicted, test.weights)
+
+
+async def conclude(
+    settings: Settings, me: Party, part: RegressionPart, train: Aligned, test: Aligned, outcome: Outcome
+) -> tuple[RegressionPart, Progress | None]:
+    """Return the finished part and, at the guest, the last round's report.
+
+    Raises:
+        MessageError: a summary or the report is malformed.
+    """
+    (guest,), hosts, seconds = me.roster["guest"], me.roster["host"], settings.deadline
+    sums = _summarize_weights(part, outcome, is_host=me.name != guest)
+    score = await aggregate_scores(me, part.scores(test.x), part.epoch, seconds) if len(test) else None
+    if me.name != guest:
+        await me.send(guest, WeightSummary(Tensor(sums)))
+        _, report = await expect(me, FitReport, [guest], seconds)
+        if len(report.slope) != len(sums) or not np.isfinite([*report.slope, report.unit]).all():
+            raise MessageError(f"malformed report from '{guest}': expected {len(sums)} finite slopes")
+        fit = Fit(report.converged, report.notes, report.slope, [0.0] * len(sums), report.unit, [])
+        return msgspec.structs.replace(part, fit=fit, slots=[], basis=None, anchor=None, velocity=None), None
+    for host in hosts:
+        _, summary = await expect(me, WeightSummary, [host], seconds)
+        if summary.sums.shape != sums.shape or not np.isfinite(summary.sums.array).all():
+            raise MessageError(f"malformed summary from '{host}': expected finite values of shape {sums.shape}")
+        sums = sums + summary.sums.array
+    _, squares, drifts, centers, _ = sums.T
+    slope, shift = np.ones(len(sums)), np.zeros(len(sums))
+    if outcome.moments is not None:
+        slope, shift = await me.compute(_calibrate, settings, part, train, test, score, outcome.moments, sums)
+    score_at_zero = slope * (np.atleast_2d(part.weights.array)[:, -1] - centers) + shift
+    change = max(outcome.change, math.sqrt(drifts.sum()) / max(math.sqrt(squares.sum()), _MIN_NORM))
+    converged = change <= _TOLERANCE
+    notes, public = (_write_notes(settings, outcome, change, len(train), is_public=flag) for flag in (False, True))
+    intercept = score_at_zero * part.target[1] + part.target[0]
+    fit = Fit(converged, notes, slope.tolist(), shift.tolist(), part.target[1], intercept.tolist())
+    await broadcast(me, hosts, FitReport(converged, public, fit.slope, fit.unit))
+    metrics = {} if score is None else _measure(part, test, score * slope + shift)
+    finished = msgspec.structs.replace(part, fit=fit, slots=[], basis=None, anchor=None, velocity=None)
+    return finished, Progress(part.epoch, metrics, note="; ".join(f"fit: {note}" for note in public))
+
+
+def _summarize_weights(part: RegressionPart, outcome: Outcome, *, is_host: bool) -> Array:
+    """Return this party's terms of :class:`WeightSummary`."""
+    center, scale = part.unscale_moments()
+    weights = np.atleast_2d(part.weights.array)[:, : len(center)]
+    moment = outcome.moments[:, 0] if is_host and outcome.moments is not None else np.zeros(len(weights))
+    drift = np.square(np.atleast_2d(outcome.drift)).sum(axis=1)
+    norms = np.abs(weights).sum(axis=1), np.square(weights).sum(axis=1)
+    return np.column_stack([*norms, drift, weights @ (center / scale), moment])
+
+
+def _calibrate(
+    settings: Settings,
+    part: RegressionPart,
+    train: Aligned,
+    test: Aligned,
+    score: Array | None,
+    moments: Array,
+    sums: Array,
+) -> Array:
+    """Return the slopes and the shifts of the one-vs-rest models, shape (2, models)."""
+    response = Response.of(part, train)
+    weights = np.ones(len(train)) if response.weights is None else response.weights
+    u, y = np.atleast_2d(part.scores(train.x).T), np.atleast_2d(response.y.T)
+    test_u, test_weights = (
+        np.atleast_2d(part.scores(test.x).T),
+        np.ones(len(test)) if test.weights is None else test.weights,
+    )
+    test_h, fits = test_u if score is None else np.atleast_2d(score.T) - test_u, []
+    for k, (norm, square, *_, host_square) in enumerate(sums):
+        sample = np.column_stack([test_u[k], test.y == (1 if len(sums) == 1 else k), test_h[k], test_weights])
+        host_moments = np.append(moments[k], host_square)
+        fits.append(
+            fit_calibration(u[k], y[k], weights, host_moments, sample, settings.l1 * norm, settings.l2 * square)
+        )
+    return np.array(fits).T
+
+
+def _write_notes(settings: Settings, outcome: Outcome, change: float, rows: int, *, is_public: bool) -> list[str]:
+    notes = []
+    if change > _TOLERANCE:
+        notes.append(f"not converged after {settings.epochs} epochs, the weights were still changing: {outcome.remedy}")
+    if settings.family == "logistic":
+        notes.append(
+            "the coefficients approximate the log odds ratios (Taylor approximation of the log loss, then calibrated"
+            " probabilities), less closely with skewed columns or strong effects"
+        )
+    if settings.family == "exponential":
+        notes.append(
+            "the coefficients minimize the exponential loss, which estimates log odds ratios with more variance"
+        )
+    if settings.label_epsilon is not None:
+        notes.append("coefficients and probabilities describe the randomized labels, and are biased toward chance")
+    if outcome.noise >= _NOTABLE_NOISE and is_public and settings.family == "poisson":
+        # The size of the noise depends on the entropy of the counts, and so would suggest their mean.
+        notes.append("the noise that protects the targets moves the coefficients, and the guest's result says how much")
+    elif outcome.noise >= _NOTABLE_NOISE:
+        notes.append(
+            f"the noise that protects the targets has {outcome.noise:.1g} of their standard deviation, and moves a"
+            f" standardized least-squares coefficient by about {outcome.noise / math.sqrt(rows):.1g}, more for correlated"
+            " columns: use more rows or fewer host features"
+        )
+    return notes

@@ -1,0 +1,254 @@
+"""A party's side of a vertical regression problem: its initial weights, its design matrix and the guest's targets.
+
+The default solvers train on whitened features, Z = X B with Z^T Z / n = I for the standardized features X, and map the
+result back by w = B theta. This is block-Jacobi preconditioning: it removes all correlation within a party, at no
+communication. Directions in which a party's features are collinear, such as the sum of one-hot columns, get no weight,
+which gives the minimum-norm solution.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from itertools import pairwise
+from typing import Final, Protocol, final
+
+import numpy as np
+
+from hansa.core.examples import require_numbers
+from hansa.core.party import Party
+from hansa.core.tensor import Array, Tensor
+from hansa.errors import ConfigError, DataError, nearest
+from hansa.vertical.engine.aligned_rows import Aligned
+from hansa.vertical.engine.row_weights import compute_moments, normalize_weights
+from hansa.vertical.engine.training_schema import TrainedOn
+from hansa.vertical.linear.glm import FEATURE_FRAC_BITS, TARGETS, Family
+from hansa.vertical.linear.model import Offset, RegressionPart
+
+_COLLINEAR: Final = 1e-11
+"""Eigenvalues of a party's correlation matrix up to this are the rounding error of collinear float32 features."""
+
+
+class Settings(Protocol):
+    """The settings that both regression protocols have."""
+
+    @property
+    def family(self) -> Family: ...
+    @property
+    def classes(self) -> int: ...
+    @property
+    def epochs(self) -> int: ...
+    @property
+    def l1(self) -> float: ...
+    @property
+    def l2(self) -> float: ...
+    @property
+    def exposure(self) -> str | None: ...
+    @property
+    def offset(self) -> str | None: ...
+    @property
+    def label_epsilon(self) -> float | None: ...
+    @property
+    def deadline(self) -> float: ...
+
+
+@final
+@dataclass(frozen=True, eq=False)
+class Response:
+    """The guest's inputs for each training row.
+
+    Args:
+        y: the targets, as from :meth:`RegressionPart.targets`.
+        weights: the row weights with mean 1, or None.
+        offset: the offsets that ``y`` does not include yet.
+    """
+
+    y: Array
+    weights: Array | None
+    offset: Array
+
+    @staticmethod
+    def of(part: RegressionPart, train: Aligned) -> Response:
+        """Read the guest's training rows."""
+        offset = np.zeros(len(train)) if part.offset is None or part.family == "linear" else part.offset.read(train.x)
+        return Response(part.targets(train), normalize_weights(train, is_guest=True), offset)
+
+    def average(self, values: Array) -> Array:
+        """Return the weighted mean over the rows."""
+        return np.asarray(np.average(values, axis=0, weights=self.weights))
+
+    def count_effective_rows(self, batches: list[slice]) -> int:
+        """Return the smallest effective sample size of a batch, (sum c)^2 / sum c^2 (Kish, 1965)."""
+        weights = np.ones(len(self.y)) if self.weights is None else self.weights
+        parts = [weights[batch] for batch in batches if weights[batch].any()]
+        return round(min(float(part.sum() ** 2 / (part @ part)) for part in parts))
+
+    def standardize_labels(self, labels: Array) -> Array:
+        """Return the logistic targets t for which the Taylor residual v / 4 + 1 / 2 - t is (v - z) / 4.
+
+        z is the standardized label, so the weights of a rare class keep their fixed-point precision.
+        """
+        center, scale = compute_moments(self.y, self.weights)
+        standardized: Array = 0.5 + (labels - center) / scale / 4
+        return standardized
+
+    def center_offset(self) -> Array:
+        """Return the offsets, shifted so that their exponentials have the mean 1."""
+        centered: Array = self.offset - self.log_mean_exposure()
+        return centered
+
+    def log_mean_exposure(self) -> float:
+        """Return the logarithm of the weighted mean of exp(offset)."""
+        return float(self.offset.max() + np.log(self.average(np.exp(self.offset - self.offset.max()))))
+
+
+def check_offset_settings(name: str, settings: Settings) -> None:
+    """Check that the family can take the plan's exposure or offset.
+
+    Raises:
+        ConfigError: it cannot.
+    """
+    if settings.exposure is not None and settings.offset is not None:
+        raise ConfigError(f"{name}: exposure is an offset of its logarithm; set only one of exposure and offset")
+    if settings.exposure is not None and settings.family != "poisson":
+        raise ConfigError(f"{name}.exposure needs family = 'poisson', not '{settings.family}'")
+    if settings.offset is not None and (settings.family == "logistic" or settings.classes > 2):
+        raise ConfigError(
+            f"{name}.offset cannot keep the coefficient 1 in a calibrated Taylor approximation or a one-vs-rest model;"
+            " use the column as a feature, or vertical_regression with family = 'exponential' and two classes"
+        )
+
+
+def init_part(settings: Settings, me: Party, train: Aligned) -> RegressionPart:
+    """Initialize a party's part of the model, without optimizer state.
+
+    Raises:
+        DataError: the features are not tabular, or the targets do not fit the family.
+    """
+    if train.x.ndim != 2:
+        raise DataError(f"vertical regression needs tabular features, got rows of shape {train.x.shape[1:]}")
+    row_weights, trained_on = normalize_weights(train, is_guest=train.labelled), TrainedOn.of(me)
+    center, scale = compute_moments(train.x, row_weights)
+    scaling = _find_scaling(me, trained_on)
+    target, weights, offset = (0.0, 1.0), np.zeros((settings.classes, train.x.shape[1] + train.labelled)), None
+    if settings.classes == 2:
+        weights = weights[0]
+    if train.labelled:
+        if TARGETS[settings.family] != "classes":
+            require_numbers(me.data.classes)
+        offset = _find_offset(settings, trained_on, scaling, train.x.shape[1])
+        if offset is not None:
+            offset.read(train.own.x[train.alignment.rows.array])  # an invalid test row must not fail after training
+        offsets = np.zeros(len(train)) if offset is None else offset.read(train.x)
+        target, weights[..., -1] = _init_target(settings, Response(train.y, row_weights, offsets))
+    labels = Tensor(train.y) if train.labelled and settings.label_epsilon is not None else None
+    return RegressionPart(
+        settings.family, 0, Tensor(weights), Tensor(center), Tensor(scale), target, [], [], train.alignment, trained_on,
+        labels, scaling=None if scaling is None else Tensor(scaling), offset=offset,
+    )  # fmt: skip
+
+
+def _find_scaling(me: Party, trained_on: TrainedOn) -> Array | None:
+    """Return :attr:`RegressionPart.scaling`. A weight of evidence has no other unit."""
+    if not me.data.scaling or trained_on.weighted is not None or not trained_on.names:
+        return None
+    by_name = dict(zip(me.data.features, me.data.scaling, strict=True))
+    return np.array([by_name[name] for name in trained_on.names]).T.copy()
+
+
+def _find_offset(settings: Settings, trained_on: TrainedOn, scaling: Array | None, features: int) -> Offset | None:
+    setting, name = ("offset", settings.offset) if settings.exposure is None else ("exposure", settings.exposure)
+    if name is None:
+        return None
+    names = trained_on.names or [str(number) for number in range(features)]
+    if trained_on.weighted is not None:
+        raise DataError(
+            f"{setting} needs the column's values, not their weights of evidence; select with weights=false"
+        )
+    if name not in names:
+        raise DataError(
+            f"{setting} = '{name}' is not among the guest's numeric feature columns; {nearest(name, names)}"
+        )
+    column = names.index(name)
+    center, scale = (0.0, 1.0) if scaling is None else scaling[:, column].tolist()
+    return Offset(column, setting == "exposure", center, scale)
+
+
+def _init_target(settings: Settings, response: Response) -> tuple[tuple[float, float], float]:
+    """Return the mean and standard deviation that standardize the targets, and the initial intercept."""
+    y, family, classes = response.y, settings.family, settings.classes
+    if y.ndim != 1:
+        raise DataError(f"vertical regression needs one target per row, got shape {y.shape[1:]}")
+    counted = y if response.weights is None else y[response.weights > 0]
+    if TARGETS[family] == "classes" and (distinct := np.unique(counted)).tolist() != [*range(classes)]:
+        raise DataError(
+            f"with classes = {classes} the targets must be 0 to {classes - 1}, and each must occur in the aligned"
+            f" training rows, which have {len(distinct)} distinct targets; set classes, or family = 'linear' for real targets"
+        )
+    if family == "poisson" and not ((y >= 0).all() and counted.any()):
+        raise DataError("Poisson regression needs counts as targets: non-negative and not all 0")
+    if family == "linear":
+        center, scale = compute_moments(y - response.offset, response.weights)
+        return (float(center), float(scale)), 0.0
+    if family == "poisson":
+        return (0.0, 1.0), float(np.log(response.average(y.astype(np.float64)))) - response.log_mean_exposure()
+    return (0.0, 1.0), -float(response.average(response.offset))
+
+
+def _standardize_features(part: RegressionPart, x: Array) -> Array:
+    """Return the standardized features, with a final intercept column at the guest and 0 in place of its offset."""
+    columns = (x - part.center.array) / part.scale.array
+    if part.offset is not None:
+        columns[:, part.offset.column] = 0.0
+    return np.concatenate([columns, np.ones((len(x), part.weights.shape[-1] - x.shape[1]))], axis=1)
+
+
+def compute_basis(part: RegressionPart, train: Aligned, ridge: float = 0.0) -> Array:
+    """Return the whitening matrix B, with B^T (X^T C X / n + ridge I) B = I outside the null space of X.
+
+    C holds the row weights at the guest. The intercept is left as it is.
+    """
+    features, weights = train.x.shape[1], normalize_weights(train, is_guest=train.labelled)
+    x = _standardize_features(part, train.x)[:, :features]
+    eigenvalues, eigenvectors = np.linalg.eigh((x.T if weights is None else x.T * weights) @ x / len(x))
+    factors = np.where(eigenvalues > _COLLINEAR, 1 / np.sqrt(np.maximum(eigenvalues, _COLLINEAR) + ridge), 0.0)
+    basis = np.eye(part.weights.shape[-1])
+    basis[:features, :features] = eigenvectors * factors
+    return basis
+
+
+def encode_features(part: RegressionPart, x: Array, frac_bits: int = FEATURE_FRAC_BITS) -> Array:
+    """Return the design matrix in fixed point, int64: the standardized features, whitened if the part has a basis."""
+    columns = _standardize_features(part, x)
+    return np.rint((columns if part.basis is None else columns @ part.basis.array) * 2**frac_bits).astype(np.int64)
+
+
+def split_batches(rows: int, size: int | None, columns: int) -> list[slice]:
+    """Split the rows into the batches of every epoch: nearly equal, with ``size`` rows or slightly more.
+
+    Raises:
+        ConfigError: a batch has no more rows than the party has features.
+    """
+    count = 1 if size is None else max(1, rows // size)
+    ends = [rows * i // count for i in range(count + 1)]
+    if rows // count <= columns:
+        raise ConfigError(
+            f"batch too small: with {columns} features and batches of {rows // count} rows, a party could solve its "
+            "gradient for the residuals; raise batch_size"
+        )
+    return [slice(start, end) for start, end in pairwise(ends)]
+
+
+def check_weighted_rows(response: Response, batches: list[slice], host_features: int) -> None:
+    """Check that rows of weight 0, which hosts cannot see, leave more rows in each batch than the hosts have features.
+
+    Raises:
+        DataError: they do not.
+    """
+    if response.weights is None:
+        return
+    counts = [int(np.count_nonzero(response.weights[batch])) for batch in batches]
+    if (rows := min(filter(None, counts))) <= host_features:
+        raise DataError(
+            f"too few weighted rows: with {host_features} host features and {rows} rows of positive weight in a batch,"
+            " hosts could solve for the targets; use more rows or fewer features"
+        )

@@ -1,0 +1,181 @@
+"""A party's part of a vertical generalized linear model (GLM): its coefficients, and the state that resumes training."""
+
+from __future__ import annotations
+
+from typing import final
+
+import msgspec
+import numpy as np
+
+from hansa.core.tensor import Array, Tensor
+from hansa.errors import DataError
+from hansa.vertical.engine.aligned_rows import Aligned, Alignment
+from hansa.vertical.engine.checkpoint import Resumable
+from hansa.vertical.engine.metrics import Targets
+from hansa.vertical.engine.training_schema import TrainedOn
+from hansa.vertical.linear.glm import TARGETS, Family
+
+
+@final
+class Offset(msgspec.Struct, frozen=True):
+    """A column of the guest that enters the linear predictor with the fixed coefficient 1.
+
+    Args:
+        column: its index among the guest's features.
+        is_exposure: whether its logarithm enters.
+        center, scale: undo the source's scaling; the table's value is ``x * scale + center``.
+    """
+
+    column: int
+    is_exposure: bool
+    center: float
+    scale: float
+
+    def read(self, x: Array) -> Array:
+        """Return the offset of each row of the guest's features.
+
+        Raises:
+            DataError: an exposure is not positive.
+        """
+        values: Array = x[:, self.column].astype(np.float64) * self.scale + self.center
+        if not self.is_exposure:
+            return values
+        # A standardized 0 comes back with the rounding error of float32.
+        if invalid := int((values <= 1e-6 * abs(self.center)).sum()):
+            raise DataError(f"the exposure must be positive, but is 0 or less in {invalid} rows; remove these rows")
+        return np.log(values)
+
+
+@final
+class Fit(msgspec.Struct, frozen=True):
+    """The outcome of a training. The lists have one entry per one-vs-rest model, else one in all.
+
+    Args:
+        converged: whether the weights had stopped changing.
+        notes: the approximations made, and the remedy if the training has not converged.
+        slope, shift: the calibration of a logistic model, whose logit is ``slope * v + shift`` for the trained score
+            ``v``; otherwise 1 and 0. Only the guest has a shift.
+        unit: the standard deviation of a linear model's targets; otherwise 1.
+        intercept: at the guest, the joint model's intercept in the units of the data.
+    """
+
+    converged: bool
+    notes: list[str]
+    slope: list[float]
+    shift: list[float]
+    unit: float
+    intercept: list[float]
+
+
+class RegressionPart(Resumable, frozen=True):
+    """A party's part of a vertical linear model, with the state needed to resume training.
+
+    Args:
+        family: the GLM family.
+        epoch: the number of completed epochs.
+        weights: float64 weights of the standardized features before calibration, shape (classes, features) if
+            multiclass. The guest's last weight is the intercept.
+        center, scale: each feature's mean and standard deviation over the aligned training rows.
+        target: the mean and standard deviation of the guest's targets, if the model predicts standardized targets.
+        slots: the optimizer's state.
+        key: the coordinator's public key for the current attempt at the run.
+        alignment: the alignment of the training rows.
+        trained_on: the hosts and this party's features.
+        labels: the guest's training labels after randomized response, if it was applied.
+        before: the checkpoint of the previous epoch; see :class:`~hansa.vertical.engine.checkpoint.Resumable`.
+        host_features: at the guest, the number of features of all hosts together, which calibrates the noise on the
+            targets. It is 0 in a training that 0.2.0 began, which continues with its exact targets.
+        basis: the whitening matrix of the default solvers, shape (weights, weights); None with a given optimizer.
+        anchor: the weights, or this party's shares of all weights, after three quarters of the epochs.
+        velocity: this party's shares of the last full-batch step of all weights.
+        scaling: the center and scale of each feature that the source applied, shape (2, features); None if it applied none.
+        offset: the guest's offset or exposure.
+        fit: None until training ends, and in a part of 0.2.0.
+    """
+
+    tag = "hansa.regression-part/1"
+    discloses = "nothing: it stays with the party"
+
+    family: Family
+    epoch: int
+    weights: Tensor
+    center: Tensor
+    scale: Tensor
+    target: tuple[float, float]
+    slots: list[Tensor]
+    key: list[bytes]
+    alignment: Alignment
+    trained_on: TrainedOn
+    labels: Tensor | None = None
+    before: RegressionPart | None = None
+    host_features: int = 0
+    basis: Tensor | None = None
+    anchor: Tensor | None = None
+    velocity: Tensor | None = None
+    scaling: Tensor | None = None
+    offset: Offset | None = None
+    fit: Fit | None = None
+
+    @property
+    def predicts(self) -> Targets:
+        """The model's target type."""
+        return TARGETS[self.family]
+
+    def targets(self, train: Aligned) -> Array:
+        """Return the guest's training targets: less the offset and standardized if linear, one-hot if multiclass."""
+        y, weights = train.y if self.labels is None else self.labels.array, self.weights.array
+        if weights.ndim == 2:
+            return (y[:, None] == np.arange(len(weights))).astype(np.float64)
+        offset = self.offset.read(train.x) if self.offset is not None and self.family == "linear" else 0.0
+        encoded: Array = (y.astype(np.float64) - offset - self.target[0]) / self.target[1]
+        return encoded
+
+    def scores(self, x: Array) -> Array:
+        """Return this party's partial scores, shape (n,), or (n, classes) if multiclass."""
+        columns, weights = (x - self.center.array) / self.scale.array, self._calibrate_weights()
+        scores: Array = columns @ weights[..., : columns.shape[1]].T + weights[..., columns.shape[1] :].sum(axis=-1)
+        return scores if self.offset is None else scores + self.offset.read(x) / self.target[1]
+
+    def table(self) -> dict[str, Array]:
+        """Return the coefficient table. The guest's last row is the intercept.
+
+        ``coefficient`` is in the units of the source table and of the target, or of its log odds or log rate: the
+        linear predictor is the intercept plus ``coefficient * value``, summed over the columns of all parties. A feature
+        as the source encodes it adds ``weight * (value - center) / scale`` to the score, which for a linear model is the
+        standardized target. ``converged`` and the first row's ``note`` describe the fit.
+        """
+        center, scale, weights = self.center.array, self.scale.array, np.atleast_2d(self._calibrate_weights())
+        names = self.trained_on.names or [str(number) for number in range(len(center))]
+        extra = weights.shape[1] - len(center)
+        labels = [*names, *["(intercept)"] * extra]
+        if self.offset is not None and self.offset.is_exposure:
+            labels[self.offset.column] = f"log({labels[self.offset.column]})"
+        table = {
+            "column": np.array(labels),
+            "center": np.append(center, np.zeros(extra)),
+            "scale": np.append(scale, np.ones(extra)),
+        } | {"weight" if len(weights) == 1 else f"weight_{k}": row for k, row in enumerate(weights)}
+        if self.fit is None:
+            return table
+        coefficients = weights * self.fit.unit / np.append(self.unscale_moments()[1], np.ones(extra))
+        if extra:
+            coefficients[:, -1] = self.fit.intercept
+        if self.offset is not None:
+            coefficients[:, self.offset.column] = 1.0
+        classes = self.trained_on.classes if len(self.trained_on.classes) == len(weights) else range(len(weights))
+        headers = ["coefficient"] if len(weights) == 1 else [f"coefficient_{name}" for name in classes]
+        notes = np.array(["; ".join(self.fit.notes), *[""] * (len(labels) - 1)], object)
+        table |= zip(headers, coefficients, strict=True)
+        return table | {"converged": np.full(len(labels), self.fit.converged), "note": notes}
+
+    def unscale_moments(self) -> tuple[Array, Array]:
+        """Return :attr:`center` and :attr:`scale` in the units of the source table."""
+        center, scale = (0.0, 1.0) if self.scaling is None else self.scaling.array
+        return self.center.array * scale + center, self.scale.array * scale
+
+    def _calibrate_weights(self) -> Array:
+        if self.fit is None:
+            return self.weights.array
+        weights = np.atleast_2d(self.weights.array) * np.array(self.fit.slope)[:, None]
+        weights[:, self.center.array.size :] += np.array(self.fit.shift)[:, None]
+        return weights.reshape(self.weights.shape)

@@ -1,0 +1,24 @@
+"""The messages that cross the cut layer in split learning."""
+
+from __future__ import annotations
+
+from hansa.core.protocol import Numbered
+from hansa.core.tensor import Tensor
+
+
+class Representation(Numbered, frozen=True):
+    """A host's cut-layer embeddings of a batch, shape (rows, width)."""
+
+    tag = "hansa.representation/1"
+    discloses = "an embedding of each aligned row, which can reveal much of the host's features"
+
+    values: Tensor
+
+
+class Slopes(Numbered, frozen=True):
+    """The gradient of the loss with respect to a host's embeddings, shape (rows, width)."""
+
+    tag = "hansa.slopes/1"
+    discloses = "a gradient for each row of a batch, which can reveal the guest's labels and row weights"
+
+    values: Tensor

@@ -1,0 +1,76 @@
+"""The guest's loss in split learning: row weights, and real targets that the top model sees standardized."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from hansa._compat.splits import loss_and_grad
+from hansa.config import registry
+from hansa.core.learner import Learner
+from hansa.core.tensor import Array
+from hansa.errors import ConfigError
+from hansa.learners.metrics import measure, values
+from hansa.vertical.engine.metrics import measure_errors
+from hansa.vertical.engine.row_weights import compute_moments
+
+_HOMOGENEOUS_LOSSES = ("mse", "mae", "l1")
+"""Losses whose minimizer follows a change of the target's unit and offset."""
+
+
+def fit_target_scale(top: Learner, y: Array, weights: Array | None) -> Array | None:
+    """Return the center and scale of each output, shape (2, outputs); None unless the top model is a regression.
+
+    Raises:
+        ConfigError: one of its metrics cannot take row weights.
+    """
+    names = getattr(top, "metrics", None) or ()
+    is_named = all(isinstance(name, str) and name in registry.BUILT_IN["metrics"] for name in names)
+    if getattr(top, "loss", None) not in _HOMOGENEOUS_LOSSES or y.ndim > 2 or not is_named:
+        return None
+    if weights is not None and (unweighted := {*names} - {*_measure_standard(np.zeros(1), np.zeros(1), None)}):
+        raise ConfigError(
+            f"the metric '{min(unweighted)}' counts all rows alike; remove it from top.metrics, or weight="
+        )
+    return np.stack(compute_moments(y.reshape(len(y), -1), weights))
+
+
+def restore_outputs(output: Array, scale: Array | None) -> Array:
+    """Return the top model's outputs in the targets' units."""
+    return output if scale is None else output * scale[1] + scale[0]
+
+
+def compute_loss_and_grad(
+    top: Learner, output: Array, y: Array, weights: Array | None, scale: Array | None
+) -> tuple[float, Array]:
+    """Return a batch's weighted loss in the targets' units, and the gradient of the standardized one."""
+    targets = y if scale is None else ((y.reshape(len(y), -1) - scale[0]) / scale[1]).astype(output.dtype)
+    loss, grad = loss_and_grad(top, output, targets)
+    if weights is not None:
+        grad = (grad.T * weights).T.astype(grad.dtype)
+    if scale is not None:
+        errors = np.abs(output - targets) * scale[1]
+        losses = (errors**2 if getattr(top, "loss", None) == "mse" else errors).mean(axis=1)
+        loss = float(np.mean(losses if weights is None else losses * weights))
+    elif weights is not None:
+        # A learner returns only the mean loss, so each distinct weight takes one call.
+        groups = [weights == weight for weight in np.unique(weights)]
+        loss = sum(float(weights[rows].sum()) * loss_and_grad(top, output[rows], y[rows])[0] for rows in groups) / len(
+            y
+        )
+    return loss, grad
+
+
+def evaluate_regression(top: Learner, y: Array, predicted: Array, weights: Array | None) -> dict[str, float]:
+    """Return the top model's loss and metrics for predictions in the targets' units."""
+    predicted = predicted.reshape(y.shape)
+    standard, names = _measure_standard(y, predicted, weights), getattr(top, "metrics", None)
+    others = {name: registry.find("metrics", name) for name in names or () if name not in standard}
+    measured = standard | values(measure(others, y, predicted, numbers=True))
+    loss = standard["mse" if getattr(top, "loss", None) == "mse" else "mae"]
+    return {"loss": loss} | {name: measured[name] for name in (("mse", "mae") if names is None else names)}
+
+
+def _measure_standard(y: Array, predicted: Array, weights: Array | None) -> dict[str, float]:
+    errors = measure_errors(y.astype(np.float64), predicted, weights)
+    rmse, mae = errors["root_mean_squared_error"], errors["mean_absolute_error"]
+    return errors | {"mse": rmse**2, "mean_squared_error": rmse**2, "rmse": rmse, "mae": mae}
