@@ -9,7 +9,7 @@ import pytest
 import hansa as hs
 from hansa.analytics import Analysis, FrequentValues, Histogram, RowNoise, Statistics
 from hansa.data.memory_mapped import write
-from hansa.deployment.machine.policy import _resolve_columns
+from hansa.deployment.wire.plan_summary import _resolve_columns
 from hansa.deployment.worker import binding, setup
 from hansa.errors import DataError
 from hansa.simulation.fingerprint import fingerprint

@@ -197,6 +197,7 @@ class Analysis(Protocol):
         return "" if self.row_noise is None else self.row_noise.promise("query")
 
     def check_shard(self, shard: Shard, aggregation: Aggregation[Any, Any], declared_only: bool = False) -> Reading:
+        """Implement :func:`hansa.data.forms.check_shard`."""
         table, name = Table(shard, noisy=self.row_noise is not None).without_rows(), type(self.query).__name__
         if table.weights is not None and not self.query.supports_weights:
             raise ConfigError(f"the source sets weight=, but the query {name} does not support weights; remove weight=")

@@ -172,11 +172,11 @@ class Quantiles(Query):
         texts = np.full(values.shape, "", object)
         for at in np.ndindex(values.shape):
             if "dates" in total and total["dates"][at[0]]:
-                texts[at] = format_date(values[at])
+                texts[at] = format_date(float(values[at]))
             elif 2**53 <= abs(values[at]) <= 2**63:
                 ends = (at, (at[0], at[1] + len(self.shares)) if fractions[at] else at)
                 low, high = (int(found[end]) + int(state["remainder"][end]) - _NO_REMAINDER for end in ends)
-                texts[at] = str(low + round(fractions[at] * (high - low)))
+                texts[at] = str(low + round(float(fractions[at]) * (high - low)))
         names = [f"{share:g}" for share in self.shares]
         columns = dict(zip(names, values.T.tolist(), strict=True))
         return Answer.of([*self.columns], columns, texts=dict(zip(names, texts.T.tolist(), strict=True)))

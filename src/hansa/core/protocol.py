@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, Literal, TypeAl
 
 import msgspec
 
-from hansa.core.examples import Examples, Shard
+from hansa.core.examples import Examples
 from hansa.core.learner import Learner
 from hansa.core.message import Message
 from hansa.core.params import Layout, Params
@@ -24,7 +24,6 @@ from hansa.core.party import Party
 from hansa.core.privacy.allowance import Allowance
 from hansa.core.privacy.claim import DPClaim
 from hansa.core.rng import Key
-from hansa.core.table import Reading
 from hansa.core.tensor import Tensor
 from hansa.core.terms import Terms
 from hansa.core.update import Credit, Seen, Update
@@ -272,19 +271,6 @@ class Protocol(ABC):
     def uses(self) -> frozenset[Literal["learner", "aggregation"]]:
         """The parts of a plan that the protocol uses. A plan that sets any other part is rejected."""
         return frozenset(("learner", "aggregation"))
-
-    def check_shard(self, shard: Shard, aggregation: Aggregation[Any, Any], declared_only: bool = False) -> Reading:
-        """Check before round 1 that a party can answer :attr:`question`, and return how it reads its columns.
-
-        Args:
-            shard: the party's data.
-            aggregation: the plan's aggregation.
-            declared_only: whether to reject classes that are inferred from the rows.
-
-        Raises:
-            HansaError: it cannot answer.
-        """
-        return Reading()
 
     @abstractmethod
     def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:

@@ -17,7 +17,12 @@ from hansa.core.party import Roster
 from hansa.core.rng import Key
 from hansa.data import conversion
 from hansa.data.federated import FederatedData, Origin, Packed, mask_test_rows
-from hansa.data.raw import PartyTables, RawData, can_keep_float64, describe_arrays, keep_float64, keep_float64_targets
+from hansa.data.raw import (
+    PartyTables,
+    RawData,
+    can_keep_float64,
+    keep_source,
+)
 from hansa.data.train_test_split import count_test_rows, get_split_column, split_party_rows
 from hansa.errors import DataError, nearest
 
@@ -321,14 +326,7 @@ def arrays(
         target, names = conversion.encode_labels(conversion.convert_targets(y, name), tuple(classes), name)
     if len(inputs) != len(target):
         raise DataError(f"{name}: x has {len(inputs)} rows and y has {len(target)}; they must be equal")
-    extra_columns = {key: conversion.to_column(values) for key, values in (columns or {}).items()}
-    for key, values in extra_columns.items():
-        if len(values) != len(inputs):
-            raise DataError(f"{name}: column '{key}' has {len(values)} values for {len(inputs)} rows")
-    if (column := get_split_column(split_by)) and column not in extra_columns:
-        raise DataError(
-            f"{name}: split_by={split_by} needs the column '{column}' in columns=; {nearest(column, extra_columns)}"
-        )
+    extra_columns = _convert_columns(columns or {}, len(inputs), split_by, name)
     test_set = None
     if test is not None:
         require_same_columns(features, test[0], f"{name} (test)")
@@ -340,14 +338,24 @@ def arrays(
     feature_names = (tuple(features) or tuple(str(i) for i in range(inputs.shape[1]))) if inputs.ndim == 2 else ()
     divisor = scale or (255.0 if np.asarray(x).dtype == np.uint8 else 1.0)
     sample_weights = None if weights is None else validate_weights(weights, len(inputs), name)
-    parts = [(x, y, Examples(inputs, target, weights=sample_weights))]
-    parts += [] if test is None or test_set is None else [(test[0], test[1], test_set)]
+    rows = (x, y, Examples(inputs, target, weights=sample_weights))
     return Dataset(
         inputs, target, feature_names, names, test_set, extra_columns, {}, name, standardize, split_by=split_by, weights=sample_weights,
         ids=row_ids, recipe={"columns": feature_names, "scale": divisor} if feature_names else {}, inferred_classes=inferred_classes,
-        raw=RawData(keep_float64(x, None if test is None else test[0], inputs) if divisor == 1 else None,
-                    arrays=describe_arrays(parts, feature_names, names, scale), targets=keep_float64_targets(y, None if test is None else test[1], target)),
+        raw=keep_source(rows, test, test_set, feature_names, names, scale, divisor),
     )  # fmt: skip
+
+
+def _convert_columns(columns: Mapping[str, npt.ArrayLike], rows: int, split_by: str, name: str) -> dict[str, Array]:
+    converted = {key: conversion.to_column(values) for key, values in columns.items()}
+    for key, values in converted.items():
+        if len(values) != rows:
+            raise DataError(f"{name}: column '{key}' has {len(values)} values for {rows} rows")
+    if (column := get_split_column(split_by)) and column not in converted:
+        raise DataError(
+            f"{name}: split_by={split_by} needs the column '{column}' in columns=; {nearest(column, converted)}"
+        )
+    return converted
 
 
 def _check_settings(name: str, standardize: str, missing: str, scale: float | None) -> None:

@@ -20,7 +20,7 @@ from msgspec import structs
 
 from hansa.config.source_strings import TABLE_SCHEMES, add_scheme
 from hansa.core.examples import Examples, Shard
-from hansa.core.table import Table
+from hansa.core.table import Reading, Table
 from hansa.data.dataset import Dataset, Partitioner
 from hansa.data.federated import FederatedData, Packed
 from hansa.data.partitioners import IID, ByColumn
@@ -39,6 +39,21 @@ def choose_form(plan: Plan) -> Form:
         return "table"
     readers = (plan.protocol, plan.learner if "learner" in plan.protocol.uses else None)
     return "float64" if any(getattr(reader, "reads_float64", False) for reader in readers) else "features"
+
+
+def check_shard(plan: Plan, shard: Shard, declared_only: bool = False) -> Reading:
+    """Check before round 1 that a party can answer the plan's query, and return how it reads its columns.
+
+    Args:
+        plan: a plan whose protocol may define ``check_shard(shard, aggregation, declared_only)``.
+        shard: the party's data.
+        declared_only: whether to reject classes that are inferred from the rows.
+
+    Raises:
+        HansaError: the party cannot answer.
+    """
+    check = getattr(plan.protocol, "check_shard", None)
+    return Reading() if check is None else check(shard, plan.aggregation, declared_only)
 
 
 def convert_form(data: FederatedData, form: Form) -> FederatedData:

@@ -205,6 +205,20 @@ def _to_column(values: Array) -> Column:
     return Column.from_numbers(values if values.dtype.kind in "iub" else values.astype(np.float64))
 
 
+def keep_source(
+    rows: tuple[Any, Any, Examples], test: Any, test_set: Examples | None, features: Sequence[str], classes: tuple[str, ...],
+    scale: float | None, divisor: float,
+) -> RawData:  # fmt: skip
+    """Keep the user's arrays; ``rows`` holds x, y and their converted form."""
+    (x, y, converted), (test_x, test_y) = rows, (None, None) if test is None else test
+    parts = [rows] if test_set is None else [rows, (test_x, test_y, test_set)]
+    return RawData(
+        keep_float64(x, test_x, converted.x) if divisor == 1 else None,
+        arrays=describe_arrays(parts, features, classes, scale),
+        targets=keep_float64_targets(y, test_y, converted.y),
+    )
+
+
 def describe_arrays(
     parts: Sequence[tuple[Any, Any, Examples]], features: Sequence[str], classes: tuple[str, ...], scale: float | None
 ) -> SourceArrays | None:

@@ -15,7 +15,7 @@ from hansa.core.examples import Shard, require_independent_rows
 from hansa.core.table import Reading
 from hansa.data import ByColumn, Columns, Dataset, FederatedData, from_parties, load
 from hansa.data.codebook import add_plan_codebook
-from hansa.data.forms import Tables, choose_form, convert_form, read_for_query
+from hansa.data.forms import Tables, check_shard, choose_form, convert_form, read_for_query
 from hansa.data.lazy.choice import reads_lazily, require_arrays
 from hansa.data.lazy.deferred import DeferredParties
 from hansa.data.lazy.parties import LocalDataset, LocalParties
@@ -141,7 +141,7 @@ def _list_readings(plan: Plan, data: FederatedData) -> Iterator[tuple[Shard, Rea
     for party in range(min(len(data), _MAX_CHECKED_PARTIES)):
         shard = data.shard(party)
         try:
-            yield shard, plan.protocol.check_shard(shard, plan.aggregation)
+            yield shard, check_shard(plan, shard)
         except DataError as error:
             raise DataError(f"party '{data.names[party]}': {error}") if party else error from None
 

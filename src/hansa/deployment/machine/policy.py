@@ -444,12 +444,7 @@ def check_question(
             f"= {min_parties} does not allow repeating this query, because the parties in each answer are not all "
             "known; only a query first run with quorum = 1 and secure_sum can be repeated",
         )  # fmt: skip
-    columns = _resolve_columns(plan.columns, target)
-    overlapping = [
-        query.parties
-        for _, query in answered
-        if query.question == plan.question or _resolve_columns(query.columns, target) & columns
-    ]
+    overlapping = [query.parties for _, query in answered if query.overlaps(plan, target)]
     if overlapping and (group_size := floors.min_isolated_group([parties, *overlapping])) < min_parties:
         _refuse(
             policy, "min_parties",
@@ -457,12 +452,6 @@ def check_question(
             f"columns, and differencing the answers would reveal the sum over {group_size} of them; query the "
             "same parties",
         )  # fmt: skip
-
-
-def _resolve_columns(names: Collection[str], target: str) -> set[str]:
-    """Map all spellings of a column to one: its own name, ``target``, and ``COLUMN=CATEGORY``."""
-    bases = {name.partition("=")[0].casefold() for name in names}
-    return {"target" if base == target.partition("=")[0].casefold() else base for base in bases - {""}}
 
 
 def importable(policy: Policy) -> tuple[str, ...]:

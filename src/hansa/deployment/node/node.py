@@ -131,13 +131,7 @@ class Node:
             self.name, self.active, self.sealed_channel, self.mailbox, self.runs, self.audit, log, metrics,
             self.credentials.sealing.sign,
         )  # fmt: skip
-        self.budgets = DataBudgets(
-            self.database,
-            lambda: self.settings.policy,
-            self.audit,
-            clock,
-            get_target=lambda name: self.settings.data[name].target if name in self.settings.data else "",
-        )
+        self.budgets = DataBudgets(self.database, lambda: self.settings.policy, self.audit, clock, self._get_target)
         limits = settings.limits
         self.supervisor = Supervisor(
             self.name, self.database, self.mailbox, self.journal, workers, self.egress, self.spool, log, metrics,
@@ -182,6 +176,9 @@ class Node:
         self.database.on_failure = self.supervisor.on_failure = self._fail
 
     # Lifecycle.
+
+    def _get_target(self, data: str) -> str:
+        return self.settings.data[data].target if data in self.settings.data else ""
 
     async def start(self) -> None:
         """Recover the persisted state and resume all work in progress."""

@@ -76,7 +76,6 @@ class DataBudgets:
         policy: Callable[[], Policy],
         audit: AuditLog,
         clock: Callable[[], float],
-        *,
         get_target: Callable[[str], str] = lambda _: "",
     ) -> None:
         self._get_target = get_target
