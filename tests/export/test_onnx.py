@@ -23,7 +23,7 @@ onnxruntime = pytest.importorskip("onnxruntime")
 def run_onnx(file: bytes, x: Any) -> Any:
     session = onnxruntime.InferenceSession(file, providers=["CPUExecutionProvider"])
     (graph_input,) = session.get_inputs()
-    kind = {"tensor(float)": np.float32, "tensor(double)": np.float64}[graph_input.type]
+    kind = {"tensor(float)": np.float32, "tensor(double)": np.float64, "tensor(int64)": np.int64}[graph_input.type]
     return session.run(["output"], {graph_input.name: x.astype(kind)})[0]
 
 
@@ -71,13 +71,17 @@ def test_onnxruntime_matches_torch_module() -> None:
 
 
 @pytest.mark.slow
-def test_torch_export_failure_reports_cause() -> None:
-    torch = pytest.importorskip("torch")
-    learner = hs.learners.Torch(model=torch.nn.Sequential(torch.nn.Embedding(9, 4), torch.nn.Flatten()))
-    words = np.zeros((5, 3), np.int64)
-    params = learner.init(Key.root(0), Examples(words, np.arange(5)))
-    with pytest.raises(ConfigError, match=r"type torch.float32: .*(Long|Int)[^\x1b]*$"):
-        to_onnx(learner, params, (3,))
+@pytest.mark.parametrize("pooled", [False, True])
+def test_token_model_takes_ids_of_any_length_that_it_allows(pooled: bool) -> None:
+    nn = pytest.importorskip("torch").nn
+    pooling = [nn.AdaptiveAvgPool2d((1, 1))] if pooled else []
+    module = nn.Sequential(nn.Embedding(9, 4), *pooling, nn.Flatten(), nn.Linear(1 if pooled else 20, 2))
+    learner, words = hs.learners.Torch(model=module), np.random.default_rng(0).integers(0, 9, (6, 11))
+    params = learner.init(Key.root(0), Examples(words[:, :5], np.arange(6) % 2))
+    file = to_onnx(learner, params, (5,))
+    assert onnxruntime.InferenceSession(file).get_inputs()[0].shape == ["rows", "length" if pooled else 5]
+    x = words if pooled else words[:1, :5]
+    np.testing.assert_allclose(run_onnx(file, x), learner.predict(params, x), atol=1e-5)
 
 
 @pytest.mark.parametrize(("dtype", "scale", "party"), [("float32", "global", ""), ("float64", "party", "client-1")])

@@ -1,8 +1,8 @@
 """Read and write ``model.safetensors``.
 
 The file holds all of the model's tensors under their ML library's names, so other tools can load it; of a large or
-``peft`` base it holds only the fingerprint. Its metadata records the layout of the federated tensors, so that the same ``Params`` can be restored, and the runs that the model
-derives from, so that its DP guarantee follows every copy.
+``peft`` base it holds only the fingerprint. Its metadata records the layout of the federated tensors, so that the same ``Params`` can be restored; the signature and the learner, so that a copy
+still predicts; and the runs that the model derives from, so that its DP guarantee follows every copy.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from mmap import mmap
 from pathlib import Path
 from typing import IO, Any, Final
 
+import msgspec
 import numpy as np
 from safetensors import SafetensorError, safe_open
 from safetensors.numpy import load_file, save_file
@@ -26,17 +27,24 @@ from hansa.core.learner import Learner, SupportsUnsharedTensors
 from hansa.core.params import Layout, Params
 from hansa.core.platforms import replace_file
 from hansa.core.tensor import BFLOAT16, Array, upcast
+from hansa.data.signature.signature import UNKNOWN, Signature
 from hansa.errors import ConfigError
 
 FILE: Final = "model.safetensors"
 BEST: Final = "best.safetensors"
+LEARNER: Final = "hansa.learner"
+"""The metadata key of the plan's ``[learner]`` table, as JSON. Only a model that predicts by itself has it."""
+PARTY: Final = "hansa.party"
+"""The metadata key of the party that a personalized model belongs to."""
+_SIGNATURE: Final = "hansa.signature"
 _LINEAGE: Final = "hansa.lineage"
 _MAX_HEADER_BYTES: Final = 16 << 20
 
 
 def write(
-    path: Path, params: Params, learner: Learner | None = None, *, lineage: str = "", unshared: Mapping[str, Array] = {}
-) -> None:
+    path: Path, params: Params, learner: Learner | None = None, *, lineage: str = "", unshared: Mapping[str, Array] = {},
+    metadata: Mapping[str, str] = {},
+) -> None:  # fmt: skip
     """Write a model, replacing any existing file atomically.
 
     Args:
@@ -45,9 +53,58 @@ def write(
         learner: supplies the model's non-federated tensors, if it has any.
         lineage: see :meth:`hansa.privacy.statement.Statement.dump_lineage`.
         unshared: the result of :func:`collect_unshared`, for a process without the learner.
+        metadata: further entries, such as those of :func:`serialize_signature`.
     """
     tensors = {**unshared, **collect_unshared(params, learner), **params.tensors()}
-    save(path, tensors, _metadata(params.layout) | ({_LINEAGE: lineage} if lineage else {}))
+    save(path, tensors, {**metadata, **_metadata(params.layout), **({_LINEAGE: lineage} if lineage else {})})
+
+
+def serialize_signature(signature: Signature) -> dict[str, str]:
+    """Return the metadata entry of a signature; none if it is unknown, or too large for a safetensors header."""
+    if "detected" in signature.recipe:  # prediction needs the formats of the values, but not the parties' file names
+        formats_by_file = [entry["columns"] for entry in signature.recipe["detected"].values() if "columns" in entry]
+        detected = {str(index): {"columns": columns} for index, columns in enumerate(formats_by_file)}
+        signature = msgspec.structs.replace(signature, recipe=signature.recipe | {"detected": detected})
+    text = msgspec.json.encode(signature).decode()
+    return {} if signature == UNKNOWN or len(text) > _MAX_HEADER_BYTES // 4 else {_SIGNATURE: text}
+
+
+def serialize_learner(plan_tables: Mapping[str, Any]) -> dict[str, str]:
+    """Return the metadata entry of the learner in a plan's tables."""
+    return (
+        {LEARNER: json.dumps(plan_tables["learner"], sort_keys=True, default=str)} if "learner" in plan_tables else {}
+    )
+
+
+def select_facts(metadata: Mapping[str, str]) -> dict[str, str]:
+    """Return the entries of a model file's metadata that every copy keeps: lineage, learner and party."""
+    return {key: metadata[key] for key in (_LINEAGE, LEARNER, PARTY) if key in metadata}
+
+
+def read_metadata(path: Path) -> dict[str, str]:
+    """Return a model file's metadata.
+
+    Raises:
+        ConfigError: the file is damaged.
+    """
+    try:
+        with safe_open(path, framework="np") as file:
+            return dict(file.metadata() or {})
+    except (OSError, SafetensorError) as error:
+        raise ConfigError(f"{path} is not a valid Hansa model file: {error}") from None
+
+
+def read_signature(path: Path) -> Signature | None:
+    """Return the signature that a model file records; None if it has none.
+
+    Raises:
+        ConfigError: the file is damaged.
+    """
+    text = read_metadata(path).get(_SIGNATURE)
+    try:
+        return None if text is None else msgspec.json.decode(text, type=Signature)
+    except (msgspec.DecodeError, RecursionError) as error:
+        raise ConfigError(f"{path} is not a valid Hansa model file: its signature is damaged: {error}") from None
 
 
 def collect_unshared(params: Params, learner: Learner | None) -> dict[str, Array]:
@@ -69,11 +126,16 @@ def read_lineage(file: IO[bytes] | mmap) -> str:
 
 
 def replace_lineage(path: Path, lineage: str) -> None:
-    """Replace the lineage of a model file atomically, without loading its tensors."""
+    """Replace the lineage of a model file."""
+    update_metadata(path, {_LINEAGE: lineage})
+
+
+def update_metadata(path: Path, entries: Mapping[str, str]) -> None:
+    """Set entries of a model file's metadata atomically, without loading its tensors."""
     temporary = path.with_name(f"{path.name}.new")
     with path.open("rb") as source, temporary.open("wb") as target:
         header = json.loads(source.read(int.from_bytes(source.read(8), "little")))
-        header["__metadata__"] = dict(sorted({**header.get("__metadata__", {}), _LINEAGE: lineage}.items()))
+        header["__metadata__"] = dict(sorted({**header.get("__metadata__", {}), **entries}.items()))
         text = json.dumps(header, separators=(",", ":"), ensure_ascii=False).encode()
         text += b" " * (-len(text) % 8)  # keeps the tensors aligned
         target.write(len(text).to_bytes(8, "little") + text)
@@ -208,11 +270,7 @@ def has_layout(path: Path) -> bool:
     Raises:
         ConfigError: the file is damaged.
     """
-    try:
-        with safe_open(path, framework="np") as file:
-            return LAYOUT_KEY in (file.metadata() or {})
-    except (OSError, SafetensorError) as error:
-        raise ConfigError(f"{path} is not a valid Hansa model file: {error}") from None
+    return LAYOUT_KEY in read_metadata(path)
 
 
 def read(path: Path) -> Params:

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final, final
 
 from hansa.artifacts import formats, part_file
-from hansa.artifacts.saved_run import is_complete
+from hansa.artifacts.run_files import is_complete
 from hansa.core.message import Message, decode, parts
 from hansa.core.platforms import map_file, replace_file
 from hansa.errors import ConfigError, MessageError

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Mapping
-from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, TypeAlias, final
@@ -14,18 +13,22 @@ import numpy as np
 
 from hansa.artifacts import formats
 from hansa.artifacts.strict_json import dumps
-from hansa.core.examples import LocalData, has_index_names
+from hansa.core.examples import has_index_names
 from hansa.core.learner import Learner, Scale, SupportsOutputScale, SupportsPredict
 from hansa.core.params import Params
 from hansa.core.tensor import Array
 from hansa.data import FederatedData
 from hansa.data.readers import inference_rows
 from hansa.data.readers.raw_table import RawTable
-from hansa.errors import ConfigError, DataError
+from hansa.data.signature.signature import Signature, describe
+from hansa.errors import ConfigError
 from hansa.learners.boosting.external_trees import GrowsTrees
 
 FILE: Final = "features.json"
 """The run folder's feature schema: feature shape and names, preprocessing recipe and class names."""
+
+_BATCH_TOLERANCE: Final = 1e-4
+"""The relative difference up to which a row's outputs alone and in a batch differ only by rounding."""
 
 Prediction: TypeAlias = str | float | list[float] | None
 """A class name, one or more regression values, or None for a row that lacks a required feature."""
@@ -33,19 +36,13 @@ Prediction: TypeAlias = str | float | list[float] | None
 
 def described(data: FederatedData) -> dict[str, Any]:
     """Return a dataset's feature schema as JSON-compatible data."""
-    if data.read_table is not None:
-        with suppress(DataError):  # random transforms or varying lengths make it no table
-            data = data.read_table()
-    example = data.example
-    schema = {"classes": data.classes, "shape": list(example.shape), "features": data.features}
-    is_float32 = isinstance(example, LocalData) or example.x.dtype == np.float32
-    dtype = {} if is_float32 else {"dtype": example.x.dtype.name}
-    return {**schema, **dtype, "recipe": dict(data.recipe)}
+    return describe(data).to_dict()
 
 
-def serialize_schema(data: FederatedData) -> bytes:
+def serialize_schema(data: FederatedData | Signature) -> bytes:
     """Return the content of :data:`FILE`."""
-    return dumps(formats.FEATURES.mark(described(data)), indent=2).encode() + b"\n"
+    signature = data if isinstance(data, Signature) else describe(data)
+    return dumps(formats.FEATURES.mark(signature.to_dict()), indent=2).encode() + b"\n"
 
 
 def read_schema(folder: Path) -> dict[str, Any]:
@@ -56,22 +53,12 @@ def read_schema(folder: Path) -> dict[str, Any]:
     """
     try:
         schema = formats.FEATURES.unmark(json.loads((folder / FILE).read_text(encoding="utf-8")), folder / FILE)
-        msgspec.convert(schema, _Features)
+        msgspec.convert(schema, Signature)
     except OSError:
         return {}
     except (ValueError, AttributeError, RecursionError, msgspec.ValidationError) as error:
         raise ConfigError(f"{folder / FILE} is damaged: {error}") from None
     return schema
-
-
-class _Features(msgspec.Struct):
-    """The schema of :data:`FILE`."""
-
-    classes: list[Any]
-    shape: list[int]
-    features: list[str]
-    recipe: dict[str, Any]
-    dtype: str = "float32"
 
 
 @final
@@ -115,16 +102,18 @@ def predict(
     """
     schema = read_schema(folder) if like is None else like if isinstance(like, Mapping) else described(like)
     if not schema.get("recipe") or not isinstance(learner, SupportsPredict):
-        raise ConfigError(
-            f"{folder} has no preprocessing recipe for tables. On a node that trained the model, name its data with "
-            f"--data; otherwise use the model directly: hansa.read_run({str(folder)!r}).model()"
-        )
+        raise make_no_recipe_error(folder)
     recipe = inference_rows.get_party_recipe(schema["recipe"], party)
-    table, x, rows = inference_rows.read(source, recipe, float64=schema.get("dtype") == "float64")
-    output = np.asarray(learner.predict(params, x))
+    table, x, rows = inference_rows.read(source, recipe, float64=schema.get("dtype", "float32") != "float32")
     classes: list[str] = schema["classes"]
     if with_probabilities and not classes:
         raise ConfigError(f"{folder} is a regression model, so it has no class probabilities")
+    if not len(x):
+        blank: list[Any] = [None] * len(table.origins)
+        return Predictions(table, blank, {name: list(blank) for name in classes if with_probabilities})
+    if np.dtype(schema.get("dtype", "float32")).kind in "iu" and np.array_equal(x, np.trunc(x)):
+        x = x.astype(np.int64)  # token IDs
+    output = _predict_independently(learner, params, x)
     predictions = (
         [classes[number] for number in predict_classes(learner, params, x, output).tolist()]
         if classes and not _regresses_on_indices(learner, classes, output)
@@ -144,6 +133,42 @@ def predict(
         return column
 
     return Predictions(table, scatter(predictions), {name: scatter(column) for name, column in by_class.items()})
+
+
+def make_no_recipe_error(source: Path) -> ConfigError:
+    """Return the error for a model that cannot read a table."""
+    reader = "read_model" if source.is_file() else "read_run"
+    return ConfigError(
+        f"{source} has no preprocessing recipe for tables. On a node that trained the model, name its data with "
+        f"--data; otherwise use the model directly: hansa.{reader}({str(source)!r}).model()"
+    )
+
+
+def _predict_independently(learner: SupportsPredict, params: Params, x: Array) -> Array:
+    """Return the model's outputs, computed row by row if a trial shows that a row's output depends on its batch.
+
+    That is so for dropout that stays on in evaluation mode, or for normalization without running statistics.
+
+    Raises:
+        ConfigError: the model needs several rows at once.
+    """
+    output = np.asarray(learner.predict(params, x))
+
+    def predict_row(row: int) -> Array:
+        try:
+            return np.asarray(learner.predict(params, x[row : row + 1]))
+        except ValueError as error:
+            raise ConfigError(
+                f"the model cannot predict a row by itself, so its predictions would depend on the other rows ({error});"
+                " a BatchNorm layer needs track_running_stats=True"
+            ) from error
+
+    for row in {0, len(x) // 2, len(x) - 1} if len(x) > 1 else ():
+        alone = predict_row(row)[0]
+        tolerance = _BATCH_TOLERANCE * max(1.0, float(np.abs(alone).max(initial=0.0)))
+        if not np.allclose(alone, output[row], rtol=0, atol=tolerance, equal_nan=True):
+            return np.concatenate([predict_row(row) for row in range(len(x))])
+    return output
 
 
 def predict_classes(learner: Learner, params: Params, x: Array, output: Array) -> Array:

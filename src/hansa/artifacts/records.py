@@ -39,6 +39,8 @@ class RunInfo:
         virtual: whether the run uses a simulated clock.
         began: the start as Unix time in seconds; 0 if unknown.
         inputs: the earlier runs that supply the parties' initial states, keyed by the plan's input names.
+        examples: the number of training examples of a simulation, to explain why a resume is rejected; None under DP.
+        signature: what a hub knows of the model's signature; empty in a simulation.
     """
 
     name: str
@@ -54,6 +56,8 @@ class RunInfo:
     virtual: bool = True
     began: float = 0.0
     inputs: Mapping[str, str] = field(default_factory=dict)
+    examples: int | None = field(default=None, kw_only=True)
+    signature: Mapping[str, Any] = field(default_factory=dict, kw_only=True)
 
 
 @dataclass(frozen=True)

@@ -3,27 +3,31 @@
 from __future__ import annotations
 
 import contextlib
-import json
 import os
+import warnings
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from pathlib import Path
 from typing import Any, BinaryIO, Final, final
 
 import msgspec
+from msgspec import structs
 
 from hansa import plan as plans
 from hansa._compat import run_folder
-from hansa.artifacts import formats, model_file, part_file, pretrained_folder
+from hansa.artifacts import formats, model_file, part_file, personal_models, pretrained_folder
 from hansa.artifacts.metrics_log import read_lines
-from hansa.artifacts.prediction import Prediction, Predictions, predict, read_schema
-from hansa.artifacts.records import RoundRecord
+from hansa.artifacts.model_artifact import ModelArtifact
+from hansa.artifacts.prediction import Prediction, read_schema
+from hansa.artifacts.records import MAX_MEMBERS, RoundRecord
+from hansa.artifacts.run_files import read_json_object, read_text
 from hansa.artifacts.strict_json import finite
-from hansa.config.toml import Lines
+from hansa.config.toml import Lines, tables_of
 from hansa.core.learner import Learner, SupportsNativeModel, has_local_statistics
 from hansa.core.params import Params
-from hansa.errors import ConfigError, PlanError
+from hansa.data.signature.signature import UNKNOWN, Signature, parse_signature
+from hansa.errors import ConfigError, PlanError, nearest
 from hansa.learners.metric_distribution import smaller_is_better
 from hansa.learners.metrics import direction
 from hansa.privacy.lineage import make_unknown, select_data_inputs
@@ -91,14 +95,32 @@ class SavedRun:
             ConfigError: the file is damaged, or the data of a run of 0.1.0 have changed.
         """
         schema, model = read_schema(self.folder), self.folder / model_file.FILE
-        if schema or not model.is_file() or model_file.has_layout(model):
+        if schema or not model.is_file():
             return schema
+        if model_file.has_layout(model):
+            return {} if self.virtual else self._read_fetched_signature().to_dict()
         try:
             plan = self.parse_plan()
         except ConfigError:
             return {}
         last = self.records[-1].metrics if self.records else {}
         return run_folder.recover_features(self.folder, plan, self.params, self.number("parties"), last)
+
+    def _read_fetched_signature(self) -> Signature:
+        """Return what the hub knows of the signature. A hub of 0.2.0 records nothing, but the plan may show scales."""
+        if (recorded := self.status.get("signature")) is not None:
+            try:
+                return parse_signature(recorded)
+            except (msgspec.ValidationError, TypeError) as error:
+                raise ConfigError(f"{self.folder / 'status.json'} is damaged: {error}") from None
+        codes = tables_of(self.plan).get("codebook", {}).values()
+        has_scales = any(code.keys() - {"categories"} for code in codes)
+        return structs.replace(UNKNOWN, withheld="the hub does not know the order of its columns" * has_scales)
+
+    @property
+    def signature(self) -> Signature:
+        """The model's columns, classes and preprocessor; see :attr:`features`."""
+        return parse_signature(self.features)
 
     @property
     def learner(self) -> Learner:
@@ -140,73 +162,179 @@ class SavedRun:
         if personal_layers or has_local_statistics(learner, params):
             description = ", ".join(sorted(personal_layers)) or "the running statistics"
             raise ConfigError(
-                f"the model of {self.folder} cannot predict by itself: {description} stay with the parties; a party's personalized model is"
-                " run.personal(PARTY) after a simulation, and personal.safetensors on its node"
+                f"the model of {self.folder} cannot predict by itself: {description} stay with the parties; choose a party's"
+                " personalized model with --party, or party= in Python; of a fetched run, only its node has it"
             )
 
-    def model(self, learner: Learner | None = None) -> Any:
-        """Return the final model as a native object (PyTorch module, scikit-learn estimator), or else as arrays by name.
+    def artifact(self, learner: Learner | None = None, *, party: str = "", best: bool = False) -> ModelArtifact:
+        """Return a model of the run with its signature and preprocessor, as prediction and export read it.
 
         Args:
             learner: overrides the plan's learner, for models that a plan file cannot name.
+            party: use this party's personalized model, if the run has such, and its standardization.
+            best: use the global model of the best round instead of the last.
+
+        Raises:
+            ConfigError: the folder does not hold that model, or the model does not predict by itself.
+        """
+        plan, signature = self._parse_plan_with(learner), self.signature
+        resolved = learner or self.learner
+        is_personalized = plan is not None and personal_models.has_any(self.folder, plan)
+        personal = None
+        if party and plan is not None and is_personalized:
+            if best:
+                raise ConfigError(f"{self.folder} keeps the personalized models of the last round only; omit --best")
+            personal = personal_models.load(self.folder, plan, party)
+        if personal is None and party and is_personalized and party not in signature.recipe.get("parties", ()):
+            self._require_member(party)
+        if personal is None and learner is None:
+            self.require_whole()
+        path = self._find_best_file() if best else self.folder / model_file.FILE
+        if personal is None:
+            params, variant = self._read_params(path, learner), "best" if best else "global"
+        else:
+            params, variant, path = personal, "personal", personal_models.find_file(self.folder, party) or path
+            if not self.virtual:  # a node's file also has the party's own statistics
+                signature = model_file.read_signature(path) or signature
+        metadata = model_file.select_facts(model_file.read_metadata(path)) if path.is_file() else {}
+        metadata |= model_file.serialize_learner(tables_of(self.plan)) if learner is None else {}
+        metadata |= {} if personal is None else {model_file.PARTY: party}
+        notice = self._explain_choice(plan, party, best, is_personalized and personal is None)
+        scaled_by = party if "parties" in signature.recipe or not is_personalized else ""
+        digest = str(self.status.get("digest") or "")
+        return ModelArtifact(resolved, params, signature, self.folder, scaled_by, variant, notice, metadata, digest)
+
+    def _parse_plan_with(self, learner: Learner | None) -> plans.Plan | None:
+        """Return the plan, with ``learner`` if one is given; then None if the rest of it cannot be read either."""
+        if learner is None:
+            return self.parse_plan()
+        with contextlib.suppress(ConfigError):
+            tables = {**tables_of(self.plan), "learner": {"name": "mlp"}}  # the plan's own may name a lambda
+            return replace(plans.parse(plans.to_toml(tables), {}, "plan.toml", Path())[0], learner=learner)
+        return None
+
+    def _require_member(self, party: str) -> None:
+        members = self.table("members")
+        if party not in members and len(members) < MAX_MEMBERS:
+            raise ConfigError(f"{self.folder} has no party {party!r}; {nearest(party, members)}")
+        if not self.virtual:
+            raise ConfigError(f"{self.folder} lacks the personalized model of {party!r}; fetch the run on its node")
+
+    def _explain_choice(self, plan: plans.Plan | None, party: str, best: bool, omits_personal: bool) -> str:
+        if plan is not None and best and plan.dp_unit:
+            return "the best round was selected by metrics without noise, which the DP guarantee does not cover"
+        if plan is None or not omits_personal:
+            return ""
+        if not any(role.peers for role in plan.protocol.roles(plan.learner, plan.aggregation).values()):
+            model = "the global model"
+        else:
+            model = "the first peer's model" if self.virtual else "this node's own model"
+        if party:
+            return f"this is {model}: the folder has no personalized model of {party!r}"
+        return f"this is {model}; choose a party's personalized model with --party"
+
+    def _find_best_file(self) -> Path:
+        """Return the file of the best round's model, which is the final model's if no earlier round was better."""
+        if (self.folder / model_file.BEST).is_file():
+            return self.folder / model_file.BEST
+        best_round = self.metrics.get("best_round")
+        if best_round is None:
+            raise ConfigError(f"{self.folder} has no best model, because the run evaluated none")
+        if best_round != self.records[-1].round:
+            raise ConfigError(
+                f"{self.folder} lacks the model of its best round, {best_round:.0f}; it is kept only with evaluation.keep_best"
+            )
+        return self.folder / model_file.FILE
+
+    def _read_params(self, path: Path, learner: Learner | None) -> Params:
+        params = self.params if path.name == model_file.FILE else model_file.read(path)
+        return params if learner is None or model_file.has_layout(path) else run_folder.order_for(learner, params)
+
+    def personal(self, party: str, learner: Learner | None = None) -> Params:
+        """Return a party's personalized model, as :meth:`hansa.simulation.run.Run.personal` does.
+
+        Raises:
+            ConfigError: the folder has no personalized model of this party.
+        """
+        plan = self._parse_plan_with(learner)
+        params = None if plan is None else personal_models.load(self.folder, plan, party)
+        if params is None:
+            self._require_member(party)
+            raise ConfigError(f"{self.folder} has no personalized model of {party!r}")
+        return params
+
+    def model(self, learner: Learner | None = None, *, party: str = "", best: bool = False) -> Any:
+        """Return the final model as a native object (PyTorch module, scikit-learn estimator), or else as arrays by name.
+
+        It takes preprocessed features, which ``artifact().transform(table)`` computes.
+
+        Args:
+            learner, party, best: as for :meth:`artifact`.
 
         Raises:
             ConfigError: the folder holds no model, or the learner cannot restore it.
         """
+        if party or best:
+            return self.artifact(learner, party=party, best=best).model()
         params, resolved = self.params, learner or self.learner
         return resolved.restored(params) if isinstance(resolved, SupportsNativeModel) else params.tensors()
 
-    def save_pretrained(self, folder: str | Path, *, merge: bool = False, learner: Learner | None = None) -> Path:
+    def save_pretrained(
+        self,
+        folder: str | Path,
+        *,
+        merge: bool = False,
+        learner: Learner | None = None,
+        party: str = "",
+        best: bool = False,
+    ) -> Path:
         """Write the final model as a folder that ``peft`` (adapters) or ``transformers`` (a whole model) loads.
 
         Args:
             folder: the destination.
             merge: merge the adapters into their base, and write the whole model.
-            learner: overrides the plan's learner, as for :meth:`model`.
+            learner, party, best: as for :meth:`artifact`.
 
         Raises:
             ConfigError: the run has no self-contained model, or one of neither library.
         """
-        protocol = self.parse_plan().protocol if learner is None else None
+        protocol = self.parse_plan().protocol if learner is None and not party else None
+        params = self.artifact(learner, party=party, best=best).params if party or best else self.params
         classes = [str(name) for name in self.features.get("classes") or ()]
-        return pretrained_folder.write(Path(folder), protocol, learner or self.learner, self.params, merge, classes)
+        return pretrained_folder.write(Path(folder), protocol, learner or self.learner, params, merge, classes)
 
-    def predict(self, table: Any, learner: Learner | None = None, party: str = "") -> list[Prediction]:
+    def predict(
+        self, table: Any, learner: Learner | None = None, party: str = "", *, best: bool = False
+    ) -> list[Prediction]:
         """Predict a class name or regression values for each row of a table with the final model.
 
         Args:
             table: a file in any table format, or a data frame, with the training columns. It is preprocessed as in training.
-            learner: overrides the plan's learner, as for :meth:`model`.
-            party: the party whose scaling to use, if features were standardized per party (``standardize="party"``).
+            learner, party, best: as for :meth:`artifact`.
 
         Raises:
             ConfigError: the folder holds no self-contained model, or the table does not match it.
         """
-        return self._predictions(table, learner, party).values
+        return self._select(learner, party, best).predict(table)
 
     def predict_proba(
-        self, table: Any, learner: Learner | None = None, party: str = ""
+        self, table: Any, learner: Learner | None = None, party: str = "", *, best: bool = False
     ) -> Mapping[str, list[float | None]]:
         """Predict per-row class probabilities, keyed by class name; None for rows that the model cannot read.
 
         Args:
-            table, learner, party: as for :meth:`predict`.
+            table, learner, party, best: as for :meth:`predict`.
 
         Raises:
             ConfigError: as for :meth:`predict`, or the model does not output probabilities.
         """
-        return self._predictions(table, learner, party, with_probabilities=True).probabilities
+        return self._select(learner, party, best).predict_proba(table)
 
-    def _predictions(
-        self, table: Any, learner: Learner | None, party: str, with_probabilities: bool = False
-    ) -> Predictions:
-        if learner is None:
-            self.require_whole()
-        source = Path(table) if isinstance(table, str) else table
-        params = self.params
-        if learner is not None and not model_file.has_layout(self.folder / model_file.FILE):
-            params = run_folder.order_for(learner, params)
-        return predict(self.folder, learner or self.learner, params, source, party, self.features, with_probabilities)
+    def _select(self, learner: Learner | None, party: str, best: bool) -> ModelArtifact:
+        artifact = self.artifact(learner, party=party, best=best)
+        if artifact.notice:
+            warnings.warn(artifact.notice.replace("--party", "party="), stacklevel=3)
+        return artifact
 
     @property
     def name(self) -> str:
@@ -298,20 +426,20 @@ class IncrementalReader:
         if not _holds_run(folder):
             reason = "it has neither status.json nor metrics.jsonl"
             raise ConfigError(f"{folder} is not a run folder: {reason}{_suggest_runs(folder)}")
-        status = formats.RUN.unmark(_read_json_object(folder / "status.json"), folder / "status.json")
+        status = formats.RUN.unmark(read_json_object(folder / "status.json"), folder / "status.json")
         trailing, malformed = read_lines([self._read_new_lines()])
         traffic = {
             kind: {"messages": int(finite(counts.get("messages")) or 0), "bytes": int(finite(counts.get("bytes")) or 0)}
-            for kind, counts in _read_json_object(folder / "messages.json").items()
+            for kind, counts in read_json_object(folder / "messages.json").items()
             if isinstance(counts, Mapping)
         }
         return SavedRun(
             folder,
-            _read_text(folder / "plan.toml"),
+            read_text(folder / "plan.toml"),
             status,
             [*self._records, *trailing],
             traffic,
-            formats.ENVIRONMENT.unmark(_read_json_object(folder / "environment.json"), folder / "environment.json"),
+            formats.ENVIRONMENT.unmark(read_json_object(folder / "environment.json"), folder / "environment.json"),
             self._malformed + malformed,
             {
                 name: (folder / name).stat().st_size
@@ -369,14 +497,6 @@ def _find_tail_offset(file: BinaryIO, window: int) -> int:
     return 0
 
 
-def is_complete(folder: Path) -> bool:
-    """Return whether a folder holds a run that did all its rounds, or met its own stop rule."""
-    return (
-        formats.RUN.unmark(_read_json_object(folder / "status.json"), folder / "status.json").get("status")
-        == "completed"
-    )
-
-
 @lru_cache(maxsize=4096)
 def is_quality_metric(metric: str) -> bool:
     """Return whether a metric measures model quality and has a known direction (higher or lower is better).
@@ -416,28 +536,6 @@ def select_primary_metric(records: Sequence[RoundRecord]) -> str:
 def series(records: Sequence[RoundRecord], metric: str) -> list[tuple[RoundRecord, float | None]]:
     """Return the records that have a metric, each with its value; None where that is not finite."""
     return [(record, finite(record.metrics[metric])) for record in records if metric in record.metrics]
-
-
-def _read_text(path: Path) -> str:
-    try:
-        return path.read_text(encoding="utf-8") if path.is_file() else ""
-    except OSError as error:
-        raise ConfigError(f"{path} cannot be read: {error.strerror or error}") from None
-    except UnicodeDecodeError:
-        raise ConfigError(f"{path} is not valid UTF-8; the run folder is damaged") from None
-
-
-def _read_json_object(path: Path) -> dict[str, Any]:
-    text = _read_text(path)
-    if not text.strip():
-        return {}
-    try:
-        value = json.loads(text)
-    except (ValueError, RecursionError):
-        raise ConfigError(f"{path} is not valid JSON; the run folder is damaged") from None
-    if not isinstance(value, dict):
-        raise ConfigError(f"{path} is not a JSON object; the run folder is damaged")
-    return value
 
 
 def _holds_run(folder: Path) -> bool:

@@ -19,6 +19,7 @@ from urllib.parse import quote
 
 from hansa.core.platforms import fsync
 
+SIGNATURE_FOLDER: Final = "signatures"
 STATE_FOLDER: Final = "state"
 """The folder of all parties' sites, in a run folder or a machine's home."""
 LOG_FOLDER: Final = "logs"

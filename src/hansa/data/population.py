@@ -42,6 +42,7 @@ from hansa.data.readers.detection.party_spellings import align_spellings
 from hansa.data.readers.detection.record import merge_recipes
 from hansa.data.readers.torch_and_hf import convert_foreign
 from hansa.data.row_hash import derive_key, hash_names, score_rows
+from hansa.data.signature.pooling import pool_fills
 from hansa.data.train_test_split import count_test_rows, split_party_rows
 from hansa.errors import DataError
 
@@ -192,8 +193,12 @@ def _read_parties(
         missing="keep" if keep else missing,
         name="from_parties",
     )
-    recipe = merge_recipes({name: raw.recipe if isinstance(raw, Dataset) else {} for name, raw in parties.items()})
-    codes = datasets[0].codes if datasets else {}
+    codes, recipe = datasets[0].codes if datasets else {}, dataset.recipe
+    if datasets:
+        recipes = pool_fills({name: raw for name, raw in parties.items() if isinstance(raw, Dataset)})
+        recipe = merge_recipes({name: recipes.get(name, {}) for name in parties})
+    elif recipe and all(map(_is_pixels, parties.values())):
+        recipe = {**recipe, "scale": 255.0}
     mixed_by, raw_data = (
         _find_cross_row_preprocessing(parties.values()),
         RawData(

@@ -17,7 +17,7 @@ from hansa.core.tensor import Array
 
 Float64Features: TypeAlias = Callable[[], tuple[Array, Array | None]]
 """Returns the unrounded features of a dataset, and those of its predefined test set."""
-_MAX_OFFSET: Final = 64.0
+MAX_OFFSET: Final = 64.0
 """Up to this ratio of mean to standard deviation, float32 rounding changes a standardized value by less than 1e-5."""
 _TABLE_ONLY: Final = ContextVar("table only", default=False)
 TARGET: Final = "target"
@@ -85,7 +85,7 @@ class RawData:
         """Return features in which the columns with a large offset, such as timestamps, or an extreme scale are unrounded."""
         if self.float64 is None or x.ndim != 2:
             return x, test_x
-        large = np.abs(x.mean(axis=0, dtype=np.float64)) > _MAX_OFFSET * x.std(axis=0, dtype=np.float64)
+        large = np.abs(x.mean(axis=0, dtype=np.float64)) > MAX_OFFSET * x.std(axis=0, dtype=np.float64)
         magnitude = np.maximum(x.max(axis=0), -x.min(axis=0))
         large |= (magnitude < 1e-30) | (magnitude > 1e38)  # float32 has underflowed or saturated
         if test_x is not None:

@@ -8,23 +8,24 @@ Source: ONNX intermediate representation and operators, opset 18.
 
 from __future__ import annotations
 
-import logging
 import sys
-import warnings
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 import numpy as np
 
-from hansa.core.escaping import printable
 from hansa.core.learner import Learner, SupportsNativeModel, SupportsPredict
 from hansa.core.params import Params
 from hansa.core.rng import Key
 from hansa.core.tensor import Array
+from hansa.data.signature.affine import Affine
 from hansa.errors import ConfigError, MissingExtra
+from hansa.learners.boosting.external_trees import GrowsTrees
 from hansa.learners.numpy import MLP, Linear, Softmax
 
 _OPSET: Final = 18
+_TRACED_LENGTH: Final = 8
+"""The sequence length at which a transformer is traced if the run records none."""
 _PARITY_SAMPLES: Final = 16
 """Number of random inputs on which the graph is compared with the learner."""
 _PARITY_TOLERANCE: Final = 1e-3
@@ -38,12 +39,16 @@ def to_onnx(
     *,
     recipe: Mapping[str, Any] | None = None,
     facts: Mapping[str, str] | None = None,
+    dtype: str = "float32",
 ) -> bytes:
     """Serialize a model as an ONNX file.
 
     The input ``features`` has shape ``(rows, *shape)``; it is named ``table`` if ``recipe`` adds scaling. ``output``
     matches the learner's ``predict``: class scores or regression values. For a probabilistic scikit-learn classifier it
     holds the class probabilities.
+
+    The input is int64 for token IDs, whose sequence axis is dynamic if the model allows it. A ``transformers`` model has
+    the inputs ``input_ids`` and ``attention_mask`` instead. ``table`` is float64 if a column has a large offset.
 
     >>> import hansa as hs
     >>> data = hs.data.load("sklearn:iris").partition(hs.data.IID(), parties=3)
@@ -56,8 +61,9 @@ def to_onnx(
     Args:
         learner, params: the model.
         shape: the feature shape of one example.
-        recipe: the tabular preprocessing recipe from the run folder. If given, the graph includes feature scaling.
+        recipe: the tabular preprocessing recipe from the run folder. If given, the graph includes imputation and scaling.
         facts: key-value strings to store as ONNX metadata.
+        dtype: the dtype of the training features.
 
     Raises:
         MissingExtra: the ``export`` extra is not installed.
@@ -67,28 +73,72 @@ def to_onnx(
         import onnx
     except ImportError:
         raise MissingExtra("an ONNX file", "export") from None
-    if not isinstance(learner, SupportsPredict):
-        raise ConfigError(f"{type(learner).__name__} does not support prediction, so it cannot be exported")
-    model = _build_graph(learner, params, tuple(shape))
+    model = _build_checked_graph(learner, params, tuple(shape), np.dtype(dtype).kind in "iu")
     del model.metadata_props[:]
     onnx.helper.set_model_props(model, dict(sorted((facts or {}).items())))
-    _check_parity(model, learner, params, tuple(shape))
     if recipe:
-        _prepend_scaling(model, recipe)
+        _prepend_preprocessing(model, Affine.of(recipe))
     onnx.checker.check_model(model, full_check=True)
     return model.SerializeToString(deterministic=True)
 
 
-def _build_graph(learner: Learner, params: Params, shape: tuple[int, ...]) -> Any:
-    if isinstance(learner, Linear | Softmax | MLP):
-        return _convert_dense(learner, params)
+def _build_checked_graph(learner: Learner, params: Params, shape: tuple[int, ...], are_integers: bool) -> Any:
+    is_dense = isinstance(learner, Linear | Softmax | MLP)
     restored = learner.restored(params) if isinstance(learner, SupportsNativeModel) else None
     torch, sklearn = sys.modules.get("torch"), sys.modules.get("sklearn.base")
     if torch is not None and isinstance(restored, torch.nn.Module):
-        return _convert_torch(restored, shape)
-    if sklearn is not None and isinstance(restored, sklearn.BaseEstimator):
-        return _convert_sklearn(restored, shape)
-    raise ConfigError(f"{type(learner).__name__} cannot be converted to ONNX; use model.safetensors instead")
+        return _build_torch_graph(learner, params, restored, shape, are_integers)
+    if not isinstance(learner, SupportsPredict):
+        raise ConfigError(f"{type(learner).__name__} does not support prediction, so it cannot be exported")
+    if not is_dense and not (sklearn is not None and isinstance(restored, sklearn.BaseEstimator)):
+        formats = ".json, .txt or .safetensors" if isinstance(learner, GrowsTrees) else ".safetensors"
+        raise ConfigError(f"{type(learner).__name__} cannot be converted to ONNX; export a {formats} file instead")
+    _require_shape(shape)
+    model = (
+        _convert_dense(learner, params)
+        if isinstance(learner, Linear | Softmax | MLP)
+        else _convert_sklearn(restored, shape)
+    )
+    x = Key.root(0).child("export").generator().normal(size=(_PARITY_SAMPLES, *shape)).astype(_get_input_dtype(model))
+    expected = np.asarray(learner.predict(params, x))
+    is_classical = any(node.domain == "ai.onnx.ml" for node in model.graph.node)
+    _check_parity(model, {"features": x}, _probabilities(expected) if is_classical else expected)
+    return model
+
+
+def _build_torch_graph(
+    learner: Learner, params: Params, module: Any, shape: tuple[int, ...], are_integers: bool
+) -> Any:
+    from hansa.export import torch_onnx
+
+    is_text_model = torch_onnx.is_text_model(module)
+    if not is_text_model and not isinstance(learner, SupportsPredict):
+        raise ConfigError(f"{type(learner).__name__} does not support prediction, so it cannot be exported")
+    shape = shape or ((_TRACED_LENGTH,) if any(map(torch_onnx.is_text_model, module.modules())) else ())
+    _require_shape(shape)
+    model = torch_onnx.convert(module.cpu(), shape, are_integers)
+    dims = model.graph.input[0].type.tensor_type.shape.dim
+    other_shape = (max(shape[0] - 3, 2),) if len(dims) == 2 and dims[1].dim_param else shape
+    for rows, example_shape in ((_PARITY_SAMPLES, shape), (1, other_shape)):
+        inputs = torch_onnx.make_inputs(module, example_shape, rows, are_integers)
+        if isinstance(learner, SupportsPredict) and not is_text_model:
+            _check_parity(model, inputs, np.asarray(learner.predict(params, inputs["features"])))
+        else:
+            _check_parity(model, inputs, torch_onnx.run(module, inputs))
+    return model
+
+
+def _require_shape(shape: tuple[int, ...]) -> None:
+    if not shape:
+        raise ConfigError(
+            "the run does not record the shape of one example; pass it with --shape, such as 784 or 1,28,28"
+        )
+
+
+def _get_input_dtype(model: Any) -> np.dtype[Any]:
+    from onnx import helper
+
+    return np.dtype(helper.tensor_dtype_to_np_dtype(model.graph.input[0].type.tensor_type.elem_type))
 
 
 def _convert_dense(learner: Linear | Softmax | MLP, params: Params) -> Any:
@@ -120,35 +170,6 @@ def _convert_dense(learner: Linear | Softmax | MLP, params: Params) -> Any:
     return helper.make_model(graph, opset_imports=[helper.make_opsetid("", _OPSET)], ir_version=10)
 
 
-def _convert_torch(module: Any, shape: tuple[int, ...]) -> Any:
-    import torch
-
-    try:
-        import onnxscript as _  # noqa: F401
-    except ImportError:
-        raise MissingExtra("ONNX export of a PyTorch module", "export") from None
-    logging.getLogger("torch.onnx").setLevel(logging.ERROR)  # silence warnings about missing vision packages
-    rows = torch.export.Dim("rows")
-    example = torch.zeros(
-        (2, *shape), dtype=next((parameter.dtype for parameter in module.parameters()), torch.float32)
-    )
-    try:
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # warnings about PyTorch internals
-            program = torch.onnx.export(
-                module, (example,), dynamo=True, dynamic_shapes=({0: rows},), input_names=["features"], output_names=["output"],
-                verbose=False,
-            )  # fmt: skip
-    except Exception as error:
-        cause = error.__cause__ or error  # the outer error is only ANSI-coloured debugging advice
-        reason = printable((str(cause).strip().splitlines() or [type(cause).__name__])[0])
-        raise ConfigError(
-            f"PyTorch cannot export this module to ONNX for features of shape {shape} and type {example.dtype}: {reason}"
-        ) from error
-    assert program is not None
-    return program.model_proto
-
-
 def _convert_sklearn(estimator: Any, shape: tuple[int, ...]) -> Any:
     try:
         from skl2onnx import to_onnx as convert
@@ -168,21 +189,15 @@ def _convert_sklearn(estimator: Any, shape: tuple[int, ...]) -> Any:
     return model
 
 
-def _check_parity(model: Any, learner: SupportsPredict, params: Params, shape: tuple[int, ...]) -> None:
-    """Check that the graph's predictions match the learner's on random inputs.
+def _check_parity(model: Any, inputs: Mapping[str, Array], expected: Array) -> None:
+    """Check the graph's output for some inputs.
 
     Raises:
-        ConfigError: they differ.
+        ConfigError: it differs from ``expected``.
     """
-    from onnx import helper
     from onnx.reference import ReferenceEvaluator
 
-    dtype = helper.tensor_dtype_to_np_dtype(model.graph.input[0].type.tensor_type.elem_type)
-    x = Key.root(0).child("export").generator().normal(size=(_PARITY_SAMPLES, *shape)).astype(dtype)
-    expected = np.asarray(learner.predict(params, x))
-    if any(node.domain == "ai.onnx.ml" for node in model.graph.node):
-        expected = _probabilities(expected)
-    outputs: Any = ReferenceEvaluator(model).run(["output"], {"features": x})
+    outputs: Any = ReferenceEvaluator(model).run(["output"], dict(inputs))
     actual: Array = np.asarray(outputs[0])
     magnitude = max(1.0, float(np.abs(expected).max(initial=0.0)))
     # Compare flattened: a single output is (n, 1) in ONNX but may be (n,) in the learner.
@@ -199,26 +214,35 @@ def _probabilities(output: Array) -> Array:
     return probs if output.ndim == 2 and np.allclose(probs.sum(axis=1), 1.0) else output
 
 
-def _prepend_scaling(model: Any, recipe: Mapping[str, Any]) -> None:
-    """Prepend the recipe's feature scaling to the graph, in place."""
-    from onnx import helper, numpy_helper
+def _prepend_preprocessing(model: Any, affine: Affine) -> None:
+    """Prepend imputation and scaling to the graph, in place. They are computed in float64, as in training."""
+    from onnx import TensorProto, helper, numpy_helper
 
-    graph = model.graph
-    dtype = helper.tensor_dtype_to_np_dtype(graph.input[0].type.tensor_type.elem_type)
-    steps = [("Div", recipe["scale"])] if recipe.get("scale", 1.0) != 1.0 else []
-    if "mean" in recipe:
-        steps += [("Sub", recipe["mean"]), ("Div", recipe["deviation"])]
-    if not steps:
+    if not (affine.scales or affine.imputes):
         return
+    graph = model.graph
     graph_input = graph.input[0]
-    value, nodes = "table", []
-    for index, (operator, number) in enumerate(steps):
-        name = f"scale_{index}"
-        graph.initializer.append(numpy_helper.from_array(np.asarray(number, dtype), name))
-        result = graph_input.name if index == len(steps) - 1 else f"scaled_{index}"
-        nodes.append(helper.make_node(operator, [value, name], [result]))
-        value = result
-    graph_input.name = "table"
+    nodes = [helper.make_node("Cast", ["table" if affine.scales else "features"], ["table_0"], to=TensorProto.DOUBLE)]
+
+    def append(operator: str, *inputs: str, **attributes: Any) -> None:
+        nodes.append(helper.make_node(operator, list(inputs), [f"table_{len(nodes)}"], **attributes))
+
+    def add_constant(name: str, values: Array) -> str:
+        graph.initializer.append(numpy_helper.from_array(values, f"table_{name}"))
+        return f"table_{name}"
+
+    if affine.imputes:
+        append("IsNaN", "table_0")
+        append("Where", "table_1", add_constant("fill", affine.fill), "table_0")
+    if affine.scales:
+        append("Sub", nodes[-1].output[0], add_constant("mean", affine.mean))
+        append("Div", nodes[-1].output[0], add_constant("deviation", affine.deviation))
+    append("Cast", nodes[-1].output[0], to=graph_input.type.tensor_type.elem_type)
+    for node in graph.node:
+        node.input[:] = [nodes[-1].output[0] if name == graph_input.name else name for name in node.input]
+    graph_input.name = nodes[0].input[0]
+    if affine.needs_float64 or _get_input_dtype(model).kind != "f":
+        graph_input.type.tensor_type.elem_type = TensorProto.DOUBLE
     model_nodes = list(graph.node)
     del graph.node[:]
     graph.node.extend([*nodes, *model_nodes])

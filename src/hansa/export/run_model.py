@@ -6,8 +6,12 @@ import json
 from collections.abc import Sequence
 from pathlib import Path
 
+from safetensors import SafetensorError
+
+from hansa.artifacts import model_file
+from hansa.artifacts.model_artifact import ModelArtifact
 from hansa.artifacts.saved_run import SavedRun
-from hansa.data.readers.inference_rows import get_party_recipe
+from hansa.data.signature.affine import Affine
 from hansa.errors import ConfigError, nearest
 from hansa.export.model_card import model_card
 from hansa.export.onnx_model import to_onnx
@@ -18,59 +22,72 @@ EXTENSIONS = (".onnx", ".skops", ".json", ".txt", ".md", ".safetensors")
 """Supported extensions: ONNX, skops, XGBoost JSON, LightGBM text, a Markdown model card and safetensors."""
 
 
-def export(run: SavedRun, file: Path, shape: Sequence[int] = (), license: str = "", party: str = "") -> None:
+def export(
+    run: SavedRun | ModelArtifact, file: Path, shape: Sequence[int] = (), license: str = "", party: str = "", *,
+    best: bool = False,
+) -> None:  # fmt: skip
     """Export a run's model or its model card.
 
-    For tabular models, the ONNX, skops, XGBoost and LightGBM files include the feature scaling and take unscaled values. An
-    ONNX file also stores the column names, class names and plan digest as metadata. A categorical column is one-hot encoded
-    into inputs named ``COLUMN=WORD``.
+    For tabular models, the ONNX, skops, XGBoost and LightGBM files include the imputation and the scaling, so they take
+    a table's own numbers, with NaN for a missing one. A categorical column is encoded as in training, for example one-hot
+    into inputs named ``COLUMN=CATEGORY``; :meth:`~hansa.artifacts.model_artifact.ModelArtifact.transform` with
+    ``scale=False`` does so. An ONNX file also stores the column names, class names and plan digest as metadata.
 
     Args:
-        run: a run that has a model.
+        run: a run that has a model, or one of its models.
         file: the output path; its extension must be one of :data:`EXTENSIONS`.
         shape: the feature shape of one example, if the run folder does not record it.
         license: the license for the model card.
-        party: the party whose scaling to use, if features were standardized per party (``standardize="party"``).
+        party, best: choose among a run's models, as for :meth:`~hansa.artifacts.saved_run.SavedRun.artifact`.
 
     Raises:
-        ConfigError: the run has no model, the extension is unknown, or the format cannot represent the model. For example,
-            a model with personalized layers has no ONNX export.
+        ConfigError: the run has no model, the extension is unknown, the format cannot represent the model, or the
+            model's scales are not recorded.
         DataError: features were standardized per party and ``party`` is missing or unknown.
     """
+    file = Path(file)
+    check_extension(file)
+    try:
+        if isinstance(run, SavedRun) and file.suffix == ".md":
+            file.write_bytes(model_card(run, license).encode())
+        elif isinstance(run, SavedRun) and file.suffix == ".safetensors" and not (party or best):
+            run.params  # noqa: B018 - raises where there is no model
+            file.write_bytes((run.folder / model_file.FILE).read_bytes())
+        else:
+            artifact = run.artifact(party=party, best=best) if isinstance(run, SavedRun) else run
+            _write(artifact, file, shape)
+    except (OSError, SafetensorError) as error:
+        raise ConfigError(f"{file} cannot be written: {getattr(error, 'strerror', '') or error}") from None
+
+
+def check_extension(file: Path) -> None:
+    """Raise :class:`~hansa.errors.ConfigError` unless a file's extension names a format."""
     if file.suffix not in EXTENSIONS:
         raise ConfigError(f"{file} must end in {', '.join(EXTENSIONS)}; {nearest(file.suffix, EXTENSIONS)}")
-    if file.suffix == ".onnx":
-        content = _export_onnx(run, shape, party)
+
+
+def _write(artifact: ModelArtifact, file: Path, shape: Sequence[int]) -> None:
+    learner, params = artifact.learner, artifact.params
+    if file.suffix == ".md":
+        raise ConfigError("a model card describes a whole run, so it needs the run folder")
+    if file.suffix == ".safetensors":
+        artifact.save(file)
+    elif file.suffix == ".onnx":
+        file.write_bytes(_export_onnx(artifact, shape))
     elif file.suffix == ".skops":
-        run.require_whole()
-        content = to_skops(run.learner, run.params, get_party_recipe(run.features.get("recipe") or {}, party))
-    elif file.suffix in (".json", ".txt"):
-        run.require_whole()
-        schema = run.features
-        content = (to_xgboost if file.suffix == ".json" else to_lightgbm)(
-            run.learner, run.params, get_party_recipe(schema.get("recipe") or {}, party), schema.get("features") or ()
-        )
-    elif file.suffix == ".md":
-        content = model_card(run, license).encode()
+        file.write_bytes(to_skops(learner, params, artifact.recipe))
     else:
-        run.params  # noqa: B018 - raises where there is no model
-        content = (run.folder / "model.safetensors").read_bytes()
-    try:
-        file.write_bytes(content)
-    except OSError as error:
-        raise ConfigError(f"{file} cannot be written: {error.strerror or error}") from None
+        convert = to_xgboost if file.suffix == ".json" else to_lightgbm
+        file.write_bytes(convert(learner, params, Affine.of(artifact.recipe).to_recipe(), artifact.signature.features))
 
 
-def _export_onnx(run: SavedRun, shape: Sequence[int], party: str) -> bytes:
-    run.require_whole()
-    schema = run.features
-    shape = tuple(shape) or tuple(schema.get("shape") or ())
-    if not shape:
-        raise ConfigError(f"{run.folder} does not record the shape of one example; pass it, such as 784 or 1,28,28")
-    recipe = get_party_recipe(schema.get("recipe") or {}, party)
+def _export_onnx(artifact: ModelArtifact, shape: Sequence[int]) -> bytes:
+    signature, recipe = artifact.signature, artifact.recipe
     metadata = {
-        "columns": json.dumps(schema.get("features") or recipe.get("columns") or []),
-        "classes": json.dumps(schema.get("classes") or []),
-        "plan": str(run.status.get("digest") or ""),
+        "columns": json.dumps(signature.features or recipe.get("columns") or []),
+        "classes": json.dumps(signature.classes),
+        "plan": artifact.plan_digest,
+        "model": artifact.variant,
     }
-    return to_onnx(run.learner, run.params, shape, recipe=recipe, facts=metadata)
+    shape = tuple(shape) or tuple(signature.shape)
+    return to_onnx(artifact.learner, artifact.params, shape, recipe=recipe, facts=metadata, dtype=signature.dtype)

@@ -10,6 +10,7 @@ import numpy as np
 
 from hansa.core.learner import Learner, SupportsNativeModel
 from hansa.core.params import Params
+from hansa.data.signature.affine import Affine
 from hansa.errors import ConfigError, MissingExtra
 
 
@@ -28,8 +29,8 @@ def to_skops(learner: Learner, params: Params, recipe: Mapping[str, Any] | None 
 
     Args:
         learner, params: the model.
-        recipe: the tabular preprocessing recipe from the run folder. If it scales features, the export is a pipeline that
-            includes the scaler.
+        recipe: the tabular preprocessing recipe from the run folder. If it imputes or scales features, the export is a
+            pipeline that includes these steps.
 
     Raises:
         MissingExtra: the ``export`` extra is not installed.
@@ -45,22 +46,25 @@ def to_skops(learner: Learner, params: Params, recipe: Mapping[str, Any] | None 
         raise ConfigError(
             f"skops export needs a scikit-learn estimator, but {type(learner).__name__} has none; use .onnx or .safetensors"
         )
-    content: bytes = io.dumps(_prepend_scaler(estimator, recipe or {}))
+    content: bytes = io.dumps(_prepend_preprocessing(estimator, Affine.of(recipe or {})))
     if untrusted := io.get_untrusted_types(data=content):
         raise ConfigError(f"the estimator contains types that skops does not trust, such as {untrusted[0]}; use .onnx")
     return content
 
 
-def _prepend_scaler(estimator: Any, recipe: Mapping[str, Any]) -> Any:
-    """Wrap the estimator in a pipeline with the recipe's feature scaling, if there is any."""
+def _prepend_preprocessing(estimator: Any, affine: Affine) -> Any:
+    """Wrap the estimator in a pipeline with the imputation and the scaling, if there are any."""
+    from sklearn.impute import KNNImputer
     from sklearn.pipeline import Pipeline
     from sklearn.preprocessing import StandardScaler
 
-    unit = recipe.get("scale", 1.0)
-    if unit == 1.0 and "mean" not in recipe:
-        return estimator
-    scaler = StandardScaler()
-    scaler.scale_ = unit * np.asarray(recipe.get("deviation", np.ones(estimator.n_features_in_)), np.float64)
-    scaler.mean_ = unit * np.asarray(recipe.get("mean", np.zeros(estimator.n_features_in_)), np.float64)
-    scaler.var_, scaler.n_features_in_ = scaler.scale_**2, len(scaler.scale_)
-    return Pipeline([("scale", scaler), ("model", estimator)])
+    steps: list[tuple[str, Any]] = []
+    if affine.imputes:
+        # With one row to copy from, this imputes constants. SimpleImputer holds a dtype, which skops does not trust.
+        steps.append(("impute", KNNImputer(n_neighbors=1).fit(np.nan_to_num(affine.fill)[None])))
+    if affine.scales:
+        scaler, ones = StandardScaler(), np.ones(estimator.n_features_in_)
+        scaler.scale_, scaler.mean_ = affine.deviation * ones, affine.mean * ones
+        scaler.var_, scaler.n_features_in_ = scaler.scale_**2, len(ones)
+        steps.append(("scale", scaler))
+    return Pipeline([*steps, ("model", estimator)]) if steps else estimator

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Any
+
+import numpy as np
 
 from hansa.core.learner import Learner
 from hansa.core.params import Params
@@ -30,7 +33,7 @@ def to_xgboost(
     Raises:
         ConfigError: the learner is not a tree model.
     """
-    return xgboost_model(_trees("XGBoost", learner, params), recipe, names)
+    return xgboost_model(_route_missing(_trees("XGBoost", learner, params), recipe), recipe, names)
 
 
 def to_lightgbm(
@@ -47,7 +50,20 @@ def to_lightgbm(
     Raises:
         ConfigError: the learner is not a tree model.
     """
-    return lightgbm_model(_trees("LightGBM", learner, params), recipe, names)
+    return lightgbm_model(_route_missing(_trees("LightGBM", learner, params), recipe), recipe, names)
+
+
+def _route_missing(trees: Trees, recipe: Mapping[str, Any] | None) -> Trees:
+    """Send a missing value where its imputed value goes, if the recipe has a ``fill`` per feature (NaN for none)."""
+    if not recipe or "fill" not in recipe:
+        return trees
+    fills = (np.array(recipe["fill"]) - recipe.get("mean", 0.0)) / recipe.get("deviation", 1.0)
+    codes, routed = trees.bins.codes(fills[None])[:, 0], []
+    for tree in trees.trees:
+        nodes, left = np.flatnonzero((tree.column >= 0) & ~np.isnan(fills[tree.column])), tree.left.copy()
+        left[nodes, -1] = left[nodes, codes[tree.column[nodes]]]
+        routed.append(replace(tree, left=left))
+    return replace(trees, trees=routed)
 
 
 def _trees(library: str, learner: Learner, params: Params) -> Trees:

@@ -10,6 +10,7 @@
     features.json           the feature schema and preprocessing, reused for inference
     model.safetensors       the final model
     best.safetensors        the best round's model, if it differs from the final one
+    personal-PARTY.safetensors  a party's own model, if states.bin does not determine it
     result-PARTY.csv        a party's result, if it is tabular
     part-PARTY.safetensors  a party's part of a model that is split across parties
     states.bin              the other parties' final states; like the parts, input for later runs
@@ -36,7 +37,7 @@ from typing import Any, Final, final
 import msgspec
 
 from hansa._compat.run_folder import is_version_1
-from hansa.artifacts import formats, model_file, part_file, prediction, result_table
+from hansa.artifacts import formats, model_file, part_file, personal_models, prediction, result_table
 from hansa.artifacts.records import RoundRecord, RunEnd, RunInfo, plain
 from hansa.artifacts.round_timing import RoundTiming
 from hansa.artifacts.saved_run import read_tail
@@ -96,7 +97,12 @@ class RunFolder:
         """Write the plan, environment and initial status."""
         if not self._resumes:
             tables, parts = self.path.glob(result_table.PATTERN), self.path.glob(part_file.PATTERN)
-            written = *tables, *parts, *retained_checkpoints(self.path).values()
+            written = (
+                *tables,
+                *parts,
+                *self.path.glob(personal_models.PATTERN),
+                *retained_checkpoints(self.path).values(),
+            )
             for old in (*(self.path / name for name in _RESULTS), *written):
                 old.unlink(missing_ok=True)
         self._lineage = "" if info.statement is None else info.statement.dump_lineage(info.name)
@@ -116,6 +122,9 @@ class RunFolder:
             "began": info.began,
             "inputs": dict(info.inputs),
             "statement": None if info.statement is None else msgspec.to_builtins(info.statement),
+        }
+        self._status |= {
+            key: value for key, value in (("examples", info.examples), ("signature", info.signature)) if value
         }
         self._status = formats.RUN.mark(self._status)
         # A resumed run repeats the rounds after its checkpoint.
@@ -158,16 +167,14 @@ class RunFolder:
         self._replace(prediction.FILE, prediction.serialize_schema(data))
 
     def write_model(
-        self, params: Params, learner: Learner | None = None, *, best: bool = False, unshared: Mapping[str, Array] = {}
-    ) -> None:
-        """Write the final or best model, with the non-federated tensors that ``learner`` or ``unshared`` supplies."""
-        model_file.write(
-            self.path / (model_file.BEST if best else model_file.FILE),
-            params,
-            learner,
-            lineage=self._lineage,
-            unshared=unshared,
-        )
+        self, params: Params, learner: Learner | None = None, *, best: bool = False, unshared: Mapping[str, Array] = {},
+        party: str = "", metadata: Mapping[str, str] = {},
+    ) -> None:  # fmt: skip
+        """Write the final model, the best one, or a party's own; see :func:`hansa.artifacts.model_file.write`."""
+        path = self.path / (model_file.BEST if best else model_file.FILE)
+        if party:
+            path, metadata = personal_models.get_path(self.path, party), {**metadata, model_file.PARTY: party}
+        model_file.write(path, params, learner, lineage=self._lineage, unshared=unshared, metadata=metadata)
 
     def write_checkpoint(
         self, snapshot: Sequence[bytes | memoryview], history: Sequence[RoundRecord], *, keep: bool = False
@@ -279,7 +286,7 @@ def add_ancestors(folder: Path, ancestors: Iterable[Ancestor]) -> None:
 def record_lineage(folder: Path) -> None:
     """Write the lineage of the run in a folder into its model files."""
     run = read_tail(folder)
-    for path in (folder / model_file.FILE, folder / model_file.BEST):
+    for path in (folder / model_file.FILE, folder / model_file.BEST, *folder.glob(personal_models.PATTERN)):
         # A file of 0.1.0 is recognised by having no metadata.
         if run.statement is not None and path.is_file() and model_file.has_layout(path):
             model_file.replace_lineage(path, run.statement.dump_lineage(str(run.status.get("name") or "")))

@@ -9,13 +9,16 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 from hashlib import sha256
-from typing import Any
+from typing import Any, Final
 
 from hansa import plan as plans
 from hansa.config import schema
 from hansa.data import FederatedData
 from hansa.simulation.plan_data import digest_tables
 from hansa.simulation.settings import Simulation
+
+STOPPING: Final = ("protocol.rounds", "protocol.stop.target", "protocol.stop.patience")
+"""The settings that :func:`without_stopping` removes."""
 
 
 def fingerprint(plan: plans.Plan, data: FederatedData, settings: Simulation, *, tables: bool = True) -> str:

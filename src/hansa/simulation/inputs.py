@@ -2,20 +2,26 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import final
 
 from hansa.artifacts import model_file, party_states
 from hansa.artifacts.party_states import SavedStates
+from hansa.artifacts.prediction import read_schema
+from hansa.artifacts.saved_run import read_tail
 from hansa.config.plan_files import content_of
 from hansa.core.initial_model import SCHEME, InitialModel
 from hansa.core.message import Message
 from hansa.core.params import Params
 from hansa.core.party import begun
 from hansa.data import FederatedData
-from hansa.errors import ConfigError
+from hansa.data.signature.alignment import align
+from hansa.data.signature.signature import UNKNOWN, Signature, parse_signature
+from hansa.errors import ConfigError, DataError, ResumeError
 from hansa.plan import Plan
 from hansa.simulation.parties import Earlier
 
@@ -73,6 +79,73 @@ def resolve_inputs(
                 inputs[name] = _read_saved_states(folder)
     plan.protocol.check_inputs([name for name, source in inputs.items() if not isinstance(source, ForgedRun)])
     return plan, inputs
+
+
+def align_to_earlier(
+    plan: Plan, role_data: dict[str, FederatedData], overrides: Mapping[str, Earlier | str | Path], runs: Path,
+    resumed: str | Path | None,
+) -> dict[str, FederatedData]:  # fmt: skip
+    """Return the data in the column order, scales and class order of the model that the run resumes or starts from.
+
+    Args:
+        plan, role_data, overrides, runs: as for :func:`resolve_inputs`.
+        resumed: the folder of the run to resume, if any.
+
+    Raises:
+        ConfigError: the data has other columns or classes than that model. Only the input ``layers`` tolerates this.
+    """
+    name = next((name for name in ("model", "history", "layers") if name in overrides or name in plan.inputs), "")
+    if len(role_data) != 1 or "learner" not in plan.protocol.uses or not (name or resumed):
+        return role_data
+    ((role, data),) = role_data.items()
+    signature = _read_signature(Path(resumed)) if resumed else _find_input_signature(plan, name, overrides, runs)
+    try:
+        aligned = align(data, signature)
+    except DataError as error:
+        if resumed:
+            raise ResumeError(f"the run in {resumed} cannot resume with this data: {error}") from None
+        if name == "layers":
+            return role_data
+        raise ConfigError(
+            f"[inputs] {name}: the earlier model does not fit this data: {error}. Rename them, or copy its weights"
+            " regardless of their meaning with [inputs] layers"
+        ) from None
+    if aligned is not data:
+        message = (
+            "the data is encoded as for the earlier model: in its order of columns and classes, and with its scales"
+        )
+        warnings.warn(message, stacklevel=3)
+    return {role: aligned}
+
+
+def _find_input_signature(
+    plan: Plan, name: str, overrides: Mapping[str, Earlier | str | Path], runs: Path
+) -> Signature:
+    source = overrides.get(name) or plan.files.get(name)
+    if isinstance(source, str | Path):
+        return _read_signature(Path(source))
+    if isinstance(signature := getattr(source, "signature", None), Signature):
+        return signature
+    if source is not None:
+        return UNKNOWN if source.folder is None else _read_signature(source.folder)
+    with suppress(ConfigError):  # resolve_inputs reports a missing input
+        return _read_signature(party_states.find_run_folder(runs, plan.inputs[name].removeprefix("run:")))
+    return UNKNOWN
+
+
+def _read_signature(path: Path) -> Signature:
+    """Return the signature of a run folder or a model file. Whatever opens them later reports any damage."""
+    with suppress(ConfigError):
+        if not path.is_dir():
+            signature = model_file.read_signature(path)
+            is_in_run_folder = (
+                path.name in (model_file.FILE, model_file.BEST) and (path.parent / "status.json").is_file()
+            )
+            if not is_in_run_folder or (signature is not None and not signature.withheld):
+                return signature or UNKNOWN
+        folder = path if path.is_dir() else path.parent
+        return parse_signature(read_schema(folder) or read_tail(folder).table("signature"))
+    return UNKNOWN
 
 
 def resolve_initial_params(plan: Plan, inputs: Mapping[str, Earlier], fresh: Params) -> Params:

@@ -55,7 +55,8 @@ from hansa.simulation.engine.batching import Batching
 from hansa.simulation.engine.message_log import MessageLog
 from hansa.simulation.engine.network import Devices, FaultPlan, Network
 from hansa.simulation.engine.scheduler import Failure, Scheduler
-from hansa.simulation.fingerprint import fingerprint
+from hansa.simulation.fingerprint import STOPPING, fingerprint
+from hansa.simulation.model_files import defer_signature, write_models
 from hansa.simulation.parties import Earlier, build_federation
 from hansa.simulation.provenance import Provenance, fingerprint_data
 from hansa.simulation.run import Run
@@ -223,8 +224,7 @@ class Session:
             )
         if saved.statement is not None and saved.statement.ancestors:  # the inputs' folders may have changed since
             self.ancestors = saved.statement.ancestors
-        names = comparing.diff_settings(saved.plan, self.plan.to_toml())
-        difference = f"a different plan ({', '.join(names[:5])})" if names else "different data, faults or devices"
+        difference = self._explain_difference(saved)
         model = f"from its model: inputs={{'model': 'run:{path.name}'}}"
         mismatch_message = (
             f"the run in {path} has {difference}; resume with its original settings, or start a new run {model}"
@@ -243,6 +243,18 @@ class Session:
                 f"parties of the run in {path} have finished, so it cannot be extended; start a new run {model}"
             )
         return completed_rounds
+
+    def _explain_difference(self, saved: saved_run.SavedRun) -> str:
+        """Return what differs from the run in the folder, if its checkpoint has another fingerprint."""
+        names = [name for name in comparing.diff_settings(saved.plan, self.plan.to_toml()) if name not in STOPPING]
+        if names:
+            return f"a different plan ({', '.join(names[:5])})"
+        parties, examples = saved.number("parties"), saved.status.get("examples")
+        if len(self.role_data) == 1 and parties not in (None, len(self.data)):
+            return f"different data ({parties:.0f} parties, not {len(self.data)})"
+        if examples not in (None, self.data.source_examples):
+            return f"different data ({examples} training rows, not {self.data.source_examples})"
+        return "different data, faults or devices"
 
     def _begin(self, first_round: int) -> None:
         assert self.scheduler is not None
@@ -263,6 +275,7 @@ class Session:
             None if self.folder is None else self.provenance.build_statement(self.plan),
             dict.fromkeys(islice(chain.from_iterable(owners), MAX_MEMBERS), ""),
             began=self.provenance.began,
+            examples=self.data.source_examples if self.folder is not None and not self.plan.dp_unit else None,
             inputs=files_of(self.plan.inputs)
             | {name: earlier.folder.resolve().name for name, earlier in self.inputs.items() if earlier.folder},
         )
@@ -314,12 +327,10 @@ class Session:
             self.plan, status, cause, final, results, self.history, self.failures, perf_counter() - self.started,
             scheduler.clock, self.log, scheduler.stale, baselines, error, dict(scheduler.states), scheduler.refused,
             scheduler.journals(), None if self.folder is None else self.folder.path, best, scheduler.runtime.answers,
-            provenance=self.provenance,
+            provenance=self.provenance, describe=defer_signature(self.data),
         )  # fmt: skip
-        if self.folder is not None and final is not None:
-            self.folder.write_model(final, self.plan.learner)
-        if self.folder is not None and best is not None and not best.equals(final):
-            self.folder.write_model(best, self.plan.learner, best=True)
+        if self.folder is not None:
+            write_models(self.folder, run, self.data)
         if self.folder is not None and scheduler.states:
             party_states.write(self.folder.path, scheduler.states)
         if self.folder is not None:

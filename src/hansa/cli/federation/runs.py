@@ -172,7 +172,7 @@ def fetch(
 ) -> None:
     """Download a run's model, metrics and report.
 
-    On a node, also writes that party's personalized model.
+    On a node, also writes the model's columns and classes, and that party's personalized model.
     """
     home_dir = home_of(home, "hansa fetch")
     from hansa.artifacts.result_table import get_answer
@@ -195,7 +195,7 @@ def fetch(
             hint(f"fetching from the hub only: {error}")
     written = fetching.fetch(credentials, view.run, folder, local_params, tables, unshared=unshared)
     if credentials.identity.kind == "node":
-        written += _write_personalized(home_dir, view.run, folder)
+        written += _write_local_files(home_dir, view.run, folder)
     if json:
         emit({"folder": str(folder), "files": sorted(path.name for path in written)})
         return
@@ -219,16 +219,22 @@ def fetch(
         show(f"report: {folder / 'report.html'}")
 
 
-def _write_personalized(home_dir: Path, run: str, folder: Path) -> list[Path]:
-    """Write the personalized model of this node's party, if it has one."""
+def _write_local_files(home_dir: Path, run: str, folder: Path) -> list[Path]:
+    """Write what only the node has: the signature of its data, and its party's personalized model, if any."""
     from hansa.deployment.node import local_models
 
-    try:
-        path = local_models.write_personal(home_dir, run, folder)
-    except HansaError as error:
-        hint(f"personalized model not fetched: {error}")
-        return []
-    return [] if path is None else [path]
+    written = []
+    for write, name in (
+        (local_models.write_signature, "signature"),
+        (local_models.write_personal, "personalized model"),
+    ):
+        try:
+            written.append(write(home_dir, run, folder))
+        except HansaError as error:
+            hint(f"{name} not fetched: {error}")
+            if isinstance(error, Unreachable):
+                break
+    return [path for path in written if path is not None]
 
 
 def _explain_missing_model(view: RunView) -> str:

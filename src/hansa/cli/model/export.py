@@ -9,15 +9,17 @@ import typer
 
 import hansa.export as exporting
 from hansa.artifacts.saved_run import read_run
+from hansa.cli.model_choice import Best, Data, Party, TrustCode, choose_model
 from hansa.cli.needs import export_needs
 from hansa.cli.output import Json, emit, show
 from hansa.config.extras import Need, require
 from hansa.core.platforms import require_posix
 from hansa.errors import ConfigError
+from hansa.export.run_model import check_extension
 
 
 def export(
-    run: Annotated[Path, typer.Argument(metavar="RUN", help="The run folder.")],
+    run: Annotated[Path, typer.Argument(metavar="RUN", help="The run folder, or a model file.")],
     file: Annotated[
         Path,
         typer.Argument(
@@ -30,15 +32,15 @@ def export(
         typer.Option(metavar="DIMS", help="The shape of one example, if the run does not record it: 784 or 1,28,28."),
     ] = "",
     license: Annotated[str, typer.Option(metavar="SPDX", help="The SPDX license identifier for the model card.")] = "",
-    party: Annotated[
-        str,
-        typer.Option(metavar="NAME", help="The party whose feature scaling to export, if each party scaled locally."),
-    ] = "",
+    party: Party = "",
     key: Annotated[
         Path | None, typer.Option(metavar="FILE", help="Sign the export with this key from 'hansa model key'.")
     ] = None,
     home: Annotated[
-        Path | None, typer.Option(metavar="DIR", help="Sign the export as the federation member in this home.")
+        Path | None,
+        typer.Option(
+            metavar="DIR", help="Sign the export as the federation member in this home; also the node of --data."
+        ),
     ] = None,
     json: Json = False,
     format: Annotated[
@@ -49,34 +51,45 @@ def export(
             help="Write a Hugging Face folder: the adapters (peft), or the whole model with any adapters merged (transformers).",
         ),
     ] = "",
+    *,
+    data: Data = "",
+    best: Best = False,
+    trust_code: TrustCode = False,
 ) -> None:
     """Export a run's model (ONNX, peft, ...) or its model card."""
     dims = shape.split(",") if shape else []
     if not all(dim.isascii() and dim.isdecimal() and int(dim) for dim in dims):
         raise ConfigError(f"invalid --shape {shape!r}: expected positive integers such as 784 or 1,28,28")
-    if home is not None:
-        require_posix("hansa export --home")
+    if home is not None or data:
+        require_posix(f"hansa export {'--data' if home is None else '--home'}")
     if format not in ("", "peft", "transformers"):
         raise ConfigError(f"invalid --format {format!r}: expected peft or transformers")
-    if format and (key or home or shape or license or party):
+    if format and (key or home or shape or license or data):
         raise ConfigError(
-            "--format writes a folder, to which --key, --home, --shape, --license and --party do not apply"
+            "--format writes a folder, to which --key, --home, --shape, --license and --data do not apply"
         )
     require(
         "hansa export",
         [Need("lora", ("torch", "transformers"))]
         if format
-        else export_needs(run, file.suffix, key is not None, home is not None),
+        else export_needs(run, file.suffix, key is not None, home is not None or bool(data)),
     )
-    saved, signature = read_run(run), None
+    signs, signature = key is not None or home is not None, None
+    if run.is_file() and (signs or format):
+        raise ConfigError(f"--key, --home and --format need a run folder, but {run} is a file")
+    if file.suffix == ".md" and not format and (party or data or best):
+        raise ConfigError("a model card describes the whole run, so --party, --data and --best do not apply")
     if format:
-        saved.save_pretrained(file, merge=format == "transformers")
+        read_run(run).save_pretrained(file, merge=format == "transformers", party=party, best=best)
     else:
-        exporting.export(saved, file, tuple(map(int, dims)), license, party)
-    if key is not None or home is not None:
+        check_extension(file)
+        is_copy = file.suffix in (".md", ".safetensors") and not (party or data or best or run.is_file())
+        model = read_run(run) if is_copy else choose_model("hansa export", run, party, data, best, home, trust_code)
+        exporting.export(model, file, tuple(map(int, dims)), license)
+    if signs:
         from hansa.cli.model import signing
 
-        signature = signing.sign(saved, file, key, home)
+        signature = signing.sign(read_run(run), file, key, home)
     if json:
         emit({"file": str(file), **({} if signature is None else {"signature": str(signature)})})
     else:

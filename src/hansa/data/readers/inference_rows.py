@@ -5,6 +5,7 @@ A dataset's *recipe* describes this preprocessing. It is plain data, so that it 
 ==================  ==========================================================================
 ``columns``         the table columns used as features, in order
 ``reading``         the parsing options, with a code for each column
+``declared_fills``  the columns whose ``fill`` comes from a codebook, not from the rows
 ``layout``          the CSV dialect
 ``formats``         the reader options of another table format, by scheme
 ``detected``        the layout and value formats detected in each file; see :mod:`~hansa.data.readers.detection.record`
@@ -53,12 +54,17 @@ def get_party_recipe(recipe: Mapping[str, Any], party: str) -> Mapping[str, Any]
     scales = recipe.get("parties", {})
     if party in scales:
         fills = dict(zip(recipe["features"], scales[party]["fill"], strict=True))
-        options = recipe.get("reading", {})
+        options, declared = recipe.get("reading", {}), recipe.get("declared_fills", ())
         codes = {
-            name: {**code, "fill": fills[name]} if "fill" in code and name in fills else code
+            # A party's fill is a feature value, to which the codebook's scale has been applied.
+            name: {**code, "fill": fills[name] * code.get("deviation", 1.0) + code.get("mean", 0.0)}
+            if "fill" in code and name in fills and name not in declared
+            else code
             for name, code in options.get("codebook", {}).items()
         }
-        return {**recipe, **scales[party], "reading": {**options, "codebook": codes}}
+        shared = {key: value for key, value in recipe.items() if key not in ("parties", "features")}
+        moments = {key: scales[party][key] for key in ("mean", "deviation")}
+        return {**shared, **moments, "reading": {**options, "codebook": codes}}
     if party:
         hint = nearest(party, scales) if scales else "all parties share one preprocessing, so omit the party"
         raise DataError(f"the run has no standardization statistics for party {party!r}; {hint}")

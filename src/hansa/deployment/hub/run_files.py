@@ -6,6 +6,7 @@ import shutil
 from collections.abc import Iterable, Mapping
 from itertools import islice
 from pathlib import Path
+from typing import Any
 
 from hansa.artifacts.records import MAX_MEMBERS, RunEnd, RunInfo, Status, build_round_record
 from hansa.artifacts.round_timing import decode_timing
@@ -14,6 +15,7 @@ from hansa.core.protocol import Progress
 from hansa.deployment.process.spool import Spool
 from hansa.deployment.store import Record
 from hansa.deployment.wire.api import Event, RunView
+from hansa.deployment.wire.data_shape import DataShape
 from hansa.deployment.wire.worker_messages import Described, Result
 
 _STATUS: dict[str, Status] = {"completed": "completed", "stopped": "stopped", "failed": "failed"}
@@ -26,6 +28,7 @@ def write_run(
     rounds: Iterable[Event],
     traffic: Mapping[str, tuple[int, int]],
     spool: Spool,
+    shape: DataShape | None = None,
 ) -> Path:
     """Rewrite a run's folder: metrics, report and, if the server ran on the hub, the model.
 
@@ -36,6 +39,7 @@ def write_run(
         traffic: message count and bytes that passed through the hub, by tag. Omitted if the privacy accounting relies
             on secret cohorts, because the message count reveals the cohort size.
         spool: stores large models.
+        shape: the parties' common data shape, if they have one.
     """
     # Imported lazily, or every hub and node would load the report code and all learners at startup.
     from hansa.monitoring.run_folder import RunFolder
@@ -46,13 +50,7 @@ def write_run(
     result = _load_result(record, spool)
     params = result.params
     plan = record.described
-    owners = [seat for seat in view.participants if plan.roles[plan.role_of(seat.party)].owns]
-    members = {
-        seat.party: ""
-        if seat.answer == "accepted"
-        else ": ".join(filter(None, (seat.answer or "no answer", seat.reason)))
-        for seat in owners
-    }
+    members = _list_members(plan, view)
     files.begin(
         RunInfo(
             record.name,
@@ -68,6 +66,7 @@ def write_run(
             virtual=False,
             began=record.started or record.created,
             inputs=plan.inputs,
+            signature={} if shape is None else _describe_signature(plan, shape),
         )
     )
     start_time = previous_time = record.started or record.created
@@ -98,6 +97,35 @@ def write_run(
     else:
         files.write_report()
     return folder
+
+
+def _list_members(plan: Described, view: RunView) -> dict[str, str]:
+    """Return each data-owning party with its exclusion reason; empty if it takes part."""
+    owners = [seat for seat in view.participants if plan.roles[plan.role_of(seat.party)].owns]
+    return {
+        seat.party: ""
+        if seat.answer == "accepted"
+        else ": ".join(filter(None, (seat.answer or "no answer", seat.reason)))
+        for seat in owners
+    }
+
+
+def _describe_signature(plan: Described, shape: DataShape) -> dict[str, Any]:
+    """Return the model's signature as far as the parties' digests and the plan's codebook determine it."""
+    from hansa.data.signature.digests import digest_encoding
+    from hansa.data.signature.from_codebook import reconstruct
+    from hansa.data.signature.signature import Signature
+
+    if shape.is_lazy:
+        return Signature([], list(shape.features), [], {}).to_dict()
+    dtype, digest = "int64" if shape.tokens else "float32", digest_encoding(shape.names, shape.codes, shape.standardize)
+    features, classes, recipe = reconstruct(plan.codebook, shape.names, shape.codes, shape.classes) or ([], [], {})
+    withheld = ""
+    if shape.standardize != "none":
+        recipe, withheld = {}, "the statistics of standardize stay with the parties"
+    elif not recipe and shape.codes:
+        withheld = "the plan's codebook does not list all columns and classes, so only the parties know their encoding"
+    return Signature(classes, list(shape.features), features, recipe, dtype, digest=digest, withheld=withheld).to_dict()
 
 
 def _traffic_by_class(plan: Described, traffic: Mapping[str, tuple[int, int]]) -> dict[str, dict[str, int]]:

@@ -20,6 +20,7 @@ from hansa.deployment.hub.authorization import Resource, allow, may, refuse
 from hansa.deployment.hub.hub import Hub
 from hansa.deployment.hub.model_upload import ModelUpload
 from hansa.deployment.hub.pagination import page
+from hansa.deployment.hub.run_events import shape_of
 from hansa.deployment.hub.run_files import write_run
 from hansa.deployment.identity.certificates import Certificate
 from hansa.deployment.machine.attestation import evidence_from
@@ -181,8 +182,10 @@ class Service:
             return folder
         rounds, view = self._rounds(record.run, asyncio.get_running_loop()), self._hub.runs.view(record)
         traffic = self._hub.runs.table.traffic(record.run)
+        accepted = (seat for seat in self._hub.runs.table.seats(record.run) if seat.answer == "accepted")
+        shape = shape_of(record.described, accepted)
         writing = asyncio.ensure_future(
-            asyncio.to_thread(write_run, folder, record, view, rounds, traffic, self._hub.spool)
+            asyncio.to_thread(write_run, folder, record, view, rounds, traffic, self._hub.spool, shape)
         )
         deleted = False
         try:

@@ -18,7 +18,7 @@ from typing import Final, final
 
 import msgspec
 
-from hansa.core.site import LOG_FOLDER, STATE_FOLDER
+from hansa.core.site import LOG_FOLDER, SIGNATURE_FOLDER, STATE_FOLDER
 from hansa.deployment.audit_log.writer import AuditLog
 from hansa.deployment.process.logs import Log
 from hansa.deployment.process.spool import Spool
@@ -78,7 +78,12 @@ class Retention:
         self._exists = exists
         self._clock = clock
         home = spool.folder.parent
-        self._folders = [home / STATE_FOLDER, home / LOG_FOLDER, *([] if folder is None else [folder])]
+        self._folders = [
+            home / STATE_FOLDER,
+            home / LOG_FOLDER,
+            home / SIGNATURE_FOLDER,
+            *([] if folder is None else [folder]),
+        ]
         self._timer: asyncio.TimerHandle | None = None
         self._backup_in_progress = False  # another process is copying the database, so its WAL cannot be scrubbed yet
 

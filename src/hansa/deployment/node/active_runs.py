@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, MutableMapping, Sequence
 from hashlib import sha256
+from pathlib import Path
 from typing import Any, final
 
 from hansa.config import schema
@@ -24,6 +25,7 @@ from hansa.deployment.store import Journal, NodeRunTable
 from hansa.deployment.wire import packets, versions
 from hansa.deployment.wire.packets import End, Offer, Trouble
 from hansa.deployment.wire.worker_messages import Failed
+from hansa.deployment.worker import signatures
 from hansa.deployment.worker.binding import PROGRAMS, SPLIT_SECRET
 from hansa.errors import HansaError, StoreError, VersionMismatch
 
@@ -68,7 +70,9 @@ class ActiveRuns:
         on_slot_freed: Callable[[], None],
         clock: Callable[[], float],
         sign: Callable[[bytes], bytes],
+        home: Path,
     ) -> None:
+        self._home = home
         self._sign = sign
         self._name = name
         self._settings = settings
@@ -88,16 +92,22 @@ class ActiveRuns:
         self._clock = clock
         self._timeouts: dict[str, asyncio.TimerHandle] = {}
 
-    def serialize_binding(self, name: str, codebook: Mapping[str, Any]) -> dict[str, Any]:
+    def serialize_binding(self, offer: Offer, codebook: Mapping[str, Any]) -> dict[str, Any]:
         """Return a dataset's binding for a worker, with the programs and the secret that keys its split under DP.
 
         The secret derives from a signature that never leaves the node, so the split is the same in every run.
         """
-        binding = self._settings().data.get(name)
+        binding = self._settings().data.get(offer.data)
         if binding is None:
             return {}
         secret = sha256(self._sign(b"hansa.split-secret/1")).hexdigest()
-        return {**binding.plain(codebook), SPLIT_SECRET: secret, PROGRAMS: schema.write(self._settings().programs)}
+        entries = signatures.make_entries(self._home, offer.run, offer.inputs)
+        return {
+            **binding.plain(codebook),
+            **entries,
+            SPLIT_SECRET: secret,
+            PROGRAMS: schema.write(self._settings().programs),
+        }
 
     def begin(self, run: str) -> None:
         """Start this node's programs for a run that it accepted and the hub has started."""
@@ -129,7 +139,7 @@ class ActiveRuns:
             run, offer.attempt, described.plan, start.roles,
             frozenset(name for name, role in described.roles.items() if role.starts),
             {party: host for party, host in offer.hosts.items() if party in parties},
-            self.serialize_binding(offer.data, described.codebook), start.shape, described.vouched,
+            self.serialize_binding(offer, described.codebook), start.shape, described.vouched,
             self._inputs(offer), importable(settings.policy),
             Withdraw.tag in described.classes, self._name if self._budgets.counts(run) else "",
             described.summary.secret,

@@ -12,19 +12,22 @@ from typing import Final
 import msgspec
 
 from hansa import plan as plans
-from hansa.artifacts import model_file, part_file, result_table
+from hansa.artifacts import model_file, part_file, personal_models, prediction, result_table
+from hansa.artifacts.model_artifact import is_self_contained
 from hansa.artifacts.saved_run import read_tail
 from hansa.config import registry
+from hansa.config.toml import tables_of
 from hansa.core.message import Message, decode
 from hansa.core.params import Params
 from hansa.core.party import public_rng
 from hansa.core.protocol import Role
 from hansa.core.tensor import Array, Tensor
+from hansa.data.signature.signature import Signature
 from hansa.deployment.node import owner_socket
 from hansa.deployment.process.spool import Spool
 from hansa.deployment.wire.bodies import read
 from hansa.deployment.wire.worker_messages import Result
-from hansa.deployment.worker import binding
+from hansa.deployment.worker import binding, signatures
 from hansa.deployment.worker.setup import add_dp_unit
 from hansa.errors import ConfigError
 from hansa.plan import Plan
@@ -121,9 +124,42 @@ def write_personal(home: Path, run: str, folder: Path) -> Path | None:
         personal_model = _build_personal_model(stored, folder, Spool(home / "spool"))
     if personal_model is None:
         return None
-    path = folder / "personal.safetensors"
-    model_file.write(path, personal_model)
+    path, signature = folder / personal_models.FETCHED, _read_signature(stored)
+    metadata = {model_file.PARTY: stored.party} | (
+        {} if signature is None else model_file.serialize_signature(signature)
+    )
+    if (folder / model_file.FILE).is_file():
+        metadata = model_file.select_facts(model_file.read_metadata(folder / model_file.FILE)) | metadata
+    model_file.write(path, personal_model, metadata=metadata | model_file.serialize_learner(tables_of(stored.plan)))
     return path
+
+
+def write_signature(home: Path, run: str, folder: Path) -> Path | None:
+    """Add the signature of the node's training data to a fetched run, as ``features.json`` and in its model files.
+
+    The party's own statistics are withheld, because the global model is made to be shared. The arguments and errors are
+    those of :func:`write_personal`. Returns None if the folder has no model, or the node recorded no signature.
+    """
+    stored, path = _query_node(home, run), folder / model_file.FILE
+    signature = _read_signature(stored)
+    if signature is None or not path.is_file():
+        return None
+    signature, (plan, roles) = signature.without_statistics(), _load_accepted_plan(stored)
+    metadata = model_file.serialize_signature(signature)
+    with registry.importing_only(stored.code):
+        if is_self_contained(plan, model_file.read(path)):
+            metadata |= model_file.serialize_learner(tables_of(stored.plan))
+    if stored.role and roles[stored.role].peers:
+        metadata[model_file.PARTY] = stored.party
+    for model in (path, folder / model_file.BEST):
+        if model.is_file():
+            model_file.update_metadata(model, metadata)
+    (folder / prediction.FILE).write_bytes(prediction.serialize_schema(signature))
+    return folder / prediction.FILE
+
+
+def _read_signature(stored: owner_socket.KeptList) -> Signature | None:
+    return signatures.read(Path(stored.data[signatures.RECORD])) if signatures.RECORD in stored.data else None
 
 
 def _build_personal_model(stored: owner_socket.KeptList, folder: Path, spool: Spool) -> Params | None:

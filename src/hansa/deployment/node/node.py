@@ -155,11 +155,11 @@ class Node:
             Approvals(self.credentials.identity, lambda: self.settings.policy.approvers, self.runs, clock),
             self.sealed_channel, self.attested_hub, self.egress, self.budgets,
             lambda: self.settings.address or self.direct_links.address, self.audit, log, clock, self._spawn,
-            hub_version=self._hub_version,
+            hub_version=self._hub_version, home=home.resolve(),
         )  # fmt: skip
         self.active_runs = ActiveRuns(
             self.name, lambda: self.settings, self.active, self.runs, self.journal, self.supervisor, self.sealed_channel, self.direct_links,
-            self.egress, self.budgets, self.audit, log, self._spawn, self._drop, self.offers.consider_next, clock, self.credentials.sealing.sign.sign,
+            self.egress, self.budgets, self.audit, log, self._spawn, self._drop, self.offers.consider_next, clock, self.credentials.sealing.sign.sign, home.resolve(),
         )  # fmt: skip
         self.owner_requests = OwnerRequests(self.name, self.active, self.supervisor, self.mailbox)
         self.witness = Witness(

@@ -10,6 +10,7 @@ import asyncio
 import dataclasses
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any, Final, final
 
 from msgspec.structs import replace
@@ -31,6 +32,7 @@ from hansa.deployment.store import NodeRunTable
 from hansa.deployment.wire import packets, versions
 from hansa.deployment.wire.packets import BUSY, Answer, Offer, OfferWithLineage
 from hansa.deployment.wire.worker_messages import Described, Measured
+from hansa.deployment.worker import signatures
 from hansa.deployment.worker.binding import DECLARED_ONLY, PLAN, SCREEN
 from hansa.errors import ConfigError, DataError, HansaError, PolicyRefused, VersionMismatch
 from hansa.privacy.statement import Statement
@@ -108,7 +110,9 @@ class Offers:
         spawn: Callable[[Awaitable[Any]], None],
         *,
         hub_version: Callable[[], Awaitable[versions.Peer]],
+        home: Path,
     ) -> None:
+        self._home = home
         self._name = name
         self._settings = settings
         self._workers = workers
@@ -301,6 +305,7 @@ class Offers:
             table = settings.data[offer.data].plain(described.codebook)
             if described.dp_unit:
                 table |= {SCREEN: described.dp_unit, DECLARED_ONLY: settings.policy.limit_of(offer.data) is not None}
+            table |= signatures.make_entries(self._home, offer.run, offer.inputs)
             table[PLAN] = [offer.plan, list(importable(settings.policy))]
             data = await self._measure(offer, table)
             if isinstance(data.refusal, tuple):

@@ -271,7 +271,7 @@ def _collect_results(node: Node, run: str) -> KeptList:
     _, state = node.journal.last_state(run, node.name) or ("", None)
     return KeptList(
         results, None if state is None else Kept(node.name, state), node.name, role, described.plan,
-        importable(node.settings.policy), node.active_runs.serialize_binding(node.runs.offer(run).data, described.codebook),
+        importable(node.settings.policy), node.active_runs.serialize_binding(node.runs.offer(run), described.codebook),
     )  # fmt: skip
 
 

@@ -180,9 +180,9 @@ def _digest_encoding(
     features: Sequence[str], classes: Sequence[str], codes: Sequence[str]
 ) -> tuple[str, tuple[str, ...]]:
     """Return :attr:`DataShape.names` and :attr:`DataShape.codes`."""
-    digests = tuple(map(_digest_shortly, codes))
-    names = sha256(json.dumps([list(features), list(classes)]).encode()).hexdigest()
-    return names, (_digest_shortly("".join(digests)),) if len(digests) > MAX_CODES else digests
+    from hansa.data.signature.digests import digest_codes, digest_names  # a client must not import the data package
+
+    return digest_names(features, classes), digest_codes(codes)
 
 
 def _fold_code(code: str) -> str:

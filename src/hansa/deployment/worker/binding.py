@@ -41,7 +41,7 @@ from hansa.data.readers.row_screening import screen_rows
 from hansa.data.sources import load_one, load_party
 from hansa.deployment.wire.data_shape import add_units, shape_of, shape_of_reading
 from hansa.deployment.wire.worker_messages import Measured
-from hansa.deployment.worker import source_cache
+from hansa.deployment.worker import signatures, source_cache
 from hansa.errors import ConfigError, DataError, HansaError, nearest
 
 DP_UNIT: Final = "@dp_unit"
@@ -247,6 +247,7 @@ def load_serialized(table: Mapping[str, Any], many: bool) -> Shard:
         screen=table.get(SCREEN, ""),
         lazy=table.get(LAZY_FORM, ""),
         form=table.get(FORM, "features"),
+        entries=table,
     )
 
 
@@ -259,6 +260,7 @@ def load(
     screen: str = "",
     lazy: str = "",
     form: Form = "features",
+    entries: Mapping[str, Any] = {},
 ) -> Shard:
     """Return the data for a party's program.
 
@@ -274,6 +276,7 @@ def load(
             split, so the secret is not used.
         screen: the DP unit for which invalid rows of the party's own table are skipped; empty rejects them.
         lazy, form: as :data:`LAZY_FORM` and :data:`FORM`.
+        entries: those of :mod:`hansa.deployment.worker.signatures`, if any.
 
     Raises:
         DataError: the data cannot be used; the message is one line.
@@ -291,9 +294,10 @@ def load(
         federated = split_for_unit(federated, unit)
     elif many and not isinstance(federated, Tables):
         federated = split_for_unit(federated, unit, secret=secret)
-    federated = convert_form(federated, form)
+    federated = signatures.align_to_earlier(convert_form(federated, form), entries)
     if many:
         shard = _get_own_shard(binding, federated)
+        signatures.record(federated, federated.names[_get_party_index(binding, federated)], entries)
     else:
         central = federated.central_test
         train = load_one(binding.train).all_rows if binding.train else make_empty_like(central)
@@ -322,6 +326,7 @@ def measure_serialized(table: Mapping[str, Any], *, check: _Check | None = None)
         lazy=table.get(LAZY_FORM, ""),
         form=table.get(FORM, "features"),
         check=check,
+        entries=table,
     )
 
 
@@ -333,11 +338,12 @@ def measure(
     lazy: str = "",
     form: Form = "features",
     check: _Check | None = None,
+    entries: Mapping[str, Any] = {},
 ) -> Measured:
     """Return the properties of the data.
 
     Args:
-        binding, screen, lazy, form: as for :func:`load`.
+        binding, screen, lazy, form, entries: as for :func:`load`.
         declared_only: whether to reject classes and categories that are inferred from the rows.
         check: for a query, its check of this party's shard, given ``declared_only``.
 
@@ -355,7 +361,9 @@ def measure(
             "the privacy budget does not cover classes and categories that are inferred from the rows; declare every"
             f" possible value in the binding (codebook goes into its options). The rows hold:\n{settings}"
         )
-    mixed_by, shape = find_dependence(data, "example", trains=False), add_units(shape_of(data), get_units(data.recipe))
+    aligned = data if form == "table" else signatures.align_to_earlier(data, entries)
+    mixed_by = find_dependence(aligned, "example", trains=False)
+    shape = add_units(shape_of(aligned), get_units(data.recipe))
     unstable_split = data.origin.unstable_split if data.origin.test else ""
     train = data.shard(_get_party_index(binding, data)).train
     if isinstance(train, LocalData):

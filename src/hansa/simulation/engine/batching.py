@@ -241,7 +241,7 @@ class Batching:
         try:
             return self._call(job)
         finally:
-            on_batch(job.function.__name__, 1, start, time_ns())
+            on_batch(getattr(job.function, "func", job.function).__name__, 1, start, time_ns())
 
     def _close_batch(self, batch: Batch) -> None:
         batch.closed = True

@@ -79,8 +79,15 @@ def encode_column(column: Column, provenance: Provenance, options: TableOptions)
             fills = rows, compute_fills(column, column.numbers, provenance)
         else:
             fills = rows, np.full(len(rows), code.fill, np.float64)
-    encoding = repr(agreed_code) if agreed_code else ""
+    encoding = identify_encoding(agreed_code, (), options)
     return EncodedColumn(name, column.numbers, [name], (), encoding, scale=(code.mean, code.deviation), fills=fills)
+
+
+def identify_encoding(agreed_code: Code | None, categories: Sequence[str], options: TableOptions) -> str:
+    """Return the string by which parties compare a column's encoding; empty for numbers without a codebook entry."""
+    if categories:
+        return json.dumps([options.categories, options.drop_first, categories])
+    return repr(agreed_code) if agreed_code else ""
 
 
 def _encode_categories(column: Column, origins: RowOrigins, options: TableOptions) -> EncodedColumn:
@@ -101,7 +108,7 @@ def _encode_categories(column: Column, origins: RowOrigins, options: TableOption
             categories = tuple(sorted(categories, key=lambda text: ranks.get(text, len(ranks))))
     codes, encoding = (
         index_categories(cells, categories),
-        json.dumps([options.categories, options.drop_first, categories]),
+        identify_encoding(None, categories, options),
     )
     if options.categories == "ordinal":
         return EncodedColumn(name, codes, [name], categories, encoding)

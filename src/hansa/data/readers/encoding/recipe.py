@@ -36,7 +36,9 @@ def build_recipe(parsed: Sequence[Column], blocks: Sequence[EncodedColumn], opti
         "", encode=options.encode, missing=options.missing, categories=options.categories,
         drop_first=options.drop_first, spelling=options.spelling, codebook=codes,
     )  # fmt: skip
-    return {"columns": [column.name for column in parsed], "reading": schema.write(inference_options)}
+    recipe = {"columns": [column.name for column in parsed], "reading": schema.write(inference_options)}
+    declared = [name for name in codes if options.codebook.get(name, Code()).fill is not None]
+    return recipe | ({"declared_fills": declared} if declared else {})
 
 
 def encode_new_rows(
@@ -68,7 +70,10 @@ def encode_new_rows(
         )
         require_recorded_units(table, dict(zip(columns, parsed, strict=True)), options)
         hint = "impute them or drop the rows, because the model was trained without missing values"
-        rows = select_rows(parsed, [], provenance, options, hint)
+        if options.missing == "drop":  # unlike in training, no row needs to remain
+            rows = np.flatnonzero(~np.any([column.absent for column in parsed], axis=0))
+        else:
+            rows = select_rows(parsed, [], provenance, options, hint)
         parsed, provenance = [column.select(rows) for column in parsed], provenance.select(rows)
         _require_numbers(parsed, provenance, options)
         blocks = [encode_column(column, provenance, options) for column in parsed]

@@ -1,0 +1,214 @@
+"""The model artifact: weights with the signature, preprocessor and lineage that give them their meaning.
+
+Prediction and every export read a :class:`ModelArtifact`, which comes from a run folder, simulated or fetched
+(:meth:`hansa.artifacts.saved_run.SavedRun.artifact`), or from a single model file (:func:`read_model`).
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any, Final, final
+
+from msgspec import structs
+
+from hansa.artifacts import model_file, prediction
+from hansa.artifacts.prediction import Prediction, Predictions
+from hansa.config import registry, schema
+from hansa.core.learner import Learner, SupportsNativeModel, has_local_statistics
+from hansa.core.params import Params
+from hansa.core.tensor import Array
+from hansa.data import FederatedData
+from hansa.data.readers import inference_rows
+from hansa.data.signature.affine import Affine
+from hansa.data.signature.signature import UNKNOWN, Signature, describe
+from hansa.errors import ConfigError, DataError
+from hansa.plan import Plan
+
+_TRUSTED_CODE: Final = ("sklearn.linear_model:*",)
+"""What the learner in a model file may import without ``trust_code``."""
+
+
+@final
+@dataclass(frozen=True, repr=False)
+class ModelArtifact:
+    """A trained model that is ready for a raw table.
+
+    Args:
+        learner, params: the model.
+        signature: its columns, classes and preprocessor.
+        source: the run folder or file that it was read from.
+        party: the party whose standardization applies, if the run standardized per party.
+        variant: ``"global"``, ``"best"`` (the global model of the best round) or ``"personal"``.
+        notice: what its user must know, such as that the run also has personalized models; empty if nothing.
+        metadata: the model file's entries for the lineage, the learner and the owner of a personalized model.
+        plan_digest: the digest of the run's plan; empty if unknown.
+    """
+
+    learner: Learner
+    params: Params
+    signature: Signature
+    source: Path
+    party: str = ""
+    variant: str = "global"
+    notice: str = ""
+    metadata: Mapping[str, str] = field(default_factory=dict)
+    plan_digest: str = ""
+
+    def __repr__(self) -> str:
+        return f"<ModelArtifact {self.source}: {self.variant} model of {self.params.size:,} parameters>"
+
+    @property
+    def recipe(self) -> Mapping[str, Any]:
+        """The preprocessor for :attr:`party`; empty if the model takes no table.
+
+        Raises:
+            ConfigError: the model needs a preprocessor that is not recorded here.
+            DataError: the run standardized per party, and :attr:`party` is missing or unknown.
+        """
+        if self.signature.withheld:
+            raise ConfigError(
+                f"{self.source} has no preprocessing recipe: {self.signature.withheld}. Use the simulated run's folder,"
+                " or on a node, name the party's dataset with --data"
+            )
+        return inference_rows.get_party_recipe(self.signature.recipe, self.party)
+
+    def model(self) -> Any:
+        """Return the native model (PyTorch module, scikit-learn estimator), or else its arrays by name.
+
+        It takes the features of :meth:`transform`, and its outputs follow ``signature.classes``.
+        """
+        learner = self.learner
+        return learner.restored(self.params) if isinstance(learner, SupportsNativeModel) else self.params.tensors()
+
+    def transform(self, table: Any, *, scale: bool = True) -> Array:
+        """Return a table's features, in the order of ``signature.features``, without rows that ``missing=drop`` skips.
+
+        Args:
+            table: a file or a data frame with the training columns.
+            scale: if False, return the table's own numbers with encoded categories, as an exported model takes them.
+        """
+        recipe = self._require_recipe()
+        float64 = not scale or self.signature.dtype == "float64"
+        if not scale:
+            recipe = _remove_scales(recipe)
+        return inference_rows.read(_to_source(table), recipe, float64=float64)[1]
+
+    def predict(self, table: Any) -> list[Prediction]:
+        """Return a class name or regression values for each row of a table; None for a row that the model cannot read."""
+        return self.infer(table).values
+
+    def predict_proba(self, table: Any) -> Mapping[str, list[float | None]]:
+        """Return each row's class probabilities, by class name."""
+        return self.infer(table, with_probabilities=True).probabilities
+
+    def infer(self, table: Any, *, with_probabilities: bool = False) -> Predictions:
+        """Return the table with its predictions; see :func:`hansa.artifacts.prediction.predict`."""
+        like = structs.replace(self.signature, recipe=dict(self._require_recipe())).to_dict()
+        source = _to_source(table)
+        return prediction.predict(self.source, self.learner, self.params, source, "", like, with_probabilities)
+
+    def with_data(self, data: FederatedData, party: str = "") -> ModelArtifact:
+        """Return the model with the preprocessor of a party's training data; ``party`` names it among several.
+
+        Raises:
+            DataError: the data has other columns, classes or scales than the model was trained on.
+        """
+        signature = describe(data)
+        if self.signature.digest not in ("", signature.digest):
+            raise DataError(
+                f"the dataset is not encoded as the training data of {self.source} was: its columns, categories, classes,"
+                " their order or their scales differ; name a dataset with the columns and options of the training data"
+            )
+        return replace(self, signature=signature, party=party if "parties" in signature.recipe else "")
+
+    def save(self, path: Path) -> None:
+        """Write a model file that :func:`read_model` opens by itself."""
+        signature = self.signature
+        if "parties" in signature.recipe and self.party:
+            signature = structs.replace(signature, recipe=dict(self.recipe))
+        elif "parties" in signature.recipe:
+            signature = signature.without_statistics()
+        metadata = {**self.metadata, **model_file.serialize_signature(signature)}
+        model_file.write(path, self.params, self.learner, metadata=metadata)
+
+    def _require_recipe(self) -> Mapping[str, Any]:
+        if not (recipe := self.recipe):
+            raise prediction.make_no_recipe_error(self.source)
+        return recipe
+
+
+def is_self_contained(plan: Plan, params: Params) -> bool:
+    """Return whether a global model predicts by itself, with no layers or running statistics left at the parties."""
+    learner = plan.learner
+    return not (plan.protocol.list_personal_layers(learner, params.layout) or has_local_statistics(learner, params))
+
+
+def _to_source(table: Any) -> Any:
+    return Path(table) if isinstance(table, str) else table
+
+
+def _remove_scales(recipe: Mapping[str, Any]) -> Mapping[str, Any]:
+    if not Affine.of(recipe).scales:
+        return recipe
+    reading = recipe.get("reading", {})
+    codebook = {
+        name: {key: value for key, value in code.items() if key not in ("mean", "deviation")}
+        for name, code in reading.get("codebook", {}).items()
+    }
+    unscaled = {key: value for key, value in recipe.items() if key not in ("mean", "deviation", "scale")}
+    return unscaled | {"reading": {**reading, "codebook": codebook}}
+
+
+def read_model(file: str | Path, learner: Learner | None = None, *, trust_code: bool = False) -> ModelArtifact:
+    """Read a model file by itself, such as a copy of a run's ``model.safetensors``.
+
+    Args:
+        file: the model file.
+        learner: overrides the learner that the file names.
+        trust_code: import the code that the file's learner names, such as a PyTorch model's factory.
+
+    Raises:
+        ConfigError: the file is no Hansa model, or names no learner, or one that needs ``trust_code``.
+    """
+    path = Path(file)
+    if not path.is_file():
+        raise ConfigError(f"the model file {path} does not exist")
+    params, metadata = model_file.read(path), model_file.read_metadata(path)
+    signature = model_file.read_signature(path) or UNKNOWN
+    learner = learner or _build_learner(path, metadata.get(model_file.LEARNER, ""), trust_code)
+    variant = "personal" if model_file.PARTY in metadata else "global"
+    return ModelArtifact(learner, params, signature, path, variant=variant, metadata=model_file.select_facts(metadata))
+
+
+def _build_learner(path: Path, settings: str, trust_code: bool) -> Learner:
+    if not settings:
+        raise ConfigError(
+            f"{path} names no learner: it is of an earlier release, or some of its layers stay with the parties; use its"
+            " run folder instead"
+        )
+    errors: list[str] = []
+    try:
+        table = json.loads(settings)
+    except (ValueError, RecursionError):
+        raise ConfigError(f"{path} is not a valid Hansa model file: its learner is damaged") from None
+    untrusted = [place for place in _list_references(table) if not registry.is_listed(place, _TRUSTED_CODE)]
+    if untrusted and not trust_code:
+        raise ConfigError(
+            f"the learner of {path} needs {untrusted[0]!r}; to import that code, pass --trust-code (trust_code=True)"
+        )
+    learner: Learner = schema.read(Learner, table, "learner", lambda _, message: errors.append(message))
+    if errors:
+        raise ConfigError(f"the learner of {path} cannot be built: {'; '.join(errors)}")
+    return learner
+
+
+def _list_references(value: Any) -> list[str]:
+    """Return the strings in a learner's settings that may name code, as ``package.module:Name`` or ``hf:NAME``."""
+    if isinstance(value, dict | list):
+        return [
+            place for item in (value.values() if isinstance(value, dict) else value) for place in _list_references(item)
+        ]
+    return [value] if isinstance(value, str) and ":" in value else []

@@ -1,0 +1,92 @@
+"""The parties' personalized models in a run folder.
+
+Most follow from the states in ``states.bin``. Those that do not, because they are fine-tuned on a party's examples or
+are a peer's result, have a file ``personal-PARTY.safetensors``. A folder fetched on a node has ``personal.safetensors``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from itertools import islice
+from pathlib import Path
+from typing import Final, Protocol, runtime_checkable
+from urllib.parse import quote
+
+from hansa.artifacts import model_file, party_states
+from hansa.core.message import Message
+from hansa.core.params import Params
+from hansa.core.protocol import Role
+from hansa.plan import Plan
+
+FETCHED: Final = "personal.safetensors"
+PATTERN: Final = "personal-*.safetensors"
+_PROBED_PARTIES: Final = 3
+
+
+@runtime_checkable
+class HoldsModel(Protocol):
+    """A server's saved state."""
+
+    @property
+    def params(self) -> Params:
+        """The global model."""
+        ...
+
+    @property
+    def round(self) -> int:
+        """The last round."""
+        ...
+
+
+def get_path(folder: Path, party: str) -> Path:
+    """Return the file of a party's personalized model in a simulated run's folder."""
+    return folder / PATTERN.replace("*", quote(party, safe=""))
+
+
+def find_file(folder: Path, party: str) -> Path | None:
+    """Return the file that holds a party's personalized model, if the folder has one."""
+    if get_path(folder, party).is_file():
+        return get_path(folder, party)
+    # The fetched model of a peer is its own. A personalized model that 0.2.0 fetched does not name its party.
+    for path, default in ((folder / FETCHED, party), (folder / model_file.FILE, "")):
+        if path.is_file() and model_file.read_metadata(path).get(model_file.PARTY, default) == party:
+            return path
+    return None
+
+
+def find_server_state(states: Mapping[str, Message]) -> HoldsModel | None:
+    """Return the state that holds the global model."""
+    return next((state for state in states.values() if isinstance(state, HoldsModel)), None)
+
+
+def assemble(roles: Iterable[Role], states: Mapping[str, Message], party: str) -> Params | None:
+    """Combine the global model with a party's saved state; None if that gives no personalized model."""
+    state, server_state = states.get(party), find_server_state(states)
+    for role in roles:
+        if server_state is not None and role.personal is not None and role.saves is type(state):
+            return role.personal(server_state, state)
+    return None
+
+
+def load(folder: Path, plan: Plan, party: str) -> Params | None:
+    """Return a party's personalized model from a run folder; None if it has none there."""
+    if path := find_file(folder, party):
+        return model_file.read(path)
+    roles = plan.protocol.roles(plan.learner, plan.aggregation).values()
+    return assemble(roles, _read_states(folder, roles), party)
+
+
+def has_any(folder: Path, plan: Plan) -> bool:
+    """Return whether the parties of the run in a folder have models of their own."""
+    roles = plan.protocol.roles(plan.learner, plan.aggregation).values()
+    if (folder / FETCHED).is_file() or any(role.tuned or (role.peers and role.result is Params) for role in roles):
+        return True
+    states, kinds = _read_states(folder, roles), [role.saves for role in roles if role.personal is not None]
+    parties = islice((party for party, state in states.items() if type(state) in kinds), _PROBED_PARTIES)
+    return any(assemble(roles, states, party) is not None for party in parties)
+
+
+def _read_states(folder: Path, roles: Iterable[Role]) -> Mapping[str, Message]:
+    if not (folder / party_states.FILE).is_file() or all(role.personal is None for role in roles):
+        return {}
+    return party_states.read(folder, [role.saves for role in roles if role.saves is not None]).states

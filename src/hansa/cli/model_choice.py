@@ -1,0 +1,58 @@
+"""The options with which ``hansa predict`` and ``hansa export`` choose a model and its preprocessor."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from hansa.artifacts.model_artifact import ModelArtifact, read_model
+from hansa.artifacts.saved_run import SavedRun, read_run
+from hansa.cli.home import hint, home_of
+from hansa.config.toml import tables_of
+from hansa.data.forms import choose_form, convert_form
+from hansa.errors import ConfigError, nearest
+
+if TYPE_CHECKING:
+    from hansa.data import FederatedData
+
+Party = Annotated[
+    str, typer.Option(metavar="NAME", help="Use this party's personalized model and its feature scaling, if any.")
+]
+Data = Annotated[
+    str, typer.Option(metavar="NAME", help="For a fetched run: use the preprocessing of this dataset of your node.")
+]
+Best = Annotated[bool, typer.Option("--best", help="Use the model of the best round instead of the last.")]
+TrustCode = Annotated[
+    bool, typer.Option("--trust-code", help="For a model file: import the code that its learner names.")
+]
+
+
+def choose_model(
+    command: str, run: Path, party: str, data: str, best: bool, home: Path | None, trust_code: bool
+) -> ModelArtifact:
+    """Return the model that the options name, from a run folder or a model file, and print its notice."""
+    if run.is_file():
+        if party or data or best:
+            raise ConfigError(f"--party, --data and --best need a run folder, but {run} is a file")
+        return read_model(run, trust_code=trust_code)
+    saved = read_run(run)
+    artifact = saved.artifact(party=party, best=best)
+    if data:
+        artifact = artifact.with_data(*_load_node_dataset(home_of(home, f"{command} --data"), data, saved))
+    if artifact.notice:
+        hint(f"hansa: {artifact.notice}")
+    return artifact
+
+
+def _load_node_dataset(home: Path, name: str, run: SavedRun) -> tuple[FederatedData, str]:
+    """Return a node's named dataset, encoded as a run reads it, and its party if the source has several."""
+    from hansa.deployment.machine.settings import load_node
+    from hansa.deployment.worker.binding import population, read
+
+    datasets = load_node(home / "node.toml").data
+    if name not in datasets:
+        raise ConfigError(f"{home / 'node.toml'} has no dataset {name!r}; {nearest(name, datasets)}")
+    data, party = population(read(datasets[name].plain(tables_of(run.plan).get("codebook", {}))))
+    return convert_form(data, choose_form(run.parse_plan())), party

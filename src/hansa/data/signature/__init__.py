@@ -1,0 +1,1 @@
+"""A model's signature: the columns, classes and preprocessing that give its weights their meaning."""

@@ -1,0 +1,106 @@
+"""The numeric part of a preprocessor as one affine map per feature, which an exported model applies itself."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any, final
+
+import numpy as np
+
+from hansa.core.tensor import Array
+from hansa.data.raw import MAX_OFFSET
+
+
+@final
+@dataclass(frozen=True)
+class ColumnCode:
+    """A table column's place among the features, and its entry in the recipe's codebook."""
+
+    name: str
+    start: int
+    width: int
+    code: Mapping[str, Any]
+    is_ordinal: bool
+
+    @property
+    def categories(self) -> list[str]:
+        """The column's categories; empty if it is numeric."""
+        return list(self.code.get("categories") or ())
+
+    @property
+    def features(self) -> list[str]:
+        """The names of the column's features."""
+        if self.is_ordinal or not self.categories:
+            return [self.name]
+        return [f"{self.name}={category}" for category in self.categories[len(self.categories) - self.width :]]
+
+
+def list_columns(recipe: Mapping[str, Any]) -> Iterator[ColumnCode]:
+    """Yield the columns of a recipe in the order of their features."""
+    reading, start = recipe.get("reading", {}), 0
+    is_ordinal = reading.get("categories") == "ordinal"
+    for name in recipe.get("columns", ()):
+        code = reading.get("codebook", {}).get(name, {})
+        count = len(code.get("categories") or ())
+        width = count - bool(reading.get("drop_first")) if count and not is_ordinal else 1
+        yield ColumnCode(name, start, width, code, is_ordinal)
+        start += width
+
+
+@final
+@dataclass(frozen=True)
+class Affine:
+    """Imputation and scaling: feature = (where(isnan(x), fill, x) - mean) / deviation.
+
+    ``x`` holds a table's own numbers, with its categories one-hot or ordinal encoded. The map composes the codebook's
+    scales, the divisor of the source and the standardization.
+
+    Args:
+        mean, deviation, fill: float64, of shape (features,), or () if one value applies to all. ``fill`` is NaN for a
+            feature that is not imputed.
+    """
+
+    mean: Array
+    deviation: Array
+    fill: Array
+
+    @staticmethod
+    def of(recipe: Mapping[str, Any]) -> Affine:
+        """Return the map of a recipe that is not per party; see :mod:`hansa.data.readers.inference_rows`."""
+        imputes = recipe.get("reading", {}).get("missing") == "mean"
+        rows = [
+            (0.0, 1.0, np.nan) if column.categories else _read_code(column.code, imputes)
+            for column in list_columns(recipe)
+            for _ in range(column.width)
+        ]
+        mean, deviation, fill = np.array(rows or (0.0, 1.0, np.nan), np.float64).T
+        deviation = deviation * recipe.get("scale", 1.0)
+        if "mean" in recipe:
+            mean, deviation = mean + deviation * np.array(recipe["mean"]), deviation * np.array(recipe["deviation"])
+        return Affine(np.asarray(mean), np.asarray(deviation), np.asarray(fill))
+
+    @property
+    def scales(self) -> bool:
+        """Whether the map changes values that are not missing."""
+        return bool(self.mean.any() or (self.deviation != 1).any())
+
+    @property
+    def imputes(self) -> bool:
+        """Whether the map replaces missing values."""
+        return not np.isnan(self.fill).all()
+
+    @property
+    def needs_float64(self) -> bool:
+        """Whether a column has so large an offset that float32 inputs would lose its variation."""
+        return bool((np.abs(self.mean) > MAX_OFFSET * self.deviation).any())
+
+    def to_recipe(self) -> dict[str, Any]:
+        """Return the map as a recipe with ``mean``, ``deviation`` and ``fill`` per feature, where they apply."""
+        scales = {"mean": self.mean.tolist(), "deviation": self.deviation.tolist()} if self.scales else {}
+        return scales | ({"fill": self.fill.tolist()} if self.imputes else {})
+
+
+def _read_code(code: Mapping[str, Any], imputes: bool) -> tuple[float, float, float]:
+    fill = code.get("fill") if imputes else None
+    return code.get("mean", 0.0), code.get("deviation", 1.0), np.nan if fill is None else fill

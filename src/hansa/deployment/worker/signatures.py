@@ -1,0 +1,105 @@
+"""The signature of the data with which a node took part in a run, kept in ``HOME/signatures/RUN/features.json``.
+
+It holds the party's own statistics, so it never leaves the node. ``hansa fetch`` adds it to the run's models, and a later
+run that resumes or starts from this one encodes its data in the same way.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, Final
+
+from msgspec import structs
+
+from hansa.artifacts import prediction
+from hansa.core.examples import has_index_names
+from hansa.core.platforms import replace_file
+from hansa.core.site import SIGNATURE_FOLDER
+from hansa.data import Columns, FederatedData
+from hansa.data.forms import Tables
+from hansa.data.readers.inference_rows import get_party_recipe
+from hansa.data.signature.affine import Affine
+from hansa.data.signature.alignment import align
+from hansa.data.signature.digests import digest_names
+from hansa.data.signature.signature import Signature, describe, parse_signature
+from hansa.deployment.wire.data_shape import DataShape
+from hansa.errors import ConfigError, DataError
+
+RECORD: Final = "@signature"
+"""The entry of a serialized binding with the folder that records the run's signature."""
+EARLIER: Final = "@earlier_signature"
+"""The entry with that folder of the run whose model this one starts from."""
+_MAX_LISTED: Final = 20
+
+
+def make_entries(home: Path, run: str, inputs: Mapping[str, str]) -> dict[str, str]:
+    """Return the entries of a serialized binding for a run, given the IDs of the runs among its inputs."""
+    earlier = inputs.get("model") or inputs.get("history") or ""
+    return {RECORD: str(home / SIGNATURE_FOLDER / run)} | (
+        {EARLIER: str(home / SIGNATURE_FOLDER / earlier)} if earlier.isalnum() else {}
+    )
+
+
+def read(folder: Path) -> Signature | None:
+    """Return the signature that a folder records, if any."""
+    content = prediction.read_schema(folder)
+    return parse_signature(content) if content else None
+
+
+def align_to_earlier(data: FederatedData, table: Mapping[str, Any]) -> FederatedData:
+    """Encode the data as in an earlier attempt of the run, or else as in the run that it starts from.
+
+    Raises:
+        DataError: its columns or classes have changed since.
+    """
+    folders = (Path(table[entry]) for entry in (RECORD, EARLIER) if entry in table)
+    earlier = next(filter(None, map(read, folders)), None)
+    if earlier is None or not _has_features(data):
+        return data
+    try:
+        return align(data, earlier, is_own=data.standardize != "global")
+    except DataError as error:
+        raise DataError(f"the earlier model does not fit this dataset: {error}") from None
+
+
+def record(data: FederatedData, party: str, table: Mapping[str, Any]) -> None:
+    """Record the signature of the data with which a run's program starts."""
+    if RECORD not in table or not _has_features(data):
+        return
+    folder, signature = Path(table[RECORD]), describe(data)
+    if party in signature.recipe.get("parties", ()):  # a partitioned source has the moments of every party
+        signature = structs.replace(signature, recipe=dict(get_party_recipe(signature.recipe, party)))
+    folder.parent.mkdir(mode=0o700, exist_ok=True)
+    folder.mkdir(mode=0o700, exist_ok=True)
+    temporary = folder / f"{prediction.FILE}.new"
+    temporary.write_bytes(prediction.serialize_schema(signature))
+    replace_file(temporary, folder / prediction.FILE)
+
+
+def _has_features(data: FederatedData) -> bool:
+    return not isinstance(data, Columns | Tables) and not data.origin.raw.error
+
+
+def check_model_file(signature: Signature | None, shape: DataShape | None) -> None:
+    """Check a model file's signature against the digests of the parties' data.
+
+    Raises:
+        ConfigError: the parties have other columns or classes, or lack the scaling that the model was trained with.
+    """
+    if signature is None or shape is None or shape.is_lazy or has_index_names(signature.features):
+        return
+    features, classes = signature.features, signature.classes
+    unnamed = [[str(index) for index in range(len(names))] for names in (features, classes)]
+    if shape.names not in {digest_names(f, c) for f in (features, unnamed[0]) for c in (classes, unnamed[1])}:
+        listed = ", ".join(features[:_MAX_LISTED]) + ", ..." * (len(features) > _MAX_LISTED)
+        raise ConfigError(
+            "[inputs] model: the parties' columns or classes differ in name or order from those of the model, which has"
+            f" the features {listed}" + f" and the classes {', '.join(classes[:_MAX_LISTED])}" * bool(classes)
+        )  # fmt: skip
+    is_unscaled = shape.standardize == "none" and not shape.codes and shape.names == digest_names(features, classes)
+    if is_unscaled and "parties" not in signature.recipe and Affine.of(signature.recipe).scales:
+        raise ConfigError(
+            "[inputs] model: the model was trained on scaled columns, but the parties do not scale theirs; put the"
+            " model's means and deviations into the plan's codebook"
+        )

@@ -1,0 +1,56 @@
+"""The model files of a simulated run: the final model, the best one, and those of parties that no state determines."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from itertools import islice
+
+from hansa.artifacts import model_file, personal_models
+from hansa.artifacts.model_artifact import is_self_contained
+from hansa.artifacts.records import MAX_MEMBERS
+from hansa.config.toml import tables_of
+from hansa.core.learner import get_full_model
+from hansa.core.params import Params
+from hansa.core.site import uses_site
+from hansa.data import FederatedData
+from hansa.data.signature.signature import Signature, describe
+from hansa.monitoring.run_folder import RunFolder
+from hansa.simulation.run import Run
+
+
+def defer_signature(data: FederatedData) -> Signature | Callable[[], Signature]:
+    """Return the data's signature, or a function that computes it if that would read lazy data."""
+    return describe(data) if data.read_table is None else partial(describe, data)
+
+
+def write_models(folder: RunFolder, run: Run, data: FederatedData) -> None:
+    """Write a run's models, each with its signature and, if it predicts by itself, its learner.
+
+    A model file is made to be shared. So it holds no statistics of single parties, and under DP none at all; they stay in
+    ``features.json``.
+    """
+    plan, final = run.plan, run.params
+    if final is None and run.best is None:
+        return
+    signature = run.signature
+    if plan.dp_unit or "parties" in signature.recipe:
+        signature = signature.without_statistics()
+    metadata = model_file.serialize_signature(signature)
+    with_learner = metadata | model_file.serialize_learner(tables_of(plan.to_toml()))
+    for params, is_best in ((final, False), (run.best, True)):
+        if params is None or (is_best and params.equals(final)):
+            continue
+        is_whole = is_self_contained(plan, params)
+        folder.write_model(params, plan.learner, best=is_best, metadata=with_learner if is_whole else metadata)
+    roles = plan.protocol.roles(plan.learner, plan.aggregation).values()
+    has_peers = any(role.peers and role.result is Params for role in roles)
+    fine_tunes = any(role.tuned for role in roles) and not uses_site(plan.learner)
+    if run.status != "completed" or not (has_peers or fine_tunes):
+        return
+    for index, party in enumerate(islice(data.names, MAX_MEMBERS)):
+        if has_peers and isinstance(own := run.results.get(party), Params):
+            folder.write_model(own, plan.learner, party=party, metadata=with_learner)
+        elif fine_tunes and personal_models.find_server_state(run.states) and len(train := data.shard(index).train):
+            tuned = get_full_model(plan.learner, run.personal(party, train), data.example)
+            folder.write_model(tuned, plan.learner, party=party, metadata=with_learner)
