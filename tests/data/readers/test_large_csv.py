@@ -7,6 +7,7 @@ import os
 import pickle
 import random
 import re
+from decimal import Decimal
 from itertools import compress
 
 import numpy as np
@@ -98,21 +99,21 @@ def test_generated_files_match_the_reference_parser(tmp_path, stream):
     assert streamed > len(seeds) / 3
 
 
-def test_vectorized_decimals_have_the_bits_of_float():
-    rng = random.Random(0)
-    alphabets = ["0123456789"] * 3 + ["0123456789.", "09.", "9.", "0.", "0123456789.-/:e é"]
-    texts = [
-        rng.choice(["", "-"]) + "".join(rng.choices(rng.choice(alphabets), k=rng.randint(0, 17))) for _ in range(30_000)
-    ]
+@pytest.mark.parametrize("longest", [8, 15, 25])
+def test_vectorized_decimals_have_the_bits_of_float(longest):
+    rng, count = random.Random(0), 200_000 if os.environ.get("HANSA_TEST_EXHAUSTIVE") else 5000
+    alphabets = ["0123456789"] * 3 + ["0123456789.", "09.", "9.", "0.", "0123456789.-/:e " + "é" * (longest > 8)]
+    texts = ["".join(rng.choices(rng.choice(alphabets), k=rng.randint(0, longest))) for _ in range(count)]
+    for value in (rng.random() * 10 ** rng.randint(-3, 14) for _ in range(count)):
+        midpoint = (Decimal(value) + Decimal(np.nextafter(value, np.inf))) / 2  # the hardest values to round
+        texts += [repr(value)[:longest], f"{midpoint:f}"[: min(longest, 20)]]
+    texts = [rng.choice(["", "-"]) + text for text in texts]
     lengths, negative = np.array([len(text.encode()) for text in texts]), np.char.startswith(texts, "-")
-    data, ends = (
-        bytes(decimals.PADDING) + ",".join([*texts, ""]).encode(),
-        np.cumsum(lengths + 1) + decimals.PADDING - 1,
-    )
-    values, parsed = decimals.parse_decimals(data, ends, lengths, negative)
-    short = [text for text in texts if re.fullmatch(r"-?(?=.{1,15}$)(\d+\.?\d*|\.\d+)", text)]
-    assert [*compress(texts, parsed)] == short
-    assert values[parsed].tobytes() == np.array([*map(float, short)]).tobytes()
+    data = bytes(decimals.PADDING) + ",".join([*texts, ""]).encode()
+    values, parsed = decimals.parse_decimals(data, np.cumsum(lengths + 1) + decimals.PADDING - 1, lengths, negative)
+    assert values[parsed].tobytes() == np.array([*map(float, compress(texts, parsed))]).tobytes()
+    assert parsed[count:].mean() > 0.9
+    assert all(re.fullmatch(r"-?(\d+\.?\d*|\.\d+)", text) for text in compress(texts, parsed))
 
 
 def test_late_code_with_leading_zero_keeps_the_column_as_text(tmp_path, stream):

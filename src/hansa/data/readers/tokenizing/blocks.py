@@ -55,8 +55,8 @@ class Tokenized(NamedTuple):
 class Tokenizer:
     """Tokenizes the blocks of one file.
 
-    NumPy is faster for short numbers and needs no import. After a block with many other numbers, such as floats of 17
-    digits, PyArrow takes over if it is installed.
+    NumPy is faster for plain decimals and needs no import. After a block with many other numbers, such as those with
+    an exponent or padding, PyArrow takes over if it is installed.
 
     Args:
         delimiter: an ASCII character.
@@ -227,7 +227,7 @@ class _NumpyBlock:
         starts, ends, _ = self._locate(column)
         lengths = ends - starts
         if lengths.max() <= PADDING:  # group by a hash of the bytes, and decode one field per group
-            words = [load_words(self._data, ends - skip, lengths - skip) for skip in range(0, lengths.max(), 8)]
+            words = load_words(self._data, ends, lengths, max(int(lengths.max()), 1)).T
             hashes = lengths.astype(np.uint64)
             for word in words:
                 hashes = (hashes ^ hashes >> 29) * _HASH_MULTIPLIER + word

@@ -1,11 +1,12 @@
-"""Vectorized parsing of short decimal numbers, eight digits per 64-bit word (SWAR).
+"""Vectorized parsing of decimal numbers, eight digits per 64-bit word (SWAR), with the same bits as ``float``.
 
-A number of at most 15 characters is m / 10^f with m and 10^f exact in float64, so one division rounds it correctly
-(Clinger's fast path [1]), and the result has the same bits as that of ``float``.
+A number is m / 10^f. Up to 15 digits, m and 10^f are exact in float64, so one division rounds it correctly (Clinger's
+fast path [1]). Up to 19 digits, the quotient is corrected by its remainder, computed with Dekker's exact product [3].
 
 References:
     [1] Clinger, "How to Read Floating Point Numbers Accurately", PLDI 1990.
     [2] Lemire, "Number Parsing at a Gigabyte per Second", Software: Practice and Experience 2021.
+    [3] Dekker, "A Floating-Point Technique for Extending the Available Precision", Numerische Mathematik 1971.
 """
 
 from __future__ import annotations
@@ -18,10 +19,13 @@ from hansa.core.tensor import Array
 
 PADDING: Final = 32
 """The number of bytes that must precede the first field."""
-_MAX_LENGTH: Final = 15
 _EACH_BYTE: Final = 0x0101010101010101
-_LAST_BYTES: Final = np.array([2**64 - 2 ** (64 - 8 * count) for count in range(9)], np.uint64)
-_POWERS: Final = np.array([float(10**exponent) for exponent in range(17)])
+_MASKS: Final = [
+    np.frombuffer(b"".join((b"\xff" * length).rjust(size, b"\0") for length in range(size + 1)), f"V{size}")
+    for size in range(8, PADDING + 1, 8)
+]
+"""For each number of words and each field length, the mask of the field's bytes."""
+_POWERS: Final = np.array([float(10**exponent) for exponent in range(23)])
 
 
 def parse_decimals(data: bytes, ends: Array, lengths: Array, negative: Array) -> tuple[Array, Array]:
@@ -36,31 +40,75 @@ def parse_decimals(data: bytes, ends: Array, lengths: Array, negative: Array) ->
     """
     if has_signs := negative.any():
         lengths = lengths - negative
-    digits, points, fraction, parsed = _parse_word(load_words(data, ends, lengths))
-    if lengths.max() > 8:
-        high, high_points, high_fraction, high_parsed = _parse_word(load_words(data, ends - 8, lengths - 8))
-        digits += high * 1e8
-        points += high_points
-        fraction += high_fraction + 8 * high_points
-        parsed &= high_parsed & (lengths <= _MAX_LENGTH)
+    longest = int(lengths.max())
+    words = load_words(data, ends, lengths, min(max(longest, 1), 23))
+    digits, points, fraction, parsed = _parse_word(words.reshape(-1))
+    if longest > 8:
+        digits, points, parsed = _merge_words(
+            *(part.reshape(words.shape).T for part in (digits, points, fraction, parsed))
+        )
+        parsed &= (lengths <= 23) & (digits < 1e15)
+    elif points.any():
+        is_uniform = ((fraction == fraction.max()) | ~parsed).all()
+        scale = _POWERS.take(fraction.max() if is_uniform else fraction)
+        digits = _remove_point(digits, points, scale) / scale
     parsed &= (points <= 1) & (lengths > points)
-    if points.any():  # the point was read as the digit 0, so the integer part is ten times too large
-        longest = int(fraction.max())
-        is_uniform = ((fraction == longest) | ~parsed).all()
-        scale = _POWERS.take(longest if is_uniform else fraction, mode="clip")
-        digits -= np.floor(digits / (10 * scale)) * scale * (9 * points)
-        digits /= scale
     if has_signs:
         digits *= 1.0 - 2.0 * negative
     return digits, parsed
 
 
-def load_words(data: bytes, ends: Array, lengths: Array) -> Array:
-    """Return the last eight bytes of each field as a word, each XOR the digit 0, and zero before the field's start."""
-    words = np.ndarray((len(data) - 7,), "V8", data, strides=(1,))[ends - 8].view("<u8")  # unaligned integers are slow
+def _remove_point(digits: Array, points: Array, scale: Array) -> Array:
+    """Remove the digit 0 that stands for a point, and so makes the integer part ten times too large."""
+    return digits - np.floor(digits / (10 * scale)) * scale * (9 * points)
+
+
+def _merge_words(digits: Array, points: Array, fraction: Array, parsed: Array) -> tuple[Array, Array, Array]:
+    """Combine results of :func:`_parse_word` of shape (words, n) into values, numbers of points and validity."""
+    size = digits.shape[1]
+    mantissa, estimate, is_valid = np.zeros(size, np.uint64), np.zeros(size), np.ones(size, bool)
+    total_points, exponent = np.zeros((2, size), np.uint8)
+    for word in range(len(digits)):
+        value, word_points, shift = digits[word], np.ascontiguousarray(points[word]), np.float64(1e8)
+        exponent += 8 * total_points
+        if word_points.any():
+            value = _remove_point(value, word_points, _POWERS.take(fraction[word]))
+            shift, exponent = 1e8 - 9e7 * (word_points > 0), exponent + fraction[word]
+        mantissa = mantissa * shift.astype(np.int64).view(np.uint64) + value.astype(np.int64).view(np.uint64)
+        estimate = estimate * shift + value
+        total_points += word_points
+        is_valid &= parsed[word]
+    scale = _POWERS.take(exponent, mode="clip")
+    if estimate.max() < 1e15:
+        return estimate / scale, total_points, is_valid
+    is_valid &= (estimate >= 0) & (estimate < 1e19)
+    estimate *= is_valid
+    rest = (mantissa - estimate.astype(np.uint64)).view(np.int64)
+    quotient = estimate / scale
+    product = quotient * scale
+    (q_high, q_low), (s_high, s_low) = _split(quotient), _split(scale)
+    error = q_high * s_high - product + q_high * s_low + q_low * s_high + q_low * s_low
+    correction = (estimate - product - error + rest) / scale
+    # The correction has a relative error below 1e-15, so only a value next to a rounding boundary is left to float.
+    values = quotient + correction * (1 + 1e-12)
+    return values, total_points, is_valid & (values == quotient + correction * (1 - 1e-12))
+
+
+def _split(values: Array) -> tuple[Array, Array]:
+    """Split floats into halves of 26 bits, whose products are exact (Veltkamp's splitting)."""
+    scaled = values * (2.0**27 + 1)
+    high = scaled - (scaled - values)
+    return high, values - high
+
+
+def load_words(data: bytes, ends: Array, lengths: Array, longest: int) -> Array:
+    """Return each field's last ``longest`` bytes, XOR the digit 0, right-aligned in words; shape (n, words)."""
+    masks = _MASKS[(longest - 1) // 8]
+    size = masks.itemsize
+    words = np.ndarray((len(data) - size + 1,), masks.dtype, data, strides=(1,))[ends - size].view("<u8")
     words ^= ord("0") * _EACH_BYTE
-    words &= _LAST_BYTES.take(lengths, mode="clip")
-    return words
+    words &= masks.take(lengths, mode="clip").view("<u8")
+    return words.reshape(len(ends), -1)
 
 
 def _parse_word(words: Array) -> tuple[Array, Array, Array, Array]:
