@@ -55,8 +55,8 @@ class Tokenized(NamedTuple):
 class Tokenizer:
     """Tokenizes the blocks of one file.
 
-    NumPy is faster for plain decimals and needs no import. After a block with many other numbers, such as those with
-    an exponent or padding, PyArrow takes over if it is installed.
+    NumPy is faster for short decimals and needs no import. After a block with many other numbers, such as those with
+    17 digits or an exponent, PyArrow takes over if it is installed.
 
     Args:
         delimiter: an ASCII character.
@@ -180,7 +180,7 @@ class _PythonBlock:
 
 @final
 class _NumpyBlock:
-    """A block whose fields stay in its bytes. ``slow_share`` is the share of them that ``float`` has parsed."""
+    """A block whose fields stay in its bytes. ``slow_share`` is the share of long or unusual numbers."""
 
     def __init__(self, data: bytes, bounds: Array) -> None:
         self._data, self._octets, self._bounds = data, np.frombuffer(data, np.uint8), bounds
@@ -220,7 +220,7 @@ class _NumpyBlock:
                 if (others := _parse_plain(self._decode(starts[rows], ends[rows]))) is None:
                     return None
                 numbers[rows] = others
-                self.slow_share += len(rows) / self._bounds[1:].size
+        self.slow_share += np.count_nonzero((~parsed & (lengths > 0)) | (lengths > 16)) / self._bounds[1:].size
         return numbers
 
     def read_strings(self, column: int) -> tuple[Sequence[str], Array]:
