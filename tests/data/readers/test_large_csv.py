@@ -17,6 +17,7 @@ import hansa as hs
 from hansa.data.readers import csv as csv_reader
 from hansa.data.readers.cells.typed import NumberCells
 from hansa.data.readers.csv import CsvDialect, read_csv
+from hansa.data.readers.raw_table import concatenate_tables
 from hansa.data.readers.tokenizing import blocks, decimals, large_csv
 from hansa.errors import DataError
 
@@ -85,6 +86,7 @@ def describe(path, options):
     return seen
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")
 def test_generated_files_match_the_reference_parser(tmp_path, stream):
     path, streamed = tmp_path / "t.csv", 0
@@ -122,6 +124,16 @@ def test_late_code_with_leading_zero_keeps_the_column_as_text(tmp_path, stream):
     columns = read_csv(tmp_path / "t.csv", CsvDialect()).columns
     assert not isinstance(columns["zip"], NumberCells) and columns["zip"][ROWS] == "01067"
     assert isinstance(columns["dose"], NumberCells) and columns["dose"][0] == "1.50"
+
+
+def test_several_files_keep_the_text_of_their_ids(tmp_path, stream):
+    stream(True)
+    for number in range(2):
+        rows = "".join(f"{number}.{row:03}0,{row}\n" for row in range(ROWS))
+        (tmp_path / f"{number}.csv").write_text("id,dose\n" + rows)
+    table = concatenate_tables([read_csv(tmp_path / f"{number}.csv", CsvDialect()) for number in range(2)])
+    assert isinstance(table.columns["id"], NumberCells)
+    assert table.columns["id"][ROWS - 1 : ROWS + 1] == [f"0.{ROWS - 1}0", "1.0000"]
 
 
 def test_table_outlives_its_file_and_can_be_pickled(tmp_path, stream):

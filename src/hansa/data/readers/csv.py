@@ -17,6 +17,7 @@ from unicodedata import normalize
 import numpy as np
 
 from hansa.data.readers import limits
+from hansa.data.readers.cells.typed import NumberCells
 from hansa.data.readers.detection.encoding import detect_encoding
 from hansa.data.readers.detection.extra_rows import drop_extra_rows
 from hansa.data.readers.detection.layout import detect_layout, iter_rows
@@ -125,6 +126,9 @@ def _read_large(path: Path, layout: CsvDialect, wanted: Collection[str] = ()) ->
         raise IrregularCsv
     if any(any(cells) for cells in columns[len(head.columns) :]):  # values after a trailing delimiter
         raise IrregularCsv
+    for cells, text in zip(columns, head.columns.values(), strict=False):
+        if isinstance(cells, NumberCells):
+            cells.head = text
     origins = RowOrigins.of(head.origins.files[0], lines)
     return replace(head, columns=dict(zip(head.columns, columns, strict=False)), origins=origins)
 

@@ -6,11 +6,11 @@ cells' text, for error messages and for options that apply to text, such as ``id
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from datetime import date, datetime
 from decimal import Decimal
 from functools import partial
-from itertools import chain
+from itertools import accumulate, chain, pairwise
 from typing import Final, final, overload
 from unicodedata import normalize
 
@@ -63,7 +63,7 @@ class NumberCells(TypedCells):
         is_text: whether the numbers were parsed from text, in the default format and with the default missing values.
     """
 
-    __slots__ = ("_absent", "_read_text", "_text", "is_text", "values")
+    __slots__ = ("_absent", "_read_text", "_text", "head", "is_text", "values")
 
     def __init__(
         self,
@@ -75,6 +75,7 @@ class NumberCells(TypedCells):
     ) -> None:
         self.values, self._absent, self._read_text, self.is_text = values, absent, read_text, is_text
         self._text: Sequence[str] | None = None
+        self.head: Sequence[str] = ()  # the text of the first rows, so that sampling them does not read the source
 
     def __len__(self) -> int:
         return len(self.values)
@@ -94,6 +95,9 @@ class NumberCells(TypedCells):
         return numbers
 
     def _to_text(self, rows: slice) -> Sequence[str]:
+        start, stop, step = rows.indices(len(self))
+        if step == 1 and stop <= len(self.head):
+            return self.head[start:stop]
         if self._read_text is not None:
             self._text, self._read_text = self._read_text(), None
         if self._text is not None:
@@ -218,7 +222,7 @@ def convert_objects(dictionary: Sequence[object], codes: Array, *, ordered: bool
     if not kinds or not all(issubclass(kind, date) for kind in kinds):
         return cells
     moments = np.array([*map(_to_utc, dictionary), "NaT"], "datetime64[us]")
-    return DateCells(moments[codes], partial(_concatenate_text, [cells]))
+    return DateCells(moments[codes], partial(_ConcatenatedCells, [cells]))
 
 
 def _to_utc(moment: object) -> object:
@@ -259,7 +263,7 @@ def concatenate_cells(parts: Sequence[Sequence[str]]) -> Sequence[str]:
     """Concatenate columns, keeping their type if they share one."""
     if len(parts) == 1:
         return parts[0]
-    read_text = partial(_concatenate_text, parts)
+    read_text = partial(_ConcatenatedCells, parts)
     # A part without values has no type of its own.
     typed = [part for part in parts if not (isinstance(part, DictionaryCells) and part.distinct == [""])]
     if typed and all(isinstance(part, DateCells) for part in typed):
@@ -280,8 +284,26 @@ def concatenate_cells(parts: Sequence[Sequence[str]]) -> Sequence[str]:
         codes = np.concatenate([part.codes + start for part, start in zip(encoded, starts, strict=False)])
         order = encoded[0].order if len({part.order for part in encoded}) == 1 else ()
         return DictionaryCells.of([text for part in encoded for text in part.distinct], codes, order)
-    return read_text()
-
-
-def _concatenate_text(parts: Iterable[Sequence[str]]) -> list[str]:
     return [*chain.from_iterable(parts)]
+
+
+@final
+class _ConcatenatedCells(TypedCells):
+    """The text of several columns, which is only produced for the rows that are read."""
+
+    def __init__(self, parts: Sequence[Sequence[str]]) -> None:
+        self._parts, self._starts = parts, [0, *accumulate(map(len, parts))]
+
+    def __len__(self) -> int:
+        return self._starts[-1]
+
+    def _to_text(self, rows: slice) -> Sequence[str]:
+        start, stop, step = rows.indices(len(self))
+        if step != 1:
+            return [*self][rows]
+        return [
+            text
+            for part, (first, end) in zip(self._parts, pairwise(self._starts), strict=True)
+            if first < stop and start < end
+            for text in part[max(start - first, 0) : stop - first]
+        ]
