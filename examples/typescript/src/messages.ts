@@ -52,6 +52,8 @@ const shape = {
   names: "name",
   standardize: ["perhaps", "text"],
   codes: ["perhaps", ["array of", "text"]],
+  folded: ["perhaps", "text"],
+  units: ["perhaps", ["array of", ["array of", "text"]]],
 } as const;
 
 const params = {

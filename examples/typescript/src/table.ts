@@ -52,5 +52,7 @@ export function shapeOf({ features, classes }: Table): DataShape {
     names: createHash("sha256").update(json).digest("hex"),
     standardize: undefined,
     codes: undefined,
+    folded: undefined,
+    units: undefined,
   };
 }
