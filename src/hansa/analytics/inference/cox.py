@@ -150,7 +150,8 @@ class Cox(RegressionQuery):
             return {"times": event_times.encode_times(time[died], state)}
         bins = np.searchsorted(state["times"], time, side="right") - 1  # the last event time at which a row is at risk
         x, weights = (x - state["centre"]) / state["scale"], weights / state["unit"]
-        x, weights, died, bins = (array[bins >= 0] for array in (x, weights, died, bins))
+        at_risk = bins >= 0
+        x, weights, died, bins = x[at_risk], weights[at_risk], died[at_risk], bins[at_risk]
         if "hazards" not in state:
             return _sum_risk_sets(x, weights, died, bins, state)
         scores = weights[:, None] * partial_likelihood.compute_score_residuals(
