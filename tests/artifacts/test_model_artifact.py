@@ -70,6 +70,7 @@ def test_party_selects_its_personalized_model(kind, tmp_path, capsys):
     assert "personalized model with --party" in run_command(capsys, *command)[2]
     assert "no party 'c'" in run_command(capsys, *command, "--party", "c")[2]
     assert run_command(capsys, "export", run.folder, tmp_path / "b.safetensors", "--party", "b")[0] == 0
+    assert "hansa.lineage" not in model_file.read_metadata(tmp_path / "b.safetensors")
     assert hs.read_model(tmp_path / "b.safetensors").predict(table) == json.loads(output)["prediction"]
 
 
@@ -180,6 +181,13 @@ def test_true_differences_are_named(alter, message, tmp_path):
         hs.simulate(make_plan(inputs={"model": "run:first"}), data, inputs={"model": first})
     with pytest.raises(ResumeError, match=message):
         hs.simulate(make_plan(4), data, folder=first.folder, resume=True)
+
+
+def test_warm_start_ignores_the_case_of_names():
+    first = hs.simulate(make_plan(), load(make_table(), **GLOBAL))
+    table = make_table().rename(columns={"age": "AGE"}).replace({"x": "X", "top": "Top"})
+    later = hs.simulate(make_plan(inputs={"model": "run:first"}), load(table, **GLOBAL), inputs={"model": first})
+    assert later.curve("test_accuracy")[0][1] == first.metrics["test_accuracy"]
 
 
 def test_resume_matches_columns_and_explains_other_rows(tmp_path):

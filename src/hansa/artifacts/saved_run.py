@@ -196,10 +196,11 @@ class SavedRun:
             params, variant, path = personal, "personal", personal_models.find_file(self.folder, party) or path
             if not self.virtual:  # a node's file also has the party's own statistics
                 signature = model_file.read_signature(path) or signature
-        metadata = model_file.select_facts(model_file.read_metadata(path)) if path.is_file() else {}
+        # The lineage carries the run's DP guarantee, which does not cover a personalized model.
+        is_global = personal is None
+        metadata = model_file.select_facts(model_file.read_metadata(path)) if is_global else {model_file.PARTY: party}
         metadata |= model_file.serialize_learner(tables_of(self.plan)) if learner is None else {}
-        metadata |= {} if personal is None else {model_file.PARTY: party}
-        notice = self._explain_choice(plan, party, best, is_personalized and personal is None)
+        notice = self._explain_choice(plan, party, best, is_personalized and is_global)
         scaled_by = party if "parties" in signature.recipe or not is_personalized else ""
         digest = str(self.status.get("digest") or "")
         return ModelArtifact(resolved, params, signature, self.folder, scaled_by, variant, notice, metadata, digest)

@@ -17,11 +17,14 @@ from hansa.artifacts import model_file, saved_run
 from hansa.artifacts.saved_run import SavedRun
 from hansa.artifacts.strict_json import finite
 from hansa.core.escaping import printable
+from hansa.core.examples import has_index_names
 from hansa.core.params import Params
+from hansa.errors import ConfigError
 from hansa.reporting.headline import describe_split, format_metric, strip_split
 
 _NOT_STATED: Final = "Not stated. Fill this in before you share the model."
 _MAX_PROSE: Final = 4000
+_MAX_NAMES: Final = 50
 _FOLDERS: Final = re.compile(r"[^:=&?]*[/\\]")
 """Matches the directory part of a data source, which could leak a user or project name from the training machine."""
 _DISTRIBUTION_SUFFIXES: Final = ("_mean", "_median", "_worst_decile")
@@ -44,6 +47,7 @@ def model_card(run: SavedRun, license: str = "") -> str:
         f"# {_escape_markdown(run.name)}",
         f"A model of {params.size:,} parameters, trained by federated learning{_parties(run)}.",
         _section("Intended use", [_NOT_STATED]),
+        _section("Inputs and outputs", _signature(run)),
         _section("Results", _results(run)),
         _section("Data", [*_data(run), "Description of the data and the population: not stated."]),
         _section("Privacy", _privacy(run)),
@@ -75,6 +79,24 @@ def _section(title: str, lines: Iterable[str]) -> str:
 def _parties(run: SavedRun) -> str:
     count = run.number("parties")
     return "" if not count else f" among {count:,.0f} {'party' if count == 1 else 'parties'}"
+
+
+def _signature(run: SavedRun) -> list[str]:
+    try:
+        signature = run.signature
+    except ConfigError:  # a run of 0.1.0 whose data has changed
+        return []
+    recipe, lines = signature.recipe, []
+    columns = [] if has_index_names(signature.features) else recipe.get("columns") or signature.features
+    for title, names in (("Columns", columns), ("Classes", signature.classes)):
+        if names:
+            more = f" and {len(names) - _MAX_NAMES} more" * (len(names) > _MAX_NAMES)
+            lines.append(f"- {title}: {', '.join(map(_escape_markdown, names[:_MAX_NAMES]))}{more}")
+    if signature.shape and not columns:
+        lines.append(f"- Shape of one example: {' x '.join(map(str, signature.shape))}")
+    if signature.withheld or "parties" in recipe:
+        lines.append("- The model file lacks the preprocessing, which each party must supply.")
+    return lines
 
 
 def _results(run: SavedRun) -> list[str]:

@@ -174,7 +174,8 @@ class RunFolder:
         path = self.path / (model_file.BEST if best else model_file.FILE)
         if party:
             path, metadata = personal_models.get_path(self.path, party), {**metadata, model_file.PARTY: party}
-        model_file.write(path, params, learner, lineage=self._lineage, unshared=unshared, metadata=metadata)
+        lineage = "" if party else self._lineage  # the run's DP guarantee does not cover a personalized model
+        model_file.write(path, params, learner, lineage=lineage, unshared=unshared, metadata=metadata)
 
     def write_checkpoint(
         self, snapshot: Sequence[bytes | memoryview], history: Sequence[RoundRecord], *, keep: bool = False
@@ -286,7 +287,7 @@ def add_ancestors(folder: Path, ancestors: Iterable[Ancestor]) -> None:
 def record_lineage(folder: Path) -> None:
     """Write the lineage of the run in a folder into its model files."""
     run = read_tail(folder)
-    for path in (folder / model_file.FILE, folder / model_file.BEST, *folder.glob(personal_models.PATTERN)):
+    for path in (folder / model_file.FILE, folder / model_file.BEST):
         # A file of 0.1.0 is recognised by having no metadata.
         if run.statement is not None and path.is_file() and model_file.has_layout(path):
             model_file.replace_lineage(path, run.statement.dump_lineage(str(run.status.get("name") or "")))

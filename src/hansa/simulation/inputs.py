@@ -135,8 +135,10 @@ def _find_input_signature(
 
 def _read_signature(path: Path) -> Signature:
     """Return the signature of a run folder or a model file. Whatever opens them later reports any damage."""
+    if not (path.is_file() or path.is_dir()):  # opening a pipe would block
+        return UNKNOWN
     with suppress(ConfigError):
-        if not path.is_dir():
+        if path.is_file():
             signature = model_file.read_signature(path)
             is_in_run_folder = (
                 path.name in (model_file.FILE, model_file.BEST) and (path.parent / "status.json").is_file()

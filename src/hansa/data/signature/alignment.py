@@ -8,6 +8,7 @@ from itertools import pairwise
 from typing import Any, Final
 
 import numpy as np
+from msgspec import structs
 
 from hansa.core.examples import Examples, has_index_names
 from hansa.core.tensor import Array
@@ -23,7 +24,7 @@ _MAX_LISTED: Final = 5
 def align(data: FederatedData, earlier: Signature, *, is_own: bool = False) -> FederatedData:
     """Return ``data`` with the feature order, categories, scales and class order of an earlier model.
 
-    Columns, categories and classes are matched by name; if either side has no names, by position. The data may lack
+    Columns, categories and classes are matched by name, ignoring case; if either side has no names, by position. The data may lack
     categories and classes of the model, and may add classes after them. Data that already matches is returned as it is.
 
     Args:
@@ -33,6 +34,7 @@ def align(data: FederatedData, earlier: Signature, *, is_own: bool = False) -> F
     Raises:
         DataError: the columns, categories or classes differ; the message names the differences.
     """
+    earlier = _adopt_case(earlier, data)
     classes = _merge_classes(data.classes, [str(name) for name in earlier.classes])
     by_name = not (has_index_names(earlier.features) or has_index_names(data.features))
     same_features = not by_name or list(data.features) == earlier.features
@@ -55,6 +57,35 @@ def align(data: FederatedData, earlier: Signature, *, is_own: bool = False) -> F
         elif "mean" not in packed.recipe:
             packed.standardize = "none"
     return packed if classes == packed.classes else _align_classes(packed, classes)
+
+
+def _adopt_case(earlier: Signature, data: FederatedData) -> Signature:
+    """Return the signature with the data's spelling of the names that differ only in case."""
+
+    def respell(names: Sequence[Any], current: Sequence[str]) -> list[str]:
+        exact, former = set(current), set(names)
+        by_lower = {name.lower(): name for name in current if name not in former}
+        return [name if name in exact else by_lower.pop(str(name).lower(), name) for name in names]
+
+    earlier = structs.replace(earlier, classes=respell(earlier.classes, data.classes))
+    if not earlier.features:
+        return earlier
+    features, recipe = respell(earlier.features, data.features), earlier.recipe
+    if recipe and data.recipe:
+        names = dict(zip(recipe["columns"], respell(recipe["columns"], data.recipe["columns"]), strict=True))
+        categories = {column.name: column.categories for column in list_columns(data.recipe)}
+        codebook = {
+            names[column.name]: {**column.code, "categories": respell(column.categories, categories.get(names[column.name], ()))}
+            if column.categories else column.code
+            for column in list_columns(recipe)
+        }  # fmt: skip
+        recipe = recipe | {"columns": list(names.values())}
+        if "reading" in recipe:
+            recipe["reading"] = recipe["reading"] | {"codebook": codebook}
+            features = _list_features(recipe)
+        if "features" in recipe:
+            recipe["features"] = features
+    return structs.replace(earlier, features=features, recipe=recipe)
 
 
 def _has_other_recipe(data: FederatedData, earlier: Signature) -> bool:

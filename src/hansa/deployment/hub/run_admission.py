@@ -22,6 +22,7 @@ from hansa.deployment.process.address import Address
 from hansa.deployment.store import Journal, MemberTable, Record, Seat
 from hansa.deployment.wire import versions
 from hansa.deployment.wire.api import Submit
+from hansa.deployment.wire.data_shape import DataShape
 from hansa.deployment.wire.packets import BUSY, MAX_PACKET, Answer, End, Offer, OfferWithLineage, Start
 from hansa.deployment.wire.worker_messages import Described
 from hansa.errors import ConfigError, DataError, MessageRefused
@@ -329,13 +330,23 @@ class Joining:
         accepted = [seat for seat in self._table.seats(record.run) if seat.answer == "accepted"]
         seat_shapes = [(seat, seat.shape) for seat in accepted if seat.shape is not None]
         shapes = [shape for _, shape in seat_shapes]
+        earlier = self._find_earlier_shape(record)
         for seat, shape in seat_shapes:
             try:
+                if earlier is not None:
+                    shape.require_same_names(earlier)
                 shape.require_same(max(shapes, key=shapes.count))
                 shape.require_same_units(shapes)
             except DataError as error:
                 self._table.set_answer(record.run, seat.host, "refused", str(error))
                 self._run_events.record(record.run, "answer", f"{seat.host} is excluded: {error}", party=seat.party)
+
+    def _find_earlier_shape(self, record: Record) -> DataShape | None:
+        """Return the data shape of the run whose model this one starts from, if it is known."""
+        earlier = self._table.get(record.described.inputs.get("model", ""))
+        if earlier is None:
+            return None
+        return shape_of(earlier.described, (s for s in self._table.seats(earlier.run) if s.answer == "accepted"))
 
     def _is_dry_run_done(self, record: Record, seats: list[Seat]) -> bool:
         """Return whether the dry run with the input model has finished. Start it if needed; it triggers a new decision.

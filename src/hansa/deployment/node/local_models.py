@@ -128,8 +128,6 @@ def write_personal(home: Path, run: str, folder: Path) -> Path | None:
     metadata = {model_file.PARTY: stored.party} | (
         {} if signature is None else model_file.serialize_signature(signature)
     )
-    if (folder / model_file.FILE).is_file():
-        metadata = model_file.select_facts(model_file.read_metadata(folder / model_file.FILE)) | metadata
     model_file.write(path, personal_model, metadata=metadata | model_file.serialize_learner(tables_of(stored.plan)))
     return path
 

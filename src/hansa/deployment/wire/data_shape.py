@@ -109,6 +109,23 @@ class DataShape(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
             targets = f"integer targets of shape {self.targets}"
         return f"features of shape {self.features} and {targets}"
 
+    def matches_ignoring_case(self, features: Sequence[str], classes: Sequence[str], codes: Sequence[str]) -> bool:
+        """Return whether the data has these names and codes, except for their case."""
+        columns, labels = ([text.lower() for text in texts] for texts in (features, classes))
+        folded = _digest_encoding(columns, labels, [*map(_fold_code, codes)])
+        return _digest_shortly(json.dumps(folded)) == self._folded
+
+    def require_same_names(self, earlier: DataShape) -> None:
+        """Check that the columns and classes are those of an earlier run, whose model is trained further.
+
+        Raises:
+            DataError: they differ. The message is phrased about the party that has this shape.
+        """
+        is_same = self.names == earlier.names or self._folded == earlier._folded
+        is_query = any(shape.names.startswith(_QUERY) for shape in (self, earlier))
+        if not (is_same or self.is_lazy or earlier.is_lazy or is_query):
+            raise DataError("its columns or classes differ in name or order from those of the run in [inputs] model")
+
     def require_same(self, other: DataShape) -> None:
         """Check that one model can be trained on datasets of both shapes.
 

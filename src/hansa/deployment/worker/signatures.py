@@ -91,7 +91,8 @@ def check_model_file(signature: Signature | None, shape: DataShape | None) -> No
         return
     features, classes = signature.features, signature.classes
     unnamed = [[str(index) for index in range(len(names))] for names in (features, classes)]
-    if shape.names not in {digest_names(f, c) for f in (features, unnamed[0]) for c in (classes, unnamed[1])}:
+    digests = {digest_names(f, c) for f in (features, unnamed[0]) for c in (classes, unnamed[1])}
+    if shape.names not in digests and not shape.matches_ignoring_case(features, classes, signature.codes):
         listed = ", ".join(features[:_MAX_LISTED]) + ", ..." * (len(features) > _MAX_LISTED)
         raise ConfigError(
             "[inputs] model: the parties' columns or classes differ in name or order from those of the model, which has"
