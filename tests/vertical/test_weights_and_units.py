@@ -71,7 +71,7 @@ def test_split_learning_ignores_units(guest):
 def test_split_learning_measures_errors_in_the_targets_units():
     y = Y * 1e6 + 3e6
     data = split(X, y, weights=COUNTS + 1)
-    run = train(SplitLearning(epochs=1, top=REGRESSOR), data)
+    run = train(SplitLearning(epochs=1), data)
     rows = run.results["guest"].alignment.rows.array[-18:]
     expected = metrics.mean_squared_error(y[rows], predict(run, data)[rows], sample_weight=COUNTS[rows] + 1)
     assert run.metrics["test_mse"] == run.metrics["test_loss"] == pytest.approx(expected, rel=1e-4)
@@ -82,6 +82,16 @@ def test_correlations_equal_the_pooled_ones(guest, hosts, weights):
     protocol = JointCorrelation(level="toy", share_weights=weights is not None)
     matrix = train(protocol, split(RESCALED, Y, guest, weights, hosts)).results["guest"].matrix.array
     np.testing.assert_allclose(matrix, np.corrcoef(X.T if weights is None else X[DUPLICATED].T), atol=1e-5)
+
+
+def test_split_learning_rejects_unweighted_metrics():
+    protocol = SplitLearning(top=hs.learners.MLP(metrics=("roc_auc",)))
+    assert "sample weights" in str(hs.simulate(hs.Plan(protocol), split(X, (Y > 1) * 1, weights=COUNTS)).error)
+
+
+def test_feature_selection_accepts_a_guest_without_features():
+    run = train(hs.vertical.FeatureSelection(level="toy"), split(X, (Y > 1) * 1, guest=0))
+    assert len(run.results["guest"].places.array) == 0 < len(run.results["host0"].places.array)
 
 
 def test_correlation_shares_weights_only_on_request():

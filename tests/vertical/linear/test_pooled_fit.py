@@ -75,8 +75,8 @@ def make_table(kind, rows=160):
         x[:, 1], x[:, 4] = 0.1, 1e9 + 0.1
     y = x @ [2.0, 1.0, -1.5, 0.5, 1.0 * (kind != "constant")] + rng.normal(size=rows) + 3
     if kind == "units":
-        x, y = x * [1e-15, 1e9, 1, 1e3, 1e-6] + [0, 0, 1.7e9, 0, 0], y * 1e9
-    return x, y.astype(np.float32).astype(np.float64)
+        x, y = x * [1e-15, 1e9, 1, 1e3, 1e-6] + [0, 0, 1.7e9, 0, 0], y * 1e9 + 1e18
+    return x, y
 
 
 @BOTH

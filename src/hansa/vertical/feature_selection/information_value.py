@@ -223,7 +223,7 @@ class InformationValue(Protocol):
         if self.min_bin_share is None:
             values, weights = compute_iv_woe(sums)
         else:
-            min_rows = self.min_bin_share * sums[0, :, 2].sum()
+            min_rows = self.min_bin_share * sums[:1, :, 2].sum()
             values, weights = compute_iv_woe(sums, merge_bins(sums, min_rows, categorical), min_rows)
         return Evidence(Tensor(values), Tensor(weights))
 

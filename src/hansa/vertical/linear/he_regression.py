@@ -514,7 +514,7 @@ def apply_step(
     optimizer, models = protocol.optimizer, (np.atleast_2d(weights), np.atleast_2d(gradient))
     if protocol.family == "exponential" and optimizer == VerticalRegression().optimizer:
         # Less momentum ends the oscillation within the default epochs, and the decay averages each epoch's noise.
-        optimizer, rate = Adam(betas=(0.5, 0.9)), 2 * rate * (1 - (epoch - 1) / protocol.epochs) ** 1.5
+        optimizer, rate = Adam(betas=(0.65, 0.8)), 1.5 * rate * (1 - (epoch - 1) / protocol.epochs) ** 1.2
     optimizer_step.step(optimizer, *models, tuple(slots), rate, step - 1)
     # Soft thresholding, the proximal operator of the L1 penalty.
     weights[..., penalized] = np.sign(weights[..., penalized]) * np.maximum(

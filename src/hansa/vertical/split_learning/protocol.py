@@ -20,7 +20,7 @@ import json
 import math
 from collections import deque
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Final, Literal, final
 
 import msgspec
@@ -63,6 +63,7 @@ from hansa.vertical.split_learning.targets import (
     compute_loss_and_grad,
     evaluate_regression,
     fit_target_scale,
+    require_weight_support,
     restore_outputs,
 )
 
@@ -160,7 +161,8 @@ class SplitLearning(Protocol):
         epochs: the number of passes over the aligned training rows.
         batch_size: rows per step.
         bottom: each party's bottom model, such as :class:`~hansa.learners.MLP` or :class:`~hansa.learners.Torch`.
-        top: the guest's top model, which defines the run's loss and metrics.
+        top: the guest's top model, which defines the run's loss and metrics. The default is a classifier, or a
+            regression if some target is not an integer.
         width: the dimension of a party's cut-layer embedding.
         optimizer: the optimizer that each party applies to its own weights.
         pipeline_depth: how many batches a host may send ahead of the gradients. Its gradients are then that many steps
@@ -284,6 +286,8 @@ async def _train(protocol: SplitLearning, me: Party) -> NetworkPart:
     rows = await common_rows(me, protocol.align, None if part is None else part.alignment)
     rows = await randomize_aligned_labels(me, rows, protocol.label_epsilon)
     train, test = rows.divided(protocol.test)
+    if train.labelled and protocol.top == SplitLearning().top and (train.y % 1).any():
+        protocol = replace(protocol, top=MLP(hidden=(16,), loss="mse"))
     if part is None:
         keys = me.rng("bottom"), me.rng("top")
         part = await me.compute(init_part, protocol, train, TrainedOn.of(me), *keys)
@@ -435,10 +439,10 @@ def init_part(protocol: SplitLearning, train: Aligned, trained_on: TrainedOn, bo
     top_params = target = None
     if train.labelled:
         n_inputs = 2 if protocol.secure_sum else 1 + len(trained_on.hosts)
-        examples = Examples(np.zeros((len(train), n_inputs * width), np.float32), train.y, weights=train.weights)
+        examples = Examples(np.zeros((len(train), n_inputs * width), np.float32), train.y)
         top_params, target = protocol.top.init(top, examples), fit_target_scale(protocol.top, train.y, weights)
         if weights is not None and target is None:
-            protocol.top.evaluate(top_params, examples)  # rejects metrics that cannot take weights, before round 1
+            require_weight_support(protocol.top)
     slots = [
         [Tensor(slot) for slot in optimizer_step.start(protocol.optimizer, model.flat[None])]
         for model in (bottom_params, top_params)

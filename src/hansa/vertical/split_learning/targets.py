@@ -34,6 +34,18 @@ def fit_target_scale(top: Learner, y: Array, weights: Array | None) -> Array | N
     return np.stack(compute_moments(y.reshape(len(y), -1), weights))
 
 
+def require_weight_support(top: Learner) -> None:
+    """Check that the top model's metrics use row weights.
+
+    Raises:
+        ConfigError: they do not.
+    """
+    check = getattr(top, "check_weights", None)
+    if check is None:
+        raise ConfigError(f"SplitLearning.top: {type(top).__name__} does not support sample weights; remove weight=")
+    check()
+
+
 def restore_outputs(output: Array, scale: Array | None) -> Array:
     """Return the top model's outputs in the targets' units."""
     return output if scale is None else output * scale[1] + scale[0]
