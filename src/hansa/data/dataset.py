@@ -175,11 +175,12 @@ class Dataset:
             rows = _resample_disjoint_splits(assignment, len(self), train, test, rng.child("test"))
         else:
             rows = shuffle_within_parties(assignment, rng.child("order"))
+        rows = rows.astype(np.int32 if len(self) < 2**31 else np.int64, copy=False)
         x, central_test = standardize_features(self, rows, assignment, train)
         return Packed(
             x,
             self.y,
-            rows.astype(np.int32 if len(self) < 2**31 else np.int64, copy=False),
+            rows,
             assignment.offsets,
             train.astype(np.int32),
             names=Roster("client", len(sizes)) if assignment.names is None else assignment.names,
@@ -191,10 +192,10 @@ class Dataset:
             central=central_test,
             recipe=build_recipe(self, rows, assignment, train),
             weights=self.weights,
-            origin=self._describe_origin(assignment, seed, test),
+            origin=self._describe_origin(assignment, rows, seed, test),
         )
 
-    def _describe_origin(self, assignment: Assignment, seed: int, test: float) -> Origin:
+    def _describe_origin(self, assignment: Assignment, rows: Array, seed: int, test: float) -> Origin:
         kind, _, column = self.split_by.partition(":")
         return Origin(
             0.0 if kind == "column" else test,
@@ -207,9 +208,7 @@ class Dataset:
             inferred_classes=self.inferred_classes,
             unscaled=self if self.standardize == "party" else None,
             raw=self.raw,
-            tables=PartyTables(self.raw, assignment.rows, assignment.offsets, assignment.names)
-            if self.has_table
-            else None,
+            tables=PartyTables(self.raw, rows, assignment.offsets, assignment.names) if self.has_table else None,
         )
 
 
