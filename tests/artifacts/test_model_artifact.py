@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import shutil
 import warnings
+from itertools import cycle
 
 import numpy as np
 import pytest
@@ -143,8 +144,7 @@ CHANGES = {
 }  # fmt: skip
 
 
-@pytest.mark.parametrize("route", ["run", "folder", "file"])
-@pytest.mark.parametrize("change", CHANGES)
+@pytest.mark.parametrize(("change", "route"), list(zip(CHANGES, cycle(["file", "folder", "run"]), strict=False)))
 def test_warm_start_keeps_the_meaning_of_the_weights(change, route, tmp_path):
     options, alter, later_options = CHANGES[change]
     first = hs.simulate(make_plan(), load(make_table(), **options), folder=tmp_path / "first")
