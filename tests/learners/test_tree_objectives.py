@@ -78,6 +78,7 @@ def test_objective_matches_xgboost(loss, how):
     assert np.abs(model.scores(X)[:, 0] - margins).mean() < (1e-4 if is_exact else 0.15 * margins.std())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["single", "horizontal"])
 @pytest.mark.parametrize("loss", TARGETS)
 def test_integer_weights_equal_repeated_rows(loss, how):
@@ -88,6 +89,7 @@ def test_integer_weights_equal_repeated_rows(loss, how):
     np.testing.assert_allclose(weighted.scores(X), repeated.scores(X), atol=0.1 if loss == "cox" else 2e-3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["single", "horizontal"])
 @pytest.mark.parametrize(
     ("loss", "unit"), [("log_loss", 1e-9), ("squared_error", 1e9), ("poisson", 1e9), ("cox", 1e-9)]
@@ -97,6 +99,7 @@ def test_scale_of_weights_does_not_matter_without_a_penalty(loss, unit, how):
     np.testing.assert_allclose(scaled.scores(X), plain.scores(X), atol=1e-4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["single", "horizontal", "xgboost", "lightgbm"])
 @pytest.mark.parametrize(
     ("loss", "unit", "offset"),
@@ -116,6 +119,7 @@ def test_secure_aggregation_and_partition_do_not_change_the_trees(loss):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("loss", "unit", "scheme"),
     [
@@ -139,6 +143,7 @@ def test_secureboost_matches_the_single_table(loss, unit, scheme):
     np.testing.assert_allclose(values, expected, rtol=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["horizontal", "xgboost", "lightgbm"])
 @pytest.mark.parametrize(
     ("loss", "value"), [("squared_error", 7.1), ("absolute_error", 0.0), ("poisson", 0.0), ("poisson", 3.0)]
@@ -178,6 +183,7 @@ def test_bagging_keeps_pooled_class_shares_with_skewed_and_tiny_parties(learner)
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["horizontal", "bagging"])
 @pytest.mark.parametrize("loss", TARGETS)
 def test_exports_predict_and_explain(loss, how):

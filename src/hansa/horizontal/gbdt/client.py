@@ -26,7 +26,7 @@ from hansa.horizontal.engine.evaluation import EvaluateTask
 from hansa.horizontal.gbdt.bagging_cyclic import OwnTrees, TreeTask, grow_local_trees
 from hansa.horizontal.gbdt.dp_histograms import HistogramNoise, require_unweighted
 from hansa.horizontal.gbdt.setup import count_for_binning
-from hansa.horizontal.gbdt.tasks import BinTask, LeafTask, MedianTask, RiskTask, make_exact_sum
+from hansa.horizontal.gbdt.tasks import BinTask, LeafTask, MedianTask, RiskTask, SumTask, make_exact_sum
 from hansa.learners.boosting.boosted_trees import BoostedTrees, get_weights
 from hansa.learners.boosting.external_trees import GrowsTrees
 from hansa.learners.boosting.gradient_boosting import Trees
@@ -74,10 +74,11 @@ async def run_histogram_client(
     learner: BoostedTrees, aggregation: Aggregation[Any, Any], noise: HistogramNoise | None, me: Party
 ) -> None:
     """Run the client program for histogram-based training: answer one request."""
-    server, task = await me.recv((BinTask, LeafTask, RiskTask, MedianTask, EvaluateTask), within=None)
+    server, task = await me.recv((SumTask, EvaluateTask), within=None)
     if isinstance(task, EvaluateTask):
         await evaluate(_PLAIN, learner, None, me, server, task)
         return
+    assert isinstance(task, BinTask | LeafTask | RiskTask | MedianTask)
     if not isinstance(task, BinTask) and isinstance(me.saved, RowScores) and task.number < me.saved.number:
         await me.send(server, Withdraw(task.round, "MessageError"))  # a delayed duplicate of an earlier round's task
         return
