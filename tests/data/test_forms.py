@@ -30,6 +30,13 @@ def partition(frame, how, **options):
     return data.partition(hs.data.IID(), parties=3) if how == "iid" else data.partition(hs.data.ByColumn("site"))
 
 
+def test_table_of_only_a_target_serves_queries_but_no_training(frame):
+    data = hs.data.load(frame[["ill"]], target="ill").partition(hs.data.IID(), parties=3)
+    assert sum(len(convert_form(data, "table").shard(party).table["ill"].valid) for party in range(3)) == 90
+    with pytest.raises(DataError, match="no feature columns left"):
+        convert_form(data, "features")
+
+
 WAYS = ["from_parties", "iid", "by_column"]
 PREPARED = [{"missing": "drop"}, {"missing": "mean", "standardize": "party"}, {"missing": "keep"}]
 

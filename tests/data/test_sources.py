@@ -149,7 +149,6 @@ def test_codebook_gives_parties_the_same_encoding(tmp_path: Path) -> None:
         (PLAIN, "?target=sick&threshold=1", "holds strings"),
         (PLAIN, "?target=sick&drop_first=maybe", "yes or no"),
         (PLAIN, "?target=sick&delimiter=ab", "one character"),
-        (PLAIN, "?target=sick&drop=age,sex,site", "no feature columns left"),
         ("a,y\n1,0\n2\n", "?target=y", "line 3: 1 fields, but the table has 2 columns"),
         ("a,a,y\n1,1,0\n", "?target=y", "two columns named 'a'"),
         ("a,y\n", "?target=y", "has no rows"),

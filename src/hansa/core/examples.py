@@ -340,6 +340,7 @@ class Shard(msgspec.Struct, frozen=True, gc=False):
         mixed_by: the source option that makes a row's features depend on other rows; empty if there is none.
         public: a public dataset that all parties hold, for protocols that compare models on it; or None.
         table: for a query, all of the party's rows with the source's own columns; None if the source is no table.
+        dataset: for vertical data, the party's :class:`~hansa.data.Dataset`; otherwise None.
         scaling: for vertical data, the center and scale of each feature, whose value in the source is
             ``x * scale + center``; empty if the features are unscaled.
     """
@@ -352,6 +353,7 @@ class Shard(msgspec.Struct, frozen=True, gc=False):
     mixed_by: str = ""
     public: Examples | None = None
     table: Table | None = None
+    dataset: Any = None
     scaling: tuple[tuple[float, float], ...] = ()
 
 

@@ -107,7 +107,9 @@ def codebook_of(dataset: Dataset) -> dict[str, dict[str, Any]]:
     {'city': {'categories': ['ghent', 'oslo']}, 'dose': {'fill': 2.0, 'mean': 2.0, 'deviation': 0.5}}
     """
     if not dataset.codes:
-        raise DataError(f"{dataset.name} is not a table; a codebook needs a table source such as csv:")
+        raise DataError(
+            dataset.raw.error or f"{dataset.name} is not a table; a codebook needs a table source such as csv:"
+        )
     codebook: dict[str, dict[str, Any]] = {}
     x, positions = dataset.raw.restore_offsets(dataset.x)[0], {name: at for at, name in enumerate(dataset.features)}
     for column in dataset.codes:

@@ -128,7 +128,8 @@ class Dataset:
         """
         if not self.classes:
             raise DataError(
-                f"{self.name} has no class labels, so it cannot be partitioned by label; use IID or QuantitySkew"
+                self.raw.error
+                or f"{self.name} has no class labels, so it cannot be partitioned by label; use IID or QuantitySkew"
             )
         return self.y
 

@@ -4,6 +4,8 @@
 ``features``    float32 arrays, or token IDs: the default
 ``float64``     the features and regression targets unrounded, for a protocol or learner that declares ``reads_float64 = True``
 ``table``       the source's own typed columns, for a query
+``source``      as ``float64``, but a table that yields no features is accepted, for a protocol that declares
+                ``reads_source = True``: it needs only the ids, or applies a trained model's preprocessor
 ==============  =========================================================================================
 """
 
@@ -29,7 +31,7 @@ from hansa.data.vertical import Columns
 from hansa.errors import DataError
 from hansa.plan import Plan
 
-Form: TypeAlias = Literal["features", "float64", "table"]
+Form: TypeAlias = Literal["features", "float64", "table", "source"]
 T = TypeVar("T")
 
 
@@ -37,6 +39,8 @@ def choose_form(plan: Plan) -> Form:
     """Return the form that a plan's protocol and learner read."""
     if plan.protocol.question is not None:
         return "table"
+    if getattr(plan.protocol, "reads_source", False):
+        return "source"
     readers = (plan.protocol, plan.learner if "learner" in plan.protocol.uses else None)
     return "float64" if any(getattr(reader, "reads_float64", False) for reader in readers) else "features"
 
@@ -62,14 +66,26 @@ def convert_form(data: FederatedData, form: Form) -> FederatedData:
     Raises:
         DataError: features are needed, but the table yields none; or a table is needed, but only altered features remain.
     """
-    origin = data.origin
+    require_form(data, form)
     if form == "table":
         return _attach_tables(data)
-    if origin.raw.error:
-        raise DataError(origin.raw.error)
-    if form == "float64" and isinstance(data, Columns):
+    if form != "features" and isinstance(data, Columns):
         return Columns({name: _unround_dataset(data.table(index)) for index, name in enumerate(data.names)})
     return _unround_packed(data) if form == "float64" and isinstance(data, Packed) else data
+
+
+def require_form(data: FederatedData, form: Form) -> None:
+    """Raise the error that was recorded when a table was loaded, if it concerns this form."""
+    is_vertical = isinstance(data, Columns)
+    for raw in (
+        [data.table(party).raw for party in range(len(data))] if isinstance(data, Columns) else [data.origin.raw]
+    ):
+        if form == "table":
+            is_usable = raw.source is None or bool(raw.get_table().names)
+        else:
+            is_usable = form == "source" and is_vertical and raw.source is not None
+        if raw.error and not is_usable:
+            raise DataError(raw.error)
 
 
 def _attach_tables(data: FederatedData) -> FederatedData:
@@ -145,10 +161,11 @@ def _add_keys(dataset: Dataset, partitioner: Partitioner | None) -> Dataset:
 def _unround_dataset(dataset: Dataset) -> Dataset:
     raw = dataset.raw
     float64 = raw.float64 if dataset.standardize == "none" else None  # standardization already keeps the digits
-    if float64 is None and raw.targets is None:
+    if (float64 is None and raw.targets is None) or (raw.has_table and not dataset.has_table):
         return dataset
     x = dataset.x if float64 is None else float64()[0]
-    return replace(dataset, x=x, y=raw.unround_targets(dataset.y), raw=_forget_unrounded(raw, dataset.standardize))
+    unrounded = replace(_forget_unrounded(raw, dataset.standardize), derived=None)
+    return replace(dataset, x=x, y=raw.unround_targets(dataset.y), raw=unrounded)
 
 
 def _unround_packed(data: Packed) -> Packed:

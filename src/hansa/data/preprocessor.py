@@ -52,6 +52,8 @@ class Preprocessor:
         Raises:
             DataError: the data is no table, the party is unknown, or standardization is not fitted yet.
         """
+        if isinstance(data, Dataset) and data.ids is not None and data.raw.error:
+            raise DataError(data.raw.error)
         if isinstance(data, Dataset) and data.standardize != "none":
             raise DataError(f"{data.name} is standardized when it is partitioned; pass the result of partition()")
         recipe = data.recipe or (

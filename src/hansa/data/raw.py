@@ -49,10 +49,12 @@ class RawData:
         table: the source's rows, without the predefined test set; None if the source is no table.
         kept: the table row of each of the dataset's rows; None if ``missing=drop`` removed none.
         owners: with ``kept``, the party of each table row, if the source names it.
-        error: why the table yields no features, such as a missing ``target``. Only a query can then use the dataset.
+        error: why the table yields no features, such as a missing ``target``. Only a query can then use the dataset,
+            or PSI and joint prediction if it has ids.
         arrays: the arrays from which a table can be built, if the source is a matrix with feature names.
         derived: the dataset's ``x`` and ``y``. If a caller replaces either, the table no longer describes the dataset.
         targets: the unrounded regression targets, like ``float64``; None if the source has none.
+        source: for a table with ids, its :class:`~hansa.data.readers.encoding.source_table.SourceTable`.
     """
 
     float64: Float64Features | None = None
@@ -63,6 +65,7 @@ class RawData:
     arrays: SourceArrays | None = None
     derived: tuple[Array, Array] | None = None
     targets: Float64Features | None = None
+    source: Any = None
 
     @property
     def has_table(self) -> bool:

@@ -74,7 +74,14 @@ class Columns(FederatedData):
                 for code, mean, scale in zip(codes, *moments(table.raw.restore_offsets(table.x)[0]), strict=True)
             ]
         return Shard(
-            rows, no_rows, table.features, tuple(codes), table.classes, table.mixed_by, scaling=_find_scaling(table)
+            rows,
+            no_rows,
+            table.features,
+            tuple(codes),
+            table.classes,
+            table.mixed_by,
+            scaling=_find_scaling(table),
+            dataset=table,
         )
 
     @property

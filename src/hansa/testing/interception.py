@@ -60,6 +60,16 @@ class Intercepted(Protocol):
         return self.protocol.uses
 
     @property
+    def reads_source(self) -> bool:
+        """As in :mod:`hansa.data.forms`."""
+        return getattr(self.protocol, "reads_source", False)
+
+    @property
+    def reads_float64(self) -> bool:
+        """As in :mod:`hansa.data.forms`."""
+        return getattr(self.protocol, "reads_float64", False)
+
+    @property
     def allowance(self) -> Allowance | None:
         """The privacy budget that the programs enforce."""
         return self.protocol.allowance

@@ -132,7 +132,7 @@ def test_host_checks_queries(model: hs.Run, monkeypatch: pytest.MonkeyPatch) -> 
         me.run(SERVICE.protocol.roles(SERVICE.learner, SERVICE.aggregation)["host"].program)
         return [message for _, message in me.sent if isinstance(message, ServedRows)]
 
-    monkeypatch.setattr(prediction_service, "common_rows", common_rows)
+    monkeypatch.setattr("hansa.vertical.inference.new_rows.common_rows", common_rows)
     query, next_query = ServiceQuestion(1, Tensor(np.arange(1))), ServiceQuestion(2, Tensor(np.arange(2)))
     first, rejected = run_host(query, query, next_query)  # the host returns when no more queries arrive
     assert isinstance(first, ServedRows) and first.left == 1 and first.values.shape[0]

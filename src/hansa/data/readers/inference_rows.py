@@ -88,7 +88,7 @@ def read(
         DataError: the table is unreadable, lacks a column, or holds a value that the recipe cannot encode.
     """
     name = source.name if isinstance(source, Path) else "the data frame"
-    options = recall_formats(_parse_section(TableOptions, {"target": "", **recipe.get("reading", {})}), recipe)
+    options = recall_formats(parse_options(recipe), recipe)
     if isinstance(source, Path) and not source.is_file():
         raise DataError(f"the file {source} does not exist")
     if isinstance(source, Path):
@@ -104,6 +104,11 @@ def read(
     if "mean" in recipe:
         x = (x - np.array(recipe["mean"])) / np.array(recipe["deviation"])
     return table, x if float64 else x.astype(np.float32), rows
+
+
+def parse_options(recipe: Mapping[str, Any]) -> TableOptions:
+    """Return the options with which a recipe's training data was read."""
+    return _parse_section(TableOptions, {"target": "", **recipe.get("reading", {})})
 
 
 def _parse_section(kind: type[T], table: Mapping[str, Any]) -> T:

@@ -17,6 +17,7 @@ import numpy as np
 import numpy.typing as npt
 
 from hansa.core.examples import Examples
+from hansa.core.table import Table
 from hansa.data.codebook import Code
 from hansa.data.dataset import Dataset, arrays
 from hansa.data.raw import RawData, keep_float64_targets, skips_features
@@ -36,6 +37,7 @@ from hansa.data.readers.encoding.missing_values import select_rows
 from hansa.data.readers.encoding.outcomes import combine_outcome, parse_outcome_columns
 from hansa.data.readers.encoding.provenance import Provenance, Rows
 from hansa.data.readers.encoding.recipe import build_recipe
+from hansa.data.readers.encoding.source_table import SourceTable
 from hansa.data.readers.raw_table import INDEX_COLUMN, RawTable
 from hansa.data.readers.row_origins import RowOrigins
 from hansa.data.readers.table_evidence import attach_evidence, record_detection
@@ -57,9 +59,12 @@ def build(table: RawTable, options: TableOptions, name: str, held_out: int = 0) 
         DataError: a column or option is unknown, or a value is missing or cannot be parsed.
     """
     table, options = attach_evidence(table, options)
-    _check_options(table, options, name)
+    is_vertical = bool(options.ids) and not held_out and not skips_features()
+    _check_options(table, options, name, keys_only=is_vertical)
     options = _declare_typed_dates(table, options)
     try:
+        if is_vertical:
+            return _build_with_ids(table, options, name)
         if skips_features():
             return _build_table_only(table, options, name, held_out, f"{name} was read for a query")
         keeps_gaps = options.missing == "keep" and options.target and not options.ids
@@ -74,6 +79,33 @@ def build(table: RawTable, options: TableOptions, name: str, held_out: int = 0) 
         return dataset
     except DataError as error:
         raise error if str(error).startswith(name) else DataError(f"{name}: {error}") from None
+
+
+def _build_with_ids(table: RawTable, options: TableOptions, name: str) -> Dataset:
+    """Build a dataset that keeps its source table.
+
+    A joint prediction applies the training's preprocessor to that table, so an error in fitting a new one is recorded in
+    ``raw.error``, and raised only by a plan that needs these features.
+    """
+    all_rows, has_named_columns = np.arange(len(table.origins)), False
+    try:
+        _check_options(table, options, name)
+        has_named_columns = True
+        dataset = _build_dataset(table, options, name, 0)
+    except DataError as error:
+        reason = str(error) if str(error).startswith(name) else f"{name}: {error}"
+        if has_named_columns:
+            dataset = _build_table_only(table, options, name, 0, reason)
+        else:  # a misspelled drop= must not expose the column to a query
+            empty = np.zeros((len(all_rows), 0), np.float32)
+            dataset = Dataset(empty, empty, name=name, raw=RawData(table=Table({}, len(empty)), error=reason))
+        if len(dataset) < len(all_rows):
+            raise
+        dataset = replace(dataset, ids=_read_ids(table, options, all_rows))
+    options.spelling.evidence.release_table()
+    columns = {column: cells for column, cells in table.columns.items() if column not in options.ids}
+    ids = None if dataset.raw.kept is None else _read_ids(table, options, all_rows)
+    return replace(dataset, raw=replace(dataset.raw, source=SourceTable(replace(table, columns=columns), options, ids)))
 
 
 def _declare_typed_dates(table: RawTable, options: TableOptions) -> TableOptions:
@@ -126,8 +158,6 @@ def _encode_float64(blocks: Sequence[EncodedColumn], size: int) -> tuple[Array, 
 
 def _build_dataset(table: RawTable, options: TableOptions, name: str, held_out: int) -> Dataset:
     split_column, inputs = get_split_column(options.split_by), list_feature_columns(table, options)
-    if not inputs:
-        raise DataError("no feature columns left after target, party and drop")
     parsed = [parse_column(column, table, options) for column in inputs]
     no_target = Column("", np.zeros(len(table.origins), bool))
     target = parse_column(options.target, table, options) if options.target else no_target
@@ -142,7 +172,7 @@ def _build_dataset(table: RawTable, options: TableOptions, name: str, held_out: 
     parsed = [column.select(rows) for column in parsed]
     target, provenance = target.select(rows), provenance.select(rows)
     blocks = [encode_column(column, provenance, options) for column in parsed]
-    x = build_matrix(blocks, np.float32)
+    x = build_matrix(blocks, np.float32) if blocks else np.zeros((len(rows), 0), np.float32)
     features = [feature for block in blocks for feature in block.features]
     require_finite(
         x, blocks, provenance.origins, allow_nan=options.missing == "keep", standardized=options.standardize != "none"
@@ -174,7 +204,8 @@ def _build_dataset(table: RawTable, options: TableOptions, name: str, held_out: 
     )
     typed = build_typed_table(table, options, unselected)
     kept = None if len(dataset) == size else rows[train]
-    float64 = partial(_encode_float64, blocks, len(dataset))
+    float64 = partial(_encode_float64, blocks, len(dataset)) if blocks else None
+    error = "" if inputs or options.ids else f"{name}: no feature columns left after target, party and drop"
     return replace(
         dataset,
         raw=RawData(
@@ -182,6 +213,7 @@ def _build_dataset(table: RawTable, options: TableOptions, name: str, held_out: 
             typed.take(np.arange(size)) if held_out else typed,
             kept,
             all_rows.owners if party and kept is not None else None,
+            error,
             targets=None
             if y is None
             else keep_float64_targets(y[train], y[is_test] if is_test.any() else None, dataset.y),
@@ -224,9 +256,10 @@ def _select_test_set(x: Array, y: Array | None, weights: Array | None, is_test: 
     return Examples(x[is_test], targets, weights=None if weights is None else weights[is_test])
 
 
-def _check_options(table: RawTable, options: TableOptions, name: str) -> None:
+def _check_options(table: RawTable, options: TableOptions, name: str, *, keys_only: bool = False) -> None:
+    """Check the options' values and columns; with ``keys_only``, only the columns that a prediction needs too."""
     for option, column in options.named_columns:
-        if column not in table.columns:
+        if column not in table.columns and (not keys_only or option in ("ids", "target", "party")):
             hint = nearest(column, table.columns)
             listing = "" if hint.startswith("known") else f" (columns: {join_names(table.columns)})"
             raise DataError(f"{name} has no column '{column}' for {option}: {hint}{listing}")

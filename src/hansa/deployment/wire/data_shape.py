@@ -240,7 +240,8 @@ def shape_of(data: FederatedData) -> DataShape:
     classes = 0 if is_regression else len(data.classes) or int(y.max(initial=0)) + 1
     if math.prod(y.shape[1:]) > 1:
         classes = min(classes, 1)
-    shape = DataShape(x.shape[1:], x.dtype.kind in "iu", y.shape[1:], classes, names, data.standardize, codes)
+    features = x.shape[1:] if all(x.shape[1:]) else ()  # a table may hold only ids and labels
+    shape = DataShape(features, x.dtype.kind in "iu", y.shape[1:], classes, names, data.standardize, codes)
     if "reading" in data.recipe:
         columns, labels = ([text.lower() for text in texts] for texts in (data.features, data.classes))
         if (folded := _digest_encoding(columns, labels, [*map(_fold_code, data.codes)])) != (names, codes):

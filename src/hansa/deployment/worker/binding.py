@@ -32,7 +32,7 @@ from hansa.core.table import ColumnError, Reading
 from hansa.data import IID, Columns, Dataset, FederatedData, Partitioner
 from hansa.data.codebook import add_plan_codebook
 from hansa.data.dataset import check_test_fraction
-from hansa.data.forms import Form, Tables, convert_form, read_for_query
+from hansa.data.forms import Form, Tables, convert_form, read_for_query, require_form
 from hansa.data.lazy.deferred import DeferredDataset
 from hansa.data.lazy.parties import LocalDataset, federate
 from hansa.data.neighbours import find_dependence, format_declarations, require_independent_clients, split_for_unit
@@ -352,8 +352,7 @@ def measure(
         MissingExtra: the source needs a library that is not installed.
     """
     data = _load_partitioned(binding, screen, lazy, keep=True, form=form)
-    if form != "table" and data.origin.raw.error:
-        raise DataError(data.origin.raw.error)
+    require_form(data, form)
     if check is not None:
         return _measure_for_query(binding, convert_form(data, form), check, declared_only)
     if declared_only and (settings := format_declarations(data)):

@@ -13,6 +13,7 @@ from hansa.core.tensor import Array, Tensor
 from hansa.errors import ConfigError, DataError
 from hansa.learners.boosting.binning import Bins
 from hansa.vertical.engine.checkpoint import Resumable
+from hansa.vertical.engine.preprocessing import PartyPreprocessor, fit_preprocessor
 
 
 @final
@@ -67,6 +68,7 @@ class TrainedOn(msgspec.Struct, frozen=True, omit_defaults=True):
         names: the feature names.
         classes: the class names, if the party has class labels.
         target: in split learning, the center and scale of standardized real targets, shape (2, outputs).
+        preprocessor: the fitted preprocessing of the party's table; None for non-tabular data, and in a part of 0.2.0.
     """
 
     hosts: list[str]
@@ -75,14 +77,18 @@ class TrainedOn(msgspec.Struct, frozen=True, omit_defaults=True):
     names: list[str] = []
     classes: list[str] = []
     target: Tensor | None = None
+    preprocessor: PartyPreprocessor | None = None
 
     @classmethod
     def of(cls, me: Party) -> TrainedOn:
         """Return the schema of this run: its hosts, and the party's features or those that an earlier run selected."""
         selected = get_selection(me)
-        if selected is not None:
-            return msgspec.structs.replace(selected.read, hosts=[*me.roster["host"]], classes=[*me.data.classes])
-        return cls._table(me)
+        return msgspec.structs.replace(
+            cls._table(me) if selected is None else selected.read,
+            hosts=[*me.roster["host"]],
+            classes=[*me.data.classes],
+            preprocessor=fit_preprocessor(me.data),
+        )
 
     @classmethod
     def _table(cls, me: Party) -> TrainedOn:
@@ -112,6 +118,26 @@ class TrainedOn(msgspec.Struct, frozen=True, omit_defaults=True):
                 f"but this run has {', '.join(hosts)}; use the same hosts"
             )
 
+    def check_resumable(self, me: Party) -> None:
+        """Check that the party's table is encoded as it was when this training began.
+
+        Raises:
+            DataError: a column, a class or a fitted statistic differs.
+        """
+        current = TrainedOn.of(me)
+        if self.names and current.names != self.names:
+            changed = ", ".join(sorted({*current.names} ^ {*self.names})[:5]) or "their order"
+            reason = f"other columns ({changed})"
+        elif self.classes and current.classes != self.classes:
+            reason = f"other classes ({', '.join(current.classes[:5])}, not {', '.join(self.classes[:5])})"
+        elif self.preprocessor is not None and current.columns != self.columns:
+            reason = "another encoding or standardization of its columns"
+        else:
+            return
+        raise DataError(
+            f"the table of '{me.name}' has {reason} than when this training began; restore it, or start a new run"
+        )
+
     def chosen(self, me: Party, x: Array) -> Array:
         """Select the training features from rows of the party's current table, and encode them as in training.
 
@@ -121,11 +147,15 @@ class TrainedOn(msgspec.Struct, frozen=True, omit_defaults=True):
         present = TrainedOn._table(me).columns
         if not self.columns:  # non-tabular data, such as images
             return x
+        if me.data.dataset is not None and me.data.dataset.raw.error:
+            raise DataError(me.data.dataset.raw.error)
         n_missing = len({*self.columns} - {*present})
         if n_missing:
+            differing = [name for name, column in zip(self.names, self.columns, strict=False) if column not in present]
             raise DataError(
                 f"the table of '{me.name}' lacks {n_missing} of the {len(self.columns)} columns that its part of the "
-                "model was trained on, or encodes them differently; use the same column names, remove standardize=, "
+                f"model was trained on, or encodes them differently ({', '.join(differing[:5])}); use the same column "
+                "names, remove standardize=, "
                 "and give both tables the same codebook="
             )
         features: Array = x if present == self.columns else x[:, [present.index(column) for column in self.columns]]

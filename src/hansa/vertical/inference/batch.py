@@ -7,15 +7,17 @@ learning, its embeddings.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, final
 
 import numpy as np
+from msgspec import structs
 
 from hansa.config import validation
 from hansa.config.settings import coerce_fields
-from hansa.core.examples import has_index_names
+from hansa.core.examples import Examples, has_index_names
 from hansa.core.learner import Learner
 from hansa.core.message import Message
 from hansa.core.party import Party
@@ -40,11 +42,12 @@ from hansa.vertical.engine.label_dp import list_label_claims
 from hansa.vertical.engine.masked_scores import aggregate_scores
 from hansa.vertical.engine.metrics import Targets, compute_metrics
 from hansa.vertical.engine.receive import expect, needed
-from hansa.vertical.engine.training_schema import check_no_selection
+from hansa.vertical.inference.new_labels import Labels, read_labels
+from hansa.vertical.inference.new_rows import NewRows
 from hansa.vertical.linear.glm import inverse_link
 from hansa.vertical.linear.model import RegressionPart
 from hansa.vertical.psi import common_rows as opening
-from hansa.vertical.psi.common_rows import common_rows, randomize_aligned_labels
+from hansa.vertical.psi.common_rows import randomize_aligned_labels
 from hansa.vertical.psi.protocol import PSI
 from hansa.vertical.secureboost.model import GuestTrees, OwnSplits
 from hansa.vertical.split_learning.messages import Representation
@@ -82,14 +85,15 @@ class SplitSides(Numbered, frozen=True):
     left: Tensor
 
 
-class Predictions(Message, frozen=True):
+class Predictions(Message, frozen=True, omit_defaults=True):
     """The model's predictions for the guest's rows.
 
     Args:
-        rows: the guest's local indices of the aligned rows, shape (n,).
+        rows: the zero-based indices of the predicted rows in the guest's table, shape (n,).
         values: for each row, the probability of class 1, the probability of each class, or a regression value.
         ids: the rows' ids as NUL-terminated UTF-8 strings, shape (bytes,).
         classes: the class names, unless they are just the class indices.
+        unpredicted: the number of the table's other rows, whose id a host lacks or which ``missing=drop`` removed.
     """
 
     tag = "hansa.predictions/1"
@@ -99,6 +103,7 @@ class Predictions(Message, frozen=True):
     values: Tensor
     ids: Tensor | None = None
     classes: list[str] = []
+    unpredicted: int = 0
 
     @staticmethod
     def of(rows: Array, values: Array, ids: Array, classes: Sequence[str]) -> Predictions:
@@ -121,6 +126,17 @@ class Predictions(Message, frozen=True):
         if len(names) != len(outputs):  # regression, or unnamed classes
             return columns | _to_columns("prediction", values)
         return columns | {f"prediction_{name}": output for name, output in zip(names, outputs, strict=True)}
+
+
+def collect_predictions(table: NewRows, rows: Array, values: Array, classes: Sequence[str]) -> Predictions:
+    """Return the guest's result for some rows of its table, and log how many others there are."""
+    predictions = Predictions.of(table.positions[rows], values, table.ids[rows], classes)
+    if unpredicted := table.total - len(rows):
+        logging.getLogger(__name__).warning(
+            "%d of %d rows have no prediction: %d dropped for a missing value, %d outside the intersection",
+            unpredicted, table.total, table.total - len(table.ids), len(table.ids) - len(rows),
+        )  # fmt: skip
+    return structs.replace(predictions, unpredicted=unpredicted)
 
 
 def _to_columns(name: str, values: Array) -> dict[str, Array]:
@@ -155,7 +171,7 @@ class JointPrediction(Protocol):
     """
 
     uses = frozenset()
-    reads_float64 = True
+    reads_source = True
 
     label_epsilon: float | None = None
     align: PSI = field(default_factory=PSI)
@@ -203,14 +219,11 @@ class JointPrediction(Protocol):
 
 async def _run_host(protocol: JointPrediction, me: Party) -> None:
     """Evaluate the host's part of the model on the aligned rows."""
-    check_no_selection(me)
     part = me.inputs.get("model")
     if not isinstance(part, OwnSplits | RegressionPart | NetworkPart) or not part.whole:
         raise missing_model_error(me)
-    part.trained_on.check_hosts(me)
-    missing = isinstance(part, OwnSplits) or part.trained_on.weighted is not None
-    rows = await common_rows(me, protocol.align, labelled=False, missing=missing)
-    x = part.trained_on.chosen(me, rows.x)
+    table = NewRows(me, part.trained_on, accepts_nan=isinstance(part, OwnSplits))
+    x = table.encode((await table.align(protocol.align)).rows)
     await me.send(me.roster["guest"][0], ModelPart(part.whole))
     for number, start in enumerate(range(0, len(x), BATCH), 1):
         batch = x[start : start + BATCH]
@@ -224,15 +237,14 @@ async def _run_host(protocol: JointPrediction, me: Party) -> None:
 
 async def _run_guest(protocol: JointPrediction, me: Party) -> Predictions:
     """Combine all parties' partial results into predictions."""
-    check_no_selection(me)
     part = me.inputs.get("model")
     if not isinstance(part, GuestTrees | RegressionPart | NetworkPart) or not part.whole:
         raise missing_model_error(me)
     trained_on = (part.own if isinstance(part, GuestTrees) else part).trained_on
-    trained_on.check_hosts(me)
-    missing = isinstance(part, GuestTrees) or trained_on.weighted is not None
-    rows = await common_rows(me, protocol.align, labelled=False, missing=missing)
-    x = trained_on.chosen(me, rows.x)
+    table = NewRows(me, trained_on, accepts_nan=isinstance(part, GuestTrees))
+    rows = await table.align(protocol.align)
+    x, positions = table.encode(rows.rows), table.positions[rows.rows]
+    labels = None if isinstance(part, NetworkPart) else read_labels(me, trained_on, part.predicts, positions)
     for host in trained_on.hosts:
         _, host_part = await expect(me, ModelPart, [host], protocol.deadline)
         if host_part.model != part.whole:
@@ -258,21 +270,24 @@ async def _run_guest(protocol: JointPrediction, me: Party) -> Predictions:
         batch_outputs.append(part.predict(directions))
     outputs = np.concatenate(batch_outputs) if batch_outputs else np.zeros(0)
     metrics = {}
-    if rows.labelled and len(rows) and not isinstance(part, NetworkPart):
-        metrics = await _evaluate(protocol, me, part.predicts, rows, outputs)
+    if labels is not None and not isinstance(part, NetworkPart):
+        metrics = await _evaluate(protocol, me, part.predicts, rows, labels, outputs)
     await me.send(OBSERVER, Progress(0, {"predicted": float(len(rows)), **metrics}))
-    return Predictions.of(rows.rows, outputs, rows.own.ids[rows.rows], trained_on.classes)
+    return collect_predictions(table, rows.rows, outputs, trained_on.classes)
 
 
 async def _evaluate(
-    protocol: JointPrediction, me: Party, kind: Targets, rows: Aligned, outputs: Array
+    protocol: JointPrediction, me: Party, kind: Targets, rows: Aligned, labels: Labels, outputs: Array
 ) -> dict[str, float]:
     """Return the metrics that the guest publishes."""
     if protocol.label_epsilon is not None and kind != "classes":
         return {}  # randomized response needs classes
     classes = outputs.shape[1] if outputs.ndim == 2 else 2
+    y = np.zeros((len(rows.own), *labels.y.shape[1:]), labels.y.dtype)
+    y[rows.rows[labels.known]] = labels.y
+    rows = Aligned(rows.alignment, Examples(rows.own.x, y, ids=rows.own.ids))
     rows = await randomize_aligned_labels(me, rows, protocol.label_epsilon, classes)
-    return compute_metrics(kind, rows.y, outputs, rows.weights)
+    return compute_metrics(kind, rows.y[labels.known], outputs[labels.known], labels.weights)
 
 
 def unpack_directions(bits: Array, splits: int, rows: int, host: str) -> Array:

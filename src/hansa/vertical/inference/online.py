@@ -34,8 +34,14 @@ from hansa.core.terms import UNCOUNTED, Terms
 from hansa.errors import ConfigError, DataError, MessageError
 from hansa.vertical.engine import masked_scores as joint
 from hansa.vertical.engine.receive import expect, expect_from_each, needed
-from hansa.vertical.engine.training_schema import check_no_selection
-from hansa.vertical.inference.batch import BATCH, Predictions, missing_model_error, unpack_directions
+from hansa.vertical.inference.batch import (
+    BATCH,
+    Predictions,
+    collect_predictions,
+    missing_model_error,
+    unpack_directions,
+)
+from hansa.vertical.inference.new_rows import NewRows
 from hansa.vertical.linear.glm import inverse_link
 from hansa.vertical.linear.model import RegressionPart
 from hansa.vertical.psi.ids import RULES, hash_ids
@@ -111,7 +117,7 @@ class OnlinePrediction(Protocol):
     """
 
     uses = frozenset()
-    reads_float64 = True
+    reads_source = True
 
     key: tuple[str, ...] = field(default=("text",))
     deadline: float = 10.0
@@ -145,24 +151,25 @@ class OnlinePrediction(Protocol):
 
 async def _run_host(protocol: OnlinePrediction, me: Party) -> None:
     """Evaluate the host's part of the model on the queried rows."""
-    check_no_selection(me)
     part = me.inputs.get("model")
     if not isinstance(part, OwnSplits | RegressionPart) or not part.whole:
         raise missing_model_error(me)
-    part.trained_on.check_hosts(me)
+    table = NewRows(me, part.trained_on, accepts_nan=True)
     # Agree on masks while the query is in flight.
     keys = await joint.agree_on_mask_keys(me, 1, protocol.deadline) if isinstance(part, RegressionPart) else ()
     _, query = await expect(me, Question, me.roster["guest"], protocol.deadline)
     if query.model != part.whole:
         raise DataError(f"model mismatch between the guest and '{me.name}'; use the same run for all parties")
-    examples, queried = me.data.train, query.ids.array
+    queried = query.ids.array
     if queried.dtype != np.uint8 or queried.ndim != 2 or queried.shape[1] != 16 or len(queried) > BATCH:
         raise MessageError(
             f"malformed query: expected up to {BATCH} 16-byte id digests, got {queried.dtype} of shape {queried.shape}"
         )
-    rows = look_up_rows(queried, hash_ids(examples.ids, protocol.key))
+    rows = look_up_rows(queried, hash_ids(table.ids, protocol.key))
     present = rows >= 0
-    x = part.trained_on.chosen(me, examples.x[rows])
+    found = table.encode(rows[present])
+    x = np.zeros((len(rows), *found.shape[1:]), found.dtype)
+    x[present] = found
     if isinstance(part, RegressionPart):
         scores = part.scores(x)
         present &= np.isfinite(scores.reshape(len(x), -1)).all(axis=1)  # a row with missing values has no score
@@ -181,26 +188,25 @@ async def _run_host(protocol: OnlinePrediction, me: Party) -> None:
 
 async def _run_guest(protocol: OnlinePrediction, me: Party) -> Predictions:
     """Query all hosts at once and combine their partial results."""
-    check_no_selection(me)
-    part, hosts, examples = me.inputs.get("model"), me.roster["host"], me.data.train
+    part, hosts = me.inputs.get("model"), me.roster["host"]
     if not isinstance(part, GuestTrees | RegressionPart) or not part.whole:
         raise missing_model_error(me)
     trained_on = (part.own if isinstance(part, GuestTrees) else part).trained_on
-    trained_on.check_hosts(me)
-    if len(examples) > BATCH:
-        raise DataError(f"{len(examples)} rows are too many for online_prediction; use joint_prediction above {BATCH}")
-    x, ids = trained_on.chosen(me, examples.x), hash_ids(examples.ids, protocol.key)
+    table = NewRows(me, trained_on, accepts_nan=isinstance(part, GuestTrees))
+    if len(table.ids) > BATCH:
+        raise DataError(f"{len(table.ids)} rows are too many for online_prediction; use joint_prediction above {BATCH}")
+    x, ids = table.encode(np.arange(len(table.ids))), hash_ids(table.ids, protocol.key)
     if len(np.unique(ids, axis=0)) < len(ids):
         raise DataError(f"duplicate id in the rows of '{me.name}'; remove the duplicates")
     await broadcast(me, hosts, Question(part.whole, Tensor(ids)))
     responses = await expect_from_each(me, RowAnswers, hosts, protocol.deadline, 1)
     for host, message in responses.items():
-        if message.known.dtype != np.bool_ or message.known.shape != (len(examples),):
-            raise MessageError(f"malformed response from '{host}': expected one flag for each of {len(examples)} rows")
+        if message.known.dtype != np.bool_ or message.known.shape != (len(table.ids),):
+            raise MessageError(f"malformed response from '{host}': expected one flag for each of {len(table.ids)} rows")
     present = np.logical_and.reduce([response.known.array for response in responses.values()])
     values = combine_partials(part, x, {host: response.values.array for host, response in responses.items()})
     await me.send(OBSERVER, Progress(0, {"predicted": float(present.sum())}))
-    return Predictions.of(np.flatnonzero(present), values[present], examples.ids[present], trained_on.classes)
+    return collect_predictions(table, np.flatnonzero(present), values[present], trained_on.classes)
 
 
 def predict_partial(part: OwnSplits | RegressionPart, x: Array, keys: Sequence[tuple[bytes, bool]]) -> Array:

@@ -35,14 +35,13 @@ from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms
 from hansa.errors import ConfigError, DataError, DeadlineExpired, MessageError, QuorumNotReached
 from hansa.vertical.engine import masked_scores as joint
-from hansa.vertical.engine.aligned_rows import Aligned, Alignment
+from hansa.vertical.engine.aligned_rows import Alignment
 from hansa.vertical.engine.receive import expect, expect_from_each, needed
-from hansa.vertical.engine.training_schema import check_no_selection
 from hansa.vertical.inference.batch import BATCH, ModelPart, missing_model_error
+from hansa.vertical.inference.new_rows import NewRows
 from hansa.vertical.inference.online import combine_partials, predict_partial
 from hansa.vertical.linear.model import RegressionPart
 from hansa.vertical.psi import common_rows as opening
-from hansa.vertical.psi.common_rows import common_rows
 from hansa.vertical.psi.ids import hash_ids
 from hansa.vertical.psi.protocol import PSI
 from hansa.vertical.secureboost.model import GuestTrees, OwnSplits
@@ -161,7 +160,7 @@ class PredictionService(Protocol):
     """
 
     uses = frozenset()
-    reads_float64 = True
+    reads_source = True
 
     align: PSI = field(default_factory=PSI)
     deadline: float = 10.0
@@ -208,18 +207,16 @@ class PredictionService(Protocol):
         }
 
 
-async def _start_service(protocol: PredictionService, me: Party, part: Any) -> tuple[Aligned, ServiceState, bool]:
-    """Return the aligned rows, the party's initial state, and whether this is a new attempt rather than a recovery."""
-    check_no_selection(me)
+async def _start_service(protocol: PredictionService, me: Party, part: Any) -> tuple[Array, Array, ServiceState, bool]:
+    """Return the aligned rows' features and ids, the initial state, and whether this is a new attempt, not a recovery."""
     trained_on = (part.own if isinstance(part, GuestTrees) else part).trained_on
-    trained_on.check_hosts(me)
-    missing = isinstance(part, GuestTrees | OwnSplits) or trained_on.weighted is not None
+    table = NewRows(me, trained_on, accepts_nan=isinstance(part, GuestTrees | OwnSplits))
     saved = me.saved if isinstance(me.saved, ServiceState) else None
-    if saved is not None and saved.agreement == me.agreement:
-        return await common_rows(me, protocol.align, saved.alignment, labelled=False, missing=missing), saved, False
-    rows = await common_rows(me, protocol.align, labelled=False, missing=missing)
-    # Use fresh keys: an interrupted attempt may have used its own for queries after the last checkpoint.
-    return rows, ServiceState(me.agreement, rows.alignment, 0, served=[] if saved is None else saved.served), True
+    recovered = saved if saved is not None and saved.agreement == me.agreement else None
+    rows = await table.align(protocol.align, None if recovered is None else recovered.alignment)
+    # A new attempt uses fresh keys: an interrupted one may have used its own for queries after the last checkpoint.
+    state = recovered or ServiceState(me.agreement, rows.alignment, 0, served=[] if saved is None else saved.served)
+    return table.encode(rows.rows), table.ids[rows.rows], state, recovered is None
 
 
 async def _run_host(protocol: PredictionService, me: Party) -> None:
@@ -227,13 +224,12 @@ async def _run_host(protocol: PredictionService, me: Party) -> None:
     part, guest = me.inputs.get("model"), me.roster["guest"][0]
     if not isinstance(part, OwnSplits | RegressionPart) or not part.whole:
         raise missing_model_error(me)
-    rows, state, is_new = await _start_service(protocol, me, part)
+    x, _, state, is_new = await _start_service(protocol, me, part)
     if is_new:
         await me.send(guest, ModelPart(part.whole))
         if isinstance(part, RegressionPart):
             state = replace(state, keys=[*await joint.agree_on_mask_keys(me, 1, protocol.align.deadline)])
         await me.save(state)
-    x = part.trained_on.chosen(me, rows.x)
     while True:
         try:
             _, query = await me.recv((ServiceQuestion, ServiceClosed), within=protocol.idle, sender=guest)
@@ -304,7 +300,7 @@ async def _run_guest(protocol: PredictionService, me: Party) -> None:
     part = me.inputs.get("model")
     if not isinstance(part, GuestTrees | RegressionPart) or not part.whole:
         raise missing_model_error(me)
-    rows, state, is_new = await _start_service(protocol, me, part)
+    x, ids, state, is_new = await _start_service(protocol, me, part)
     trained_on = (part.own if isinstance(part, GuestTrees) else part).trained_on
     if is_new:
         for host in trained_on.hosts:
@@ -312,8 +308,8 @@ async def _run_guest(protocol: PredictionService, me: Party) -> None:
             if host_part.model != part.whole:
                 raise DataError(f"model mismatch between '{host}' and '{me.name}'; use the same run for all parties")
         await me.save(state)
-    x, key = trained_on.chosen(me, rows.x), protocol.align.key
-    row_by_digest = {digest.tobytes(): row for row, digest in enumerate(hash_ids(rows.own.ids[rows.rows], key))}
+    key = protocol.align.key
+    row_by_digest = {digest.tobytes(): row for row, digest in enumerate(hash_ids(ids, key))}
     while True:
         try:
             # Idle out before the hosts do, so that they are still up for a last-moment request.

@@ -98,10 +98,13 @@ async def common_rows(
         missing: whether the protocol accepts missing values (NaN).
 
     Raises:
+        ConfigError: a training names a model to start from.
         DataError: this party's table is unusable, or another party has a different alignment.
         QuorumNotReached: a party timed out, or the intersection is too small.
     """
     examples, guest, selected = me.data.train, me.roster["guest"][0], get_selection(me)
+    if labelled and "model" in me.inputs:
+        raise ConfigError("[inputs] model: vertical training has no warm start, and would ignore the model; remove it")
     if labelled and examples.labelled != (me.name == guest):
         raise DataError(
             f"the guest '{me.name}' has no labels; name their column, as in target=default"
@@ -118,6 +121,8 @@ async def common_rows(
             f"'{me.name}' has missing values, which only trees support; load the table with missing='mean' or 'drop'"
         )
     if known is not None:
+        if (trained_on := getattr(getattr(me.saved, "own", me.saved), "trained_on", None)) is not None:
+            trained_on.check_resumable(me)
         return Aligned(known, examples)
     earlier = me.inputs.get("alignment")
     alignment = earlier if isinstance(earlier, Alignment) else await align(me, how)

@@ -151,6 +151,7 @@ class PSI(Protocol):
     """
 
     uses = frozenset()
+    reads_source = True
 
     key: tuple[str, ...] = ("text",)
     method: Literal["ecdh", "oblivious_transfer"] | None = None

@@ -156,6 +156,7 @@ class UnbalancedPSI(Protocol):
     """
 
     uses = frozenset()
+    reads_source = True
 
     key: tuple[str, ...] = ("text",)
     most: int = 0

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import replace
-from typing import Any
+from dataclasses import dataclass, replace
+from typing import Any, final
 
 import numpy as np
 
@@ -13,7 +13,7 @@ from hansa.core.tensor import Array
 from hansa.data.codebook import Code
 from hansa.data.readers import column_types
 from hansa.data.readers.column_types import Column
-from hansa.data.readers.encoding.columns import EncodedColumn, encode_column, parse_column
+from hansa.data.readers.encoding.columns import MISSING_CATEGORY, EncodedColumn, encode_column, parse_column
 from hansa.data.readers.encoding.fitted_steps import imputes_mean
 from hansa.data.readers.encoding.matrix import build_matrix, require_finite
 from hansa.data.readers.encoding.missing_values import select_rows
@@ -30,7 +30,10 @@ def build_recipe(parsed: Sequence[Column], blocks: Sequence[EncodedColumn], opti
     for column, block in zip(parsed, blocks, strict=True):
         code = options.codebook.get(column.name) or Code(block.categories)
         if column.numbers is not None and imputes_mean(column, options):
-            code = replace(code, fill=float(column.numbers[~column.absent].mean()))
+            # Reuse the imputed value to the last bit if there is only one, since a tree may split at it.
+            is_shared = block.fills is not None and not np.ptp(block.fills[1])
+            fill = block.fills[1][0] if block.fills and is_shared else column.numbers[~column.absent].mean()
+            code = replace(code, fill=float(fill))
         codes[column.name] = replace(code, categories=block.categories)
     inference_options = TableOptions(
         "", encode=options.encode, missing=options.missing, categories=options.categories,
@@ -56,6 +59,57 @@ def encode_new_rows(
     Raises:
         DataError: a column is absent, or a value is missing or incompatible with the recipe.
     """
+    parsed = parse_new_rows(table, options, columns, name)
+    rows = parsed.find_usable_rows()
+    return parsed.encode(rows, standardized=standardized), rows
+
+
+@final
+@dataclass(frozen=True, slots=True)
+class ParsedRows:
+    """New rows whose columns are parsed, so that any subset of them can be encoded; see :func:`parse_new_rows`."""
+
+    columns: Sequence[Column]
+    provenance: Provenance
+    options: TableOptions
+    name: str
+
+    def find_usable_rows(self) -> Rows:
+        """Return the rows that ``missing=drop`` leaves. Unlike in training, none needs to remain."""
+        incomplete = np.zeros(len(self.provenance.origins), bool)
+        for column in self.columns if self.options.missing == "drop" else ():
+            incomplete |= column.absent
+        return np.flatnonzero(~incomplete)
+
+    def encode(self, rows: Rows, *, standardized: bool = False) -> Array:
+        """Return the float64 features of usable rows, given by their sorted indices.
+
+        Raises:
+            DataError: a value in these rows is missing or incompatible with the recipe.
+        """
+        parsed, provenance = [column.select(rows) for column in self.columns], self.provenance.select(rows)
+        hint = "impute them or drop the rows, because the model was trained without missing values"
+        options = self.options
+        try:
+            select_rows(parsed, [], provenance, options, hint)
+            _require_numbers(parsed, provenance, options)
+            _require_missing_category(parsed, provenance, options)
+            blocks = [encode_column(column, provenance, options) for column in parsed]
+            x = build_matrix(blocks, np.float64) if blocks else np.zeros((len(rows), 0))
+            require_finite(
+                x, blocks, provenance.origins, allow_nan=options.missing == "keep", standardized=standardized
+            )
+        except DataError as error:
+            raise DataError(f"{self.name}: {error}") from None
+        return x
+
+
+def parse_new_rows(table: RawTable, options: TableOptions, columns: Sequence[str], name: str) -> ParsedRows:
+    """Parse the feature columns of new rows; the arguments are those of :func:`encode_new_rows`.
+
+    Raises:
+        DataError: a column is absent, cannot be parsed, or states another unit than in training.
+    """
     options = replace(options, codebook={column: options.codebook.get(column, Code()) for column in columns})
     table, options = attach_evidence(table, options)
     absent_columns = [column for column in columns if column not in table.columns]
@@ -64,30 +118,28 @@ def encode_new_rows(
             f"{name} has no column '{absent_columns[0]}', which the model needs: {nearest(absent_columns[0], table.columns)}"
         )
     try:
-        parsed, provenance = (
-            [parse_column(column, table, options) for column in columns],
-            Provenance.of(table, options, 0),
-        )
+        parsed = [parse_column(column, table, options) for column in columns]
         require_recorded_units(table, dict(zip(columns, parsed, strict=True)), options)
-        hint = "impute them or drop the rows, because the model was trained without missing values"
-        if options.missing == "drop":  # unlike in training, no row needs to remain
-            rows = np.flatnonzero(~np.any([column.absent for column in parsed], axis=0))
-        else:
-            rows = select_rows(parsed, [], provenance, options, hint)
-        parsed, provenance = [column.select(rows) for column in parsed], provenance.select(rows)
-        _require_numbers(parsed, provenance, options)
-        blocks = [encode_column(column, provenance, options) for column in parsed]
-        x = build_matrix(blocks, np.float64)
-        require_finite(x, blocks, provenance.origins, allow_nan=options.missing == "keep", standardized=standardized)
     except DataError as error:
         raise DataError(f"{name}: {error}") from None
-    return x, rows
+    return ParsedRows(parsed, Provenance.of(table, options, 0), options, name)
+
+
+def _require_missing_category(columns: Sequence[Column], provenance: Provenance, options: TableOptions) -> None:
+    """Reject an empty cell in a categorical column that had none in the training data."""
+    for column in columns:
+        categories = options.codebook[column.name].categories
+        if categories and MISSING_CATEGORY not in categories and column.absent.any():
+            raise DataError(
+                f"column '{column.name}' is empty ({provenance.origins[int(column.absent.argmax())]}), but never was in "
+                f"the training data; fill it in, or train with a codebook that lists the category '{MISSING_CATEGORY}'"
+            )
 
 
 def _require_numbers(columns: Sequence[Column], provenance: Provenance, options: TableOptions) -> None:
     """Reject strings in a column that was numeric in the training data."""
     for column in columns:
-        if column.numbers is None and not options.codebook[column.name].categories:
+        if column.numbers is None and len(column.absent) and not options.codebook[column.name].categories:
             bad_row = next(
                 (row for row, text in enumerate(column.strings) if not column_types.are_numbers([text], frozenset())), 0
             )

@@ -1,0 +1,195 @@
+"""A party's rows at inference time, encoded by the preprocessor in its part of the model.
+
+Nothing is fitted on these rows, and only those that are predicted get encoded. So a row's prediction does not depend
+on the other rows, and an unseen category outside the intersection does no harm.
+"""
+
+from __future__ import annotations
+
+import json
+from dataclasses import fields, replace
+from typing import Any, cast, final
+
+import numpy as np
+from msgspec import structs
+
+from hansa.core.examples import Examples
+from hansa.core.party import Party
+from hansa.core.tensor import Array
+from hansa.data.dataset import Dataset
+from hansa.data.readers.cells.typed import NumberCells
+from hansa.data.readers.column_types import ValueFormat
+from hansa.data.readers.encoding.recipe import ParsedRows, parse_new_rows
+from hansa.data.readers.encoding.source_table import SourceTable
+from hansa.data.readers.inference_rows import parse_options
+from hansa.data.readers.raw_table import RawTable
+from hansa.data.readers.row_origins import RowOrigins
+from hansa.data.readers.table_evidence import recall_formats
+from hansa.data.readers.table_options import TableOptions
+from hansa.errors import DataError
+from hansa.vertical.engine.aligned_rows import Aligned, Alignment, fingerprint_ids
+from hansa.vertical.engine.preprocessing import PartyPreprocessor
+from hansa.vertical.engine.training_schema import TrainedOn, check_no_selection
+from hansa.vertical.psi.common_rows import common_rows
+from hansa.vertical.psi.protocol import PSI
+
+
+@final
+class NewRows:
+    """The rows of a party's table that a model can predict: all but those that ``missing=drop`` removes.
+
+    Args:
+        me: the party.
+        trained_on: the schema in its part of the model.
+        accepts_nan: whether the model handles missing values itself.
+
+    Attributes:
+        ids: the rows' ids.
+        positions: their zero-based indices in the table.
+        total: the number of rows in the table.
+
+    Raises:
+        ConfigError: the plan names a feature selection.
+        DataError: the hosts differ from the training's, or the table lacks a column that the model needs.
+    """
+
+    def __init__(self, me: Party, trained_on: TrainedOn, *, accepts_nan: bool) -> None:
+        check_no_selection(me)
+        trained_on.check_hosts(me)
+        self._me, self._trained_on = me, trained_on
+        self._accepts_nan = accepts_nan or trained_on.weighted is not None
+        dataset, self.ids = me.data.dataset, me.data.train.ids
+        source = get_source(dataset)
+        all_ids = self.ids if source is None or source.ids is None else source.ids
+        self.total = len(all_ids)
+        self.positions: Array = np.arange(self.total) if all_ids is self.ids else dataset.raw.kept
+        self._parsed = _parse(dataset, trained_on)
+        if self._parsed is None:
+            if dataset is not None and dataset.raw.error:
+                raise DataError(dataset.raw.error)
+            trained_on.chosen(me, me.data.train.x[:0])  # fail before any id is sent
+        elif not _reuses_alignment(me):
+            self.positions = self._parsed.find_usable_rows()
+            self.ids = all_ids if len(self.positions) == self.total else all_ids[self.positions]
+        if not len(self.ids):
+            raise DataError(
+                f"missing=drop removes every row of '{me.name}'; fill the gaps, or load it with missing=mean"
+            )
+
+    async def align(self, settings: PSI, known: Alignment | None = None) -> Aligned:
+        """Intersect these rows with the other parties'. The result has no features; see :meth:`encode`."""
+        rows = Examples(np.zeros((len(self.ids), 1), np.int8), ids=self.ids)
+        return await common_rows(cast("Party", _PartyWithRows(self._me, rows)), settings, known, labelled=False)
+
+    def encode(self, rows: Array) -> Array:
+        """Return the model's input for some of these rows, in any order.
+
+        Raises:
+            DataError: one of them has an unseen category, or a missing value that the model cannot handle.
+        """
+        trained_on, fitted = self._trained_on, self._trained_on.preprocessor
+        if self._parsed is None or fitted is None:
+            x = trained_on.chosen(self._me, self._me.data.train.x[rows])
+        else:
+            distinct, inverse = np.unique(self.positions[rows], return_inverse=True)
+            encoded = self._parsed.encode(distinct, standardized=fitted.moments is not None)
+            if get_source(self._me.data.dataset) is not None:  # a matrix has had its own scale= applied
+                encoded /= json.loads(fitted.recipe).get("scale", 1.0)
+            indices, columns = _find_features(fitted, trained_on), {column.name for column in self._parsed.columns}
+            parsed = [index for index, column in enumerate(fitted.columns) if column in columns]
+            x = fitted.finish(encoded[np.ix_(inverse, np.searchsorted(parsed, indices))], indices)
+            x = x if trained_on.weighted is None else trained_on.weighted.read(x)
+        if not self._accepts_nan and x.dtype.kind == "f" and np.isnan(x).any():
+            raise DataError(
+                f"'{self._me.name}' has missing values, which only trees support; "
+                "load the table with missing='mean' or 'drop'"
+            )
+        return x
+
+
+def get_source(dataset: Dataset | None) -> SourceTable | None:
+    """Return the table from which a dataset was read, unless a caller has replaced its features or targets."""
+    return dataset.raw.source if dataset is not None and dataset.has_table else None
+
+
+def _reuses_alignment(me: Party) -> bool:
+    """Return whether an earlier run has aligned the dataset's own rows, which must then stay the same."""
+    earlier = me.inputs.get("alignment")
+    if isinstance(earlier, Alignment):
+        return earlier.ids == fingerprint_ids(me.data.train.ids)
+    return "ids" in me.inputs and me.name in me.roster["host"]
+
+
+def _find_features(fitted: PartyPreprocessor, trained_on: TrainedOn) -> list[int]:
+    """Return the indices of the features that the model reads."""
+    if trained_on.names == fitted.features:
+        return [*range(len(fitted.features))]
+    indices = {name: index for index, name in enumerate(fitted.features)}
+    return [indices[name] for name in trained_on.names]
+
+
+def _parse(dataset: Dataset | None, trained_on: TrainedOn) -> ParsedRows | None:
+    """Parse the columns that the model reads; None if the dataset's own features must be used."""
+    fitted, source = trained_on.preprocessor, get_source(dataset)
+    if dataset is None or fitted is None:
+        return None
+    recipe = json.loads(fitted.recipe)
+    columns = [*dict.fromkeys(fitted.columns[index] for index in sorted(_find_features(fitted, trained_on)))]
+    options = parse_options(recipe)
+    # A matrix may hold encoded features, such as "city=oslo", and a model of a matrix may name them.
+    is_encoded = {*trained_on.names} <= {*dataset.features}
+    if source is None:
+        is_plain = fitted.from_arrays and fitted.moments is None and dataset.standardize == "none"
+        has_codes = any(code.categories or code.mean or code.deviation != 1 for code in options.codebook.values())
+        if is_plain or not {*columns} <= {*dataset.features} or (has_codes and _has_same_codes(dataset, options)):
+            return None
+        source = _to_table(dataset)
+    elif is_encoded and fitted.from_arrays and not {*columns} <= {*source.table.columns}:
+        return None
+    options = recall_formats(_merge_options(options, source), recipe)
+    return parse_new_rows(source.table, options, columns, dataset.name)
+
+
+def _has_same_codes(dataset: Dataset, options: TableOptions) -> bool:
+    """Return whether a dataset without a source table was encoded from one, and so must not be encoded again."""
+    return any(dataset.codes.get(column) for column in options.codebook)
+
+
+def _to_table(dataset: Dataset) -> SourceTable:
+    """Return a matrix as a table, before standardization."""
+    is_current = dataset.raw.float64 is not None and dataset.has_table
+    x = dataset.raw.float64()[0] if dataset.raw.float64 and is_current else dataset.x
+    columns = {name: NumberCells(x[:, index].astype(np.float64)) for index, name in enumerate(dataset.features)}
+    table = RawTable(columns, RowOrigins.of("row", range(len(x))), [dataset.name])
+    return SourceTable(table, TableOptions("", missing="keep" if np.isnan(x).any() else "refuse"))
+
+
+def _merge_options(trained: TableOptions, source: SourceTable) -> TableOptions:
+    """Return the training's options, with those that describe how the new table is spelled or which rows it omits."""
+    new, default = source.options, ValueFormat()
+    spelling = trained.spelling
+    if not any(layout.delimiter for layout in source.table.layouts):  # typed columns have no number format
+        spelling = replace(spelling, decimal=".", thousands="")
+    given = {
+        field.name: getattr(new.spelling, field.name)
+        for field in fields(default)
+        if field.compare and field.name != "parse_dates"
+        if getattr(new.spelling, field.name) != getattr(default, field.name)
+    }
+    if given.keys() & {"decimal", "thousands"}:
+        given |= {"decimal": new.spelling.decimal, "thousands": new.spelling.thousands}
+    follows_training = new.missing == "refuse" or (trained.missing in ("mean", "keep") and new.missing != "drop")
+    return replace(
+        trained, missing=trained.missing if follows_training else new.missing, spelling=replace(spelling, **given)
+    )
+
+
+@final
+class _PartyWithRows:
+    """A party whose training examples are replaced, so that PSI runs on other ids."""
+
+    def __init__(self, me: Party, rows: Examples) -> None:
+        self._me, self.data = me, structs.replace(me.data, train=rows)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._me, name)
