@@ -303,3 +303,9 @@ def test_warm_start_is_rejected_rather_than_ignored(credit):
     model, data, _ = credit
     with pytest.raises(hs.errors.HansaError, match="no warm start"):
         train(PROTOCOLS["shared"], data, model=model)
+
+
+def test_intersection_names_the_files_rows_after_dropping_some(load):
+    guest, host = FRAMES.values()
+    run = train(hs.vertical.Align(), {"guest": load(guest, missing="drop"), "host": load(host[["customer"]])})
+    assert sorted(run.results["guest"].table()["row"]) == guest.dropna().index.tolist()

@@ -25,6 +25,7 @@ class Alignment(Resumable, frozen=True):
         rows: the local index of each aligned row, int64 of shape (common,); empty if this party gets no PSI output.
         order: a 32-byte digest of the ordered intersection; parties are aligned if and only if theirs are equal.
         ids: a digest of the party's own ids, to detect that its table has changed.
+        positions: the aligned rows' indices in the source table, if ``missing=drop`` made them differ from ``rows``.
     """
 
     tag = "hansa.alignment/1"
@@ -34,10 +35,11 @@ class Alignment(Resumable, frozen=True):
     rows: Tensor
     order: bytes
     ids: bytes
+    positions: Tensor | None = None
 
     def table(self) -> dict[str, Array]:
-        """Return the local indices of the aligned rows, in the shared order."""
-        return {"row": self.rows.array}
+        """Return the aligned rows' indices in the party's table, in the shared order."""
+        return {"row": (self.rows if self.positions is None else self.positions).array}
 
 
 def fingerprint_ids(ids: Array) -> bytes:

@@ -18,7 +18,6 @@ from hansa.core.party import Party
 from hansa.core.tensor import Array
 from hansa.data.dataset import Dataset
 from hansa.data.readers.cells.typed import NumberCells
-from hansa.data.readers.column_types import ValueFormat
 from hansa.data.readers.encoding.recipe import ParsedRows, parse_new_rows
 from hansa.data.readers.encoding.source_table import SourceTable
 from hansa.data.readers.inference_rows import parse_options
@@ -26,6 +25,7 @@ from hansa.data.readers.raw_table import RawTable
 from hansa.data.readers.row_origins import RowOrigins
 from hansa.data.readers.table_evidence import recall_formats
 from hansa.data.readers.table_options import TableOptions
+from hansa.data.readers.value_format import ValueFormat
 from hansa.errors import DataError
 from hansa.vertical.engine.aligned_rows import Aligned, Alignment, fingerprint_ids
 from hansa.vertical.engine.preprocessing import PartyPreprocessor

@@ -26,6 +26,7 @@ from hashlib import blake2b
 from typing import Any, Final, Literal, final
 
 import numpy as np
+from msgspec import structs
 
 from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
@@ -190,7 +191,12 @@ class PSI(Protocol):
     def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:
         async def program(me: Party) -> Alignment:
             alignment = await resume_checkpoint(me, Alignment, self.deadline)
-            return await save_checkpoint(me, await align(me, self)) if alignment is None else alignment
+            if alignment is not None:
+                return alignment
+            alignment, dataset = await align(me, self), me.data.dataset
+            if dataset is not None and dataset.has_table and dataset.raw.kept is not None:
+                alignment = structs.replace(alignment, positions=Tensor(dataset.raw.kept[alignment.rows.array]))
+            return await save_checkpoint(me, alignment)
 
         return {
             "guest": Role(program, checkpoint.GUEST | GUEST, starts=True, owns=True, saves=Alignment, result=Alignment),
