@@ -309,3 +309,10 @@ def test_intersection_names_the_files_rows_after_dropping_some(load):
     guest, host = FRAMES.values()
     run = train(hs.vertical.Align(), {"guest": load(guest, missing="drop"), "host": load(host[["customer"]])})
     assert sorted(run.results["guest"].table()["row"]) == guest.dropna().index.tolist()
+
+
+@pytest.mark.slow
+def test_transfer_learning_names_the_files_rows_after_dropping_some(load):
+    data = {party: load(frame, missing="drop") for party, frame in FRAMES.items()}
+    run = train(hs.vertical.TransferLearning(epochs=1, level="toy"), data)
+    assert run.results["host"].table()["row"].tolist() == FRAMES["host"].dropna().index.tolist()

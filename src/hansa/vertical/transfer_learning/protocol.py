@@ -129,6 +129,7 @@ class TransferPart(Resumable, frozen=True):
         labels: the guest's labels, -1 or 1 for each row of its table; None at the host.
         translator: shape (width,); None until training ends.
         scores: this party's prediction for each row of its table; None until training ends.
+        positions: the table row of each score, if ``missing=drop`` removed rows.
         before: the checkpoint of the previous step; see :class:`~hansa.vertical.engine.checkpoint.Resumable`.
     """
 
@@ -145,6 +146,7 @@ class TransferPart(Resumable, frozen=True):
     translator: Tensor | None = None
     scores: Tensor | None = None
     before: TransferPart | None = None
+    positions: Tensor | None = None
 
     def columns(self, x: Array) -> Array:
         """Return the network's input: the standardized features, with a final bias column."""
@@ -167,7 +169,10 @@ class TransferPart(Resumable, frozen=True):
     def table(self) -> dict[str, Array]:
         """Return the index and P(y = 1) of each row of this party's table."""
         scores = np.zeros(0) if self.scores is None else self.scores.array
-        return {"row": np.arange(len(scores)), "probability": scores}
+        return {
+            "row": np.arange(len(scores)) if self.positions is None else self.positions.array,
+            "probability": scores,
+        }
 
 
 @final
@@ -412,6 +417,9 @@ class _GradientExchange:
             if response.values.shape != (len(self.test),) or not np.isfinite(response.values.array).all():
                 raise MessageError(f"malformed scores from '{self.other}': expected one finite score per test row")
             metrics = compute_metrics("classes", test_labels, response.values.array)
+        dataset = self.me.data.dataset
+        if dataset is not None and dataset.has_table and dataset.raw.kept is not None:
+            part = replace(part, positions=Tensor(dataset.raw.kept))
         return replace(part, scores=Tensor(part.predict(self.train.own.x))), metrics
 
 
