@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, Final, final
+from typing import Any, ClassVar, Final, final
 
 import numpy as np
 from msgspec import UNSET, UnsetType, field
@@ -152,6 +152,9 @@ class Analysis(Protocol):
 
     uses = frozenset({"aggregation"})
     sums = True
+
+    # A query reads whole tables, and declares sample weights in Query.supports_weights.
+    supported_options: ClassVar[tuple[str, ...]] = ("weight", "missing", "event", "split_by", "test")
 
     def __post_init__(self) -> None:
         coerce_fields(self)

@@ -251,7 +251,7 @@ def _attack_first_gradient(
 ) -> VerticalAttack:
     """Train one SGD step of size 1 on one batch, so that the hosts' weights are their negated first gradient."""
     step = replace(protocol, epochs=1, batch_size=None, test=1 - batch / rows, optimizer=SGD(1.0), l1=0.0, l2=0.0)
-    results: Any = simulate(replace(plan, protocol=step), data, progress=False).raise_if_failed().results
+    results: Any = simulate(replace(plan, protocol=step, data=None), data, progress=False).raise_if_failed().results
     y = guest.y[results["guest"].alignment.rows.array[:batch]]
     columns = [
         encode_features(results[host], table.x[results[host].alignment.rows.array[:batch]])

@@ -153,6 +153,15 @@ class Examples:
         rows = np.arange(len(self)) if self.rows is None else self.rows
         return Examples(self._x, self._y, rows[places], None, self._ids, self._weights)
 
+    def drop_zero_weights(self) -> Examples:
+        """Return the examples without those of weight 0, unless that is all of them.
+
+        >>> len(Examples(np.eye(3), weights=np.array([2.0, 0.0, 1.0])).drop_zero_weights())
+        2
+        """
+        weights = self.weights
+        return self if weights is None or weights.all() or not weights.any() else self.subset(weights > 0)
+
     def make_placeholder(self) -> Examples:
         """Return up to two all-zero examples of the same shapes and dtypes, for checks that must not depend on a row."""
         x, y = self.base

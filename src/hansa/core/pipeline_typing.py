@@ -54,6 +54,17 @@ def check_size(aggregation: Aggregation[Any, Any], size: int, parties: int, seco
             stage.check_size(size, parties, seconds)
 
 
+def list_accuracy_warnings(aggregation: Aggregation[Any, Any]) -> list[str]:
+    """Return the warnings of each stage whose optional ``warn_after(before)`` expects poor accuracy after those stages."""
+    parts = stages(aggregation)
+    return [
+        text
+        for index, part in enumerate(parts)
+        if hasattr(part, "warn_after")
+        for text in part.warn_after(parts[:index])
+    ]
+
+
 def compose(parts: Sequence[Any], names: Sequence[str] = ()) -> Aggregation[Any, Any]:
     """Join ``parts`` into a pipeline, checking that each stage accepts the output of the previous one.
 

@@ -72,6 +72,7 @@ class Dataset:
             to the largest label, and empty if they were declared or there are none.
         pooled_by: the option that fits a statistic on all rows of a table without a party column; empty if none.
         raw: the typed table and the unrounded features.
+        options: the entries of :data:`hansa.config.support.OPTIONS` that no other field shows.
     """
 
     x: Array
@@ -94,6 +95,7 @@ class Dataset:
     inferred_classes: str = field(default="", kw_only=True)
     pooled_by: str = field(default="", kw_only=True)
     raw: RawData = field(default=RawData(), kw_only=True)
+    options: tuple[str, ...] = field(default=(), kw_only=True)
 
     def __post_init__(self) -> None:
         if self.standardize != "none":
@@ -209,6 +211,7 @@ class Dataset:
             inferred_classes=self.inferred_classes,
             unscaled=self if self.standardize == "party" else None,
             raw=self.raw,
+            options=self.options + (() if self.test is None else ("test",)),
             tables=PartyTables(self.raw, rows, assignment.offsets, assignment.names) if self.has_table else None,
         )
 
@@ -343,6 +346,7 @@ def arrays(
         inputs, target, feature_names, names, test_set, extra_columns, {}, name, standardize, split_by=split_by, weights=sample_weights,
         ids=row_ids, recipe={"columns": feature_names, "scale": divisor} if feature_names else {}, inferred_classes=inferred_classes,
         raw=keep_source(rows, test, test_set, feature_names, names, scale, divisor),
+        options=("missing",) if missing == "keep" and np.isnan(inputs).any() else (),
     )  # fmt: skip
 
 

@@ -44,6 +44,7 @@ class Origin:
         identities: for lazy data and for arrays read from it, the descriptions of its sources, for the lineage.
         raw: the source data, aligned with the rows of ``x``.
         tables: maps a party's index to its typed table; None unless every party's source is a table.
+        options: the entries of :data:`hansa.config.support.OPTIONS` that the examples do not show.
     """
 
     test: float = 0.0
@@ -61,6 +62,7 @@ class Origin:
     identities: Sequence[str] = ()
     raw: RawData = field(default=RawData(), kw_only=True)
     tables: Callable[[int], Table] | None = field(default=None, kw_only=True)
+    options: Sequence[str] = field(default=(), kw_only=True)
 
 
 class FederatedData(ABC):

@@ -21,14 +21,17 @@ import numpy.typing as npt
 from msgspec import structs
 
 from hansa.config.source_strings import TABLE_SCHEMES, add_scheme
+from hansa.config.support import OPTIONS, check_input_names, check_options
 from hansa.core.examples import Examples, Shard
+from hansa.core.learner import Learner, SupportsGradients, SupportsPredict
+from hansa.core.rng import Key
 from hansa.core.table import Reading, Table
 from hansa.data.dataset import Dataset, Partitioner
 from hansa.data.federated import FederatedData, Packed
 from hansa.data.partitioners import IID, ByColumn
 from hansa.data.raw import RawData, SeparateTables, skip_features
 from hansa.data.vertical import Columns
-from hansa.errors import DataError
+from hansa.errors import ConfigError, DataError
 from hansa.plan import Plan
 
 Form: TypeAlias = Literal["features", "float64", "table", "source"]
@@ -43,6 +46,47 @@ def choose_form(plan: Plan) -> Form:
         return "source"
     readers = (plan.protocol, plan.learner if "learner" in plan.protocol.uses else None)
     return "float64" if any(getattr(reader, "reads_float64", False) for reader in readers) else "features"
+
+
+def check_support(plan: Plan, data: FederatedData) -> list[str]:
+    """Check that the plan's components support its inputs and the options of ``data``; see :mod:`hansa.config.support`.
+
+    Returns:
+        A warning for each option that is unused but harmless.
+
+    Raises:
+        ConfigError: a component would ignore an option that changes the result.
+    """
+    learner = plan.learner if "learner" in plan.protocol.uses else None
+    options = _list_options(data) - ({"missing"} if plan.dp_unit else set())  # it would reveal that a row has a gap
+    warnings = check_input_names(plan.protocol, plan.inputs) + check_options(plan.protocol, learner, options)
+    if "missing" in options and learner is not None:
+        _check_model_handles_nan(learner, data.example)
+    return warnings
+
+
+def _check_model_handles_nan(learner: Learner, example: Examples) -> None:
+    """Try the user's model on a row with a missing value, if Hansa's own loop would pass it such rows."""
+    if not isinstance(learner, SupportsGradients) or not isinstance(learner, SupportsPredict):
+        return
+    x = example.base[0]
+    row = x[np.isnan(x).reshape(len(x), -1).any(axis=1)][:1]
+    if len(row) and np.isnan(learner.predict(learner.init(Key.root(0), example), row)).any():
+        option = OPTIONS["missing"]
+        raise ConfigError(
+            f"the model of the learner {type(learner).__name__} does not support {option.setting}; {option.remedy}"
+        )
+
+
+def _list_options(data: FederatedData) -> set[str]:
+    if isinstance(data, Columns):
+        tables = [data.table(party) for party in range(len(data))]
+        options = {option for table in tables for option in table.options}
+        options |= {"split_by" for table in tables if table.split_by != "random"}
+        return options | {"weight" for table in tables if table.weights is not None}
+    # A query's table has the weights even if there are no examples, and the query checks them.
+    is_weighted = not isinstance(data, Tables) and data.example.weights is not None
+    return {*data.origin.options, *(["weight"] if is_weighted else [])}
 
 
 def check_shard(plan: Plan, shard: Shard, declared_only: bool = False) -> Reading:

@@ -273,6 +273,7 @@ def _describe_origin(
         inferred_classes="" if has_classes else inferred,
         unscaled=pooled if pooled.standardize == "party" else None,
         raw=pooled.raw,
+        options=tuple(sorted({option for dataset in (pooled, *datasets) for option in dataset.options})),
     )
 
 

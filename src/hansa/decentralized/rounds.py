@@ -8,13 +8,14 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Generic, Literal, TypeVar
+from typing import Any, ClassVar, Generic, Literal, TypeVar
 
 import msgspec
 import numpy as np
 
 from hansa.config import validation
 from hansa.config.settings import coerce_fields
+from hansa.config.support import TRAINING_OPTIONS
 from hansa.core.learner import Learner, LocalWork, get_learner_note, has_local_statistics, uses_dp_sgd
 from hansa.core.message import Message, check_scalar_count, decode, encode
 from hansa.core.params import Params
@@ -29,7 +30,7 @@ from hansa.decentralized.mixing import RoundGraph, describe_consensus_rate, get_
 from hansa.decentralized.topology import Ring, Topology
 from hansa.errors import ConfigError, DeadlineExpired, MessageError, NonFinite
 from hansa.learners.capabilities import require_work, split_count
-from hansa.learners.metric_distribution import distribution
+from hansa.learners.metric_distribution import add_total_weight, distribution
 from hansa.learners.metrics import own_metrics, values
 
 
@@ -100,6 +101,8 @@ class Gossip(Protocol):
     evaluate_every: int = 0
     init_seed: int = 0
     places: Literal["order", "links"] = "order"
+
+    supported_options: ClassVar[tuple[str, ...]] = TRAINING_OPTIONS
 
     def __post_init__(self) -> None:
         coerce_fields(self)
@@ -367,9 +370,9 @@ async def _report(protocol: Gossip, learner: Learner, me: Party, state: S, metri
     last = round == protocol.rounds
     due = last or (protocol.evaluate_every > 0 and round % protocol.evaluate_every == 0)
     local_scores = PeerScores(round, {}, 0)
-    if due and len(me.data.test):
+    if due and me.data.test.total:
         result = await me.compute(learner.evaluate, state.params, me.data.test.after_round(round))
-        local_scores = PeerScores(round, *split_count(result, me.data.test))
+        local_scores = PeerScores(round, *split_count(add_total_weight(result, me.data.test), me.data.test))
     if me.name != names[0]:
         if due:
             await me.send(names[0], local_scores)

@@ -23,6 +23,7 @@ from hansa.core.update import Update
 from hansa.distillation.public_dataset import hash_dataset, load_public_dataset
 from hansa.distillation.training import Distillation, compute_logits, distil
 from hansa.errors import DataError
+from hansa.learners.metric_distribution import add_total_weight
 
 
 class Lesson(Numbered, frozen=True):
@@ -57,7 +58,7 @@ class Examined(Numbered, frozen=True):
     """A client's metrics on its local test set, after the last round."""
 
     tag = "hansa.examined/1"
-    discloses = "one party's metrics on its local test set, and the size of that set"
+    discloses = "one party's metrics on its local test set, and its size or total weight"
 
     metrics: dict[str, float]
     examples: int
@@ -159,8 +160,8 @@ async def _evaluate_final_model(
     elif params is None or method.clients_distil:
         params, _ = await _train_round(method, learner, me, saved, task, x)
     await me.save(OwnModel(task.round, params, me.agreement))
-    metrics = dict(await me.compute(learner.evaluate, params, me.data.test)) if len(me.data.test) else {}
-    return Examined(task.round, metrics, len(me.data.test))
+    metrics = dict(await me.compute(learner.evaluate, params, me.data.test)) if me.data.test.total else {}
+    return Examined(task.round, add_total_weight(metrics, me.data.test), len(me.data.test))
 
 
 async def _compute_contribution(

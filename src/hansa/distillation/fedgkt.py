@@ -140,6 +140,8 @@ class FedGKT(Protocol):
     deadline: float = 600.0
     quorum: float = 0.5
 
+    supported_options: ClassVar[tuple[str, ...]] = ("split_by", "inputs.model", "inputs.layers")
+
     def __post_init__(self) -> None:
         coerce_fields(self)
         validation.count("FedGKT.rounds", self.rounds)

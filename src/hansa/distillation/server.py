@@ -18,6 +18,7 @@ from hansa.aggregation.robust import FedMGDA, FoolsGold
 from hansa.aggregation.statistics.exact_sum import is_noisy
 from hansa.config import validation
 from hansa.config.settings import coerce_fields
+from hansa.config.support import TRAINING_OPTIONS
 from hansa.core.learner import Learner, get_full_model, uses_dp_sgd
 from hansa.core.message import Message, check_scalar_count
 from hansa.core.params import Params
@@ -110,6 +111,8 @@ class Distilling(Protocol):
 
     contributes = "scores for the public examples"
     contributes_scores = True
+
+    supported_options: ClassVar[tuple[str, ...]] = (*TRAINING_OPTIONS, "test", "public")
 
     @property
     @abstractmethod

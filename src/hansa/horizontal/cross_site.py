@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from hashlib import blake2b
-from typing import Any, Final, final
+from typing import Any, ClassVar, Final, final
 
 import numpy as np
 
@@ -136,6 +136,8 @@ class CrossSiteEvaluation(Protocol):
 
     deadline: float = 600.0
     quorum: float = 1.0
+
+    supported_options: ClassVar[tuple[str, ...]] = ("weight", "missing", "event", "split_by", "inputs.model")
 
     def __post_init__(self) -> None:
         coerce_fields(self)

@@ -4,11 +4,26 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
+from typing import Final
 
 import numpy as np
 
 from hansa.config import registry
+from hansa.core.examples import Examples
 from hansa.learners.metrics import Metric, direction, values
+
+_TOTAL_WEIGHT: Final = "examples:weight"
+"""The key of a party's total sample weight. Like every sufficient statistic, it is not reported as a metric."""
+
+
+def add_total_weight(metrics: Mapping[str, float], test: Examples) -> dict[str, float]:
+    """Return a party's metrics with the total weight of its test examples, if they have weights."""
+    return {**metrics} if test.weights is None else {**metrics, _TOTAL_WEIGHT: test.total}
+
+
+def _get_weight(scores: Mapping[str, float]) -> float:
+    weight = scores.get(_TOTAL_WEIGHT, 0.0)
+    return weight if 0 < weight < math.inf else scores["examples"]
 
 
 def distribution(
@@ -24,7 +39,8 @@ def distribution(
 
     Args:
         parties: each party's metrics, their sufficient statistics, and a positive count of ``examples``. Parties with a
-            missing or undefined (NaN) metric are skipped for that metric, but a NaN loss propagates.
+            missing or undefined (NaN) metric are skipped for that metric, but a NaN loss propagates. A party's
+            total sample weight, from :func:`add_total_weight`, replaces its count.
         custom_metrics: the learner's custom metrics, by name.
     """
     if not parties:
@@ -35,7 +51,7 @@ def distribution(
         reports = [s for s in parties.values() if name in s and (name == "loss" or not math.isnan(s[name]))]
         if not reports:
             continue
-        weights = np.array([scores["examples"] for scores in reports])
+        weights = np.array([_get_weight(scores) for scores in reports])
         party_values = np.array([scores[name] for scores in reports])
         pooled = _pool_metric(name, [scores for scores in parties.values() if name in scores], custom_metrics or {})
         result[f"party_{name}"] = float(np.average(party_values, weights=weights)) if pooled is None else pooled

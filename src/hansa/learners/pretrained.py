@@ -7,7 +7,7 @@ import weakref
 from collections.abc import Callable, Hashable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any, Final, Protocol, final, runtime_checkable
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Protocol, final, runtime_checkable
 
 import numpy as np
 import numpy.typing as npt
@@ -95,6 +95,8 @@ class Pretrained:
     device: str = "cpu"
     trained: Head = field(init=False, repr=False, compare=False)
     """The head with the DP-SGD settings applied."""
+
+    supported_options: ClassVar[tuple[str, ...]] = ("missing",)
 
     def __post_init__(self) -> None:
         coerce_fields(self, "device")

@@ -19,6 +19,7 @@ from hansa.core.learner import example_release, uses_dp_sgd
 from hansa.core.message import Message
 from hansa.core.params import Params
 from hansa.core.pipeline import Projection, Stage, stages
+from hansa.core.pipeline_typing import list_accuracy_warnings
 from hansa.core.privacy.allowance import Allowance
 from hansa.core.privacy.claim import DPClaim
 from hansa.core.privacy.construction import MATURITY_LABELS, Construction
@@ -254,6 +255,7 @@ def statement(plan: Plan, population: int | None = None, sizes: Collection[int] 
         visibility=_describe_visibility(plan, parts, claims),
         warnings=(
             *(text for part in (plan.protocol, *parts) for text in getattr(part, "privacy_warnings", ())),
+            *list_accuracy_warnings(plan.aggregation),
             *(f"{text}." for text in [describe_excess_noise(parts, terms.cohort)] if text),
             *(
                 [_EXACT_METRICS]

@@ -44,7 +44,9 @@ def load_role_data(plan: Plan) -> FederatedData | Mapping[str, FederatedData]:
     if plan.data is None or not plan.data.roles:
         return load_data(plan)
     return {
-        role: Columns({party: read_source(plan, source, read=load_one) for party, source in sources.items()})
+        role: Columns(
+            {party: read_source(plan, source, plan.data.options, read=load_one) for party, source in sources.items()}
+        )
         for role, named in plan.data.roles.items()
         for sources in [{role: named} if isinstance(named, str) else named]
     }

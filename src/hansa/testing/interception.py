@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 from hashlib import sha256
 from typing import Any, Literal, TypeAlias, TypeVar, final
 
+from hansa.config.support import OPTIONS, supports_option
 from hansa.core.learner import Learner
 from hansa.core.message import Message
 from hansa.core.party import Party, Senders
@@ -58,6 +59,11 @@ class Intercepted(Protocol):
     @property
     def uses(self) -> frozenset[Literal["learner", "aggregation"]]:
         return self.protocol.uses
+
+    @property
+    def supported_options(self) -> tuple[str, ...]:
+        """As in :mod:`hansa.config.support`."""
+        return tuple(name for name in OPTIONS if supports_option(self.protocol, name))
 
     @property
     def reads_source(self) -> bool:

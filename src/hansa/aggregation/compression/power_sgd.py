@@ -58,6 +58,8 @@ class PowerSGD(Codec[V, Encoded[V]]):
     remembers: ClassVar[bool] = True
     shaped: ClassVar[bool] = True
 
+    biased: ClassVar[bool] = True
+
     def __post_init__(self) -> None:
         coerce_fields(self)
         if self.rank < 1:

@@ -60,6 +60,11 @@ class Quantize(Codec[V, Encoded[V]]):
         "each coordinate is quantized to {bits} bits with stochastic rounding, which may push the norm above a clip bound"
     )
 
+    @property
+    def sparsifies(self) -> bool:
+        """Whether most coordinates round to 0, in positions that differ between clients."""
+        return self.bits == 2 and not self.rotate
+
     def __post_init__(self) -> None:
         coerce_fields(self)
         if not 1 <= self.bits <= 16:

@@ -52,6 +52,8 @@ class SignSGD(Codec[V, Encoded[V]]):
     effect: ClassVar[str] = "only the sign of each coordinate and a scale per bucket are sent, with error feedback"
     remembers: ClassVar[bool] = True
 
+    biased: ClassVar[bool] = True
+
     def bound_after(self, before: float | None) -> float | None:
         """Return the L2 bound on the output, given that on the input."""
         return bound_after(before)

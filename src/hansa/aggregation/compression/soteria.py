@@ -50,6 +50,8 @@ class Soteria(ClientStage[Update, Update]):
         " this gives no formal guarantee"
     )
 
+    sparsifies: ClassVar[bool] = True
+
     def __post_init__(self) -> None:
         coerce_fields(self)
         if not 0 < self.share < 1:

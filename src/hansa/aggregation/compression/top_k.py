@@ -53,6 +53,11 @@ class TopK(Codec[V, Encoded[V]]):
     effect: ClassVar[str] = "only the top {share:g} fraction of coordinates by magnitude is sent, with error feedback"
     remembers: ClassVar[bool] = True
 
+    @property
+    def sparsifies(self) -> bool:
+        """Whether most coordinates are 0, in positions that differ between clients."""
+        return self.share < 0.5
+
     def __post_init__(self) -> None:
         coerce_fields(self)
         if not 0 < self.share <= 1:

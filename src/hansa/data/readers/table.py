@@ -224,6 +224,7 @@ def _build_dataset(table: RawTable, options: TableOptions, name: str, held_out: 
         mixed_by=dataset.mixed_by or next(filter(None, (find_mixing_option(column, options) for column in parsed)), ""),
         test=_select_test_set(x, y, weights, is_test) if is_test.any() else None,
         party=party,
+        options=dataset.options + (("event",) if options.event else ()),
         **describe_fitted_steps(parsed, blocks, options, bool(classes), party),
     )
 

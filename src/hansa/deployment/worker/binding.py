@@ -60,6 +60,7 @@ FORM: Final = "@form"
 PLAN: Final = "@plan"
 """The entry with a plan's text and the code that it may import, from which a worker derives the two forms."""
 _Check: TypeAlias = Callable[[Shard, bool], Reading]
+_Admit: TypeAlias = Callable[[FederatedData], object]
 
 
 @final
@@ -317,7 +318,9 @@ def _load_public(binding: Binding) -> Examples:
     return load_one(binding.public, **(binding.options if same_format else {})).all_rows
 
 
-def measure_serialized(table: Mapping[str, Any], *, check: _Check | None = None) -> Measured:
+def measure_serialized(
+    table: Mapping[str, Any], *, check: _Check | None = None, admit: _Admit | None = None
+) -> Measured:
     """Like :func:`measure`, for a serialized binding that may hold :data:`SCREEN` and :data:`DECLARED_ONLY`."""
     return measure(
         read_serialized(table),
@@ -327,6 +330,7 @@ def measure_serialized(table: Mapping[str, Any], *, check: _Check | None = None)
         form=table.get(FORM, "features"),
         check=check,
         entries=table,
+        admit=admit,
     )
 
 
@@ -339,6 +343,7 @@ def measure(
     form: Form = "features",
     check: _Check | None = None,
     entries: Mapping[str, Any] = {},
+    admit: _Admit | None = None,
 ) -> Measured:
     """Return the properties of the data.
 
@@ -346,6 +351,7 @@ def measure(
         binding, screen, lazy, form, entries: as for :func:`load`.
         declared_only: whether to reject classes and categories that are inferred from the rows.
         check: for a query, its check of this party's shard, given ``declared_only``.
+        admit: raises if the plan does not support the data's options.
 
     Raises:
         DataError: the data cannot be used; the message is one line.
@@ -353,6 +359,8 @@ def measure(
     """
     data = _load_partitioned(binding, screen, lazy, keep=True, form=form)
     require_form(data, form)
+    if admit is not None:
+        admit(data)
     if check is not None:
         return _measure_for_query(binding, convert_form(data, form), check, declared_only)
     if declared_only and (settings := format_declarations(data)):

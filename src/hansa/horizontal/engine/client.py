@@ -42,6 +42,7 @@ from hansa.horizontal.engine.local_training import assemble_model, fine_tune, ma
 from hansa.horizontal.engine.model_consistency import Origin
 from hansa.horizontal.engine.single_client import can_send_model, is_model_requested, send_model
 from hansa.learners.capabilities import require_work, split_count
+from hansa.learners.metric_distribution import add_total_weight
 
 
 class TrainTask(Message, frozen=True):
@@ -338,7 +339,7 @@ async def evaluate(
     local, metrics = make_client_round(me, task.round, task.params, _to_arrays(task.shared), slots), dict[str, float]()
     examples = 0
     try:
-        if len(me.data.test):
+        if me.data.test.total:
             model = await personalize(algorithm, learner, me, local) if len(me.data.train) else task.params
             test = me.data.test if algorithm.nested else me.data.test.after_round(task.round)
             metrics, examples = split_count(await me.compute(learner.evaluate, model, test), test)
@@ -347,7 +348,7 @@ async def evaluate(
     except Exception:
         await me.send(server, Scores(task.round, {}, 0))
         raise
-    await me.send(server, Scores(task.round, metrics, examples))
+    await me.send(server, Scores(task.round, add_total_weight(metrics, me.data.test), examples))
 
 
 def _to_arrays(tensors: Mapping[str, Tensor]) -> Slots:

@@ -44,6 +44,7 @@ def forbid_running_statistics(algorithm: str) -> Callable[[Params], Slots]:
 
 def iter_minibatches(data: Examples, epochs: int, size: int, rng: Key) -> Iterator[Examples]:
     """Yield minibatches for local training, in the order that a learner would use with the same key."""
+    data = data.drop_zero_weights()  # a minibatch of such rows has no gradient
     for epoch in range(epochs):
         order = rng.permutation(len(data), epoch)
         for start in range(0, len(data), size):

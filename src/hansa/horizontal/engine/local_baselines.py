@@ -147,7 +147,7 @@ async def _apply_label_prior(learner: Learner, me: Party, round: int, params: Pa
     Raises:
         ConfigError: the model has no per-class output bias.
     """
-    train = me.data.train
+    train = me.data.train.drop_zero_weights()
     classes, end = find_output_bias(learner, params, train, "Comparison: 'prior'")
     order = me.rng("prior", round).permutation(len(train))
     fit_half, validation_half = (train.subset(half) for half in (order[: len(order) // 2], order[len(order) // 2 :]))

@@ -19,6 +19,7 @@ from hansa.aggregation.compression.downlink import Broadcast
 from hansa.aggregation.robust import Rule
 from hansa.config.schema import ASIDE
 from hansa.config.settings import coerce_fields
+from hansa.config.support import TRAINING_OPTIONS
 from hansa.core.learner import Learner, get_full_model, uses_dp_sgd
 from hansa.core.params import Layout, Params
 from hansa.core.party import Party, get_initial_model, require_fits
@@ -109,6 +110,11 @@ class Synchronous(Protocol):
     retrain: bool = False
     attribution: Attribution | None = None
     allowance: Allowance | None = field(default=None, repr=False, metadata={ASIDE: True})
+
+    @property
+    def supported_options(self) -> tuple[str, ...]:
+        """See :mod:`hansa.config.support`."""
+        return (*TRAINING_OPTIONS, "test", "inputs.history", *(["server"] if self.retrain else []))
 
     @abstractmethod
     def algorithm(self, learner: Learner) -> Algorithm:

@@ -28,6 +28,7 @@ from hansa.aggregation.statistics.quantile_search import QuantileSearch
 from hansa.aggregation.statistics.wide_sums import LIMBS, from_limbs
 from hansa.config import validation
 from hansa.config.settings import coerce_fields
+from hansa.config.support import TRAINING_OPTIONS
 from hansa.core.learner import Learner
 from hansa.core.message import Message
 from hansa.core.params import Params
@@ -179,6 +180,8 @@ class Boosting(Protocol):
     quorum: float = 1.0
     evaluation: Evaluation = field(default_factory=Evaluation)
     stop: Stop = field(default_factory=Stop)
+
+    supported_options: ClassVar[tuple[str, ...]] = (*TRAINING_OPTIONS, "test")
 
     def __post_init__(self) -> None:
         coerce_fields(self)

@@ -13,7 +13,7 @@ import math
 from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from typing import Any, Final, Literal, final
+from typing import Any, ClassVar, Final, Literal, final
 
 import numpy as np
 from msgspec.structs import replace as replaced
@@ -22,6 +22,7 @@ from hansa.aggregation import Contribution, mean
 from hansa.aggregation.statistics.exact_sum import is_noisy
 from hansa.config import validation
 from hansa.config.settings import coerce_fields
+from hansa.config.support import TRAINING_OPTIONS
 from hansa.core.learner import Learner
 from hansa.core.message import Message
 from hansa.core.params import Params
@@ -102,6 +103,8 @@ class Hierarchical(Protocol):
     grouping: Literal["order", "links"] = "order"
     evaluation: Evaluation = field(default_factory=Evaluation)
     stop: Stop = field(default_factory=Stop)
+
+    supported_options: ClassVar[tuple[str, ...]] = (*TRAINING_OPTIONS, "test")
 
     def __post_init__(self) -> None:
         coerce_fields(self)

@@ -235,6 +235,7 @@ def _metrics(slots: Slots) -> Metrics:
 
 def _fit(learner: Learner, held_out: float, params: Params, data: Examples, work: LocalWork, rng: Key) -> Update:
     """Train on a client's training split; return the update with the loss ratio on its validation split."""
+    data = data.drop_zero_weights()
     order = _SPLIT_KEY.permutation(len(data))  # fixed across rounds, so validation examples are never trained on
     count = min(len(data) - 1, math.ceil(held_out * len(data)))
     if count < 1:

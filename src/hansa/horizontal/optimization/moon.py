@@ -117,6 +117,8 @@ def _fit(
         if settings.mu:
             z, z_glob, z_prev = (learner.represent(variant, batch.x) for variant in (model, params, previous))
             grad_z = compute_contrastive_gradient(z, z_glob, z_prev, settings.temperature)
+            if (shares := batch.shares()) is not None:
+                grad_z = grad_z * shares[:, None].astype(grad_z.dtype)
             gradient = gradient + learner.pulled(model, batch.x, settings.mu / len(batch) * grad_z)
         model, steps = model + -lr * gradient, steps + 1
     loss = float(learner.evaluate(params, data)["loss"])

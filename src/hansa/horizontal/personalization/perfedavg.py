@@ -104,6 +104,7 @@ def _fit(
         ConfigError: the client has too few examples for disjoint minibatches.
     """
     alpha, lr, start = settings.inner_rate, get_learning_rate(optimizer, work.round), params
+    data = data.drop_zero_weights()
     n_batches = 3 if settings.approximation == "hessian_free" else 2
     size = min(settings.batch_size, len(data) // n_batches)
     if not size:

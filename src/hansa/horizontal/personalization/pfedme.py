@@ -126,6 +126,7 @@ class _LocalTrainer:
         """
         if not all(map(len, datas)):
             raise ConfigError("pFedMe needs training examples at each party, and one has none")
+        datas = [data.drop_zero_weights() for data in datas]
         settings, losses = self.settings, np.zeros(len(datas))
         local_models, fit = np.repeat(params.flat[None], len(datas), axis=0), self._select_fit_many()
         keys_by_size = {

@@ -77,6 +77,11 @@ class BoostedTrees:
     columns: float = 1.0
     metrics: tuple[measures.MetricSpec, ...] | None = None
 
+    @property
+    def supported_options(self) -> tuple[str, ...]:
+        """See :mod:`hansa.config.support`."""
+        return ("missing", "event") if self.loss == "cox" else ("missing",)
+
     def __post_init__(self) -> None:
         coerce_fields(self)
         validation.choice("BoostedTrees.loss", self.loss, LOSS_NAMES)

@@ -85,6 +85,11 @@ class LibraryTrees(GrowsTrees):
     params: Mapping[str, Any]
     metrics: tuple[MetricSpec, ...] | None = None
 
+    @property
+    def supported_options(self) -> tuple[str, ...]:
+        """See :mod:`hansa.config.support`."""
+        return self.form.supported_options
+
     def _validate(self, supported: Collection[str], rejected: Mapping[str, str], error: type[Exception]) -> None:
         """Normalize the settings and try them on a few rows.
 

@@ -93,6 +93,8 @@ class Flower:
     supported_work: ClassVar[frozenset[str]] = frozenset()
     _processes: dict[Path, ScriptProcess] = field(default_factory=dict, init=False, repr=False, compare=False)
 
+    supported_options: ClassVar[tuple[str, ...]] = ("missing", "event")
+
     def __post_init__(self) -> None:
         coerce_fields(self, "program", "round_keys", "buffers")
         check_roles("Flower.roles", self.roles)

@@ -105,6 +105,11 @@ class Jax:
     resolved_model: Model = field(init=False, repr=False, compare=False)
     resolved_loss: Loss = field(init=False, repr=False, compare=False)
 
+    @property
+    def supported_options(self) -> tuple[str, ...]:
+        """The model may handle missing values, and a custom loss censored times."""
+        return ("missing",) if isinstance(self.loss, str) else ("missing", "event")
+
     def __post_init__(self) -> None:
         coerce_fields(self, "batch_size", "epochs")
         if not isinstance(self.optimizer, SGD | Adam | AdamW):

@@ -74,6 +74,8 @@ class Keras:
     uses_site: ClassVar[bool] = True
     trains_parts: ClassVar[bool] = True
 
+    supported_options: ClassVar[tuple[str, ...]] = ("missing", "event")
+
     def __post_init__(self) -> None:
         coerce_fields(self, "batch_size", "epochs", "shuffle", "class_weight", "keep_optimizer")
         validation.count("Keras.batch_size", self.batch_size)

@@ -74,6 +74,8 @@ class Script:
     supported_work: ClassVar[frozenset[WorkField]] = frozenset({"proximal"})
     _processes: dict[Path, ScriptProcess] = field(default_factory=dict, init=False, repr=False, compare=False)
 
+    supported_options: ClassVar[tuple[str, ...]] = ("missing", "event")
+
     def __post_init__(self) -> None:
         coerce_fields(self, "program")
         check_roles("Script.roles", self.roles)

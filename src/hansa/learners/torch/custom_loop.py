@@ -112,6 +112,8 @@ class TorchLoop:
     supported_work: ClassVar[frozenset[WorkField]] = HOOKED_WORK | {"epochs", "steps"}
     plain: Torch = field(init=False, repr=False, compare=False)
 
+    supported_options: ClassVar[tuple[str, ...]] = ("missing", "event")
+
     def __post_init__(self) -> None:
         coerce_fields(self, "batch_size", "device")
         validation.count("TorchLoop.batch_size", self.batch_size)

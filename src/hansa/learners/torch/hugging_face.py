@@ -108,6 +108,8 @@ class HuggingFace:
     chooses_evaluation_data: ClassVar[bool] = True
     supported_work: ClassVar[frozenset[WorkField]] = HOOKED_WORK | {"epochs", "steps"}
 
+    supported_options: ClassVar[tuple[str, ...]] = ("missing", "event")
+
     def __post_init__(self) -> None:
         coerce_fields(self, "server_builds")
         check_roles("HuggingFace.roles", self.roles)

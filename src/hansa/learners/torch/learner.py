@@ -182,6 +182,11 @@ class Torch:
     resolved_loss: Loss = field(init=False, repr=False, compare=False)
     resolved_metrics: tuple[Metric, ...] = field(init=False, repr=False, compare=False)
 
+    @property
+    def supported_options(self) -> tuple[str, ...]:
+        """The model may handle missing values, and a custom loss censored times."""
+        return ("missing",) if isinstance(self.loss, str) else ("missing", "event")
+
     def __post_init__(self) -> None:
         coerce_fields(self, "batch_size", "epochs", "steps", "clip_gradient", "drop_last", "device", "expected_fits")
         coerce_fields(self, "accumulate", "evaluation_batch_size")

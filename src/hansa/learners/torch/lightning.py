@@ -106,6 +106,8 @@ class Lightning:
     supported_work: ClassVar[frozenset[WorkField]] = HOOKED_WORK | {"epochs", "steps", "full_batch"}
     plain: Torch = field(init=False, repr=False, compare=False)
 
+    supported_options: ClassVar[tuple[str, ...]] = ("missing", "event")
+
     def __post_init__(self) -> None:
         coerce_fields(self, "batch_size", "epochs", "device")
         validation.count("Lightning.batch_size", self.batch_size)

@@ -17,12 +17,13 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final, Literal, final
+from typing import Any, ClassVar, Final, Literal, final
 
 import numpy as np
 
 from hansa.config import validation
 from hansa.config.settings import coerce_fields
+from hansa.config.support import ALIGNMENT_OPTIONS
 from hansa.core.learner import Learner
 from hansa.core.message import Message
 from hansa.core.party import Party, broadcast
@@ -192,6 +193,8 @@ class JointCorrelation(Protocol):
     level: Literal["112-bit", "128-bit", "toy"] = "112-bit"
     deadline: float = 600.0
     share_weights: bool = False
+
+    supported_options: ClassVar[tuple[str, ...]] = (*ALIGNMENT_OPTIONS, "weight", "split_by")
 
     def __post_init__(self) -> None:
         coerce_fields(self)

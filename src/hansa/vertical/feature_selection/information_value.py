@@ -21,6 +21,7 @@ import numpy as np
 from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
+from hansa.config.support import ALIGNMENT_OPTIONS
 from hansa.core.learner import Learner
 from hansa.core.message import Message
 from hansa.core.party import Party, broadcast
@@ -158,6 +159,8 @@ class InformationValue(Protocol):
     scheme: Literal["paillier", "textbook-paillier", "okamoto-uchiyama"] = "okamoto-uchiyama"
     level: Literal["112-bit", "128-bit", "toy"] = "112-bit"
     deadline: float = 600.0
+
+    supported_options: ClassVar[tuple[str, ...]] = (*ALIGNMENT_OPTIONS, "weight", "split_by")
 
     def __post_init__(self) -> None:
         coerce_fields(self)

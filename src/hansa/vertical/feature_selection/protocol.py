@@ -15,13 +15,14 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any, Final, Literal, final
+from typing import Any, ClassVar, Final, Literal, final
 
 import numpy as np
 
 from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
+from hansa.config.support import ALIGNMENT_OPTIONS
 from hansa.core.learner import Learner
 from hansa.core.message import Message
 from hansa.core.party import Party
@@ -112,6 +113,8 @@ class FeatureSelection(Protocol):
     scheme: Literal["paillier", "textbook-paillier", "okamoto-uchiyama"] = "paillier"
     level: Literal["112-bit", "128-bit", "toy"] = "112-bit"
     deadline: float = 600.0
+
+    supported_options: ClassVar[tuple[str, ...]] = (*ALIGNMENT_OPTIONS, "weight", "split_by")
 
     def __post_init__(self) -> None:
         coerce_fields(self)

@@ -10,13 +10,14 @@ from __future__ import annotations
 import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final, final
+from typing import Any, ClassVar, Final, final
 
 import numpy as np
 from msgspec import structs
 
 from hansa.config import validation
 from hansa.config.settings import coerce_fields
+from hansa.config.support import ALIGNMENT_OPTIONS
 from hansa.core.examples import Examples, has_index_names
 from hansa.core.learner import Learner
 from hansa.core.message import Message
@@ -176,6 +177,8 @@ class JointPrediction(Protocol):
     label_epsilon: float | None = None
     align: PSI = field(default_factory=PSI)
     deadline: float = 600.0
+
+    supported_options: ClassVar[tuple[str, ...]] = (*ALIGNMENT_OPTIONS, "weight", "event", "split_by", "inputs.model")
 
     def __post_init__(self) -> None:
         coerce_fields(self)

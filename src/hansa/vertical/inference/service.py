@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final, final
+from typing import Any, ClassVar, Final, final
 
 import numpy as np
 from msgspec.structs import replace
@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
+from hansa.config.support import ALIGNMENT_OPTIONS
 from hansa.core.learner import Learner
 from hansa.core.message import Message
 from hansa.core.party import Party, broadcast
@@ -166,6 +167,8 @@ class PredictionService(Protocol):
     deadline: float = 10.0
     idle: float = 3600.0
     max_rows_per_day: int = 10_000
+
+    supported_options: ClassVar[tuple[str, ...]] = (*ALIGNMENT_OPTIONS, "weight", "event", "split_by", "inputs.model")
 
     def __post_init__(self) -> None:
         coerce_fields(self)

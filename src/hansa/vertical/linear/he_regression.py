@@ -29,6 +29,7 @@ from msgspec.structs import replace
 
 from hansa.config import validation
 from hansa.config.settings import coerce_fields
+from hansa.config.support import ALIGNMENT_OPTIONS
 from hansa.core.learner import Learner, LocalWork
 from hansa.core.message import Message
 from hansa.core.party import Party, broadcast
@@ -173,6 +174,11 @@ class VerticalRegression(Protocol):
     deadline: float = 600.0
     exposure: str | None = None
     offset: str | None = None
+
+    @property
+    def supported_options(self) -> tuple[str, ...]:
+        """See :mod:`hansa.config.support`; ``split_by`` is irrelevant without a test set."""
+        return (*ALIGNMENT_OPTIONS, "weight", *([] if self.test else ["split_by"]))
 
     def __post_init__(self) -> None:
         coerce_fields(self)

@@ -27,6 +27,7 @@ import numpy as np
 from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
+from hansa.config.support import ALIGNMENT_OPTIONS
 from hansa.core.learner import Learner
 from hansa.core.party import Party, broadcast
 from hansa.core.privacy.claim import DPClaim
@@ -200,6 +201,11 @@ class MPCRegression(Protocol):
     deadline: float = 600.0
     exposure: str | None = None
     offset: str | None = None
+
+    @property
+    def supported_options(self) -> tuple[str, ...]:
+        """See :mod:`hansa.config.support`; ``split_by`` is irrelevant without a test set."""
+        return (*ALIGNMENT_OPTIONS, "weight", *([] if self.test else ["split_by"]))
 
     def __post_init__(self) -> None:
         coerce_fields(self)

@@ -111,6 +111,8 @@ async def common_rows(
             if me.name == guest
             else f"'{me.name}' has labels, but only the guest '{guest}' may; remove target="
         )
+    if labelled and me.name != guest and examples.weights is not None:
+        raise DataError(f"'{me.name}' has row weights, but only the guest's apply; move weight= to the guest's source")
     if me.name != guest and 0 in examples.x.shape[1:]:
         raise DataError(f"the table of '{me.name}' has ids but no features; remove '{me.name}' from the run")
     if selected is not None:

@@ -23,7 +23,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import reduce
 from hashlib import blake2b
-from typing import Any, Final, Literal, final
+from typing import Any, ClassVar, Final, Literal, final
 
 import numpy as np
 from msgspec import structs
@@ -160,6 +160,8 @@ class PSI(Protocol):
     min_intersection: int = 1
     duplicates: Literal["refuse", "first"] = "refuse"
     deadline: float = 600.0
+
+    supported_options: ClassVar[tuple[str, ...]] = ("weight", "missing", "event", "split_by", "inputs.ids")
 
     def __post_init__(self) -> None:
         coerce_fields(self)

@@ -25,7 +25,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, Final, Literal, final
+from typing import Any, ClassVar, Final, Literal, final
 
 import numpy as np
 
@@ -162,6 +162,8 @@ class UnbalancedPSI(Protocol):
     most: int = 0
     duplicates: Literal["refuse", "first"] = "refuse"
     deadline: float = 3600.0
+
+    supported_options: ClassVar[tuple[str, ...]] = ("weight", "missing", "event", "split_by")
 
     def __post_init__(self) -> None:
         coerce_fields(self)

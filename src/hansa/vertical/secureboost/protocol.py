@@ -32,6 +32,7 @@ import numpy as np
 
 from hansa.config import validation
 from hansa.config.settings import coerce_fields
+from hansa.config.support import ALIGNMENT_OPTIONS
 from hansa.core.examples import require_numbers
 from hansa.core.learner import Learner
 from hansa.core.message import Message
@@ -151,6 +152,16 @@ class SecureBoost(Protocol):
     scheme: Literal["paillier", "textbook-paillier", "okamoto-uchiyama", "oblivious_transfer"] | None = None
     level: Literal["112-bit", "128-bit", "toy"] = "112-bit"
     deadline: float = 600.0
+
+    @property
+    def supported_options(self) -> tuple[str, ...]:
+        """See :mod:`hansa.config.support`; ``split_by`` is irrelevant without a test set."""
+        return (
+            *ALIGNMENT_OPTIONS,
+            "weight",
+            *(["event"] if self.trees.loss == "cox" else []),
+            *([] if self.test else ["split_by"]),
+        )
 
     def __post_init__(self) -> None:
         coerce_fields(self)

@@ -30,6 +30,7 @@ from hansa._compat.splits import supports_split
 from hansa.config import schema, validation
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
+from hansa.config.support import ALIGNMENT_OPTIONS
 from hansa.core.examples import Examples
 from hansa.core.learner import Learner, LocalWork, SupportsPredict
 from hansa.core.params import Params
@@ -209,6 +210,11 @@ class SplitLearning(Protocol):
     evaluate_every: int = 0
     align: PSI = field(default_factory=PSI)
     deadline: float = 600.0
+
+    @property
+    def supported_options(self) -> tuple[str, ...]:
+        """See :mod:`hansa.config.support`; ``split_by`` is irrelevant without a test set."""
+        return (*ALIGNMENT_OPTIONS, "weight", *([] if self.test else ["split_by"]))
 
     def __post_init__(self) -> None:
         coerce_fields(self)

@@ -28,6 +28,7 @@ from msgspec.structs import replace
 
 from hansa.config import validation
 from hansa.config.settings import coerce_fields
+from hansa.config.support import ALIGNMENT_OPTIONS
 from hansa.core.learner import Learner, LocalWork
 from hansa.core.message import Message
 from hansa.core.party import Party
@@ -228,6 +229,11 @@ class TransferLearning(Protocol):
     scheme: Literal["paillier", "textbook-paillier", "okamoto-uchiyama"] = "paillier"
     level: Literal["112-bit", "128-bit", "toy"] = "112-bit"
     deadline: float = 600.0
+
+    @property
+    def supported_options(self) -> tuple[str, ...]:
+        """See :mod:`hansa.config.support`; ``split_by`` is irrelevant without a test set."""
+        return (*ALIGNMENT_OPTIONS, *([] if self.test else ["split_by"]))
 
     def __post_init__(self) -> None:
         coerce_fields(self)

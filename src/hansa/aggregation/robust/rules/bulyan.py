@@ -14,6 +14,7 @@ from typing import ClassVar, final
 import numpy as np
 
 from hansa.aggregation.robust.byzantine_count import Byzantine
+from hansa.aggregation.robust.compressed_updates import warn_of_sparsity
 from hansa.aggregation.robust.order_statistics import compute_mean_around_median
 from hansa.aggregation.robust.round_context import Comparison
 from hansa.aggregation.robust.rule import PLAINTEXT_NOTE, Combined, Tolerant, U
@@ -43,6 +44,8 @@ class Bulyan(Tolerant[U]):
         "selects n - 2f updates by iterated Krum and takes their coordinate-wise mean around the median"
         " (byzantine = {byzantine})" + PLAINTEXT_NOTE
     )
+
+    warn_after = warn_of_sparsity
 
     def least(self, faulty: int) -> int:
         """Return the minimum number of updates that the rule needs."""

@@ -19,6 +19,7 @@ from typing import ClassVar, final
 import numpy as np
 
 from hansa.aggregation.robust.byzantine_count import Byzantine
+from hansa.aggregation.robust.compressed_updates import warn_of_single_update
 from hansa.aggregation.robust.round_context import Comparison
 from hansa.aggregation.robust.rule import PLAINTEXT_NOTE, Combined, Tolerant, U
 from hansa.aggregation.robust.vectors import Floats, Vectors
@@ -53,6 +54,8 @@ class Krum(Tolerant[U]):
 
     called: ClassVar[str] = "krum"
     effect: ClassVar[str] = "selects the update with the lowest Krum score (byzantine = {byzantine})" + PLAINTEXT_NOTE
+
+    warn_after = warn_of_single_update
 
     def least(self, faulty: int) -> int:
         """Return the minimum number of updates that the rule needs."""

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import ClassVar, final
 
 from hansa.aggregation.robust.byzantine_count import Byzantine
+from hansa.aggregation.robust.compressed_updates import warn_of_sparsity
 from hansa.aggregation.robust.order_statistics import compute_mean_around_median
 from hansa.aggregation.robust.round_context import Comparison
 from hansa.aggregation.robust.rule import PLAINTEXT_NOTE, Combined, Tolerant, U
@@ -26,6 +27,8 @@ class Meamed(Tolerant[U]):
     effect: ClassVar[str] = (
         "averages the n - f values closest to the median in each coordinate (byzantine = {byzantine})" + PLAINTEXT_NOTE
     )
+
+    warn_after = warn_of_sparsity
 
     def combine(self, vectors: Vectors, given: Comparison) -> Combined:
         return Combined(compute_mean_around_median(vectors, vectors.count - given.faulty))

@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from typing import ClassVar, final
 
 from hansa.aggregation.robust.byzantine_count import Byzantine
+from hansa.aggregation.robust.compressed_updates import warn_of_sparsity
 from hansa.aggregation.robust.order_statistics import compute_trimmed_mean
 from hansa.aggregation.robust.round_context import Comparison
 from hansa.aggregation.robust.rule import PLAINTEXT_NOTE, Combined, Rule, Tolerant, U
@@ -33,6 +34,8 @@ class Median(Rule[U]):
         "takes the coordinate-wise median, which a Byzantine minority cannot move outside the range of honest values"
         + PLAINTEXT_NOTE
     )
+
+    warn_after = warn_of_sparsity
 
     def combine(self, vectors: Vectors, given: Comparison) -> Combined:
         return Combined(compute_trimmed_mean(vectors, (vectors.count - 1) // 2))
@@ -60,6 +63,8 @@ class TrimmedMean(Tolerant[U]):
         "averages each coordinate without its f smallest and f largest values (byzantine = {byzantine})"
         + PLAINTEXT_NOTE
     )
+
+    warn_after = warn_of_sparsity
 
     def combine(self, vectors: Vectors, given: Comparison) -> Combined:
         return Combined(compute_trimmed_mean(vectors, given.faulty))

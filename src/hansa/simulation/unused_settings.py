@@ -1,0 +1,81 @@
+"""The check, before a simulation, that each of its settings takes effect."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from hansa.config.support import check_options
+from hansa.core.examples import LocalData
+from hansa.core.pipeline_typing import list_accuracy_warnings
+from hansa.data import Columns, FederatedData
+from hansa.data.forms import check_support
+from hansa.errors import ConfigError
+from hansa.plan import DataSpec, Plan
+from hansa.simulation.settings import Simulation
+
+
+def list_warnings(plan: Plan, role_data: Mapping[str, FederatedData], settings: Simulation) -> list[str]:
+    """Return a warning for each setting that is unused but harmless, and for stages that lose accuracy together.
+
+    Raises:
+        ConfigError: a setting that changes the result would be ignored.
+    """
+    sources = [name for name in ("public", "server") if getattr(settings, name)]
+    texts = [text for data in role_data.values() for text in check_support(plan, data)]
+    texts += check_options(plan.protocol, None, sources) + list_accuracy_warnings(plan.aggregation)
+    return list(dict.fromkeys([*texts, *_check_role_settings(plan), *_check_codebook(plan, role_data)]))
+
+
+def _check_role_settings(plan: Plan) -> list[str]:
+    """Check the settings of ``[data]`` that describe a horizontal partition, if the table names its sources by role."""
+    spec = plan.data
+    if spec is None or not spec.roles:
+        return []
+    if spec.test not in (DataSpec.test, getattr(plan.protocol, "test", spec.test)):
+        raise ConfigError(
+            f"the protocol {type(plan.protocol).__name__} does not support [data] test, because it splits the"
+            f" intersection itself; move test = {spec.test} to [protocol]"
+        )
+    return [
+        f"[data] {name} is not used, because roles names the parties; remove it"
+        for name in ("partition", "parties")
+        if getattr(spec, name) is not None
+    ]
+
+
+def _check_codebook(plan: Plan, role_data: Mapping[str, FederatedData]) -> list[str]:
+    """Warn of codebook entries that did not encode the data, as when it was loaded without the plan."""
+    if not plan.codebook or plan.protocol.question is not None:
+        return []
+    recipes = []
+    for data in role_data.values():
+        if isinstance(data.example, LocalData):
+            return []
+        recipes += (
+            [data.table(party).recipe for party in range(len(data))] if isinstance(data, Columns) else [data.recipe]
+        )
+    applied = {
+        column: recipe.get("reading", {}).get("codebook", {}).get(column, {})
+        for recipe in recipes
+        for column in recipe.get("columns", ())
+    }
+    unused = [
+        column
+        for column, code in plan.codebook.items()
+        if column in applied and any(_differs(key, value, applied[column]) for key, value in code.items())
+    ]
+    if not unused:
+        return []
+    return [
+        (
+            f"the data is not encoded by the plan's [codebook] entry '{unused[0]}'; load it through the plan's [data] table"
+            " from a table source without a codebook of its own, or pass the same codebook to hs.data.load"
+        )
+    ]
+
+
+def _differs(key: str, value: object, code: Mapping[str, object]) -> bool:
+    stored = code.get(key, {"mean": 0, "deviation": 1}.get(key))
+    if isinstance(value, list | tuple) and isinstance(stored, list | tuple):
+        return [*map(str, value)] != [*map(str, stored)]
+    return key in ("categories", "mean", "deviation", "fill") and value != stored
