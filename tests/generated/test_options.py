@@ -18,7 +18,15 @@ from hansa.errors import ConfigError
 from hansa.plan import DataSpec
 from hansa.privacy.statement import statement
 from hansa.simulation import Simulation
-from tests.generated.pairwise_components import PARTIES, build, list_fields, list_names, make_columns, write_table
+from tests.generated.pairwise_components import (
+    PARTIES,
+    build,
+    build_pipeline,
+    list_fields,
+    list_names,
+    make_columns,
+    write_table,
+)
 
 APPLIED_BY_SOURCE = """
     rest folder options target party drop encode decimal thousands na_values keep_default_na parse_dates date_format
@@ -259,3 +267,14 @@ def test_compression_that_defeats_a_robust_rule_warns(codec, settings, rule, war
     announced = [str(warning.message) for warning in caught]
     assert announced == list(statement(plan).warnings)
     assert [("lose much accuracy" in text and "geometric_median" in text) for text in announced] == [True] * warns
+
+
+def test_sketch_of_a_small_model_warns():
+    with pytest.warns(UserWarning, match="count_sketch can lose much accuracy.* 12 parameters"):
+        hs.simulate(make_plan("softmax", aggregation=build_pipeline("count_sketch")), make_parties(True))
+
+
+@pytest.mark.parametrize(("protocol", "stage"), [("cyclic", "fltrust"), ("fedmd", "soteria")])
+def test_stage_that_could_never_succeed_is_rejected(protocol, stage):
+    with pytest.raises(ConfigError, match=f"(?i){protocol}.*{stage}"):
+        hs.Plan(build("protocols", protocol), build("learners", "mlp"), build_pipeline(stage))

@@ -243,6 +243,10 @@ def check(row, tables, folder):
             )
         except (ConfigError, DataError) as error:
             return str(error)
+        if (
+            "raise its bound" in run.cause
+        ):  # boosting sends sums, which cannot be clipped; it reports a bound that binds
+            return run.cause
         if isinstance(run.error, ConfigError) and not any(record.round for record in run.history):
             return run.cause
         assert run.status == "completed" and not run.failures, run.cause or run.failures

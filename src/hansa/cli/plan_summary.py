@@ -15,12 +15,14 @@ from hansa.config.respell import to_standard
 from hansa.core.initial_model import SupportsGivenLayout
 from hansa.core.site import list_programs
 from hansa.core.terms import Terms, share_of
+from hansa.data.forms import check_support
 from hansa.errors import ConfigError
 from hansa.plan import Plan
 from hansa.privacy.statement import Disclosure, Statement, models_in, statement
 from hansa.simulation.plan_data import load_data, require_stable_preprocessing, select_form, split_for_plan
 from hansa.simulation.provenance import fingerprint_data
 from hansa.simulation.simulate import check
+from hansa.simulation.unused_settings import list_size_warnings
 
 
 @dataclass(frozen=True)
@@ -93,7 +95,9 @@ def explanation(plan: Plan) -> Explanation:
         if "learner" in plan.protocol.uses:
             data = split_for_plan(plan, select_form(plan, load_data(plan)))
             population, sizes = len(data), data.sizes.tolist()
-            size = check(plan, data).flat.nbytes or _measure_model_file(plan)
+            params = check(plan, data)
+            size = params.flat.nbytes or _measure_model_file(plan)
+            remark = "\n".join([*check_support(plan, data), *list_size_warnings(plan, params.layout.size)])
     except ConfigError as error:
         remark = f"sizes are not known: {error}"
     if data is not None:

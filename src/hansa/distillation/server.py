@@ -14,6 +14,7 @@ from typing import Any, ClassVar, Final
 
 from msgspec.structs import replace as replaced
 
+from hansa.aggregation.compression.soteria import Soteria
 from hansa.aggregation.robust import FedMGDA, FoolsGold
 from hansa.aggregation.statistics.exact_sum import is_noisy
 from hansa.config import validation
@@ -152,6 +153,8 @@ class Distilling(Protocol):
             raise ConfigError(
                 f"{name}: 'fed_mgda' finds a common descent direction, which is undefined for logits; use 'mean' or 'median'"
             )
+        if any(isinstance(stage, Soteria) for stage in stages(aggregation)):
+            raise ConfigError(f"{name}: 'soteria' prunes a model's layer, but the parties send logits; remove it")
         if aggregation.remembers:
             raise ConfigError(
                 f"{name}: error feedback and momentum apply to model updates, not to logits; remove the stateful stage"

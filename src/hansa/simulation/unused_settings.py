@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Mapping
 
 from hansa.config.support import check_options
 from hansa.core.examples import LocalData
+from hansa.core.pipeline import stages
 from hansa.core.pipeline_typing import list_accuracy_warnings
+from hansa.core.protocol import Protocol
 from hansa.data import Columns, FederatedData
 from hansa.data.forms import check_support
 from hansa.errors import ConfigError
@@ -14,16 +17,29 @@ from hansa.plan import DataSpec, Plan
 from hansa.simulation.settings import Simulation
 
 
-def list_warnings(plan: Plan, role_data: Mapping[str, FederatedData], settings: Simulation) -> list[str]:
-    """Return a warning for each setting that is unused but harmless, and for stages that lose accuracy together.
+def check_settings(plan: Plan, role_data: Mapping[str, FederatedData], settings: Simulation, size: int) -> None:
+    """Warn of each setting that is unused but harmless, and of stages that lose accuracy on ``size`` parameters.
 
     Raises:
         ConfigError: a setting that changes the result would be ignored.
     """
+    if settings.baselines and len(role_data) == 1 and "learner" not in plan.protocol.uses:
+        raise ConfigError("[simulation] baselines need a model, but this plan trains none; remove baselines")
     sources = [name for name in ("public", "server") if getattr(settings, name)]
     texts = [text for data in role_data.values() for text in check_support(plan, data)]
     texts += check_options(plan.protocol, None, sources) + list_accuracy_warnings(plan.aggregation)
-    return list(dict.fromkeys([*texts, *_check_role_settings(plan), *_check_codebook(plan, role_data)]))
+    texts += list_size_warnings(plan, size)
+    for text in dict.fromkeys([*texts, *_check_role_settings(plan), *_check_codebook(plan, role_data)]):
+        warnings.warn(text, stacklevel=3)
+
+
+def list_size_warnings(plan: Plan, size: int) -> list[str]:
+    """Return the warnings of each stage whose optional ``warn_of_size`` finds a model of ``size`` parameters too small."""
+    if not size or plan.protocol.contributes != Protocol.contributes:
+        return []
+    return [
+        text for part in stages(plan.aggregation) if hasattr(part, "warn_of_size") for text in part.warn_of_size(size)
+    ]
 
 
 def _check_role_settings(plan: Plan) -> list[str]:

@@ -45,6 +45,8 @@ V = TypeVar("V", Update, Bounded)
 
 _RESIDUAL_KEY: Final = "left"
 
+_MIN_USEFUL_LENGTH: Final = 32
+
 
 @final
 @dataclass(frozen=True)
@@ -62,6 +64,16 @@ class CountSketch(Projection[V]):
         " of the mean's coordinates and accumulates the rest for the next round"
     )
     linear: ClassVar[bool] = False
+
+    def warn_of_size(self, size: int) -> tuple[str, ...]:
+        """Return a warning if the sketch is so small that collisions persist from round to round."""
+        if (length := self.length(size)) >= _MIN_USEFUL_LENGTH:
+            return ()
+        text = (
+            f"count_sketch can lose much accuracy: it hashes the model's {size} parameters into only {length} counters."
+            " Remove it, or use quantize."
+        )
+        return (text,)
 
     def __post_init__(self) -> None:
         coerce_fields(self)
