@@ -195,7 +195,8 @@ def messages() -> Table:
 def _fields(kind: type[msgspec.Struct], prefix: str = "", above: tuple[type, ...] = ()) -> Iterator[tuple[str, str]]:
     """Yield each field as "required", as "default", or as "omitted" if its default is not encoded."""
     for field in msgspec.structs.fields(kind):
-        omitted = kind.__struct_config__.omit_defaults or field.default is msgspec.UNSET
+        is_recognized = field.default_factory in (msgspec.NODEFAULT, list, dict, set)  # msgspec encodes any other
+        omitted = (kind.__struct_config__.omit_defaults and is_recognized) or field.default is msgspec.UNSET
         optional = "omitted" if omitted else "default"
         yield f"{prefix}{field.encode_name}", "required" if field.required else optional
         for inner in _structs(field.type):

@@ -160,15 +160,14 @@ def test_empty_target_column_gives_no_metrics_and_an_unknown_label_is_named(load
 @pytest.mark.parametrize(
     "protocol", [hs.vertical.JointPrediction(), hs.vertical.OnlinePrediction()], ids=["batch", "online"]
 )
-def test_dropped_and_unmatched_rows_are_counted_and_keep_the_numbering(load, credit, protocol):
+def test_dropped_and_unmatched_rows_are_counted_and_keep_the_numbering(load, credit, protocol, caplog):
     model, data, expected = credit
     rows = FRAMES["guest"].head(20).assign(notes="").replace({"C3": "stranger"})
     run = predict(model, load(rows, missing="drop"), data["host"], protocol)
     kept = rows[rows.amount.notna() & (rows.customer != "stranger")]
     assert run.results["guest"].table()["row"].tolist() == kept.index.tolist()
     assert by_id(run) == pytest.approx({name: expected[name] for name in kept.customer})
-    assert run.results["guest"].unpredicted == 20 - len(kept) > 1
-    assert f"{20 - len(kept)} rows of guest have no prediction" in str(run)
+    assert f"{20 - len(kept)} of 20 rows have no prediction" in caplog.text
 
 
 def test_unseen_category_is_rejected_only_in_a_predicted_row(load, credit):

@@ -126,9 +126,9 @@ def _read_large(path: Path, layout: CsvDialect, wanted: Collection[str] = ()) ->
         raise IrregularCsv
     if any(any(cells) for cells in columns[len(head.columns) :]):  # values after a trailing delimiter
         raise IrregularCsv
-    for cells, text in zip(columns, head.columns.values(), strict=False):
+    for cells, head_cells in zip(columns, head.columns.values(), strict=False):
         if isinstance(cells, NumberCells):
-            cells.head = text
+            cells.head = head_cells
     origins = RowOrigins.of(head.origins.files[0], lines)
     return replace(head, columns=dict(zip(head.columns, columns, strict=False)), origins=origins)
 

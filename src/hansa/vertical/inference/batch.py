@@ -13,7 +13,6 @@ from dataclasses import dataclass, field
 from typing import Any, ClassVar, Final, final
 
 import numpy as np
-from msgspec import structs
 
 from hansa.config import validation
 from hansa.config.settings import coerce_fields
@@ -86,7 +85,7 @@ class SplitSides(Numbered, frozen=True):
     left: Tensor
 
 
-class Predictions(Message, frozen=True, omit_defaults=True):
+class Predictions(Message, frozen=True):
     """The model's predictions for the guest's rows.
 
     Args:
@@ -94,7 +93,6 @@ class Predictions(Message, frozen=True, omit_defaults=True):
         values: for each row, the probability of class 1, the probability of each class, or a regression value.
         ids: the rows' ids as NUL-terminated UTF-8 strings, shape (bytes,).
         classes: the class names, unless they are just the class indices.
-        unpredicted: the number of the table's other rows, whose id a host lacks or which ``missing=drop`` removed.
     """
 
     tag = "hansa.predictions/1"
@@ -104,7 +102,6 @@ class Predictions(Message, frozen=True, omit_defaults=True):
     values: Tensor
     ids: Tensor | None = None
     classes: list[str] = []
-    unpredicted: int = 0
 
     @staticmethod
     def of(rows: Array, values: Array, ids: Array, classes: Sequence[str]) -> Predictions:
@@ -131,13 +128,12 @@ class Predictions(Message, frozen=True, omit_defaults=True):
 
 def collect_predictions(table: NewRows, rows: Array, values: Array, classes: Sequence[str]) -> Predictions:
     """Return the guest's result for some rows of its table, and log how many others there are."""
-    predictions = Predictions.of(table.positions[rows], values, table.ids[rows], classes)
     if unpredicted := table.total - len(rows):
         logging.getLogger(__name__).warning(
             "%d of %d rows have no prediction: %d dropped for a missing value, %d outside the intersection",
             unpredicted, table.total, table.total - len(table.ids), len(table.ids) - len(rows),
         )  # fmt: skip
-    return structs.replace(predictions, unpredicted=unpredicted)
+    return Predictions.of(table.positions[rows], values, table.ids[rows], classes)
 
 
 def _to_columns(name: str, values: Array) -> dict[str, Array]:

@@ -69,7 +69,8 @@ def _merge_words(digits: Array, points: Array, fraction: Array, parsed: Array) -
     mantissa, estimate, is_valid = np.zeros(size, np.uint64), np.zeros(size), np.ones(size, bool)
     total_points, exponent = np.zeros((2, size), np.uint8)
     for word in range(len(digits)):
-        value, word_points, shift = digits[word], np.ascontiguousarray(points[word]), np.float64(1e8)
+        value, word_points = digits[word], np.ascontiguousarray(points[word])
+        shift: Array | np.float64 = np.float64(1e8)
         exponent += 8 * total_points
         if word_points.any():
             value = _remove_point(value, word_points, _POWERS.take(fraction[word]))
