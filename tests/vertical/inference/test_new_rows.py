@@ -1,6 +1,7 @@
 """Joint prediction applies each party's training preprocessor; the oracle is the training run's own test loss."""
 
 import itertools
+import logging
 import os
 import random
 
@@ -160,14 +161,18 @@ def test_empty_target_column_gives_no_metrics_and_an_unknown_label_is_named(load
 @pytest.mark.parametrize(
     "protocol", [hs.vertical.JointPrediction(), hs.vertical.OnlinePrediction()], ids=["batch", "online"]
 )
-def test_dropped_and_unmatched_rows_are_counted_and_keep_the_numbering(load, credit, protocol, caplog):
+def test_dropped_and_unmatched_rows_are_counted_and_keep_the_numbering(load, credit, protocol, monkeypatch):
     model, data, expected = credit
     rows = FRAMES["guest"].head(20).assign(notes="").replace({"C3": "stranger"})
+    logged = []
+    monkeypatch.setattr(
+        logging.getLogger("hansa.vertical.inference.batch"), "warning", lambda *args: logged.append(args)
+    )
     run = predict(model, load(rows, missing="drop"), data["host"], protocol)
     kept = rows[rows.amount.notna() & (rows.customer != "stranger")]
     assert run.results["guest"].table()["row"].tolist() == kept.index.tolist()
     assert by_id(run) == pytest.approx({name: expected[name] for name in kept.customer})
-    assert f"{20 - len(kept)} of 20 rows have no prediction" in caplog.text
+    assert [args[1:3] for args in logged] == [(20 - len(kept), 20)]
 
 
 def test_unseen_category_is_rejected_only_in_a_predicted_row(load, credit):
