@@ -8,7 +8,7 @@ WORKERS ?= 2
 PIP := $(BIN)/python -m pip install --quiet --quiet --disable-pip-version-check --no-compile --constraint constraints.txt
 
 .DEFAULT_GOAL := help
-.PHONY: help demo demo-private quick test slow check lint types docs packaging smoke bench clean
+.PHONY: help demo demo-private quick test slow generated check lint types docs packaging smoke bench clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z]+:.*## / { printf "  make %-9s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -32,6 +32,9 @@ test: $(VENV)/.hansa-dev ## run all tests except the slow ones, and the doctests
 slow: $(VENV)/.hansa-dev $(VENV)/flower/.installed ## run the slow tests, and the property tests with many examples
 	@PYTHONPATH=$(abspath $(VENV)/flower) FLWR_TELEMETRY_ENABLED=0 HYPOTHESIS_PROFILE=$${HYPOTHESIS_PROFILE:-many} \
 	  $(BIN)/python -m pytest -q -n $(WORKERS) --dist worksteal -m "slow or hypothesis" tests || [ $$? -eq 5 ]
+
+generated: $(VENV)/.hansa-dev ## run every case of the generated suites, of which test and slow run samples
+	@HANSA_TEST_EXHAUSTIVE=1 $(BIN)/python -m pytest -q -n $(WORKERS) --dist worksteal tests/generated
 
 check: lint types docs ## style, types, imports, public names and the documentation
 	@SITE=site $(BIN)/python -m pytest -q -m "not slow" tests/test_architecture.py tests/test_public_names.py tests/docs/test_site.py
