@@ -69,5 +69,6 @@ def test_regression_rejects_label_encoded_targets(protocol: Any) -> None:
         with pytest.raises(ConfigError, match=r"read as the classes 5, 7, 9, .* add task=real"):
             hs.simulate(hs.Plan(protocol, hs.learners.Linear()), table.partition(hs.data.IID(), parties=2))
         return
-    run = hs.simulate(hs.Plan(protocol), {"guest": table, "host": hs.data.arrays(x, None, ids=ids)})
-    assert "add task=real to the source" in str(run.error)
+    named = hs.data.arrays(x, ids % 3, ids=ids, classes=("low", "medium", "high"))  # integers are decoded
+    run = hs.simulate(hs.Plan(protocol), {"guest": named, "host": hs.data.arrays(x, None, ids=ids)})
+    assert "read as the classes low, medium, high" in str(run.error)

@@ -14,7 +14,6 @@ from typing import Final, Protocol, final
 
 import numpy as np
 
-from hansa.core.examples import require_numbers
 from hansa.core.party import Party
 from hansa.core.tensor import Array, Tensor
 from hansa.errors import ConfigError, DataError, nearest
@@ -133,8 +132,6 @@ def init_part(settings: Settings, me: Party, train: Aligned) -> RegressionPart:
     if settings.classes == 2:
         weights = weights[0]
     if train.labelled:
-        if TARGETS[settings.family] != "classes":
-            require_numbers(me.data.classes)
         offset = _find_offset(settings, trained_on, scaling, train.x.shape[1])
         if offset is not None:
             offset.read(train.own.x[train.alignment.rows.array])  # an invalid test row must not fail after training

@@ -74,7 +74,7 @@ from hansa.vertical.linear.model import RegressionPart
 from hansa.vertical.linear.quasi_newton import Iterate, find_next_point
 from hansa.vertical.linear.target_noise import draw_target_noise, measure_noise
 from hansa.vertical.psi import common_rows as opening
-from hansa.vertical.psi.common_rows import common_rows, randomize_aligned_labels
+from hansa.vertical.psi.common_rows import common_rows, decode_integer_targets, randomize_aligned_labels
 from hansa.vertical.psi.protocol import PSI
 
 if TYPE_CHECKING:
@@ -281,6 +281,7 @@ async def _train(protocol: VerticalRegression, me: Party) -> RegressionPart:
     """Run the program of the guest or of a host."""
     part = await resume_checkpoint(me, RegressionPart, protocol.deadline)
     rows = await common_rows(me, protocol.align, None if part is None else part.alignment)
+    rows = rows if TARGETS[protocol.family] == "classes" else decode_integer_targets(me, rows)
     rows = await randomize_aligned_labels(me, rows, protocol.label_epsilon, protocol.classes)
     train, test = rows.divided(protocol.test)
     part = await _fetch_key(protocol, me, _init_solver(protocol, me, train) if part is None else part, train)

@@ -89,7 +89,7 @@ from hansa.vertical.linear.mpc_sgd import (
 from hansa.vertical.linear.mpc_step_size import choose_learning_rate, choose_momentum, summarize_columns
 from hansa.vertical.linear.target_noise import draw_target_noise, measure_noise
 from hansa.vertical.psi import common_rows as opening
-from hansa.vertical.psi.common_rows import common_rows, randomize_aligned_labels
+from hansa.vertical.psi.common_rows import common_rows, decode_integer_targets, randomize_aligned_labels
 from hansa.vertical.psi.protocol import PSI
 
 THREAT_MODEL: Final = ThreatModel(
@@ -333,6 +333,7 @@ async def _train(protocol: MPCRegression, me: Party) -> RegressionPart:
         )
     part = await resume_checkpoint(me, RegressionPart, protocol.deadline)
     rows = await common_rows(me, protocol.align, None if part is None else part.alignment)
+    rows = rows if protocol.family == "logistic" else decode_integer_targets(me, rows)
     rows = await randomize_aligned_labels(me, rows, protocol.label_epsilon, protocol.classes)
     train, test = rows.divided(protocol.test)
     if part is None:

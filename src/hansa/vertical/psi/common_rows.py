@@ -8,7 +8,7 @@ from typing import Final
 
 import numpy as np
 
-from hansa.core.examples import Examples
+from hansa.core.examples import Examples, has_integer_names, require_numbers
 from hansa.core.message import Message
 from hansa.core.party import Party, broadcast
 from hansa.core.protocol import sent_by
@@ -78,6 +78,22 @@ async def randomize_aligned_labels(me: Party, rows: Aligned, epsilon: float | No
     labels[rows.rows] = rows.y  # classes that occur only outside the intersection do not count
     labels = await me.compute(randomize_labels, labels, epsilon, await derive_noise_key(me, table.y), classes)
     return Aligned(rows.alignment, Examples(table.x, labels, ids=table.ids, weights=table.weights), rows.part)
+
+
+def decode_integer_targets(me: Party, rows: Aligned) -> Aligned:
+    """Return the rows for a model of numbers: targets that the source read as classes, such as counts, get their values.
+
+    Raises:
+        ConfigError: the classes are not numbers.
+    """
+    classes, table = me.data.classes, rows.own
+    if not rows.labelled or not classes:
+        return rows
+    if not has_integer_names(classes):
+        require_numbers(classes)
+        return rows
+    y = np.array([float(name) for name in classes])[table.y]
+    return Aligned(rows.alignment, Examples(table.x, y, ids=table.ids, weights=table.weights), rows.part)
 
 
 async def common_rows(

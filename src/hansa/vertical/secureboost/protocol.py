@@ -33,7 +33,6 @@ import numpy as np
 from hansa.config import validation
 from hansa.config.settings import coerce_fields
 from hansa.config.support import ALIGNMENT_OPTIONS
-from hansa.core.examples import require_numbers
 from hansa.core.learner import Learner
 from hansa.core.message import Message
 from hansa.core.party import Party, broadcast
@@ -57,7 +56,13 @@ from hansa.vertical.engine.metrics import compute_metrics
 from hansa.vertical.engine.receive import expect, needed
 from hansa.vertical.engine.training_schema import TrainedOn
 from hansa.vertical.psi import common_rows as opening
-from hansa.vertical.psi.common_rows import common_rows, derive_noise_key, get_party_columns, randomize_aligned_labels
+from hansa.vertical.psi.common_rows import (
+    common_rows,
+    decode_integer_targets,
+    derive_noise_key,
+    get_party_columns,
+    randomize_aligned_labels,
+)
 from hansa.vertical.psi.protocol import PSI
 from hansa.vertical.secureboost.bin_noise import randomize_bins
 from hansa.vertical.secureboost.he_backend import HEGuest, HEHost
@@ -346,6 +351,7 @@ async def _run_guest(protocol: SecureBoost, me: Party) -> GuestTrees:
     if part is not None and part.own.done:
         return await finalize_part(me, part, protocol.deadline)
     rows = await common_rows(me, protocol.align, None if part is None else part.own.alignment, missing=True)
+    rows = rows if protocol.trees.loss == "log_loss" else decode_integer_targets(me, rows)
     rows = await randomize_aligned_labels(me, rows, protocol.label_epsilon)
     train, test = rows.divided(protocol.test)
     bins = _fit_bins(protocol, me, train)
@@ -357,8 +363,6 @@ async def _run_guest(protocol: SecureBoost, me: Party) -> GuestTrees:
         columns = part.hosts
     categorical = [bins.is_categorical, *(layout.categorical.array for layout in columns)]
     weights = None if train.own.weights is None else train.own.weights[train.rows]
-    if protocol.trees.loss != "log_loss":
-        require_numbers(me.data.classes)
     y = train.y if part is None else part.labels.array
     state = Training(protocol.trees, y, weights, np.concatenate(categorical), me.rng("boosting"), len(test))
     if len(state.train_rows) < 2 * protocol.trees.min_samples_leaf:
