@@ -15,6 +15,7 @@ from hansa.deployment.wire.worker_messages import Measured
 from hansa.deployment.worker import binding
 from hansa.deployment.worker.setup import measure_binding
 from hansa.errors import ConfigError
+from hansa.horizontal.engine.local_baselines import estimate_log_prior
 from hansa.plan import DataSpec
 from hansa.privacy.statement import statement
 from hansa.simulation import Simulation
@@ -278,3 +279,13 @@ def test_sketch_of_a_small_model_warns():
 def test_stage_that_could_never_succeed_is_rejected(protocol, stage):
     with pytest.raises(ConfigError, match=f"(?i){protocol}.*{stage}"):
         hs.Plan(build("protocols", protocol), build("learners", "mlp"), build_pipeline(stage))
+
+
+def test_fedlc_rejects_a_regression_model():
+    with pytest.raises(ConfigError, match="FedLC needs a classifier, but Linear"):
+        hs.simulate(hs.Plan(build("protocols", "fedlc"), build("learners", "linear")), make_parties(True))
+
+
+def test_label_prior_of_a_single_logit_is_the_log_odds():
+    examples = Examples(np.zeros((4, 1)), np.array([0, 1, 1, 1]))
+    assert estimate_log_prior(examples, 1, 0.0) == pytest.approx([np.log(3)])

@@ -22,7 +22,7 @@ from hansa.core.tensor import Array
 from hansa.core.update import Update
 from hansa.errors import ConfigError
 from hansa.horizontal.engine.knn_per import evaluate_knn_per
-from hansa.horizontal.engine.logit_adjustment import find_output_bias, shift_logits
+from hansa.horizontal.engine.logit_adjustment import find_output_bias, shift_logits, to_output_offsets
 from hansa.learners.capabilities import split_count
 from hansa.learners.metrics import Metric, direction, values
 
@@ -161,8 +161,9 @@ async def _apply_label_prior(learner: Learner, me: Party, round: int, params: Pa
 
 def estimate_log_prior(examples: Examples, classes: int, weight: float) -> Array:
     """Return ``log(classes * prior)``, with the label prior smoothed by ``weight`` uniform pseudo-examples."""
-    counts = np.bincount(examples.y, examples.shares(), classes) + weight / classes
-    return np.log(counts * classes / counts.sum())
+    size = max(classes, 2)
+    counts = np.bincount(examples.y, examples.shares(), size) + weight / size
+    return to_output_offsets(np.log(counts * size / counts.sum()), classes)
 
 
 def _init_local_model(learner: Learner, me: Party, params: Params) -> Params:

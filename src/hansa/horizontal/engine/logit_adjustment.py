@@ -26,6 +26,15 @@ def shift_logits(params: Params, offsets: Array, *, end: int | None = None) -> P
     return params.replaced(flat)
 
 
+def to_output_offsets(offsets: Array, outputs: int) -> Array:
+    """Convert per-class offsets to a model's outputs; a single output is the log odds of class 1.
+
+    >>> to_output_offsets(np.array([1.0, 3.0]), 1).tolist()
+    [2.0]
+    """
+    return offsets[1:2] - offsets[:1] if outputs == 1 else offsets
+
+
 def count_classes(learner: Learner, params: Params, data: Examples, feature: str) -> int:
     """Return the number of classes of a classifier with output biases; see :func:`find_output_bias`."""
     return find_output_bias(learner, params, data, feature)[0]

@@ -6,6 +6,7 @@ ICML 2022.
 
 from __future__ import annotations
 
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from typing import ClassVar, Final, final
 
@@ -17,9 +18,10 @@ from hansa.core.privacy.threat_model import ThreatModel
 from hansa.errors import PlanError
 from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, fedavg_step
 from hansa.horizontal.engine.local_training import require_personalization
-from hansa.horizontal.engine.logit_adjustment import find_output_bias, shift_logits
+from hansa.horizontal.engine.logit_adjustment import find_output_bias, shift_logits, to_output_offsets
 from hansa.horizontal.engine.server import Synchronous
 from hansa.horizontal.engine.sgd_settings import HasOptimizer
+from hansa.learners.metrics import of_numbers
 
 THREAT_MODEL: Final = ThreatModel(
     "Label counts never leave a client.",
@@ -59,6 +61,11 @@ class FedLC(Synchronous):
         Synchronous.__post_init__(self)
         validation.not_negative("FedLC.tau", self.tau)
 
+    def check(self, learner: Learner, metrics: Collection[str], tested: Callable[[], bool]) -> None:
+        Synchronous.check(self, learner, metrics, tested)
+        if of_numbers(metrics):
+            raise PlanError([f"FedLC needs a classifier, but {type(learner).__name__} predicts numbers; use FedAvg"])
+
     def algorithm(self, learner: Learner) -> Algorithm:
         require_personalization(learner, "FedLC")
         if isinstance(learner, HasOptimizer) and learner.optimizer.weight_decay:
@@ -66,9 +73,11 @@ class FedLC(Synchronous):
 
         def work(local: ClientRound) -> LocalWork:
             classes, end = find_output_bias(learner, local.params, local.data, "FedLC")
-            counts = np.bincount(local.data.y, local.data.shares(), classes)
+            counts = np.bincount(local.data.y, local.data.shares(), max(classes, 2))
             margins = np.where(counts, self.tau * np.maximum(counts, 1) ** -0.25, _MISSING_CLASS_MARGIN)
             # Lowering the output biases lowers the logits. The update is taken from this start.
-            return LocalWork(local.round, start=shift_logits(local.params, -margins, end=end).flat)
+            return LocalWork(
+                local.round, start=shift_logits(local.params, to_output_offsets(-margins, classes), end=end).flat
+            )
 
         return Algorithm(fedavg_step, work=work)
