@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 
 import hansa as hs
+from hansa.artifacts.saved_run import read_run
 from hansa.config import registry, support
 from hansa.core.examples import Examples, Shard
 from hansa.core.pipeline_typing import compose
@@ -289,3 +290,12 @@ def test_fedlc_rejects_a_regression_model():
 def test_label_prior_of_a_single_logit_is_the_log_odds():
     examples = Examples(np.zeros((4, 1)), np.array([0, 1, 1, 1]))
     assert estimate_log_prior(examples, 1, 0.0) == pytest.approx([np.log(3)])
+
+
+def test_fedgkt_does_not_predict_from_raw_rows(table, tmp_path):
+    data = hs.data.load(f"csv:{table}?target=y&drop=gap,time&party=site&ids=id")
+    plan = hs.Plan(build("protocols", "fedgkt", rounds=1), build("learners", "mlp"))
+    run = hs.simulate(plan, data, folder=tmp_path / "run").raise_if_failed()
+    for source in (run, read_run(run.folder)):
+        with pytest.raises(ConfigError, match="FedGKT takes the features"):
+            source.predict(table)

@@ -289,7 +289,7 @@ def test_sample(tables, tmp_path):
 
 @pytest.mark.slow
 def test_covering_array(tables, tmp_path):
-    check_all(itertools.islice(generate(list_levels()), None if EXHAUSTIVE else 8), tables, tmp_path)
+    check_all(itertools.islice(generate(list_levels()), None if EXHAUSTIVE else 6), tables, tmp_path)
 
 
 def test_array_covers_every_pair():

@@ -143,7 +143,21 @@ class ModelArtifact:
 def is_self_contained(plan: Plan, params: Params) -> bool:
     """Return whether a global model predicts by itself, with no layers or running statistics left at the parties."""
     learner = plan.learner
-    return not (plan.protocol.list_personal_layers(learner, params.layout) or has_local_statistics(learner, params))
+    is_partial = plan.protocol.list_personal_layers(learner, params.layout) or has_local_statistics(learner, params)
+    return not (is_partial or hasattr(plan.protocol, "model_inputs"))
+
+
+def require_example_inputs(plan: Plan | None) -> None:
+    """Check that a plan's model takes the parties' examples. A protocol whose model does not sets ``model_inputs``.
+
+    Raises:
+        ConfigError: it takes something else, so its predictions for a table would be meaningless.
+    """
+    if plan is not None and (inputs := getattr(plan.protocol, "model_inputs", "")):
+        raise ConfigError(
+            f"the model of {type(plan.protocol).__name__} takes {inputs}, so it cannot predict from a table; use"
+            " run.model() on those, or train with fedmd or feddf"
+        )
 
 
 def _to_source(table: Any) -> Any:

@@ -18,7 +18,7 @@ from hansa import plan as plans
 from hansa._compat import run_folder
 from hansa.artifacts import formats, model_file, part_file, personal_models, pretrained_folder
 from hansa.artifacts.metrics_log import read_lines
-from hansa.artifacts.model_artifact import ModelArtifact
+from hansa.artifacts.model_artifact import ModelArtifact, require_example_inputs
 from hansa.artifacts.prediction import Prediction, read_schema
 from hansa.artifacts.records import MAX_MEMBERS, RoundRecord
 from hansa.artifacts.run_files import read_json_object, read_text
@@ -178,6 +178,7 @@ class SavedRun:
             ConfigError: the folder does not hold that model, or the model does not predict by itself.
         """
         plan, signature = self._parse_plan_with(learner), self.signature
+        require_example_inputs(plan)
         resolved = learner or self.learner
         is_personalized = plan is not None and personal_models.has_any(self.folder, plan)
         personal = None

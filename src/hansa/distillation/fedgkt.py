@@ -141,6 +141,7 @@ class FedGKT(Protocol):
     quorum: float = 0.5
 
     supported_options: ClassVar[tuple[str, ...]] = ("split_by", "inputs.model", "inputs.layers")
+    model_inputs: ClassVar[str] = "the features that each party's own body extracts"
 
     def __post_init__(self) -> None:
         coerce_fields(self)
