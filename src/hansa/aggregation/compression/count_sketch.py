@@ -45,7 +45,7 @@ V = TypeVar("V", Update, Bounded)
 
 _RESIDUAL_KEY: Final = "left"
 
-_MIN_USEFUL_LENGTH: Final = 32
+_MIN_USEFUL_LENGTH: Final = 100
 
 
 @final
