@@ -29,9 +29,9 @@ def train(plan, table, folder, target="event", features=FEATURES, **options):
 
 
 def save_features(table, folder, features=FEATURES):
-    """Return a path or a data frame, which is all that ``predict`` takes."""
-    source = FORMS["csv" if table.form == "sql" else table.form](table.present(features), folder / "new")
-    return source if table.form == "frame" else source.partition(":")[2]
+    """Return a path, a SQL source or a data frame, which is all that ``predict`` takes."""
+    source = FORMS[table.form](table.present(features), folder / "new")
+    return source if table.form in ("frame", "sql") else source.partition(":")[2]
 
 
 def predict(saved, table, folder, target="event", features=FEATURES, **choice):

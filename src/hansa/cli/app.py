@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import io
 import sys
-from collections.abc import Mapping, Sequence
+import warnings
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from importlib import import_module
 from typing import Annotated, Any, Final, final
 
@@ -150,6 +152,23 @@ def _run(arguments: list[str]) -> None:
         raise
 
 
+@contextmanager
+def _format_warnings() -> Iterator[None]:
+    """Print warnings that address the user without the source line that raised them."""
+    default = warnings.formatwarning
+
+    def format_warning(message: Warning | str, category: type[Warning], *location: Any, **options: Any) -> str:
+        if issubclass(category, UserWarning):
+            return f"warning: {message}\n"
+        return default(message, category, *location, **options)
+
+    warnings.formatwarning = format_warning
+    try:
+        yield
+    finally:
+        warnings.formatwarning = default
+
+
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run the command line and exit with its code.
 
@@ -162,7 +181,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
             if isinstance(stream, io.TextIOWrapper):
                 stream.reconfigure(encoding="utf-8")
     try:
-        _run(args)
+        with _format_warnings():
+            _run(args)
     except (ConfigError, TrustError, VersionMismatch) as error:
         hint(f"hansa: {error}")
         sys.exit(BAD_INPUT)

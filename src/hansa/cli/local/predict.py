@@ -30,7 +30,7 @@ def predict(
     ],
     table: Annotated[
         Path | None,
-        typer.Argument(metavar="TABLE", help="A CSV or Parquet file with the feature columns used in training."),
+        typer.Argument(metavar="TABLE", help="A table file or sql: source with the feature columns used in training."),
     ] = None,
     party: Party = "",
     data: Data = "",

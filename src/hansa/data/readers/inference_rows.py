@@ -23,6 +23,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, TypeVar
+from urllib.parse import parse_qsl
 
 import numpy as np
 import numpy.typing as npt
@@ -33,6 +34,7 @@ from hansa.data.readers.arrow import read_frame
 from hansa.data.readers.csv import CsvDialect
 from hansa.data.readers.encoding.recipe import encode_new_rows
 from hansa.data.readers.formats.files import detect_scheme, read_new_rows
+from hansa.data.readers.formats.sql import read_query
 from hansa.data.readers.raw_table import RawTable
 from hansa.data.readers.table_evidence import recall_formats
 from hansa.data.readers.table_options import TableOptions
@@ -80,7 +82,7 @@ def read(
     """Read and encode new rows; return the table, the features and the indices of the rows that were kept.
 
     Args:
-        source: the path of a file in any table format, or a data frame.
+        source: the path of a file in any table format, a ``sql:`` source as a path, or a data frame.
         recipe: the training data's recipe.
         float64: keep the features unrounded, for a model that was trained on float64; see :mod:`hansa.data.forms`.
 
@@ -89,14 +91,18 @@ def read(
     """
     name = source.name if isinstance(source, Path) else "the data frame"
     options = recall_formats(parse_options(recipe), recipe)
-    if isinstance(source, Path) and not source.is_file():
-        raise DataError(f"the file {source} does not exist")
-    if isinstance(source, Path):
+    is_file = isinstance(source, Path) and source.is_file()
+    if isinstance(source, Path) and not is_file:
+        if not str(source).startswith("sql:"):
+            raise DataError(f"the file {source} does not exist")
+        location, _, query = str(source).removeprefix("sql:").partition("?")
+        name, table = "the query", read_query(location, dict(parse_qsl(query)), replace(options, drop=()))
+    elif is_file:
         layout = _parse_section(CsvDialect, recipe.get("layout", {}))
         table = read_new_rows(source, options, {**recipe.get("formats", {}), "csv": {"layout": layout}})
     else:
         table = read_frame(source, (), name)
-    if not isinstance(source, Path) or detect_scheme(source, "csv") != "csv":
+    if not is_file or detect_scheme(source, "csv") != "csv":
         # Typed columns do not use the number format of the training CSV.
         options = replace(options, spelling=replace(options.spelling, decimal=".", thousands=""))
     x, rows = encode_new_rows(table, options, recipe["columns"], name, standardized="mean" in recipe)

@@ -103,7 +103,7 @@ def read_new_rows(path: Path, options: TableOptions, formats: Mapping[str, Mappi
     options = replace(
         options, drop=(), target=options.target if scheme == "libsvm" else "", party="", weight="", split_by="random"
     )
-    reader_options = dict(formats.get(scheme, {}))
+    reader_options: dict[str, Any] = {"sort": False} if scheme == "sql" else dict(formats.get(scheme, {}))
     if "sheet" in reader_options and not has_sheet(path, reader_options["sheet"]):
         del reader_options["sheet"]
     if (layout := reader_options.get("layout", CsvDialect())) != CsvDialect():

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import closing
 from decimal import Decimal
 from pathlib import Path
@@ -51,7 +51,20 @@ def build_query(query: str, query_file: str, table: str) -> str:
     return _select_all(*table.split(".")) if table else _read_file(query_file) if query_file else query
 
 
-def read_sqlite(path: Path, options: TableOptions, *, query: str = "") -> RawTable:
+def read_query(location: str, settings: Mapping[str, str], options: TableOptions) -> RawTable:
+    """Read the rows to predict, in the database's order, from a source such as ``sql:env:DSN?table=applicants``."""
+    # The source arrives as a path, in which "//" has become "/".
+    is_altered = "/" in settings.get("query", "") or re.match(r"postgres[\w+]*:/", location)
+    if is_altered or settings.keys() - {"query", "query_file", "table"}:
+        raise DataError("to predict from SQL, write sql:FILE, sql:env:NAME or sql:file:PATH with table= or query_file=")
+    statement = build_query(*(settings.get(key, "") for key in ("query", "query_file", "table")))
+    connection = resolve_connection(location)
+    if is_connection_string(connection):
+        return read_postgresql(connection, statement, f"sql:{redact(location)}", options, sort=False)
+    return read_sqlite(Path(connection), options, query=statement, sort=False)
+
+
+def read_sqlite(path: Path, options: TableOptions, *, query: str = "", sort: bool = True) -> RawTable:
     """Run a query on a SQLite file; without one, read its only table."""
     import sqlite3  # slow to import, and few simulations need it
 
@@ -70,10 +83,12 @@ def read_sqlite(path: Path, options: TableOptions, *, query: str = "") -> RawTab
     except sqlite3.Error as error:
         reason = "only a SELECT statement is allowed" if "authoriz" in str(error) else error
         raise DataError(f"{path}: the SQLite query failed: {reason}") from None
-    return _build(result, query, path.name, path.stem, options)
+    return _build(result, query, path.name, path.stem, options, sort)
 
 
-def read_postgresql(connection_string: str, query: str, name: str, options: TableOptions) -> RawTable:
+def read_postgresql(
+    connection_string: str, query: str, name: str, options: TableOptions, *, sort: bool = True
+) -> RawTable:
     """Run a query on PostgreSQL; ``name`` stands for the connection string in errors."""
     if "://" in connection_string and not _POSTGRESQL_URL.match(connection_string):
         raise DataError(f"{name}: only SQLite and PostgreSQL are supported; return a data frame from a python: source")
@@ -98,7 +113,7 @@ def read_postgresql(connection_string: str, query: str, name: str, options: Tabl
         for password in filter(None, {text := str(parameters.get("password", "")), unquote(text)}):
             reason = reason.replace(password, "***")
     else:
-        return _build(result, query, name, "query", options)
+        return _build(result, query, name, "query", options, sort)
     raise DataError(f"{name}: the PostgreSQL query failed: {reason}")  # outside the handler, so that it has no context
 
 
@@ -117,9 +132,9 @@ def _fetch(cursor: Any) -> Result:
     return ([column[0] for column in cursor.description], cursor.fetchall()) if cursor.description else ([], [])
 
 
-def _build(result: Result, query: str, name: str, stem: str, options: TableOptions) -> RawTable:
+def _build(result: Result, query: str, name: str, stem: str, options: TableOptions, sort: bool) -> RawTable:
     names, rows = result
-    if not _is_ordered(query):
+    if sort and not _is_ordered(query):
         # Without ORDER BY a database may return any order, and a seeded split would differ between runs.
         rows.sort(key=lambda row: [*map(_get_sort_key, row)])
     origins = RowOrigins.of(f"{name}, row", range(1, len(rows) + 1))
