@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Mapping
+from typing import Final
+
+import numpy as np
 
 from hansa.config.support import check_options
 from hansa.core.examples import LocalData
@@ -11,10 +14,14 @@ from hansa.core.pipeline import stages
 from hansa.core.pipeline_typing import list_accuracy_warnings
 from hansa.core.protocol import Protocol
 from hansa.data import Columns, FederatedData
+from hansa.data.federated import Packed
 from hansa.data.forms import check_support
 from hansa.errors import ConfigError
 from hansa.plan import DataSpec, Plan
 from hansa.simulation.settings import Simulation
+
+_MAX_MAGNITUDE: Final = 1e3
+_SAMPLE_ROWS: Final = 200
 
 
 def check_settings(plan: Plan, role_data: Mapping[str, FederatedData], settings: Simulation, size: int) -> None:
@@ -29,6 +36,7 @@ def check_settings(plan: Plan, role_data: Mapping[str, FederatedData], settings:
     texts = [text for data in role_data.values() for text in check_support(plan, data)]
     texts += check_options(plan.protocol, None, sources) + list_accuracy_warnings(plan.aggregation)
     texts += list_size_warnings(plan, size)
+    texts += [text for data in role_data.values() for text in _check_feature_scales(plan, data)]
     for text in dict.fromkeys([*texts, *_check_role_settings(plan), *_check_codebook(plan, role_data)]):
         warnings.warn(text, stacklevel=3)
 
@@ -40,6 +48,22 @@ def list_size_warnings(plan: Plan, size: int) -> list[str]:
     return [
         text for part in stages(plan.aggregation) if hasattr(part, "warn_of_size") for text in part.warn_of_size(size)
     ]
+
+
+def _check_feature_scales(plan: Plan, data: FederatedData) -> list[str]:
+    """Warn of a column in a unit, such as yen or seconds since 1970, in which gradient descent cannot converge."""
+    has_optimizer = "learner" in plan.protocol.uses and getattr(plan.learner, "optimizer", None) is not None
+    if not (has_optimizer and isinstance(data, Packed) and data.features and data.x.dtype.kind == "f"):
+        return []
+    sample = data.x[:: max(1, len(data.x) // _SAMPLE_ROWS)]
+    magnitudes = np.nan_to_num(np.abs(sample).mean(axis=0, dtype=np.float64))
+    if magnitudes.max() <= _MAX_MAGNITUDE:
+        return []
+    text = (
+        f"gradient descent can lose much accuracy, because the column '{data.features[int(magnitudes.argmax())]}' has"
+        f" values near {magnitudes.max():.1g}; set standardize=party, or its mean and deviation in a codebook"
+    )
+    return [text]
 
 
 def _check_role_settings(plan: Plan) -> list[str]:

@@ -7,6 +7,7 @@ feature values different meanings at two parties.
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
@@ -24,6 +25,7 @@ from hansa.data.raw import RawData, keep_float64_targets, skips_features
 from hansa.data.readers import column_types
 from hansa.data.readers.cells.typed import DateCells, DictionaryCells, match_cells, to_string_array
 from hansa.data.readers.column_types import Column
+from hansa.data.readers.detection.categories import find_typo
 from hansa.data.readers.encoding.columns import (
     EncodedColumn,
     check_categories,
@@ -310,7 +312,15 @@ def _encode_target(column: Column, origins: RowOrigins, options: TableOptions) -
             column_types.require_categories(
                 name, classes, len(origins), "choose another target, or set task=classes", "task=classes"
             )
-        return index_categories(column.strings, classes).astype(np.int64), classes
+        labels = index_categories(column.strings, classes).astype(np.int64)
+        counts = dict(zip(classes, np.bincount(labels, minlength=len(classes)).tolist(), strict=True))
+        if not agreed_classes and options.task != "classes" and (typo := find_typo(counts)):
+            warnings.warn(
+                f"target '{name}' holds '{typo[0]}' ({origins[int(np.argmax(labels == classes.index(typo[0])))]}), which is"
+                f" read as a class but looks like a misspelling of '{typo[1]}'; correct it, or set task=classes to confirm it",
+                stacklevel=2,
+            )
+        return labels, classes
     if not np.isfinite(numbers).all():
         row = int(np.argmin(np.isfinite(numbers)))
         raise DataError(f"target '{name}' is {numbers[row]} ({origins[row]}); correct it")

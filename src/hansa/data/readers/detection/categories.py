@@ -17,6 +17,9 @@ _DECIMAL: Final = re.compile(r"[-+]?[0-9]{1,400}([.,][0-9]{1,400})?")
 _ZERO_PADDED: Final = re.compile(r"0[0-9]+(\.[0-9]+)?")
 _EXPONENT_CODE: Final = re.compile(r"[0-9]+[eE][0-9]+")
 _ROUNDED_CODE: Final = re.compile(r"[1-9](?:[.,]([0-9]+))?E\+([1-9][0-9])")
+_MIN_TYPO_LETTERS: Final = 5
+_MAX_TYPO_LETTERS: Final = 30
+_TYPO_RATIO: Final = 10
 
 
 def fold_spaces(text: str) -> str:
@@ -177,3 +180,27 @@ def match_names(wanted: Iterable[str], names: Collection[str]) -> Mapping[str, s
         by_key[fold(name)].append(name)
     matches = ((by_key[fold(name)], name) for name in absent)
     return {found[0]: name for found, name in matches if len(found) == 1 and found[0] not in wanted}
+
+
+def find_typo(counts: Mapping[str, int]) -> tuple[str, str] | None:
+    """Return a rare name and the frequent one from which it differs by one letter or by two swapped ones.
+
+    Short words, numbers and Roman numerals are not compared, since their neighbours are usually categories too.
+
+    >>> find_typo({"positive": 90, "postive": 2}), find_typo({"stage II": 90, "stage III": 2})
+    (('postive', 'positive'), None)
+    """
+    by_deletion: dict[tuple[tuple[str, ...], int, str], str] = {}
+    for name in sorted(counts, key=counts.__getitem__, reverse=True):
+        words = name.split()
+        for position, word in enumerate(words):
+            if not (word.isalpha() and _MIN_TYPO_LETTERS <= len(word) <= _MAX_TYPO_LETTERS):
+                continue
+            # The first and last letters stay, because they tell "typical" from "atypical" and "typeA" from "typeB".
+            variants = {word, *(word[:index] + word[index + 1 :] for index in range(1, len(word) - 1))}
+            others = (*words[:position], *words[position + 1 :])
+            for variant in sorted(variants):
+                frequent = by_deletion.setdefault((others, position, variant), name)
+                if counts[name] * _TYPO_RATIO <= counts[frequent]:
+                    return name, frequent
+    return None
