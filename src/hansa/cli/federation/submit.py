@@ -57,33 +57,34 @@ def submit(
     from hansa.deployment import client
     from hansa.deployment.wire import api
 
-    scratch = TemporaryDirectory(prefix="hansa-")  # its finalizer removes it if submission fails
-    text, name, deployment, files = load_submission(
-        file, overrides or [], scratch=Path(scratch.name), build_model=build_model
-    )
-    credentials = client.credentials_at(home_dir)
-    invited = None if parties is None else tuple(party.strip() for party in parties.split(",") if party.strip())
-    options: dict[str, Any] = {
-        "data": data,
-        "parties": invited,
-        "min_parties": min_parties,
-        "server": server,
-        "join_timeout": timeout,
-    }
-    deployment = replace(deployment, **{key: value for key, value in options.items() if value is not None})
-    roles = {role: api.RolePlacement(placement.nodes, placement.data) for role, placement in deployment.roles.items()}
-    request = api.Submit(
-        text,
-        name,
-        deployment.data or name,
-        deployment.parties,
-        deployment.min_parties,
-        deployment.server,
-        deployment.join_timeout,
-        roles,
-    )
-    run = client.submit(credentials, request, files)
-    scratch.cleanup()
+    with TemporaryDirectory(prefix="hansa-") as scratch:
+        text, name, deployment, files = load_submission(
+            file, overrides or [], scratch=Path(scratch), build_model=build_model
+        )
+        credentials = client.credentials_at(home_dir)
+        invited = None if parties is None else tuple(party.strip() for party in parties.split(",") if party.strip())
+        options: dict[str, Any] = {
+            "data": data,
+            "parties": invited,
+            "min_parties": min_parties,
+            "server": server,
+            "join_timeout": timeout,
+        }
+        deployment = replace(deployment, **{key: value for key, value in options.items() if value is not None})
+        roles = {
+            role: api.RolePlacement(placement.nodes, placement.data) for role, placement in deployment.roles.items()
+        }
+        request = api.Submit(
+            text,
+            name,
+            deployment.data or name,
+            deployment.parties,
+            deployment.min_parties,
+            deployment.server,
+            deployment.join_timeout,
+            roles,
+        )
+        run = client.submit(credentials, request, files)
     if watch:
         from hansa.cli.federation.watch import follow
 
