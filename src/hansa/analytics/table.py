@@ -59,6 +59,7 @@ class Table:
     def __init__(self, shard: Shard, *, noisy: bool = False) -> None:
         self._shard, self._noisy, self._table = shard, noisy, shard.table
         self._read: set[str] = set()
+        self._columns: dict[str, Column] = {}
         self._orders: dict[str, tuple[str, ...]] = {}
         self.inferred: dict[str, int] = {}
 
@@ -118,9 +119,16 @@ class Table:
         Raises:
             DataError: the party has no column of that name.
         """
+        if name not in self._columns:
+            self._columns[name] = self._select_column(name)
+        return self._columns[name]
+
+    def _select_column(self, name: str) -> Column:
         table = self._table
         if table is None:
             return self._read_feature(name)
+        if name in table:
+            return self._read_own(name)
         if name == TARGET and name not in table and table.target:
             target = self._read_own(table.target)
             if table.threshold is None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Literal, TypeAlias, final
 
 import numpy as np
@@ -83,7 +83,7 @@ class Column:
 
     def take(self, rows: Array) -> Column:
         """Select rows by indices or a mask."""
-        return replace(self, values=self.values[rows], valid=self.valid[rows])
+        return Column(self.kind, self.values[rows], self.valid[rows], self.categories)
 
     def to_float64(self) -> Array:
         """Return the values with NaN for missing ones; for strings, their indices into ``categories``."""
