@@ -62,14 +62,14 @@ class KeyedRows(NamedTuple):
     def find(self, kinds: Array, prefixes: Array, bits: int = _KEY_BITS) -> Array:
         """Return each row's index into candidates, which are the first ``bits`` bits of keys; -1 if it matches none."""
         own = self.keys >> np.uint64(_KEY_BITS - bits) if bits else np.zeros_like(self.keys)
-        found = np.full(len(own), -1)
+        matches = np.full(len(own), -1)
         for kind in KINDS:
             rows, candidates = np.flatnonzero(self.kinds == kind), np.flatnonzero(kinds == kind)
             if len(candidates):
                 candidates = candidates[np.argsort(prefixes[candidates])]
                 index = candidates[np.searchsorted(prefixes[candidates], own[rows]).clip(max=len(candidates) - 1)]
-                found[rows] = np.where(prefixes[index] == own[rows], index, -1)
-        return found
+                matches[rows] = np.where(prefixes[index] == own[rows], index, -1)
+        return matches
 
 
 def count_indices(table: Table, indices: Array, weights: Array, size: int) -> Sums:
@@ -239,8 +239,8 @@ def spell_strings(table: Table, name: str, state: State) -> Sums:
     sums = {name: np.zeros(shape) for name, shape in list_spelling_shapes(state).items()}
     if table.noisy:  # the noise is not calibrated for these sums
         return sums
-    found = KeyedRows.read(table, name).find(state["kinds"], state["keys"])
-    sums["count"] += np.bincount(found[found >= 0], minlength=len(state["keys"]))
+    matches = KeyedRows.read(table, name).find(state["kinds"], state["keys"])
+    sums["count"] += np.bincount(matches[matches >= 0], minlength=len(state["keys"]))
     positions = {pair: at for at, pair in enumerate(zip(state["kinds"].tolist(), state["keys"].tolist(), strict=True))}
     for text in table.read_column(name).categories:
         if (at := positions.get(encode_text(text))) is not None:

@@ -165,8 +165,8 @@ class Quantiles(Query):
 
     def _build_answer(self, state: State, total: Sums, fractions: Array) -> Answer:
         hidden = np.isnan(total["below"] + total["above"]) | ~(total["rows"][:, None] > 0.5)
-        found = np.where(hidden, np.nan, from_sort_keys(state["key"]))
-        values, upper = found[:, : len(self.shares)], found[:, -len(self.shares) :]
+        located = np.where(hidden, np.nan, from_sort_keys(state["key"]))
+        values, upper = located[:, : len(self.shares)], located[:, -len(self.shares) :]
         with np.errstate(invalid="ignore"):
             values = np.where(fractions > 0, values + fractions * (upper - values), values)
         texts = np.full(values.shape, "", object)
@@ -175,7 +175,7 @@ class Quantiles(Query):
                 texts[at] = format_date(float(values[at]))
             elif 2**53 <= abs(values[at]) <= 2**63:
                 ends = (at, (at[0], at[1] + len(self.shares)) if fractions[at] else at)
-                low, high = (int(found[end]) + int(state["remainder"][end]) - _NO_REMAINDER for end in ends)
+                low, high = (int(located[end]) + int(state["remainder"][end]) - _NO_REMAINDER for end in ends)
                 texts[at] = str(low + round(float(fractions[at]) * (high - low)))
         names = [f"{share:g}" for share in self.shares]
         columns = dict(zip(names, values.T.tolist(), strict=True))

@@ -170,9 +170,9 @@ async def _run_host(protocol: OnlinePrediction, me: Party) -> None:
         )
     rows = look_up_rows(queried, hash_ids(table.ids, protocol.key))
     present = rows >= 0
-    found = table.encode(rows[present])
-    x = np.zeros((len(rows), *found.shape[1:]), found.dtype)
-    x[present] = found
+    features = table.encode(rows[present])
+    x = np.zeros((len(rows), *features.shape[1:]), features.dtype)
+    x[present] = features
     if isinstance(part, RegressionPart):
         scores = part.scores(x)
         present &= np.isfinite(scores.reshape(len(x), -1)).all(axis=1)  # a row with missing values has no score

@@ -69,14 +69,14 @@ def adapt_options(
     if scheme in schemes:
         return scheme, reader_options
     actual = schemes[0]
-    given = asdict(reader_options["layout"]) if scheme == "csv" else reader_options
-    given = {key: value for key, value in given.items() if value not in ("", 0, (), "auto")}
+    settings = asdict(reader_options["layout"]) if scheme == "csv" else reader_options
+    settings = {key: value for key, value in settings.items() if value not in ("", 0, (), "auto")}
     accepted = inspect.signature(read_libsvm if actual == "libsvm" else _READERS[actual]).parameters
-    if unknown := [key for key in given if key not in accepted]:
+    if unknown := [key for key in settings if key not in accepted]:
         raise DataError(
             f"{paths[0]} has the format {actual}; use {actual}: instead of {scheme}:, and check {unknown[0]}="
         )
-    return actual, given
+    return actual, settings
 
 
 def read_files(
