@@ -65,8 +65,8 @@ def find_head(module: nn.Module, layout: Layout) -> frozenset[str] | None:
         operation = node.args[1] if node.target is getattr else getattr(node.target, "__name__", node.target)
         if node.op in ("call_module", "get_attr"):
             part = reduce(getattr, node.target.split("."), module)
-            tensors = [*part.parameters(), *part.buffers()] if isinstance(part, nn.Module) else [part]
-            operands.append(Flow(last=frozenset(names[id(tensor)] for tensor in tensors if id(tensor) in names)))
+            weights = [*part.parameters(), *part.buffers()] if isinstance(part, nn.Module) else [part]
+            operands.append(Flow(last=frozenset(names[id(tensor)] for tensor in weights if id(tensor) in names)))
             if isinstance(part, nn.Module) and [*part.children()] and not is_parametrized(part):
                 in_blocks |= operands[-1].last  # FX does not enter torch's own blocks, such as a TransformerEncoder
             operation = "layer_norm" if isinstance(part, nn.LayerNorm) else ""
