@@ -1,0 +1,82 @@
+"""Whom an unfinished run is waiting for, and why, derived from its :class:`~hansa.deployment.wire.api.RunView`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final, Literal, NamedTuple
+
+from hansa.deployment.wire.api import Participant, RunView
+from hansa.deployment.wire.packets import BUSY
+
+LOADING: Final = f"{BUSY} loading its data"
+"""The reason of a node's pending answer while it loads its dataset."""
+MAX_LISTED: Final = 8
+"""Maximum number of names in a list; the rest are counted."""
+
+Reason = Literal["approval", "offline", "busy", "loading", "checking", "queued"]
+
+_TEXTS: Final[dict[Reason, tuple[str, str]]] = {  # singular and plural
+    "approval": ("approval by the owner of {}", "approval by the owners of {}"),
+    "offline": ("{}, which is offline", "{}, which are offline"),
+    "busy": ("{}, which is busy with another run", "{}, which are busy with other runs"),
+    "loading": ("{}, which is loading its data", "{}, which are loading their data"),
+    "checking": ("{}, which is checking the plan", "{}, which are checking the plan"),
+}
+
+
+class Wait(NamedTuple):
+    """One reason for which a run is waiting, and the nodes to which it applies (none for "queued")."""
+
+    reason: Reason
+    nodes: tuple[str, ...] = ()
+
+    def __str__(self) -> str:
+        if self.reason == "queued":
+            return "a free run slot at the hub"
+        return _TEXTS[self.reason][len(self.nodes) > 1].format(join_names(self.nodes))
+
+
+def find_waits(view: RunView) -> list[Wait]:
+    """Return what a run is waiting for, approvals first. Empty if it has ended, or runs with all its nodes online.
+
+    For a running run, these are its offline nodes; its rounds continue without them if the quorum allows it.
+    """
+    if view.status == "queued":
+        return [Wait("queued")]
+    reasons = {participant.host: _find_reason(view.status, participant) for participant in view.participants}
+    waits = [Wait(reason, tuple(node for node in reasons if reasons[node] == reason)) for reason in _TEXTS]
+    return [wait for wait in waits if wait.nodes]
+
+
+def describe_wait(view: RunView) -> str:
+    """Return one line such as "waiting for approval by the owner of south", or "" if the run is not waiting."""
+    waits = find_waits(view)
+    if not waits:
+        return "waiting to start" if view.status == "joining" else ""
+    if view.status == "running":
+        return f"{join_names(waits[0].nodes)} {'is' if len(waits[0].nodes) == 1 else 'are'} offline"
+    return "waiting for " + "; and for ".join(map(str, waits))
+
+
+def join_names(names: Sequence[str]) -> str:
+    """Join names for a sentence, listing at most :data:`MAX_LISTED`.
+
+    >>> join_names(["north", "south", "east"])
+    'north, south and east'
+    """
+    listed = [*names[:MAX_LISTED], f"{len(names) - MAX_LISTED} more"] if len(names) > MAX_LISTED else list(names)
+    return " and ".join(filter(None, [", ".join(listed[:-1]), *listed[-1:]]))
+
+
+def _find_reason(status: str, participant: Participant) -> Reason | None:
+    if status == "running":
+        return "offline" if participant.answer == "accepted" and not participant.connected else None
+    if status != "joining" or participant.answer in ("accepted", "refused"):
+        return None
+    if not participant.connected:
+        return "offline"  # also with a pending approval: the owner can approve only on a running node
+    if participant.answer != "pending":
+        return "checking"
+    if participant.reason == LOADING:
+        return "loading"
+    return "busy" if participant.reason.startswith(BUSY) else "approval"
