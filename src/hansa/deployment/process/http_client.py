@@ -1,0 +1,314 @@
+"""Outbound HTTP: :func:`request` is the one function through which a hub, node or command calls an outside service.
+
+- **Credentials.** ``user:password@`` in the URL is sent as basic authentication. ``.netrc`` is not read.
+- **Secrets.** Services also put API keys into the path or query, so an error shows only ``scheme://host:port``.
+- **Proxies** come from ``https_proxy``, ``http_proxy``, ``all_proxy`` and ``no_proxy``.
+- **TLS** trusts the system's CAs (or ``SSL_CERT_FILE``), where the CA of an inspecting proxy is usually installed, and
+  those of ``REQUESTS_CA_BUNDLE``, by default certifi's.
+- **Redirects.** A GET follows up to five, but none from HTTPS to HTTP, and credentials and the caller's headers stay
+  with the first origin. Other methods follow only 307 and 308 within the origin. Any other redirect is the response.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import re
+import socket
+import ssl
+import threading
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from http import HTTPStatus
+from http.client import HTTPException, RemoteDisconnected
+from typing import Any, Final, final
+from urllib.parse import unquote_to_bytes, urljoin, urlsplit
+
+from hansa.errors import ConfigError, MissingExtra, Unreachable
+
+MAX_REDIRECTS: Final = 5
+_REDIRECTS: Final = frozenset((301, 302, 303, 307, 308))
+_THREAD_NAME: Final = "http-client"
+_INVALID_URL: Final = (
+    "invalid URL: expected http[s]://[user:password@]host[:port][/path], "
+    "with special characters in the password percent-encoded"
+)
+
+
+class ResponseTooLarge(Unreachable):
+    """The decoded body of a response exceeds the caller's limit."""
+
+
+@final
+@dataclass(frozen=True)
+class Response:
+    """A complete HTTP response.
+
+    Args:
+        status: the status code.
+        headers: the headers, with names in lower case.
+        body: the decoded body.
+        proxy: the proxy that relayed a plain HTTP request, and so may have written this response; else empty.
+    """
+
+    status: int
+    headers: Mapping[str, str]
+    body: bytes
+    proxy: str = ""
+
+    @property
+    def ok(self) -> bool:
+        """Whether the status is 2xx."""
+        return 200 <= self.status < 300
+
+    @property
+    def content_type(self) -> str:
+        """The media type, in lower case and without parameters."""
+        return self.headers.get("content-type", "").partition(";")[0].strip().lower()
+
+    @property
+    def status_text(self) -> str:
+        """The status for an error message, such as ``HTTP 403 Forbidden (through the proxy http://squid:3128)``."""
+        return _describe_status(self.status) + (f" (through the proxy {self.proxy})" if self.proxy else "")
+
+
+def check_url(url: str) -> str:
+    """Validate an HTTP(S) URL, and return its origin, which is the only part that is safe to log.
+
+    >>> check_url("https://ops:secret@node.example.org:8545/v3/api-key?token=1")
+    'https://node.example.org:8545'
+
+    Raises:
+        ConfigError: the URL is invalid. The message does not quote it.
+    """
+    with contextlib.suppress(ValueError):  # its text may quote the password
+        parts = urlsplit(url)
+        host = parts.netloc.rpartition("@")[2]
+        # In user:123/4@host, an unescaped password passes for a port and a path.
+        cut_password = "@" not in parts.netloc and parts.port is not None and re.search(r"[^/]@", url)
+        if (
+            parts.scheme in {"http", "https"}
+            and parts.hostname
+            and parts.hostname.encode("idna")
+            and parts.port != 0
+            and not cut_password
+            and url.isprintable()
+            and not re.search(r"[\s\\]", parts.netloc)
+        ):
+            return f"{parts.scheme}://{host.lower()}"
+    raise ConfigError(_INVALID_URL)
+
+
+def request(
+    method: str,
+    url: str,
+    *,
+    body: bytes | None = None,
+    headers: Mapping[str, str] | None = None,
+    timeout: float = 30.0,
+    max_bytes: int = 1 << 20,
+) -> Response:
+    """Send a request and return the response, whatever its status. This blocks, so call it in a thread from asyncio.
+
+    Args:
+        method: such as ``"GET"`` or ``"POST"``.
+        url: an HTTP or HTTPS URL.
+        body: the request's body.
+        headers: additional request headers.
+        timeout: seconds for everything, from name resolution to the last byte after the last redirect.
+        max_bytes: the limit on the body after decompression. The body of a response other than 2xx is cut there.
+
+    Raises:
+        ConfigError: the URL is invalid.
+        MissingExtra: ``requests`` is not installed.
+        ResponseTooLarge: the body of a 2xx response exceeds ``max_bytes``.
+        Unreachable: the connection failed or timed out, or the proxy refused it.
+    """
+    check_url(url)
+    exchange = _Exchange(timeout, max_bytes, url)
+    outcome: list[Response | Exception] = []
+
+    def run() -> None:
+        try:
+            outcome.append(exchange.follow_redirects(method.upper(), url, body, dict(headers or {})))
+        except Exception as error:  # raised in the caller's thread
+            outcome.append(error)
+
+    # Socket timeouts bound neither the resolver nor a server that trickles bytes.
+    thread = threading.Thread(target=run, name=_THREAD_NAME, daemon=True)
+    thread.start()
+    try:
+        thread.join(timeout)
+        result = (
+            outcome[0] if outcome else Unreachable(f"{exchange.route} does not answer: timed out after {timeout:g} s")
+        )
+    finally:
+        exchange.close()
+    if isinstance(result, Exception):
+        raise result from None  # the libraries' errors quote the URL
+    return result
+
+
+@final
+class _Exchange:
+    """One request with its redirects, which another thread can abort.
+
+    It uses the transport adapter of ``requests`` directly: a ``Session`` reads a redirect's body without a limit.
+    """
+
+    def __init__(self, timeout: float, max_bytes: int, url: str) -> None:
+        try:
+            import requests
+            import urllib3
+        except ImportError:
+            raise MissingExtra("an HTTP request", "net") from None
+        self._requests, self._failures = requests, (OSError, ValueError, HTTPException, urllib3.exceptions.HTTPError)
+        self._timeout, self._max_bytes = timeout, max_bytes
+        self._lock, self._closed = threading.Lock(), False
+        self._sockets: list[socket.socket] = []
+        self.route = check_url(url)
+        for name in ("connection", "connectionpool", "response"):
+            logging.getLogger(f"urllib3.{name}").addFilter(_is_from_other_thread)
+
+    def follow_redirects(self, method: str, url: str, body: bytes | None, headers: dict[str, str]) -> Response:
+        parts = urlsplit(url)
+        auth = None
+        if parts.username or parts.password:
+            auth = (unquote_to_bytes(parts.username or ""), unquote_to_bytes(parts.password or ""))
+        for _ in range(MAX_REDIRECTS + 1):
+            origin, parts = check_url(url), urlsplit(url)
+            url = parts._replace(netloc=parts.netloc.rpartition("@")[2]).geturl()
+            response = self._send(method, url, body, headers, auth)
+            if response.status not in _REDIRECTS or "location" not in response.headers:
+                return response
+            try:
+                url = urljoin(url, response.headers["location"])
+                target = check_url(url)
+            except (ValueError, ConfigError):
+                return response
+            if origin.startswith("https:") and not target.startswith("https:"):
+                return response
+            if method not in {"GET", "HEAD"} and (target != origin or response.status < 307):
+                return response
+            if target != origin:
+                auth, headers = None, {name: value for name, value in headers.items() if name.lower() == "accept"}
+        raise Unreachable(f"{self.route} redirects more than {MAX_REDIRECTS} times")
+
+    def _send(self, method: str, url: str, body: bytes | None, headers: dict[str, str], auth: Any) -> Response:
+        requests, origin, proxy = self._requests, check_url(url), ""
+        proxies = requests.utils.get_environ_proxies(url)
+        if proxy_url := requests.utils.select_proxy(url, proxies):
+            try:
+                proxy = check_url(proxy_url if "://" in proxy_url else f"http://{proxy_url}")
+            except ConfigError:
+                raise Unreachable(f"{origin} cannot be reached: the proxy variable has an {_INVALID_URL}") from None
+        self.route = f"{origin} (through the proxy {proxy})" if proxy else origin
+        headers = {"User-Agent": "hansa", "Accept-Encoding": "gzip", **headers}
+        verify = os.environ.get("REQUESTS_CA_BUNDLE") or True
+        try:
+            prepared = requests.Request(method, url, headers, data=body, auth=auth).prepare()
+            with (
+                contextlib.closing(self._make_adapter()) as adapter,
+                adapter.send(prepared, stream=True, timeout=self._timeout, verify=verify, proxies=proxies) as reply,
+            ):
+                data = reply.raw.read(self._max_bytes + 1, decode_content=True)
+                if len(data) <= self._max_bytes:
+                    data += reply.raw.read(1, decode_content=True)  # raises if the body ended early
+        except self._failures as error:
+            raise Unreachable(self._explain(error, origin, proxy)) from None
+        relay = proxy if origin.startswith("http:") else ""
+        if relay and reply.status_code == HTTPStatus.PROXY_AUTHENTICATION_REQUIRED:
+            raise Unreachable(_describe_refusal(relay, origin, reply.status_code))
+        reply_headers = {name.lower(): value for name, value in reply.headers.items()}
+        response = Response(reply.status_code, reply_headers, data[: self._max_bytes], relay)
+        if response.ok and len(data) > self._max_bytes:
+            raise ResponseTooLarge(f"the response of {origin} is larger than {self._max_bytes} bytes")
+        return response
+
+    def _make_adapter(self) -> Any:
+        adapter: Any = self._requests.adapters.HTTPAdapter()
+        get_pool, register = adapter.get_connection_with_tls_context, self._register
+
+        def get_abortable_pool(*arguments: Any, **options: Any) -> Any:
+            pool = get_pool(*arguments, **options)
+            base = type(pool).ConnectionCls
+            pool.ConnectionCls = type(base.__name__, (base,), {"_new_conn": lambda it: register(base._new_conn(it))})
+            if pool.scheme == "https":
+                pool.conn_kw["ssl_context"] = ssl.create_default_context()
+            return pool
+
+        adapter.get_connection_with_tls_context = get_abortable_pool
+        return adapter
+
+    def _register(self, connection: socket.socket) -> socket.socket:
+        with self._lock:
+            if self._closed:
+                connection.close()
+                raise TimeoutError
+            self._sockets.append(connection.dup())  # the TLS handshake detaches the original
+        return connection
+
+    def close(self) -> None:
+        """Shut down all connections, which ends a blocked read."""
+        with self._lock:
+            self._closed = True
+            for connection in self._sockets:
+                with connection, contextlib.suppress(OSError):
+                    connection.shutdown(socket.SHUT_RDWR)
+
+    def _explain(self, error: BaseException, origin: str, proxy: str) -> str:
+        """Describe a failure from the types of its causes, since the libraries' messages quote the URL."""
+        causes = list(_walk_causes(error))
+        names = {type(cause).__name__ for cause in causes}
+        reason = "the response is incomplete or not HTTP"
+        if "DecodeError" in names:
+            reason = "the response's compression is invalid"
+        elif names & {"InvalidHeader", "InvalidURL", "UnicodeEncodeError"}:
+            reason = "the URL or a header has invalid characters"
+        for cause in causes:
+            if refusal := re.match(r"Tunnel connection failed: (\d{3})", str(cause)):
+                return _describe_refusal(proxy, origin, int(refusal[1]))
+            if isinstance(cause, ssl.SSLCertVerificationError):
+                return (
+                    f"the TLS certificate of {self.route} is not trusted: {cause.verify_message}; "
+                    "for a private CA, add it to the system's trust store or set REQUESTS_CA_BUNDLE"
+                )
+            if isinstance(cause, TimeoutError):
+                reason = f"timed out after {self._timeout:g} s"
+            elif isinstance(cause, RemoteDisconnected):
+                reason = "the connection was closed without a response"
+            elif isinstance(cause, OSError) and isinstance(cause.errno, int) and cause.strerror:
+                reason = cause.strerror
+            elif str(cause).startswith("Could not find a suitable TLS CA"):
+                reason = "the file in REQUESTS_CA_BUNDLE does not exist"
+        if proxy and names & {"NewConnectionError", "NameResolutionError", "ConnectTimeoutError"}:
+            return f"the proxy {proxy} for {origin} does not answer: {reason}"
+        return f"{self.route} does not answer: {reason}"
+
+
+def _walk_causes(error: BaseException | None) -> Iterator[BaseException]:
+    """Yield an error and its causes, outermost first."""
+    for _ in range(12):
+        if error is None:
+            return
+        yield error
+        wrapped = (part for part in (getattr(error, "reason", None), *error.args) if isinstance(part, BaseException))
+        error = next(wrapped, None) or error.__cause__ or error.__context__
+
+
+def _describe_status(status: int) -> str:
+    try:
+        return f"HTTP {status} {HTTPStatus(status).phrase}"
+    except ValueError:
+        return f"HTTP {status}"
+
+
+def _describe_refusal(proxy: str, origin: str, status: int) -> str:
+    remedy = "; put user:password@ into the proxy's URL" if status == HTTPStatus.PROXY_AUTHENTICATION_REQUIRED else ""
+    return f"the proxy {proxy} refused the connection to {origin}: {_describe_status(status)}{remedy}"
+
+
+def _is_from_other_thread(record: logging.LogRecord) -> bool:
+    """Drop urllib3's log records of our requests, which contain the path and query."""
+    return record.threadName != _THREAD_NAME
