@@ -1,5 +1,6 @@
 # One image for a hub and for nodes. Build it from the repository's root:
 #   docker build --file packaging/Dockerfile --tag hansa:0.3.0 .
+# For more extras, add --build-arg EXTRAS=torch,xgboost.
 FROM python:3.12-slim-bookworm AS build
 
 ENV PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_NO_CACHE_DIR=1
@@ -7,7 +8,9 @@ WORKDIR /source
 RUN python -m venv /opt/hansa
 COPY constraints.txt pyproject.toml README.md LICENSE ./
 COPY src ./src
-RUN /opt/hansa/bin/python -m pip install --constraint constraints.txt '.[net,sklearn,console,otel,postgresql,s3]'
+ARG EXTRAS=""
+RUN /opt/hansa/bin/python -m pip install --constraint constraints.txt \
+    ".[net,privacy,vertical,analytics,sklearn,console,otel,postgresql,s3${EXTRAS:+,$EXTRAS}]"
 
 FROM python:3.12-slim-bookworm
 

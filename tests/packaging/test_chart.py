@@ -86,6 +86,34 @@ def test_chart_starts_hub_and_node(tmp_path: Path) -> None:
                 (tmp_path / "node" / "etc" / "token").unlink(missing_ok=True)
 
 
+@pytest.mark.parametrize("service", ["LoadBalancer", "NodePort"])
+def test_public_service_has_only_the_hub_port(service: str) -> None:
+    manifests = yaml.safe_load_all(render("hub", address="h:1", service=service).stdout)
+    ports = {
+        (manifest["metadata"]["name"], manifest["spec"].get("type")): [
+            port["port"] for port in manifest["spec"]["ports"]
+        ]
+        for manifest in manifests
+        if manifest["kind"] == "Service"
+    }
+    assert ports == {("hub", service): [7400], ("hub-health", None): [9464]}
+
+
+def test_environment_reaches_join_and_node() -> None:
+    values = {"role": "node", "invitation": "i", "secret": "s", "env.https_proxy": "http://p:3128", "env.N": "4000000"}
+    *_, stateful_set = yaml.safe_load_all(render("north", **values).stdout)
+    spec = stateful_set["spec"]["template"]["spec"]
+    for container in (*spec["initContainers"], *spec["containers"]):
+        assert {item["name"]: item["value"] for item in container["env"]} == {
+            "https_proxy": "http://p:3128",
+            "N": "4000000",
+        }
+        assert container["envFrom"] == [{"secretRef": {"name": "s"}}]
+    for proxy in ("http://me:geheim@p:3128", "me:geheim@p:3128"):
+        rejected = render("north", **values | {"env.https_proxy": proxy})
+        assert "env.https_proxy contains a password" in rejected.stderr and "geheim" not in rejected.stderr
+
+
 def test_password_must_come_from_secret() -> None:
     store = '[store]\nurl = "postgresql://hansa@db/hansa"'
     manifests = list(yaml.safe_load_all(render("hub", address="h:1", secret="database", settings=store).stdout))

@@ -60,7 +60,7 @@ def test_image_installs_pinned_versions() -> None:
     installs = [rest for name, rest in instructions() if name == "RUN" and "pip install" in rest]
     assert len(installs) == 1
     assert "--constraint constraints.txt" in installs[0]
-    assert "[net,sklearn,console,otel,postgresql,s3]" in installs[0]
+    assert "[net,privacy,vertical,analytics,sklearn,console,otel,postgresql,s3${EXTRAS:+,$EXTRAS}]" in installs[0]
 
 
 def test_image_runs_as_numeric_non_root_user() -> None:
@@ -83,7 +83,7 @@ def test_entrypoint_receives_signals() -> None:
 def test_image_contains_no_secrets() -> None:
     text = (PACKAGING / "Dockerfile").read_text(encoding="utf-8")
     assert not re.search(r"(?i)(token|password|secret|api_?key|\.pem|\.key)", text)
-    assert not [rest for name, rest in instructions() if name in {"ADD", "ARG"}]
+    assert [rest for name, rest in instructions() if name in {"ADD", "ARG"}] == ['EXTRAS=""']
     for name, rest in instructions():
         if name == "COPY":
             assert rest.split()[0] != ".", "the whole folder may hold keys"

@@ -1,13 +1,15 @@
 # One release is one machine of a federation: a hub, or the node of a party.
 role: hub # or "node"
 image: hansa:0.3.0
+env: {} # environment variables, such as https_proxy and no_proxy
+secret: "" # an existing Secret whose keys become environment variables, such as PGPASSWORD or AWS_ACCESS_KEY_ID
+serviceAccount: "" # an existing ServiceAccount, such as one that is bound to an IAM role for S3
 
 # Hub only.
 federation: hansa # the federation's name, set on first start
 operator: operator # the operator's name, set on first start
 address: "" # where nodes reach it, such as "hub.example.org:7400"; goes into invitations
 service: ClusterIP # or "LoadBalancer"
-secret: "" # an existing Secret whose keys become the hub's environment variables, such as PGPASSWORD or AWS_ACCESS_KEY_ID
 
 # Node only: the Secret with the invitation under the key "token", and the PersistentVolumeClaim with its data.
 invitation: ""

@@ -3,7 +3,12 @@
 {{- $labels := printf "{app.kubernetes.io/name: hansa, app.kubernetes.io/instance: %q}" $name -}}
 {{- $home := "/var/lib/hansa/home" -}}
 {{- if regexMatch "://[^/@\\s]*:[^/@\\s]*@|[?&]password=" .Values.settings -}}
-{{- fail "settings hold a password, and all who may read the ConfigMap would see it; put it into a secret as PGPASSWORD, and name that by secret" -}}
+{{- fail "settings contains a password, which anyone who can read the ConfigMap would see; put it into a secret as PGPASSWORD, and set `secret` to its name" -}}
+{{- end -}}
+{{- range $key, $value := .Values.env -}}
+{{- if regexMatch "^([^/@\\s]*//)?[^/@\\s]*:[^/@\\s]*@" (toString $value) -}}
+{{- fail (printf "env.%s contains a password, which anyone who can read the pod would see; put the variable into the Secret named by `secret`" $key) -}}
+{{- end -}}
 {{- end -}}
 apiVersion: v1
 kind: ConfigMap
@@ -22,22 +27,29 @@ data:
     {{- . | trim | nindent 4 }}
     {{- end }}
 ---
+{{- if $hub }}
 apiVersion: v1
 kind: Service
 metadata:
   name: {{ $name }}
   labels: {{ $labels }}
 spec:
-  {{- if $hub }}
   type: {{ .Values.service }}
-  {{- else }}
-  clusterIP: None
-  {{- end }}
   selector: {{ $labels }}
   ports:
-    {{- if $hub }}
     - {name: hansa, port: 7400}
-    {{- end }}
+---
+{{- end }}
+# Health and metrics have neither TLS nor authentication, so they stay inside the cluster.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ $name }}{{ if $hub }}-health{{ end }}
+  labels: {{ $labels }}
+spec:
+  clusterIP: None
+  selector: {{ $labels }}
+  ports:
     - {name: health, port: 9464}
 ---
 apiVersion: apps/v1
@@ -57,6 +69,9 @@ spec:
         checksum/settings: {{ toJson .Values | sha256sum }} # restart the pod when the settings change
     spec:
       automountServiceAccountToken: false
+      {{- with .Values.serviceAccount }}
+      serviceAccountName: {{ . | quote }}
+      {{- end }}
       terminationGracePeriodSeconds: 60 # longer than the drain timeout
       securityContext:
         runAsNonRoot: true
@@ -72,6 +87,7 @@ spec:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}
+          {{- include "hansa.environment" . | trim | nindent 10 }}
           command:
             - sh
             - -euc
@@ -93,15 +109,12 @@ spec:
         - name: {{ .Values.role }}
           image: {{ .Values.image }}
           securityContext: *closed
+          {{- include "hansa.environment" . | trim | nindent 10 }}
           {{- if $hub }}
           args: [hub, --home, {{ $home }}, --federation, {{ .Values.federation | quote }}, --operator, {{ .Values.operator | quote }}]
           ports:
             - {name: hansa, containerPort: 7400}
             - {name: health, containerPort: 9464}
-          {{- with .Values.secret }}
-          envFrom:
-            - secretRef: {name: {{ . }}}
-          {{- end }}
           {{- else }}
           args: [node, --home, {{ $home }}]
           ports:
