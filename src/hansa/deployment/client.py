@@ -1,4 +1,4 @@
-"""Synchronous hub client, for callers without an event loop."""
+"""Synchronous hub client. Its functions also work while the calling thread runs an event loop, as in a notebook."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Final, TypeVar
 
 from hansa.core.message import Message
+from hansa.deployment.blocking import BlockingCall, run_blocking
 from hansa.deployment.identity.certificates import date
 from hansa.deployment.identity.credentials import Credentials, has_identity
 from hansa.deployment.identity.csr import make_request
@@ -98,7 +99,7 @@ def ask(credentials: Credentials, request: Message, answer: type[M]) -> M:
             await _renew_if_due(credentials, hub)
             return response
 
-    return asyncio.run(send_request())
+    return run_blocking(send_request())
 
 
 async def _renew_if_due(credentials: Credentials, hub: hub_client.Caller) -> None:
@@ -128,7 +129,7 @@ def submit(credentials: Credentials, request: api.Submit, files: Mapping[str, Pa
             return (await hub.submit(request, files)).run
 
     try:
-        return asyncio.run(upload())
+        return run_blocking(upload())
     except OSError as error:
         raise ConfigError(f"[inputs] a model file cannot be read: {error}") from None
 
@@ -175,7 +176,7 @@ def list_runs(credentials: Credentials, most: int | None = None) -> tuple[list[a
                     return views, answer.more
                 cursor = api.Before(views[-1].created, views[-1].run)
 
-    return asyncio.run(fetch_pages())
+    return run_blocking(fetch_pages())
 
 
 def watch(
@@ -186,6 +187,7 @@ def watch(
     after: int = 0,
     follow: bool = True,
     lost: Callable[[str], None] | None = None,
+    timeout: float | None = None,
 ) -> None:
     """Call ``each`` with a run's events, in order and exactly once, until the run ends.
 
@@ -198,10 +200,14 @@ def watch(
         after: the number of the last event already seen.
         follow: whether to wait for future events.
         lost: called with the reason, once per outage.
+        timeout: the maximum seconds to wait; None for no limit.
 
     Raises:
         HansaError: the hub rejects the request, or is unreachable for :data:`RECONNECT_TIMEOUT` seconds.
+        TimeoutError: the run has not ended after ``timeout`` seconds.
     """
+    call = BlockingCall()
+    each, lost = call.relay(each), None if lost is None else call.relay(lost)
 
     async def stream_events() -> None:
         last, backoff, lost_at = after, 0.1, 0.0
@@ -223,7 +229,7 @@ def watch(
             await asyncio.sleep(backoff)
             backoff = min(2.0, backoff * 2)
 
-    asyncio.run(stream_events())
+    call.run(stream_events(), timeout)
 
 
 def join(home: Path, token: str) -> Credentials:
@@ -233,4 +239,4 @@ def join(home: Path, token: str) -> Credentials:
         IdentityError: the invitation is rejected, locally or by the hub.
         Unreachable: the hub does not answer.
     """
-    return asyncio.run(hub_client.join(home, read_invitation(token), time.time()))
+    return run_blocking(hub_client.join(home, read_invitation(token), time.time()))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 from collections.abc import Mapping
 from pathlib import Path
@@ -12,6 +11,7 @@ from hansa.artifacts import result_table, saved_run
 from hansa.core.message import Message
 from hansa.core.params import Params
 from hansa.core.tensor import Array
+from hansa.deployment.blocking import run_blocking
 from hansa.deployment.identity.credentials import Credentials
 from hansa.deployment.node import local_models
 from hansa.deployment.transport import hub_client
@@ -57,7 +57,7 @@ def fetch(
             async with hub_client.calling(credentials) as hub:
                 return await hub.fetch(run, staging, model)
 
-        names = [path.name for path in asyncio.run(download())]
+        names = [path.name for path in run_blocking(download())]
         if not any(name.endswith(".safetensors") for name in names):
             names += [path.name for path in local_models.write(local_params, staging, unshared=unshared)]
             if local_params and "status.json" in names:
