@@ -19,12 +19,13 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from hansa.artifacts.saved_run import IncrementalReader, read_run
-from hansa.console.app import COOKIE, PAGE_SIZE, Console
+from hansa.console.app import COOKIE, Console
 from hansa.console.cached_value import CachedValue
 from hansa.console.feed import Cursor, Feed, curves
 from hansa.console.folders import Folders
 from hansa.console.member_view import MemberView
-from hansa.console.sessions import IDLE_TIMEOUT, LINK_TTL, MAX_SESSIONS_PER_USER, SESSION_TTL, Sessions
+from hansa.console.routing import PAGE_SIZE
+from hansa.console.sessions import IDLE_TIMEOUT, LINK_TTL, MAX_SESSIONS_PER_USER, SESSION_TTL, Principal, Sessions
 from hansa.errors import (
     AuditError,
     ConfigError,
@@ -362,10 +363,11 @@ def test_login_link_is_single_use_and_expires(browser: Browser, clock: Clock) ->
 
 def test_session_limit_is_per_user(clock: Clock) -> None:
     sessions = Sessions(clock)
-    other, names = sessions.begin("other"), [sessions.begin("guest") for _ in range(MAX_SESSIONS_PER_USER)]
-    assert {sessions.require(name) for name in names} == {"guest"}
-    sessions.begin("guest")
-    assert sessions.require(other) == "other" and sessions.require(names[1]) == "guest"
+    ada, bob = (Principal(name, "submitter", "certificate", f"PEM of {name}") for name in ("ada", "bob"))
+    other, names = sessions.begin(bob), [sessions.begin(ada) for _ in range(MAX_SESSIONS_PER_USER)]
+    assert {sessions.require(name).principal for name in names} == {ada}
+    sessions.begin(ada)
+    assert sessions.require(other).principal == bob and sessions.require(names[1]).principal == ada
     with pytest.raises(TrustError):
         sessions.require(names[0])
 
@@ -386,7 +388,7 @@ def test_event_stream_ends_with_session_or_run(
         if polls > 50:
             raise AssertionError("the stream outlives its session")
 
-    monkeypatch.setattr("hansa.console.app.sleep", fake_sleep)
+    monkeypatch.setattr("hansa.console.run_routes.sleep", fake_sleep)
     status, _, sent = browser.ask("/runs/moved/events")
     assert status == 200 and "event: curves" in sent and polls == SESSION_TTL // (IDLE_TIMEOUT / 2)
 

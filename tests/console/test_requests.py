@@ -11,10 +11,11 @@ import pytest
 
 pytest.importorskip("grpc")
 
-from hansa.console import pages
 from hansa.console.app import Console
+from hansa.console.approval.page import render_requests
 from hansa.console.folders import Folders
 from hansa.console.member import Member
+from hansa.console.operations.members_page import members
 from hansa.console.sessions import Sessions
 from hansa.deployment.node import owner_socket
 from hansa.deployment.node.owner_socket import AskedList, Waiting
@@ -25,7 +26,7 @@ RUN = "00ff00ff00ff00ff"
 
 
 def test_owner_approves_and_refuses(tmp_path: Path) -> None:
-    node = cast(Any, SimpleNamespace(identity=SimpleNamespace(kind="node", name="lund")))
+    node = cast(Any, SimpleNamespace(identity=SimpleNamespace(kind="node", name="lund", federation="hearts")))
     sessions = Sessions(lambda: 0.0)
     member = Member(tmp_path, lambda: node)
     console = Console(Folders(tmp_path), sessions, frozenset({HOST}), lambda _: None, member=member)
@@ -58,7 +59,7 @@ def test_owner_approves_and_refuses(tmp_path: Path) -> None:
 
 
 def test_homoglyphs_are_escaped() -> None:
-    page = pages.render_requests(
+    page = render_requests(
         "", AskedList((Waiting(RUN, "tri\u0430l", "\u0430da", "he\u0430rts", 'name = "fed\u0430vg"\n'),))
     )
     assert page.count("CYRILLIC") == 4
@@ -68,7 +69,7 @@ def test_request_shows_plan_diff_and_privacy_spend() -> None:
     plans = ("rounds = 3\nseed = 1\n", "rounds = 9\nseed = 1\n")
     waiting = [Waiting(RUN, "trial", "ada", "hearts", plans[1], before=before) for before in ("", *plans)]
     spent = (owner_socket.Spent("hearts", 1.5, 6.0),)
-    first, changed, same = (pages.render_requests("", AskedList((request,), spent)) for request in waiting)
+    first, changed, same = (render_requests("", AskedList((request,), spent)) for request in waiting)
     assert "has not used this dataset" in first and "25%" in first
     assert "-rounds = 3\n+rounds = 9" in changed and "seed = 1" in changed
     assert "identical to the last one" in same
@@ -76,6 +77,6 @@ def test_request_shows_plan_diff_and_privacy_spend() -> None:
 
 def test_member_row_is_escaped_and_shows_warnings() -> None:
     row = ("<img src=x>", "node", "away", "0.1.0", "12", "2026-12-28, in 5 days", "never", "ab-cd")
-    page = pages.members("", [row])
+    page = members("", [row])
     assert "&lt;img src=x&gt;" in page and "queued messages: 12" in page
     assert '<small class="wrong">in 5 days</small>' in page and '<span class="state open">away</span>' in page

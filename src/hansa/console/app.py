@@ -1,61 +1,49 @@
-"""The console's ASGI application.
+"""The console's ASGI application: logins, security checks, static files and the routes of :data:`ROUTERS`.
 
 =============================  ===========================================================
-``GET /``                      the run list, 50 per page; ``?text=`` filters by name
-``GET /runs/NAME``             one run; readable without JavaScript
-``GET /runs/NAME/events``      its changes since a cursor, as server-sent events
-``GET /runs/NAME/curves``      its metric curves, as JSON
-``GET /runs/NAME/details/*``   a collapsible section of its page
-``GET /runs/NAME/report``      the report as a single downloadable file
-``GET /runs/NAME/log``         its events, filtered
-``GET /runs/NAME/FILE``        a model
-``GET /compare?run=A&run=B``   a comparison
 ``GET /login``, ``POST``       exchanges a login link's secret for a session
 ``POST /logout``               ends the session
-``GET /members``               the federation's members, if it shows a federation
-``GET /audit``                 a hub's or node's audit log, 50 records per page
-``GET /audit/tile/PATH``       the log's tiles, for verification in the browser
-``GET /requests``              on a node: runs that await the owner's approval
-``POST /requests/RUN``         approves or rejects a run
+``GET /static/NAME``           a file of ``static/``
 =============================  ===========================================================
 
 *Guarantees*: only the login page and static files are served without a session. The Host header is checked against an
-allowlist, which prevents DNS rebinding, and state-changing requests need a matching Origin, which prevents CSRF. The
-Content Security Policy allows only the console's own scripts and styles, whatever a run or party is named.
+allowlist, which prevents DNS rebinding. A state-changing request needs a matching Origin and the session's CSRF token.
+The Content Security Policy allows only the console's own scripts and styles, whatever a run or party is named.
 
-References: WHATWG HTML, server-sent events; W3C Content Security Policy 3.
+References: W3C Content Security Policy 3; OWASP CSRF Prevention Cheat Sheet, "Synchronizer Token Pattern".
 """
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping
-from functools import lru_cache
+import secrets
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import replace
+from functools import lru_cache, partial
 from importlib import resources
-from typing import TYPE_CHECKING, BinaryIO, Final, final
-from urllib.parse import parse_qs
+from inspect import iscoroutinefunction
+from pathlib import PurePath
+from typing import TYPE_CHECKING, Final, cast, final
+from urllib.parse import parse_qsl
 
-from anyio import sleep, to_thread
+from anyio import to_thread
 from starlette.applications import Starlette
+from starlette.exceptions import HTTPException
 from starlette.middleware import Middleware
 from starlette.middleware.gzip import GZipMiddleware
 from starlette.requests import Request
-from starlette.responses import (
-    HTMLResponse,
-    JSONResponse,
-    PlainTextResponse,
-    RedirectResponse,
-    Response,
-    StreamingResponse,
-)
+from starlette.responses import HTMLResponse, PlainTextResponse, Response
 from starlette.routing import Route
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from hansa.console import audit_page, comparison, pages, run_list, run_log
-from hansa.console.cached_value import PERIOD
-from hansa.console.feed import Cursor, Source, curves
+from hansa.console import pages, run_routes
+from hansa.console.approval import page as approval_page
+from hansa.console.audit import log_page
+from hansa.console.feed import Source
 from hansa.console.member import Member
 from hansa.console.member_view import MemberView
-from hansa.console.sessions import SESSION_TTL, Sessions
+from hansa.console.operations import members_page
+from hansa.console.routing import Context, Endpoint, redirect
+from hansa.console.sessions import SESSION_TTL, Principal, Session, Sessions
 from hansa.errors import (
     AuditError,
     ConfigError,
@@ -67,13 +55,18 @@ from hansa.errors import (
     Unavailable,
     Unreachable,
 )
-from hansa.reporting import report
+from hansa.reporting import html as blocks
 
 if TYPE_CHECKING:
     from hansa.console.member_logins import MemberLogins
 
-PAGE_SIZE: Final = 50
-"""The number of runs or audit records per page."""
+ROUTERS: Final = (
+    members_page.router,
+    approval_page.router,
+    log_page.router,
+    run_routes.router,
+)
+"""The console's pages. The first matching route wins."""
 COOKIE: Final = "hansa-console"
 """Prefix of the session cookie's name. The port is appended, because browsers share cookies across a host's ports."""
 _MAX_SECRET_CHARS: Final = 200
@@ -81,8 +74,6 @@ _MAX_SECRET_CHARS: Final = 200
 _MAX_BODY_BYTES: Final = 8192
 _VIEW_CACHE_SIZE: Final = 64
 """Maximum number of member views cached in memory."""
-_KEEPALIVE_INTERVAL: Final = 10.0
-"""Seconds between keep-alive comments on an idle event stream, which detect dead connections."""
 _ERROR_STATUSES: Final[tuple[tuple[type[HansaError], int], ...]] = (
     (ConfigError, 404),
     (AuditError, 500),
@@ -96,10 +87,7 @@ _ERROR_STATUSES: Final[tuple[tuple[type[HansaError], int], ...]] = (
 Sources raise :class:`ConfigError` for an unknown run, section or file.
 """
 
-_FILES: Final = {
-    "uplot.js": "text/javascript", "console.js": "text/javascript", "runs.js": "text/javascript", "login.js": "text/javascript", "audit.js": "text/javascript",
-    "uplot.css": "text/css", "uplot.LICENSE.txt": "text/plain",
-}  # fmt: skip
+_MEDIA_TYPES: Final = {".js": "text/javascript", ".css": "text/css", ".txt": "text/plain"}
 _HEADERS: Final = {
     "content-security-policy": "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src 'self';"
     " form-action 'self'; frame-ancestors 'none'; base-uri 'none'",
@@ -137,165 +125,80 @@ class Console:
         guests: MemberLogins | None = None,
     ) -> None:
         self._sessions, self._secure, self._guests = sessions, secure, guests
-        self._show_link, self._closing, self._owner_view = show_link, closing, MemberView(source, member)
+        self._show_link, self._owner_view = show_link, MemberView(source, member)
         self._member_views = lru_cache(_VIEW_CACHE_SIZE)(
             lambda guest: self._owner_view if guests is None else MemberView(*guests.open_view(guest))
         )
-        routes = [
-            Route("/", self._runs),
-            Route("/runs/{name}", self._run),
-            Route("/runs/{name}/events", self._events),
-            Route("/runs/{name}/curves", self._curves),
-            Route("/runs/{name}/details/{part}", self._detail),
-            Route("/runs/{name}/report", self._report),
-            Route("/runs/{name}/log", self._log),
-            Route("/runs/{name}/{file}", self._model),
-            Route("/compare", self._compare),
-            Route("/login", self._login, methods=["GET", "POST"]),
-            Route("/logout", self._logout, methods=["POST"]),
-            Route("/static/{name}", self._static),
-            Route("/members", self._members),
-            Route("/audit", self._audit),
-            Route("/audit/tile/{path:path}", self._tile),
-            Route("/requests", self._requests),
-            Route("/requests/{run}", self._answer, methods=["POST"]),
-        ]
-        handlers: Mapping[type[Exception], Callable[[Request, Exception], Response]] = {HansaError: self._handle_error}
-        self.app: ASGIApp = Starlette(
-            routes=routes,
+        endpoints = [Endpoint("POST", "/logout", self._logout, scriptable=True)]
+        endpoints += [endpoint for router in ROUTERS for endpoint in router.endpoints]
+        app = Starlette(
+            routes=[
+                Route("/login", self._login, methods=["GET", "POST"]),
+                Route("/static/{name}", _serve_static),
+                *(Route(each.path, partial(self._dispatch, each), methods=[each.method]) for each in endpoints),
+            ],
             middleware=[
-                Middleware(_SecurityMiddleware, hosts=hosts, sessions=sessions, scheme="https" if secure else "http"),
+                Middleware(_SecurityMiddleware, hosts=hosts, scheme="https" if secure else "http"),
                 Middleware(GZipMiddleware),
             ],
-            exception_handlers=dict(handlers),
+            exception_handlers={HansaError: self._handle_error, HTTPException: self._handle_error},
         )
+        app.state.closing = closing
+        self.app: ASGIApp = app
 
-    def _get_view(self, request: Request) -> MemberView:
-        """Return the requesting user's view.
+    async def _dispatch(self, endpoint: Endpoint, request: Request) -> Response:
+        try:
+            self._sessions.require(_session_token(request))
+        except TrustError:
+            if request.url.path == "/":
+                return redirect("/login")
+            raise
+        context = await to_thread.run_sync(self._authenticate, request)
+        if endpoint.method == "POST":
+            context = replace(context, form=dict(parse_qsl((await _read_body(request)).decode("ascii", "replace"))))
+            # Only a browser can be made to send a forged request, and a page cannot remove its fetch metadata.
+            exempt = endpoint.scriptable and "sec-fetch-site" not in request.headers
+            token = context.form.get(pages.CSRF_FIELD, "").encode()
+            if not exempt and not secrets.compare_digest(token, context.csrf_token.encode()):
+                return context.error("missing or invalid CSRF token: reload the page and try again", 403)
+        if iscoroutinefunction(endpoint.handler):
+            return await cast(Awaitable[Response], endpoint.handler(context))
+        result = cast(str | Response, await to_thread.run_sync(endpoint.handler, context))
+        return HTMLResponse(result) if isinstance(result, str) else result
+
+    def _authenticate(self, request: Request) -> Context:
+        """Return the context of a request.
 
         Raises:
             HansaError: the session has expired, or its member was revoked.
         """
-        session = _session_token(request)
-        guest = self._sessions.require(session)
-        if not guest or self._guests is None:
-            return self._owner_view
-        try:
-            self._guests.kind(guest)
-        except (IdentityError, NotAuthorized):
-            self._sessions.close(session)
-            raise
-        return self._member_views(guest)
+        token = _session_token(request)
+        session = self._require_member(token)
+        certificate = "" if session.principal is None else session.principal.certificate
+        view = self._member_views(certificate) if certificate else self._owner_view
 
-    def _runs(self, request: Request) -> Response:
-        view, page, query = self._get_view(request), _page_number(request), request.query_params.get("text", "")
-        return HTMLResponse(
-            run_list.render_run_list(view.top, *view.runs((page - 1) * PAGE_SIZE, PAGE_SIZE, query), page, query)
-        )
+        def is_cached() -> bool:
+            self._sessions.require(token)
+            return not certificate or self._guests is None or self._guests.is_cached(certificate)
 
-    def _run(self, request: Request) -> Response:
-        view = self._get_view(request)
-        snapshot = view.feed(request.path_params["name"]).refresh()
-        return HTMLResponse(pages.run_page(view.top, snapshot.run, snapshot.parts, snapshot.cursor))
+        principal = session.principal or view.owner
+        return Context(request, view, principal, session.csrf_token, partial(self._require_member, token), is_cached)
 
-    def _curves(self, request: Request) -> Response:
-        return JSONResponse(curves(self._get_view(request).feed(request.path_params["name"]).refresh().run))
-
-    def _detail(self, request: Request) -> Response:
-        view, name, part = self._get_view(request), request.path_params["name"], request.path_params["part"]
-        return HTMLResponse(pages.detail(view.top, name, part, view.feed(name).detail(part)))
-
-    async def _events(self, request: Request) -> Response:
-        feed = await to_thread.run_sync(lambda: self._get_view(request).feed(request.path_params["name"]))
-
-        def since(place: Cursor) -> tuple[bytes, Cursor]:
-            self._get_view(request)  # the session may have ended
-            return feed.since(place)
-
-        def would_block() -> bool:
-            """Return whether a poll would block on the disk or the hub. Cached polls need no thread."""
-            guest = self._sessions.require(_session_token(request))
-            authorized = not guest or self._guests is None or self._guests.is_cached(guest)
-            return not (authorized and feed.is_fresh)
-
-        start = Cursor.of(request.headers.get("last-event-id") or request.query_params.get("place", ""))
-        first = await to_thread.run_sync(since, start)
-
-        async def changes() -> AsyncIterator[bytes]:
-            events, place = first
-            yield b"retry: 2000\n\n"
-            idle_seconds = 0.0
-            while not self._closing():
-                if events or idle_seconds >= _KEEPALIVE_INTERVAL:
-                    yield events or b":\n\n"
-                    idle_seconds = 0.0
-                await sleep(PERIOD)
-                idle_seconds += PERIOD
-                try:
-                    events, place = await to_thread.run_sync(since, place) if would_block() else since(place)
-                except HansaError:  # the session has ended, or the run was removed
-                    return
-
-        return StreamingResponse(changes(), media_type="text/event-stream")
-
-    def _report(self, request: Request) -> Response:
-        run = self._get_view(request).feed(request.path_params["name"]).refresh().run
-        return HTMLResponse(
-            report.render_report(run), headers={"content-disposition": 'attachment; filename="report.html"'}
-        )
-
-    def _log(self, request: Request) -> Response:
-        view, name, filters = self._get_view(request), request.path_params["name"], request.query_params
-        events = view.source.events(name)
-        return HTMLResponse(
-            run_log.render_log(view.top, name, events, filters.get("kind", ""), filters.get("text", ""))
-        )
-
-    def _model(self, request: Request) -> Response:
-        file = request.path_params["file"]
-        model = self._get_view(request).source.model(request.path_params["name"], file)
-        headers = {"content-disposition": f'attachment; filename="{file}"', "content-encoding": "identity"}
-        return StreamingResponse(_iter_chunks(model), headers=headers, media_type="application/octet-stream")
-
-    def _compare(self, request: Request) -> Response:
-        view, names = self._get_view(request), request.query_params.getlist("run")[:PAGE_SIZE]
-        if not names:
-            return _error_page("no runs to compare: select some in the list", 400)
-        runs = [view.feed(name).refresh().run for name in names]
-        return HTMLResponse(comparison.render_comparison(view.top, runs))
-
-    def _members(self, request: Request) -> Response:
-        view = self._get_view(request)
-        return HTMLResponse(pages.members(view.top, view.member.members()))
-
-    def _audit(self, request: Request) -> Response:
-        view, page = self._get_view(request), _page_number(request)
-        log = view.member.audit()
-        head = log.head()
-        end = max(0, head.size - (page - 1) * PAGE_SIZE)
-        first = max(0, end - PAGE_SIZE)
-        return HTMLResponse(audit_page.audit(view.top, head, log.records(first, end - first), first, end, page))
-
-    def _tile(self, request: Request) -> Response:
-        tile = self._get_view(request).member.audit().tile(request.path_params["path"])
-        return Response(tile, media_type="application/octet-stream")
-
-    def _requests(self, request: Request) -> Response:
-        view = self._get_view(request)
-        return HTMLResponse(pages.render_requests(view.top, view.member.list_requests()))
-
-    async def _answer(self, request: Request) -> Response:
-        answer = parse_qs((await _read_body(request)).decode("ascii", "replace")).get("answer", [""])[0]
-        view = await to_thread.run_sync(self._get_view, request)
-        if answer not in ("approve", "refuse"):
-            return _error_page("the answer must be 'approve' or 'refuse'", 400)
-        await to_thread.run_sync(view.member.answer, request.path_params["run"], answer)
-        return RedirectResponse("/requests", 303)
+    def _require_member(self, token: str) -> Session:
+        """Return a valid session, and end it if the hub has revoked its member."""
+        session = self._sessions.require(token)
+        if session.principal is not None and self._guests is not None:
+            try:
+                self._guests.kind(session.principal.certificate)
+            except (IdentityError, NotAuthorized):
+                self._sessions.close(token)
+                raise
+        return session
 
     async def _login(self, request: Request) -> Response:
         if request.method == "GET":
             self._offer_link()
-            return HTMLResponse(pages.login(self._guests is not None))
+            return HTMLResponse(pages.login(self._guests is not None, self._owner_view.federation))
         text = (await _read_body(request)).decode("ascii", "replace")
         if self._guests is not None and len(text) > _MAX_SECRET_CHARS:
             try:
@@ -327,30 +230,36 @@ class Console:
         if not self._sessions.has_link:
             self._show_link(self._sessions.link())
 
-    async def _logout(self, request: Request) -> Response:
-        self._sessions.close(_session_token(request))
-        return RedirectResponse("/login", 303)
+    def _logout(self, context: Context) -> Response:
+        self._sessions.close(_session_token(context.request))
+        return redirect("/login")
 
-    def _handle_error(self, _: Request, error: Exception) -> Response:
-        return _error_page(
-            str(error), next((status for kind, status in _ERROR_STATUSES if isinstance(error, kind)), 500)
-        )
+    def _handle_error(self, request: Request, error: Exception) -> Response:
+        if isinstance(error, HTTPException):
+            status, message = error.status_code, "there is no such page" if error.status_code == 404 else error.detail
+        else:
+            status = next((status for kind, status in _ERROR_STATUSES if isinstance(error, kind)), 500)
+            message = str(error)
+        return HTMLResponse(pages.render_error(self._render_error_header(request), message, status), status)
 
-    def _static(self, request: Request) -> Response:
-        name = request.path_params["name"]
-        if name == "console.css":
-            return Response(pages.STYLE, media_type="text/css")
-        if name not in _FILES:
-            raise ConfigError("no such file")
-        return Response(_read_static(name), media_type=_FILES[name])
+    def _render_error_header(self, request: Request) -> str:
+        """Render the header without asking the hub, whose failure may be the error."""
+        view = self._owner_view
+        try:
+            session = self._sessions.require(_session_token(request))
+        except TrustError:
+            return pages.header({"Log in": "/login"}, view.federation)
+        principal: Principal = session.principal or view.owner
+        links = view.links if session.principal is None else view.member.list_links(principal.role, owner=False)
+        return pages.header(links, view.federation, principal, session.csrf_token)
 
 
 @final
 class _SecurityMiddleware:
-    """Middleware that checks the Host header, the Origin header and the session, and adds security headers to responses."""
+    """Middleware that checks the Host header and the Origin header, and adds security headers to responses."""
 
-    def __init__(self, app: ASGIApp, hosts: frozenset[str], sessions: Sessions, scheme: str) -> None:
-        self._app, self._hosts, self._sessions, self._scheme = app, hosts, sessions, scheme
+    def __init__(self, app: ASGIApp, hosts: frozenset[str], scheme: str) -> None:
+        self._app, self._hosts, self._scheme = app, hosts, scheme
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] != "http":
@@ -368,34 +277,12 @@ class _SecurityMiddleware:
         await (rejection or self._app)(scope, receive, with_headers)
 
     def _reject(self, request: Request) -> Response | None:
-        host, path = request.headers.get("host", ""), request.url.path
+        host = request.headers.get("host", "")
         if host not in self._hosts:
             return PlainTextResponse("invalid Host header", 421)
         if request.method not in ("GET", "HEAD") and request.headers.get("origin") != f"{self._scheme}://{host}":
             return PlainTextResponse("cross-origin request rejected", 403)
-        if path == "/login" or path.startswith("/static/"):
-            return None
-        try:
-            self._sessions.require(_session_token(request))
-        except TrustError as error:
-            return RedirectResponse("/login", 303) if path == "/" else PlainTextResponse(f"{error}; open /login", 403)
         return None
-
-
-def _error_page(message: str, status: int) -> Response:
-    return HTMLResponse(pages.render_error(pages.header({}), message), status)
-
-
-def _iter_chunks(file: BinaryIO) -> Iterator[bytes]:
-    with file:
-        while chunk := file.read(1 << 20):
-            yield chunk
-
-
-def _page_number(request: Request) -> int:
-    """Return the requested page number, starting at 1."""
-    text = request.query_params.get("page", "1")
-    return max(1, int(text)) if text.isascii() and text.isdecimal() and len(text) < 9 else 1
 
 
 def _cookie_name(request: Request) -> str:
@@ -406,9 +293,19 @@ def _session_token(request: Request) -> str:
     return request.cookies.get(_cookie_name(request), "")
 
 
+def _serve_static(request: Request) -> Response:
+    name = request.path_params["name"]
+    if name not in _load_static():
+        raise ConfigError("no such file")
+    return Response(_load_static()[name], media_type=_MEDIA_TYPES[PurePath(name).suffix])
+
+
 @lru_cache
-def _read_static(name: str) -> bytes:
-    return (resources.files("hansa.console") / "static" / name).read_bytes()
+def _load_static() -> Mapping[str, bytes]:
+    """Return the files of ``static/``, and the reports' style sheet, which the console's own builds on."""
+    files = (resources.files("hansa.console") / "static").iterdir()
+    contents = {file.name: file.read_bytes() for file in files if PurePath(file.name).suffix in _MEDIA_TYPES}
+    return {**contents, "report.css": blocks.STYLE.encode()}
 
 
 async def _read_body(request: Request) -> bytes:

@@ -37,12 +37,26 @@ class Member:
         self._files = AuditFiles(home)
 
     @property
+    def credentials(self) -> Credentials:
+        """The credentials with which the hub authorizes a request as this member."""
+        return self._credentials()
+
+    @property
+    def kind(self) -> str:
+        """The member's kind."""
+        return self._credentials().identity.kind if self._guest is None else self._guest()
+
+    @property
     def links(self) -> Mapping[str, str]:
         """The pages available to this member besides the runs."""
+        return self.list_links(self.kind, owner=self._guest is None)
+
+    def list_links(self, kind: str, *, owner: bool) -> Mapping[str, str]:
+        """Return the URLs by label of the pages that a kind of member may open, as the console's owner or as a guest."""
         pages = {
-            "Members": ("/members", self._may("see", "member")),
-            "Requests": ("/requests", self._guest is None and self._credentials().identity.kind == "node"),
-            "Audit log": ("/audit", self._files.exists and self._may_audit()),
+            "Members": ("/members", _may(kind, "see", "member")),
+            "Requests": ("/requests", owner and kind == "node"),
+            "Audit log": ("/audit", self._files.exists and (owner or _may(kind, "see", "audit"))),
         }
         return {name: url for name, (url, visible) in pages.items() if visible}
 
@@ -60,14 +74,7 @@ class Member:
 
     def _may_audit(self) -> bool:
         """Return whether the member may see the log. The owner can read the file anyway; others need the hub permission."""
-        return self._guest is None or self._may("see", "audit")
-
-    def _may(self, verb: str, resource: str) -> bool:
-        from hansa.deployment.hub.authorization import Resource, may
-
-        identity = self._credentials().identity
-        # These objects are the federation's, so a guest's name does not matter.
-        return may(identity.kind if self._guest is None else self._guest(), identity.name, verb, Resource(resource))
+        return self._guest is None or _may(self.kind, "see", "audit")
 
     def members(self) -> Sequence[Sequence[str]]:
         """Return one row per member: name, kind, state, version, queued messages, certificate expiry, last seen, fingerprint.
@@ -119,6 +126,13 @@ class Member:
     def _require_owner(self) -> None:
         if self._guest is not None:
             raise NotAuthorized("only a node's owner may approve or refuse runs, at that node's console")
+
+
+def _may(kind: str, verb: str, resource: str) -> bool:
+    """Return whether a kind of member may apply a verb to a federation-wide object, where its name does not matter."""
+    from hansa.deployment.hub.authorization import Resource, may
+
+    return may(kind, "member", verb, Resource(resource))
 
 
 def _format_expiry_warning(remaining: float) -> str:

@@ -15,6 +15,7 @@ from typing import Final, final
 
 from hansa.console.hub_runs import HubRuns
 from hansa.console.member import Member
+from hansa.console.sessions import Principal
 from hansa.deployment import client
 from hansa.deployment.identity.credentials import Credentials
 from hansa.deployment.identity.login_tokens import LoginTokenVerifier
@@ -41,8 +42,8 @@ class MemberLogins:
         self._tokens = LoginTokenVerifier(credentials().authority_pem, clock)
         self._kinds: dict[str, tuple[float, str]] = {}
 
-    def admit(self, text: str, console: str) -> str:
-        """Verify a signed login token and return the member's PEM certificate, which identifies the guest.
+    def admit(self, text: str, console: str) -> Principal:
+        """Verify a signed login token and return the member who signed it.
 
         Args:
             text: the login token.
@@ -51,10 +52,10 @@ class MemberLogins:
         Raises:
             HansaError: the token is invalid, the member was revoked, or the hub is unreachable.
         """
-        guest = self._tokens.take(text, console).pem.decode("ascii")
+        certificate = self._tokens.take(text, console)
+        guest = certificate.pem.decode("ascii")
         self._kinds.pop(guest, None)
-        self.kind(guest)
-        return guest
+        return Principal(certificate.identity.name, self.kind(guest), "certificate", guest)
 
     def kind(self, guest: str) -> str:
         """Return a guest's member kind, checking its membership with the hub if the cached result has expired.

@@ -8,10 +8,10 @@ from functools import lru_cache, partial
 from typing import Final, final
 
 from hansa.artifacts.saved_run import SavedRun
-from hansa.console import pages
 from hansa.console.cached_value import CachedValue
 from hansa.console.feed import Feed, Source
 from hansa.console.member import Member
+from hansa.console.sessions import Principal
 from hansa.errors import ConfigError
 
 _FEED_CACHE_SIZE: Final = 32
@@ -31,11 +31,19 @@ class MemberView:
     Args:
         source: the runs.
         member: the member whose federation pages are also shown, if any.
+
+    Attributes:
+        links: the pages besides the runs, by label.
+        federation: the federation's name; empty if the console shows a folder.
+        owner: the console's owner.
     """
 
     def __init__(self, source: Source, member: Member | None) -> None:
         self.source, self._member = source, member
-        self.top = pages.header({} if member is None else member.links)
+        self.links = {} if member is None else member.links
+        identity = None if member is None else member.credentials.identity
+        self.federation = "" if identity is None else identity.federation
+        self.owner = Principal("", "", "link") if identity is None else Principal(identity.name, identity.kind, "link")
         self._feeds = lru_cache(_FEED_CACHE_SIZE)(lambda name: Feed(source.open(name), time.monotonic))
         self._feeds_lock = threading.Lock()
         self._list = lru_cache(_LIST_CACHE_SIZE)(partial(_list, source))

@@ -28,11 +28,39 @@ MAX_SESSIONS_PER_USER: Final = 20
 
 
 @final
+@dataclass(frozen=True)
+class Principal:
+    """A logged-in user.
+
+    Args:
+        name: the user's name; empty for the owner of a console that shows no federation.
+        role: the member kind whose permissions the user has; empty without a federation.
+        method: how the user logged in: ``link`` (from the console's terminal) or ``certificate``.
+        certificate: the PEM certificate of the member as whom the hub authorizes the user's requests; empty for the
+            console's owner, whose requests use the home's own identity.
+    """
+
+    name: str
+    role: str
+    method: str
+    certificate: str = ""
+
+
+@final
 @dataclass
-class _Session:
+class Session:
+    """A browser's session.
+
+    Args:
+        principal: the user; None for the console's owner, whose identity is that of the console's home.
+        csrf_token: the secret that the session's forms must send back.
+        created_at, last_used: times on the store's clock.
+    """
+
+    principal: Principal | None
+    csrf_token: str
     created_at: float
     last_used: float
-    guest: str
 
 
 @final
@@ -44,14 +72,14 @@ class Sessions:
 
     >>> sessions = Sessions(lambda: 0.0)
     >>> session = sessions.open(sessions.link())
-    >>> sessions.require(session)
-    ''
+    >>> sessions.require(session).principal is None
+    True
     """
 
     def __init__(self, now: Callable[[], float]) -> None:
         self._now = now
         self._link, self._link_expiry = b"", 0.0
-        self._sessions: dict[bytes, _Session] = {}
+        self._sessions: dict[bytes, Session] = {}
 
     @property
     def has_link(self) -> bool:
@@ -73,20 +101,20 @@ class Sessions:
         if not self.has_link or not secrets.compare_digest(self._link, _hash(secret)):
             raise TrustError("invalid login link: each link is single-use and expires after ten minutes")
         self._link = b""
-        return self.begin("")
+        return self.begin(None)
 
-    def begin(self, guest: str) -> str:
-        """Create a session and return its token. ``guest`` is the member's certificate, or empty for the console's owner."""
+    def begin(self, principal: Principal | None) -> str:
+        """Create a session and return its token. ``principal`` is None for the console's owner."""
         token, now = secrets.token_urlsafe(32), self._now()
         self._sessions = {digest: session for digest, session in self._sessions.items() if self._is_valid(session)}
-        user_sessions = [digest for digest, session in self._sessions.items() if session.guest == guest]
+        user_sessions = [digest for digest, session in self._sessions.items() if session.principal == principal]
         for digest in user_sessions[: max(0, len(user_sessions) + 1 - MAX_SESSIONS_PER_USER)]:
             del self._sessions[digest]
-        self._sessions[_hash(token)] = _Session(now, now, guest)
+        self._sessions[_hash(token)] = Session(principal, secrets.token_urlsafe(32), now, now)
         return token
 
-    def require(self, name: str) -> str:
-        """Validate a session token and reset its idle timer; return the member's certificate, or "" for the owner.
+    def require(self, name: str) -> Session:
+        """Return the session of a token, and reset its idle timer.
 
         Raises:
             TrustError: the session is unknown or expired.
@@ -95,13 +123,13 @@ class Sessions:
         if session is None or not self._is_valid(session):
             raise TrustError("not logged in, or the session has expired")
         session.last_used = self._now()  # update in place: reinserting it could undo a concurrent logout
-        return session.guest
+        return session
 
     def close(self, name: str) -> None:
         """End a session, if it exists."""
         self._sessions.pop(_hash(name), None)
 
-    def _is_valid(self, session: _Session) -> bool:
+    def _is_valid(self, session: Session) -> bool:
         now = self._now()
         return now - session.created_at < SESSION_TTL and now - session.last_used < IDLE_TIMEOUT
 

@@ -7,16 +7,34 @@ disk, but not a malicious console.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
+from starlette.responses import Response
 
 from hansa.console.pages import frame
+from hansa.console.routing import PAGE_SIZE, Context, Router
 from hansa.reporting.html import paragraph
 from hansa.reporting.svg_charts import text
 
 if TYPE_CHECKING:
     from hansa.crypto.transparency.signed_note import Checkpoint
+
+router: Final = Router()
+
+
+@router.get("/audit")
+def _show_log(context: Context) -> str:
+    log, page = context.view.member.audit(), context.page_number
+    head = log.head()
+    end = max(0, head.size - (page - 1) * PAGE_SIZE)
+    first = max(0, end - PAGE_SIZE)
+    return audit(context.top, head, log.records(first, end - first), first, end, page)
+
+
+@router.get("/audit/tile/{path:path}")
+def _get_tile(context: Context) -> Response:
+    return Response(context.view.member.audit().tile(context.path["path"]), media_type="application/octet-stream")
 
 
 def audit(top: str, head: Checkpoint, lines: Sequence[bytes], first: int, end: int, page: int) -> str:

@@ -1,0 +1,1 @@
+"""The page on which a node's owner approves or refuses runs."""

@@ -1,0 +1,1 @@
+"""The operator's pages: members, invitations, and stopping or resuming runs."""

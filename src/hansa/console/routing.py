@@ -1,0 +1,129 @@
+"""Route registration. A module of pages defines a :class:`Router`, and ``app.ROUTERS`` lists it.
+
+A handler takes a :class:`Context` and returns HTML or a Starlette response. It is called only for a logged-in user, in
+a worker thread unless it is a coroutine function, and for a POST only after the CSRF token has been verified. A
+:class:`~hansa.errors.HansaError` that it raises becomes an error page.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass, field
+from typing import Final, TypeVar, final
+
+from starlette.requests import Request
+from starlette.responses import HTMLResponse, RedirectResponse, Response
+
+from hansa.console import pages
+from hansa.console.member_view import MemberView
+from hansa.console.sessions import Principal
+
+PAGE_SIZE: Final = 50
+"""The number of runs or audit records per page."""
+
+
+@final
+@dataclass(frozen=True)
+class Context:
+    """A request of a logged-in user.
+
+    Args:
+        request: the HTTP request.
+        view: the runs and pages that the user may see.
+        principal: the user.
+        csrf_token: the session's token, which every POST form must contain; see :func:`~hansa.console.pages.form`.
+        reauthenticate: raises a ``HansaError`` if the session has ended or its member was revoked. For long responses.
+        is_cached: returns whether ``reauthenticate`` can answer without asking the hub. It raises if the session has ended.
+        form: the fields of a POST request.
+    """
+
+    request: Request
+    view: MemberView
+    principal: Principal
+    csrf_token: str
+    reauthenticate: Callable[[], object]
+    is_cached: Callable[[], bool]
+    form: Mapping[str, str] = field(default_factory=dict)
+
+    @property
+    def top(self) -> str:
+        """The page header: the federation, the navigation and the user."""
+        return pages.header(
+            self.view.links, self.view.federation, self.principal, self.csrf_token, self.request.url.path
+        )
+
+    @property
+    def path(self) -> Mapping[str, str]:
+        """The parameters in the route's path."""
+        return self.request.path_params
+
+    @property
+    def page_number(self) -> int:
+        """The requested page number, starting at 1."""
+        text = self.query("page")
+        return max(1, int(text)) if text.isascii() and text.isdecimal() and len(text) < 9 else 1
+
+    def query(self, name: str) -> str:
+        """Return a query parameter, or "" if it is absent."""
+        return self.request.query_params.get(name, "")
+
+    def error(self, message: str, status: int) -> Response:
+        """Return an error page."""
+        return HTMLResponse(pages.render_error(self.top, message, status), status)
+
+
+Handler = Callable[[Context], str | Response | Awaitable[Response]]
+_H = TypeVar("_H", bound=Handler)
+
+
+@final
+@dataclass(frozen=True)
+class Endpoint:
+    """A registered handler.
+
+    Args:
+        method, path: the route, with Starlette's ``{name}`` parameters.
+        handler: the handler.
+        scriptable: whether a client that is not a browser may omit the CSRF token. The Origin check always applies.
+    """
+
+    method: str
+    path: str
+    handler: Handler
+    scriptable: bool = False
+
+
+@final
+class Router:
+    """The routes of one module, matched in the order of registration.
+
+    >>> router = Router()
+    >>> @router.get("/hello")
+    ... def show_greeting(context):
+    ...     return pages.frame("Hello", [context.top, "<main><h1>Hello</h1></main>"])
+    >>> [endpoint.path for endpoint in router.endpoints]
+    ['/hello']
+    """
+
+    def __init__(self) -> None:
+        self.endpoints: list[Endpoint] = []
+
+    def get(self, path: str) -> Callable[[_H], _H]:
+        """Register a handler that changes nothing."""
+        return self._register("GET", path, scriptable=False)
+
+    def post(self, path: str, *, scriptable: bool = False) -> Callable[[_H], _H]:
+        """Register a handler of a form."""
+        return self._register("POST", path, scriptable)
+
+    def _register(self, method: str, path: str, scriptable: bool) -> Callable[[_H], _H]:
+        def register(handler: _H) -> _H:
+            self.endpoints.append(Endpoint(method, path, handler, scriptable))
+            return handler
+
+        return register
+
+
+def redirect(url: str) -> Response:
+    """Send the browser to a page after a POST."""
+    return RedirectResponse(url, 303)

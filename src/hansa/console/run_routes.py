@@ -1,0 +1,125 @@
+"""The routes of the run list, a run's page and the comparison.
+
+=============================  ===========================================================
+``GET /``                      the run list, 50 per page; ``?text=`` filters by name
+``GET /runs/NAME``             one run; readable without JavaScript
+``GET /runs/NAME/events``      its changes since a cursor, as server-sent events
+``GET /runs/NAME/curves``      its metric curves, as JSON
+``GET /runs/NAME/details/*``   a collapsible section of its page
+``GET /runs/NAME/report``      the report as a single downloadable file
+``GET /runs/NAME/log``         its events, filtered
+``GET /runs/NAME/FILE``        a model
+``GET /compare?run=A&run=B``   a comparison
+=============================  ===========================================================
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterator
+from typing import BinaryIO, Final
+
+from anyio import sleep, to_thread
+from starlette.responses import HTMLResponse, JSONResponse, Response, StreamingResponse
+
+from hansa.console import comparison, pages, run_list, run_log
+from hansa.console.cached_value import PERIOD
+from hansa.console.feed import Cursor, curves
+from hansa.console.routing import PAGE_SIZE, Context, Router
+from hansa.errors import HansaError
+from hansa.reporting import report
+
+_KEEPALIVE_INTERVAL: Final = 10.0
+"""Seconds between keep-alive comments on an idle event stream, which detect dead connections."""
+
+router: Final = Router()
+
+
+@router.get("/")
+def _list_runs(context: Context) -> str:
+    page, query = context.page_number, context.query("text")
+    runs, older = context.view.runs((page - 1) * PAGE_SIZE, PAGE_SIZE, query)
+    return run_list.render_run_list(context.top, runs, older, page, query)
+
+
+@router.get("/runs/{name}")
+def _show_run(context: Context) -> str:
+    snapshot = context.view.feed(context.path["name"]).refresh()
+    return pages.run_page(context.top, snapshot.run, snapshot.parts, snapshot.cursor)
+
+
+@router.get("/runs/{name}/events")
+async def _stream_events(context: Context) -> Response:
+    feed = await to_thread.run_sync(context.view.feed, context.path["name"])
+
+    def since(place: Cursor) -> tuple[bytes, Cursor]:
+        context.reauthenticate()
+        return feed.since(place)
+
+    start = Cursor.of(context.request.headers.get("last-event-id") or context.query("place"))
+    first = await to_thread.run_sync(since, start)
+
+    async def changes() -> AsyncIterator[bytes]:
+        events, place = first
+        yield b"retry: 2000\n\n"
+        idle_seconds = 0.0
+        while not context.request.app.state.closing():
+            if events or idle_seconds >= _KEEPALIVE_INTERVAL:
+                yield events or b":\n\n"
+                idle_seconds = 0.0
+            await sleep(PERIOD)
+            idle_seconds += PERIOD
+            try:
+                cached = context.is_cached() and feed.is_fresh  # a cached poll cannot block, so it needs no thread
+                events, place = since(place) if cached else await to_thread.run_sync(since, place)
+            except HansaError:  # the session has ended, or the run was removed
+                return
+
+    return StreamingResponse(changes(), media_type="text/event-stream")
+
+
+@router.get("/runs/{name}/curves")
+def _get_curves(context: Context) -> Response:
+    return JSONResponse(curves(context.view.feed(context.path["name"]).refresh().run))
+
+
+@router.get("/runs/{name}/details/{part}")
+def _show_detail(context: Context) -> str:
+    name, part = context.path["name"], context.path["part"]
+    return pages.detail(context.top, name, part, context.view.feed(name).detail(part))
+
+
+@router.get("/runs/{name}/report")
+def _download_report(context: Context) -> Response:
+    run = context.view.feed(context.path["name"]).refresh().run
+    return HTMLResponse(
+        report.render_report(run), headers={"content-disposition": 'attachment; filename="report.html"'}
+    )
+
+
+@router.get("/runs/{name}/log")
+def _show_log(context: Context) -> str:
+    name = context.path["name"]
+    events = context.view.source.events(name)
+    return run_log.render_log(context.top, name, events, context.query("kind"), context.query("text"))
+
+
+@router.get("/runs/{name}/{file}")
+def _download_model(context: Context) -> Response:
+    file = context.path["file"]
+    model = context.view.source.model(context.path["name"], file)
+    headers = {"content-disposition": f'attachment; filename="{file}"', "content-encoding": "identity"}
+    return StreamingResponse(_iter_chunks(model), headers=headers, media_type="application/octet-stream")
+
+
+@router.get("/compare")
+def _compare(context: Context) -> str | Response:
+    names = context.request.query_params.getlist("run")[:PAGE_SIZE]
+    if not names:
+        return context.error("no runs to compare: select some in the list", 400)
+    return comparison.render_comparison(context.top, [context.view.feed(name).refresh().run for name in names])
+
+
+def _iter_chunks(file: BinaryIO) -> Iterator[bytes]:
+    with file:
+        while chunk := file.read(1 << 20):
+            yield chunk
