@@ -418,8 +418,15 @@ def _check_names(table: Mapping[str, Any], note: schema.Note) -> None:
                 f"data.{name}", f"invalid dataset name {name!r}: use at most 63 lower-case letters, digits, '-' and '_'"
             )
     policy = table.get("policy")
-    if not isinstance(policy, Mapping):
-        return
+    if isinstance(policy, Mapping):
+        _check_policy_names(policy, "policy", bound, note)
+        rules = policy.get("rules")
+        for index, rule in enumerate(rules if isinstance(rules, list) else []):
+            if isinstance(rule, Mapping):
+                _check_policy_names(rule, f"policy.rules[{index}]", bound, note)
+
+
+def _check_policy_names(policy: Mapping[str, Any], place: str, bound: list[str], note: schema.Note) -> None:
     valid_names: dict[str, tuple[str, Iterable[str]]] = {
         "protocols": ("protocol", registry.names("protocols")),
         "learners": ("learner", registry.names("learners")),
@@ -434,18 +441,18 @@ def _check_names(table: Mapping[str, Any], note: schema.Note) -> None:
             if isinstance(name, str) and name not in names and (name != ANY or what == "stage"):
                 hint = nearest(name, names) if names else "this file binds none"
                 hint = hint if setting == "data" else registry.suggest(f"{what}s", name)
-                note(f"policy.{setting}", f"no {what} is named {name!r}; {hint}")
+                note(f"{place}.{setting}", f"no {what} is named {name!r}; {hint}")
             elif setting == "require" and isinstance(item, Mapping) and isinstance(name, str) and name != ANY:
-                _check_bounds(name, item, note)
+                _check_bounds(name, item, place, note)
 
 
-def _check_bounds(stage: str, required: Mapping[str, Any], note: schema.Note) -> None:
+def _check_bounds(stage: str, required: Mapping[str, Any], place: str, note: schema.Note) -> None:
     """Report bounds on settings that the stage does not have, since they would reject every plan."""
     kind = registry.find("stages", stage)
     field_names = [item.name for item in fields(kind)] if is_dataclass(kind) else []
     bounded = [item for side in ("least", "most") if isinstance(item := required.get(side), Mapping)]
     for number in {number for bounds in bounded for number in bounds if number not in field_names}:
-        note("policy.require", f"the stage {stage!r} has no setting {number!r}; {nearest(number, field_names)}")
+        note(f"{place}.require", f"the stage {stage!r} has no setting {number!r}; {nearest(number, field_names)}")
 
 
 def _resolve(

@@ -1,62 +1,22 @@
-"""Node policy: the runs that a party's owner allows. No other party's settings can relax it.
-
-The policy is the ``[policy]`` table of ``node.toml``. It is a default-deny allowlist: an empty or missing list allows
-nothing, and ``"*"`` allows everything. An empty policy therefore rejects every run, and a protocol added in a new
-Hansa release is rejected until it is listed.
-"""
+"""Checks of a run against a node's policy. A refusal cites the line of ``node.toml`` that applies."""
 
 from __future__ import annotations
 
-import re
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, field
-from math import isfinite
-from typing import Annotated, Final, Literal, NoReturn, final
+from dataclasses import dataclass
+from typing import NoReturn, final
 
-from hansa.config import registry, schema
-from hansa.config.aliases import accepts_former_spellings
-from hansa.config.toml import Lines
-from hansa.core.initial_model import SCHEME
+from hansa.config import registry
 from hansa.core.privacy.claim import format_scope
-from hansa.core.privacy.construction import KeyLevel
 from hansa.core.privacy.relation import Relation, count_steps
 from hansa.core.terms import UNCOUNTED
-from hansa.crypto.primitives.ssh_signature import read_key
-from hansa.deployment.audit_log.witness_quorum import RequiredWitnesses
-from hansa.deployment.machine import policy_floors as floors
-from hansa.deployment.machine.attestation import RequiredEvidence
+from hansa.deployment.machine.policy import floors
+from hansa.deployment.machine.policy.rules import Required, is_listed
+from hansa.deployment.machine.policy.table import ANY, HUB, Policy, abbreviate
 from hansa.deployment.wire.plan_summary import Answered, PlanSummary, StageSummary, summary_of
-from hansa.errors import ConfigError, PolicyRefused, TrustError
+from hansa.errors import PolicyRefused
 from hansa.plan import Plan
 from hansa.privacy.renyi_filter import RELATIONS, Expense, compose_deltas, find_relation, lifetime, list_charges
-
-ANY: Final = registry.ANY
-HUB: Final = "hub"
-PARTY: Final = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
-
-
-@final
-@dataclass(frozen=True)
-class Required:
-    """A stage that the aggregation must contain, with bounds on its settings.
-
-    Args:
-        stage: its registered name, such as ``"clip"``.
-        least, most: inclusive lower and upper bounds by setting name, such as ``most = { bound = 10.0 }``.
-    """
-
-    stage: str
-    least: Mapping[str, float] = field(default_factory=dict)
-    most: Mapping[str, float] = field(default_factory=dict)
-
-
-def submitter_name(kind: str, name: str) -> str:
-    """Return a submitter's name as policies spell it: bare for the kind ``submitter``, else ``kind/name``.
-
-    >>> submitter_name("submitter", "ada"), submitter_name("operator", "ada")
-    ('ada', 'operator/ada')
-    """
-    return name if kind == "submitter" else f"{kind}/{name}"
 
 
 @final
@@ -79,206 +39,6 @@ class RunRequest:
     data: str
     parties: tuple[str, ...]
     server: str = HUB
-
-
-@final
-@accepts_former_spellings
-@dataclass(frozen=True)
-class Policy:
-    """The ``[policy]`` table of a node. A run must satisfy every setting.
-
-    Args:
-        protocols, learners: the allowed protocols and learners, by registered name.
-        submitters: the allowed submitters, as :func:`submitter_name` spells them: ``"ada"``, or ``"operator/ada"`` for
-            an operator.
-        data: the names of the data bindings that runs may use.
-        code: the objects that a plan may import and call, such as a PyTorch model (``"package.module:Name"`` or
-            ``"package.module:*"``); the pretrained models that it may load
-            (``"hf:distilbert/distilbert-base-uncased"``); and the uploaded initial models that it may start from
-            (``"sha256:..."`` or ``"sha256:*"``). scikit-learn estimators need no entry, as their learner checks them.
-        servers: the machines that may run the server role: ``"hub"``, or party names.
-        require: stages that the aggregation must contain. A stage that the protocol never uses does not count.
-        forbid: stages that the aggregation must not contain.
-        digests: if not empty, only plans with these digests are allowed.
-        min_parties: the minimum number of parties in an aggregate after dropouts, that is, the quorum of the cohort.
-        min_rows: for analytics queries, the minimum number of rows behind each value in an answer. Row-level noise
-            with an epsilon of at most 10 also satisfies it.
-        min_intersection: the minimum size of the PSI intersection that the parties train on, or whose size they learn.
-        max_rounds: the maximum number of rounds in a run; 0 for no limit.
-        max_deadline: the maximum round timeout, in seconds.
-        max_epsilon: per dataset, the lifetime epsilon across all runs; ``"*"`` covers all other datasets. Only plans
-            with a privacy budget may then use the dataset.
-        max_delta: the maximum delta of a plan on such a dataset, and the delta at which its epsilon is computed.
-        epsilon_unit, epsilon_adjacency: the neighbouring relation of ``max_epsilon``. ``"auto"`` keeps that of the
-            dataset's first run. A run under another relation is converted if that is sound, and otherwise refused.
-        max_queries: per dataset, the lifetime limit on analytics queries; ``"*"`` covers all other datasets.
-        max_rows_per_day: per dataset, the maximum number of rows that the party helps to predict in 24 hours; ``"*"``
-            covers all other datasets. Prediction protocols may then use the dataset only if they count rows, as
-            ``prediction_service`` does.
-        approval: ``"manual"`` asks the party's operator to approve each run that the policy allows; ``"automatic"``
-            does not.
-        approvers: the users who must all approve each run, each name with its SSH public key line. If empty, the
-            node's user decides alone.
-        require_attestation: the attestation evidence that a hub must present before the node connects to it.
-        require_witnesses: the witnesses that must cosign the hub's audit log checkpoint before the node does.
-        lines: the table's line numbers in its file, for error messages.
-        min_key_level: the minimum security level of Paillier and Okamoto-Uchiyama keys.
-        min_quorum: the minimum quorum, as a fraction of the cohort.
-        min_batch_size: the minimum number of rows in a training batch, including an epoch's last one.
-        max_label_epsilon: per dataset, the maximum ``label_epsilon`` of each vertical run that uses labels; ``"*"``
-            covers all other datasets.
-        published_only: reject plans that can use a construction which is neither standard nor adapted.
-        peers: if not empty, the only other nodes allowed in a secure sum or as direct peers, each name with its key
-            fingerprint. The hub then cannot invent parties.
-        trust_hub: whether ``max_epsilon`` credits noise that the hub could remove or omit. If false, distributed noise
-            needs ``peers``, and central noise needs a server among them and cohorts that are not secret.
-    """
-
-    protocols: tuple[str, ...] = ()
-    learners: tuple[str, ...] = ()
-    submitters: tuple[str, ...] = ()
-    data: tuple[str, ...] = ()
-    code: tuple[str, ...] = ()
-    servers: tuple[str, ...] = (HUB,)
-    require: tuple[Annotated[Required, schema.Text(Required)], ...] = ()
-    forbid: tuple[str, ...] = ()
-    digests: tuple[str, ...] = ()
-    min_parties: int = 2
-    min_rows: int = 5
-    min_intersection: int = 0
-    max_rounds: int = 10_000
-    max_deadline: float = 3600.0
-    max_epsilon: Mapping[str, float] = field(default_factory=dict)
-    max_delta: float = 1e-5
-    max_queries: Mapping[str, int] = field(default_factory=dict)
-    max_rows_per_day: Mapping[str, int] = field(default_factory=dict)
-    approval: Literal["automatic", "manual"] = "manual"
-    approvers: Mapping[str, str] = field(default_factory=dict)
-    require_attestation: RequiredEvidence = field(default_factory=RequiredEvidence)
-    require_witnesses: RequiredWitnesses = field(default_factory=RequiredWitnesses)
-    epsilon_unit: Literal["auto", "client", "example"] = field(default="auto", kw_only=True)
-    epsilon_adjacency: Literal["auto", "add/remove", "replace-one"] = field(default="auto", kw_only=True)
-    lines: Lines = field(default=Lines("policy"), compare=False, repr=False, metadata={schema.ASIDE: True})
-    min_key_level: KeyLevel = field(default="112-bit", kw_only=True)
-    min_quorum: float = field(default=0.0, kw_only=True)
-    min_batch_size: int = field(default=1, kw_only=True)
-    max_label_epsilon: Mapping[str, float] = field(default_factory=dict, kw_only=True)
-    published_only: bool = field(default=False, kw_only=True)
-    peers: Mapping[str, str] = field(default_factory=dict, kw_only=True)
-    trust_hub: bool = field(default=True, kw_only=True)
-
-    def __post_init__(self) -> None:
-        errors = [
-            f"digests contains {digest!r}, but a plan digest is 64 hexadecimal digits"
-            for digest in self.digests
-            if not re.fullmatch(r"[0-9a-f]{64}", digest)
-        ]
-        for setting, names in (("submitters", self.submitters), ("servers", self.servers)):
-            errors += [
-                f"{setting} contains {name!r}, which is not a valid name; use lower-case letters, digits and '-'"
-                for name in names
-                if name != ANY
-                and not PARTY.fullmatch(name.removeprefix("operator/") if setting == "submitters" else name)
-            ]
-        errors += _validate_code(self.code)
-        errors += _validate_approvers(self.approvers, self.approval)
-        errors += floors.validate_floors(self)
-        if self.min_parties < 1:
-            errors.append(f"min_parties must be at least 1, not {self.min_parties}")
-        if self.max_rounds < 0:
-            errors.append(f"max_rounds must be 0 (no limit) or more, not {self.max_rounds}")
-        if not (isfinite(self.max_deadline) and self.max_deadline > 0):
-            errors.append(f"max_deadline must be a finite number above 0, not {self.max_deadline:g}")
-        errors += [
-            f"max_epsilon of {name!r} must be a positive number, not {limit:g}"
-            for name, limit in self.max_epsilon.items()
-            if not (isfinite(limit) and limit > 0)
-        ]
-        errors += [
-            f"{setting} of {name!r} must be 0 or more, not {max_count}"
-            for setting, limits in (("max_queries", self.max_queries), ("max_rows_per_day", self.max_rows_per_day))
-            for name, max_count in limits.items()
-            if max_count < 0
-        ]
-        if not 0 < self.max_delta < 1:
-            errors.append(f"max_delta must be between 0 and 1, not {self.max_delta:g}")
-        if errors:
-            raise ConfigError("\n".join(errors))
-
-    def limit_of(self, data: str) -> float | None:
-        """Return the lifetime epsilon limit for the dataset ``data``, or None if there is none."""
-        return self.max_epsilon.get(data, self.max_epsilon.get(ANY))
-
-    @property
-    def relations(self) -> list[Relation]:
-        """The neighbouring relations that a budget may keep, the strongest first."""
-        return [
-            relation
-            for relation in RELATIONS
-            if self.epsilon_unit in ("auto", relation.unit) and self.epsilon_adjacency in ("auto", relation.adjacency)
-        ]
-
-
-@final
-@dataclass(frozen=True)
-class HubPolicy:
-    """The ``[policy]`` table of a hub: the code that submitted plans may make it import and call.
-
-    Args:
-        code: the objects allowed in addition to Hansa's built-in components, as in :class:`Policy`. Plugins from other
-            packages also need an entry, ``"package.module:Name"``, as their package declares it.
-        lines: the table's line numbers in its file, for error messages.
-    """
-
-    code: tuple[str, ...] = ()
-    lines: Lines = field(default=Lines("policy"), compare=False, repr=False, metadata={schema.ASIDE: True})
-
-    def __post_init__(self) -> None:
-        if errors := _validate_code(self.code):
-            raise ConfigError("\n".join(errors))
-
-    def require_listed(self, code: Collection[str]) -> None:
-        """Check that the hub may run a role of a plan that refers to these objects.
-
-        Raises:
-            ConfigError: an object is not in the allowlist.
-        """
-        for name in code:
-            if not registry.is_listed(name, self.code):
-                raise ConfigError(
-                    f"{self.lines.place('policy.code')}: [policy] code does not allow {_short(name)} at the hub: let a node "
-                    f"that allows it run the server (--server NODE), or ask the hub's operator to list it"
-                )
-
-
-def _validate_approvers(approvers: Mapping[str, str], approval: str) -> list[str]:
-    """Return an error message for each problem in the ``approvers`` setting."""
-    errors, keys = [], set()
-    for name, line in approvers.items():
-        if not PARTY.fullmatch(name):
-            errors.append(f"approvers contains the invalid name {name!a}; use lower-case letters, digits and '-'")
-        try:
-            keys.add(read_key(line))
-        except TrustError as error:
-            errors.append(f"approvers: the key of {name!a}: {error}")
-    if approvers and not errors and len(keys) < max(2, len(approvers)):
-        errors.append("approvers needs at least two users, each with a distinct key")
-    if approvers and approval != "manual":
-        errors.append('approvers requires approval = "manual"')
-    return errors
-
-
-def _validate_code(code: Collection[str]) -> list[str]:
-    """Return an error message for each malformed entry in the ``code`` setting."""
-    return [
-        f"code contains the invalid entry {name!r}; write package.module:Name or package.module:*, or hf:NAME "
-        "for a pretrained model"
-        for name in code
-        if name != ANY
-        and not re.fullmatch(
-            rf"[A-Za-z_][\w.]*:(\*|[A-Za-z_]\w*)|{registry.PRETRAINED}[^*\s]+|{SCHEME}[0-9a-f]{{64}}", name, re.ASCII
-        )
-    ]
 
 
 def check(policy: Policy, plan: Plan | PlanSummary, request: RunRequest) -> None:
@@ -306,8 +66,13 @@ def check(policy: Policy, plan: Plan | PlanSummary, request: RunRequest) -> None
     if request.digest not in digests:
         raise PolicyRefused(
             f"plan digest mismatch: the plan has {plan.digest[:16]}, but the request is for "
-            f"{_short(request.digest[:16])}. The plan changed in transit; submit it again."
+            f"{abbreviate(request.digest[:16])}. The plan changed in transit; submit it again."
         )
+    if policy.rules and not policy.grants(request.data, request.submitter):
+        _refuse(
+            policy, "rules", f"do not let {abbreviate(request.submitter)} use the dataset {abbreviate(request.data)}"
+        )
+    policy = policy.select(request.data, request.submitter)
     protocol = registry.standard_name("protocols", plan.protocol)
     _require_listed(policy, "protocols", _standard_names("protocols", policy.protocols), protocol, show_list=True)
     for learner in filter(None, (plan.learner, *plan.own_learners)):
@@ -323,7 +88,7 @@ def check(policy: Policy, plan: Plan | PlanSummary, request: RunRequest) -> None
         _require_listed(policy, "servers", policy.servers, request.server)
     elif request.server:
         raise PolicyRefused(
-            f"{protocol} has no server, but the request names {_short(request.server)}; submit it again"
+            f"{protocol} has no server, but the request names {abbreviate(request.server)}; submit it again"
         )
     _check_stages(policy, plan)
     _check_sizes(policy, plan, request)
@@ -454,11 +219,6 @@ def check_question(
         )  # fmt: skip
 
 
-def importable(policy: Policy) -> tuple[str, ...]:
-    """Return what a plan may import on a node: the allowlisted code, and the registered components of installed packages."""
-    return (*policy.code, *registry.installed())
-
-
 def _standard_names(group: str, names: Sequence[str]) -> list[str]:
     """Return the standard spellings, so that a policy in either spelling matches a plan in either."""
     return [registry.standard_name(group, name) for name in names]
@@ -558,19 +318,6 @@ def _check_sizes(policy: Policy, plan: PlanSummary, request: RunRequest) -> None
         )
 
 
-def find_empty_allowlists(policy: Policy) -> list[str]:
-    """Return the empty allowlists that need an entry before the policy can allow any run.
-
-    >>> find_empty_allowlists(Policy(submitters=("ada",), data=("hearts",)))
-    ['protocols', 'learners']
-    """
-    lists = {
-        "submitters": policy.submitters, "data": policy.data, "protocols": policy.protocols,
-        "learners": policy.learners, "servers": policy.servers,
-    }  # fmt: skip
-    return [name for name, allowed in lists.items() if not allowed]
-
-
 def _or_unlimited(value: float | None) -> str:
     return "an unlimited number of" if value is None else f"{value:g}"
 
@@ -582,16 +329,12 @@ def _quoted(values: Sequence[str]) -> str:
 def _require_listed(
     policy: Policy, setting: str, allowed: Sequence[str], requested: str, show_list: bool = False
 ) -> None:
-    if requested in allowed or ANY in allowed:
+    if is_listed(requested, allowed):
         return
-    description = requested if show_list else _short(requested)
+    description = requested if show_list else abbreviate(requested)
     if not allowed:
         _refuse(policy, setting, f"allows nothing, so it does not allow {description}")
     _refuse(policy, setting, f"{'= ' + _quoted(allowed) + ' ' if show_list else ''}does not allow {description}")
-
-
-def _short(text: str) -> str:
-    return ascii(text if len(text) <= 80 else text[:77] + "...")
 
 
 def _refuse(policy: Policy, setting: str, reason: str) -> NoReturn:

@@ -1,0 +1,133 @@
+"""Live reload of ``node.toml`` and ``hub.toml``.
+
+The file is polled, which also works for a Kubernetes ConfigMap and on a network file system. A change applies once the
+file has stayed the same for one interval, so that a half-written file is not taken for a policy. An invalid file leaves
+the current settings in force.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections.abc import Callable
+from dataclasses import dataclass, fields, replace
+from pathlib import Path
+from typing import Final, Generic, TypeVar, final
+
+from hansa.config.toml import read_toml_text
+from hansa.data.readers.formats.sql import list_variables
+from hansa.deployment.machine.settings import HubSettings, NodeSettings, parse
+from hansa.deployment.process.logs import Log
+from hansa.errors import ConfigError, HansaError
+
+POLL_INTERVAL: Final = 0.25
+"""Seconds between two checks of the file."""
+RELOADED: Final = ("data", "policy", "programs", "bundles")
+"""The tables that take effect without a restart."""
+
+S = TypeVar("S", HubSettings, NodeSettings)
+
+
+@final
+@dataclass(frozen=True)
+class Reload(Generic[S]):
+    """A change of the settings in force.
+
+    Args:
+        settings: the new settings.
+        changed: the tables that changed; empty if only line numbers did.
+        digest: the SHA-256 of the file's text, for the audit log.
+    """
+
+    settings: S
+    changed: tuple[str, ...]
+    digest: str
+
+
+@final
+class SettingsReloader(Generic[S]):
+    """Watches a settings file.
+
+    Args:
+        path: the file.
+        settings: the settings in force, which stay until the file changes.
+        log: receives each reload, and each change that could not be applied.
+    """
+
+    def __init__(self, path: Path, settings: S, log: Log) -> None:
+        self.settings: S = settings
+        self.valid = True
+        self._path, self._log = path, log
+        self._seen = self._applied = self._stat()
+        try:
+            self._at_start: S = self._read()[0]  # without the command line's overrides
+        except HansaError:
+            self._at_start = settings
+
+    async def watch(self, apply: Callable[[Reload[S]], None]) -> None:
+        """Call ``apply`` after each valid change, until cancelled."""
+        while True:
+            await asyncio.sleep(POLL_INTERVAL)
+            if (reload := self.poll()) is not None:
+                apply(reload)
+
+    def poll(self) -> Reload[S] | None:
+        """Check the file once, and return the reload if a change has settled and is valid."""
+        previous, self._seen = self._seen, self._stat()
+        if self._seen != previous or self._seen == self._applied:
+            return None
+        self._applied = self._seen
+        try:
+            loaded, digest = self._read()
+        except HansaError as error:
+            self.valid = False
+            self._log.warning("settings not reloaded; the previous ones stay in force", reason=str(error))
+            return None
+        if self._stat() != self._seen:
+            return None  # written again meanwhile
+        self.valid = True
+        settings, deferred = self._merge(loaded)
+        changed = tuple(name for name in RELOADED if getattr(settings, name, None) != getattr(self.settings, name, None))
+        self.settings = settings
+        self._log.info("settings reloaded", changed=", ".join(changed) or None)
+        if deferred:
+            self._log.warning("some settings take effect only after a restart", settings=", ".join(deferred))
+        return Reload(settings, changed, digest)
+
+    def _merge(self, loaded: S) -> tuple[S, list[str]]:
+        """Return the settings with the reloadable tables of ``loaded``, and the names of its other changes."""
+        start, names = self._at_start, [item.name for item in fields(loaded)]
+        tables = {name: getattr(loaded, name) for name in names if name in RELOADED}
+        deferred = [name for name in names if name not in tables and getattr(loaded, name) != getattr(start, name)]
+        if isinstance(loaded, NodeSettings):
+            attestation = self.settings.policy.require_attestation
+            if loaded.policy.require_attestation != attestation:
+                deferred.append("policy.require_attestation")
+                tables["policy"] = replace(loaded.policy, require_attestation=attestation)
+        if variables := sorted({*list_inherited(loaded)} - {*list_inherited(start), *loaded.limits.environment}):
+            deferred.append(f"the SQL sources that read {', '.join(variables)}")
+        return replace(self.settings, **tables), deferred
+
+    def _read(self) -> tuple[S, str]:
+        try:
+            text = read_toml_text(self._path)
+        except ConfigError as error:
+            raise ConfigError(f"{self._path}: {error}") from None
+        if not text.strip():  # truncated by a redirection; applying it would end every run
+            raise ConfigError(f"{self._path} is empty")
+        return parse(type(self.settings), text, self._path), hashlib.sha256(text.encode()).hexdigest()
+
+    def _stat(self) -> tuple[int, ...]:
+        try:
+            status = self._path.stat()
+        except OSError:
+            return ()
+        return status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns
+
+
+def list_inherited(settings: HubSettings | NodeSettings) -> list[str]:
+    """Return the environment variables that workers inherit, including the connection strings of SQL bindings."""
+    sources = [
+        source for binding in settings.data.values() for source in (binding.source, binding.train, binding.public)
+    ]
+    return [*settings.limits.environment, *list_variables(sources)]
