@@ -8,6 +8,7 @@ from hansa.deployment.hub.service import serving as serving
 from hansa.deployment.identity.credentials import Credentials as Credentials
 from hansa.deployment.identity.invitation import read_invitation as read_invitation
 from hansa.deployment.machine.policy import Policy as Policy
+from hansa.deployment.machine.policy import Rule as Rule
 from hansa.deployment.machine.settings import HubSettings as HubSettings
 from hansa.deployment.machine.settings import NodeSettings as NodeSettings
 from hansa.deployment.machine.settings import load_hub as load_hub

@@ -19,7 +19,6 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Final, final
 
-from hansa.config.source_strings import list_variables
 from hansa.core.site import EXCHANGE_FOLDER
 from hansa.deployment.client import ADDRESS, is_free, listens_at
 from hansa.deployment.console_process import get_socket_path, supervise_console
@@ -34,6 +33,7 @@ from hansa.deployment.identity.files import private_folder, write_private
 from hansa.deployment.identity.names import party_name
 from hansa.deployment.machine.gpus import select_gpus
 from hansa.deployment.machine.policy import find_empty_allowlists
+from hansa.deployment.machine.reloading import Reload, SettingsReloader, list_inherited
 from hansa.deployment.machine.settings import (
     HubSettings,
     NodeSettings,
@@ -180,6 +180,7 @@ def run_hub(
     """
     log = Log("hub")
     leading: list[Hub] = []
+    reloader = SettingsReloader(home / HUB_FILE, settings, log)
     if settings.console and find_spec("uvicorn") is None:
         raise MissingExtra("the hub's console", "console")
 
@@ -190,7 +191,7 @@ def run_hub(
             raise ConfigError(f"{home} belongs to federation '{credentials.identity.federation}', not '{federation}'")
         if upgrade_home(home, time.time()):
             log.info("home upgraded from Hansa 0.1.0")
-        workers = Workers(groups=_create_memory_groups(settings.limits.memory), inherit=_list_inherited(settings))
+        workers = Workers(groups=_create_memory_groups(settings.limits.memory), inherit=list_inherited(settings))
         if settings.store.url:
             workers.warm()  # a standby that takes over has runs to resume
         try:
@@ -199,7 +200,7 @@ def run_hub(
             await workers.close()
             raise
         try:
-            hub = Hub(home, settings, workers, log, Metrics(), add_span=add_span, database=database)
+            hub = Hub(home, reloader.settings, workers, log, Metrics(), add_span=add_span, database=database)
         except BaseException:
             database.close()
             raise
@@ -213,7 +214,7 @@ def run_hub(
                 if ready is not None:
                     _write(ready, str(address))
                 on_start(Started(hub.authority.federation, "hub", str(address), health))
-                raise await hub.disk_failure()
+                await _first(reloader.watch(hub.reload), _raise_result(hub.disk_failure()))
         finally:
             leading.clear()
             await hub.close()
@@ -278,12 +279,13 @@ def run_node(home: Path, settings: NodeSettings, on_start: OnStart, ready: Path 
 
     async def serve() -> Ending:
         log, metrics = Log("node"), Metrics()
+        reloader = SettingsReloader(home / NODE_FILE, settings, log)
         gpus = select_gpus(settings.limits.gpus)
         log.info("GPUs of the workers", gpus=str(gpus))
         if gpus.warning:
             log.warning("check the GPU settings", reason=gpus.warning)
         workers = Workers(modules=_modules_to_preload(settings), environment=gpus.environment,
-                          groups=_create_memory_groups(settings.limits.memory), inherit=_list_inherited(settings))  # fmt: skip
+                          groups=_create_memory_groups(settings.limits.memory), inherit=list_inherited(settings))  # fmt: skip
         _warn(settings, log)
         node = Node(home, settings, workers, log, metrics, add_span=add_span)
         try:
@@ -298,12 +300,18 @@ def run_node(home: Path, settings: NodeSettings, on_start: OnStart, ready: Path 
                     _write(ready, address)
                 on_start(Started(node.credentials.identity.federation, node.name, address, health))
 
+            def reload(change: Reload[NodeSettings]) -> None:
+                node.reload(change)
+                _warn(change.settings, log)
+
             async def work() -> None:
                 async with (
                     owner_socket.listening(home, node, log),
                     _health(settings.health, lambda: _node_unready(node), lambda: _scrape(node), log) as health,
                 ):
-                    await _first(node.run(), started(health), _raise_result(node.disk_failure()))
+                    await _first(
+                        node.run(), _raise_result(node.disk_failure()), started(health), reloader.watch(reload)
+                    )
 
             return await run_until_signal(work, _noop, within=SHUTDOWN_TIMEOUT, log=log)
         finally:
@@ -328,14 +336,6 @@ def _traces(address: str, service: str) -> Iterator[AddSpan | None]:
         exporter.close()
 
 
-def _list_inherited(settings: HubSettings | NodeSettings) -> list[str]:
-    """Return the environment variables that workers inherit, including the connection strings of SQL bindings."""
-    sources = [
-        source for binding in settings.data.values() for source in (binding.source, binding.train, binding.public)
-    ]
-    return [*settings.limits.environment, *list_variables(sources)]
-
-
 def _create_memory_groups(memory: int) -> MemoryGroups | None:
     """Return cgroups that limit the workers' memory, if a limit is set and the system supports them."""
     return MemoryGroups.create() if memory else None
@@ -351,9 +351,9 @@ def _warn(settings: NodeSettings, log: Log) -> None:
                         files=", ".join(missing))  # fmt: skip
 
 
-async def _first(work: Awaitable[None], background: Awaitable[None], failure: Awaitable[None]) -> None:
+async def _first(work: Awaitable[None], failure: Awaitable[None], *background: Awaitable[None]) -> None:
     """Wait until ``work`` or ``failure`` finishes. Exceptions from ``background`` propagate too."""
-    tasks = [asyncio.ensure_future(awaitable) for awaitable in (work, failure, background)]
+    tasks = [asyncio.ensure_future(awaitable) for awaitable in (work, failure, *background)]
     try:
         while not (tasks[0].done() or tasks[1].done()):
             done, _ = await asyncio.wait([task for task in tasks if not task.done()], return_when="FIRST_COMPLETED")
@@ -458,7 +458,8 @@ def _node_unready(node: Node) -> list[str]:
 
 
 def _modules_to_preload(settings: NodeSettings) -> Sequence[str]:
-    modules = [module for learner, module in _PRELOADS.items() if learner in settings.policy.learners]
+    learners = {name for variant in settings.policy.variants for name in variant.learners}
+    modules = [module for learner, module in _PRELOADS.items() if learner in learners]
     return [module for module in modules if find_spec(module.partition(".")[0]) is not None]
 
 

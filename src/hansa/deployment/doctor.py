@@ -177,9 +177,8 @@ def _check_node(home: Path) -> Iterator[Finding]:
     yield from _check_spool(home, settings.limits.spool, NodeLimits().spool)
     yield _check_gpus(settings.limits.gpus)
     yield from _check_policy(settings)
-    yield from check_code(
-        [reference for reference in settings.policy.code if not reference.endswith("*")], "[policy] code"
-    )
+    code = dict.fromkeys(reference for variant in settings.policy.variants for reference in variant.code)
+    yield from check_code([reference for reference in code if not reference.endswith("*")], "[policy] code")
     if (home / OTHER).exists():
         yield Finding(
             "problem",
@@ -226,13 +225,17 @@ def _check_policy(settings: NodeSettings) -> Iterator[Finding]:
     if empty := find_empty_allowlists(policy):
         yield Finding("warning", "policy", f"allows no run: [policy] {', '.join(empty)} in node.toml lists nothing")
         return
-    approval_text = (
-        "each run waits for hansa approve" if policy.approval == "manual" else "allowed runs start without approval"
-    )
-    if policy.approvers:
-        approval_text = f"each run waits for {' and '.join(policy.approvers)}: hansa approve"
-    yield Finding("ok", "policy", f"{', '.join(policy.submitters)} may submit; {approval_text}")
-    for name in policy.learners:
+    for variant in policy.variants:
+        approval_text = (
+            "each run waits for hansa approve"
+            if variant.approval == "manual"
+            else "allowed runs start without approval"
+        )
+        if variant.approvers:
+            approval_text = f"each run waits for {' and '.join(variant.approvers)}: hansa approve"
+        datasets = f" on {', '.join(variant.data)}" if policy.rules else ""
+        yield Finding("ok", "policy", f"{', '.join(variant.submitters)} may submit{datasets}; {approval_text}")
+    for name in dict.fromkeys(name for variant in policy.variants for name in variant.learners):
         try:
             if name != ANY:
                 registry.find("learners", name)

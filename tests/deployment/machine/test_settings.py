@@ -79,7 +79,9 @@ def setting_names(kind: type[Any]) -> list[str]:
 def test_every_setting_appears_in_its_template(template: str, kinds: tuple[type[Any], ...]) -> None:
     for kind in kinds:
         for name in map(renames_of(kind).standard, setting_names(kind)):
-            assert re.search(rf"(?m)^(# )?(\[{name}[\].]|# \[{name}\.|{name} = )", template), f"{kind.__name__}.{name}"
+            assert re.search(rf"(?m)^(# )?(\[{name}[\].]|# \[{name}\.|\[\[policy\.{name}\]\]|{name} = )", template), (
+                f"{kind.__name__}.{name}"
+            )
 
 
 def test_templates_are_valid_toml() -> None:

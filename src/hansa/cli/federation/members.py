@@ -80,7 +80,7 @@ def node(home: Home = None, ready_file: ReadyFile = None, json: Json = False) ->
         show(f"node '{started.name}' of '{started.federation}' is connected to the hub at {started.address}")
         if started.health:
             show(f"health at http://{started.health}/readyz, metrics at http://{started.health}/metrics")
-        if settings.policy.approval == "manual":
+        if any(policy.approval == "manual" for policy in settings.policy.variants):
             show(f"runs require your approval: hansa pending{same_home(home)}")
 
     _exit(daemon.run_node(home_dir, settings, on_start, ready_file))

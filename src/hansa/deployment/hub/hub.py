@@ -28,6 +28,7 @@ from hansa.deployment.identity.csr import read_request, require_renewable
 from hansa.deployment.identity.invitation import make_invitation
 from hansa.deployment.identity.keys import make_tls_key
 from hansa.deployment.identity.names import HUB, member_kind, party_name
+from hansa.deployment.machine.reloading import Reload
 from hansa.deployment.machine.retention import Retention
 from hansa.deployment.machine.settings import HubSettings
 from hansa.deployment.machine.signatures import Signatures
@@ -161,6 +162,13 @@ class Hub:
         """Return a member's PEM certificate, or None if the member is unknown or revoked."""
         member = self.members.get(name)
         return None if member is None or member.revoked is not None else member.certificate
+
+    def reload(self, reload: Reload[HubSettings]) -> None:
+        """Put reloaded settings in force for the runs that start from now on."""
+        self.settings = reload.settings
+        self.runs.reload(reload.settings)
+        if reload.changed:
+            self.audit.append("reloaded", changed=list(reload.changed), sha256=reload.digest)
 
     async def start(self) -> None:
         """Recover the persisted state and resume all work in progress."""

@@ -85,7 +85,7 @@ class Running:
         self._run_events = run_events
         self._table = run_events.table
         self._mailbox = mailbox
-        self._settings = settings
+        self.settings = settings
         self._connected = connected
         self._metrics = metrics
         self._rounds = rounds
@@ -134,19 +134,19 @@ class Running:
             if not self._connected(machine):
                 self._await_reconnect(record.run, machine)
         elapsed = max(0.0, now - (record.started or now))  # a clock may be set back
-        self._run_events.schedule(record.run, max(1.0, self._settings.limits.run - elapsed), self._time_out)
+        self._run_events.schedule(record.run, max(1.0, self.settings.limits.run - elapsed), self._time_out)
 
     def _spec(self, record: Record, seats: Mapping[str, Seat]) -> RunSpec:
         """Build the supervisor's specification of a run with these participants."""
         plan, hosts = record.described, {party: seat.host for party, seat in seats.items()}
-        binding = self._settings.data.get(request_of(record).data)
+        binding = self.settings.data.get(request_of(record).data)
         return RunSpec(
             record.run, record.attempt, plan.plan, plan.by_role(hosts),
             frozenset(name for name, role in plan.roles.items() if role.starts), hosts,
             {} if binding is None else binding.plain(plan.codebook), shape_of(plan, seats.values()), plan.vouched,
             {name: (run, self._run_events.get(run).described.plan) for name, run in plan.earlier.items() if self._table.get(run)}
             | dict.fromkeys(plan.files, (record.run, "")),
-            self._settings.policy.code, Withdraw.tag in plan.classes, secret=plan.summary.secret,
+            self.settings.policy.code, Withdraw.tag in plan.classes, secret=plan.summary.secret,
             outdated=tuple(sorted({host for host in hosts.values() if host in self._peers and self._peers[host].protocol < 2})),
         )  # fmt: skip
 
@@ -525,7 +525,7 @@ class Running:
             self._end(run, failed("program", "every party's program failed", party, f"see: hansa logs {run}"))
 
     def _time_out(self, run: str) -> None:
-        cause = f"timeout: the run exceeded the hub's limit of {self._settings.limits.run:g} s"
+        cause = f"timeout: the run exceeded the hub's limit of {self.settings.limits.run:g} s"
         self._end(run, failed("time-limit", cause, "", f"raise [limits] run in hub.toml, then: hansa resume {run}"))
 
     def _starts(self, run: str, party: str) -> bool:

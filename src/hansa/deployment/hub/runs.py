@@ -104,6 +104,10 @@ class Runs:
         self._submit_locks: dict[tuple[str, str], asyncio.Lock] = {}
         self.on_end: Callable[[str], None] | None = None
 
+    def reload(self, settings: HubSettings) -> None:
+        """Use a reloaded code allowlist and test sets."""
+        self._policy, self.running.settings = settings.policy, settings
+
     # User requests.
 
     async def submit(self, owner: tuple[str, str], request: Submit, files: ModelUpload | None = None) -> str:

@@ -14,8 +14,8 @@ from dataclasses import dataclass, fields, replace
 from pathlib import Path
 from typing import Final, Generic, TypeVar, final
 
+from hansa.config.source_strings import list_variables
 from hansa.config.toml import read_toml_text
-from hansa.data.readers.formats.sql import list_variables
 from hansa.deployment.machine.settings import HubSettings, NodeSettings, parse
 from hansa.deployment.process.logs import Log
 from hansa.errors import ConfigError, HansaError
@@ -56,7 +56,6 @@ class SettingsReloader(Generic[S]):
 
     def __init__(self, path: Path, settings: S, log: Log) -> None:
         self.settings: S = settings
-        self.valid = True
         self._path, self._log = path, log
         self._seen = self._applied = self._stat()
         try:
@@ -80,14 +79,14 @@ class SettingsReloader(Generic[S]):
         try:
             loaded, digest = self._read()
         except HansaError as error:
-            self.valid = False
             self._log.warning("settings not reloaded; the previous ones stay in force", reason=str(error))
             return None
         if self._stat() != self._seen:
             return None  # written again meanwhile
-        self.valid = True
         settings, deferred = self._merge(loaded)
-        changed = tuple(name for name in RELOADED if getattr(settings, name, None) != getattr(self.settings, name, None))
+        changed = tuple(
+            name for name in RELOADED if getattr(settings, name, None) != getattr(self.settings, name, None)
+        )
         self.settings = settings
         self._log.info("settings reloaded", changed=", ".join(changed) or None)
         if deferred:

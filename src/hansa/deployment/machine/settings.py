@@ -18,6 +18,7 @@ from hansa.config.units import in_bytes, in_seconds
 from hansa.deployment.audit_log.witness_quorum import AskedWitnesses
 from hansa.deployment.machine.gpus import check_gpus
 from hansa.deployment.machine.policy import ANY, HubPolicy, Policy
+from hansa.deployment.machine.policy.rules import NODE_WIDE
 from hansa.deployment.process.address import Address
 from hansa.deployment.worker.binding import Binding, resolve_paths
 from hansa.errors import ConfigError, nearest
@@ -422,8 +423,11 @@ def _check_names(table: Mapping[str, Any], note: schema.Note) -> None:
         _check_policy_names(policy, "policy", bound, note)
         rules = policy.get("rules")
         for index, rule in enumerate(rules if isinstance(rules, list) else []):
-            if isinstance(rule, Mapping):
+            if isinstance(rule, dict):
                 _check_policy_names(rule, f"policy.rules[{index}]", bound, note)
+                for name in NODE_WIDE & rule.keys():
+                    note(f"policy.rules[{index}]", f"{name} holds across all submitters; move it to [policy]")
+                    del rule[name]  # it is no misspelling
 
 
 def _check_policy_names(policy: Mapping[str, Any], place: str, bound: list[str], note: schema.Note) -> None:

@@ -140,7 +140,7 @@ class ActiveRuns:
             frozenset(name for name, role in described.roles.items() if role.starts),
             {party: host for party, host in offer.hosts.items() if party in parties},
             self.serialize_binding(offer, described.codebook), start.shape, described.vouched,
-            self._inputs(offer), importable(settings.policy),
+            self._inputs(offer), importable(settings.policy.select(offer.data, offer.submitter)),
             Withdraw.tag in described.classes, self._name if self._budgets.counts(run) else "",
             described.summary.secret,
         )  # fmt: skip
@@ -154,6 +154,20 @@ class ActiveRuns:
         elapsed = max(0.0, now - (now if start_time is None else start_time))  # a clock may be set back
         remaining = max(0.0, settings.limits.run - elapsed)
         self._timeouts[run] = asyncio.get_running_loop().call_later(remaining, self._time_out, spec)
+
+    def enforce_policy(self) -> None:
+        """Withdraw from each active run that the reloaded policy no longer allows, as a restart would."""
+        policy = self._settings().policy
+        for run, active_run in list(self._active.items()):
+            offer, start, described = self._runs.offer(run), self._runs.start(run), self._runs.described(run)
+            assert start is not None and described is not None
+            try:
+                require_allowed(policy, offer, described, start)
+                require_listed_peers(policy, offer, described, self._name, self._sealed_channel.read_fingerprints)
+            except HansaError as error:
+                self._decline(offer, error)
+                self.end(End(run, active_run.spec.attempt, "failed", packets.sentence(str(error))))
+                self._on_slot_freed()
 
     def _inputs(self, offer: Offer) -> dict[str, tuple[str, str]]:
         """Return the ID and plan of each earlier run that an offer uses as input, limited to the same submitter's runs."""

@@ -46,7 +46,7 @@ class Approvals:
 
     Args:
         node: the node's identity.
-        approvers: returns the required approvers, as in :class:`~hansa.deployment.machine.policy.Policy`.
+        approvers: returns an offer's required approvers, as in :class:`~hansa.deployment.machine.policy.Policy`.
         runs: stores the signatures.
         clock: returns the POSIX time.
     """
@@ -54,7 +54,7 @@ class Approvals:
     def __init__(
         self,
         node: Identity,
-        approvers: Callable[[], Mapping[str, str]],
+        approvers: Callable[[Offer], Mapping[str, str]],
         runs: NodeRunTable,
         clock: Callable[[], float],
     ) -> None:
@@ -76,7 +76,7 @@ class Approvals:
 
     def valid(self, offer: Offer) -> list[Approval]:
         """Return an offer's valid approvals: those signed by a currently configured approver with the configured key."""
-        approvers, text, approvals = self._approvers(), self.text(offer).encode(), []
+        approvers, text, approvals = self._approvers(offer), self.text(offer).encode(), []
         for name, signature, time in self._runs.approvals(offer.run):
             try:
                 key = verify_ssh_signature(signature, text, NAMESPACE)
@@ -89,7 +89,7 @@ class Approvals:
     def missing(self, offer: Offer) -> list[str]:
         """Return the approvers who have not yet approved an offer."""
         approved = {approval.name for approval in self.valid(offer)}
-        return [name for name in self._approvers() if name not in approved]
+        return [name for name in self._approvers(offer) if name not in approved]
 
     def add(self, offer: Offer, signature: str) -> Approval:
         """Verify and store one approver's signature.
@@ -97,7 +97,7 @@ class Approvals:
         Raises:
             ConfigError: the signature is missing, is not for this offer, is not an approver's, or is a duplicate.
         """
-        approvers = self._approvers()
+        approvers = self._approvers(offer)
         if not signature:
             raise ConfigError(
                 f"this node requires signed approval from {' and '.join(approvers)}. Run: hansa approve {offer.run} "

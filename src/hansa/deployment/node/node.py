@@ -22,6 +22,7 @@ from hansa.deployment.identity.credentials import Credentials
 from hansa.deployment.identity.csr import make_request
 from hansa.deployment.identity.keys import make_tls_key
 from hansa.deployment.identity.names import HUB
+from hansa.deployment.machine.reloading import Reload
 from hansa.deployment.machine.retention import Retention
 from hansa.deployment.machine.settings import NodeSettings
 from hansa.deployment.machine.signatures import Signatures
@@ -152,7 +153,7 @@ class Node:
         )  # fmt: skip
         self.offers = Offers(
             self.name, lambda: self.settings, workers, self.runs,
-            Approvals(self.credentials.identity, lambda: self.settings.policy.approvers, self.runs, clock),
+            Approvals(self.credentials.identity, self._get_approvers, self.runs, clock),
             self.sealed_channel, self.attested_hub, self.egress, self.budgets,
             lambda: self.settings.address or self.direct_links.address, self.audit, log, clock, self._spawn,
             hub_version=self._hub_version, home=home.resolve(),
@@ -179,6 +180,17 @@ class Node:
 
     def _get_target(self, data: str) -> str:
         return self.settings.data[data].target if data in self.settings.data else ""
+
+    def _get_approvers(self, offer: Offer) -> Mapping[str, str]:
+        return self.settings.policy.select(offer.data, offer.submitter).approvers
+
+    def reload(self, reload: Reload[NodeSettings]) -> None:
+        """Put reloaded settings in force, also for the runs that wait or are in progress."""
+        previous, self.settings = self.settings, reload.settings
+        if reload.changed:
+            self.audit.append("reloaded", changed=list(reload.changed), sha256=reload.digest)
+            self.active_runs.enforce_policy()
+            self.offers.reconsider(previous)
 
     async def start(self) -> None:
         """Recover the persisted state and resume all work in progress."""

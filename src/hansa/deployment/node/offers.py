@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from hansa.core.examples import require_independent_rows
 from hansa.deployment.audit_log.writer import AuditLog
-from hansa.deployment.machine.policy import check_lazy_batches, check_local_data, importable
+from hansa.deployment.machine.policy import Policy, check_lazy_batches, check_local_data, importable
 from hansa.deployment.machine.settings import NodeSettings
 from hansa.deployment.machine.supervisor import Workers
 from hansa.deployment.node.approvals import Approval, Approvals
@@ -162,7 +162,7 @@ class Offers:
                 run.run, offer.name, offer.submitter, offer.data, run.state, run.reason, offer.plan, privacy=cost,
                 before="" if last is None else last.plan, statement=None if described is None else described.statement,
             )  # fmt: skip
-            if self._settings().policy.approvers:
+            if self._policy_for(offer).approvers:
                 approvals, missing = self._approvals.valid(offer), self._approvals.missing(offer)
                 pending_offer = dataclasses.replace(
                     pending_offer, text=self._approvals.text(offer), approvals=tuple(approvals), missing=tuple(missing)
@@ -191,11 +191,11 @@ class Offers:
             ConfigError: the run is not pending, or the signature is invalid.
         """
         self._require_pending(run)
-        if not self._settings().policy.approvers:
+        offer = self._runs.offer(run)
+        if not self._policy_for(offer).approvers:
             self._audit.append("approved", run=run, by="owner")
             self._accept(run)
             return ()
-        offer = self._runs.offer(run)
         approval = self._approvals.add(offer, signature)
         missing = tuple(self._approvals.missing(offer))
         self._audit.append(
@@ -224,6 +224,17 @@ class Offers:
         self._runs.set_state(run, "approved")
         self.consider_next()
 
+    def _policy_for(self, offer: Offer) -> Policy:
+        return self._settings().policy.select(offer.data, offer.submitter)
+
+    def reconsider(self, previous: NodeSettings) -> None:
+        """Examine the waiting offers again if a reload changed their terms; an approval under other terms is void."""
+        for run in self._runs.all(("pending", "approved")):
+            offer = self._runs.offer(run.run)
+            if _select_terms(previous, offer) != _select_terms(self._settings(), offer):
+                self._runs.set_state(run.run, "offered")
+        self.consider_next()
+
     def consider_next(self) -> None:
         """Evaluate queued offers while the node has free run slots."""
         free_slots = self._settings().limits.runs_at_once - len(self._runs.all(("examined", "accepted", "started")))
@@ -242,7 +253,7 @@ class Offers:
                 self._egress.send_to_hub(Answer(run.run, self._runs.attempt(run.run), "pending", reason))
 
     async def _consider(self, run: str) -> None:
-        offer, reason = self._runs.offer(run), ""
+        offer, settings, reason = self._runs.offer(run), self._settings(), ""
         try:
             await self._examine(offer)
         except DataError as error:
@@ -251,10 +262,12 @@ class Offers:
             reason = f"its dataset {offer.data!r} cannot be used; see the node's log"
         except HansaError as error:
             reason = str(error)
+        if self._is_current(offer) and _select_terms(settings, offer) != _select_terms(self._settings(), offer):
+            self._runs.set_state(run, "offered")  # reloaded meanwhile
         if not self._is_current(offer):
             self.consider_next()
             return
-        policy = self._settings().policy
+        policy = self._policy_for(offer)
         manual = policy.approval == "manual" and bool(policy.approvers or not self._runs.is_preapproved(offer))
         shape = None if reason else self._runs.shape(run)  # an acceptance sends it to the hub
         self._audit.append(
@@ -274,7 +287,7 @@ class Offers:
         Raises:
             HansaError: the reason for refusing the run.
         """
-        described = await self._workers.describe(offer.plan, importable(self._settings().policy))
+        described = await self._workers.describe(offer.plan, importable(self._policy_for(offer)))
         if not self._is_current(offer):
             return
         described = replace(described, cast={party: role for role, names in offer.roles.items() for party in names})
@@ -285,7 +298,7 @@ class Offers:
             outdated = versions.explain_outdated(described, await self._hub_version(), "the hub", self._name)
             if outdated:
                 raise VersionMismatch(outdated)
-        settings = self._settings()
+        settings, policy = self._settings(), self._policy_for(offer)
         require_allowed(settings.policy, offer, described, offer)
         require_listed_peers(settings.policy, offer, described, self._name, self._sealed_channel.read_fingerprints)
         owns = any(described.roles[role].owns for role in described.roles_at(self._name, offer.hosts))
@@ -296,7 +309,7 @@ class Offers:
             if program not in settings.programs:
                 raise ConfigError(
                     f"no program named {program!r} is defined in node.toml; its owner must add [programs.{program}]"
-                    " with a command, and restart the node"
+                    " with a command"
                 )
         self._sealed_channel.require_known(offer.certificates, self._runs.recalled(offer.run))
         await self._attested_hub.verify_plan(offer.run, offer.digest)
@@ -306,16 +319,16 @@ class Offers:
             if described.dp_unit:
                 table |= {SCREEN: described.dp_unit, DECLARED_ONLY: settings.policy.limit_of(offer.data) is not None}
             table |= signatures.make_entries(self._home, offer.run, offer.inputs)
-            table[PLAN] = [offer.plan, list(importable(settings.policy))]
+            table[PLAN] = [offer.plan, list(importable(policy))]
             data = await self._measure(offer, table)
             if isinstance(data.refusal, tuple):
                 self._log.warning("data cannot be used", run=offer.run, data=offer.data, reason=data.refusal[1])
                 raise ConfigError(data.refusal[0])
             smallest_batch = data.smallest_batch if isinstance(data.smallest_batch, int) else None
             if data.lazy is True:
-                check_lazy_batches(settings.policy, described.summary, smallest_batch)
+                check_lazy_batches(policy, described.summary, smallest_batch)
             rows = None if smallest_batch else data.train_rows  # the party's own loader ignores the plan's batch_size
-            check_local_data(settings.policy, described.summary, offer.data, rows, data.labelled)
+            check_local_data(policy, described.summary, offer.data, rows, data.labelled)
             if described.summary.hides_rows:
                 require_independent_rows(data.mixed_by or (data.unstable_split if described.summary.learner else ""))
             shape = data.shape.without_spelling()
@@ -376,3 +389,9 @@ class Offers:
         advertised = "" if address is None else str(address)
         shape = self._runs.shape(offer.run) if verdict == "accepted" else None
         self._egress.send_to_hub(Answer(offer.run, offer.attempt, verdict, packets.sentence(reason), advertised, shape))
+
+
+def _select_terms(settings: NodeSettings, offer: Offer) -> tuple[object, ...]:
+    """Return the settings that decide on an offer."""
+    policy = dataclasses.replace(settings.policy.select(offer.data, offer.submitter), rules=())
+    return policy, settings.data.get(offer.data), settings.programs

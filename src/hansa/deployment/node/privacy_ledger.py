@@ -127,7 +127,7 @@ class DataBudgets:
     def _require_query_allowed(self, offer: Offer, roster: Offer | Start, plan: PlanSummary) -> None:
         answered = self._questions.about(offer.data)
         check_question(
-            self._policy(),
+            self._policy().select(offer.data, offer.submitter),
             plan,
             offer.data,
             offer.run,

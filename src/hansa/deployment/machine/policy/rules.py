@@ -4,12 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, fields
-from typing import Annotated, Any, Literal, final
+from typing import Annotated, Any, Final, Literal, final
 
 from hansa.config import schema
 from hansa.config.registry import ANY
 from hansa.core.privacy.construction import KeyLevel
 from hansa.errors import ConfigError
+
+NODE_WIDE: Final = frozenset({
+    "max_epsilon", "max_delta", "epsilon_unit", "epsilon_adjacency", "max_queries", "max_rows_per_day",
+    "max_label_epsilon", "peers", "trust_hub", "require_attestation", "require_witnesses",
+})  # fmt: skip
+"""The policy's settings that no rule may replace."""
 
 
 @final
