@@ -181,3 +181,27 @@ def test_malformed_token_is_rejected(token: str, tmp_path: Path, capfd: pytest.C
     with pytest.raises(SystemExit) as exit_info:
         main(["join", token, "--home", str(tmp_path / "h")])
     assert exit_info.value.code == 2 and "invitation" in capfd.readouterr().err
+
+
+def test_one_command_invites_several_members(tmp_path, capfd):
+    async def scenario():
+        async with federation(tmp_path, start=[]) as fed:
+            (tmp_path / "hub" / "address").write_text(str(fed.address))
+            folder = tmp_path / "invitations"
+            options = ("--home", str(tmp_path / "hub"), "--out", str(folder))
+            for invalid in (("clinic", "Lab"), ("clinic", "submitter/clinic"), ("clinic", "reader/ada")):
+                assert await run_cli("invite", *invalid, *options) != 0 and not folder.exists()
+            assert await run_cli("invite", "clinic", "submitter/ada", *options) == 0
+            tokens = {file.name: read_invitation(file.read_text()) for file in folder.iterdir()}
+            assert {name: token.kind for name, token in tokens.items()} == {
+                "clinic.invitation": "node", "ada.invitation": "submitter",
+            }  # fmt: skip
+            assert all(file.stat().st_mode & 0o077 == 0 for file in (folder, *folder.iterdir()))
+            assert await run_cli("invite", "lab", "clinic", *options) != 0 and len([*folder.iterdir()]) == 2
+
+            home = ("--home", str(tmp_path / "ada"))
+            assert await run_cli("node", "--join", str(folder / "ada.invitation"), *home) != 0
+            assert "for the submitter 'ada'" in capfd.readouterr().err
+            assert await run_cli("join", str(folder / "ada.invitation"), *home) == 0
+
+    drive(scenario())

@@ -47,7 +47,7 @@ PANELS: Final[Mapping[str, Mapping[str, tuple[str, str]]]] = {
     },
     "Federation membership": {
         "hub": ("federation.members.hub", "Run the hub; the first start creates the federation."),
-        "invite": ("federation.members.invite", "Create a single-use invitation token for a new member."),
+        "invite": ("federation.invite.invite", "Create a single-use invitation token for a new member."),
         "join": ("federation.members.join", "Join a federation with an invitation token."),
         "members": ("federation.members.members", "List the federation's members and their connection status."),
         "revoke": ("federation.members.revoke", "Revoke a member's access immediately."),

@@ -32,7 +32,7 @@ from hansa.deployment.identity.credentials import Credentials, has_identity
 from hansa.deployment.identity.files import private_folder, write_private
 from hansa.deployment.identity.names import party_name
 from hansa.deployment.machine.gpus import select_gpus
-from hansa.deployment.machine.policy import find_empty_allowlists
+from hansa.deployment.machine.policy import describe_unbound, find_empty_allowlists
 from hansa.deployment.machine.reloading import Reload, SettingsReloader, list_inherited
 from hansa.deployment.machine.settings import (
     HubSettings,
@@ -345,6 +345,8 @@ def _warn(settings: NodeSettings, log: Log) -> None:
     """Warn if the policy allows no run or data are missing. The node starts anyway, since data may be mounted later."""
     if empty := find_empty_allowlists(settings.policy):
         log.warning("this node allows no run", reason=f"[policy] {', '.join(empty)} in {NODE_FILE} lists nothing")
+    for warning in describe_unbound(settings.policy, settings.data):
+        log.warning("check the policy", reason=warning)
     for name, binding in settings.data.items():
         if missing := missing_files(binding):
             log.warning("data are missing; runs that need them are refused until they are there", data=name,

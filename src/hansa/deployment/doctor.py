@@ -30,7 +30,7 @@ from hansa.deployment.client import credentials_at, is_free, listens_at
 from hansa.deployment.identity.certificates import BACKDATE, date
 from hansa.deployment.identity.credentials import Credentials, has_identity
 from hansa.deployment.machine.gpus import find_missing_gpus, list_installed_gpus, select_gpus
-from hansa.deployment.machine.policy import ANY, find_empty_allowlists
+from hansa.deployment.machine.policy import ANY, describe_unbound, find_empty_allowlists
 from hansa.deployment.machine.settings import HubLimits, HubSettings, NodeLimits, NodeSettings, load_hub, load_node
 from hansa.deployment.machine.upgrade import needs_upgrade
 from hansa.deployment.node.privacy_ledger import compute_balance
@@ -222,6 +222,7 @@ def _check_budgets(home: Path, settings: NodeSettings) -> Iterator[Finding]:
 
 def _check_policy(settings: NodeSettings) -> Iterator[Finding]:
     policy = settings.policy
+    yield from (Finding("warning", "policy", text) for text in describe_unbound(policy, settings.data))
     if empty := find_empty_allowlists(policy):
         yield Finding("warning", "policy", f"allows no run: [policy] {', '.join(empty)} in node.toml lists nothing")
         return

@@ -11,7 +11,7 @@ import pytest
 pytest.importorskip("grpc")
 
 from hansa import FedAvg, FedProx, Plan
-from hansa.deployment.machine.policy import Policy, Rule, RunRequest, check, find_empty_allowlists
+from hansa.deployment.machine.policy import Policy, Rule, RunRequest, check, describe_unbound, find_empty_allowlists
 from hansa.deployment.machine.settings import NodeSettings, parse
 from hansa.errors import ConfigError, PolicyRefused
 from hansa.learners import Softmax
@@ -90,7 +90,6 @@ def test_every_setting_of_a_rule_overrides_the_policy_and_keeps_the_budgets():
     ("rule", "error"),
     [
         ('submitters = ["ada"]\ndata = ["lungs"]', r"line 15: .*rules\[2\] never applies"),
-        ('submitters = ["bob"]\ndata = ["heart"]', "line 17: .*no dataset is named 'heart'; did you mean 'hearts'"),
         ('submitters = ["bob"]\ndata = []', "line 17: .*data must list the names"),
         ('submitters = ["bob"]', "needs the setting 'data'"),
         ('submitters = ["Bob"]\ndata = ["*"]', "line 16: .*'Bob', which is not a valid name"),
@@ -107,3 +106,12 @@ def test_invalid_rule_is_rejected_with_its_line(rule, error):
 def test_policy_of_rules_alone_is_not_reported_as_empty():
     assert find_empty_allowlists(load(HEAD + RULES)) == []
     assert find_empty_allowlists(load(HEAD.replace('["softmax"]', "[]") + RULES)) == ["learners"]
+
+
+def test_unbound_datasets_are_warned_about_and_do_not_stop_the_node():
+    policy = load(
+        HEAD + 'data = ["livers"]\nmax_epsilon = { heart = 2.0, "*" = 9.0 }\n' + RULES.replace("lungs", "lung")
+    )
+    warnings = list(describe_unbound(policy, ("hearts", "lungs")))
+    assert [warning.split(": ")[0] for warning in warnings] == [f"node.toml line {line}" for line in (8, 9, 15)]
+    assert "max_epsilon has no effect for 'heart'" in warnings[1] and "did you mean 'hearts'" in warnings[1]

@@ -215,8 +215,6 @@ def test_range_errors_have_line_numbers() -> None:
         (NodeSettings, "[limits]\ngpus = [0, 0]", "gpus must be distinct"),
         (NodeSettings, "[limits]\ngpus = [-1]", "gpus must be distinct"),
         (NodeSettings, "[limits]\nmemory = -1", "memory must be at least 0"),
-        (NodeSettings, '[policy]\ndata = ["hearts"]', "binds none"),
-        (NodeSettings, '[policy]\ndata = ["heart"]\n[data.hearts]\nsource = "csv:x"', "did you mean 'hearts'"),
         (NodeSettings, '[policy]\nforbid = ["*"]', "no stage is named '*'"),
         (NodeSettings, "[policy]\nrequire = [{ most = {} }]", "needs the setting 'stage'"),
         (NodeSettings, '[policy]\nsubmitters = ["Ada"]', "not a valid name"),

@@ -1,4 +1,4 @@
-"""``hansa hub``, ``invite``, ``join``, ``node``, ``members``, ``revoke``: a federation and its members."""
+"""``hansa hub``, ``join``, ``node``, ``members``, ``revoke``: a federation and its members."""
 
 from __future__ import annotations
 
@@ -62,14 +62,25 @@ def hub(
     _exit(daemon.run_hub(home_dir, settings, on_start, federation, ready_file))
 
 
-def node(home: Home = None, ready_file: ReadyFile = None, json: Json = False) -> None:
+def node(
+    home: Home = None,
+    ready_file: ReadyFile = None,
+    json: Json = False,
+    *,
+    invitation: Annotated[
+        Path | None,
+        typer.Option("--join", metavar="FILE", help="First join with this invitation, unless done already."),
+    ] = None,
+) -> None:
     """Run a node, which joins the runs that its policy allows.
 
-    Its datasets and policy are in the home's node.toml.
+    Its datasets and policy are in the home's node.toml; changes to them apply while it runs.
     """
     home_dir = home_of(home, "hansa node", settings="node.toml")
     from hansa.deployment import daemon
 
+    if invitation is not None:
+        _join_as_node(home_dir, invitation, json)
     settings = daemon.node_settings(home_dir)
 
     def on_start(started: Started) -> None:
@@ -86,45 +97,29 @@ def node(home: Home = None, ready_file: ReadyFile = None, json: Json = False) ->
     _exit(daemon.run_node(home_dir, settings, on_start, ready_file))
 
 
+def _join_as_node(home: Path, file: Path, quiet: bool) -> None:
+    """Join unless the home has done so. A service's command line thus stays valid after the invitation is deleted."""
+    from hansa.deployment import client, daemon
+    from hansa.deployment.identity.credentials import has_identity
+    from hansa.deployment.identity.enrolment import joined
+    from hansa.deployment.identity.invitation import read_invitation
+
+    if str(file) != STDIN and has_identity(home) and not file.exists():
+        return
+    text = _read_token(STDIN) if str(file) == STDIN else read_text(file)
+    invitation = read_invitation(text)
+    if invitation.kind != "node":
+        raise ConfigError(f"this invitation is for the {invitation.kind} '{invitation.name}'; use it with: hansa join")
+    credentials = None if joined(home, invitation, time.time()) else client.join(home, text)
+    settings_file = daemon.write_node_file(home)
+    if credentials is not None and not quiet:
+        assert credentials.certificate.sealing is not None
+        show(f"joined as {credentials.identity}; key fingerprint: {credentials.certificate.sealing.fingerprint}")
+        show(f"datasets and policy: {settings_file}, applied when saved")
+
+
 def _exit(ending: Ending) -> None:
     raise typer.Exit(1 if ending.how == "stopped" else 0)
-
-
-def invite(
-    name: Annotated[str, typer.Argument(metavar="NAME", help="The new member's name: a-z, 0-9 and '-'.")],
-    kind: Annotated[
-        str, typer.Option(metavar="KIND", help="The member type: node, submitter, observer or operator.")
-    ] = "node",
-    expires_in: Annotated[
-        float, typer.Option(metavar="SECONDS", help="The lifetime of the token; 0 for the default in hub.toml.")
-    ] = 0.0,
-    out: Annotated[
-        Path | None, typer.Option(metavar="FILE", help="Write the token to this new file, readable only by you.")
-    ] = None,
-    home: Home = None,
-    json: Json = False,
-) -> None:
-    """Create a single-use invitation token for a new member.
-
-    The token is a secret: send it over a confidential channel.
-    """
-    home_dir = home_of(home, "hansa invite")
-    from hansa.deployment import client
-    from hansa.deployment.identity.files import write_private
-    from hansa.deployment.wire import api
-
-    invited = client.ask(client.credentials_at(home_dir), api.Invite(name, kind, expires_in), api.Invited)
-    if out is not None:
-        write_private(out, f"{invited.token}\n".encode())
-    if json:
-        token = {"token": invited.token} if out is None else {"file": str(out)}
-        emit({"name": name, "kind": kind, **token, "expires": invited.expires})
-        return
-    show(invited.token if out is None else f"wrote {out}")
-    next_step = "hansa join - (then paste the token)" if out is None else f"hansa join {out.name}"
-    hint(
-        f"single-use token for {kind} '{name}', valid until {date(invited.expires)} UTC; the invitee runs: {next_step}"
-    )
 
 
 def join(

@@ -420,32 +420,29 @@ def _check_names(table: Mapping[str, Any], note: schema.Note) -> None:
             )
     policy = table.get("policy")
     if isinstance(policy, Mapping):
-        _check_policy_names(policy, "policy", bound, note)
+        _check_policy_names(policy, "policy", note)
         rules = policy.get("rules")
         for index, rule in enumerate(rules if isinstance(rules, list) else []):
             if isinstance(rule, dict):
-                _check_policy_names(rule, f"policy.rules[{index}]", bound, note)
+                _check_policy_names(rule, f"policy.rules[{index}]", note)
                 for name in NODE_WIDE & rule.keys():
                     note(f"policy.rules[{index}]", f"{name} holds across all submitters; move it to [policy]")
                     del rule[name]  # it is no misspelling
 
 
-def _check_policy_names(policy: Mapping[str, Any], place: str, bound: list[str], note: schema.Note) -> None:
+def _check_policy_names(policy: Mapping[str, Any], place: str, note: schema.Note) -> None:
     valid_names: dict[str, tuple[str, Iterable[str]]] = {
         "protocols": ("protocol", registry.names("protocols")),
         "learners": ("learner", registry.names("learners")),
         "require": ("stage", registry.names("stages")),
         "forbid": ("stage", registry.names("stages")),
-        "data": ("dataset", bound),
     }
     for setting, (what, names) in valid_names.items():
         entries = policy.get(setting)
         for item in entries if isinstance(entries, list) else []:
             name = item.get("stage") if isinstance(item, Mapping) else item
             if isinstance(name, str) and name not in names and (name != ANY or what == "stage"):
-                hint = nearest(name, names) if names else "this file binds none"
-                hint = hint if setting == "data" else registry.suggest(f"{what}s", name)
-                note(f"{place}.{setting}", f"no {what} is named {name!r}; {hint}")
+                note(f"{place}.{setting}", f"no {what} is named {name!r}; {registry.suggest(f'{what}s', name)}")
             elif setting == "require" and isinstance(item, Mapping) and isinstance(name, str) and name != ANY:
                 _check_bounds(name, item, place, note)
 

@@ -16,6 +16,7 @@ from hansa.deployment.machine.policy.table import (
     PARTY,
     HubPolicy,
     Policy,
+    describe_unbound,
     find_empty_allowlists,
     importable,
     submitter_name,
@@ -23,6 +24,6 @@ from hansa.deployment.machine.policy.table import (
 
 __all__ = [
     "ANY", "HUB", "PARTY", "HubPolicy", "Policy", "Required", "Rule", "RunRequest", "check", "check_lazy_batches",
-    "check_local_data", "check_peers", "check_privacy", "check_question", "find_empty_allowlists", "importable",
-    "submitter_name",
+    "check_local_data", "check_peers", "check_privacy", "check_question", "describe_unbound",
+    "find_empty_allowlists", "importable", "submitter_name",
 ]  # fmt: skip

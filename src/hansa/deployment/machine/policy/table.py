@@ -24,7 +24,7 @@ from hansa.deployment.audit_log.witness_quorum import RequiredWitnesses
 from hansa.deployment.machine.attestation import RequiredEvidence
 from hansa.deployment.machine.policy import floors
 from hansa.deployment.machine.policy.rules import Required, Rule, is_listed
-from hansa.errors import ConfigError, TrustError
+from hansa.errors import ConfigError, TrustError, nearest
 from hansa.privacy.renyi_filter import RELATIONS
 
 ANY: Final = registry.ANY
@@ -292,6 +292,22 @@ def find_empty_allowlists(policy: Policy) -> list[str]:
     """
     names = ("submitters", "data", "protocols", "learners", "servers")
     return min(([name for name in names if not getattr(variant, name)] for variant in policy.variants), key=len)
+
+
+def describe_unbound(policy: Policy, bound: Collection[str]) -> Iterator[str]:
+    """Yield a warning for each dataset that the policy names and the node does not bind.
+
+    It is no error, because a consortium's nodes may share one policy. But a misspelt budget or rule protects nothing.
+    """
+    budgets = ("max_epsilon", "max_queries", "max_rows_per_day", "max_label_epsilon")
+    named = {setting: getattr(policy, setting) for setting in ("data", *budgets)}
+    named |= {f"rules[{index}].data": rule.data for index, rule in enumerate(policy.rules)}
+    for setting, names in named.items():
+        for name in (name for name in names if name != ANY and name not in bound):
+            yield (
+                f"{policy.lines.place(f'policy.{setting}')}: [policy] {setting} has no effect for {name!r}, which this "
+                f"node does not bind; {nearest(name, bound) if bound else 'it binds no dataset'}"
+            )
 
 
 def abbreviate(text: str) -> str:

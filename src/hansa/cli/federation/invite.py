@@ -1,0 +1,96 @@
+"""``hansa invite``: single-use invitations for new members."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated, Any, Final, get_args
+
+import typer
+
+from hansa.cli.home import Home, date, hint, home_of
+from hansa.cli.output import Json, emit, show
+from hansa.errors import ConfigError
+
+SUFFIX: Final = ".invitation"
+"""The extension of the files written for several members."""
+
+
+def invite(
+    names: Annotated[
+        list[str],
+        typer.Argument(metavar="NAME...", help="The new members' names (a-z, 0-9, '-'), or KIND/NAME: submitter/ada."),
+    ],
+    kind: Annotated[
+        str, typer.Option(metavar="KIND", help="The member type: node, submitter, observer or operator.")
+    ] = "node",
+    expires_in: Annotated[
+        float, typer.Option(metavar="SECONDS", help="The lifetime of the token; 0 for the default in hub.toml.")
+    ] = 0.0,
+    out: Annotated[
+        Path | None,
+        typer.Option(metavar="PATH", help="Write the token to this new private file; for several members, a folder."),
+    ] = None,
+    home: Home = None,
+    json: Json = False,
+) -> None:
+    """Create a single-use invitation token for a new member.
+
+    The token is a secret: send it over a confidential channel. Several members each get a file NAME.invitation.
+    """
+    home_dir = home_of(home, "hansa invite")
+    from hansa.deployment import client
+    from hansa.deployment.identity.files import write_private
+    from hansa.deployment.wire import api
+
+    members = _parse_members(names, kind)
+    credentials = client.credentials_at(home_dir)
+    files = _choose_files(list(members), out)
+    records: list[dict[str, Any]] = []
+    for name, member_kind in members.items():
+        invited = client.ask(credentials, api.Invite(name, member_kind, expires_in), api.Invited)
+        if file := files.get(name):
+            write_private(file, f"{invited.token}\n".encode())
+        token = {"file": str(file)} if file else {"token": invited.token}
+        records.append({"name": name, "kind": member_kind, **token, "expires": invited.expires})
+        if not json:
+            show(f"wrote {file}" if file else invited.token)
+    valid = f"valid until {date(records[0]['expires'])} UTC"
+    if json:
+        emit(records if len(records) > 1 else records[0])
+    elif len(records) > 1:
+        hint(f"single-use tokens, {valid}; a node runs: hansa node --join FILE, and a user: hansa join FILE")
+    else:
+        next_step = f"hansa join {file.name}" if file else "hansa join - (then paste the token)"
+        hint(f"single-use token for {member_kind} '{name}', {valid}; the invitee runs: {next_step}")
+
+
+def _parse_members(names: list[str], default_kind: str) -> dict[str, str]:
+    """Return the kind of each member by name. A list is checked as a whole, so that a typo invites nobody."""
+    from hansa.deployment.identity.names import MemberKind, party_name
+
+    members: dict[str, str] = {}
+    for entry in names:
+        kind, _, name = entry.partition("/")
+        if kind not in get_args(MemberKind) or not name:
+            kind, name = default_kind, entry
+        if len(names) > 1:
+            party_name(name)
+        if name in members:
+            raise ConfigError(f"{name!r} is named twice; each member needs a name of its own")
+        members[name] = kind
+    return members
+
+
+def _choose_files(names: list[str], out: Path | None) -> dict[str, Path]:
+    """Return the file for each member's token; none if a single token is printed."""
+    if len(names) == 1 and not (out and out.is_dir()):
+        return {} if out is None else {names[0]: out}
+    folder = out or Path()
+    try:
+        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    except OSError as error:
+        raise ConfigError(f"the folder {folder} cannot be created: {error.strerror}") from None
+    files = {name: folder / f"{name}{SUFFIX}" for name in names}
+    if existing := [str(file) for file in files.values() if file.exists()]:
+        raise ConfigError(f"{', '.join(existing)} already exists; delete it, or name another folder with --out")
+    return files
