@@ -131,7 +131,11 @@ class Party(ABC):
 
     @abstractmethod
     def compute(self, function: Callable[..., R], *arguments: object) -> Awaitable[R]:
-        """Evaluate the pure ``function(*arguments)``. The runtime may offload, defer or batch the call."""
+        """Evaluate the pure ``function(*arguments)``. The runtime may offload, defer or batch the call.
+
+        A replay may skip or repeat it, so it must not change anything that is read later, and all its randomness must come
+        from its arguments. :func:`hansa.testing.laws.survives_replay` checks this.
+        """
 
     @abstractmethod
     def save(self, state: Message) -> Awaitable[None]:

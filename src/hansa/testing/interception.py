@@ -76,6 +76,10 @@ class Intercepted(Protocol):
         return getattr(self.protocol, "reads_float64", False)
 
     @property
+    def question(self) -> object | None:
+        return self.protocol.question
+
+    @property
     def allowance(self) -> Allowance | None:
         """The privacy budget that the programs enforce."""
         return self.protocol.allowance

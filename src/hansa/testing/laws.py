@@ -8,8 +8,8 @@ Four cover the protocol itself:
 3. :func:`discloses_only`: each role receives only the declared contents.
 4. :func:`never_deadlocks`: the run terminates under randomized fault schedules.
 
-The simulator and the deployment runtime rely on four more: :func:`resumes_identically`, :func:`survives_state_loss`,
-:func:`survives_network_partitions` and :func:`runs_over_a_network`.
+The simulator and the deployment runtime rely on five more: :func:`resumes_identically`, :func:`survives_state_loss`,
+:func:`survives_replay`, :func:`survives_network_partitions` and :func:`runs_over_a_network`.
 
 Each takes a plan and the data, and returns the fault-free run. All but the last pass extra keyword arguments to
 :func:`hansa.simulate`.
@@ -45,6 +45,7 @@ from hansa.simulation.run import Run
 from hansa.simulation.simulate import simulate
 from hansa.testing.contents import arrays, numbers, results
 from hansa.testing.interception import Effect, Timeline, attempted_anew
+from hansa.testing.journal_replay import with_replay_checks
 
 __all__ = [
     "MISSED",
@@ -56,6 +57,7 @@ __all__ = [
     "outcome",
     "resumes_identically",
     "runs_over_a_network",
+    "survives_replay",
     "survives_state_loss",
     "survives_network_partitions",
     "survives_dropouts",
@@ -388,6 +390,26 @@ def survives_state_loss(plan: Plan, data: Data, **settings: Any) -> Run:
     _assert_identical(baseline, restarted, context)
     _require(baseline.log.digest() == restarted.log.digest(), f"{context}, the messages differ")
     return baseline
+
+
+def survives_replay(plan: Plan, data: Data, **settings: Any) -> Run:
+    """Check that a worker can recover at any point: replaying a journal must give the same messages and states.
+
+    This detects a function passed to ``compute`` that has side effects or unrecorded randomness, since a replay takes
+    some values from the journal and recomputes the others.
+
+    >>> import hansa as hs
+    >>> from hansa.testing import LeastSquares, laws, regression
+    >>> plan = hs.Plan(hs.FedAvg(rounds=2, cohort=2), LeastSquares())
+    >>> run = laws.survives_replay(plan, regression((6, 9)))
+
+    Args:
+        plan, data, settings: see :func:`hansa.simulate`.
+    """
+    divergences: list[str] = []
+    run = _simulate(with_replay_checks(plan, divergences), data, **settings)
+    _require(not divergences, "\n".join(dict.fromkeys(divergences)))
+    return _require_completed(run)
 
 
 def survives_network_partitions(

@@ -32,7 +32,8 @@ def test_unmasked_histograms_match_plaintext(seed: int, rows: int, widths: list[
     masked, mask_sums = guest.mask_gradients(grad_hess[counted], counted, nonce=5)
     sums = host.load_gradients(masked, counted, nonce=5)
     leaf = np.flatnonzero(rng.random(len(counted)) < 0.5)
-    actual = np.stack([sums - mask_sums, (host.sum_leaves([leaf]) - guest.sum_leaves([leaf]))[0]])
+    leaf_sums = host.sum_leaves([leaf], masked, counted, 5) - guest.sum_leaves([leaf], counted, 5)
+    actual = np.stack([sums - mask_sums, leaf_sums[0]])
     expected = build_histograms(codes.T, [counted, counted[leaf]], grad_hess.astype(float), 8)[..., :2]
     assert (bins.to_histograms(actual).view(np.int64) == expected).all()
 
@@ -42,8 +43,8 @@ def test_equal_gradients_get_different_masks() -> None:
     _, guest, host = make_masks(codes)
     grad_hess, rows, seen = np.ones((50, 2), np.int64), np.arange(50), list[int]()
     for nonce in (1, 2):
-        host.load_gradients(guest.mask_gradients(grad_hess, rows, nonce)[0], rows, nonce)
-        seen += host.sum_leaves(list(rows[:, None])).ravel().tolist()
+        masked = guest.mask_gradients(grad_hess, rows, nonce)[0]
+        seen += host.sum_leaves(list(rows[:, None]), masked, rows, nonce).ravel().tolist()
     assert len(set(seen)) == len(seen) == 400
 
 

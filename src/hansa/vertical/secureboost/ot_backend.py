@@ -123,8 +123,8 @@ class _PPRFSender:
     def mask_gradients(self, grad_hess: Array, rows: Array, nonce: int) -> tuple[Array, Array]:
         return self.masks.mask_gradients(grad_hess, rows, nonce)
 
-    def sum_leaves(self, leaves: Sequence[Array]) -> Array:
-        return self.masks.sum_leaves(leaves)
+    def sum_leaves(self, leaves: Sequence[Array], rows: Array, nonce: int) -> Array:
+        return self.masks.sum_leaves(leaves, rows, nonce)
 
 
 @final
@@ -140,6 +140,8 @@ class OTGuest:
     me: Party
     saved_state: bytes
     senders: Mapping[str, _PPRFSender]
+    _sampled: Array = field(init=False)
+    _nonce: int = field(init=False)
     _sample_index: Array = field(init=False)
     _root_mask_sums: dict[str, Array] = field(default_factory=dict, init=False)
 
@@ -196,6 +198,7 @@ class OTGuest:
     async def send_gradients(self, growth: Growth, tree: int, sequence: int) -> None:
         """Mask the gradients and Hessians of a tree and send them to each host as message ``sequence``."""
         (sampled,) = growth.pending()
+        self._sampled, self._nonce = sampled, sequence
         self._sample_index = np.zeros(len(growth.grad_hess), np.intp)
         self._sample_index[sampled] = np.arange(len(sampled))
         fixed_point = np.rint(growth.grad_hess[sampled] / quantization_step(growth.grad_hess)).astype(np.int64)
@@ -212,7 +215,7 @@ class OTGuest:
             mask_sums = self._root_mask_sums.pop(host)[None]
         else:
             leaves = [self._sample_index[rows] for rows in growth.pending()]
-            mask_sums = await self.me.compute(self.senders[host].sum_leaves, leaves)
+            mask_sums = await self.me.compute(self.senders[host].sum_leaves, leaves, self._sampled, self._nonce)
         if sums.dtype != np.uint64 or sums.shape != mask_sums.shape:
             raise MessageError(
                 f"malformed histograms from '{host}': expected uint64 of shape {mask_sums.shape}, "
@@ -246,6 +249,7 @@ class OTHost:
     salt: bytes
     codes: Array
     bins: FilledBins
+    _gradients: Derivatives = field(init=False)
     _sampled_codes: Array = field(init=False)
     _root: Array | None = field(default=None, init=False)
 
@@ -294,10 +298,8 @@ class OTHost:
                 f"malformed masked gradients: expected uint64 of shape {(len(rows), columns, 2)} "
                 f"for rows below {n_train}, got {masked.dtype} of shape {masked.shape}"
             )
-        self._sampled_codes, self._root = (
-            self.codes[:, rows],
-            await self.me.compute(self._load_gradients, masked, rows, gradients.round),
-        )
+        self._gradients, self._sampled_codes = gradients, self.codes[:, rows]
+        self._root = await self.me.compute(self._sum_root, gradients)
 
     async def build_histograms(self, leaves: Sequence[Array], sequence: int) -> BinSums:
         """Return the masked histograms of the leaves, whose rows are given as indices into the tree's sample."""
@@ -305,16 +307,16 @@ class OTHost:
         if root is not None:
             sums = root[None]
         else:
-            sums = await self.me.compute(self._sum_leaves, leaves)
+            sums = await self.me.compute(self._sum_leaves, leaves, self._gradients)
         bins = self.bins.filled.shape[1]
         counts = [[np.bincount(column, minlength=bins) for column in self._sampled_codes[:, rows]] for rows in leaves]
         return BinSums(sequence, Tensor(np.array(counts, np.int32)), Tensor(sums))
 
-    def _load_gradients(self, masked: Array, rows: Array, nonce: int) -> Array:
-        return self._masks.load_gradients(masked, rows, nonce)
+    def _sum_root(self, gradients: Derivatives) -> Array:
+        return self._masks.load_gradients(gradients.values.array, gradients.rows.array, gradients.round)
 
-    def _sum_leaves(self, leaves: Sequence[Array]) -> Array:
-        return self._masks.sum_leaves(leaves)
+    def _sum_leaves(self, leaves: Sequence[Array], gradients: Derivatives) -> Array:
+        return self._masks.sum_leaves(leaves, gradients.values.array, gradients.rows.array, gradients.round)
 
 
 def _base_ot_context(me: Party, host: str) -> bytes:

@@ -111,12 +111,15 @@ class GuestMasks:
         masked += grad_hess.view(np.uint64)[:, None]
         return masked, sums
 
-    def sum_leaves(self, leaves: Sequence[Array]) -> Array:
+    def sum_leaves(self, leaves: Sequence[Array], rows: Array, nonce: int) -> Array:
         """Return the sum of the masks over each leaf's rows, uint64 of shape (leaves, masks, 2).
 
         Args:
-            leaves: for each leaf, the indices of its rows in the current tree's sample.
+            leaves: for each leaf, the indices of its rows in ``rows``.
+            rows, nonce: the tree's, as in :meth:`mask_gradients`.
         """
+        if self._masks.nonce != nonce:
+            self._masks.refresh(rows, nonce, lambda *_: None)
         return self._masks.sum_leaves(leaves)
 
 
@@ -162,17 +165,22 @@ class HostMasks:
 
         return self._masks.refresh(rows, nonce, fill_punctures)
 
-    def sum_leaves(self, leaves: Sequence[Array]) -> Array:
+    def sum_leaves(self, leaves: Sequence[Array], masked: Array, rows: Array, nonce: int) -> Array:
         """Return the masked histogram S_b of each leaf, uint64 of shape (leaves, masks, 2).
 
         Args:
-            leaves: for each leaf, the indices of its rows in the current tree's sample.
+            leaves: for each leaf, the indices of its rows in ``rows``.
+            masked, rows, nonce: the tree's, as in :meth:`load_gradients`.
         """
+        if self._masks.nonce != nonce:
+            self.load_gradients(masked, rows, nonce)
         return self._masks.sum_leaves(leaves)
 
 
 class _TreeMasks:
-    """The masks of the rows sampled for the current tree.
+    """A cache of the masks of one tree's sampled rows.
+
+    A replay may skip the call that filled it, so every reader checks ``nonce`` first.
 
     Args:
         leaves: the GGM leaves of all rows.
@@ -183,6 +191,7 @@ class _TreeMasks:
     def __init__(self, leaves: Array, columns: int, salt: bytes) -> None:
         self._leaves, self._columns, self._salt = leaves, columns, salt
         self._buffer = np.empty((len(leaves) + 1, *leaves.shape[1:]), np.uint64)
+        self.nonce: int | None = None
 
     def refresh(self, rows: Array, nonce: int, visit: Callable[[slice, Array], None]) -> Array:
         """Derive fresh masks for ``rows``, let ``visit`` read or modify each chunk, and return their sum over the rows."""
@@ -193,6 +202,7 @@ class _TreeMasks:
             masks = MaskPRF(self._salt, nonce, chunk.start).derive(leaves[chunk], self._buffer[chunk.start :])
             visit(chunk, masks)
             sums += masks.sum(axis=0)
+        self.nonce = nonce
         return sums
 
     def sum_leaves(self, leaves: Sequence[Array]) -> Array:

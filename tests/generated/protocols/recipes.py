@@ -1,0 +1,189 @@
+"""A small plan for each registered protocol, and for the stages and backends that add messages or roles.
+
+A new protocol joins through the registry. ``get_recipe`` fails for it until its required settings have values here.
+"""
+
+import dataclasses
+from dataclasses import dataclass, field
+
+import numpy as np
+
+from hansa import plan as plans
+from hansa.config import registry
+from tests.generated.pairwise_components import write_table
+
+NODES = ("north", "south", "west")
+"""In a vertical plan the first is the guest, and the others are hosts."""
+TIMEOUT = 900.0
+"""No round may time out while a killed machine restarts."""
+
+SGD = {"name": "sgd", "learning_rate": 0.1}
+SOFTMAX = {"name": "softmax", "batch_size": 8, "optimizer": SGD}
+MLP = SOFTMAX | {"name": "mlp", "hidden": [4]}
+LORA = {"name": "torch", "model": "tests.horizontal.lora_model:Adapted", "batch_size": 8, "optimizer": SGD}
+BATCH_NORM = LORA | {"model": "torch.nn:LazyBatchNorm1d", "drop_last": True}
+TREES = {"rounds": 3, "depth": 3, "bins": 8, "least_rows": 2}
+CLIP = {"name": "clip", "bound": 2.0}
+
+
+@dataclass(frozen=True)
+class Recipe:
+    """What a plan sets beyond the defaults.
+
+    Args:
+        protocol: the protocol's name and settings.
+        learner, aggregation: the plan's tables.
+        nodes: how many nodes take part.
+        deployment: the ``[deployment]`` table.
+        model: the recipe of the run that trains the plan's input.
+        tolerance: the absolute tolerance of the comparison with the simulation; None if the result is random.
+    """
+
+    protocol: dict
+    learner: dict = field(default_factory=SOFTMAX.copy)
+    aggregation: tuple = ()
+    nodes: int = 2
+    deployment: dict = field(default_factory=dict)
+    model: str = ""
+    tolerance: float | None = 1e-5
+
+    @property
+    def is_vertical(self):
+        return get_family(self.protocol["name"]) == "vertical"
+
+
+def _set(name, settings=(), **fields):
+    return Recipe({"name": name, **dict(settings)}, **fields)
+
+
+def _sum(stage, settings=(), **fields):
+    return _set(
+        "fedavg", aggregation=(CLIP, {"name": stage, **dict(settings)}), **{"nodes": 3, "tolerance": 1e-3} | fields
+    )
+
+
+SPECIAL = {
+    **{name: _set(name, learner=MLP) for name in ("fedper", "fedrep", "fedbabu", "lg_fedavg", "moon", "fedgkt")},
+    **{name: _set(name, {"scale": 1.5}, learner=LORA) for name in ("fedex_lora", "flora")},
+    **{name: _set(name, learner=LORA) for name in ("rolora", "hetlora")},
+    **{name: _set(name, {"generated": 9}) for name in ("fedmd", "feddf", "one_shot")},
+    **{name: _set(name, {"local_steps": 2}) for name in ("perfedavg", "pfedme")},
+    "fedbn": _set("fedbn", learner=BATCH_NORM),
+    "gosgd": _set("gosgd", tolerance=None),  # a peer mixes whatever has arrived
+    "boosting": _set("boosting", {"shown": True}, learner={"name": "boosted_trees", "depth": 2, "bins": 8}),
+    "analysis": _set("analysis", {"query": {"name": "statistics", "columns": ["a", "b"]}}),
+    "psi": _set("psi", {"method": "oblivious_transfer"}),
+    "secureboost": _set("secureboost", {"trees": TREES, "scheme": "oblivious_transfer"}),
+    "split_learning": _set("split_learning", {"epochs": 2, "batch_size": 1000, "hide_labels": "none"}, tolerance=1e-4),
+    "vertical_regression": _set("vertical_regression", {"epochs": 3}, tolerance=1e-2),  # the guest noises its targets
+    "mpc_regression": _set("mpc_regression", {"epochs": 3}, tolerance=1e-2),
+    "transfer_learning": _set("transfer_learning", {"epochs": 2, "width": 2}, tolerance=1e-3),
+    "joint_prediction": _set("joint_prediction", model="secureboost"),
+    "online_prediction": _set("online_prediction", model="secureboost"),
+    "prediction_service": _set("prediction_service", model="secureboost"),
+}
+VARIANTS = {
+    "secure_sum": _sum("secure_sum"),
+    "encrypted_sum": _sum("encrypted_sum"),
+    "verifiable_sum": _sum("verifiable_sum"),
+    "two_server_sum": _sum(
+        "two_server_sum", deployment={"roles": {"client": {"nodes": list(NODES)}, "second": {"nodes": ["west"]}}}
+    ),
+    "gaussian": _set(
+        "fedavg",
+        aggregation=(CLIP, {"name": "mean", "weights": "uniform"}, {"name": "gaussian", "noise_multiplier": 1.0}),
+        tolerance=None,
+    ),
+    "top_k": _set("fedavg", aggregation=({"name": "top_k", "share": 0.5}, {"name": "mean"})),
+    "median": _set("fedavg", aggregation=({"name": "median"},), nodes=3),
+    "shapley": _set("fedavg", {"attribution": {"method": "shapley"}}),
+    "server_on_node": _set("fedavg", deployment={"server": "north"}),
+    "analysis_on_node": dataclasses.replace(SPECIAL["analysis"], deployment={"server": "north"}),
+    "psi_ecdh": _set("psi", {"method": "ecdh"}, nodes=3),
+    "secureboost_he": _set("secureboost", {"trees": TREES, "scheme": "okamoto-uchiyama"}),
+    "mpc_without_dealer": _set("mpc_regression", {"epochs": 2, "encryption": "toy"}, tolerance=1e-2),
+}
+NAMES = [*registry.names("protocols"), *VARIANTS]
+
+
+def get_family(protocol):
+    return registry.names("protocols")[protocol].partition(":")[0].split(".")[1]
+
+
+def get_recipe(name):
+    """Return a recipe with values for its protocol's required settings, and for those that make it small and exact."""
+    recipe = VARIANTS.get(name) or SPECIAL.get(name) or _set(name)
+    fields = {field.name: field for field in dataclasses.fields(registry.find("protocols", recipe.protocol["name"]))}
+    small = {
+        "rounds": 3, "cohort": recipe.nodes, "concurrency": recipe.nodes, "buffer": recipe.nodes, "quorum": 1.0,
+        "deadline": TIMEOUT, "level": "toy", "test": 0.0,  # which rows are held out depends on the secret order of PSI
+    }  # fmt: skip
+    values = {"mu": 0.1, "server_learning_rate": 0.1, "codec": {"name": "quantize", "bits": 8}, "pace": 1.0, "edges": 1}
+    required = [key for key, field in fields.items() if field.default is field.default_factory is dataclasses.MISSING]
+    settings = {key: value for key, value in small.items() if key in fields}
+    settings |= {key: value for key, value in values.items() if key in required} | recipe.protocol
+    assert set(required) <= set(settings), f"{name} has required settings without a value: add a recipe"
+    return dataclasses.replace(recipe, protocol=settings)
+
+
+def write_tables(folder):
+    """Write the horizontal tables ``rows2.csv`` and ``rows3.csv``, a vertical table per node, and ``new.csv``."""
+    rng = np.random.default_rng(0)
+    x = rng.normal(size=(96, 6)).round(3)
+    features = dict(zip("abcd", x.T, strict=False))
+    classes = np.array(["high", "low", "mid"])[x[:, :3].argmax(axis=1)]
+    for count in (2, 3):
+        write_table(folder / f"rows{count}.csv", features | {"y": classes, "site": np.resize(NODES[:count], len(x))})
+    write_table(folder / "new.csv", {name: column[:5] for name, column in features.items()})
+    ids, sick = np.array([f"p{row}" for row in range(len(x))]), np.where(x[:, :4].sum(axis=1) > 0, "yes", "no")
+    for node, rows, columns in (
+        ("north", np.arange(90), {"a": x[:, 0], "b": x[:, 1], "sick": sick}),
+        ("south", np.arange(4, 96)[::-1], {"c": x[:, 2], "d": x[:, 3]}),
+        ("west", np.arange(2, 94), {"e": x[:, 4], "f": x[:, 5]}),
+    ):
+        write_table(folder / f"{node}.csv", {name: column[rows] for name, column in ({"id": ids} | columns).items()})
+    write_table(folder / "applicants.csv", {"id": ids[10:16], "a": -x[10:16, 0], "b": x[10:16, 1]})
+
+
+def get_bindings(folder, machine):
+    """Return a machine's ``[data]`` tables. The hub has the parties' test rows, as a simulated server does."""
+    bindings = {
+        f"rows{count}": {
+            "source": f"csv:{folder}/rows{count}.csv?target=y&party=site",
+            "partition": {"name": "by_column", "column": "site"},
+            "party": machine if machine in NODES[:count] else NODES[0],
+        }
+        for count in (2, 3)
+    }
+    if machine in NODES:
+        target = "&target=sick" if machine == NODES[0] else ""
+        bindings["columns"] = {"source": f"csv:{folder}/{machine}.csv?ids=id{target}"}
+    if machine == NODES[0]:
+        bindings["applicants"] = {"source": f"csv:{folder}/applicants.csv?ids=id"}
+    return bindings
+
+
+def write_plan(folder, name, model=""):
+    """Write a plan that both ``hansa simulate`` and ``hansa submit`` accept; ``model`` names the run of its input."""
+    recipe = get_recipe(name)
+    nodes, uses = list(NODES[: recipe.nodes]), registry.find("protocols", recipe.protocol["name"]).uses
+    tables = {"name": name, "seed": 7, "protocol": recipe.protocol}
+    if isinstance(uses, property) or "learner" in uses:
+        tables["learner"] = recipe.learner
+    if recipe.aggregation:
+        tables["aggregation"] = list(recipe.aggregation)
+    if model:
+        tables["inputs"] = {"model": f"run:{model}"}
+    if recipe.is_vertical:
+        guest_data = "applicants" if model else "columns"
+        hosts = {node: get_bindings(folder, node)["columns"]["source"] for node in nodes[1:]}
+        tables["data"] = {"roles": {"guest": get_bindings(folder, nodes[0])[guest_data]["source"], "host": hosts}}
+        roles = {"guest": {"nodes": nodes[:1], "data": guest_data}, "host": {"nodes": nodes[1:], "data": "columns"}}
+        tables["deployment"] = {"roles": roles}
+    else:
+        data = f"rows{recipe.nodes}"
+        tables["data"] = {"source": get_bindings(folder, nodes[0])[data]["source"]}
+        tables["deployment"] = {"data": data, "parties": nodes} | recipe.deployment
+    path = folder / f"{name}.toml"
+    path.write_text(plans.to_toml(tables))
+    return path

@@ -1,0 +1,120 @@
+"""Every protocol recovers by replay, whichever of its computed values the journal holds."""
+
+import dataclasses
+import secrets
+
+import pytest
+
+import hansa as hs
+from hansa import plan as plans
+from hansa.cli.local.simulate import TABLES
+from hansa.config import registry
+from hansa.core.message import Message
+from hansa.core.protocol import OBSERVER, Progress, Protocol, Role
+from hansa.core.terms import Terms
+from hansa.horizontal.engine.sampling import RoundRobin
+from hansa.simulation.plan_data import load_role_data
+from hansa.testing import LeastSquares, laws, regression
+from hansa.vertical.inference.service import PredictionRequest
+from tests.generated.pairwise_components import OWN_FIXTURES, PARTIES, build_pipeline
+from tests.generated.protocols.recipes import NAMES, get_recipe, write_plan, write_tables
+
+FAST = {"fedavg", "d_psgd", "analysis", "secureboost", "secure_sum"}
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory):
+    path = tmp_path_factory.mktemp("tables")
+    write_tables(path)
+    return path
+
+
+def load(folder, name, model=""):
+    plan = plans.load(write_plan(folder, name, model), TABLES)[0]
+    return plan, load_role_data(plan)
+
+
+@pytest.mark.parametrize("name", [pytest.param(name, marks=() if name in FAST else pytest.mark.slow) for name in NAMES])
+def test_protocol_survives_replay(name, folder):
+    model = get_recipe(name).model
+    settings = {"inputs": {"model": hs.simulate(*load(folder, model), progress=False)}} if model else {}
+    if name == "prediction_service":
+        settings["asked"] = {"guest": [PredictionRequest(1, [["p10"]]), PredictionRequest(2, [["p11"], ["p12"]])]}
+    laws.survives_replay(*load(folder, name, model), **settings)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", [name for name in registry.BUILT_IN["stages"] if name not in OWN_FIXTURES])
+def test_stage_survives_replay(name):
+    data = regression([8] * PARTIES, names=[f"p{index}" for index in range(PARTIES)])
+    sampling = {"sampling": RoundRobin()} if name == "correlated_gaussian" else {}
+    protocol = hs.FedAvg(rounds=2, cohort=PARTIES, quorum=1.0, **sampling)
+    laws.survives_replay(hs.Plan(protocol, hs.learners.Linear(), build_pipeline(name)), data)
+
+
+class Done(Message, frozen=True):
+    tag = "test.replay-done/1"
+    discloses = "nothing"
+
+
+class Accumulator:
+    total = 0.0
+
+    def add(self, value):
+        self.total += value
+        return value
+
+    def read(self):
+        return self.total
+
+
+async def read_side_effect(me):
+    accumulator = Accumulator()
+    await me.compute(accumulator.add, 1.0)
+    return accumulator.total
+
+
+async def compute_from_side_effect(me):
+    accumulator = Accumulator()
+    await me.compute(accumulator.add, 1.0)
+    return await me.compute(accumulator.read)
+
+
+async def draw_unrecorded(me):
+    return await me.compute(lambda: float(secrets.randbits(50)))
+
+
+@dataclasses.dataclass(frozen=True)
+class Reporting(Protocol):
+    """The server reports the value of a coroutine."""
+
+    measure: object
+
+    def terms(self):
+        return Terms(1, None)
+
+    def roles(self, learner, aggregation):
+        async def server(me):
+            if me.saved is None:
+                await me.send(OBSERVER, Progress(1, {"value": await self.measure(me)}))
+                await me.save(Done())
+
+        async def client(me): ...
+
+        return {
+            "server": Role(server, {}, starts=True, saves=Done),
+            "client": Role(client, {}, several=True, owns=True),
+        }
+
+
+@pytest.mark.parametrize(
+    ("measure", "cause"),
+    [
+        (read_side_effect, "all values from its journal"),
+        (compute_from_side_effect, "the value of Accumulator.add from its journal"),
+        (draw_unrecorded, "all values recomputed"),
+    ],
+)
+def test_impure_computation_is_detected(measure, cause):
+    with pytest.raises(AssertionError, match=f"replayed with {cause}, 'server' sends Progress .* other contents"):
+        laws.survives_replay(hs.Plan(Reporting(measure), LeastSquares()), regression((6,)))
