@@ -20,7 +20,8 @@ from hansa.deployment.identity.keys import make_tls_key
 from hansa.deployment.process.address import Address
 from hansa.deployment.process.listeners import require_free
 from hansa.deployment.transport import hub_client
-from hansa.deployment.wire import api
+from hansa.deployment.wire import api, packets, versions
+from hansa.deployment.wire.catalogue import ListNodes, NodeEntry, NodeList
 from hansa.errors import ConfigError, HansaError, IdentityError, LinkError, Unreachable, VersionMismatch
 
 M = TypeVar("M", bound=Message)
@@ -175,6 +176,31 @@ def list_runs(credentials: Credentials, most: int | None = None) -> tuple[list[a
                     await _renew_if_due(credentials, hub)
                     return views, answer.more
                 cursor = api.Before(views[-1].created, views[-1].run)
+
+    return run_blocking(fetch_pages())
+
+
+def list_nodes(credentials: Credentials) -> list[NodeEntry]:
+    """Return the federation's nodes, each with the published datasets that the caller may see.
+
+    Raises:
+        VersionMismatch: the hub has no data catalogue.
+        HansaError: as for :func:`ask`.
+    """
+
+    async def fetch_pages() -> list[NodeEntry]:
+        nodes: list[NodeEntry] = []
+        async with hub_client.calling(credentials) as hub:
+            greeting = await hub.ask(api.Greet(packets.SOFTWARE, packets.PROTOCOL), api.Greeting)
+            if (peer := versions.Peer(greeting.software, greeting.protocol)).protocol < 2:
+                raise VersionMismatch(
+                    f"the hub runs Hansa {peer.release}, and the data catalogue needs 0.3.0; upgrade the hub"
+                )
+            while True:
+                page = await hub.ask(ListNodes(nodes[-1].name if nodes else ""), NodeList)
+                nodes += page.nodes
+                if not (page.more and page.nodes):
+                    return nodes
 
     return run_blocking(fetch_pages())
 

@@ -16,6 +16,7 @@ from hansa.deployment.identity import Credentials, SealingKeys, make_request, ma
 from hansa.deployment.machine.settings import HubLimits, HubSettings
 from hansa.deployment.transport.hub_client import Caller, calling
 from hansa.deployment.wire import api
+from hansa.deployment.wire.catalogue import ListNodes
 from hansa.errors import HansaError, NotAuthorized
 from tests.deployment.adversarial.helpers import FEDAVG_PLAN, assert_no_traceback, capture_logs, channel, issue_identity
 from tests.deployment.federation import Federation, drive, federation
@@ -35,6 +36,7 @@ REQUESTS: dict[type[Message], Callable[[str], Message]] = {
     api.Revoke: lambda _: api.Revoke("nobody-known"),
     api.RecordBackup: lambda _: api.RecordBackup(),
     api.ListMembers: lambda _: api.ListMembers(),
+    ListNodes: lambda _: ListNodes(),
     api.Enrol: lambda _: api.Enrol(make_request("x", make_tls_key(), SealingKeys.make())),
     api.Renew: lambda _: api.Renew(b"no request"),
     api.Greet: lambda _: api.Greet("0", 1),
@@ -46,7 +48,7 @@ REQUIRED_PERMISSIONS: dict[type[Message], tuple[str, str]] = {
     api.Invite: ("invite", "invitation"), api.Revoke: ("revoke", "member"), api.ListMembers: ("see", "member"),
     api.RecordBackup: ("record", "audit"),
     api.Enrol: ("enrol", "invitation"), api.Renew: ("renew", "member"),
-    api.Attest: ("link", "link"),
+    api.Attest: ("link", "link"), ListNodes: ("see", "catalogue"),
 }  # fmt: skip
 """The permission that each request needs. Other requests are open to all identities or checked separately."""
 

@@ -43,6 +43,8 @@ class Table:
         ordinal: the declared categories, in code order, of the target and of columns that the source encodes as ordinal.
         infers_ordinal: whether the source numbers the categories of its other string columns too, in sorted order.
         auxiliary: the party, weight and split columns, which are never features.
+        ids: the names of the source's ID columns, which are not among ``columns``.
+        outcomes: the event and exposure columns, which belong to the target.
 
     Attributes:
         peers: the tables of all parties, if they were read separately in one process.
@@ -56,8 +58,10 @@ class Table:
         "_source_size",
         "auxiliary",
         "hidden",
+        "ids",
         "infers_ordinal",
         "ordinal",
+        "outcomes",
         "peers",
         "target",
         "threshold",
@@ -75,10 +79,12 @@ class Table:
         ordinal: Mapping[str, tuple[str, ...]] | None = None,
         infers_ordinal: bool = False,
         auxiliary: frozenset[str] = frozenset(),
+        ids: tuple[str, ...] = (),
+        outcomes: frozenset[str] = frozenset(),
     ) -> None:
         self._columns = dict(columns)  # shared with selections of rows, so each column is converted once
         self._size = self._source_size = size
-        self.infers_ordinal, self.auxiliary = infers_ordinal, auxiliary
+        self.infers_ordinal, self.auxiliary, self.ids, self.outcomes = infers_ordinal, auxiliary, ids, outcomes
         self.hidden: frozenset[str] = frozenset()
         self.peers: tuple[Table, ...] = ()
         self._rows: Array | None = None

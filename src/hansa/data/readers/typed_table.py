@@ -53,7 +53,8 @@ def build_typed_table(table: RawTable, options: TableOptions, parsed: Mapping[st
     private = {options.party, options.weight, get_split_column(options.split_by)} - {"", options.target}
     return Table(
         columns, len(table.origins), target=options.target, weight=options.weight, threshold=options.threshold,
-        ordinal=ordinal, infers_ordinal=is_ordinal, auxiliary=frozenset(private),
+        ordinal=ordinal, infers_ordinal=is_ordinal, auxiliary=frozenset(private), ids=options.ids,
+        outcomes=frozenset({options.event, options.exposure} - {""}),
     )  # fmt: skip
 
 

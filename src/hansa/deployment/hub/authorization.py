@@ -36,7 +36,7 @@ Verb = Literal[
     "record",
     "represent",
 ]
-ResourceType = Literal["run", "model", "metrics", "logs", "member", "invitation", "audit", "link"]
+ResourceType = Literal["run", "model", "metrics", "logs", "member", "invitation", "audit", "link", "catalogue"]
 Relation = Literal["own", "part", "other", "federation"]
 
 KINDS: Final[tuple[Kind, ...]] = get_args(Kind)
@@ -93,10 +93,12 @@ PERMISSIONS: Final[tuple[Permission, ...]] = (
     Permission("operator", "invitation", ("see", "invite", "revoke"), ALL),
     Permission("operator", "audit", ("see", "record"), ALL),
     Permission("operator", "link", ("see",), ALL),
+    Permission("operator", "catalogue", ("see",), ALL),
     Permission("submitter", "run", ("submit", "see", "watch", "stop", "resume", "forget"), OWN),
     Permission("submitter", "model", ("fetch",), OWN),
     Permission("submitter", "metrics", ("see", "watch", "fetch"), OWN),
     Permission("submitter", "logs", ("see",), OWN),
+    Permission("submitter", "catalogue", ("see",), ALL),
     Permission("observer", "run", ("see", "watch"), ALL),
     Permission("observer", "metrics", ("see", "watch", "fetch"), ALL),
     Permission("node", "run", ("see", "approve"), PART),
@@ -104,6 +106,7 @@ PERMISSIONS: Final[tuple[Permission, ...]] = (
     Permission("node", "metrics", ("see", "fetch"), PART),
     Permission("node", "member", ("renew",), OWN),
     Permission("node", "link", ("link",), OWN),
+    Permission("node", "catalogue", ("see",), OWN),
     Permission("invited", "invitation", ("enrol",), OWN),
 )
 """The permission table."""
@@ -195,6 +198,7 @@ _OBJECTLESS_ACTIONS: Final[dict[tuple[str, str], str]] = {
     ("invite", "invitation"): "invite members",
     ("revoke", "member"): "revoke members",
     ("see", "member"): "see the members",
+    ("see", "catalogue"): "list the nodes and their data",
     ("represent", "member"): "do this on behalf of another member",
     ("see", "audit"): "see the hub's audit log",
     ("record", "audit"): "record a backup in the hub's audit log",

@@ -15,6 +15,7 @@ from typing import Final, final
 
 from hansa.core.message import decode
 from hansa.deployment.audit_log.writer import AuditLog, detach
+from hansa.deployment.catalogue.directory import Directory
 from hansa.deployment.hub import membership
 from hansa.deployment.hub.cosigning import Cosigning
 from hansa.deployment.hub.leader_election import open_database, open_spool
@@ -53,6 +54,7 @@ from hansa.deployment.store import (
 from hansa.deployment.transport.link import Link
 from hansa.deployment.transport.send_slots import SendSlots
 from hansa.deployment.wire import api, packets, versions
+from hansa.deployment.wire.catalogue import Catalogue
 from hansa.deployment.wire.packets import Cosignature, Farewell, Hello, ReadHead, Refused, Sending
 from hansa.errors import AuditError, ConfigError, IdentityError, LinkError, MessageError, MessageRefused, StoreError
 from hansa.monitoring.spans import AddSpan
@@ -125,6 +127,7 @@ class Hub:
         self.operator_renewal = OperatorRenewal(
             home / "operator", self.database, self.members, self._certify, self.log, clock
         )
+        self.directory = Directory(self.database, self.members, self.mailbox, self.audit, self.connected, clock)
         self.round_records = RoundRecords(CommitmentTable(self.database), self.mailbox, self.audit, self._signing_key)
         self.runs = Runs(
             self.database, self.mailbox, self.journal, self.members, workers, settings,
@@ -524,6 +527,8 @@ class Hub:
                 message = decode(parcel.body.inline or b"", packets.TO_HUB, packets.MAX_PACKET)
                 if isinstance(message, ReadHead | Cosignature):
                     self.countersigning.receive(peer, message)
+                elif isinstance(message, Catalogue):
+                    self.directory.receive(peer, message)
                 else:
                     self.runs.receive(peer, message)  # type: ignore[arg-type]
             except (MessageError, AuditError) as error:

@@ -32,6 +32,7 @@ from hansa.deployment.transport import rpc
 from hansa.deployment.transport.handshake import lanes_received, read_hello, welcome
 from hansa.deployment.transport.idle_connections import IdleConnections
 from hansa.deployment.wire import api, packets, versions
+from hansa.deployment.wire.catalogue import ListNodes
 from hansa.errors import ConfigError, HansaError, IdentityError, LinkError, MalformedMessage, NotAuthorized, StoreError
 
 MAX_ATTESTATIONS_PER_MINUTE: Final = 30
@@ -299,6 +300,9 @@ class Service:
             allow(kind, name, "record", Resource("audit"))
             hub.record("backed-up", who)
             return api.Done()
+        if isinstance(request, ListNodes):
+            allow(kind, name, "see", Resource("catalogue", owner if kind == "node" else None))
+            return hub.directory.list_nodes(kind, name, request)
         if isinstance(request, api.ListMembers):
             allow(kind, name, "see", Resource("member"))
             return api.MemberList(tuple(hub.member_view(member) for member in hub.members.all()))

@@ -20,6 +20,7 @@ from hansa.deployment.machine.gpus import check_gpus
 from hansa.deployment.machine.policy import ANY, HubPolicy, Policy
 from hansa.deployment.machine.policy.rules import NODE_WIDE
 from hansa.deployment.process.address import Address
+from hansa.deployment.wire.catalogue import MAX_DATASETS
 from hansa.deployment.worker.binding import Binding, resolve_paths
 from hansa.errors import ConfigError, nearest
 from hansa.monitoring.spans import traces_address
@@ -164,6 +165,8 @@ class NodeSettings:
         if self.listen is None and self.address is not None:
             raise ConfigError("address is set, but the node does not listen; set listen too")
         _require(_check_advertised(self.listen, self.address), _check_dialable("hubs", self.hubs))
+        if sum(binding.publish for binding in self.data.values()) > MAX_DATASETS:
+            raise ConfigError(f"data has more than {MAX_DATASETS} datasets with publish = true")
 
 
 @final
@@ -326,6 +329,7 @@ class HubSettings:
             if self.others and not self.store.url
             else [],
             _check_console(self.console, self.health),
+            [f"data.{name}.publish is for nodes; remove it" for name, binding in self.data.items() if binding.publish],
         )
 
     def addresses(self, listens: Address | None = None) -> tuple[str, ...]:

@@ -18,6 +18,7 @@ from typing import Any, Final, final
 
 from hansa.core.message import decode
 from hansa.deployment.audit_log.writer import AuditLog
+from hansa.deployment.catalogue.publisher import Publisher
 from hansa.deployment.identity.credentials import Credentials
 from hansa.deployment.identity.csr import make_request
 from hansa.deployment.identity.keys import make_tls_key
@@ -171,6 +172,9 @@ class Node:
             self.database, self.spool, self.audit, log, limits.keep, self._expired_runs, self._erase,
             lambda run: bool(self.runs.state(run)), clock,
         )  # fmt: skip
+        self.publisher = Publisher(
+            lambda: self.settings, workers, self.database, self.mailbox, self.audit, log, self._hub_version, clock
+        )
         self._refusals = Rates(MAX_AUDITED_REJECTIONS_PER_MINUTE, clock, "peer")
         self._tasks: set[asyncio.Future[Any]] = set()
         self._failure: asyncio.Future[StoreError] = asyncio.get_running_loop().create_future()
@@ -204,6 +208,7 @@ class Node:
             self.active_runs.begin(started.run)
         self.offers.consider_next()
         self.retention.sweep()
+        self._spawn(self.publisher.run())
 
     async def run(self) -> None:
         """Stay connected to the hub, reconnecting with backoff, until it rejects this node permanently.
@@ -331,6 +336,7 @@ class Node:
         if abs(skew) > MAX_CLOCK_SKEW:
             self.log.warning("clock skew", peer=HUB, seconds=round(skew, 1))
         self.connected.set()
+        self.publisher.refresh(resend=True)
         self.metrics.link_connected.set(1)
         self.log.info("connected", peer=HUB, software=self._hub.release)
 

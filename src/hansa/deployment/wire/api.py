@@ -7,6 +7,7 @@ from typing import Annotated, Final
 import msgspec
 
 from hansa.core.message import Message
+from hansa.deployment.wire.catalogue import ListNodes, NodeList
 from hansa.deployment.wire.packets import Count, Name, RunName
 
 
@@ -518,10 +519,10 @@ class Problem(Message, frozen=True):
 
 REQUESTS: Final[tuple[type[Message], ...]] = (
     Submit, ListRuns, StopRun, ReleaseParty, ResumeRun, ForgetRun, ReadEvents, Invite, Revoke, RecordBackup, ListMembers, Enrol, Renew, Greet,
-    Attest,
+    Attest, ListNodes,
 )  # fmt: skip
-READING: Final = (Greet, ListRuns, ListMembers)
+READING: Final = (Greet, ListRuns, ListMembers, ListNodes)
 """Requests that an operator's console may make on a member's behalf. It may also watch runs and fetch their files."""
 ANSWERS: Final[tuple[type[Message], ...]] = (
-    Submitted, RunList, Done, Event, FilePart, Invited, MemberList, Certified, Greeting, Evidence, Problem,
+    Submitted, RunList, Done, Event, FilePart, Invited, MemberList, Certified, Greeting, Evidence, Problem, NodeList,
 )  # fmt: skip

@@ -14,6 +14,7 @@ from typing import Annotated, Final
 import msgspec
 
 from hansa.core.message import Message, encode
+from hansa.deployment.wire.catalogue import Catalogue
 from hansa.deployment.wire.data_shape import DataShape
 from hansa.deployment.wire.worker_messages import Body
 from hansa.errors import MalformedMessage, VersionMismatch
@@ -506,7 +507,7 @@ class Committed(Message, frozen=True):
 
 
 TO_NODE: Final[tuple[type[Message], ...]] = (Offer, OfferWithLineage, Start, End, Recall, LogHead)
-TO_HUB: Final[tuple[type[Message], ...]] = (Answer, Report, Trouble, Finished, ReadHead, Cosignature)
+TO_HUB: Final[tuple[type[Message], ...]] = (Answer, Report, Trouble, Finished, ReadHead, Cosignature, Catalogue)
 IN_RUN: Final[tuple[type[Message], ...]] = (Committed,)
 
 

@@ -11,6 +11,7 @@ data::
 
 from __future__ import annotations
 
+import contextlib
 import glob
 import os
 import sys
@@ -39,6 +40,7 @@ from hansa.data.neighbours import find_dependence, format_declarations, require_
 from hansa.data.readers.detection.record import get_units
 from hansa.data.readers.row_screening import screen_rows
 from hansa.data.sources import load_one, load_party
+from hansa.deployment.wire.catalogue import MAX_DESCRIPTION_CHARS
 from hansa.deployment.wire.data_shape import add_units, shape_of, shape_of_reading
 from hansa.deployment.wire.worker_messages import Measured
 from hansa.deployment.worker import signatures, source_cache
@@ -59,6 +61,8 @@ FORM: Final = "@form"
 """The entry with the form of :mod:`hansa.data.forms` that the plan reads; absent for features."""
 PLAN: Final = "@plan"
 """The entry with a plan's text and the code that it may import, from which a worker derives the two forms."""
+SCHEMA: Final = "@schema"
+"""The entry that asks a worker for the dataset's catalogue entry instead of its shape."""
 _Check: TypeAlias = Callable[[Shard, bool], Reading]
 _Admit: TypeAlias = Callable[[FederatedData], object]
 
@@ -84,6 +88,8 @@ class Binding:
         train: a source of training examples for a server, which otherwise has none. Used by protocols that retrain.
         public: a public data set held by every machine of the federation, for protocols that compare models on it. A
             table is read with the same ``options`` as the party's own.
+        publish: whether a node lists the dataset's name, columns and their types in the hub's data catalogue.
+        description: a text that is published with them.
 
     Raises:
         DataError: the settings are inconsistent.
@@ -99,6 +105,8 @@ class Binding:
     party: int | str | None = None
     train: str = ""
     public: str = ""
+    publish: bool = field(default=False, kw_only=True)
+    description: str = field(default="", kw_only=True)
 
     def __post_init__(self) -> None:
         for name in ("source", "train", "public"):
@@ -108,6 +116,8 @@ class Binding:
                 f"invalid data source {redact(self.source)!r}; write scheme:location, such as sklearn:digits or csv:table.csv"
             )
         check_test_fraction(self.test)
+        if len(self.description) > MAX_DESCRIPTION_CHARS:
+            raise DataError(f"description has {len(self.description)} characters; the limit is {MAX_DESCRIPTION_CHARS}")
         if len(set(self.classes)) < len(self.classes):
             raise DataError("classes contains a duplicate name")
         if self.partition is None:
@@ -212,6 +222,15 @@ def missing_files(binding: Binding) -> list[str]:
     (['/no/such/hearts.csv'], [])
     """
     return [pattern for pattern in _list_patterns(binding) if not _expand_pattern(pattern)]
+
+
+def stat_files(binding: Binding) -> list[tuple[str, int, int]]:
+    """Return the path, size and modification time of each existing file that a binding names."""
+    stats = []
+    for path in sorted(path for pattern in _list_patterns(binding) for path in _expand_pattern(pattern)):
+        with contextlib.suppress(OSError):
+            stats.append((path, (status := os.stat(path)).st_size, status.st_mtime_ns))
+    return stats
 
 
 def _list_patterns(binding: Binding) -> list[str]:

@@ -35,6 +35,10 @@ MEMBER = {
     "name": "hospital-a", "kind": "node", "state": "connected", "fingerprint": "ab" * 32, "since": 1.75e9,
     "expires": 1.75e9 + 604800.0, "seen": None, "software": "0.1.0", "waiting": 3,
 }  # fmt: skip
+DATASET = {
+    "name": "hearts", "description": "Angiography", "columns": [{"name": "sick", "type": "string", "role": "target"}],
+    "classes": ["no", "yes"], "hides_columns": True, "has_codebook": False,
+}  # fmt: skip
 PROGRESS: tuple[str, Fields] = (
     "hansa.progress/1",
     {
@@ -87,6 +91,7 @@ PLACES: dict[str, list[tuple[str, Fields]]] = {
         ("hansa.control.finished/1", {"run": RUN, "attempt": 2, "party": "server"}),
         ("hansa.control.read-head/1", {"old": 5}),
         ("hansa.control.cosignature/1", {"line": "\u2014 hospital-a jWbPPw=="}),
+        ("hansa.control.catalogue/1", {"publications": [{"dataset": DATASET, "submitters": ["ada"]}], "complete": True}),
     ],
     "in-run": [
         ("hansa.run.committed/1", {"salt": b"\x07" * 32, "path": [b"\x01" * 32], "head": "hansa/updates/1/hospital-a\n"}),
@@ -109,6 +114,7 @@ PLACES: dict[str, list[tuple[str, Fields]]] = {
         ("hansa.api.renew/1", {"request": b"\x30\x00"}),
         ("hansa.api.greet/1", {"software": "0.1.0", "protocol": 1}),
         ("hansa.api.attest/1", {"nonce": bytes(32), "run": RUN}),
+        ("hansa.api.list-nodes/1", {"after": "hospital-a"}),
     ],
     "fetch": [("hansa.api.fetch/1", {"run": RUN, "model": True})],
     "answer": [
@@ -125,6 +131,8 @@ PLACES: dict[str, list[tuple[str, Fields]]] = {
                                   "name": "ada", "kind": "submitter"}),
         ("hansa.api.evidence/1", {"platform": "test-issuer", "report": b"signed", "certificates": [b"0"], "collateral": "", "gpu": b"\x11\xe0", "gpu_certificates": [b"0"]}),
         ("hansa.api.problem/1", {"kind": "NotAuthorized", "what": "there is no such run"}),
+        ("hansa.api.node-list/1", {"nodes": [{"name": "hospital-a", "connected": True, "datasets": [DATASET], "complete": True,
+                                              "published": 1.75e9}], "more": False}),
     ],
     "progress": [PROGRESS],
 }  # fmt: skip

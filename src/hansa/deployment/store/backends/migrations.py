@@ -112,6 +112,9 @@ MIGRATIONS: Final[Sequence[str]] = (
     """
     CREATE TABLE unbudgeted_runs (run TEXT PRIMARY KEY, data TEXT NOT NULL);
     """,
+    """
+    CREATE TABLE catalogues (node TEXT PRIMARY KEY, frame BLOB NOT NULL, epoch TEXT NOT NULL, published REAL NOT NULL);
+    """,
 )
 """``MIGRATIONS[i]`` upgrades the schema from version i to version i + 1."""
 

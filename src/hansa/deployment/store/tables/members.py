@@ -105,6 +105,7 @@ class MemberTable:
         self._db.write("UPDATE members SET revoked = ? WHERE name = ? AND revoked IS NULL", now, name)
         self._db.write("UPDATE certificates SET revoked = ? WHERE name = ? AND revoked IS NULL", now, name)
         self._db.write("UPDATE invitations SET revoked = ? WHERE name = ? AND revoked IS NULL", now, name)
+        self._db.write("DELETE FROM catalogues WHERE node = ?", name)
         return is_member or invited
 
     def set_seen(self, name: str, now: float) -> None:

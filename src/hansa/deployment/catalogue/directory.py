@@ -1,0 +1,97 @@
+"""The hub's side of the data catalogue: it stores each node's catalogue, and lists what a caller may see."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from hashlib import sha256
+from typing import Final, final
+
+import msgspec
+
+from hansa.core.message import decode, encode
+from hansa.deployment.audit_log.writer import AuditLog
+from hansa.deployment.machine.policy import ANY, submitter_name
+from hansa.deployment.process.rate_limit import Rates
+from hansa.deployment.store import Database, Mailbox, MemberTable
+from hansa.deployment.store.tables.catalogues import CatalogueTable, StoredCatalogue
+from hansa.deployment.wire.catalogue import MAX_CATALOGUE_BYTES, Catalogue, ListNodes, NodeEntry, NodeList
+from hansa.deployment.wire.packets import MAX_PACKET
+from hansa.errors import OversizedMessage
+
+MAX_AUDITED_CHANGES_PER_MINUTE: Final = 30
+"""Maximum catalogue changes audited per node and minute. Each audit write blocks the hub on the disk."""
+MAX_PAGE_BYTES: Final = MAX_PACKET // 2
+
+
+@final
+class Directory:
+    """The catalogues of all nodes. They outlast restarts of the hub and disconnections of the nodes.
+
+    Args:
+        database, members, mailbox, audit: those of the hub.
+        is_connected: returns whether a node is connected.
+        clock: returns the POSIX time.
+    """
+
+    def __init__(
+        self,
+        database: Database,
+        members: MemberTable,
+        mailbox: Mailbox,
+        audit: AuditLog,
+        is_connected: Callable[[str], bool],
+        clock: Callable[[], float],
+    ) -> None:
+        self._table, self._members, self._mailbox, self._audit = CatalogueTable(database), members, mailbox, audit
+        self._is_connected, self._clock = is_connected, clock
+        self._audited_changes = Rates(MAX_AUDITED_CHANGES_PER_MINUTE, clock, "member")
+
+    def receive(self, node: str, catalogue: Catalogue) -> None:
+        """Replace a node's catalogue.
+
+        Raises:
+            OversizedMessage: it is too large.
+        """
+        frame, stored = encode(catalogue), self._get(node)
+        if len(frame) > MAX_CATALOGUE_BYTES:
+            raise OversizedMessage(f"the catalogue has {len(frame):,} bytes, but the limit is {MAX_CATALOGUE_BYTES:,}")
+        if stored is not None and stored.frame == frame:
+            return
+        self._table.put(node, StoredCatalogue(frame, self._mailbox.epoch_of(node), self._clock()))
+        if (suppressed := self._audited_changes.take(node)) is not None:
+            self._audit.append(
+                "catalogue", peer=node, datasets=len(catalogue.publications), sha256=sha256(frame).hexdigest(),
+                **({"left_out": suppressed} if suppressed else {}),
+            )  # fmt: skip
+
+    def list_nodes(self, kind: str, name: str, request: ListNodes) -> NodeList:
+        """Return a page of the nodes for an authorized caller. A node is shown only itself."""
+        names = sorted(member.name for member in self._members.all() if member.kind == "node" and not member.revoked)
+        entries, size = list[NodeEntry](), 0
+        for node in names:
+            if node <= request.after or (kind == "node" and node != name):
+                continue
+            if size > MAX_PAGE_BYTES:
+                return NodeList(tuple(entries), more=True)
+            entries.append(self._describe(node, kind, name))
+            size += len(msgspec.msgpack.encode(entries[-1]))
+        return NodeList(tuple(entries))
+
+    def _describe(self, node: str, kind: str, name: str) -> NodeEntry:
+        stored = self._get(node)
+        catalogue = Catalogue() if stored is None else decode(stored.frame, Catalogue)
+        datasets = tuple(
+            publication.dataset
+            for publication in catalogue.publications
+            if kind != "submitter" or {ANY, submitter_name(kind, name)} & {*publication.submitters}
+        )
+        if (
+            stored is None or not datasets
+        ):  # the same entry whether the node publishes nothing, or nothing for this caller
+            return NodeEntry(node, self._is_connected(node))
+        return NodeEntry(node, self._is_connected(node), datasets, catalogue.complete, stored.published)
+
+    def _get(self, node: str) -> StoredCatalogue | None:
+        """Return a node's catalogue, unless the node has since been restored or has rejoined from another home."""
+        stored = self._table.get(node)
+        return stored if stored is not None and stored.epoch == self._mailbox.epoch_of(node) else None

@@ -1,0 +1,194 @@
+"""The node's side of the data catalogue: it describes the datasets with ``publish = true``, and keeps the hub current."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import math
+from collections.abc import Awaitable, Callable, Iterator
+from hashlib import sha256
+from typing import Final, NamedTuple, final
+
+from msgspec import structs
+
+from hansa.core.message import decode, encode, wire_size
+from hansa.deployment.audit_log.writer import AuditLog
+from hansa.deployment.identity.names import HUB
+from hansa.deployment.machine.policy import ANY, Policy
+from hansa.deployment.machine.settings import NodeSettings
+from hansa.deployment.machine.supervisor import Workers
+from hansa.deployment.process.logs import Log
+from hansa.deployment.store import Database, Mailbox
+from hansa.deployment.store.tables.catalogues import CatalogueTable, StoredCatalogue
+from hansa.deployment.wire import packets, versions
+from hansa.deployment.wire.catalogue import MAX_CATALOGUE_BYTES, MAX_SUBMITTERS, Catalogue, DatasetEntry, Publication
+from hansa.deployment.worker.binding import SCHEMA, Binding, stat_files
+from hansa.errors import HansaError
+
+CHECK_INTERVAL: Final = 10.0
+"""Seconds between checks whether the files of a published dataset have changed."""
+RETRY_DELAY, MAX_AGE = 300.0, 86400.0
+"""Seconds after which a dataset is read again if reading failed, and if it has no files, such as a SQL query."""
+_AUDITED_CHARS: Final = 30_000
+"""Maximum size of the columns in one audit record, well below the log's limit for a line."""
+
+
+class _Described(NamedTuple):
+    binding: Binding
+    files: list[tuple[str, int, int]]
+    expires: float
+    entry: DatasetEntry
+
+
+@final
+class Publisher:
+    """Publishes a node's catalogue on each connection, and whenever its settings or files change.
+
+    A node that has never published a dataset sends nothing.
+
+    Args:
+        settings: returns the node's current settings.
+        workers: read the datasets.
+        database, mailbox, audit, log: those of the node.
+        hub_version: returns the hub's version, once the node is connected.
+        clock: returns the POSIX time.
+    """
+
+    def __init__(
+        self,
+        settings: Callable[[], NodeSettings],
+        workers: Workers,
+        database: Database,
+        mailbox: Mailbox,
+        audit: AuditLog,
+        log: Log,
+        hub_version: Callable[[], Awaitable[versions.Peer]],
+        clock: Callable[[], float],
+    ) -> None:
+        self._settings, self._workers, self._table, self._mailbox = settings, workers, CatalogueTable(database), mailbox
+        self._audit, self._log, self._hub_version, self._clock = audit, log, hub_version, clock
+        self._described: dict[str, _Described] = {}
+        self._due = asyncio.Event()
+        self._must_resend = False
+
+    def refresh(self, *, resend: bool = False) -> None:
+        """Check for changes now. With ``resend``, send even an unchanged catalogue, which a restored hub may lack."""
+        self._must_resend |= resend
+        self._due.set()
+
+    async def run(self) -> None:
+        """Keep the hub's copy current, until cancelled."""
+        while True:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(CHECK_INTERVAL if self._described else None):
+                    await self._due.wait()
+            self._due.clear()
+            building, due = asyncio.ensure_future(self._build()), asyncio.ensure_future(self._due.wait())
+            try:
+                await asyncio.wait((building, due), return_when=asyncio.FIRST_COMPLETED)
+            finally:
+                building.cancel()
+                due.cancel()
+            # If the settings changed during a slow read, its result may hold a dataset that is withdrawn by now.
+            if not self._due.is_set():
+                self._send(*building.result())
+
+    async def _build(self) -> tuple[Catalogue, versions.Peer]:
+        settings = self._settings()
+        published = {name: binding for name, binding in sorted(settings.data.items()) if binding.publish}
+        self._described = {name: cached for name, cached in self._described.items() if name in published}
+        publications = [
+            Publication(await self._describe(name, binding), _list_submitters(settings.policy, name))
+            for name, binding in published.items()
+        ]
+        is_complete = bool(published) and len(published) == len(settings.data)
+        return self._shrink(Catalogue(tuple(publications), is_complete)), await self._hub_version()
+
+    async def _describe(self, name: str, binding: Binding) -> DatasetEntry:
+        """Return a dataset's entry, reading it again only if its binding or files changed."""
+        files, cached = stat_files(binding), self._described.get(name)
+        if cached is not None and (cached.binding, cached.files) == (binding, files) and self._clock() < cached.expires:
+            return cached.entry
+        entry, lifetime = DatasetEntry(name, binding.description), math.inf if files else MAX_AGE
+        try:
+            async with asyncio.timeout(self._settings().limits.reading):
+                schema = (await self._workers.measure(binding.plain() | {SCHEMA: True})).schema
+            assert isinstance(schema, DatasetEntry)
+            entry = structs.replace(schema, name=name, description=binding.description)
+        except (HansaError, TimeoutError) as error:
+            lifetime = RETRY_DELAY
+            self._log.warning("dataset published without columns", data=name, reason=str(error) or "reading timed out")
+        self._described[name] = _Described(binding, files, self._clock() + lifetime, entry)
+        return entry
+
+    def _shrink(self, catalogue: Catalogue) -> Catalogue:
+        """Omit the columns of the widest datasets until the catalogue fits the limit."""
+        publications = list(catalogue.publications)
+        for index in sorted(range(len(publications)), key=lambda index: -len(publications[index].dataset.columns)):
+            if wire_size(catalogue) <= MAX_CATALOGUE_BYTES:
+                break
+            dataset, submitters = structs.astuple(publications[index])
+            publications[index] = Publication(DatasetEntry(dataset.name, dataset.description), submitters)
+            catalogue = Catalogue(tuple(publications), catalogue.complete)
+            if self._must_resend:
+                self._log.warning("dataset published without columns", data=dataset.name, reason="catalogue too large")
+        return catalogue
+
+    def _send(self, catalogue: Catalogue, hub: versions.Peer) -> None:
+        must_resend, self._must_resend = self._must_resend, False
+        stored, frame = self._table.get(""), encode(catalogue)
+        previous = Catalogue() if stored is None else decode(stored.frame, Catalogue)
+        if catalogue == previous and (stored is None or not must_resend):
+            return
+        if hub.protocol < 2:
+            if must_resend:
+                reason = f"the hub runs Hansa {hub.release}, and the data catalogue needs 0.3.0; upgrade the hub"
+                self._log.warning("datasets not published", reason=reason)
+            return
+        if catalogue != previous:
+            self._record(previous, catalogue, sha256(frame).hexdigest())
+            self._table.put("", StoredCatalogue(frame, "", self._clock()))
+        self._mailbox.put(HUB, "", "", "", packets.control(catalogue))
+
+    def _record(self, previous: Catalogue, catalogue: Catalogue, digest: str) -> None:
+        """Write each change to the audit log, before the hub learns of it."""
+        names = [publication.dataset.name for publication in catalogue.publications]
+        for publication in previous.publications:
+            if publication.dataset.name not in names:
+                self._audit.append("unpublished", data=publication.dataset.name, catalogue=digest)
+        for publication in catalogue.publications:
+            if publication in previous.publications and catalogue.complete == previous.complete:
+                continue
+            dataset = publication.dataset
+            fields = {
+                "description": dataset.description, "hides_columns": dataset.hides_columns,
+                "has_codebook": dataset.has_codebook, "complete": catalogue.complete,
+            }  # fmt: skip
+            lists = {
+                "columns": [f"{column.name}: {column.type}, {column.role}" for column in dataset.columns],
+                "classes": list(dataset.classes),
+                "submitters": list(publication.submitters),
+            }
+            for part in _split_lists(lists):
+                self._audit.append("published", data=dataset.name, catalogue=digest, **fields, **part)
+        self._log.info("catalogue published", datasets=", ".join(names) or "none")
+
+
+def _split_lists(lists: dict[str, list[str]]) -> Iterator[dict[str, list[str]]]:
+    """Yield the lists in as many parts as audit records are needed for them; at least one."""
+    part, size = dict[str, list[str]](), 0
+    for key, items in lists.items():
+        for item in items:
+            if size > _AUDITED_CHARS:
+                yield part
+                part, size = {}, 0
+            part.setdefault(key, []).append(item)
+            size += len(json.dumps(item)) + 1
+    yield part
+
+
+def _list_submitters(policy: Policy, data: str) -> tuple[str, ...]:
+    """Return the submitters whom the policy allows to use a dataset."""
+    allowed = policy.submitters if {ANY, data} & {*policy.data} else ()
+    return (ANY,) if ANY in allowed else tuple(sorted(allowed))[:MAX_SUBMITTERS]
