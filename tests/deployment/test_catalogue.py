@@ -9,6 +9,7 @@ import pytest
 
 from hansa.core.message import encode
 from hansa.deployment.catalogue import directory
+from hansa.deployment.machine.policy import Rule
 from hansa.deployment.machine.settings import HubSettings, NodeSettings, parse
 from hansa.deployment.transport.hub_client import Caller
 from hansa.deployment.wire import api
@@ -31,6 +32,7 @@ TABLE = """patient,name,ward,age,bmi,smoker,city,seen,sick
 p1,Ann Secret,w1,63,22.5,true,Ghent,2020-01-02,yes
 p2,Bob Secret,w2,41,30.1,false,Oslo,2021-03-04,no
 """
+RULES = (Rule(submitters=("ada",), data=("hearts",)), Rule(submitters=("bob",), data=("private",)))
 OPTIONS = {"target": "sick", "drop": "name", "party": "ward", "parse_dates": "seen"}
 
 
@@ -90,7 +92,7 @@ def read_audit(home: Path, kind: str) -> list[str]:
 
 
 def test_publication_audience_persistence_and_withdrawal(tmp_path: Path) -> None:
-    hearts, policy = bind(tmp_path, **OPTIONS), replace(ANYTHING, submitters=("ada",))
+    hearts, policy = bind(tmp_path, **OPTIONS), replace(ANYTHING, data=(), rules=RULES)
     settings = NodeSettings({"hearts": hearts, "private": replace(hearts, publish=False)}, policy)
 
     async def scenario() -> None:

@@ -190,5 +190,6 @@ def _split_lists(lists: dict[str, list[str]]) -> Iterator[dict[str, list[str]]]:
 
 def _list_submitters(policy: Policy, data: str) -> tuple[str, ...]:
     """Return the submitters whom the policy allows to use a dataset."""
-    allowed = policy.submitters if {ANY, data} & {*policy.data} else ()
+    named = {*policy.submitters, *(name for rule in policy.rules for name in rule.submitters)}
+    allowed = [name for name in named if policy.grants(data, name)]
     return (ANY,) if ANY in allowed else tuple(sorted(allowed))[:MAX_SUBMITTERS]

@@ -195,6 +195,7 @@ class Node:
             self.audit.append("reloaded", changed=list(reload.changed), sha256=reload.digest)
             self.active_runs.enforce_policy()
             self.offers.reconsider(previous)
+        self.publisher.refresh()
 
     async def start(self) -> None:
         """Recover the persisted state and resume all work in progress."""
