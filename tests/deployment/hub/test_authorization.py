@@ -49,6 +49,9 @@ operator   invitation  revoke   opxf
 operator   audit       see      opxf
 operator   audit       record   opxf
 operator   link        see      opxf
+operator   catalogue   see      opxf
+submitter  catalogue   see      opxf
+node       catalogue   see      o---
 submitter  run         submit   o---
 submitter  run         see      o---
 submitter  run         watch    o---
@@ -93,7 +96,7 @@ EXPECTED_VERBS = [
     "record",
     "represent",
 ]
-EXPECTED_TYPES = ["run", "model", "metrics", "logs", "member", "invitation", "audit", "link"]
+EXPECTED_TYPES = ["run", "model", "metrics", "logs", "member", "invitation", "audit", "link", "catalogue"]
 EXPECTED_KINDS = ["operator", "submitter", "node", "observer", "invited", "hub"]
 
 ALLOWED = {
