@@ -172,13 +172,17 @@ class Node:
             self.database, self.spool, self.audit, log, limits.keep, self._expired_runs, self._erase,
             lambda run: bool(self.runs.state(run)), clock,
         )  # fmt: skip
-        self.publisher = Publisher(
-            lambda: self.settings, workers, self.database, self.mailbox, self.audit, log, self._hub_version, clock
-        )
+        self.publisher = self._create_publisher(workers)
         self._refusals = Rates(MAX_AUDITED_REJECTIONS_PER_MINUTE, clock, "peer")
         self._tasks: set[asyncio.Future[Any]] = set()
         self._failure: asyncio.Future[StoreError] = asyncio.get_running_loop().create_future()
         self.database.on_failure = self.supervisor.on_failure = self._fail
+
+    def _create_publisher(self, workers: Workers) -> Publisher:
+        return Publisher(
+            lambda: self.settings, workers, self.database, self.mailbox, self.audit, self.log, self._hub_version,
+            self.clock,
+        )  # fmt: skip
 
     # Lifecycle.
 
