@@ -39,6 +39,8 @@ LISTS: Final[tuple[tuple[str, str, Sequence[type[Message]]], ...]] = (
 _RIGHTS: Final = (
     "Each row is a right at the hub, which denies all others. The caller's certificate holds its identity, and the hub's store the owner of the"
     " object. A denial has the same words for another's object and for an absent one. Owners approve runs at the node itself."
+    " With `represent`, a console sends a member's certificate in the metadata `hansa-member-bin`, to list, watch, fetch, stop, resume, invite or revoke"
+    " with that member's rights; the audit record then names both."
 )
 _NAMES: Final = {
     str: "text",

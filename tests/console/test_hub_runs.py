@@ -13,7 +13,6 @@ import pytest
 pytest.importorskip("grpc")
 
 from hansa.console.hub_runs import HubRun, HubRuns
-from hansa.console.member import Member
 from hansa.console.member_logins import MEMBERSHIP_TTL, MemberLogins
 from hansa.core.message import Message
 from hansa.deployment import client, fetching
@@ -49,8 +48,6 @@ def test_member_sees_only_authorized_runs(tmp_path: Path) -> None:
             assert saved.records[-1].invited and saved.plan and saved.statement is not None
             listed, older = await asyncio.to_thread(HubRuns(lambda: operator).newest, 0, 50)
             assert [item.folder.name for item in listed] == [name] and older == 0
-            rows = await asyncio.to_thread(Member(home, lambda: operator).members)
-            assert {("node-0", "node", "connected"), ("eve", "submitter", "member")} <= {tuple(row[:3]) for row in rows}
             others = HubRuns(lambda: replace(eve, addresses=(str(fed.address),)))
             assert await asyncio.to_thread(others.newest, 0, 50) == ([], 0)
             timed = saved.records[-1].pace

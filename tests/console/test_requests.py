@@ -1,4 +1,4 @@
-"""Approving and refusing runs at a node's console, and the members page."""
+"""Approving and refusing runs at a node's console."""
 
 from __future__ import annotations
 
@@ -15,7 +15,6 @@ from hansa.console.app import Console
 from hansa.console.approval.page import render_requests
 from hansa.console.folders import Folders
 from hansa.console.member import Member
-from hansa.console.operations.members_page import members
 from hansa.console.sessions import Sessions
 from hansa.deployment.node import owner_socket
 from hansa.deployment.node.owner_socket import AskedList, Waiting
@@ -73,10 +72,3 @@ def test_request_shows_plan_diff_and_privacy_spend() -> None:
     assert "has not used this dataset" in first and "25%" in first
     assert "-rounds = 3\n+rounds = 9" in changed and "seed = 1" in changed
     assert "identical to the last one" in same
-
-
-def test_member_row_is_escaped_and_shows_warnings() -> None:
-    row = ("<img src=x>", "node", "away", "0.1.0", "12", "2026-12-28, in 5 days", "never", "ab-cd")
-    page = members("", [row])
-    assert "&lt;img src=x&gt;" in page and "queued messages: 12" in page
-    assert '<small class="wrong">in 5 days</small>' in page and '<span class="state open">away</span>' in page

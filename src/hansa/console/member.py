@@ -2,20 +2,19 @@
 
 from __future__ import annotations
 
-import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, final
+from typing import TYPE_CHECKING, TypeVar, final
 
-from hansa.errors import ConfigError, NotAuthorized
+from hansa.core.message import Message
+from hansa.errors import ConfigError, NotAuthorized, VersionMismatch
 
 if TYPE_CHECKING:
     from hansa.console.audit_files import AuditFiles
     from hansa.deployment.identity.credentials import Credentials
     from hansa.deployment.node.owner_socket import AskedList
 
-EXPIRY_WARNING: Final = 7 * 86400.0
-"""Seconds before a certificate's expiry at which the page starts to warn. Nodes renew theirs much earlier."""
+M = TypeVar("M", bound=Message)
 
 
 @final
@@ -76,24 +75,45 @@ class Member:
         """Return whether the member may see the log. The owner can read the file anyway; others need the hub permission."""
         return self._guest is None or _may(self.kind, "see", "audit")
 
-    def members(self) -> Sequence[Sequence[str]]:
-        """Return one row per member: name, kind, state, version, queued messages, certificate expiry, last seen, fingerprint.
+    def ask(self, request: Message, answer: type[M]) -> M:
+        """Send a request to the hub, which authorizes it as this member's.
 
         Raises:
             HansaError: the hub refuses, or cannot be reached.
         """
         from hansa.deployment import client
-        from hansa.deployment.identity.certificates import date
-        from hansa.deployment.wire import api
+        from hansa.deployment.wire import api, packets
 
-        members = client.ask(self._credentials(), api.ListMembers(), api.MemberList).members
-        return [
-            (
-                member.name, member.kind, member.state, member.software, f"{member.waiting:,}" if member.waiting else "",
-                f"{date(member.expires)}{_format_expiry_warning(member.expires - time.time())}", date(member.seen) if member.seen else "never", member.fingerprint,
-            )
-            for member in members
-        ]  # fmt: skip
+        try:
+            return client.ask(self.credentials, request, answer)
+        except NotAuthorized:
+            if self._guest is None:
+                raise
+            hub = client.ask(self.credentials, api.Greet(packets.SOFTWARE, packets.PROTOCOL), api.Greeting)
+            if hub.protocol > 1 or isinstance(request, api.ListMembers):
+                raise
+            raise VersionMismatch(
+                f"the hub runs Hansa {hub.software}, where a console can only read for its members; upgrade the hub to"
+                " 0.3.0, or use the command line"
+            ) from None
+
+    def may(self, verb: str, resource: str, owner: str = "") -> bool:
+        """Return whether the hub allows this member an action on the federation, or on the run of ``owner``.
+
+        This only decides which buttons a page shows. The hub checks each request again.
+        """
+        from hansa.deployment.hub.authorization import Resource, may
+
+        return may(self.kind, self._name, verb, Resource(resource, (self.kind, owner) if owner else None))
+
+    @property
+    def _name(self) -> str:
+        from hansa.deployment.identity.certificates import read_undated
+
+        credentials = self._credentials()
+        if not credentials.member:
+            return credentials.identity.name
+        return read_undated(credentials.member.encode(), credentials.authority_pem).identity.name
 
     def list_requests(self) -> AskedList:
         """Return the runs that await the owner's approval, and the node's privacy budgets.
@@ -106,8 +126,8 @@ class Member:
         self._require_owner()
         return owner_socket.list_pending(self._home)
 
-    def answer(self, run: str, answer: str) -> None:
-        """Approve or reject a run.
+    def answer(self, run: str, answer: str, reason: str = "") -> None:
+        """Approve a run, or refuse it with a reason that its submitter sees.
 
         Raises:
             HansaError: the run is no longer pending, the node is not running, or the member is not the owner.
@@ -119,7 +139,7 @@ class Member:
         if answer == "approve":
             owner_socket.ask(self._home, owner_socket.Approve(run), owner_socket.Approved)
         elif answer == "refuse":
-            owner_socket.ask(self._home, owner_socket.Refuse(run), api.Done)
+            owner_socket.ask(self._home, owner_socket.Refuse(run, reason), api.Done)
         else:
             raise ConfigError("the answer must be 'approve' or 'refuse'")
 
@@ -133,10 +153,3 @@ def _may(kind: str, verb: str, resource: str) -> bool:
     from hansa.deployment.hub.authorization import Resource, may
 
     return may(kind, "member", verb, Resource(resource))
-
-
-def _format_expiry_warning(remaining: float) -> str:
-    """Return an expiry warning for a certificate with this many seconds left, or "" if none is due."""
-    if remaining <= 0:
-        return ", expired"
-    return "" if remaining > EXPIRY_WARNING else f", in {remaining / 86400:.0f} days"

@@ -65,6 +65,12 @@ class MemberView:
         """
         return self._list(offset, limit, query).get()
 
+    def invalidate(self) -> None:
+        """Drop the cached runs, so that the next page shows the effect of the user's own action."""
+        with self._feeds_lock:
+            self._feeds.cache_clear()
+        self._list.cache_clear()
+
     @property
     def member(self) -> Member:
         """The member.

@@ -108,6 +108,37 @@ def badge(label: str, tone: str = "") -> str:
     return f'<span class="{f"state {tone}".strip()}">{text(label)}</span>'
 
 
+def table(head: Sequence[str], rows: Iterable[Sequence[str]], kind: str = "") -> str:
+    """Render rows of HTML cells as a table that becomes a list of cards on a phone; empty if there are no rows.
+
+    The first cell is the row's heading. A column named "actions" or "" is not labelled on a phone.
+    """
+    labels = ["" if name in ("", "actions") else f' data-name="{text(name)}"' for name in head[1:]]
+    body = "".join(
+        f'<tr><th scope="row">{first}</th>'
+        + "".join(f"<td{label}>{cell}</td>" for label, cell in zip(labels, cells, strict=True))
+        + "</tr>"
+        for first, *cells in rows
+    )
+    names = "".join(f'<th scope="col">{text(name)}</th>' for name in head)
+    return body and f'<table class="words stacked {kind}"><thead><tr>{names}</tr></thead><tbody>{body}</tbody></table>'
+
+
+def render_confirmation(top: str, question: str, consequences: Sequence[str], action: str, back: str) -> str:
+    """Render the page that precedes a destructive action.
+
+    Args:
+        top: the page header.
+        question: the heading.
+        consequences: sentences on what the action does.
+        action: the HTML form that performs it.
+        back: the URL of the Cancel link.
+    """
+    buttons = f'<div class="actions">{action}<a class="button" href="{text(back)}">Cancel</a></div>'
+    content = panel("", *map(paragraph, consequences), buttons)
+    return frame(question, [top, f'<main class="narrow"><h1>{text(question)}</h1>', content, "</main>"])
+
+
 def render_error(top: str, message: str, status: int) -> str:
     """Render an error page."""
     title = HTTPStatus(status).phrase.capitalize()

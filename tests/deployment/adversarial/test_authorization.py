@@ -37,6 +37,7 @@ REQUESTS: dict[type[Message], Callable[[str], Message]] = {
     api.RecordBackup: lambda _: api.RecordBackup(),
     api.ListMembers: lambda _: api.ListMembers(),
     ListNodes: lambda _: ListNodes(),
+    api.ListCredentials: lambda _: api.ListCredentials(),
     api.Enrol: lambda _: api.Enrol(make_request("x", make_tls_key(), SealingKeys.make())),
     api.Renew: lambda _: api.Renew(b"no request"),
     api.Greet: lambda _: api.Greet("0", 1),
@@ -46,7 +47,7 @@ REQUIRED_PERMISSIONS: dict[type[Message], tuple[str, str]] = {
     api.Submit: ("submit", "run"), api.StopRun: ("stop", "run"), api.ResumeRun: ("resume", "run"),
     api.ForgetRun: ("forget", "run"), api.ReleaseParty: ("release", "run"),
     api.Invite: ("invite", "invitation"), api.Revoke: ("revoke", "member"), api.ListMembers: ("see", "member"),
-    api.RecordBackup: ("record", "audit"),
+    api.RecordBackup: ("record", "audit"), api.ListCredentials: ("see", "invitation"),
     api.Enrol: ("enrol", "invitation"), api.Renew: ("renew", "member"),
     api.Attest: ("link", "link"), ListNodes: ("see", "catalogue"),
 }  # fmt: skip

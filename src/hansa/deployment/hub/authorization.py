@@ -7,7 +7,7 @@ and name from the verified certificate, and the object from the store.
 
 An operator may perform every action that applies to another member's object. Actions taken *as* a member (submitting,
 renewing a certificate, holding a node's link, redeeming an invitation) are allowed only in one's own name, even for
-operators. An operator's console reads on behalf of its logged-in members, with their permissions.
+operators. An operator's console acts on behalf of its logged-in members, with their permissions (``api.DELEGABLE``).
 """
 
 from __future__ import annotations

@@ -302,7 +302,7 @@ class Hub:
             if not closers:
                 self._streaming.pop(name, None)
 
-    def invite(self, request: api.Invite, by: str) -> api.Invited:
+    def invite(self, request: api.Invite, by: str, *, through: str | None = None) -> api.Invited:
         """Create an invitation token for a new member.
 
         Raises:
@@ -330,7 +330,7 @@ class Hub:
         )
         self.members.add_invitation(serial, name, kind, now + seconds)
         with self._recording():
-            self.audit.append("invited", name=name, member=kind, by=by)
+            self.audit.append("invited", name=name, member=kind, by=by, through=through)
         self.log.info("invited", peer=name, kind=kind, by=by)
         return api.Invited(token, now + seconds)
 
@@ -389,14 +389,14 @@ class Hub:
         self.log.info("certified", peer=name, kind=kind)
         return pem
 
-    async def revoke(self, name: str, by: str) -> None:
+    async def revoke(self, name: str, by: str, *, through: str | None = None) -> None:
         """Revoke a member's certificates and invitations, and close its streams.
 
         Raises:
             ConfigError: no member has this name, or it is the only operator.
         """
         with self._recording():
-            membership.revoke(self.members, self.mailbox, self.audit, name, by, self.clock())
+            membership.revoke(self.members, self.mailbox, self.audit, name, by, self.clock(), through=through)
         self.runs.stop_revoked()
         self.runs.do_without_revoked()
         self.log.warning("revoked", peer=name, by=by)

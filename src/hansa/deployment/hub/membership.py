@@ -1,4 +1,4 @@
-"""Member revocation, and recovery of certificates issued after the backup from which a hub was restored."""
+"""Member revocation and listing, and recovery of certificates issued after the backup from which a hub was restored."""
 
 from __future__ import annotations
 
@@ -9,19 +9,45 @@ from typing import Final
 from hansa.deployment.audit_log.writer import AuditLog
 from hansa.deployment.hub.leader_election import DATABASE, open_database
 from hansa.deployment.identity.certificates import BACKDATE, Certificate, date, read_undated
-from hansa.deployment.identity.credentials import Credentials
+from hansa.deployment.identity.credentials import Credentials, find_renewal_time
 from hansa.deployment.machine.settings import HubSettings, load_hub
 from hansa.deployment.machine.upgrade import upgrade_home
 from hansa.deployment.process.spool import Spool
 from hansa.deployment.store import Mailbox, MemberTable
-from hansa.deployment.wire import packets
+from hansa.deployment.wire import api, packets
 from hansa.errors import ConfigError, IdentityError, StoreError
 
 _TIMESTAMP_RESOLUTION: Final = 1.0
 """Tolerance for certificate timestamps, which have a resolution of one second."""
+_VISIT_RESOLUTION: Final = 60.0
+"""Seconds between updates of a user's "last seen", so that a polling client does not cause a write per request."""
 
 
-def revoke(members: MemberTable, mailbox: Mailbox, audit: AuditLog, name: str, by: str, now: float) -> None:
+def list_credentials(members: MemberTable, authority_pem: bytes, now: float) -> api.CredentialList:
+    """Return the members' renewal times and the open invitations. The caller checks authorization."""
+    return api.CredentialList(
+        {member.name: find_renewal_time(read_undated(member.certificate, authority_pem)) for member in members.all()},
+        tuple(api.OpenInvitation(*row) for row in members.list_open_invitations(now)),
+    )
+
+
+def record_visit(members: MemberTable, who: Certificate, now: float) -> None:
+    """Update a user's "last seen". That of a node is the time of its link."""
+    member = None if who.identity.kind in ("node", "invited") else members.get(who.identity.name)
+    if member is not None and (member.seen is None or abs(now - member.seen) >= _VISIT_RESOLUTION):
+        members.set_seen(member.name, now)
+
+
+def revoke(
+    members: MemberTable,
+    mailbox: Mailbox,
+    audit: AuditLog,
+    name: str,
+    by: str,
+    now: float,
+    *,
+    through: str | None = None,
+) -> None:
     """Revoke a member's certificates and invitations, and notify the nodes.
 
     Args:
@@ -29,6 +55,7 @@ def revoke(members: MemberTable, mailbox: Mailbox, audit: AuditLog, name: str, b
         name: the name of a member or an invitation.
         by: the operator who revokes it.
         now: the current POSIX time.
+        through: the operator whose console sent the request, if any.
 
     Raises:
         ConfigError: there is no such member, or it is the only operator.
@@ -40,7 +67,7 @@ def revoke(members: MemberTable, mailbox: Mailbox, audit: AuditLog, name: str, b
         )
     if not members.revoke(name, now):
         raise ConfigError(f"no member or invitation is named {name!r}; see: hansa members")
-    audit.append("revoked", name=name, by=by)
+    audit.append("revoked", name=name, by=by, through=through)
     recall = packets.Recall([name])
     for member in members.all():
         if member.kind == "node" and member.revoked is None:

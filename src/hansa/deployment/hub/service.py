@@ -16,6 +16,7 @@ import grpc.aio
 
 from hansa.core.message import Message, decode, encode
 from hansa.crypto.attestation import bound_data
+from hansa.deployment.hub import membership
 from hansa.deployment.hub.authorization import Resource, allow, may, refuse
 from hansa.deployment.hub.hub import Hub
 from hansa.deployment.hub.model_upload import ModelUpload
@@ -86,9 +87,9 @@ class Service:
             with _naming_first_release(frame):
                 request = decode(frame, api.REQUESTS, packets.MAX_PACKET)
             reader = self._reader(who, context)
-            if reader is not who and not isinstance(request, api.READING):
+            if reader is not who and not isinstance(request, api.DELEGABLE):
                 refuse(who.identity.kind, who.identity.name, "represent", "member")
-            answer = await self._answer(reader, request, _address(context))
+            answer = await self._answer(reader, request, _address(context), _name_console(who, reader))
             # Make the effect durable before acknowledging it.
             self._hub.database.commit()
         except HansaError as error:
@@ -126,6 +127,7 @@ class Service:
     ) -> api.Submitted:
         kind, name = who.identity.kind, who.identity.name
         allow(kind, name, "submit", Resource("run", (kind, name)))
+        membership.record_visit(self._hub.members, who, self._hub.clock())
         run = await self._hub.runs.submit((kind, name), request, files)
         self._hub.record("submitted", who, run=run, name=request.name)
         return api.Submitted(run)
@@ -158,8 +160,7 @@ class Service:
             allowed = may(who.identity.kind, who.identity.name, "fetch", self._object(record, "model"))
             model = request.model and allowed
             self._fetches.count(f"{caller.identity.name} {who.identity.name}", "fetches")
-            through = {} if who is caller else {"through": f"{caller.identity.kind} {caller.identity.name}"}
-            self._hub.record("fetched", who, run=record.run, model=model, **through)
+            self._hub.record("fetched", who, run=record.run, model=model, through=_name_console(caller, who))
             with contextlib.ExitStack() as stack:
                 # Every fetch of an active run rewrites its folder; files that are already open are unaffected.
                 async with self._writing:
@@ -248,7 +249,7 @@ class Service:
                         raise  # the node disconnected
                     raise LinkError(closed) from None
 
-    async def _answer(self, who: Certificate, request: Message, address: str) -> Message:
+    async def _answer(self, who: Certificate, request: Message, address: str, through: str | None) -> Message:
         hub, identity = self._hub, who.identity
         kind, name, owner = identity.kind, identity.name, (identity.kind, identity.name)
         if isinstance(request, api.Greet):
@@ -276,7 +277,7 @@ class Service:
             return page(hub.runs, kind, name, request)
         if isinstance(request, api.StopRun):
             hub.runs.stop(self._run(who, request.run, "stop").run, f"{kind} {name}")
-            hub.record("stopped", who, run=request.run)
+            hub.record("stopped", who, run=request.run, through=through)
             return api.Done()
         if isinstance(request, api.ReleaseParty):
             hub.runs.running.release(self._run(who, request.run, "release"), request.party, f"{kind} {name}")
@@ -284,17 +285,17 @@ class Service:
             return api.Done()
         if isinstance(request, api.ResumeRun):
             resumed_run = hub.runs.resume(self._run(who, request.run, "resume").run, f"{kind} {name}")
-            hub.record("resumed", who, run=request.run, going=resumed_run)
+            hub.record("resumed", who, run=request.run, going=resumed_run, through=through)
             return api.Submitted(resumed_run)
         if isinstance(request, api.ForgetRun):
             hub.forget(self._run(who, request.run, "forget").run, f"{kind} {name}")
             return api.Done()
         if isinstance(request, api.Invite):
             allow(kind, name, "invite", Resource("invitation"))
-            return hub.invite(request, name)
+            return hub.invite(request, name, through=through)
         if isinstance(request, api.Revoke):
             allow(kind, name, "revoke", Resource("member"))
-            await hub.revoke(request.name, name)
+            await hub.revoke(request.name, name, through=through)
             return api.Done()
         if isinstance(request, api.RecordBackup):
             allow(kind, name, "record", Resource("audit"))
@@ -306,6 +307,9 @@ class Service:
         if isinstance(request, api.ListMembers):
             allow(kind, name, "see", Resource("member"))
             return api.MemberList(tuple(hub.member_view(member) for member in hub.members.all()))
+        if isinstance(request, api.ListCredentials):
+            allow(kind, name, "see", Resource("invitation"))
+            return membership.list_credentials(hub.members, hub.authority.certificate_pem, hub.clock())
         raise ConfigError(f"{type(request).__name__} is not a unary request")
 
     def _run(self, who: Certificate, run: str, verb: str, thing: str = "run") -> Record:
@@ -348,17 +352,19 @@ class Service:
         return certificate
 
     def _reader(self, caller: Certificate, context: Context) -> Certificate:
-        """Return the certificate of the member on whose behalf an operator's console reads, or else the caller's own.
+        """Return the certificate of the member on whose behalf an operator's console acts, or else the caller's own.
 
         Raises:
             NotAuthorized: the caller may not represent other members.
             IdentityError: the member's certificate is revoked, expired or malformed.
         """
         pem = next((value for key, value in context.invocation_metadata() or () if key == rpc.MEMBER), None)
-        if pem is None:
-            return caller
-        allow(caller.identity.kind, caller.identity.name, "represent", Resource("member"))
-        return self._hub.verified(pem.encode() if isinstance(pem, str) else pem)
+        who = caller
+        if pem is not None:
+            allow(caller.identity.kind, caller.identity.name, "represent", Resource("member"))
+            who = self._hub.verified(pem.encode() if isinstance(pem, str) else pem)
+        membership.record_visit(self._hub.members, who, self._hub.clock())
+        return who
 
     @contextlib.asynccontextmanager
     async def _reading(self, context: Context) -> AsyncIterator[tuple[Certificate, Certificate]]:
@@ -445,6 +451,11 @@ def _naming_first_release(frame: bytes) -> Iterator[None]:
         if versions.is_first_release_request(frame):
             raise versions.reject_first_release("the client", "the hub") from None
         raise
+
+
+def _name_console(caller: Certificate, who: Certificate) -> str | None:
+    """Return the operator whose console acts for ``who``, for the audit record; None if ``who`` called directly."""
+    return None if who is caller else f"{caller.identity.kind} {caller.identity.name}"
 
 
 def _object(thing: str, record: Record) -> Resource:

@@ -42,6 +42,12 @@ HOME_FORMAT: Final = "hansa.home/1"
 _RENEW_AT: Final = 2 / 3
 
 
+def find_renewal_time(certificate: Certificate) -> float:
+    """Return the POSIX time from which a certificate is due for renewal."""
+    issued = certificate.not_before + BACKDATE
+    return issued + _RENEW_AT * (certificate.not_after - issued)
+
+
 @final
 @dataclass(frozen=True)
 class Credentials:
@@ -155,8 +161,7 @@ class Credentials:
 
     def renew_at(self) -> float:
         """Return the renewal time in POSIX seconds: two thirds of the way from issuance to expiry."""
-        issued, expires = self.certificate.not_before + BACKDATE, self.certificate.not_after
-        return issued + _RENEW_AT * (expires - issued)
+        return find_renewal_time(self.certificate)
 
     def renew_due(self, now: float) -> bool:
         """Return whether the certificate should be renewed.

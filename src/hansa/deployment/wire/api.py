@@ -360,7 +360,7 @@ class MemberView(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         name, kind: the member's name and kind.
         state: "connected" or "away" (offline) for a node, "member" for a user, or "revoked".
         fingerprint: the fingerprint of its sealing keys, for out-of-band verification.
-        since, expires, seen: when it joined, when its newest certificate expires, and when it was last connected, in POSIX seconds.
+        since, expires, seen: when it joined, when its newest certificate expires, and when a node was last connected or a user last made a request, in POSIX seconds.
         software: the software version of a connected node; empty for other members.
         waiting: the number of messages queued for it at the hub.
     """
@@ -387,6 +387,41 @@ class MemberList(Message, frozen=True):
     discloses = "the federation's members and their connection status"
 
     members: tuple[MemberView, ...]
+
+
+class ListCredentials(Message, frozen=True):
+    """Request for the renewal times of the members' certificates, and the open invitations; from protocol 2 on."""
+
+    tag = "hansa.api.list-credentials/1"
+    discloses = "only the caller's identity"
+
+
+class OpenInvitation(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """An invitation that is unused, unexpired and not revoked.
+
+    Args:
+        name, kind: the invited member's name and kind.
+        expires: its expiry time, in POSIX seconds.
+    """
+
+    name: str
+    kind: str
+    expires: float
+
+
+class CredentialList(Message, frozen=True):
+    """Response to :class:`ListCredentials`.
+
+    Args:
+        renewals: by member name, the POSIX time from which its newest certificate is due for renewal.
+        invitations: sorted by name.
+    """
+
+    tag = "hansa.api.credential-list/1"
+    discloses = "the federation's members and open invitations"
+
+    renewals: dict[str, float]
+    invitations: tuple[OpenInvitation, ...]
 
 
 class Enrol(Message, frozen=True):
@@ -519,10 +554,10 @@ class Problem(Message, frozen=True):
 
 REQUESTS: Final[tuple[type[Message], ...]] = (
     Submit, ListRuns, StopRun, ReleaseParty, ResumeRun, ForgetRun, ReadEvents, Invite, Revoke, RecordBackup, ListMembers, Enrol, Renew, Greet,
-    Attest, ListNodes,
+    Attest, ListNodes, ListCredentials,
 )  # fmt: skip
-READING: Final = (Greet, ListRuns, ListMembers, ListNodes)
+DELEGABLE: Final = (Greet, ListRuns, ListMembers, ListNodes, ListCredentials, StopRun, ResumeRun, Invite, Revoke)
 """Requests that an operator's console may make on a member's behalf. It may also watch runs and fetch their files."""
 ANSWERS: Final[tuple[type[Message], ...]] = (
-    Submitted, RunList, Done, Event, FilePart, Invited, MemberList, Certified, Greeting, Evidence, Problem, NodeList,
+    Submitted, RunList, Done, Event, FilePart, Invited, MemberList, Certified, Greeting, Evidence, Problem, NodeList, CredentialList,
 )  # fmt: skip

@@ -109,7 +109,7 @@ class MemberTable:
         return is_member or invited
 
     def set_seen(self, name: str, now: float) -> None:
-        """Record when a member was last connected."""
+        """Record when a node was last connected, or a user last made a request."""
         self._db.write("UPDATE members SET seen = ? WHERE name = ?", now, name)
 
     def add_invitation(self, serial: int, name: str, kind: str, expires: float) -> None:
@@ -121,6 +121,15 @@ class MemberTable:
             kind,
             expires,
         )
+
+    def list_open_invitations(self, now: float) -> list[tuple[str, str, float]]:
+        """Return the name, kind and expiry of each invitation that can still be redeemed."""
+        rows = self._db.read(
+            "SELECT name, kind, expires FROM invitations WHERE used = '' AND revoked IS NULL AND expires >= ?"
+            " ORDER BY name, expires",
+            now,
+        )
+        return [(name, kind, expires) for name, kind, expires in rows]
 
     def issued_for(self, serial: int, fingerprint: str, now: float) -> bytes | None:
         """Return the certificate already issued for this invitation and request, or None if the invitation is unused.

@@ -1,0 +1,85 @@
+"""Stopping and resuming a run. The hub authorizes each action as the logged-in member's, and records it under that name.
+
+==========================  ============================================
+``GET /runs/RUN/stop``      asks for confirmation
+``POST /runs/RUN/stop``     stops the run
+``POST /runs/RUN/resume``   resumes a stopped or failed run
+==========================  ============================================
+"""
+
+from __future__ import annotations
+
+from typing import Final
+from urllib.parse import quote
+
+from starlette.responses import Response
+
+from hansa.console import pages
+from hansa.console.routing import Context, Router, redirect
+from hansa.errors import ConfigError
+
+router: Final = Router()
+
+
+def render_run_controls(context: Context, run: str, status: str, owner: str) -> str:
+    """Render the Stop or Resume button of a run, if the user may press it.
+
+    Args:
+        context: the request.
+        run, status: the run's ID and status.
+        owner: its submitter's name; empty for a run that is not a hub's.
+    """
+    verb = {"queued": "stop", "joining": "stop", "running": "stop", "stopped": "resume", "failed": "resume"}.get(status)
+    if not (verb and owner and context.view.federation and context.view.member.may(verb, "run", owner)):
+        return ""
+    if verb == "stop":
+        return f'<a class="button danger" href="{_make_url(run)}/stop">Stop</a>'
+    return pages.form(f"{_make_url(run)}/resume", context.csrf_token, '<button class="primary">Resume</button>')
+
+
+@router.get("/runs/{run}/stop")
+def _confirm_stop(context: Context) -> str:
+    from hansa.deployment import client
+
+    view = client.find_run(context.view.member.credentials, context.path["run"])
+    url = _make_url(view.run)
+    return pages.render_confirmation(
+        context.top,
+        f"Stop {view.name or view.run}?",
+        [
+            f"Run {view.run}, submitted by {view.owner}, stops at every site. The round in progress is lost.",
+            "It can be resumed from its last saved round. The hub's audit log records that you stopped it.",
+        ],
+        pages.form(f"{url}/stop", context.csrf_token, '<button class="primary danger">Stop the run</button>'),
+        url,
+    )
+
+
+@router.post("/runs/{run}/stop")
+def _stop(context: Context) -> Response:
+    from hansa.deployment.wire import api
+
+    member, run = context.view.member, context.path["run"]
+    try:
+        member.ask(api.StopRun(run), api.Done)
+    except ConfigError as error:  # it has ended meanwhile
+        return context.error(str(error), 409)
+    context.view.invalidate()
+    return redirect(_make_url(run))
+
+
+@router.post("/runs/{run}/resume")
+def _resume(context: Context) -> Response:
+    from hansa.deployment.wire import api
+
+    member = context.view.member
+    try:
+        resumed = member.ask(api.ResumeRun(context.path["run"]), api.Submitted)
+    except ConfigError as error:
+        return context.error(str(error), 409)
+    context.view.invalidate()
+    return redirect(_make_url(resumed.run))
+
+
+def _make_url(run: str) -> str:
+    return f"/runs/{quote(run, safe='', errors='replace')}"
