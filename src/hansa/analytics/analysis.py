@@ -199,6 +199,10 @@ class Analysis(Protocol):
         """The DP guarantee of ``row_noise``, in prose."""
         return "" if self.row_noise is None else self.row_noise.promise("query")
 
+    def count_noisy_answers(self, learner: Learner) -> int:
+        """Return the number of answers per party that ``row_noise`` is calibrated for; 0 without it."""
+        return 0 if self.row_noise is None else self.terms().rounds or 0
+
     def check_shard(self, shard: Shard, aggregation: Aggregation[Any, Any], declared_only: bool = False) -> Reading:
         """Implement :func:`hansa.data.forms.check_shard`."""
         table, name = Table(shard, noisy=self.row_noise is not None).without_rows(), type(self.query).__name__

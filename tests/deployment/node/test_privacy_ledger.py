@@ -317,3 +317,27 @@ def test_exhausted_budget_withholds_answer(tmp_path: Path) -> None:
             assert "node-0" in view.cause and "privacy budget exhausted: the plan allows 3 answers" in view.cause
 
     drive(scenario())
+
+
+ROW_NOISE_PLANS = {
+    "analysis": 'query = { name = "statistics", columns = ["sepal length (cm)"], low = [4.0], high = [8.0] }\n{noise}',
+    "boosting": 'rounds = 2\n{noise}\nranges = [[0.0, 8.0]]\n[learner]\nname = "boosted_trees"\ndepth = 2\nbins = 8',
+}
+
+
+@pytest.mark.parametrize("protocol", ROW_NOISE_PLANS)
+def test_row_noise_is_charged_to_the_budget(tmp_path: Path, protocol: str) -> None:
+    settings = ROW_NOISE_PLANS[protocol].replace("{noise}", "row_noise = { epsilon = 1.5 }")
+    plan = f'[protocol]\nname = "{protocol}"\n{settings}\n'
+
+    async def scenario() -> None:
+        async with federation(tmp_path, start=NAMES, policy=replace(ANYTHING, max_epsilon={DATA: 4.0})) as fed:
+            for spent in (1.5, 3.0):
+                view = await fed.end(await fed.submit(plan, parties=NAMES))
+                assert view.status == "completed", view.cause
+                balance = fed.nodes["node-0"].budgets.balance(DATA)
+                assert (balance.epsilon, balance.unbudgeted) == (spent, 0)
+            assert balance.delta == pytest.approx(2e-6)
+            assert "does not allow an epsilon of 4.5" in (await fed.end(await fed.submit(plan, parties=NAMES))).cause
+
+    drive(scenario())

@@ -220,6 +220,12 @@ class Boosting(Protocol):
         """The DP guarantee of ``row_noise``, in prose."""
         return "" if self.row_noise is None else self.row_noise.promise("run")
 
+    def count_noisy_answers(self, learner: Learner) -> int:
+        """Return the number of answers per party that ``row_noise`` is calibrated for; 0 without it."""
+        if self.row_noise is None or not isinstance(learner, GrowsTrees):
+            return 0
+        return HistogramNoise(self.row_noise, self.ranges, learner.form, self.rounds).answers
+
     def alone(self) -> Boosting:
         """Return the protocol for the centralized baseline, in which one party holds all rows."""
         return replace(self, shown=True, quorum=1.0)

@@ -138,7 +138,9 @@ def check_privacy(policy: Policy, plan: PlanSummary, data: str, spent: Sequence[
     if limit is None:
         return
     if plan.expense is None:
-        _refuse(policy, "max_epsilon", f"= {limit:g} requires a privacy budget; add a [privacy] table to the plan")
+        sums = plan.question or plan.protocol == "boosting"
+        remedy = "set row_noise in [protocol]" if sums else "add a [privacy] table to the plan"
+        _refuse(policy, "max_epsilon", f"= {limit:g} requires a privacy budget; {remedy}")
     run = (plan.expense, plan.expense.answers)
     relation = _require_relation(policy, spent, run)
     delta = plan.expense.delta if plan.expense.divergences else compose_deltas([run], policy.max_delta, relation)
