@@ -29,8 +29,8 @@ A plan is data, not code. A TOML file and the equivalent Python value have the s
 
 from __future__ import annotations
 
+import importlib
 import inspect
-import json
 import re
 import warnings
 from abc import ABC, abstractmethod
@@ -41,11 +41,16 @@ from typing import Any, Final, final
 
 from hansa._compat import digests
 from hansa.config import registry, schema
+from hansa.config.bundles.folder import collect_bundle
+from hansa.config.bundles.format import DIGEST, Bundle, Code
 from hansa.config.maturity import describe_unpublished, list_constructions, select_published
 from hansa.config.plan_files import open_modules, replace_files_by_digest
+from hansa.config.respell import to_canonical
 from hansa.config.settings import coerce_fields, shown
 from hansa.config.source_strings import has_password
-from hansa.config.toml import NONE, Lines, read_toml_text, tables_of
+from hansa.config.toml import Lines, read_toml_text, tables_of
+from hansa.config.toml import inline as inline  # noqa: PLC0414 - part of this module's interface
+from hansa.config.toml import to_toml as to_toml  # noqa: PLC0414
 from hansa.core.examples import Examples
 from hansa.core.initial_model import SCHEME, files_of
 from hansa.core.learner import Learner, LocalWork, Metrics, TreeLearner, uses_dp_sgd
@@ -176,6 +181,9 @@ class Plan:
         files: the local paths of the model files, by input name. They are not part of the agreed configuration.
         published_only: change default settings to select published constructions, and reject the plan if it can still
             use one of Hansa's own.
+        code: a folder with the learner's source files, which travel with the plan as a bundle. It is read at once,
+            and replaced by the bundle's digest, ``"sha256:..."``.
+        bundle: the files behind ``code``; None in a plan that was received from someone else.
 
     Raises:
         PlanError: the parts are incompatible; the error lists every reason.
@@ -192,6 +200,8 @@ class Plan:
     privacy: Budget | None = None
     files: Mapping[str, Path] = field(default_factory=dict, compare=False)
     published_only: bool = field(default=False, kw_only=True)
+    code: str | Path = field(default="", kw_only=True)
+    bundle: Bundle | None = field(default=None, kw_only=True, compare=False, repr=False)
 
     def __post_init__(self) -> None:
         coerce_fields(self, "name", "seed", "data", "published_only")
@@ -209,7 +219,7 @@ class Plan:
             hint = _suggest_fix(self.aggregation) or ("; join its stages with |" if is_list else "; add '| mean()'")
             errors.append(f"aggregation must end in an aggregator: no stage combines the parties' updates{hint}")
         if not errors:
-            errors = _check_parts(self)
+            errors = _check_parts(self) or self._attach_code()
         errors += _check_input_names(self.inputs)
         if errors:
             raise PlanError(errors)
@@ -235,6 +245,26 @@ class Plan:
             object.__setattr__(self, "aggregation", replace(self.aggregation, terms=terms))
         if errors:
             raise PlanError(errors)
+
+    def _attach_code(self) -> list[str]:
+        """Resolve ``code`` to its digest, and bind the learner to the bundle. Return the errors."""
+        learner: Any = self.learner
+        digest, bundle = self.code, self.bundle
+        try:
+            if not isinstance(digest, str) or (digest and not DIGEST.fullmatch(digest)):
+                bundle = collect_bundle(digest)
+                digest = bundle.digest
+            code = Code(digest, bundle if bundle and bundle.digest == digest else None) if digest else None
+            if code and ("learner" not in self.protocol.uses or "layers" in self.inputs):
+                return ["code needs a protocol that trains a [learner], and no [inputs] layers"]
+            if code and not hasattr(learner, "with_code"):
+                learner = _wrap_learner(schema.write(learner), code)
+            learner = learner.with_code(code) if hasattr(learner, "with_code") else learner
+        except ConfigError as error:
+            return [str(error)]
+        for name, value in (("code", digest), ("bundle", code and code.bundle), ("learner", learner)):
+            object.__setattr__(self, name, value)
+        return []
 
     def _select_published(self) -> None:
         parts = [select_published(part) for part in stages(self.aggregation)]
@@ -311,6 +341,12 @@ def _suggest_fix(part: object) -> str:
     return f"; write {part.__name__}(...)" if isinstance(part, type) or inspect.isfunction(part) else ""
 
 
+def _wrap_learner(table: Mapping[str, Any], code: Code) -> Any:
+    """Return a learner that builds the one in ``table`` only where the bundle may run."""
+    bundled = importlib.import_module("hansa.learners.script.bundled")  # by name, as the registry loads learners
+    return bundled.wrap_learner(to_canonical({"learner": table})["learner"], code)
+
+
 def _check_parts(plan: Plan) -> list[str]:
     """Return an error for each part that the protocol needs and the plan lacks, or vice versa."""
     name, uses = schema.display_name(type(plan.protocol)), plan.protocol.uses
@@ -360,9 +396,12 @@ def plain(plan: Plan, defaults: bool = False) -> dict[str, Any]:
     table["seed"] = plan.seed
     if plan.published_only:
         table["published_only"] = True
+    if plan.code:
+        table["code"] = plan.code
     table["protocol"] = schema.write(plan.protocol, defaults)
     if "learner" in plan.protocol.uses:
-        table["learner"] = schema.write(plan.learner, defaults)
+        learner = getattr(plan.learner, "table", plan.learner) if plan.code else plan.learner
+        table["learner"] = schema.write(learner, defaults)
     if "aggregation" in plan.protocol.uses or plan.aggregation != _plain_mean():
         table["aggregation"] = [schema.write(stage, defaults) for stage in stages(plan.aggregation)]
     if plan.data is not None:
@@ -413,7 +452,7 @@ def parse(
         raise PlanError([str(error)], source) from None
     if folder is not None:
         try:
-            open_modules(folder, data)
+            open_modules(folder, {**data, "learner": None} if data.get("code") else data)
         except ConfigError as error:
             raise PlanError([str(error)], source) from None
     lines = Lines.of(text, source)
@@ -434,6 +473,7 @@ def parse(
         "codebook",
         "privacy",
         "published_only",
+        "code",
     }
     for key in data:
         if key == ATTACK and key not in tables:
@@ -447,8 +487,7 @@ def parse(
         values["protocol"] = schema.read(Protocol, data["protocol"], "protocol", note)
     else:
         note("protocol", "a plan needs a [protocol] table")
-    if "learner" in data:
-        values["learner"] = schema.read(Learner, data["learner"], "learner", note)
+    values |= _parse_learner(data, folder, note)
     if "inputs" in data:
         inputs = schema.read(dict[str, str], data["inputs"], "inputs", note)
         values["inputs"] = inputs
@@ -472,6 +511,28 @@ def parse(
         except PlanError as error:
             errors = [(0, problem) for problem in error.mistakes]
     raise PlanError([message for _, message in sorted(errors)], source)
+
+
+def _parse_learner(data: Mapping[str, Any], folder: Path | None, note: schema.Note) -> dict[str, Any]:
+    """Return the plan's ``code`` and ``learner``. With a bundle, a learner that would import it is not built."""
+    code, values = schema.read(str, data.get("code", ""), "code", note), dict[str, Any]()
+    if code is schema.MISSING:
+        return values
+    if code and not DIGEST.fullmatch(code):
+        if folder is None:  # a remote plan must not name local files
+            note("code", "expected the digest of a code bundle; only a local plan file can name a folder")
+            return values
+        code = folder / code
+    if "learner" in data:
+        table = {"name": data["learner"]} if isinstance(data["learner"], str) else data["learner"]
+        if code and isinstance(table, Mapping) and table.get("name") not in ("script", "flower"):
+            try:
+                values["learner"] = _wrap_learner(table, Code(""))
+            except ConfigError as error:
+                note("learner", str(error))
+        else:
+            values["learner"] = schema.read(Learner, data["learner"], "learner", note)
+    return values | {"code": code}
 
 
 def _parse_aggregation(data: Any, note: schema.Note) -> Any:
@@ -525,48 +586,3 @@ def _parse_data_spec(data: Any, note: schema.Note) -> Any:
     settings = {key: value for key, value in table.items() if key != "name"}
     partition = schema.build(kind, settings, "data.partition", note)
     return schema.MISSING if partition is schema.MISSING else replace(spec, partition=partition)
-
-
-def to_toml(table: Mapping[str, Any]) -> str:
-    """Return TOML text for plain data: scalars first, then tables; nested tables inline."""
-    blocks = ["".join(f"{key} = {inline(value)}\n" for key, value in table.items() if _is_scalar(value))]
-    for key, value in table.items():
-        if isinstance(value, Mapping):
-            blocks.append(f"[{key}]\n" + "".join(f"{k} = {inline(v)}\n" for k, v in value.items()))
-        elif not _is_scalar(value):
-            blocks += [f"[[{key}]]\n" + "".join(f"{k} = {inline(v)}\n" for k, v in item.items()) for item in value]
-    return "\n".join(block for block in blocks if block)
-
-
-def _is_scalar(value: Any) -> bool:
-    if isinstance(value, list):
-        return not (value and isinstance(value[0], Mapping))
-    return not isinstance(value, Mapping)
-
-
-def inline(value: Any) -> str:
-    """Format plain data as an inline TOML value."""
-    if value is None:
-        return NONE
-    if isinstance(value, Mapping):
-        if not value:
-            return "{}"
-        return "{ " + ", ".join(f"{_format_key(k)} = {inline(v)}" for k, v in value.items()) + " }"
-    if isinstance(value, list | tuple):
-        return "[" + ", ".join(inline(item) for item in value) + "]"
-    if isinstance(value, bool):
-        return "true" if value else "false"
-    if isinstance(value, float):
-        return {"inf": "inf", "-inf": "-inf", "nan": "nan"}.get(repr(value), repr(value))
-    if isinstance(value, int):
-        return str(value)
-    return _quote(value)
-
-
-def _quote(text: str) -> str:
-    # JSON escapes the same characters as TOML, except DEL. Its surrogate pairs would be invalid TOML.
-    return json.dumps(text, ensure_ascii=False).replace("\x7f", "\\u007f")
-
-
-def _format_key(key: str) -> str:
-    return key if re.fullmatch(r"[A-Za-z0-9_-]+", key) else _quote(key)

@@ -41,6 +41,7 @@ class RunInfo:
         inputs: the earlier runs that supply the parties' initial states, keyed by the plan's input names.
         examples: the number of training examples of a simulation, to explain why a resume is rejected; None under DP.
         signature: what a hub knows of the model's signature; empty in a simulation.
+        bundle: the encoding of the plan's code bundle; empty if it has none.
     """
 
     name: str
@@ -58,6 +59,7 @@ class RunInfo:
     inputs: Mapping[str, str] = field(default_factory=dict)
     examples: int | None = field(default=None, kw_only=True)
     signature: Mapping[str, Any] = field(default_factory=dict, kw_only=True)
+    bundle: bytes = field(default=b"", kw_only=True, repr=False)
 
 
 @dataclass(frozen=True)

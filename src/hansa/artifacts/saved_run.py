@@ -23,6 +23,7 @@ from hansa.artifacts.prediction import Prediction, read_schema
 from hansa.artifacts.records import MAX_MEMBERS, RoundRecord
 from hansa.artifacts.run_files import read_json_object, read_text
 from hansa.artifacts.strict_json import finite
+from hansa.config.bundles.folder import read_bundle
 from hansa.config.toml import Lines, tables_of
 from hansa.core.learner import Learner, SupportsNativeModel, has_local_statistics
 from hansa.core.params import Params
@@ -48,6 +49,7 @@ class SavedRun:
         environment: package versions and machine details.
         unread: the number of malformed lines in ``metrics.jsonl``.
         models: the model files and their sizes in bytes; 0 if unknown.
+        trust_code: whether the plan may import the folder's code bundle.
     """
 
     folder: Path
@@ -58,6 +60,7 @@ class SavedRun:
     environment: Mapping[str, Any]
     unread: int
     models: Mapping[str, int] = field(default_factory=dict)
+    trust_code: bool = field(default=False, kw_only=True)
 
     def __repr__(self) -> str:
         rounds = max((record.round for record in self.records), default=0)
@@ -140,7 +143,7 @@ class SavedRun:
         if not self.plan:
             raise ConfigError(f"{self.folder} has no plan.toml; the run folder is damaged")
         try:
-            return plans.parse(self.plan, {}, str(self.folder / "plan.toml"), Path())[0]
+            plan = plans.parse(self.plan, {}, str(self.folder / "plan.toml"), Path())[0]
         except PlanError:
             numbers = Lines.of(self.plan, "").numbers
             if "protocol" not in numbers or "protocol.name" in numbers:
@@ -149,6 +152,9 @@ class SavedRun:
                 f"the protocol of {self.folder} is an unregistered class: declare it as an entry point, or pass the learner in"
                 f" Python: hansa.read_run({str(self.folder)!r}).predict(TABLE, learner=...)"
             ) from None
+        if not (plan.code and self.trust_code):
+            return plan
+        return replace(plan, bundle=read_bundle(self.folder, str(plan.code)))
 
     def require_whole(self) -> None:
         """Check that the saved model is self-contained, with no personalized layers or statistics kept by the parties.
@@ -371,15 +377,16 @@ class SavedRun:
         return finite(self.status.get(key))
 
 
-def read_run(folder: str | Path) -> SavedRun:
+def read_run(folder: str | Path, *, trust_code: bool = False) -> SavedRun:
     """Read a run folder.
 
-    Missing files and a truncated last line, as left by a killed run, are tolerated.
+    Missing files and a truncated last line, as left by a killed run, are tolerated. A model that a code bundle defines needs
+    ``trust_code``, which lets it import the bundle in the folder.
 
     Raises:
         ConfigError: it is not a run folder, or a file has invalid UTF-8, invalid JSON or a newer format.
     """
-    return IncrementalReader(Path(folder)).read()
+    return replace(IncrementalReader(Path(folder)).read(), trust_code=trust_code)
 
 
 def read_tail(folder: Path) -> SavedRun:

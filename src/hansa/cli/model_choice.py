@@ -25,7 +25,7 @@ Data = Annotated[
 ]
 Best = Annotated[bool, typer.Option("--best", help="Use the model of the best round instead of the last.")]
 TrustCode = Annotated[
-    bool, typer.Option("--trust-code", help="For a model file: import the code that its learner names.")
+    bool, typer.Option("--trust-code", help="Import the run's code bundle, or the code that a model file names.")
 ]
 
 
@@ -37,7 +37,7 @@ def choose_model(
         if party or data or best:
             raise ConfigError(f"--party, --data and --best need a run folder, but {run} is a file")
         return read_model(run, trust_code=trust_code)
-    saved = read_run(run)
+    saved = read_run(run, trust_code=trust_code)
     artifact = saved.artifact(party=party, best=best)
     if data:
         artifact = artifact.with_data(*_load_node_dataset(home_of(home, f"{command} --data"), data, saved))

@@ -11,7 +11,7 @@ import typer
 
 from hansa.cli.needs import require_for_plan
 from hansa.config.respell import require_one_spelling
-from hansa.config.toml import put, read_toml_text, restore_none, tables_of
+from hansa.config.toml import inline, put, read_toml_text, restore_none, tables_of
 from hansa.errors import ConfigError, PlanError
 from hansa.plan import Plan, to_toml
 
@@ -19,6 +19,16 @@ Overrides = Annotated[
     list[str] | None,
     typer.Option("--set", metavar="KEY=VALUE", help="Override a plan setting, such as protocol.rounds=5. Repeatable."),
 ]
+
+CodeFolder = Annotated[
+    Path | None,
+    typer.Option("--code", metavar="DIR", help="Attach this folder's source files as the plan's code bundle."),
+]
+
+
+def override_code(overrides: Sequence[str] | None, code: Path | None) -> list[str]:
+    """Return the ``--set`` overrides with one for ``--code``, which is relative to the working directory."""
+    return [*(overrides or ()), *([] if code is None else [f"code={inline(str(code.absolute()))}"])]
 
 
 def read_plan(file: Path, changes: Sequence[str]) -> tuple[str, dict[str, Any], str]:

@@ -7,13 +7,17 @@ import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Annotated, Any, Literal, final
+from typing import Annotated, Any, Final, Literal, final
 
 from hansa.config import schema
 from hansa.config.units import in_seconds
 from hansa.errors import ConfigError
 
 Seconds = Annotated[float, schema.Text(in_seconds)]
+LAUNCHER: Final = "@launcher"
+"""The name under which a run's programs hold the launcher of code bundles. No plan can name it."""
+ENTRY: Final = "{entry}"
+"""The placeholder, in a launcher's command, for the Python file that starts a bundle."""
 
 
 @final

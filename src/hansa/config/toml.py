@@ -1,7 +1,8 @@
-"""Parse untrusted TOML, locate keys by line number for error messages, and override single settings."""
+"""Parse untrusted TOML, locate keys by line number for error messages, override single settings, and write TOML."""
 
 from __future__ import annotations
 
+import json
 import re
 import tomllib
 from collections.abc import Mapping
@@ -163,3 +164,48 @@ def put(data: dict[str, Any], path: str, value: Any) -> None:
         if not isinstance(data, dict):
             raise ConfigError(f"{path}: {name!r} is not a table; write the setting in the plan")
     data[existing_key(tables[-1] if tables else "", data, key)] = value
+
+
+def to_toml(table: Mapping[str, Any]) -> str:
+    """Return TOML text for plain data: scalars first, then tables; nested tables inline."""
+    blocks = ["".join(f"{key} = {inline(value)}\n" for key, value in table.items() if _is_scalar(value))]
+    for key, value in table.items():
+        if isinstance(value, Mapping):
+            blocks.append(f"[{key}]\n" + "".join(f"{k} = {inline(v)}\n" for k, v in value.items()))
+        elif not _is_scalar(value):
+            blocks += [f"[[{key}]]\n" + "".join(f"{k} = {inline(v)}\n" for k, v in item.items()) for item in value]
+    return "\n".join(block for block in blocks if block)
+
+
+def _is_scalar(value: Any) -> bool:
+    if isinstance(value, list):
+        return not (value and isinstance(value[0], Mapping))
+    return not isinstance(value, Mapping)
+
+
+def inline(value: Any) -> str:
+    """Format plain data as an inline TOML value."""
+    if value is None:
+        return NONE
+    if isinstance(value, Mapping):
+        if not value:
+            return "{}"
+        return "{ " + ", ".join(f"{_format_key(k)} = {inline(v)}" for k, v in value.items()) + " }"
+    if isinstance(value, list | tuple):
+        return "[" + ", ".join(inline(item) for item in value) + "]"
+    if isinstance(value, bool):
+        return "true" if value else "false"
+    if isinstance(value, float):
+        return {"inf": "inf", "-inf": "-inf", "nan": "nan"}.get(repr(value), repr(value))
+    if isinstance(value, int):
+        return str(value)
+    return _quote(value)
+
+
+def _quote(text: str) -> str:
+    # JSON escapes the same characters as TOML, except DEL. Its surrogate pairs would be invalid TOML.
+    return json.dumps(text, ensure_ascii=False).replace("\x7f", "\\u007f")
+
+
+def _format_key(key: str) -> str:
+    return key if re.fullmatch(r"[A-Za-z0-9_-]+", key) else _quote(key)

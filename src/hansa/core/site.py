@@ -42,6 +42,7 @@ class RunContext:
         deadline: seconds after which the server no longer waits for an answer; 0 for no limit.
         is_simulated: whether one user owns every party, so that an error may quote a log.
         keeps_logs: whether the logs outlive the run.
+        bundle: the encoding of the plan's code bundle, if this machine may run it.
     """
 
     id: str = "simulation"
@@ -51,6 +52,7 @@ class RunContext:
     deadline: float = 0.0
     is_simulated: bool = True
     keeps_logs: bool = True
+    bundle: bytes = field(default=b"", kw_only=True, repr=False)
 
 
 @final

@@ -42,6 +42,7 @@ from hansa.artifacts.records import RoundRecord, RunEnd, RunInfo, plain
 from hansa.artifacts.round_timing import RoundTiming
 from hansa.artifacts.saved_run import read_tail
 from hansa.artifacts.strict_json import dumps
+from hansa.config.bundles.format import FILE as BUNDLE_FILE
 from hansa.core.learner import Learner
 from hansa.core.params import Params
 from hansa.core.platforms import fsync, replace_file
@@ -107,6 +108,8 @@ class RunFolder:
                 old.unlink(missing_ok=True)
         self._lineage = "" if info.statement is None else info.statement.dump_lineage(info.name)
         self._replace("plan.toml", info.plan.encode())
+        if info.bundle:
+            self._replace(BUNDLE_FILE, info.bundle)
         self._replace("environment.json", _encode_json(formats.ENVIRONMENT.mark(environment())))
         self._status = {
             "status": "running",
@@ -295,7 +298,7 @@ def record_lineage(folder: Path) -> None:
 
 _RESULTS = (
     "status.json", "metrics.csv", "parties.csv", "model.safetensors", "best.safetensors", "states.bin", "messages.json", "report.html",
-    CHECKPOINT,
+    CHECKPOINT, BUNDLE_FILE,
 )  # fmt: skip
 """Files that a new run must delete because it does not overwrite them at the start."""
 

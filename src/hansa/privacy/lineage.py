@@ -39,20 +39,23 @@ class Ancestor(msgspec.Struct, frozen=True, omit_defaults=True):
         key: identifies it, so that an ancestor reached twice is counted once.
         claims: its own DP guarantees, without those of its ancestors; empty if it had none, None if they are unknown.
         fingerprints: identify its data; see :attr:`hansa.privacy.statement.Statement.fingerprints`.
+        code: the digest of the code bundle that it ran; empty if it had none.
     """
 
     name: str
     key: str
     claims: tuple[DPClaim, ...] | None = None
     fingerprints: tuple[str, ...] = ()
+    code: str = ""
 
     def describe(self) -> str:
         """Describe the ancestor and its own guarantee."""
+        name = f"{self.name} with the code bundle {printable(self.code[:19])}" if self.code else self.name
         if self.claims is None:
-            return f"{self.name}, of unknown origin"
+            return f"{name}, of unknown origin"
         if not self.claims:
-            return f"{self.name}, without DP"
-        return f"{self.name}, " + " and ".join(claim.format(claim.epsilon) for claim in self.claims)
+            return f"{name}, without DP"
+        return f"{name}, " + " and ".join(claim.format(claim.epsilon) for claim in self.claims)
 
 
 @final
@@ -116,7 +119,7 @@ def dump_lineage(ancestors: Iterable[Ancestor]) -> str:
         return msgspec.structs.replace(claim, assumptions=(), note="per round" if "per round" in claim.note else "")
 
     entries = [
-        Ancestor(item.name, "", item.claims and tuple(map(shorten, item.claims)), item.fingerprints)
+        Ancestor(item.name, "", item.claims and tuple(map(shorten, item.claims)), item.fingerprints, item.code)
         for item in ancestors
     ]
     return msgspec.json.encode(entries).decode()

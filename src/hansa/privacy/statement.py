@@ -47,6 +47,12 @@ from hansa.privacy.noise_to_signal import describe_excess_noise
 THREAT_MODEL: Final = re.compile(r"\*?Threat model\*?:\s*(.*?)(?:\n\n|\Z)", re.DOTALL)
 """Matches the threat-model paragraph of a docstring."""
 _EXACT_METRICS: Final = "Clients report exact metrics and counts of their test rows, which no epsilon covers."
+_BUNDLED_CODE: Final = (
+    "The code bundle {} reads each party's data, and can do whatever that party's launcher allows, such as using the"
+    " network. Clipping, noise and secure aggregation run outside it and cover the update that it returns. They do not"
+    " cover its metrics, its timing or its failures, nor anything that it sends by itself or reads from the node's home."
+)
+_BUNDLE_ASSUMPTION: Final = "This assumes that the code bundle releases data only through its update"
 _LINEAGE_MARKER: Final = ". That is for this run alone. With its ancestors: "
 
 
@@ -121,6 +127,11 @@ class Statement(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
         return any((claim.unit, claim.adjacency) == ("client", "add/remove") for claim in self.dp)
 
     @property
+    def code(self) -> str:
+        """The digest of the plan's code bundle; empty if it has none."""
+        return str(self.settings.get("code", ""))
+
+    @property
     def own_guarantee(self) -> str:
         """The part of ``guarantee`` that describes this run alone."""
         return self.guarantee.partition(_LINEAGE_MARKER)[0]
@@ -153,7 +164,8 @@ class Statement(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
             name, key: this run's name and :attr:`Ancestor.key`.
             fingerprints: identify this run's data if the statement is of 0.2.0, which has none.
         """
-        return (*self.ancestors, Ancestor(f"run {name}", key, self._claims, self.fingerprints or tuple(fingerprints)))
+        own = Ancestor(f"run {name}", key, self._claims, self.fingerprints or tuple(fingerprints), self.code)
+        return (*self.ancestors, own)
 
     def dump_lineage(self, name: str) -> str:
         """Return what the model file of this run, named ``name``, records about its origin."""
@@ -230,6 +242,7 @@ def statement(plan: Plan, population: int | None = None, sizes: Collection[int] 
     )
     claims, disclosures = list_claims(plan, population, sizes), _list_disclosures(plan)
     guarantee = _describe_guarantee(plan, terms, parts, population, _describe_example_dp(plan, terms, sizes))
+    assumptions = [_BUNDLE_ASSUMPTION] if plan.code and not guarantee.startswith("none") else []
     parties = population or (plan.data and plan.data.population)
     result = Statement(
         method=_summarize(plan.protocol, "protocols"),
@@ -244,7 +257,7 @@ def statement(plan: Plan, population: int | None = None, sizes: Collection[int] 
             )
             for stage in parts
         ),
-        guarantee=". ".join((guarantee, *_qualify_claims(claims))),
+        guarantee=". ".join((guarantee, *_qualify_claims(claims), *assumptions)),
         threats=tuple(
             dict.fromkeys(
                 text for part in (plan.protocol, plan.protocol.question, *parts) for text in _find_threat_model(part)
@@ -254,6 +267,7 @@ def statement(plan: Plan, population: int | None = None, sizes: Collection[int] 
         dp=claims,
         visibility=_describe_visibility(plan, parts, claims),
         warnings=(
+            *([_BUNDLED_CODE.format(plan.code)] if plan.code else ()),
             *(text for part in (plan.protocol, *parts) for text in getattr(part, "privacy_warnings", ())),
             *list_accuracy_warnings(plan.aggregation),
             *(f"{text}." for text in [describe_excess_noise(parts, terms.cohort)] if text),

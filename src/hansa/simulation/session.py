@@ -275,6 +275,7 @@ class Session:
             None if self.folder is None else self.provenance.build_statement(self.plan),
             dict.fromkeys(islice(chain.from_iterable(owners), MAX_MEMBERS), ""),
             began=self.provenance.began,
+            bundle=b"" if self.plan.bundle is None else self.plan.bundle.encoded,
             examples=self.data.source_examples if self.folder is not None and not self.plan.dp_unit else None,
             inputs=files_of(self.plan.inputs)
             | {name: earlier.folder.resolve().name for name, earlier in self.inputs.items() if earlier.folder},

@@ -13,8 +13,8 @@ from typing import final
 import numpy as np
 import numpy.typing as npt
 
-from hansa.config.programs import read_program
-from hansa.core.examples import Examples, Shard, attach_site
+from hansa.config.programs import ENTRY, LAUNCHER, Program, read_program
+from hansa.core.examples import Examples, LocalData, Shard, attach_site
 from hansa.core.initial_model import SupportsGivenLayout
 from hansa.core.params import Params
 from hansa.core.site import LOG_FOLDER, STATE_FOLDER, RunContext, Site, SupportsSite, get_site_folder, list_programs
@@ -85,7 +85,10 @@ def open_sites(plan: Plan, settings: Simulation, run_folder: Path | None, resume
         stack.callback(learner.close)
         base = (plan.data and plan.data.folder) or Path()
         programs = {name: read_program(name, table).resolve_paths(base) for name, table in settings.programs.items()}
-        run = RunContext(programs=programs, logs=logs, keeps_logs=run_folder is not None)
+        if plan.code:
+            programs[LAUNCHER] = _choose_launcher(plan, settings).resolve_paths(base)
+        bundle = b"" if plan.bundle is None else plan.bundle.encoded
+        run = RunContext(programs=programs, logs=logs, keeps_logs=run_folder is not None, bundle=bundle)
         yield Sites(root, max(1, settings.checkpoint_every), plan.protocol.terms().rounds, run)
 
 
@@ -95,6 +98,9 @@ def check_programs(plan: Plan, settings: Simulation) -> None:
     Raises:
         ConfigError: one is missing.
     """
+    if plan.code:
+        _choose_launcher(plan, settings)
+        return
     for name in list_programs(plan.learner):
         if name not in settings.programs:
             raise ConfigError(
@@ -103,8 +109,29 @@ def check_programs(plan: Plan, settings: Simulation) -> None:
             )
 
 
-def request_initial_model(plan: Plan, settings: Simulation, data: FederatedData) -> Params:
-    """Return the initial model that the first party's program builds."""
+def _choose_launcher(plan: Plan, settings: Simulation) -> Program:
+    """Return the launcher of the plan's bundle: the simulation's only program, or else Hansa's interpreter."""
+    if plan.bundle is None:
+        raise ConfigError("the plan has only the digest of its code bundle; name the folder with --code, or in code")
+    if len(settings.programs) > 1:
+        raise ConfigError("a plan with code has one launcher, but [simulation.programs] has several tables")
+    for name, table in settings.programs.items():
+        program = read_program(name, table)
+        if program.command[-3:-1] == ("-m", "hansa.client.flower"):  # as 'hansa import flower --python' writes it
+            return replace(program, command=(*program.command[:-3], ENTRY))
+        if not any(ENTRY in argument for argument in program.command):
+            raise ConfigError(
+                f'[simulation.programs.{name}] would not run the code bundle; write command = ["python", "{ENTRY}"],'
+                " or remove the table. The script finds its party's path in the environment variable HANSA_DATA"
+            )
+        return program
+    return Program(("{python}", ENTRY))
+
+
+def request_initial_model(plan: Plan, settings: Simulation, data: FederatedData | None) -> Params:
+    """Return the initial model that the first party's program builds; without ``data``, a party that has none."""
     assert isinstance(plan.learner, SupportsGivenLayout)
     with open_sites(plan, settings, None, resume=False) as sites:
+        if data is None:
+            return plan.learner.request_initial_model(LocalData.empty().at(sites and sites.make_site("submitter")))
         return plan.learner.request_initial_model((data if sites is None else SitedData(data, sites)).shard(0).train)

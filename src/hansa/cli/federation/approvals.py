@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 import msgspec
 import typer
 
+from hansa.cli.federation.bundle_review import SaveCode, review_code
 from hansa.cli.home import Home, date, hint, home_of, read_text, same_home, table
 from hansa.cli.output import Json, emit, show
 from hansa.core.escaping import unmistakable
@@ -26,6 +27,8 @@ def pending(
     text: Annotated[bool, typer.Option("--text", help="Print the statement that approvers of RUN sign.")] = False,
     home: Home = None,
     json: Json = False,
+    *,
+    save_code: SaveCode = None,
 ) -> None:
     """List the runs awaiting your approval."""
     home_dir = home_of(home, "hansa pending")
@@ -36,12 +39,13 @@ def pending(
             raise ConfigError("this node has no [policy] approvers, so no approval is signed; use: hansa approve RUN")
         show(request.text.rstrip("\n"))
         return
-    if run:
+    if run or save_code:
         request = _select_by_prefix(waiting, run)
         if json:
-            emit(msgspec.to_builtins(request))
+            emit(msgspec.to_builtins(request) | review_code(home_dir, request.run, save_code, quiet=True))
             return
         show("\n".join(unmistakable(line, len(line)) for line in request.plan.rstrip().split("\n")))
+        review_code(home_dir, request.run, save_code)
         if request.statement is not None:
             hint("\n".join(["", *request.statement.lines(), ""]))
             for disclosure in request.statement.disclosures:

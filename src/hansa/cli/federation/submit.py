@@ -13,8 +13,10 @@ import typer
 from hansa import plan as planning
 from hansa.cli.home import Home, hint, home_of, same_home
 from hansa.cli.output import Json, emit, show
-from hansa.cli.plan_file import Overrides, read_plan
+from hansa.cli.plan_file import CodeFolder, Overrides, override_code, read_plan
 from hansa.config import schema
+from hansa.config.bundles.folder import describe_bundle
+from hansa.config.bundles.format import UPLOAD
 from hansa.config.extras import plan_needs, require
 from hansa.config.plan_files import replace_files_by_digest
 from hansa.config.respell import to_canonical
@@ -22,6 +24,7 @@ from hansa.errors import ConfigError, MissingExtra, PlanError
 
 if TYPE_CHECKING:
     from hansa.deployment.placement import Deployment
+    from hansa.simulation.settings import Simulation
 
 
 def submit(
@@ -48,6 +51,8 @@ def submit(
     build_model: Annotated[
         bool, typer.Option("--build-model", help="Build the initial model here, so that the hub loads no frozen base.")
     ] = False,
+    *,
+    code: CodeFolder = None,
 ) -> None:
     """Submit a plan to the federation.
 
@@ -59,7 +64,7 @@ def submit(
 
     with TemporaryDirectory(prefix="hansa-") as scratch:
         text, name, deployment, files = load_submission(
-            file, overrides or [], scratch=Path(scratch), build_model=build_model
+            file, override_code(overrides, code), scratch=Path(scratch), build_model=build_model
         )
         credentials = client.credentials_at(home_dir)
         invited = None if parties is None else tuple(party.strip() for party in parties.split(",") if party.strip())
@@ -101,12 +106,14 @@ def submit(
 def load_submission(
     file: Path, overrides: Sequence[str], *, scratch: Path | None = None, build_model: bool = False
 ) -> tuple[str, str, Deployment, dict[str, Path]]:
-    """Return a plan's text, its name, its placement and its initial model files.
+    """Return a plan's text, its name, its placement, and the files to upload: initial models and the code bundle.
 
     The plan is also parsed locally, so that errors have line numbers. With ``build_model``, or if the learner sets
     ``server_builds = false``, an initial model that the plan lacks is built here and written to ``scratch``.
+    So is that of a plan with ``code``, and its bundle.
     """
     from hansa.deployment.placement import Deployment
+    from hansa.simulation.settings import Simulation, build_settings
 
     text, table, source = read_plan(file, overrides)
 
@@ -116,19 +123,27 @@ def load_submission(
     deployment: Deployment = schema.read(Deployment, table.get("deployment", {}), "deployment", reject)
     plan = None
     try:
-        plan, _ = planning.parse(text, {}, source, file.parent)
+        plan, others = planning.parse(
+            text, {"simulation": Simulation} if table.get("code") else {}, source, file.parent
+        )
     except PlanError:
         try:
             require(source, plan_needs({key: table[key] for key in table.keys() - {"data", "simulation"}}))
         except MissingExtra as error:
-            if build_model:
+            if build_model or table.get("code"):
                 raise
             # This machine may lack a part of the plan that the parties have; a party that lacks it refuses.
             hint(f"plan not validated locally: {error}")
         else:
             raise
     inputs = schema.read(dict[str, str], table.get("inputs", {}), "inputs", reject)
-    if plan and scratch and "model" not in inputs and (build_model or not getattr(plan.learner, "server_builds", True)):
+    bundled: dict[str, Path] = {}
+    if plan and plan.code and scratch:
+        bundled = _write_bundle(plan, build_settings(others), scratch)
+        inputs = {**inputs, "model": f"file:{bundled.pop('model')}"} if "model" in bundled else inputs
+    elif (
+        plan and scratch and "model" not in inputs and (build_model or not getattr(plan.learner, "server_builds", True))
+    ):
         from hansa.cli.model.initial_model import save_initial_model
 
         hint("building the initial model")
@@ -142,8 +157,27 @@ def load_submission(
             model_file.load_initial_model(path)
     # A hub of an older release reads only the canonical spelling.
     canonical = to_canonical(table) | ({"inputs": inputs} if files else {})
+    if plan and plan.code:
+        canonical["code"] = plan.code
     if "programs" in canonical.get("simulation", {}):  # command lines and their environment stay on this machine
         canonical["simulation"] = {key: value for key, value in canonical["simulation"].items() if key != "programs"}
     if canonical != table:
         text = planning.to_toml(canonical)
-    return text, str(table.get("name") or file.stem), deployment, files
+    return text, str(table.get("name") or file.stem), deployment, files | bundled
+
+
+def _write_bundle(plan: planning.Plan, settings: Simulation, scratch: Path) -> dict[str, Path]:
+    """List a plan's bundle, and write it and the initial model that it builds. Return the files by upload name."""
+    from hansa.cli.model.initial_model import save_bundle_model
+
+    if plan.bundle is None:
+        raise ConfigError("the plan has only the digest of its code bundle; name the folder with --code")
+    hint("\n".join(describe_bundle(plan.bundle)))
+    files = {UPLOAD: scratch / "code.bundle"}
+    files[UPLOAD].write_bytes(plan.bundle.encoded)
+    # Only a wrapped learner converts a model file; a script or a Flower app takes it as it is.
+    if "model" not in plan.inputs or ("model" in plan.files and hasattr(plan.learner, "table")):
+        hint("building the initial model")
+        files["model"] = scratch / "initial.safetensors"
+        save_bundle_model(plan, settings, files["model"])
+    return files

@@ -21,7 +21,8 @@ from hansa.artifacts.records import Tracker
 from hansa.cli.home import hint
 from hansa.cli.needs import simulation_needs
 from hansa.cli.output import Json, emit, show, write
-from hansa.cli.plan_file import Overrides, read_plan
+from hansa.cli.plan_file import CodeFolder, Overrides, override_code, read_plan
+from hansa.config.bundles.folder import describe_bundle
 from hansa.config.extras import require
 from hansa.data import ByColumn, FederatedData
 from hansa.data.readers.detection.record import describe_record
@@ -66,8 +67,11 @@ def simulate(
         bool, typer.Option("--console", help="Serve the web dashboard during and after the run.")
     ] = False,
     json: Json = False,
+    *,
+    code: CodeFolder = None,
 ) -> None:
     """Run a plan with simulated parties."""
+    overrides = override_code(overrides, code)
     if out is not None and resume is not None:
         raise ConfigError("--out and --resume are mutually exclusive: a resumed run stays in its folder")
     if out is not None and holds_run(out) and not replace_run:
@@ -76,6 +80,8 @@ def simulate(
             f" instead of --out to continue it"
         )
     plan, settings = _load_plan(file, overrides or [], on, tracker or [], with_console)
+    if plan.bundle is not None:
+        hint("\n".join(describe_bundle(plan.bundle)))
     if seed is not None:
         plan = plan.with_seed(seed)
     if workers is not None:

@@ -11,11 +11,13 @@ from hansa.cli.plan_file import load_plan
 from hansa.core.examples import Examples, LocalData
 from hansa.core.initial_model import SupportsAddedLayers, SupportsGivenLayout
 from hansa.core.params import Params
+from hansa.core.party import begun
 from hansa.core.rng import Key
 from hansa.errors import ConfigError
 from hansa.plan import Plan
 from hansa.simulation.plan_data import load_data
-from hansa.simulation.settings import TABLES
+from hansa.simulation.settings import TABLES, Simulation
+from hansa.simulation.sites import request_initial_model
 
 
 def save_initial_model(plan: Plan, plan_file: Path, file: Path) -> Params:
@@ -23,6 +25,27 @@ def save_initial_model(plan: Plan, plan_file: Path, file: Path) -> Params:
     params = _build_initial_model(plan, plan_file)
     model_file.write(file, params, plan.learner)
     return params
+
+
+def save_bundle_model(plan: Plan, settings: Simulation, file: Path) -> None:
+    """Write the model from which a simulation of a plan with a bundle would start, since a hub cannot build it.
+
+    That is the plan's model file in the layout of its learner, or else a fresh model. A script without ``initial`` is
+    launched to supply it.
+
+    Raises:
+        ConfigError, ProgramFailed: the model cannot be built.
+    """
+    learner, data = plan.learner, None if plan.data is None else load_data(plan)
+    params = learner.init(Key.root(plan.seed).child("server/init"), LocalData.empty() if data is None else data.example)
+    lineage = ""
+    if "model" in plan.files:
+        params = begun("server", {"model": model_file.load_initial_model(plan.files["model"])}, learner, params)
+        with plan.files["model"].open("rb") as given:
+            lineage = model_file.read_lineage(given)
+    elif not params.size:
+        params = request_initial_model(plan, settings, data)
+    model_file.write(file, params, lineage=lineage)
 
 
 def _build_initial_model(plan: Plan, plan_file: Path) -> Params:

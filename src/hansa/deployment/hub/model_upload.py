@@ -1,4 +1,4 @@
-"""Upload of a plan's input model files into the hub's spool.
+"""Upload of a plan's input model files into the hub's spool, and of its code bundle.
 
 The files are streamed after the plan in the same RPC and belong only to its run: no other request can refer to them.
 An aborted upload leaves nothing behind.
@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from hashlib import sha256
 from typing import Final, final
 
+from hansa.config.bundles import format as bundle_format
 from hansa.core.initial_model import SCHEME
 from hansa.core.message import decode
 from hansa.deployment.process.spool import Draft, Spool
@@ -47,17 +48,19 @@ class ModelUpload:
     max_file_bytes: int
     spool_bytes: int
 
-    async def receive(self, digests: Mapping[str, str]) -> dict[str, Body]:
-        """Receive a plan's files and return them by input name, each written to disk and pinned in the mailbox.
+    async def receive(self, code: str, digests: Mapping[str, str]) -> tuple[bytes, dict[str, Body]]:
+        """Return a plan's code bundle, and its files by input name, each written to disk and pinned in the mailbox.
 
         Args:
+            code: the digest of the plan's bundle; empty if it has none.
             digests: the digest that the plan states for each input.
 
         Raises:
-            ConfigError: a file is too large, or does not match its digest.
+            ConfigError: a file is too large, or does not match its digest, or the bundle is invalid.
             LinkError: the RPC ends early, a chunk times out, or the spool is full.
         """
         await self.request_files()
+        bundle = await self._receive_bundle(code) if code else b""
         files: dict[str, Body] = {}
         try:
             for name, digest in sorted(digests.items()):
@@ -65,7 +68,7 @@ class ModelUpload:
         except BaseException:
             self.release(files)
             raise
-        return files
+        return bundle, files
 
     def read_lineage(self, files: Mapping[str, Body]) -> dict[str, str]:
         """Return the lineage that each received file records, by input name."""
@@ -83,6 +86,15 @@ class ModelUpload:
         """Unpin the files, which deletes those that no run references."""
         for body in files.values():
             self.mailbox.unpin(body.blob)
+
+    async def _receive_bundle(self, digest: str) -> bytes:
+        content = bytearray()
+        while len(content) <= bundle_format.MAX_BYTES:
+            part = await self._read_chunk(bundle_format.UPLOAD)
+            content += part.data
+            if part.last:
+                break
+        return bundle_format.Bundle.decode(bytes(content), digest).encoded
 
     async def _receive_file(self, name: str, expected_digest: str) -> Body:
         draft, incoming = self.spool.draft(), self.mailbox.incoming

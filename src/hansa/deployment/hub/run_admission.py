@@ -23,7 +23,7 @@ from hansa.deployment.store import Journal, MemberTable, Record, Seat
 from hansa.deployment.wire import versions
 from hansa.deployment.wire.api import Submit
 from hansa.deployment.wire.data_shape import DataShape
-from hansa.deployment.wire.packets import BUSY, MAX_PACKET, Answer, End, Offer, OfferWithLineage, Start
+from hansa.deployment.wire.packets import BUSY, MAX_PACKET, Answer, End, Offer, OfferWithBundle, OfferWithLineage, Start
 from hansa.deployment.wire.worker_messages import Described
 from hansa.errors import ConfigError, DataError, MessageRefused
 
@@ -86,7 +86,13 @@ class Joining:
         self._dry_runs: dict[str, asyncio.Future[Ending | None]] = {}
 
     def require_sendable(
-        self, name: str, owner: tuple[str, str], plan: Described, request: Submit, hosts: Mapping[str, str]
+        self,
+        name: str,
+        owner: tuple[str, str],
+        plan: Described,
+        request: Submit,
+        hosts: Mapping[str, str],
+        bundle: bytes = b"",
     ) -> None:
         """Check that every machine's offer fits in one packet; an oversized offer would block its lane permanently.
 
@@ -101,7 +107,8 @@ class Joining:
         rosters, certificates = RosterBuilder(plan, hosts), self._certificates(hosts)
         for machine in rosters.representatives():
             machine_offer = replace(offer, data=resolve_dataset(machine, plan, request, hosts))
-            size = len(encode(_restrict_offer(machine_offer, plan, hosts, rosters.build(machine), certificates)))
+            machine_offer = _restrict_offer(machine_offer, plan, hosts, rosters.build(machine), certificates)
+            size = len(encode(machine_offer)) + len(bundle)
             if machine != HUB and size > MAX_OFFER_BYTES:
                 raise ConfigError(
                     f"offer too large: {size} bytes, limit {MAX_OFFER_BYTES}; invite fewer parties, or shorten the plan"
@@ -137,7 +144,7 @@ class Joining:
             {}, {}, {}, self._window(record), {}, plan.earlier,
         )  # fmt: skip
         rosters, certificates = RosterBuilder(plan, hosts), self._certificates(hosts)
-        lineage = plan.file_lineage
+        lineage, bundle = plan.file_lineage, self._run_events.bundles.read(record.run)
         for machine in machines:
             member = self._members.get(machine)
             if machine == HUB:
@@ -151,15 +158,18 @@ class Joining:
                 )
                 peer_certificates = {name: pem for name, pem in certificates.items() if name != machine}
                 machine_offer = _restrict_offer(machine_offer, plan, hosts, roster, peer_certificates)
-                self._run_events.send(machine, self._add_lineage(machine_offer, lineage, machine))
+                self._run_events.send(machine, self._extend(machine_offer, lineage, bundle, machine))
         self._announce_wait(
             record, [machine for machine in machines if machine != HUB and not self._connected(machine)]
         )
         self._run_events.schedule(record.run, self._window(record), self._decide)
         self._decide_if_ready(record.run)
 
-    def _add_lineage(self, offer: Offer, lineage: dict[str, str], node: str) -> Offer:
-        """Add the lineage of the model files if the node can decode it; otherwise it treats their origin as unknown."""
+    def _extend(self, offer: Offer, lineage: dict[str, str], bundle: bytes, node: str) -> Offer:
+        """Add the code bundle, and the model files' lineage if the node can decode it; otherwise their origin is unknown."""
+        if bundle:  # an older node is refused when it connects, before it gets the offer
+            bundled = OfferWithBundle(**asdict(offer), lineage=lineage, bundle=bundle)
+            return bundled if len(encode(bundled)) <= MAX_OFFER_BYTES else replace(bundled, lineage={})
         peer = self._peers.get(node)
         if not lineage or peer is None or peer.protocol < 2:
             return offer

@@ -9,7 +9,7 @@ from typing import final
 
 from hansa.core.message import decode
 from hansa.deployment.process.logs import Log
-from hansa.deployment.store import Database, Mailbox, Record, RunTable, Seat
+from hansa.deployment.store import BundleTable, Database, Mailbox, Record, RunTable, Seat
 from hansa.deployment.wire import packets
 from hansa.deployment.wire.api import Submit
 from hansa.deployment.wire.data_shape import DataShape
@@ -51,6 +51,7 @@ class RunEvents:
 
     def __init__(self, database: Database, mailbox: Mailbox, log: Log, clock: Callable[[], float]) -> None:
         self.table = RunTable(database, mailbox)
+        self.bundles = BundleTable(database)
         self.log = log
         self.clock = clock
         self._db = database
@@ -90,15 +91,16 @@ class RunEvents:
         """
 
         def stale(frame: bytes) -> bool:
-            message = decode(frame, (Offer, packets.OfferWithLineage, Start), packets.MAX_PACKET)
+            message = decode(frame, (*packets.OFFERS, Start), packets.MAX_PACKET)
             return isinstance(message, Offer | Start) and message.run == run
 
-        self._mailbox.withdraw(machine, (Offer.tag, packets.OfferWithLineage.tag, Start.tag), stale)
+        self._mailbox.withdraw(machine, [kind.tag for kind in (*packets.OFFERS, Start)], stale)
 
     def forget(self, run: str) -> None:
         """Delete a finished run, and wake its readers."""
         self.unschedule(run)
         self.table.forget(run)
+        self.bundles.forget(run)
         news = self._wakeups.pop(run, None)
         if news is not None:
             self._db.after_commit(news.set)

@@ -122,18 +122,19 @@ class Runs:
         self._require_capacity(owner)
         self._submitting[owner] += 1
         uploads: dict[str, Body] = {}
+        bundle = b""
         try:
             # Plans are parsed in a subprocess, one at a time per owner, so that no owner can delay the others.
             async with self._submit_locks.setdefault(owner, asyncio.Lock()):
                 plan = await self._workers.describe(request.plan, self._policy.code)
             request = replace(request, data=request.data or plan.name)
-            if plan.files:
+            if plan.files or plan.bundle:
                 if files is None:
                     raise ConfigError(
-                        "the plan has an input model file, which must be uploaded with it; submit it with: hansa submit"
+                        "the plan has an input model file or a code bundle, which must be uploaded with it; submit it with: hansa submit"
                     )
                 self._place(owner, plan, request, {})  # validate before accepting a large upload
-                uploads = await files.receive(plan.files)
+                bundle, uploads = await files.receive(plan.bundle, plan.files)
         finally:
             self._submitting[owner] -= 1
         try:
@@ -141,7 +142,7 @@ class Runs:
             if member is not None and member.revoked is not None:
                 raise NotAuthorized(f"{owner[0]} '{owner[1]}' was revoked while its plan was read")
             recorded = {} if files is None else files.read_lineage(uploads)
-            return self._add(owner, plan, request, f"submitted by {owner[0]} {owner[1]}", uploads, recorded)
+            return self._add(owner, plan, request, f"submitted by {owner[0]} {owner[1]}", uploads, recorded, bundle)
         finally:
             if files is not None:
                 files.release(uploads)
@@ -175,13 +176,16 @@ class Runs:
         event: str,
         uploads: Mapping[str, Body],
         recorded: Mapping[str, str],
+        bundle: bytes,
     ) -> str:
         plan, hosts = self._place(owner, plan, request, recorded)
         self._require_capacity(owner)  # the owner may have submitted others meanwhile
         run = secrets.token_hex(8)
         name = request.name or plan.name or run
-        self.joining.require_sendable(name, owner, plan, request, hosts)
+        self.joining.require_sendable(name, owner, plan, request, hosts, bundle)
         self.table.add(run, name, owner, plan, encode(request), self.run_events.clock())
+        if bundle:
+            self.run_events.bundles.add(run, bundle)
         for party, host in hosts.items():
             self.table.add_seat(run, party, host)
         with self._mailbox.brought_by(" ".join(owner)):
@@ -242,7 +246,13 @@ class Runs:
             uploads = {name: file[1] for name, file in files.items() if file is not None}
             event = f"restarted from run {run} by {who}"
             new_run = self._add(
-                record.owner, record.described, request_of(record), event, uploads, record.described.file_lineage
+                record.owner,
+                record.described,
+                request_of(record),
+                event,
+                uploads,
+                record.described.file_lineage,
+                self.run_events.bundles.read(run),
             )
             self.table.set(run, remedy=f"it was restarted as run {new_run}")
             return new_run

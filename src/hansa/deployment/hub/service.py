@@ -14,6 +14,7 @@ from typing import Final, TypeAlias, final
 import grpc
 import grpc.aio
 
+from hansa.config.bundles.format import FILE as BUNDLE_FILE
 from hansa.core.message import Message, decode, encode
 from hansa.crypto.attestation import bound_data
 from hansa.deployment.hub import membership
@@ -168,7 +169,7 @@ class Service:
                     files = [
                         (path.name, stack.enter_context(path.open("rb")))
                         for path in sorted(folder.iterdir())
-                        if model or path.suffix != ".safetensors"
+                        if model or path.suffix not in (".safetensors", ".bundle")
                     ]
                 for name, file in files:
                     async for part in rpc.file_parts(name, file):
@@ -202,6 +203,8 @@ class Service:
                 shutil.rmtree(folder, ignore_errors=True)
         if deleted:
             raise ConfigError(f"run {record.run} was forgotten while its files were written")
+        if bundle := self._hub.runs.run_events.bundles.read(record.run):
+            (folder / BUNDLE_FILE).write_bytes(bundle)
         if record.status in TERMINAL and record.ended is not None:
             self._complete[record.run] = record.ended
         return folder

@@ -16,6 +16,7 @@ from hansa.config.programs import Program
 from hansa.config.toml import Lines, describe_error, read_toml_text
 from hansa.config.units import in_bytes, in_seconds
 from hansa.deployment.audit_log.witness_quorum import AskedWitnesses
+from hansa.deployment.bundles.settings import BundleSettings
 from hansa.deployment.machine.gpus import check_gpus
 from hansa.deployment.machine.policy import ANY, HubPolicy, Policy
 from hansa.deployment.machine.policy.rules import NODE_WIDE
@@ -148,6 +149,7 @@ class NodeSettings:
         log: the log format, ``"text"`` or ``"json"``.
         traces: the OpenTelemetry collector to export spans to; empty disables tracing.
         programs: the training scripts that plans may name.
+        bundles: whether and how the node runs code that comes with a plan.
     """
 
     data: Mapping[str, Binding] = field(default_factory=dict)
@@ -160,6 +162,7 @@ class NodeSettings:
     log: LogFormat = "text"
     traces: Collector = ""
     programs: Mapping[str, Program] = field(default_factory=dict, kw_only=True)
+    bundles: BundleSettings = field(default_factory=BundleSettings, kw_only=True)
 
     def __post_init__(self) -> None:
         if self.listen is None and self.address is not None:
@@ -473,5 +476,6 @@ def _resolve(
             note(f"data.{name}.source", str(error))
     if isinstance(value, HubSettings):
         return replace(value, data=data, policy=replace(value.policy, lines=lines))
+    value = replace(value, bundles=value.bundles.resolve_paths(folder))
     programs = {name: program.resolve_paths(folder) for name, program in value.programs.items()}
     return replace(value, data=data, programs=programs, policy=replace(value.policy, lines=lines))

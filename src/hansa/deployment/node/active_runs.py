@@ -11,13 +11,19 @@ from typing import Any, final
 from hansa.config import schema
 from hansa.core.protocol import Withdraw
 from hansa.deployment.audit_log.writer import AuditLog
+from hansa.deployment.bundles import admission
 from hansa.deployment.identity.names import HUB
 from hansa.deployment.machine.policy import importable
 from hansa.deployment.machine.settings import NodeSettings
 from hansa.deployment.machine.supervisor import RunSpec, Supervisor
 from hansa.deployment.node.direct_links import DirectLinks
 from hansa.deployment.node.egress import ActiveRun, NodeEgress
-from hansa.deployment.node.offer_checks import require_allowed, require_as_offered, require_listed_peers
+from hansa.deployment.node.offer_checks import (
+    require_allowed,
+    require_as_offered,
+    require_bundle_allowed,
+    require_listed_peers,
+)
 from hansa.deployment.node.privacy_ledger import DataBudgets
 from hansa.deployment.node.sealed_channel import SealedChannel
 from hansa.deployment.process.logs import Log
@@ -107,6 +113,7 @@ class ActiveRuns:
             **entries,
             SPLIT_SECRET: secret,
             PROGRAMS: schema.write(self._settings().programs),
+            **admission.make_entries(self._settings().bundles, offer),
         }
 
     def begin(self, run: str) -> None:
@@ -122,6 +129,7 @@ class ActiveRuns:
             require_as_offered(start, offer, self._name)
             # Recheck the policy's minimum: the run may start with fewer parties than were offered.
             require_allowed(settings.policy, offer, described, start)
+            require_bundle_allowed(settings, offer, described)
             require_listed_peers(settings.policy, offer, described, self._name, self._sealed_channel.read_fingerprints)
             if offer.hosts.get(self._name) == self._name:
                 self._budgets.begin(offer, start, described.summary)
@@ -163,6 +171,7 @@ class ActiveRuns:
             assert start is not None and described is not None
             try:
                 require_allowed(policy, offer, described, start)
+                require_bundle_allowed(self._settings(), offer, described)
                 require_listed_peers(policy, offer, described, self._name, self._sealed_channel.read_fingerprints)
             except HansaError as error:
                 self._decline(offer, error)

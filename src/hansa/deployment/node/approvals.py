@@ -18,7 +18,7 @@ from hansa.core.message import encode
 from hansa.crypto.primitives.ssh_signature import fingerprint, read_key, verify_ssh_signature
 from hansa.deployment.identity.names import Identity
 from hansa.deployment.store import NodeRunTable
-from hansa.deployment.wire.packets import Offer
+from hansa.deployment.wire.packets import Offer, OfferWithBundle
 from hansa.errors import ConfigError, TrustError
 
 NAMESPACE: Final = "hansa-approval"
@@ -65,12 +65,15 @@ class Approvals:
 
     def text(self, offer: Offer) -> str:
         """Return the text that each approver signs."""
+        code = (
+            f"code: sha256:{hashlib.sha256(offer.bundle).hexdigest()}\n" if isinstance(offer, OfferWithBundle) else ""
+        )
         return (
             f"approval of a run by {self._node}\n"
             f"run: {offer.run}, attempt {offer.attempt}\n"
             f"submitter: {unmistakable(offer.submitter)}\n"
             f"data: {unmistakable(offer.data)}\n"
-            f"plan: {offer.digest}\n"
+            f"plan: {offer.digest}\n{code}"
             f"offer: {hashlib.sha256(encode(offer)).hexdigest()}\n"
         )
 

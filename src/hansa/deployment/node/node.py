@@ -1,6 +1,6 @@
 """The node: one party's daemon. It connects to the hub, accepts or refuses runs by its policy, and executes programs.
 
-It runs only installed code, on data bound in ``node.toml``, and records each message in its audit log before sending
+It runs only installed or approved code, on data bound in ``node.toml``, and records each message in its audit log before sending
 it. The hub can only make requests. This module handles the lifecycle, the hub stream, certificate renewal and incoming
 messages; ``offers.py`` decides on runs, ``active_runs.py`` executes them, and ``egress.py`` sends their messages.
 """

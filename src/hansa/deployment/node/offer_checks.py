@@ -9,8 +9,10 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Final
 
+from hansa.deployment.bundles.admission import require_acceptable
 from hansa.deployment.identity.names import HUB, party_name
 from hansa.deployment.machine.policy import Policy, RunRequest, check, check_peers
+from hansa.deployment.machine.settings import NodeSettings
 from hansa.deployment.wire.packets import Offer, Start
 from hansa.deployment.wire.worker_messages import Described
 from hansa.errors import IdentityError, MessageRefused
@@ -138,6 +140,12 @@ def require_allowed(policy: Policy, offer: Offer, plan: Described, roster: Offer
     for server in servers or {""}:
         request = RunRequest(offer.run, offer.digest, offer.submitter, offer.data, named + others, server)
         check(policy, plan.summary, request)
+
+
+def require_bundle_allowed(settings: NodeSettings, offer: Offer, plan: Described) -> None:
+    """Check an offer's code bundle; see :func:`hansa.deployment.bundles.admission.require_acceptable`."""
+    policy = settings.policy.select(offer.data, offer.submitter)
+    require_acceptable(settings.bundles, offer, plan, code=policy.code, min_batch_size=policy.min_batch_size)
 
 
 def require_listed_peers(

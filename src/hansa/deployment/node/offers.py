@@ -17,13 +17,20 @@ from msgspec.structs import replace
 
 from hansa.core.examples import require_independent_rows
 from hansa.deployment.audit_log.writer import AuditLog
+from hansa.deployment.bundles import admission
 from hansa.deployment.machine.policy import Policy, check_lazy_batches, check_local_data, importable
 from hansa.deployment.machine.settings import NodeSettings
 from hansa.deployment.machine.supervisor import Workers
 from hansa.deployment.node.approvals import Approval, Approvals
 from hansa.deployment.node.egress import NodeEgress
 from hansa.deployment.node.hub_attestation import AttestedHub
-from hansa.deployment.node.offer_checks import require_allowed, require_consistent, require_listed_peers, require_new
+from hansa.deployment.node.offer_checks import (
+    require_allowed,
+    require_bundle_allowed,
+    require_consistent,
+    require_listed_peers,
+    require_new,
+)
 from hansa.deployment.node.privacy_ledger import DataBudgets
 from hansa.deployment.node.sealed_channel import SealedChannel
 from hansa.deployment.process.address import Address
@@ -221,6 +228,7 @@ class Offers:
             raise ConfigError(f"no run {run!r} is awaiting approval; see: hansa pending")
 
     def _accept(self, run: str) -> None:
+        admission.record_approval(self._runs.bundles, self._runs.offer(run), self._runs.described(run))
         self._runs.set_state(run, "approved")
         self.consider_next()
 
@@ -269,6 +277,10 @@ class Offers:
             return
         policy = self._policy_for(offer)
         manual = policy.approval == "manual" and bool(policy.approvers or not self._runs.is_preapproved(offer))
+        if not reason and (described := self._runs.described(run)) is not None and described.bundle:
+            why = admission.explain_review(settings.bundles, self._runs.bundles, offer, described, code=policy.code)
+            self._audit.append("code-judged", run=run, plan=offer.digest, code=described.bundle, needs_approval=why)
+            manual = manual or bool(why)
         shape = None if reason else self._runs.shape(run)  # an acceptance sends it to the hub
         self._audit.append(
             "judged", run=run, plan=offer.digest, refused=bool(reason), reason=reason, shape=shape and str(shape)
@@ -300,6 +312,7 @@ class Offers:
                 raise VersionMismatch(outdated)
         settings, policy = self._settings(), self._policy_for(offer)
         require_allowed(settings.policy, offer, described, offer)
+        require_bundle_allowed(settings, offer, described)
         require_listed_peers(settings.policy, offer, described, self._name, self._sealed_channel.read_fingerprints)
         owns = any(described.roles[role].owns for role in described.roles_at(self._name, offer.hosts))
         if owns and offer.data not in settings.data:
@@ -383,6 +396,8 @@ class Offers:
                 self._budgets.reserve(offer, described.summary)
             except PolicyRefused as error:  # another run was accepted meanwhile
                 verdict, reason = "refused", str(error)
+        if verdict == "accepted":
+            admission.record_baseline(self._runs.bundles, offer, self._clock())
         self._runs.set_state(offer.run, verdict, reason)
         self._log.info("answered", run=offer.run, verdict=verdict, reason=reason or None)
         address = self._address()
@@ -394,4 +409,5 @@ class Offers:
 def _select_terms(settings: NodeSettings, offer: Offer) -> tuple[object, ...]:
     """Return the settings that decide on an offer."""
     policy = dataclasses.replace(settings.policy.select(offer.data, offer.submitter), rules=())
-    return policy, settings.data.get(offer.data), settings.programs
+    bundles = settings.bundles if isinstance(offer, packets.OfferWithBundle) else None
+    return policy, settings.data.get(offer.data), settings.programs, bundles

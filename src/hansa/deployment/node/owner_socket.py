@@ -22,6 +22,7 @@ from typing import Any, Final, TypeVar
 import msgspec
 
 from hansa.core.message import Message, decode, encode
+from hansa.deployment.bundles.review import PendingBundle, ShowBundle, find_pending_bundle
 from hansa.deployment.machine.policy import importable
 from hansa.deployment.node.approvals import Approval
 from hansa.deployment.node.node import Node
@@ -195,7 +196,7 @@ class ProgramAnswer(Message, frozen=True):
     frame: bytes
 
 
-_REQUESTS: Final = (ListAsked, Approve, Refuse, ShowKept, RecordBackup, AskProgram)
+_REQUESTS: Final = (ListAsked, Approve, Refuse, ShowKept, RecordBackup, AskProgram, ShowBundle)
 
 
 @contextlib.asynccontextmanager
@@ -246,6 +247,11 @@ async def _answer(node: Node, frame: bytes) -> Message:
             if stored.results or stored.state:
                 node.audit.append("fetched", run=request.run, by="owner")
             return stored
+        if isinstance(request, ShowBundle):
+            policy = node.settings.policy
+            return find_pending_bundle(
+                node.settings.bundles, node.runs, request.run, lambda data, who: policy.select(data, who).code
+            )
         if isinstance(request, AskProgram):
             return ProgramAnswer(await node.owner_requests.ask(request.run, request.kind, request.frame))
         if isinstance(request, RecordBackup):
@@ -339,6 +345,14 @@ def list_pending(home: Path) -> AskedList:
         return ask(home, ListAsked(details=True), AskedList)
     except VersionMismatch:  # a node of 0.2.0 that has not been restarted since the upgrade
         return ask(home, ListAsked(), AskedList)
+
+
+def read_pending_bundle(home: Path, run: str) -> PendingBundle:
+    """Return the code bundle of a pending run of the node running in ``home``. Raises as :func:`ask` does."""
+    try:
+        return ask(home, ShowBundle(run), PendingBundle)
+    except VersionMismatch:  # a node of 0.2.0 is never offered a bundle
+        return PendingBundle()
 
 
 def _version_mismatch(home: Path, detail: str) -> VersionMismatch:

@@ -2,6 +2,7 @@
 
 from hansa.deployment.store.database import Database as Database
 from hansa.deployment.store.power_loss import PowerLoss as PowerLoss
+from hansa.deployment.store.tables.bundles import BundleTable as BundleTable
 from hansa.deployment.store.tables.commitments import CommitmentTable as CommitmentTable
 from hansa.deployment.store.tables.journal import Journal as Journal
 from hansa.deployment.store.tables.mailbox import Mailbox as Mailbox
@@ -27,6 +28,7 @@ __all__ = [
     "LEFT",
     "TERMINAL",
     "UNDER_WAY",
+    "BundleTable",
     "CommitmentTable",
     "Database",
     "ExpenseTable",

@@ -11,6 +11,7 @@ from typing import Final, TypeVar, final
 import grpc
 import grpc.aio
 
+from hansa.config.bundles.format import UPLOAD
 from hansa.core.message import Message, decode, encode
 from hansa.deployment.identity.certificates import read_undated
 from hansa.deployment.identity.credentials import Credentials
@@ -88,12 +89,15 @@ class Caller:
                 raise versions.reject_first_release("the hub", "this machine") from None
 
     async def submit(self, request: api.Submit, files: Mapping[str, Path]) -> api.Submitted:
-        """Submit a plan and upload its initial model files, keyed by their names in the plan.
+        """Submit a plan and upload its initial model files and its code bundle, keyed by their names in the plan.
 
         Raises:
             HansaError: as in :meth:`ask`.
             OSError: a file cannot be read.
         """
+        if UPLOAD in files:
+            greeting = await self.ask(api.Greet(version("hansa"), packets.PROTOCOL), api.Greeting)
+            versions.require_bundle_support(versions.Peer(greeting.software, greeting.protocol))
         method: grpc.aio.StreamUnaryMultiCallable[bytes, bytes] = self._channel.stream_unary(rpc.SUBMIT)
         with contextlib.ExitStack() as stack:
             handles = {name: stack.enter_context(path.open("rb")) for name, path in sorted(files.items())}
@@ -177,7 +181,7 @@ class Caller:
 
 FILES: Final = frozenset(
     ("model.safetensors", "best.safetensors", "metrics.jsonl", "metrics.csv", "parties.csv", "messages.json", "report.html", "plan.toml",
-     "status.json", "environment.json")
+     "status.json", "environment.json", "code.bundle")
 )  # fmt: skip
 """Allowlist of the file names that a hub may send for a run."""
 

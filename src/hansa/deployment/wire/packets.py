@@ -306,6 +306,21 @@ class OfferWithLineage(Offer, frozen=True):
     lineage: dict[Name, str] = {}
 
 
+class OfferWithBundle(OfferWithLineage, frozen=True):
+    """An :class:`Offer` whose plan names a code bundle; from protocol 2 on.
+
+    Args:
+        run, attempt, name, plan, digest, submitter, data, roles, hosts, certificates, seconds, others, inputs: as in the offer.
+        lineage: as in :class:`OfferWithLineage`.
+        bundle: the bundle's encoding, whose SHA-256 the plan states as ``code``.
+    """
+
+    tag = "hansa.control.offer-with-bundle/1"
+    discloses = "a plan, its source code, its submitter, its invited parties and the origin of its initial model"
+
+    bundle: bytes = b""
+
+
 class Answer(Message, frozen=True):
     """A node's response to an :class:`Offer`.
 
@@ -506,8 +521,9 @@ class Committed(Message, frozen=True):
     head: Sentence
 
 
-TO_NODE: Final[tuple[type[Message], ...]] = (Offer, OfferWithLineage, Start, End, Recall, LogHead)
 TO_HUB: Final[tuple[type[Message], ...]] = (Answer, Report, Trouble, Finished, ReadHead, Cosignature, Catalogue)
+OFFERS: Final[tuple[type[Message], ...]] = (Offer, OfferWithLineage, OfferWithBundle)
+TO_NODE: Final[tuple[type[Message], ...]] = (*OFFERS, Start, End, Recall, LogHead)
 IN_RUN: Final[tuple[type[Message], ...]] = (Committed,)
 
 

@@ -159,6 +159,8 @@ def required_protocol(plan: Described) -> int:
 def _name_feature(plan: Described, required: int) -> tuple[str, str]:
     """Return the feature of the plan that needs this protocol version, and the first release that speaks it."""
     feature, release = FEATURES.get(required, ("its aggregation", "a newer release"))
+    if plan.bundle:
+        return "a code bundle", release
     if plan.summary.question:
         return "federated analytics", release
     if any(name.startswith("hf:") for name in plan.summary.code) and not any(
@@ -189,6 +191,19 @@ def explain_outdated(plan: Described, peer: Peer, old: str, new: str) -> str:
         f"{old} runs Hansa {peer.release} and {new} {SOFTWARE}; {feature} needs protocol {required} (Hansa {release}) "
         f"on every machine of the run: upgrade {old}"
     )
+
+
+def require_bundle_support(hub: Peer) -> None:
+    """Check that a hub relays code bundles.
+
+    Raises:
+        VersionMismatch: it is too old.
+    """
+    if hub.protocol < 2:
+        raise VersionMismatch(
+            f"the hub runs Hansa {hub.release} and this machine {SOFTWARE}; a code bundle needs protocol 2 (Hansa 0.3.0)"
+            " on every machine of the run: upgrade the hub"
+        )
 
 
 def explain_upgraded(plan: Described, machine: str) -> str:

@@ -51,6 +51,8 @@ SPLIT_SECRET: Final = "@split_secret"  # noqa: S105
 """Entries that a machine adds to a serialized binding: the arguments of :func:`hansa.data.split_for_unit`."""
 PROGRAMS: Final = "@programs"
 """The entry with the node's ``[programs]`` tables."""
+BUNDLE: Final = "@bundle"
+"""The entry with the encoding of the run's approved code bundle."""
 SCREEN: Final = "@screen"
 """The entry with the DP unit for which invalid rows are skipped; see :mod:`hansa.data.readers.row_screening`."""
 DECLARED_ONLY: Final = "@declared_only"

@@ -6,6 +6,7 @@ import functools
 import importlib.util
 import math
 import shutil
+import tomllib
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import asdict, dataclass, field
@@ -17,6 +18,7 @@ from msgspec.structs import replace
 
 from hansa.client.flower import ClientAppError, Reply, Request, call_app, seed_globals
 from hansa.config import registry
+from hansa.config.bundles.format import Bundle, Code
 from hansa.config.programs import read_program
 from hansa.config.settings import coerce_fields
 from hansa.core.examples import Examples, LocalData
@@ -28,8 +30,9 @@ from hansa.core.tensor import Array, Tensor
 from hansa.core.update import Update
 from hansa.errors import ConfigError, RunError
 from hansa.learners.flower.probe import read_arrays, read_roles
-from hansa.learners.flower.project import import_project
+from hansa.learners.flower.project import PROGRAM, import_project
 from hansa.learners.flower.signature import pack_arrays, read_signature, unpack_arrays
+from hansa.learners.script.bundle_code import attach_code, find_launcher, importing, require_provided
 from hansa.learners.script.process import Fault, ScriptProcess, stop_processes
 from hansa.plan import Plan
 
@@ -52,7 +55,8 @@ class Flower:
     may draw DP noise from them.
 
     Args:
-        app: the ``ClientApp`` or its ``"package.module:name"``, to run in Hansa's process.
+        app: the ``ClientApp`` or its ``"package.module:name"``, to run in Hansa's process; in a plan with ``code``,
+            through each node's launcher.
         program: instead of ``app``, the name of a ``[programs.NAME]`` table that runs it in its own environment.
         initial: a function without arguments, or its name, that returns the initial model as a torch module,
             ``state_dict``, ``ArrayRecord`` or list of arrays. None takes the model from ``[inputs] model``, and the
@@ -91,6 +95,7 @@ class Flower:
     can_return_model: ClassVar[bool] = True
     chooses_evaluation_data: ClassVar[bool] = True
     supported_work: ClassVar[frozenset[str]] = frozenset()
+    code: Code | None = field(default=None, init=False, repr=False, compare=False)
     _processes: dict[Path, ScriptProcess] = field(default_factory=dict, init=False, repr=False, compare=False)
 
     supported_options: ClassVar[tuple[str, ...]] = ("missing", "event")
@@ -143,6 +148,24 @@ class Flower:
         project = import_project(Path(folder), parties, run_config or {}, ignore_overrides=ignore_overrides)
         return project.make_plan(None if model_file is None else Path(model_file))
 
+    def with_code(self, code: Code | None) -> Flower:
+        """Return the learner for a plan with this bundle, or without one.
+
+        Raises:
+            ConfigError: the app is not in the bundle.
+        """
+        if code is not None:
+            if not (self.program or isinstance(self.app, str)):
+                raise ConfigError("with a code bundle, Flower.app must be a name such as 'package.module:app'")
+            if code.bundle is not None:
+                require_provided(code, "Flower.app", self.app or _find_client_app(code.bundle))
+        return self if code is None and self.code is None else attach_code(self, code)
+
+    @property
+    def entry(self) -> str:
+        """What a bundle must provide: the app, or the project file that names it."""
+        return self.app or "pyproject.toml"
+
     @property
     def uses_site(self) -> bool:
         """Whether the learner needs its party's site, for ``context.state``."""
@@ -156,7 +179,7 @@ class Flower:
     @property
     def programs(self) -> tuple[str, ...]:
         """The programs that each party must define."""
-        return (self.program,) if self.program else ()
+        return (self.program or PROGRAM,) if self.program or self.code else ()
 
     def close(self) -> None:
         """End the app's processes, if it runs as a program."""
@@ -164,11 +187,12 @@ class Flower:
 
     def init(self, rng: Key, example: Examples) -> Params:
         """Return the model that ``initial`` builds; without it an empty one, which :meth:`adopt` replaces."""
-        if self.initial is None:
+        if self.initial is None or (self.code is not None and self.code.bundle is None):
             return Params.of({})
-        build = _load("initial", self.initial)
-        with seed_globals(_draw_seed(rng)):
-            model = build()
+        with importing(self.code):
+            build = _load("initial", self.initial)
+            with seed_globals(_draw_seed(rng)):
+                model = build()
         return pack_arrays(read_arrays(model), read_roles(model) if hasattr(model, "named_buffers") else {}, self.roles)
 
     def adopt(self, given: Params) -> Params:
@@ -278,7 +302,7 @@ class Flower:
     def _call(
         self, request: Request, data: Examples, arrays: dict[str, Array], state: Path | None, new_state: Path | None
     ) -> Reply:
-        if self.program:
+        if self.programs:
             return self._call_program(request, data, arrays, state, new_state)
         if importlib.util.find_spec("flwr") is None:
             raise ConfigError(
@@ -294,11 +318,15 @@ class Flower:
         self, request: Request, data: Examples, arrays: dict[str, Array], state: Path | None, new_state: Path | None
     ) -> Reply:
         site = data.site
-        if site is None or self.program not in site.run.programs:
+        if site is None or (self.code is None and self.program not in site.run.programs):
             raise ConfigError(f"the party has no program {self.program!r}; define [programs.{self.program}]")
         if site.folder not in self._processes:
-            program = read_program(self.program, site.run.programs[self.program])
-            self._processes[site.folder] = ScriptProcess(self.program, program, site, request.node_config)
+            if self.code is None:
+                program, launch = read_program(self.program, site.run.programs[self.program]), None
+            else:
+                app = self.app or _find_client_app(Bundle.decode(site.run.bundle, self.code.digest))
+                program, launch = find_launcher(self.code, site, app, call_app.__module__)
+            self._processes[site.folder] = ScriptProcess(self.programs[0], program, site, request.node_config, launch)
         header = {
             "kind": request.kind, "round": request.round, "total_rounds": site.rounds, "seed": 0, "party": site.name,
             "config": {"params_format": "numpy"}, "options": {}, "flower": asdict(request),
@@ -314,6 +342,13 @@ class Flower:
             if new_state is not None:
                 shutil.copytree(answer.state, new_state, dirs_exist_ok=True)
         return reply
+
+
+def _find_client_app(bundle: Bundle) -> str:
+    try:
+        return str(tomllib.loads(bundle.files["pyproject.toml"])["tool"]["flwr"]["app"]["components"]["clientapp"])
+    except (KeyError, TypeError, RecursionError, tomllib.TOMLDecodeError):
+        raise ConfigError("the code bundle has no pyproject.toml that names a clientapp; set Flower.app") from None
 
 
 def _load(setting: str, reference: Any) -> Any:

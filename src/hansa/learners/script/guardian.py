@@ -63,6 +63,14 @@ def kill_marked(variable: str, value: str) -> None:
                 os.kill(int(path.parent.name), signal.SIGKILL)
 
 
+def remove_folder(folder: Path) -> None:
+    """Delete a folder as far as possible, including its read-only subfolders, such as a bundle's."""
+    for parent, _, _ in os.walk(folder):
+        with contextlib.suppress(OSError):
+            os.chmod(parent, 0o700)
+    shutil.rmtree(folder, ignore_errors=True)
+
+
 def _reap(script: subprocess.Popen[bytes]) -> None:
     """Collect exited children, adopted ones included, and record the script's status."""
     with contextlib.suppress(ChildProcessError):
@@ -137,7 +145,7 @@ def main() -> int:
         return _run(spec, signals)
     finally:
         if os.getppid() != spec["parent"]:  # otherwise the parent may still read the last answer
-            shutil.rmtree(spec["exchange"], ignore_errors=True)
+            remove_folder(Path(spec["exchange"]))
 
 
 if __name__ == "__main__":

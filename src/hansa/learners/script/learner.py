@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import fnmatch
 import math
+import re
 import shutil
 import sys
 from collections.abc import Callable, Collection, Mapping
@@ -18,6 +19,7 @@ from msgspec.structs import replace
 
 from hansa.client.tensors import ModelView, to_array
 from hansa.config import registry
+from hansa.config.bundles.format import Code
 from hansa.config.programs import read_program
 from hansa.config.settings import coerce_fields
 from hansa.core.examples import Examples, LocalData
@@ -31,9 +33,11 @@ from hansa.core.update import Update
 from hansa.errors import ConfigError
 from hansa.learners.capabilities import WorkField
 from hansa.learners.global_rng import forked
-from hansa.learners.script.process import Answer, Fault, ScriptProcess, stop_processes
+from hansa.learners.script.bundle_code import attach_code, find_launcher, importing, require_provided
+from hansa.learners.script.process import Answer, Fault, ScriptProcess, read_metrics, stop_processes
 
 _UNSENT: Final = ("frozen", "constant", "counter")
+_SCRIPT_PATH: Final = re.compile(r"[\w/-]+\.py")
 
 
 @final
@@ -52,7 +56,7 @@ class Script:
     Its output stays in the party's log. Determinism is up to the script.
 
     Args:
-        program: the name of the program.
+        program: the name of the program; in a plan with ``code``, the script's path in the bundle, such as ``"train.py"``.
         config: settings for the script, as ``task.config``.
         initial: a function that returns the initial model, as a torch module or a dict of arrays; or its name as
             ``"package.module:name"``. Only the server calls it.
@@ -72,6 +76,7 @@ class Script:
     can_return_model: ClassVar[bool] = True
     chooses_evaluation_data: ClassVar[bool] = True
     supported_work: ClassVar[frozenset[WorkField]] = frozenset({"proximal"})
+    code: Code | None = field(default=None, init=False, repr=False, compare=False)
     _processes: dict[Path, ScriptProcess] = field(default_factory=dict, init=False, repr=False, compare=False)
 
     supported_options: ClassVar[tuple[str, ...]] = ("missing", "event")
@@ -79,11 +84,31 @@ class Script:
     def __post_init__(self) -> None:
         coerce_fields(self, "program")
         check_roles("Script.roles", self.roles)
-        if not self.program.replace("-", "_").isidentifier():
+        if not (self.program.replace("-", "_").isidentifier() or _SCRIPT_PATH.fullmatch(self.program)):
             raise ConfigError(
                 f"Script.program must be a name such as 'train', not {self.program!r}; a plan never names a command."
                 " Define it in [programs.NAME] of node.toml, or in the simulation's programs"
             )
+
+    def with_code(self, code: Code | None) -> Script:
+        """Return the learner for a plan with this bundle, or without one.
+
+        Raises:
+            ConfigError: the script is not in the bundle.
+        """
+        if code is not None:
+            require_provided(code, "Script.program", self.entry)
+        elif self.program == self.entry:
+            raise ConfigError(
+                f"Script.program is the file {self.program!r}, but the plan has no code bundle; name its folder with"
+                ' --code or code = "FOLDER", or name a [programs.NAME] table of the nodes'
+            )
+        return self if code is None and self.code is None else attach_code(self, code)
+
+    @property
+    def entry(self) -> str:
+        """The script's path in a bundle."""
+        return f"{self.program.removesuffix('.py')}.py"
 
     @property
     def uses_site(self) -> bool:
@@ -101,10 +126,11 @@ class Script:
 
     def init(self, rng: Key, example: Examples) -> Params:
         """Return the model of ``initial``; without it an empty one, which :meth:`adopt` replaces."""
-        if self.initial is None:
+        if self.initial is None or (self.code is not None and self.code.bundle is None):
             return Params.of({})
-        factory = _import_factory(self.initial) if isinstance(self.initial, str) else self.initial
-        tensors, statistics = ModelView(_call_seeded(factory, rng)).get_exchanged()
+        with importing(self.code):
+            factory = _import_factory(self.initial) if isinstance(self.initial, str) else self.initial
+            tensors, statistics = ModelView(_call_seeded(factory, rng)).get_exchanged()
         return self._build_params({name: to_array(tensor)[0] for name, tensor in tensors.items()}, statistics)
 
     def adopt(self, given: Params) -> Params:
@@ -133,7 +159,7 @@ class Script:
         if process.last_round and process.last_round >= work.round:
             process.stop()  # a replayed round must start from the committed state, not from the script's memory
         with process.request(header, params.tensors(), site.find_state(before=work.round or None)) as answer:
-            weight, metrics = _read_metrics(answer)
+            weight, metrics = read_metrics(answer)
             if work.proximal and weight and not answer.header["uses_proximal"]:
                 raise Fault(
                     "ignored the proximal term",
@@ -157,7 +183,7 @@ class Script:
             return {"examples": 0.0}
         state = site.find_state(before=None if round is None else round + 1)
         with process.request(header, params.tensors(), state) as answer:
-            examples, metrics = _read_metrics(answer)
+            examples, metrics = read_metrics(answer)
             if not answer.header["evaluates"]:  # it took the task for training
                 process.evaluates, process.last_round = False, math.inf
                 return {"examples": 0.0}
@@ -172,11 +198,15 @@ class Script:
                 "a script reads its own data, at a party of a run; pass each party's options with hs.data.local, or bind"
                 " a 'site:PATH' source"
             )
-        if self.program not in site.run.programs:
+        if self.code is None and self.program not in site.run.programs:
             raise ConfigError(f"{site.name} has no program {self.program!r}; define [programs.{self.program}] there")
         if site.folder not in self._processes:
-            program = read_program(self.program, site.run.programs[self.program])
-            self._processes[site.folder] = ScriptProcess(self.program, program, site, data.options)
+            program, launch = (
+                (read_program(self.program, site.run.programs[self.program]), None)
+                if self.code is None
+                else find_launcher(self.code, site, self.entry)
+            )
+            self._processes[site.folder] = ScriptProcess(self.program, program, site, data.options, launch)
         header = {
             "kind": kind, "round": round, "total_rounds": site.rounds, "seed": seed, "party": site.name,
             "config": dict(self.config), "options": dict(data.options),
@@ -231,13 +261,6 @@ def _round_to(array: Array, dtype: str) -> Array:
     if dtype in HALF_DTYPES:
         return rounded(array.astype(np.float32, copy=False).ravel(), HALF_DTYPES[dtype]).reshape(array.shape)
     return array.astype(dtype, copy=False)
-
-
-def _read_metrics(answer: Answer) -> tuple[float, dict[str, float]]:
-    examples = float(answer.header["examples"])
-    if not 0 <= examples < math.inf:
-        raise Fault("sent an invalid number of examples", f"examples={examples}")
-    return examples, {name: float(value) for name, value in answer.header["metrics"].items()}
 
 
 def _call_seeded(factory: Callable[[], Any], rng: Key) -> Any:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import math
 import os
 import re
 import secrets
@@ -24,8 +25,9 @@ from hansa.config.programs import Program
 from hansa.core.platforms import require_posix
 from hansa.core.site import Site
 from hansa.core.tensor import Array
-from hansa.errors import ProgramFailed
+from hansa.errors import ConfigError, ProgramFailed
 from hansa.learners.script import guardian
+from hansa.learners.script.bundle_code import Launch
 
 _PLACEHOLDER: Final = re.compile(r"(?<!\$)\{(\w+)\}")
 _LOG_TAIL_BYTES: Final = 1500
@@ -52,15 +54,18 @@ class Answer:
 
 @final
 class ScriptProcess:
-    """Launches a party's script on demand, and again after a failure.
+    """Launches a party's script on demand, and again after a failure. With ``launch``, the script is a bundle's.
 
     Attributes:
         evaluates: False once the script has shown that it cannot tell evaluation from training.
         last_round: the last round in which the running process trained; 0 if none.
     """
 
-    def __init__(self, name: str, program: Program, site: Site, options: Mapping[str, Any]) -> None:
+    def __init__(
+        self, name: str, program: Program, site: Site, options: Mapping[str, Any], launch: Launch | None = None
+    ) -> None:
         require_posix("the learner Script")
+        self._bundle = launch
         self._name, self._program, self._site, self._options = name, program, site, options
         self._guardian: subprocess.Popen[bytes] | None = None
         self._folder = Path()
@@ -107,7 +112,7 @@ class ScriptProcess:
             return
         if process.wait() < 0:
             guardian.kill_marked(exchange.FOLDER_VARIABLE, str(self._folder))
-        shutil.rmtree(self._folder, ignore_errors=True)
+        guardian.remove_folder(self._folder)
 
     def _run_task(self, header: Mapping[str, Any], tensors: Mapping[str, Array], state: Path | None) -> None:
         """Post the task until it is answered. Without a retry, one killed process could cost a small cohort its quorum."""
@@ -134,6 +139,15 @@ class ScriptProcess:
         )
         builtins = {"party": self._site.name, "python": sys.executable, "exchange": self._folder, "job": job}
         values = {**self._options, **builtins}
+        try:
+            self._site.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+            self._folder.mkdir(mode=0o700, parents=True)
+            if self._bundle is not None:
+                values["entry"] = self._bundle.install(self._folder, self._describe_site())
+                self._log(f"verified the code bundle {self._bundle.digest}")
+        except (OSError, ConfigError) as error:
+            guardian.remove_folder(self._folder)
+            raise Fault("cannot be launched", str(error)) from None
         spec: dict[str, Any] = {
             "command": [_substitute(argument, values) for argument in program.command],
             "cancel": [_substitute(argument, values) for argument in program.cancel],
@@ -146,8 +160,6 @@ class ScriptProcess:
         }
         self._log(f"launching {job}: {' '.join(spec['command'])}")
         try:
-            self._site.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-            self._folder.mkdir(mode=0o700, parents=True)
             (self._folder / exchange.HEARTBEAT).touch()
             # A namespace package, so that a complete Hansa in the script's environment stays importable.
             client = self._folder / "lib" / "hansa" / "client"
@@ -171,8 +183,12 @@ class ScriptProcess:
         environment["PATH"] = os.pathsep.join([str(Path(sys.executable).parent), environment.get("PATH", os.defpath)])
         environment["PYTHONUNBUFFERED"] = "1"
         environment |= {name: _substitute(value, values) for name, value in self._program.environment.items()}
-        return environment | {
-            "PYTHONPATH": os.pathsep.join(filter(None, [str(self._folder / "lib"), environment.get("PYTHONPATH")])),
+        paths = filter(None, [str(self._folder / "lib"), environment.get("PYTHONPATH")])
+        return environment | {"PYTHONPATH": os.pathsep.join(paths)} | self._describe_site()
+
+    def _describe_site(self) -> dict[str, str]:
+        return {
+            **({"HANSA_DATA": str(self._options["path"])} if "path" in self._options else {}),
             "HANSA_PARTY": self._site.name,
             "HANSA_RUN": self._site.run.id,
             exchange.FOLDER_VARIABLE: str(self._folder),
@@ -208,7 +224,8 @@ class ScriptProcess:
                 has_started, since = True, time.monotonic()
             limit, setting = (timeout, "timeout") if has_started else (start_timeout, "start_timeout")
             if limit and time.monotonic() - since > limit:
-                raise Fault("timed out", f"no answer within {limit:g} s; see [programs.{self._name}] {setting}")
+                table = f"programs.{self._name}" if self._bundle is None else "bundles.launcher"
+                raise Fault("timed out", f"no answer within {limit:g} s; see [{table}] {setting}")
             time.sleep(exchange.POLL_INTERVAL)
 
     def _finish(self, kind: str) -> None:
@@ -257,6 +274,14 @@ def stop_processes(processes: dict[Any, ScriptProcess]) -> None:
         process.signal_stop()
     while processes:
         processes.popitem()[1].stop()
+
+
+def read_metrics(answer: Answer) -> tuple[float, dict[str, float]]:
+    """Return an answer's number of examples and its metrics."""
+    examples = float(answer.header["examples"])
+    if not 0 <= examples < math.inf:
+        raise Fault("sent an invalid number of examples", f"examples={examples}")
+    return examples, {name: float(value) for name, value in answer.header["metrics"].items()}
 
 
 def _substitute(text: str, values: Mapping[str, Any]) -> str:

@@ -115,6 +115,15 @@ MIGRATIONS: Final[Sequence[str]] = (
     """
     CREATE TABLE catalogues (node TEXT PRIMARY KEY, frame BLOB NOT NULL, epoch TEXT NOT NULL, published REAL NOT NULL);
     """,
+    """
+    CREATE TABLE bundles (digest TEXT PRIMARY KEY, content BLOB NOT NULL);
+    CREATE TABLE run_bundles (run TEXT PRIMARY KEY, digest TEXT NOT NULL);
+    CREATE TABLE approved_bundles (
+        submitter TEXT NOT NULL, data TEXT NOT NULL, digest TEXT NOT NULL, names TEXT NOT NULL,
+        PRIMARY KEY (submitter, data, digest));
+    CREATE TABLE bundle_baselines (
+        submitter TEXT NOT NULL, data TEXT NOT NULL, digest TEXT NOT NULL, time REAL NOT NULL, PRIMARY KEY (submitter, data));
+    """,
 )
 """``MIGRATIONS[i]`` upgrades the schema from version i to version i + 1."""
 

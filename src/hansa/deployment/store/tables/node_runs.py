@@ -11,8 +11,9 @@ import msgspec
 
 from hansa.core.message import decode, encode
 from hansa.deployment.store.database import Database
+from hansa.deployment.store.tables.bundles import BundleTable
 from hansa.deployment.wire.data_shape import DataShape
-from hansa.deployment.wire.packets import MAX_PACKET, Offer, OfferWithLineage, Start
+from hansa.deployment.wire.packets import MAX_PACKET, OFFERS, Offer, Start
 from hansa.deployment.wire.worker_messages import Body, Described
 
 UNDER_WAY: Final = ("offered", "examined", "pending", "approved", "accepted", "started")
@@ -45,6 +46,7 @@ class NodeRunTable:
 
     def __init__(self, database: Database) -> None:
         self._db = database
+        self.bundles = BundleTable(database)
         self._offers: OrderedDict[str, Offer] = OrderedDict()
         database.write("UPDATE node_runs SET state = 'offered' WHERE state = 'examined'")
         database.commit()
@@ -116,7 +118,7 @@ class NodeRunTable:
         """Return the offer of a known run."""
         if run not in self._offers:
             frame = self._db.read("SELECT offer FROM node_runs WHERE run = ?", run)[0][0]
-            offer = decode(frame, (Offer, OfferWithLineage), MAX_PACKET)
+            offer = decode(frame, OFFERS, MAX_PACKET)
             assert isinstance(offer, Offer)
             self._remember(offer)
         return self._offers[run]

@@ -1,0 +1,57 @@
+"""The code of a pending run, for ``hansa pending RUN``."""
+
+from __future__ import annotations
+
+from dataclasses import asdict
+from pathlib import Path
+from typing import Annotated, Any, Final
+
+import typer
+
+from hansa.config.bundles.format import Bundle
+from hansa.errors import ConfigError
+
+SaveCode = Annotated[
+    Path | None, typer.Option(metavar="DIR", help="Write the code bundle of RUN into this new folder, read-only.")
+]
+_COLOURS: Final = {"+": "green", "-": "red", "@": "cyan"}
+
+
+def review_code(home: Path, run: str, save: Path | None, *, quiet: bool = False) -> dict[str, Any]:
+    """Print the files and the diff of a pending run's bundle unless ``quiet``, and return them as plain data.
+
+    Raises:
+        ConfigError: ``save`` is given, but the run has no bundle, or the folder exists or cannot be written.
+    """
+    from hansa.deployment.bundles.review import build_review
+    from hansa.deployment.node.owner_socket import read_pending_bundle
+
+    pending = read_pending_bundle(home, run)
+    review = build_review(pending)
+    if review is None:
+        if save is not None:
+            raise ConfigError(f"run {run} has no code bundle")
+        return {}
+    if save is not None:
+        try:
+            Bundle.decode(pending.bundle).unpack(save)
+        except OSError as error:
+            raise ConfigError(f"--save-code: {save} cannot be created: {error.strerror}") from None
+    if quiet:
+        return {"code": asdict(review)}
+    typer.echo("\n" + "\n".join(f"{label:<22} {text}" for label, text in review.facts))
+    for file in review.files:
+        typer.echo(f"  {file.size:>7,} bytes  {file.path}: {file.summary}")
+        if file.warning:
+            typer.secho(f"{'':17}Warning: {file.warning}", fg="yellow")
+    for file in review.files:
+        if file.status != "unchanged":
+            typer.secho(f"\n=== {file.path} ({file.status})", bold=True)
+            # The gutter precedes every line, so that no file's content can imitate a heading.
+            for line in file.lines:
+                text = line.text if line.mark == "@" else f"{line.number:>5} {line.mark} {line.text}"
+                typer.secho(text, fg=_COLOURS.get(line.mark))
+    typer.echo(
+        f"\nsaved the code in {save}" if save else f"\nto read every file: hansa pending {run[:6]} --save-code DIR"
+    )
+    return {"code": asdict(review)}

@@ -1,0 +1,1 @@
+"""Code bundles: content-addressed sets of source files that travel with a plan."""

@@ -1,0 +1,170 @@
+"""Collect a bundle from a folder. Only source and configuration files are included unless the user names others."""
+
+from __future__ import annotations
+
+import os
+import re
+import unicodedata
+from collections.abc import Iterator, Sequence
+from fnmatch import fnmatchcase
+from pathlib import Path
+from typing import Final
+
+from hansa.config.bundles.format import FILE, MAX_BYTES, MAX_FILE_BYTES, MAX_FILES, Bundle
+from hansa.core.escaping import printable
+from hansa.errors import ConfigError
+
+IGNORE_FILE: Final = ".hansaignore"
+_SOURCES: Final = ("*.py", "*.toml", "*.yaml", "*.yml", "*.cfg", "*.ini", "requirements*.txt")
+_GENERATED: Final = ("__pycache__", "*.egg-info", "node_modules", "site-packages", "wandb", "mlruns", "lightning_logs")
+_MARKERS: Final = {
+    "pyvenv.cfg": "a virtual environment",
+    "conda-meta": "a conda environment",
+    "environment.json": "a run folder",
+    "node.toml": "a node's home",
+    "hub.toml": "a hub's home",
+}
+"""The entries that identify a folder to leave out."""
+_SECRET_NAME: Final = re.compile(r"secret|credential|password", re.IGNORECASE)
+_SECRET: Final = re.compile(
+    r"-----BEGIN [A-Z ]*PRIVATE KEY-----|\b(AKIA[0-9A-Z]{16}|hf_[A-Za-z0-9]{34}|gh[pousr]_[A-Za-z0-9]{36})\b"
+)
+_PLAN: Final = re.compile(r"^(\[protocol\]|protocol\s*[=.])", re.MULTILINE)
+_MAX_LISTED: Final = 20
+
+_Rules = Sequence[tuple[str, str]]
+"""Ignore rules, each with the name of its file."""
+
+
+def collect_bundle(folder: str | os.PathLike[str]) -> Bundle:
+    """Return the bundle of a folder.
+
+    Line ends become LF, paths NFC, and a byte order mark is removed, so every checkout has the same digest. The patterns
+    of the folder's ``.gitignore`` and ``.hansaignore`` exclude paths; ``!PATTERN`` in the latter includes a file of
+    another type. Plan files are left out, so that changing a setting does not change the bundle.
+
+    Raises:
+        ConfigError: the folder has no source files, or an included file is a link, not text, too large, or holds a key.
+    """
+    root = Path(folder)
+    if not root.is_dir():
+        raise ConfigError(f"code: {root} is not a folder")
+    try:
+        files, omitted = _read_folder(root)
+        bundle = Bundle(files, omitted) if files else None
+    except OSError as error:
+        raise ConfigError(f"code: {error.filename} cannot be read: {error.strerror}") from None
+    except ConfigError as error:
+        raise ConfigError(f"{root}: {error}. To leave files out, list them in {root / IGNORE_FILE}") from None
+    if bundle is None:
+        raise ConfigError(f"code: {root} has no source files")
+    return bundle
+
+
+def read_bundle(run_folder: Path, digest: str) -> Bundle:
+    """Return the bundle in a run folder.
+
+    Raises:
+        ConfigError: it is missing, or does not match ``digest``.
+    """
+    try:
+        with (run_folder / FILE).open("rb") as file:
+            return Bundle.decode(file.read(MAX_BYTES + 1), digest)
+    except OSError as error:
+        raise ConfigError(f"the run's code bundle {run_folder / FILE} cannot be read: {error.strerror}") from None
+
+
+def describe_bundle(bundle: Bundle) -> list[str]:
+    """Return lines that list what a bundle includes, and what was left out of its folder."""
+    count, omitted = len(bundle.files), sorted(bundle.omitted.items())
+    lines = [f"code bundle {bundle.digest}, {count} file{'s' * (count > 1)}:"]
+    lines += [f"  {len(text.encode()):>7,} bytes  {path}" for path, text in bundle.files.items()]
+    if omitted:
+        lines.append(f"left out (to include a text file, write !PATH in {IGNORE_FILE}):")
+        lines += [f"  {printable(path)}: {reason}" for path, reason in omitted[:_MAX_LISTED]]
+        lines += [f"  and {len(omitted) - _MAX_LISTED} more"] * (len(omitted) > _MAX_LISTED)
+    return lines
+
+
+def _read_folder(root: Path) -> tuple[dict[str, str], dict[str, str]]:
+    """Return the text of each included file, and the reason for each omitted path."""
+    files: dict[str, str] = {}
+    omitted: dict[str, str] = {}
+    rules = [(name, rule) for name in (".gitignore", IGNORE_FILE) for rule in _read_rules(root / name)]
+    for path, file in _walk(root, "", rules, omitted):
+        if path in files:
+            raise ConfigError(f"two files have the path {path!a} after Unicode normalization")
+        if len(files) == MAX_FILES:
+            raise ConfigError(f"it has more than {MAX_FILES} source files")
+        text = _read_source(path, file)
+        if path.endswith(".toml") and _PLAN.search(text):
+            omitted[path] = "a plan"
+        else:
+            files[path] = text
+    return files, omitted
+
+
+def _walk(folder: Path, prefix: str, rules: _Rules, omitted: dict[str, str]) -> Iterator[tuple[str, Path]]:
+    for entry in sorted(folder.iterdir()):
+        path = prefix + unicodedata.normalize("NFC", entry.name)
+        if entry.name.startswith(".") or any(fnmatchcase(entry.name, pattern) for pattern in _GENERATED):
+            continue
+        is_folder = entry.is_dir()
+        source, rule = next(((s, r) for s, r in reversed(rules) if _matches(r.lstrip("!"), path, is_folder)), ("", "!"))
+        if not rule.startswith("!"):
+            reason = f"listed in {source}"
+        elif is_folder:
+            marked = (kind for marker, kind in _MARKERS.items() if os.path.exists(entry / marker))
+            reason = "a symbolic link" if entry.is_symlink() else next(marked, "")
+        else:
+            reason = "" if source == IGNORE_FILE else _explain_exclusion(entry.name)
+        if reason:
+            omitted[path + "/" * is_folder] = reason
+        elif is_folder:
+            yield from _walk(entry, f"{path}/", rules, omitted)
+        else:
+            yield path, entry
+
+
+def _explain_exclusion(name: str) -> str:
+    if name in _MARKERS:
+        return "a machine's settings"
+    if not any(fnmatchcase(name, pattern) for pattern in _SOURCES):
+        return "not a source file"
+    return "may hold secrets" if _SECRET_NAME.search(name) else ""
+
+
+def _read_rules(file: Path) -> list[str]:
+    lines = file.read_text(encoding="utf-8-sig", errors="replace").splitlines() if file.is_file() else []
+    return [line.strip() for line in lines if line.strip() and not line.startswith("#")]
+
+
+def _matches(pattern: str, path: str, is_folder: bool) -> bool:
+    """Match as Git does: a pattern with an inner slash is relative to the root, and ``**`` spans folders."""
+    if pattern.endswith("/") and not is_folder:
+        return False
+    pattern = pattern.rstrip("/")
+    return _match_parts(pattern.lstrip("/").split("/") if "/" in pattern else ["**", pattern], path.split("/"))
+
+
+def _match_parts(pattern: Sequence[str], parts: Sequence[str]) -> bool:
+    if not pattern or not parts:
+        return not pattern and not parts
+    if pattern[0] == "**":
+        return any(_match_parts(pattern[1:], parts[skipped:]) for skipped in range(len(parts) + 1))
+    return fnmatchcase(parts[0], pattern[0]) and _match_parts(pattern[1:], parts[1:])
+
+
+def _read_source(path: str, file: Path) -> str:
+    if file.is_symlink() or not file.is_file():
+        raise ConfigError(f"{path!a} is a link or a device, not a regular file")
+    if (size := file.stat().st_size) > 2 * MAX_FILE_BYTES:  # converting the line ends may halve it
+        raise ConfigError(f"{path!a} has {size:,} bytes, limit {MAX_FILE_BYTES:,}")
+    try:
+        text = file.read_bytes().decode("utf-8-sig").replace("\r\n", "\n")
+    except UnicodeDecodeError:
+        raise ConfigError(f"{path!a} is not UTF-8 text") from None
+    if secret := _SECRET.search(text):
+        line = text.count("\n", 0, secret.start()) + 1
+        raise ConfigError(f"line {line} of {path!a} holds a private key or an access token, which every site would see")
+    return text

@@ -1,0 +1,106 @@
+"""A node's decision on an offer with a bundle. The node's own process treats the bundle as text only.
+
+An approval covers the bundle for one submitter and dataset, together with the *references* of the approved plan: its
+script or classes, and its initial model. A later plan that goes beyond these, and beyond ``[policy] code``, waits for the
+owner whatever ``approval`` says.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Any
+
+from hansa.config import registry, schema
+from hansa.config.bundles.format import Bundle
+from hansa.config.programs import LAUNCHER
+from hansa.core.initial_model import SCHEME
+from hansa.deployment.bundles.settings import BundleSettings
+from hansa.deployment.store import BundleTable
+from hansa.deployment.wire.packets import Offer, OfferWithBundle
+from hansa.deployment.wire.worker_messages import Described
+from hansa.deployment.worker.binding import BUNDLE, PROGRAMS
+from hansa.errors import MessageRefused, PolicyRefused
+
+
+def require_acceptable(
+    settings: BundleSettings, offer: Offer, plan: Described, *, code: Collection[str], min_batch_size: int
+) -> None:
+    """Check that an offer has exactly the bundle that its plan names, and that the owner's settings allow it.
+
+    Args:
+        settings, offer, plan: the node's ``[bundles]``, the offer, and its plan as this node read it.
+        code, min_batch_size: the policy's settings of these names.
+
+    Raises:
+        PolicyRefused: the settings do not allow it.
+        MessageRefused, ConfigError: the bundle is missing, unexpected or invalid.
+    """
+    if bool(plan.bundle) != isinstance(offer, OfferWithBundle):
+        raise MessageRefused("invalid offer: it must carry a code bundle exactly if its plan names one")
+    if not isinstance(offer, OfferWithBundle):
+        return
+    if not settings.enabled:
+        raise PolicyRefused(
+            "node.toml: [bundles] enabled = false does not allow code that comes with a plan; the node's owner can set"
+            " it to true and name a launcher"
+        )
+    if plan.bundle in settings.deny:
+        raise PolicyRefused(f"node.toml: [bundles] deny lists the code bundle {plan.bundle[:19]}")
+    bundle = Bundle.decode(offer.bundle, plan.bundle)
+    for setting, limit, value, unit in (
+        ("max_size", settings.max_size, len(offer.bundle), "bytes"),
+        ("max_files", settings.max_files, len(bundle.files), "files"),
+    ):
+        if value > limit:
+            raise PolicyRefused(f"node.toml: [bundles] {setting} = {limit} does not allow a bundle of {value} {unit}")
+    if min_batch_size > 1:
+        raise PolicyRefused(
+            f"node.toml: [policy] min_batch_size = {min_batch_size} cannot be enforced on a code bundle"
+        )
+    for reference in _list_unlisted(plan, code):
+        if not reference.startswith(SCHEME) and not bundle.provides(reference):
+            raise PolicyRefused(
+                f"node.toml: [policy] code does not allow {reference[:80]!a}, which is not in the code bundle"
+            )
+
+
+def explain_review(
+    settings: BundleSettings, table: BundleTable, offer: Offer, plan: Described, *, code: Collection[str]
+) -> str:
+    """Return why an acceptable offer's code needs the owner's approval; empty if it has none, or has been approved."""
+    if not plan.bundle:
+        return ""
+    approved, unlisted = table.read_approval(offer.submitter, offer.data, plan.bundle), _list_unlisted(plan, code)
+    if plan.bundle in settings.allow:
+        unlisted = [reference for reference in unlisted if reference.startswith(SCHEME)]
+    elif approved is None:
+        return "this bundle has not been approved for this submitter and dataset"
+    for reference in sorted(set(unlisted) - (approved or set())):
+        if reference.startswith(SCHEME):
+            return f"the initial model {reference} has not been approved with this bundle, and is not in [policy] code"
+        return f"{reference[:80]!a} has not been approved as an entry point of this bundle"
+    return ""
+
+
+def record_approval(table: BundleTable, offer: Offer, plan: Described | None) -> None:
+    """Remember that the owner approved an offer's bundle, if it has one."""
+    if plan is not None and plan.bundle:
+        table.approve(offer.submitter, offer.data, plan.bundle, _list_unlisted(plan, ()))
+
+
+def record_baseline(table: BundleTable, offer: Offer, now: float) -> None:
+    """Keep an accepted offer's bundle, if it has one, as the base of the next diff."""
+    if isinstance(offer, OfferWithBundle):
+        table.keep_baseline(offer.submitter, offer.data, offer.bundle, now)
+
+
+def make_entries(settings: BundleSettings, offer: Offer) -> dict[str, Any]:
+    """Return the entries of a worker's binding with which it launches an accepted offer's bundle; none without one."""
+    if not isinstance(offer, OfferWithBundle) or not settings.enabled:
+        return {}
+    return {BUNDLE: offer.bundle, PROGRAMS: {LAUNCHER: schema.write(settings.launcher)}}
+
+
+def _list_unlisted(plan: Described, code: Collection[str]) -> list[str]:
+    references = () if plan.summary.safeguards is None else plan.summary.safeguards.references
+    return [reference for reference in references if not registry.is_listed(reference, code)]

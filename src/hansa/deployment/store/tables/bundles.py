@@ -1,0 +1,82 @@
+"""Code bundles, stored once per digest: a hub's runs' bundles, and a node's approvals and last accepted bundles.
+
+They are rows rather than spool files, so that every backup, standby hub and restored home has them.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection
+from hashlib import sha256
+from typing import final
+
+from hansa.core.initial_model import SCHEME
+from hansa.deployment.store.database import Database
+
+
+@final
+class BundleTable:
+    """One machine's bundles. A bundle is deleted with the last run or baseline that refers to it."""
+
+    def __init__(self, database: Database) -> None:
+        self._db = database
+
+    def add(self, run: str, content: bytes) -> None:
+        """Store the bundle of a hub's run."""
+        self._db.write("INSERT INTO run_bundles VALUES (?, ?)", run, self._store(content))
+
+    def read(self, run: str) -> bytes:
+        """Return the bundle of a hub's run; empty if it has none."""
+        rows = self._db.read("SELECT content FROM bundles JOIN run_bundles USING (digest) WHERE run = ?", run)
+        return bytes(rows[0][0]) if rows else b""
+
+    def forget(self, run: str) -> None:
+        """Release the bundle of a hub's run."""
+        self._db.write("DELETE FROM run_bundles WHERE run = ?", run)
+        self._collect()
+
+    def approve(self, submitter: str, data: str, digest: str, references: Collection[str]) -> None:
+        """Record the owner's approval of a bundle, and add a plan's references to those approved with it."""
+        approved = json.dumps(sorted({*references, *(self.read_approval(submitter, data, digest) or ())}))
+        self._db.write(
+            "INSERT INTO approved_bundles VALUES (?, ?, ?, ?)"
+            " ON CONFLICT (submitter, data, digest) DO UPDATE SET names = excluded.names",
+            submitter, data, digest, approved,
+        )  # fmt: skip
+
+    def read_approval(self, submitter: str, data: str, digest: str) -> set[str] | None:
+        """Return the references that were approved with a bundle; None if it was never approved."""
+        statement = "SELECT names FROM approved_bundles WHERE submitter = ? AND data = ? AND digest = ?"
+        rows = self._db.read(statement, submitter, data, digest)
+        return set(json.loads(rows[0][0])) if rows else None
+
+    def keep_baseline(self, submitter: str, data: str, content: bytes, now: float) -> None:
+        """Replace the last accepted bundle of a submitter and dataset. It outlives its run."""
+        self._db.write(
+            "INSERT INTO bundle_baselines VALUES (?, ?, ?, ?)"
+            " ON CONFLICT (submitter, data) DO UPDATE SET digest = excluded.digest, time = excluded.time",
+            submitter, data, self._store(content), now,
+        )  # fmt: skip
+        self._collect()
+
+    def find_baseline(self, submitter: str, data: str) -> tuple[bytes, str, str, float]:
+        """Return the closest accepted bundle with its submitter, dataset and time; empty values if there is none.
+
+        That is the last one of this submitter and dataset, else of the submitter, else of the dataset, else of any.
+        """
+        rows = self._db.read("SELECT digest, submitter, data, time FROM bundle_baselines")
+        if not rows:
+            return b"", "", "", 0.0
+        digest, *origin = max(rows, key=lambda row: (row[1] == submitter, row[2] == data, row[3]))
+        ((content,),) = self._db.read("SELECT content FROM bundles WHERE digest = ?", digest)
+        return bytes(content), str(origin[0]), str(origin[1]), float(origin[2])
+
+    def _store(self, content: bytes) -> str:
+        digest = SCHEME + sha256(content).hexdigest()
+        self._db.write("INSERT INTO bundles VALUES (?, ?) ON CONFLICT (digest) DO NOTHING", digest, content)
+        return digest
+
+    def _collect(self) -> None:
+        self._db.write(
+            "DELETE FROM bundles WHERE digest NOT IN (SELECT digest FROM run_bundles UNION SELECT digest FROM bundle_baselines)"
+        )

@@ -1,0 +1,130 @@
+"""The two ways to run a bundle: in a launched process, and in the process of the user who wrote it."""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import json
+import shutil
+import sys
+import tempfile
+import threading
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, replace
+from pathlib import Path
+from types import ModuleType
+from typing import Any, Final, TypeVar, final
+
+from hansa.config.bundles.format import Bundle, Code
+from hansa.config.programs import LAUNCHER, Program, read_program
+from hansa.core.site import Site
+from hansa.errors import ConfigError
+from hansa.learners.script import entry, guardian
+
+L = TypeVar("L")
+
+_IMPORT_LOCK: Final = threading.RLock()
+_UNPACKED: Final[dict[str, tuple[Path, dict[str, ModuleType]]]] = {}
+"""The folder and the imported modules of each bundle that this process has used, by digest."""
+
+
+@final
+@dataclass(frozen=True)
+class Launch:
+    """What a launcher runs.
+
+    Args:
+        digest, encoded: the plan's digest of the bundle, and the bytes that must match it.
+        target: a script's path in the bundle, or the argument of the runner.
+        runner: the Hansa module whose ``serve(target)`` answers the tasks; empty for a script.
+    """
+
+    digest: str
+    encoded: bytes
+    target: Any
+    runner: str = ""
+
+    def install(self, folder: Path, environment: Mapping[str, str]) -> Path:
+        """Verify the bundle and unpack it into a new exchange folder. Return the file that ``{entry}`` stands for.
+
+        The working directory is writable, for checkpoints and logs, and links to the bundle's files. It is not on the
+        import path, and is deleted with the exchange folder.
+
+        Raises:
+            ConfigError: the bytes do not match the digest.
+        """
+        Bundle.decode(self.encoded, self.digest).unpack(folder / "code")
+        start, work = folder / "start", folder / "work"
+        start.mkdir()
+        work.mkdir()
+        for path in (folder / "code").iterdir():
+            (work / path.name).symlink_to(Path("..", "code", path.name))
+        launch = {"runner": self.runner, "target": self.target, "environment": dict(environment)}
+        (start / "launch.json").write_text(json.dumps(launch), encoding="utf-8")
+        return Path(shutil.copyfile(entry.__file__, start / "main.py"))
+
+
+def attach_code(learner: L, code: Code | None) -> L:
+    """Return a copy of a learner with this ``code``, which is not a setting and so no argument of its constructor."""
+    copy: L = replace(learner)  # type: ignore[type-var]
+    object.__setattr__(copy, "code", code)
+    return copy
+
+
+def find_launcher(code: Code, site: Site, target: Any, runner: str = "") -> tuple[Program, Launch]:
+    """Return a party's launcher for bundles, and what it is to run.
+
+    Raises:
+        ConfigError: this machine runs no bundles.
+    """
+    if LAUNCHER not in site.run.programs:
+        raise ConfigError(f"{site.name} does not run code bundles; only a node with [bundles] enabled = true does")
+    program = read_program("launcher", site.run.programs[LAUNCHER])
+    return program, Launch(code.digest, site.run.bundle, target, runner)
+
+
+def require_provided(code: Code, setting: str, reference: str) -> None:
+    """Check that the user's own bundle has the script or the module that a setting names.
+
+    Raises:
+        ConfigError: it does not.
+    """
+    if code.bundle is not None and not code.bundle.provides(reference):
+        scripts = [path for path in code.bundle.files if path.endswith(".py")]
+        raise ConfigError(
+            f"{setting} names {reference!r}, which is not in the code bundle; its Python files are {', '.join(scripts[:20]) or 'none'}"
+        )
+
+
+@contextlib.contextmanager
+def importing(code: Code | None) -> Iterator[None]:
+    """Make the user's own bundle importable inside the block; without one, do nothing.
+
+    Its modules replace others of the same name only for the block, so one process can use several versions of a model.
+    """
+    bundle = None if code is None else code.bundle
+    if bundle is None:
+        yield
+        return
+    names = {path.partition("/")[0].removesuffix(".py") for path in bundle.files if path.endswith(".py")}
+    names -= {*sys.stdlib_module_names, "__main__"}
+
+    def swap(modules: Mapping[str, ModuleType]) -> dict[str, ModuleType]:
+        removed = {name: sys.modules.pop(name) for name in list(sys.modules) if name.partition(".")[0] in names}
+        sys.modules.update(modules)
+        return removed
+
+    with _IMPORT_LOCK:
+        if bundle.digest not in _UNPACKED:
+            scratch = Path(tempfile.mkdtemp(prefix="hansa-"))
+            atexit.register(guardian.remove_folder, scratch)
+            bundle.unpack(scratch / "code")
+            _UNPACKED[bundle.digest] = scratch / "code", {}
+        folder, modules = _UNPACKED[bundle.digest]
+        others = swap(modules)
+        sys.path.insert(0, str(folder))
+        try:
+            yield
+        finally:
+            sys.path.remove(str(folder))
+            modules.update(swap(others))

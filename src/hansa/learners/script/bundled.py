@@ -1,0 +1,289 @@
+"""A managed learner, such as ``Torch``, whose model is in the plan's bundle.
+
+A node's worker holds the run's secrets and applies the plan's stages, so it must not import the bundle. It sends the
+party's examples to a launched process, which builds the learner (:func:`serve`). A hub has neither the files nor a
+launcher, and knows the model only as the tensors of ``[inputs] model``. On the user's own machine the learner runs in
+the same process, with the same arguments and so the same result.
+"""
+
+from __future__ import annotations
+
+import importlib
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass, field, fields, is_dataclass, replace
+from functools import cached_property
+from pathlib import Path
+from typing import Any, ClassVar, final
+
+import msgspec
+import numpy as np
+
+from hansa.client.session import get_session
+from hansa.config import registry, schema
+from hansa.config.bundles.format import Bundle, Code
+from hansa.core.examples import Examples, LocalData
+from hansa.core.initial_model import serialize_layout
+from hansa.core.learner import (
+    Learner,
+    LocalWork,
+    Metrics,
+    Scale,
+    SupportsNativeModel,
+    SupportsOutputScale,
+    SupportsPredict,
+    SupportsUnsharedTensors,
+    TreeLearner,
+    check_weights,
+    uses_dp_sgd,
+)
+from hansa.core.model.roles import has_local_tensors
+from hansa.core.params import Layout, Params
+from hansa.core.rng import Key
+from hansa.core.tensor import Array, Tensor
+from hansa.core.update import Update
+from hansa.errors import ConfigError
+from hansa.learners.capabilities import WorkField
+from hansa.learners.script.bundle_code import find_launcher, importing
+from hansa.learners.script.process import Answer, Fault, ScriptProcess, read_metrics, stop_processes
+
+
+@final
+@dataclass(frozen=True)
+class Bundled:
+    """A model from the plan's code bundle, trained in a process that each node's launcher starts.
+
+    A plan with ``code`` wraps its learner in this class.
+
+    Args:
+        table: the plan's ``[learner]`` table. It stays plain data until the bundle can be imported.
+        code: the bundle.
+    """
+
+    table: Mapping[str, Any] = field(hash=False)
+    code: Code
+    programs: ClassVar[tuple[str, ...]] = ("learner",)
+    supported_options: ClassVar[tuple[str, ...]] = ("missing", "event")
+    supported_work: ClassVar[frozenset[WorkField]] = frozenset(
+        {"proximal", "epochs", "steps", "full_batch", "learning_rate"}
+    )
+    _processes: dict[Path, ScriptProcess] = field(default_factory=dict, init=False, repr=False, compare=False)
+
+    def with_code(self, code: Code | None) -> Bundled:
+        """Return the learner for another bundle.
+
+        Raises:
+            ConfigError: there is none, or it is the user's own and does not fit the learner.
+        """
+        if code is None:
+            raise ConfigError("the learner belongs to a code bundle, but the plan has no code")
+        learner = replace(self, code=code)
+        if code.bundle is not None and not any(map(code.bundle.provides, _list_strings(self.table))):
+            raise ConfigError(
+                'the learner names nothing in the code bundle; write model = "module:Name" for a class in its module.py,'
+                " or use the learner script"
+            )
+        return learner
+
+    @property
+    def uses_site(self) -> bool:
+        """Whether the learner needs its party's site, for the launcher."""
+        return self.code.bundle is None
+
+    @cached_property
+    def learner(self) -> Learner:
+        """The wrapped learner.
+
+        Raises:
+            ConfigError: the bundle is not the user's own, or the learner's settings are invalid.
+        """
+        if self.code.bundle is None:
+            raise ConfigError(
+                f"the model is defined in the code bundle {self.code.digest[:19]}; to import the copy in the run folder,"
+                " pass --trust-code (in Python: hansa.read_run(folder, trust_code=True))"
+            )
+        with importing(self.code):
+            return _build_learner(self.table, self.code.bundle.provides)
+
+    def close(self) -> None:
+        """End the launched processes."""
+        stop_processes(self._processes)
+
+    def check_weights(self) -> None:
+        """Accept sample weights; the wrapped learner checks them when it trains."""
+
+    def init(self, rng: Key, example: Examples) -> Params:
+        """Return the wrapped learner's initial model; on a hub or node an empty one, which :meth:`adopt` replaces."""
+        if self.code.bundle is None:
+            return Params.of({})
+        if isinstance(example, LocalData) and not getattr(self.learner, "reads_local_data", False):
+            raise ConfigError(
+                "the learner needs the shape of an example; add a [data] table of sample data to the plan"
+            )
+        with importing(self.code):
+            return self.learner.init(rng, example)
+
+    def adopt(self, given: Params) -> Params:
+        """Return the model of a file or an earlier run unchanged; the parties verify its layout."""
+        return given
+
+    def request_initial_model(self, data: Examples) -> Params:
+        """Return the initial model for seed 0."""
+        with importing(self.code):
+            return self.learner.init(Key.root(0), data)
+
+    def fit(self, params: Params, data: Examples, work: LocalWork, rng: Key) -> Update:
+        """Train as the wrapped learner does.
+
+        Raises:
+            ProgramFailed: the launched process failed, or its answer is invalid.
+        """
+        if work.linear is not None or work.start is not None or work.trains is not None:
+            raise ConfigError("the algorithm keeps or corrects parts of the model, which a bundle does not support")
+        if self.code.bundle is not None:
+            with importing(self.code):
+                return _fit(self.learner, params, data, work, rng)
+        header = {"round": work.round, "work": msgspec.to_builtins(work), "rng": rng.digest.hex()}
+        with self._request("train", header, params, data) as answer:
+            weight, scalars = read_metrics(answer)
+            delta = answer.file.get_tensor("delta")
+            if delta.shape != params.flat.shape or delta.dtype.kind != "f":
+                raise Fault("sent a wrong shape", f"{delta.dtype} {delta.shape}, expected {params.flat.shape}")
+        return Update(Tensor(delta), weight, scalars)
+
+    def evaluate(self, params: Params, data: Examples) -> Metrics:
+        """Evaluate as the wrapped learner does. A hub, which runs no bundle, returns no metrics.
+
+        Raises:
+            ProgramFailed: the launched process failed, or its answer is invalid.
+        """
+        if self.code.bundle is not None:
+            with importing(self.code):
+                return self.learner.evaluate(params, data)
+        if not params.size or data.site is None or not data.site.run.bundle:
+            return {}
+        with self._request("evaluate", {"round": data.site.round or 0}, params, data) as answer:
+            return read_metrics(answer)[1]
+
+    def restored(self, params: Params) -> Any:
+        """Return the wrapped learner's native model, or else the arrays by name."""
+        with importing(self.code):
+            learner = self.learner
+            return learner.restored(params) if isinstance(learner, SupportsNativeModel) else params.tensors()
+
+    def complete(self, params: Params) -> Mapping[str, Array]:
+        """Return all tensors of the model; without the bundle, only the exchanged ones."""
+        if self.code.bundle is None or not isinstance(self.learner, SupportsUnsharedTensors):
+            return params.tensors()
+        with importing(self.code):
+            return self.learner.complete(params)
+
+    def predict(self, params: Params, x: Array) -> Array:
+        """Return the wrapped learner's outputs."""
+        if not isinstance(self.learner, SupportsPredict):
+            raise ConfigError(f"the learner {type(self.learner).__name__} does not predict")
+        with importing(self.code):
+            return self.learner.predict(params, x)
+
+    def scale(self, params: Params, x: Array) -> Scale:
+        """Return the scale of the wrapped learner's outputs."""
+        if not isinstance(self.learner, SupportsOutputScale):
+            raise ConfigError(f"the learner {type(self.learner).__name__} does not declare the scale of its outputs")
+        with importing(self.code):
+            return self.learner.scale(params, x)
+
+    @contextmanager
+    def _request(self, kind: str, header: Mapping[str, Any], params: Params, data: Examples) -> Iterator[Answer]:
+        site = data.site
+        if site is None:
+            raise ConfigError(f"the files of the code bundle {self.code.digest[:19]} are not available here")
+        if site.folder not in self._processes:
+            program, launch = find_launcher(self.code, site, dict(self.table), __name__)
+            self._processes[site.folder] = ScriptProcess("learner", program, site, {}, launch)
+        arrays = {"flat": params.flat, "x": data.x, "y": data.y if data.labelled else None, "weights": data.weights}
+        task = {
+            **header, "kind": kind, "total_rounds": site.rounds, "seed": 0, "party": site.name, "options": {},
+            "config": {"params_format": "numpy"}, "layout": serialize_layout(params.layout),
+        }  # fmt: skip
+        tensors = {name: np.ascontiguousarray(array) for name, array in arrays.items() if array is not None}
+        with self._processes[site.folder].request(task, tensors, None) as answer:
+            yield answer
+
+
+def wrap_learner(table: Mapping[str, Any], code: Code) -> Bundled:
+    """Return the learner of a plan with this ``[learner]`` table and bundle.
+
+    Raises:
+        ConfigError: the table is not that of a learner, or is not plain data.
+    """
+    name = table.get("name")
+    if not isinstance(name, str) or name not in registry.names("learners"):
+        raise ConfigError(f"no learner is named {name!r}; {registry.suggest('learners', str(name))}")
+    return Bundled(schema.write(table), code)
+
+
+def serve(table: Mapping[str, Any]) -> None:
+    """Answer the node's tasks with the learner of a ``[learner]`` table, until the run ends."""
+    session = get_session()
+    assert session.folder is not None
+    folder = session.folder / "code"
+    paths = (path.relative_to(folder).as_posix() for path in folder.rglob("*.py"))
+    learner = _build_learner(table, Bundle(dict.fromkeys(paths, "")).provides)
+    while (task := session.fetch(advance=True)) is not None:
+        params = Params(task.tensors["flat"], _parse_layout(task.header["layout"]))
+        data = Examples(task.tensors["x"], task.tensors.get("y"), weights=task.tensors.get("weights"))
+        if task.kind == "evaluate":
+            session.answer({}, len(data), learner.evaluate(params, data))
+            continue
+        work, rng = LocalWork(**task.header["work"]), Key(bytes.fromhex(task.header["rng"]))
+        update = _fit(learner, params, data, work, rng)
+        session.answer({"delta": update.delta.array}, update.weight, update.scalars)
+
+
+def _fit(learner: Learner, params: Params, data: Examples, work: LocalWork, rng: Key) -> Update:
+    check_weights(learner, data)
+    return learner.fit(params, data, work, rng)
+
+
+def _parse_layout(table: Mapping[str, Any]) -> Layout:
+    shapes, groups = tuple(map(tuple, table["shapes"])), table.get("groups", {})
+    return Layout(
+        tuple(table["names"]), shapes, table["dtype"], frozenset(table["buffers"]), bytes.fromhex(table["frozen"]),
+        groups={group: tuple(names) for group, names in groups.items()},
+    )  # fmt: skip
+
+
+def _build_learner(table: Mapping[str, Any], provides: Callable[[str], bool]) -> Learner:
+    errors: list[str] = []
+    learner: Any = schema.read(Learner, table, "learner", lambda place, text: errors.append(f"[{place}] {text}"))
+    if errors:
+        raise ConfigError("\n".join(errors))
+    if uses_dp_sgd(learner):
+        raise ConfigError(
+            "DP-SGD gives no guarantee with a code bundle, whose code sees every example; use client-level DP, or"
+            " install the model at the nodes"
+        )
+    if isinstance(learner, TreeLearner) or has_local_tensors(learner) or getattr(learner, "keeps_statistics", False):
+        raise ConfigError("a code bundle supports neither trees nor tensors that stay local; use the learner script")
+    # Learners cache models by their factory. Two bundles may use the same name for it, but never the same object.
+    settings = {item.name: getattr(learner, item.name) for item in fields(learner)} if is_dataclass(learner) else {}
+    names = {key: value for key, value in settings.items() if isinstance(value, str) and provides(value)}
+    objects = {key: _import_object(name) for key, name in names.items() if ":" in name}
+    built: Learner = replace(learner, **objects) if objects else learner
+    return built
+
+
+def _import_object(reference: str) -> Any:
+    module, _, name = reference.partition(":")
+    try:
+        return getattr(importlib.import_module(module), name)
+    except (ImportError, AttributeError, SyntaxError) as error:
+        raise ConfigError(f"{reference!r} cannot be imported from the code bundle: {error}") from error
+
+
+def _list_strings(value: Any) -> Iterator[str]:
+    if isinstance(value, str):
+        yield value
+    elif isinstance(value, Mapping | list):
+        for item in value.values() if isinstance(value, Mapping) else value:
+            yield from _list_strings(item)
