@@ -311,8 +311,8 @@ class Offers:
             if outdated:
                 raise VersionMismatch(outdated)
         settings, policy = self._settings(), self._policy_for(offer)
-        require_allowed(settings.policy, offer, described, offer)
         require_bundle_allowed(settings, offer, described)
+        require_allowed(settings.policy, offer, described, offer)
         require_listed_peers(settings.policy, offer, described, self._name, self._sealed_channel.read_fingerprints)
         owns = any(described.roles[role].owns for role in described.roles_at(self._name, offer.hosts))
         if owns and offer.data not in settings.data:
