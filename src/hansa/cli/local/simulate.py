@@ -79,15 +79,10 @@ def simulate(
             f"{out} already holds a run: pass --replace to overwrite it, omit --out to get a new folder, or use --resume {out}"
             f" instead of --out to continue it"
         )
-    plan, settings = _load_plan(file, overrides or [], on, tracker or [], with_console)
-    if plan.bundle is not None:
-        hint("\n".join(describe_bundle(plan.bundle)))
+    plan, settings = _load_plan(file, overrides, on, tracker or [], with_console)
     if seed is not None:
         plan = plan.with_seed(seed)
-    if workers is not None:
-        settings = replace(settings, workers=workers)
-    if on:
-        settings = replace(settings, on=on)
+    settings = replace(settings, workers=settings.workers if workers is None else workers, on=on or settings.on)
     data = load_role_data(plan)
     if isinstance(data, FederatedData):
         for line in describe_record(data.recipe):
@@ -119,7 +114,7 @@ def simulate(
     )
     resume_command = ["hansa", "simulate", str(file), "--resume", str(folder)]
     resume_command += [] if seed is None else ["--seed", str(seed)]
-    resume_command += [part for override in overrides or [] for part in ("--set", override)]
+    resume_command += [part for override in overrides for part in ("--set", override)]
     try:
         finish(run, folder, json, join_command(resume_command), resume is not None)
     finally:
@@ -168,6 +163,8 @@ def _load_plan(
     text, table, source = read_plan(file, overrides)
     require(source, simulation_needs(table, on, trackers, console))
     plan, others = planning.parse(text, TABLES, source, file.parent)
+    if plan.bundle is not None:
+        hint("\n".join(describe_bundle(plan.bundle)))
     return plan, build_settings(others)
 
 
