@@ -23,7 +23,8 @@ from hansa.core.tensor import Tensor
 from hansa.core.update import Update
 
 Kind: TypeAlias = Literal["took", "woke", "expired", "computed", "signed"]
-"""The kind of a logged result: a received message, the end of a sleep, a timeout, a computed value or a signature."""
+"""The kind of a logged result: a received message, the end of a sleep, a timeout, a computed value or, in a
+journal of release 0.2.0, a signature."""
 
 
 class Recorded(Protocol):

@@ -1,4 +1,4 @@
-"""Replay reuses a program's journaled values and signatures, without recomputing them."""
+"""Replay reuses a program's journaled values, and asks for its signatures again."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from hansa.core.party import Party
 from hansa.core.tensor import Array, Tensor
 from hansa.deployment.identity.keys import SealingKeys
 from hansa.deployment.identity.signed_statements import sign_statement, verify_statement
-from hansa.deployment.wire.worker_messages import Ended, Kept, Sent, Setup, Sign, Stepped, Unusable
+from hansa.deployment.wire.worker_messages import Ended, Kept, Sent, Setup, Sign, Step, Stepped, Unusable
 from hansa.errors import IdentityError
 from tests.deployment.worker.test_party import Ask, Harness, Part, Program, State
 
@@ -109,10 +109,26 @@ def test_value_sent_immediately_is_not_journaled(tmp_path: Path) -> None:
     assert harness.kinds == "ready began computed sent ended"
 
 
+def test_value_is_journaled_as_computed_even_if_the_program_modifies_it(tmp_path: Path) -> None:
+    async def program(me: Party) -> None:
+        value = await me.compute(np.ones, LARGE)
+        value += 1.0
+        await me.recv(Ask, within=1.0)
+        await me.send("you", Part(1, Tensor(value)))
+
+    first = Harness(tmp_path, program)
+    asyncio.run(first.until(Kept))
+    recovered = Harness(tmp_path, program, journal=first.journal)
+    recovered.give(Ask())
+    asyncio.run(recovered.until(Ended))
+    assert (sent(recovered)[1] == 2.0).all()
+
+
 KEYS = SealingKeys.make()
 
 
-def test_signature_is_journaled_and_verifies(tmp_path: Path) -> None:
+@pytest.mark.parametrize("from_release_0_2", [False, True])
+def test_signature_is_the_same_after_recovery_and_verifies(from_release_0_2: bool, tmp_path: Path) -> None:
     seen: list[bytes] = []
 
     async def program(me: Party) -> None:
@@ -139,12 +155,14 @@ def test_signature_is_journaled_and_verifies(tmp_path: Path) -> None:
         async with asyncio.timeout(5.0):
             await asyncio.gather(harness.until(kind), owner())
 
-    first = Harness(tmp_path, program, first=setup)
+    first = Harness(tmp_path, program, first=setup, max_reports=4)
+    first.give(Ask())
     asyncio.run(run_with_signer(first, Stepped))
+    if from_release_0_2:
+        first.journal.steps.insert(0, Step("signed", 0.0, signature=seen[0]))
     recovered = Harness(tmp_path, program, first=setup, journal=first.journal)
-    recovered.give(Ask())
-    asyncio.run(recovered.until(Ended))
-    assert not recovered.reports_of(Sign) and len(set(seen)) == 1
+    asyncio.run(run_with_signer(recovered, Ended))
+    assert not recovered.reports_of(Unusable) and len(seen) == 2 and len(set(seen)) == 1
 
 
 @pytest.mark.parametrize(("run", "party"), [("other", "me"), ("run", "you"), ("ru", "nme")])

@@ -9,7 +9,10 @@ from dataclasses import dataclass, field
 import numpy as np
 
 from hansa import plan as plans
+from hansa.cli.local.simulate import TABLES
 from hansa.config import registry
+from hansa.core.protocol import PredictionRequest
+from hansa.simulation.plan_data import load_role_data
 from tests.generated.pairwise_components import write_table
 
 NODES = ("north", "south", "west")
@@ -23,6 +26,8 @@ MLP = SOFTMAX | {"name": "mlp", "hidden": [4]}
 LORA = {"name": "torch", "model": "tests.horizontal.lora_model:Adapted", "batch_size": 8, "optimizer": SGD}
 BATCH_NORM = LORA | {"model": "torch.nn:LazyBatchNorm1d", "drop_last": True}
 TREES = {"rounds": 3, "depth": 3, "bins": 8, "least_rows": 2}
+REQUESTS = [PredictionRequest(1, [["p10"]]), PredictionRequest(2, [["p11"], ["p12"]])]
+"""What the guest's owner asks a prediction service."""
 CLIP = {"name": "clip", "bound": 2.0}
 
 
@@ -101,8 +106,37 @@ VARIANTS = {
     "analysis_on_node": dataclasses.replace(SPECIAL["analysis"], deployment={"server": "north"}),
     "psi_ecdh": _set("psi", {"method": "ecdh"}, nodes=3),
     "secureboost_he": _set("secureboost", {"trees": TREES, "scheme": "okamoto-uchiyama"}),
+    "secureboost_label_dp": _set(
+        "secureboost", {"trees": TREES | {"rounds": 6}, "label_epsilon": 3.0, "bin_noise": 0.2}, tolerance=None
+    ),
     "mpc_without_dealer": _set("mpc_regression", {"epochs": 2, "encryption": "toy"}, tolerance=1e-2),
 }
+OPTIONS = {
+    "baselines": _set("fedavg", {"evaluation": {"compare": {"models": ["common", "tuned", "prior", "local"]}}}),
+    "boosting_bagging": dataclasses.replace(
+        SPECIAL["boosting"], protocol={"name": "boosting", "bagging": True, "shown": True}
+    ),
+    "secureboost_noise": _set(
+        "secureboost",
+        {"trees": TREES | {"top_rate": 0.3, "other_rate": 0.3}, "bin_noise": 0.5, "label_epsilon": 3.0, "test": 0.2},
+        nodes=3,
+    ),
+    "split_learning_noise": _set(
+        "split_learning",
+        {"epochs": 2, "batch_size": 32, "pipeline_depth": 1, "bound": 1.0, "noise_multiplier": 0.5, "test": 0.2},
+    ),
+    "split_learning_sum": _set("split_learning", {"epochs": 2, "secure_sum": True}, nodes=3),
+    "regression_two_hosts": _set("vertical_regression", {"epochs": 2, "test": 0.2, "label_epsilon": 3.0}, nodes=3),
+    "mpc_noise": _set("mpc_regression", {"epochs": 30, "test": 0.2, "label_epsilon": 3.0}, nodes=3),
+    "split_learning_labels": _set("split_learning", {"epochs": 2, "label_epsilon": 3.0}),
+    "selection_noise": _set("feature_selection", {"label_epsilon": 3.0, "weights": True}),
+    "placed_by_latency": _set("d_psgd", {"places": "links"}, nodes=3),
+    "transfer_noise": _set("transfer_learning", {"epochs": 2, "width": 2, "label_epsilon": 3.0}),
+    "split_prediction": _set("joint_prediction", model="split_learning"),
+    "regression_prediction": _set("joint_prediction", model="regression_two_hosts", nodes=3),
+    "unbalanced_query": _set("psi", model="unbalanced_psi"),
+}
+"""Settings with computations of their own, which only the replay test runs."""
 NAMES = [*registry.names("protocols"), *VARIANTS]
 
 
@@ -112,7 +146,7 @@ def get_family(protocol):
 
 def get_recipe(name):
     """Return a recipe with values for its protocol's required settings, and for those that make it small and exact."""
-    recipe = VARIANTS.get(name) or SPECIAL.get(name) or _set(name)
+    recipe = VARIANTS.get(name) or OPTIONS.get(name) or SPECIAL.get(name) or _set(name)
     fields = {field.name: field for field in dataclasses.fields(registry.find("protocols", recipe.protocol["name"]))}
     small = {
         "rounds": 3, "cohort": recipe.nodes, "concurrency": recipe.nodes, "buffer": recipe.nodes, "quorum": 1.0,
@@ -163,6 +197,12 @@ def get_bindings(folder, machine):
     return bindings
 
 
+def load_plan(folder, name, model=""):
+    """Return a recipe's plan and its simulated data."""
+    plan = plans.load(write_plan(folder, name, model), TABLES)[0]
+    return plan, load_role_data(plan)
+
+
 def write_plan(folder, name, model=""):
     """Write a plan that both ``hansa simulate`` and ``hansa submit`` accept; ``model`` names the run of its input."""
     recipe = get_recipe(name)
@@ -173,7 +213,7 @@ def write_plan(folder, name, model=""):
     if recipe.aggregation:
         tables["aggregation"] = list(recipe.aggregation)
     if model:
-        tables["inputs"] = {"model": f"run:{model}"}
+        tables["inputs"] = {"ids" if recipe.model == "unbalanced_psi" else "model": f"run:{model}"}
     if recipe.is_vertical:
         guest_data = "applicants" if model else "columns"
         hosts = {node: get_bindings(folder, node)["columns"]["source"] for node in nodes[1:]}

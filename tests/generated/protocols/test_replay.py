@@ -6,18 +6,14 @@ import secrets
 import pytest
 
 import hansa as hs
-from hansa import plan as plans
-from hansa.cli.local.simulate import TABLES
 from hansa.config import registry
 from hansa.core.message import Message
 from hansa.core.protocol import OBSERVER, Progress, Protocol, Role
 from hansa.core.terms import Terms
 from hansa.horizontal.engine.sampling import RoundRobin
-from hansa.simulation.plan_data import load_role_data
 from hansa.testing import LeastSquares, laws, regression
-from hansa.vertical.inference.service import PredictionRequest
 from tests.generated.pairwise_components import OWN_FIXTURES, PARTIES, build_pipeline
-from tests.generated.protocols.recipes import NAMES, get_recipe, write_plan, write_tables
+from tests.generated.protocols.recipes import NAMES, OPTIONS, REQUESTS, get_recipe, load_plan, write_tables
 
 FAST = {"fedavg", "d_psgd", "analysis", "secureboost", "secure_sum"}
 
@@ -29,18 +25,16 @@ def folder(tmp_path_factory):
     return path
 
 
-def load(folder, name, model=""):
-    plan = plans.load(write_plan(folder, name, model), TABLES)[0]
-    return plan, load_role_data(plan)
-
-
-@pytest.mark.parametrize("name", [pytest.param(name, marks=() if name in FAST else pytest.mark.slow) for name in NAMES])
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=() if name in FAST else pytest.mark.slow) for name in (*NAMES, *OPTIONS)]
+)
 def test_protocol_survives_replay(name, folder):
     model = get_recipe(name).model
-    settings = {"inputs": {"model": hs.simulate(*load(folder, model), progress=False)}} if model else {}
+    plan, data = load_plan(folder, name, model)
+    settings = {"inputs": {key: hs.simulate(*load_plan(folder, model), progress=False) for key in plan.inputs}}
     if name == "prediction_service":
-        settings["asked"] = {"guest": [PredictionRequest(1, [["p10"]]), PredictionRequest(2, [["p11"], ["p12"]])]}
-    laws.survives_replay(*load(folder, name, model), **settings)
+        settings["asked"] = {"guest": REQUESTS}
+    laws.survives_replay(plan, data, **settings)
 
 
 @pytest.mark.slow
@@ -50,6 +44,13 @@ def test_stage_survives_replay(name):
     sampling = {"sampling": RoundRobin()} if name == "correlated_gaussian" else {}
     protocol = hs.FedAvg(rounds=2, cohort=PARTIES, quorum=1.0, **sampling)
     laws.survives_replay(hs.Plan(protocol, hs.learners.Linear(), build_pipeline(name)), data)
+
+
+@pytest.mark.slow
+def test_secure_groups_survive_replay():
+    aggregation = hs.clip(2.0) | hs.secure_groups(rule=hs.trimmed_mean(byzantine=1), groups=3, least=3)
+    plan = hs.Plan(hs.FedAvg(rounds=1, cohort=9, quorum=1.0), hs.learners.Linear(), aggregation)
+    laws.survives_replay(plan, regression([8] * 9))
 
 
 class Done(Message, frozen=True):

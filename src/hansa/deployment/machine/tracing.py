@@ -29,7 +29,6 @@ _STEPS: Final[Mapping[str, str]] = {
     "expired": "receive",
     "computed": "compute",
     "woke": "sleep",
-    "signed": "sign",
 }
 
 

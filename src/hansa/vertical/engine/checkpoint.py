@@ -10,6 +10,7 @@ own part was modified.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from hashlib import blake2b
 from typing import Final, TypeVar
 
@@ -65,6 +66,7 @@ class Resumable(Message, frozen=True, kw_only=True, omit_defaults=True):
         return hasher.digest()
 
 
+R = TypeVar("R")
 S = TypeVar("S", bound=Resumable)
 
 
@@ -110,6 +112,15 @@ async def resume_checkpoint(me: Party, kind: type[S], seconds: float) -> S | Non
     by_id = {_checkpoint_id(state): state for state in states if state is not None and state.attempt}
     common = (await _agree_on_checkpoint(me, SavedStates(0, [*by_id]), seconds)).names
     return _strip_history(by_id[common[0]]) if common else None
+
+
+async def compute_on_start(me: Party, function: Callable[..., R], *arguments: object) -> R:
+    """Like ``me.compute``, for a value that is not in the checkpoint and that every start of the program computes.
+
+    The journal since a checkpoint was written by a program that had the value already. A program that restarts from the
+    checkpoint must take the same steps, so it calls the function directly.
+    """
+    return await me.compute(function, *arguments) if me.saved is None else function(*arguments)
 
 
 async def save_checkpoint(me: Party, state: S, before: S | None = None) -> S:

@@ -15,6 +15,7 @@ from hansa.core.protocol import sent_by
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError, DataError
 from hansa.vertical.engine.aligned_rows import Aligned, Alignment
+from hansa.vertical.engine.checkpoint import compute_on_start
 from hansa.vertical.engine.receive import expect
 from hansa.vertical.engine.training_schema import get_selection
 from hansa.vertical.psi import protocol as intersection
@@ -76,7 +77,7 @@ async def randomize_aligned_labels(me: Party, rows: Aligned, epsilon: float | No
 
     table, labels = rows.own, np.zeros_like(rows.own.y)
     labels[rows.rows] = rows.y  # classes that occur only outside the intersection do not count
-    labels = await me.compute(randomize_labels, labels, epsilon, await derive_noise_key(me, table.y), classes)
+    labels = await compute_on_start(me, randomize_labels, labels, epsilon, await derive_noise_key(me, table.y), classes)
     return Aligned(rows.alignment, Examples(table.x, labels, ids=table.ids, weights=table.weights), rows.part)
 
 

@@ -50,7 +50,7 @@ from hansa.learners.boosting.grower import Growth, Split, build_histograms
 from hansa.learners.boosting.losses import LOSSES
 from hansa.vertical.engine import checkpoint
 from hansa.vertical.engine.aligned_rows import Aligned
-from hansa.vertical.engine.checkpoint import finalize_part, resume_checkpoint, save_checkpoint
+from hansa.vertical.engine.checkpoint import compute_on_start, finalize_part, resume_checkpoint, save_checkpoint
 from hansa.vertical.engine.label_dp import list_label_claims
 from hansa.vertical.engine.metrics import compute_metrics
 from hansa.vertical.engine.receive import expect, needed
@@ -265,7 +265,8 @@ async def _run_host(protocol: SecureBoost, me: Party) -> OwnSplits:
     codes, previous = part.codes(rows.x), part
     if protocol.bin_noise:
         exact = codes[:, : len(train)]
-        noisy = await me.compute(randomize_bins, exact, protocol.bin_noise, await derive_noise_key(me, train.x))
+        key = await derive_noise_key(me, train.x)
+        noisy = await compute_on_start(me, randomize_bins, exact, protocol.bin_noise, key)
         codes = np.concatenate([noisy, codes[:, len(train) :]], axis=1)
     filled = FilledBins.of(codes[:, : len(train)], protocol.trees.bins)
     if is_new:
