@@ -8,7 +8,7 @@ WORKERS ?= 2
 PIP := $(BIN)/python -m pip install --quiet --quiet --disable-pip-version-check --no-compile --constraint constraints.txt
 
 .DEFAULT_GOAL := help
-.PHONY: help demo demo-private quick test slow generated check lint types docs packaging smoke bench clean
+.PHONY: help demo demo-private quick test slow generated protocols check lint types docs packaging smoke bench clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z]+:.*## / { printf "  make %-9s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -35,6 +35,9 @@ slow: $(VENV)/.hansa-dev $(VENV)/flower/.installed ## run the slow tests, and th
 
 generated: $(VENV)/.hansa-dev ## run every case of the generated suites, of which test and slow run samples
 	@HANSA_TEST_EXHAUSTIVE=1 $(BIN)/python -m pytest -q -n $(WORKERS) --dist worksteal tests/generated
+
+protocols: $(VENV)/.hansa-dev ## run every protocol over a network of processes, and kill each role in mid-run
+	@HANSA_TEST_EXHAUSTIVE=1 $(BIN)/python -m pytest -q -n $(WORKERS) --dist worksteal tests/generated/protocols
 
 check: lint types docs ## style, types, imports, public names and the documentation
 	@SITE=site $(BIN)/python -m pytest -q -m "not slow" tests/test_architecture.py tests/test_public_names.py tests/docs/test_site.py

@@ -50,6 +50,7 @@ class Answer(Message, frozen=True, omit_defaults=True):
 
     tag = "hansa.answer/1"
     discloses = "the answer to the query"
+    holds = "answer"
 
     rows: list[str]
     names: list[str]

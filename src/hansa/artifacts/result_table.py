@@ -32,11 +32,12 @@ def write(folder: Path, party: str, result: object) -> Path | None:
     if not isinstance(result, Tabular):
         return None
     written = path(folder, party)
-    written.write_text(_to_csv(result), encoding="utf-8", newline="")
+    written.write_text(to_csv(result), encoding="utf-8", newline="")
     return written
 
 
-def _to_csv(result: Tabular) -> str:
+def to_csv(result: Tabular) -> str:
+    """Format a tabular result as CSV."""
     columns = result.table()
     return format_csv(columns, zip(*(column.tolist() for column in columns.values()), strict=True))
 
@@ -48,7 +49,7 @@ def describe_answer(result: object) -> dict[str, str]:
     """
     if not (isinstance(result, Tabular) and hasattr(result, "sentences")):
         return {}
-    return {"text": str(result), "csv": _to_csv(result)}
+    return {"text": str(result), "csv": to_csv(result)}
 
 
 def get_answer(status: Mapping[str, object], form: Literal["text", "csv"]) -> str:

@@ -79,6 +79,11 @@ class SavedRun:
             ConfigError: the folder holds no model.
         """
         path = self.folder / model_file.FILE
+        if not path.is_file() and not self.virtual and any(self.folder.glob(part_file.PATTERN)):
+            raise ConfigError(
+                f"{self.folder} holds this party's part of a model, which cannot predict alone; bind the new rows on the "
+                f"guest's node, and have the submitter run: hansa predict {self.table('settings').get('run')} --data NAME"
+            )
         if not path.is_file() and (parts := sorted(self.folder.glob(part_file.PATTERN))):
             raise ConfigError(
                 f"{self.folder} holds a model split into {len(parts)} parts, one per party; to predict with them, run "

@@ -90,6 +90,7 @@ class CrossSiteTable(Message, frozen=True):
 
     tag = "hansa.cross-site-table/1"
     discloses = "the metrics of each party's model at each party, to the owner of the run"
+    holds = "cross-site table"
 
     models: list[str]
     parties: list[str]

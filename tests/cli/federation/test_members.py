@@ -214,9 +214,9 @@ def test_model_on_node_is_fetched_only_by_its_owner(federation: Federation) -> N
     assert watching.ended() == 0
     for home in ("hub", "hospital-b"):
         output = federation.ask("fetch", run, "--out", f"without-{home}", home=home)
-        assert f"not fetched: it is stored on hospital-a, whose owner can run: hansa fetch {run[:6]}" in output
+        assert f"the model stays on hospital-a: run hansa fetch {run[:6]} there" in output
         assert not (federation.place / f"without-{home}" / "model.safetensors").exists()
-    assert "not fetched" not in federation.ask("fetch", run, "--out", "owned", home="hospital-a")
+    assert "stays on" not in federation.ask("fetch", run, "--out", "owned", home="hospital-a")
     assert sum(tensor.size for tensor in load_file(federation.place / "owned" / "model.safetensors").values()) == 650
     assert (federation.place / "owned" / "report.html").exists()
 

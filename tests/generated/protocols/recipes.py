@@ -130,7 +130,6 @@ OPTIONS = {
     "mpc_noise": _set("mpc_regression", {"epochs": 30, "test": 0.2, "label_epsilon": 3.0}, nodes=3),
     "split_learning_labels": _set("split_learning", {"epochs": 2, "label_epsilon": 3.0}),
     "selection_noise": _set("feature_selection", {"label_epsilon": 3.0, "weights": True}),
-    "placed_by_latency": _set("d_psgd", {"places": "links"}, nodes=3),
     "transfer_noise": _set("transfer_learning", {"epochs": 2, "width": 2, "label_epsilon": 3.0}),
     "split_prediction": _set("joint_prediction", model="split_learning"),
     "regression_prediction": _set("joint_prediction", model="regression_two_hosts", nodes=3),

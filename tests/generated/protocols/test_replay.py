@@ -53,6 +53,11 @@ def test_secure_groups_survive_replay():
     laws.survives_replay(plan, regression([8] * 9))
 
 
+def test_placement_by_latency_survives_replay():
+    protocol = registry.find("protocols", "d_psgd")(rounds=1, places="links")
+    laws.survives_replay(hs.Plan(protocol, LeastSquares()), regression([4] * 5))
+
+
 class Done(Message, frozen=True):
     tag = "test.replay-done/1"
     discloses = "nothing"

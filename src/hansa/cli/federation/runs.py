@@ -17,10 +17,17 @@ if TYPE_CHECKING:
     from hansa.core.message import Message
     from hansa.core.params import Params
     from hansa.core.tensor import Array
+    from hansa.deployment.identity import Credentials
     from hansa.deployment.wire.api import RunView
 
 DEFAULT_LIMIT = 20
 """The number of runs listed without ``--all``."""
+_RESULT_FILES = {
+    "model.safetensors": "model",
+    "personal.safetensors": "personalized model",
+    "part-*": "this party's part of the model",
+    "result-*": "result",
+}
 Run = Annotated[str, typer.Argument(metavar="RUN", help="A run ID, or a unique prefix of it.")]
 
 
@@ -172,10 +179,11 @@ def fetch(
 ) -> None:
     """Download a run's model, metrics and report.
 
-    On a node, also writes the model's columns and classes, and that party's personalized model.
+    On a node, also writes what stays there: its party's personalized model, model part or result table, and the model's
+    columns and classes. Says where the run's other results are.
     """
     home_dir = home_of(home, "hansa fetch")
-    from hansa.artifacts.result_table import get_answer
+    from hansa.artifacts.result_table import describe_answer, get_answer
     from hansa.artifacts.saved_run import read_tail
     from hansa.deployment import client, fetching
     from hansa.deployment.node import local_models
@@ -187,10 +195,11 @@ def fetch(
     local_params: Mapping[str, Params] = {}
     tables: Mapping[str, Message] = {}
     unshared: Mapping[str, Mapping[str, Array]] = {}
+    here = ""
     if credentials.identity.kind == "node":
         try:
             local_params, tables = local_models.models(home_dir, view.run), local_models.tables(home_dir, view.run)
-            unshared = local_models.read_unshared(home_dir, view.run)
+            unshared, here = local_models.read_unshared(home_dir, view.run), credentials.identity.name
         except Unreachable as error:
             hint(f"fetching from the hub only: {error}")
     written = fetching.fetch(credentials, view.run, folder, local_params, tables, unshared=unshared)
@@ -200,18 +209,14 @@ def fetch(
         emit({"folder": str(folder), "files": sorted(path.name for path in written)})
         return
     show(f"wrote {len(written)} files into {folder}")
-    for path in written:
-        if path.name.startswith("result-"):
-            show(f"result: {path}")
-        if path.name == "personal.safetensors":
-            show(f"personalized model: {path}")
-        if path.name.startswith("part-"):
-            show(f"this party's part of the model: {path}")
+    results = [(label, path) for path in written for pattern, label in _RESULT_FILES.items() if path.match(pattern)]
+    for label, path in results:
+        show(f"{label}: {path}")
     answer = get_answer(read_tail(folder).status, "text") if folder / "status.json" in written else ""
-    for line in answer.splitlines():
+    for line in (answer or describe_answer(tables.get("server")).get("text", "")).splitlines():
         show(printable(line, 4000))
-    if not (tables or answer) and not any(path.suffix == ".safetensors" for path in written):
-        show(f"model not fetched: {_explain_missing_model(view)}")
+    for sentence in _explain_remainder(credentials, view, here, bool(results)):
+        show(printable(sentence, 1000))
     statement = read_tail(folder).statement if folder / "status.json" in written else None
     for guarantee in () if statement is None else statement.model_guarantees:
         show(f"model guarantee: {printable(str(guarantee), 4000)}")
@@ -237,19 +242,31 @@ def _write_local_files(home_dir: Path, run: str, folder: Path) -> list[Path]:
     return [path for path in written if path is not None]
 
 
-def _explain_missing_model(view: RunView) -> str:
-    """Return why the model was not fetched, and where to get it."""
+def show_next_steps(credentials: Credentials, run: str, home: Path | None) -> None:
+    """Tell a member what it can fetch of a completed run, and where the rest is."""
+    from hansa.deployment.joint_prediction import is_split_model
+    from hansa.deployment.results import describe_download, describe_remainder, locate_results
+
+    results = locate_results(credentials, run)
+    hint(f"get {printable(describe_download(results))}: hansa fetch {run[:6]}{same_home(home)}")
+    for sentence in describe_remainder(results, run):
+        hint(printable(sentence, 1000))
+    if is_split_model(results):
+        hint(f"predict the rows that the guest binds as NAME: hansa predict {run[:6]} --data NAME{same_home(home)}")
+
+
+def _explain_remainder(credentials: Credentials, view: RunView, here: str, has_result: bool) -> list[str]:
+    """Return sentences about the results that were not fetched; ``here`` is the node whose own results were read."""
+    from hansa.deployment.results import describe_remainder, locate_results
+
     if view.status != "completed":
-        return "the run has not completed"
-    host = get_model_host(view)
-    if host == "hub":
-        return "you are not authorized to fetch it"
-    return f"it is stored on {host or 'each node'}, whose owner can run: hansa fetch {view.run[:6]}"
-
-
-def get_model_host(view: RunView) -> str:
-    """Return the machine that runs the server role and so holds the final model; empty in a decentralized run."""
-    return next((participant.host for participant in view.participants if participant.party != participant.host), "")
+        return [] if has_result else [f"no result was fetched: the run is {view.status}"]
+    if results := locate_results(credentials, view.run):
+        return describe_remainder(results, view.run, here)
+    unknown = (
+        "no result was fetched, and a hub of release 0.2.0 does not record where it is: try hansa fetch on each node"
+    )
+    return [] if has_result else [unknown]
 
 
 def _to_folder_name(name: str) -> str:

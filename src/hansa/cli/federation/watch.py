@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from hansa.artifacts.strict_json import dumps
-from hansa.cli.federation.runs import Run, get_model_host
+from hansa.cli.federation.runs import Run, show_next_steps
 from hansa.cli.federation.watch_view import WatchView, event_to_json, format_event
 from hansa.cli.home import Home, date, hint, home_of, same_home
 from hansa.cli.output import Json, emit, show
@@ -51,8 +51,7 @@ def follow(credentials: Credentials, view: RunView, json: bool, home: Path | Non
     if json:
         _emit_end_event(view)
     elif view.status == "completed":
-        artifacts = "the model and the report" if get_model_host(view) == "hub" else "the metrics and the report"
-        hint(f"get {artifacts}: hansa fetch {view.run[:6]}{same_home(home)}")
+        show_next_steps(credentials, view.run, home)
     elif view.remedy:
         hint(f"hint: {printable(view.remedy, 4000)}")
     raise typer.Exit(0 if view.status == "completed" else 1)

@@ -25,7 +25,7 @@ def predict(
     run: Annotated[
         Path,
         typer.Argument(
-            metavar="RUN", help="The run folder or a model file; with --id, the ID of a run that serves predictions."
+            metavar="RUN", help="The run folder or a model file; without TABLE, the ID of a federation's run."
         ),
     ],
     table: Annotated[
@@ -55,10 +55,17 @@ def predict(
     """Run inference on a table with a run's model.
 
     Prints the table as CSV with an added column 'prediction'.
+
+    For a vertical model that a federation trained, omit TABLE and give --data: the parties then predict jointly the rows
+    that the guest's node binds under that name, and only that node can fetch the predictions.
     """
+    if table is None and data and not (ids or out or probabilities or party or best):
+        _predict_jointly(str(run), data, home, json)
+        return
     if (table is None) == (ids is None) or (ids and (out or probabilities or party or data or best)):
         raise ConfigError(
-            "hansa predict needs either a TABLE or --id; --out and --probabilities apply only to a TABLE, as do --party, --data and --best"
+            "hansa predict needs either a TABLE or --id, or --data alone for a vertical model; --out and --probabilities "
+            "apply only to a TABLE, as do --party and --best"
         )
     if table is None:
         _query_service(str(run), ids or [], home_of(home, "hansa predict"), json)
@@ -84,6 +91,20 @@ def predict(
         return
     write(out, text)
     show(f"wrote {out}: {len(result.values):,} rows")
+
+
+def _predict_jointly(run: str, data: str, home: Path | None, json: bool) -> None:
+    """Submit a joint prediction with a run's model, and follow it until it ends."""
+    home_dir = home_of(home, "hansa predict")
+    from hansa.cli.federation.watch import follow
+    from hansa.deployment import client, joint_prediction
+
+    credentials = client.credentials_at(home_dir)
+    request = joint_prediction.build_request(credentials, client.find_run(credentials, run), data)
+    submitted = client.submit(credentials, request, {})
+    if not json:
+        show(f"run {submitted}")
+    follow(credentials, client.find_run(credentials, submitted), json, home)
 
 
 def _query_service(run: str, ids: list[str], home: Path, json: bool) -> None:

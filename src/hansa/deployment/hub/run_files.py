@@ -1,24 +1,80 @@
-"""Export of a run from the hub's store, in the same folder layout that a simulation writes."""
+"""Export of a run from the hub's store, in the same folder layout that a simulation writes, and who may fetch which file."""
 
 from __future__ import annotations
 
 import shutil
 from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, replace
 from itertools import islice
 from pathlib import Path
-from typing import Any
+from typing import Any, Final, final
+
+from msgspec import UNSET
 
 from hansa.artifacts.records import MAX_MEMBERS, RunEnd, RunInfo, Status, build_round_record
 from hansa.artifacts.round_timing import decode_timing
 from hansa.core.message import decode
 from hansa.core.protocol import Progress
+from hansa.deployment.hub.authorization import Resource, may
+from hansa.deployment.identity.names import HUB
 from hansa.deployment.process.spool import Spool
-from hansa.deployment.store import Record
-from hansa.deployment.wire.api import Event, RunView
+from hansa.deployment.store import Record, Seat
+from hansa.deployment.wire.api import Event, ResultList, RolePlacement, RoleResult, RunView, Submit
 from hansa.deployment.wire.data_shape import DataShape
 from hansa.deployment.wire.worker_messages import Described, Result
 
 _STATUS: dict[str, Status] = {"completed": "completed", "stopped": "stopped", "failed": "failed"}
+_WITHOUT_RESULT: Final = "without-result"
+"""The subfolder that holds a run's files without its answer or table, if it has one."""
+
+
+@final
+@dataclass(frozen=True)
+class Access:
+    """A member's rights to a run's result on the hub.
+
+    Args:
+        result: whether it may fetch the model or a query's answer.
+        controls: whether the run is its own, or it is an operator. Only then may it fetch a table with one row per party.
+    """
+
+    result: bool
+    controls: bool
+
+    @staticmethod
+    def of(kind: str, name: str, model: Resource) -> Access:
+        """Return the rights of an identity, given the authorization object of the run's model."""
+        return Access(may(kind, name, "fetch", model), may(kind, name, "resume", Resource("run", model.owner)))
+
+    def covers(self, holds: str) -> bool:
+        """Return whether the member may fetch this kind of result."""
+        return self.result if holds in ("model", "answer") else self.controls
+
+
+def select_files(folder: Path, record: Record, access: Access, model: bool) -> list[Path]:
+    """Return the files of a folder from :func:`write_run` that a member may fetch; models and code only if ``model``."""
+    kinds = [role.holds for role in record.described.roles.values() if role.starts and role.holds]
+    is_entitled = access.result and all(access.covers(kind) for kind in kinds)
+    if not is_entitled and (folder / _WITHOUT_RESULT).is_dir():
+        folder = folder / _WITHOUT_RESULT
+    withheld = () if model else (".safetensors", ".bundle")
+    return [path for path in sorted(folder.iterdir()) if path.is_file() and path.suffix not in withheld]
+
+
+def list_results(record: Record, seats: Iterable[Seat], access: Access) -> ResultList:
+    """Return what each role of a run keeps, and the machines that accepted it."""
+    plan, request, hosts = record.described, decode(record.request, Submit), dict[str, list[str]]()
+    for seat in seats:
+        if seat.answer == "accepted":
+            hosts.setdefault(plan.role_of(seat.party), []).append(seat.host)
+    results = []
+    for name, role in plan.roles.items():
+        if role.holds is not UNSET and name in hosts:
+            data = request.roles.get(name, RolePlacement()).data or request.data or plan.name
+            fetchable = bool(role.holds) and HUB in hosts[name] and access.covers(role.holds)
+            shown = data if role.owns and access.controls else ""
+            results.append(RoleResult(name, tuple(hosts[name]), shown, role.holds, fetchable))
+    return ResultList(tuple(results))
 
 
 def write_run(
@@ -30,7 +86,7 @@ def write_run(
     spool: Spool,
     shape: DataShape | None = None,
 ) -> Path:
-    """Rewrite a run's folder: metrics, report and, if the server ran on the hub, the model.
+    """Rewrite a run's folder: metrics, report and, if the server ran on the hub, its model, answer or table.
 
     Args:
         folder: the run's output folder.
@@ -49,6 +105,8 @@ def write_run(
     files = RunFolder(folder)
     result = _load_result(record, spool)
     params = result.params
+    if result.answer:
+        rounds = list(rounds)  # they are written twice
     plan = record.described
     members = _list_members(plan, view)
     files.begin(
@@ -96,6 +154,8 @@ def write_run(
         )
     else:
         files.write_report()
+    if result.answer:
+        write_run(folder / _WITHOUT_RESULT, replace(record, result=None), view, rounds, traffic, spool, shape)
     return folder
 
 

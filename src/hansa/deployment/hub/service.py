@@ -23,7 +23,7 @@ from hansa.deployment.hub.hub import Hub
 from hansa.deployment.hub.model_upload import ModelUpload
 from hansa.deployment.hub.pagination import page
 from hansa.deployment.hub.run_events import shape_of
-from hansa.deployment.hub.run_files import write_run
+from hansa.deployment.hub.run_files import Access, list_results, select_files, write_run
 from hansa.deployment.identity.certificates import Certificate
 from hansa.deployment.machine.attestation import evidence_from
 from hansa.deployment.process.address import Address
@@ -158,8 +158,8 @@ class Service:
             with _naming_first_release(frame):
                 request = decode(frame, api.Fetch, packets.MAX_PACKET)
             record = self._run(who, request.run, "fetch", "metrics")
-            allowed = may(who.identity.kind, who.identity.name, "fetch", self._object(record, "model"))
-            model = request.model and allowed
+            access = Access.of(who.identity.kind, who.identity.name, self._object(record, "model"))
+            model = request.model and access.result
             self._fetches.count(f"{caller.identity.name} {who.identity.name}", "fetches")
             self._hub.record("fetched", who, run=record.run, model=model, through=_name_console(caller, who))
             with contextlib.ExitStack() as stack:
@@ -168,8 +168,7 @@ class Service:
                     folder = await self._write_run_folder(record)
                     files = [
                         (path.name, stack.enter_context(path.open("rb")))
-                        for path in sorted(folder.iterdir())
-                        if model or path.suffix not in (".safetensors", ".bundle")
+                        for path in select_files(folder, record, access, model)
                     ]
                 for name, file in files:
                     async for part in rpc.file_parts(name, file):
@@ -278,6 +277,10 @@ class Service:
             return await self._submit_run(who, request)
         if isinstance(request, api.ListRuns):
             return page(hub.runs, kind, name, request)
+        if isinstance(request, api.ListResults):
+            record = self._run(who, request.run, "see")
+            access = Access.of(kind, name, self._object(record, "model"))
+            return list_results(record, hub.runs.table.seats(record.run), access)
         if isinstance(request, api.StopRun):
             hub.runs.stop(self._run(who, request.run, "stop").run, f"{kind} {name}")
             hub.record("stopped", who, run=request.run, through=through)

@@ -154,6 +154,49 @@ class RunList(Message, frozen=True):
     more: Count = 0
 
 
+class ListResults(Message, frozen=True):
+    """Request for the machines that keep a run's results.
+
+    Args:
+        run: the run ID.
+    """
+
+    tag = "hansa.api.list-results/1"
+    discloses = "only the caller's identity"
+
+    run: str
+
+
+class RoleResult(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """What the parties of one role keep when a run completes.
+
+    Args:
+        role, hosts: the role's name, and the machines that run it.
+        data: the name of its dataset; empty unless the caller may resume the run.
+        holds: a noun for its result, such as "model part"; empty if it has none.
+        fetchable: whether the result is on the hub and the caller may fetch it.
+    """
+
+    role: str
+    hosts: tuple[str, ...]
+    data: str
+    holds: str
+    fetchable: bool = False
+
+
+class ResultList(Message, frozen=True):
+    """The location of a run's results.
+
+    Args:
+        roles: one entry per role; none for a run that release 0.2.0 admitted.
+    """
+
+    tag = "hansa.api.result-list/1"
+    discloses = "the roles of a run's machines, and the kind of result that each keeps"
+
+    roles: tuple[RoleResult, ...]
+
+
 class StopRun(Message, frozen=True):
     """Request to stop a run.
 
@@ -554,10 +597,21 @@ class Problem(Message, frozen=True):
 
 REQUESTS: Final[tuple[type[Message], ...]] = (
     Submit, ListRuns, StopRun, ReleaseParty, ResumeRun, ForgetRun, ReadEvents, Invite, Revoke, RecordBackup, ListMembers, Enrol, Renew, Greet,
-    Attest, ListNodes, ListCredentials,
+    Attest, ListNodes, ListCredentials, ListResults,
 )  # fmt: skip
-DELEGABLE: Final = (Greet, ListRuns, ListMembers, ListNodes, ListCredentials, StopRun, ResumeRun, Invite, Revoke)
+DELEGABLE: Final = (
+    Greet,
+    ListRuns,
+    ListResults,
+    ListMembers,
+    ListNodes,
+    ListCredentials,
+    StopRun,
+    ResumeRun,
+    Invite,
+    Revoke,
+)
 """Requests that an operator's console may make on a member's behalf. It may also watch runs and fetch their files."""
 ANSWERS: Final[tuple[type[Message], ...]] = (
-    Submitted, RunList, Done, Event, FilePart, Invited, MemberList, Certified, Greeting, Evidence, Problem, NodeList, CredentialList,
+    Submitted, RunList, Done, Event, FilePart, Invited, MemberList, Certified, Greeting, Evidence, Problem, NodeList, CredentialList, ResultList,
 )  # fmt: skip

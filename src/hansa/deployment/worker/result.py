@@ -6,19 +6,38 @@ from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
 from hansa.artifacts.model_file import collect_unshared
-from hansa.artifacts.result_table import describe_answer
+from hansa.artifacts.result_table import Tabular, describe_answer, to_csv
 from hansa.core.learner import Learner
 from hansa.core.message import Message, encode, wire_size
 from hansa.core.params import Params
 from hansa.core.party import HasParams
+from hansa.core.protocol import Role
 from hansa.core.tensor import Tensor
 from hansa.deployment.wire.worker_messages import Result
 from hansa.errors import ConfigError, MalformedMessage
 
 
-def wrap_message(result: object) -> Result:
-    """Return the result of a program that returned no model; it is empty unless that is a message."""
-    return Result(None, encode(result) if isinstance(result, Message) else b"", answer=describe_answer(result) or UNSET)
+def name_result(role: Role) -> str:
+    """Return a noun for what ``hansa fetch`` writes for a role's party; empty if it writes nothing.
+
+    A result class names itself with the attribute ``holds``.
+    """
+    if role.result is Params:
+        return "model"
+    if role.personal is not None or role.tuned is not None:
+        return "personalized model"
+    return getattr(role.result, "holds", "result table" if hasattr(role.result, "table") else "")
+
+
+def wrap_message(result: object, role: Role) -> Result:
+    """Return the result of a program that returned no model; it is empty unless that is a message.
+
+    A server's table is also rendered as CSV, because the hub's own process imports no protocol to decode it.
+    """
+    answer = describe_answer(result)
+    if not answer and not role.owns and isinstance(result, Tabular):
+        answer = {"csv": to_csv(result)}
+    return Result(None, encode(result) if isinstance(result, Message) else b"", answer=answer or UNSET)
 
 
 def fit_result(final: Params, best: Params | None, state: Message | None, max_bytes: int) -> Result:

@@ -155,6 +155,11 @@ class Algorithm:
     groups: tuple[LayerGroup, ...] = field(default=(), kw_only=True)
     nested: bool = field(default=False, kw_only=True)
 
+    @property
+    def may_personalize(self) -> bool:
+        """Whether clients have personalized models for some layout."""
+        return self.personal is not None or self.layers is not _no_layers
+
     def personalizes(self, layout: Layout) -> bool:
         """Return whether each client has a personalized model."""
         return self.personal is not None or bool(self.layers(layout))

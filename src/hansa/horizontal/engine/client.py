@@ -160,7 +160,7 @@ def make_client_role(
         owns=True,
         vouched=("client",) if aggregation.signed else (),
         saves=PartyState,
-        personal=personal,
+        personal=personal if algorithm.may_personalize or getattr(learner, "keeps_statistics", False) else None,
         tuned=None if algorithm.tune is None else fine_tune_global,
     )
 

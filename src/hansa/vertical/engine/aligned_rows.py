@@ -30,6 +30,7 @@ class Alignment(Resumable, frozen=True):
 
     tag = "hansa.alignment/1"
     discloses = "nothing: it stays with the party"
+    holds = "PSI result"
 
     common: int
     rows: Tensor

@@ -173,6 +173,7 @@ class SelectedColumns(Resumable, frozen=True):
 
     tag = "hansa.selected-columns/1"
     discloses = "nothing: it stays with the party"
+    holds = "feature selection"
 
     read: TrainedOn
     places: Tensor

@@ -113,6 +113,7 @@ class Inflation(Message, frozen=True):
 
     tag = "hansa.joint-correlation.inflation/1"
     discloses = "the variance inflation factor of each of the receiver's own features"
+    holds = "variance inflation table"
 
     values: Tensor
 
@@ -132,6 +133,7 @@ class Correlations(Message, frozen=True):
 
     tag = "hansa.joint-correlation.all/1"
     discloses = "nothing: it stays with the guest"
+    holds = "correlation table"
 
     parties: list[str]
     matrix: Tensor

@@ -83,6 +83,7 @@ class Evidence(Message, frozen=True):
 
     tag = "hansa.evidence/1"
     discloses = "the information value of the receiver's own features and, with weights, the frequency of class 1 per group of bins"
+    holds = "information value table"
 
     values: Tensor
     weights: Tensor
@@ -97,6 +98,7 @@ class AllEvidence(Message, frozen=True):
 
     tag = "hansa.all-evidence/1"
     discloses = "nothing: it stays with the guest"
+    holds = "information value table"
 
     parties: dict[str, Evidence]
 

@@ -97,6 +97,7 @@ class Predictions(Message, frozen=True):
 
     tag = "hansa.predictions/1"
     discloses = "nothing: it stays with the guest"
+    holds = "prediction table"
 
     rows: Tensor
     values: Tensor

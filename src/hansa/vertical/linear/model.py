@@ -95,6 +95,7 @@ class RegressionPart(Resumable, frozen=True):
 
     tag = "hansa.regression-part/1"
     discloses = "nothing: it stays with the party"
+    holds = "model part"
 
     family: Family
     epoch: int

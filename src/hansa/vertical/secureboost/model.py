@@ -53,6 +53,7 @@ class OwnSplits(Resumable, frozen=True):
 
     tag = "hansa.own-splits/2"
     discloses = "nothing: it stays with the party"
+    holds = "model part"
 
     done: bool
     round: int
@@ -163,6 +164,7 @@ class GuestTrees(Resumable, frozen=True):
 
     tag = "hansa.guest-trees/2"
     discloses = "nothing: it stays with the party"
+    holds = "model part"
 
     loss: str
     start: Tensor

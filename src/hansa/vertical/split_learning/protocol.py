@@ -100,6 +100,7 @@ class NetworkPart(Resumable, frozen=True):
 
     tag = "hansa.network-part/1"
     discloses = "nothing: it stays with the party"
+    holds = "model part"
 
     epoch: int
     bottom: Params

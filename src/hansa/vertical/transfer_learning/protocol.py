@@ -136,6 +136,7 @@ class TransferPart(Resumable, frozen=True):
 
     tag = "hansa.transfer.part/1"
     discloses = "nothing: it stays with the party"
+    holds = "transfer learning result"
 
     epoch: int
     weights: Tensor

@@ -117,6 +117,7 @@ PLACES: dict[str, list[tuple[str, Fields]]] = {
         ("hansa.api.enrol/1", {"request": b"\x30\x00"}),
         ("hansa.api.renew/1", {"request": b"\x30\x00"}),
         ("hansa.api.greet/1", {"software": "0.1.0", "protocol": 1}),
+        ("hansa.api.list-results/1", {"run": RUN}),
         ("hansa.api.attest/1", {"nonce": bytes(32), "run": RUN}),
         ("hansa.api.list-nodes/1", {"after": "hospital-a"}),
     ],
@@ -124,6 +125,8 @@ PLACES: dict[str, list[tuple[str, Fields]]] = {
     "answer": [
         ("hansa.api.submitted/1", {"run": RUN}),
         ("hansa.api.run-list/1", {"runs": [VIEW], "more": 7}),
+        ("hansa.api.result-list/1", {"roles": [{"role": "guest", "hosts": ["bank"], "data": "loans", "holds": "model part",
+                                                "fetchable": False}]}),
         ("hansa.api.done/1", {}),
         ("hansa.api.event/1", {"number": 9, "time": 1.75e9, "run": RUN, "kind": "round", "party": "server", "round": 2,
                                "text": "", "progress": b"HNSA", "pace": b"{}"}),

@@ -1,0 +1,60 @@
+"""Where a run's results are, and the sentences that tell a member how to get them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from hansa.deployment import client
+from hansa.deployment.identity.credentials import Credentials
+from hansa.deployment.identity.names import HUB
+from hansa.deployment.wire import api
+from hansa.deployment.wire.waiting import join_names
+from hansa.errors import MessageError
+
+
+def locate_results(credentials: Credentials, run: str) -> tuple[api.RoleResult, ...]:
+    """Return what each role of a run keeps, and on which machines; empty if the run is from release 0.2.0.
+
+    Raises:
+        HansaError: as for :func:`hansa.deployment.client.ask`.
+    """
+    try:
+        return client.ask(credentials, api.ListResults(run), api.ResultList).roles
+    except MessageError:  # a hub of 0.2.0 does not know the request
+        return ()
+
+
+def describe_download(results: Sequence[api.RoleResult]) -> str:
+    """Return what ``hansa fetch`` downloads from the hub for the caller, such as ``"the model and the report"``."""
+    if not results:
+        return "the run's files"
+    fetchable = [result.holds for result in results if result.fetchable]
+    return f"the {' and the '.join(fetchable or ['metrics'])} and the report"
+
+
+def describe_remainder(results: Sequence[api.RoleResult], run: str, here: str = "") -> list[str]:
+    """Return a sentence for each kind of result that the caller cannot download.
+
+    >>> parts = [api.RoleResult(role, (node,), "", "model part") for role, node in (("guest", "bank"), ("host", "shop"))]
+    >>> describe_remainder(parts, "5261d9e0")
+    ['the model parts stay on bank and shop: run hansa fetch 5261d9 there']
+    >>> describe_remainder(parts, "5261d9e0", here="bank")
+    ['the other model part stays on shop']
+
+    Args:
+        results: from :func:`locate_results`.
+        run: the run ID.
+        here: the node whose own results were just written, if any.
+    """
+    sentences, nodes_by_kind = list[str](), dict[str, list[str]]()
+    for result in results:
+        if result.holds and HUB not in result.hosts:
+            nodes_by_kind.setdefault(result.holds, []).extend(result.hosts)
+        elif result.holds and not result.fetchable:
+            sentences.append(f"the {result.holds} stays on the hub: you are not authorized to fetch it")
+    for kind, nodes in nodes_by_kind.items():
+        others = [node for node in dict.fromkeys(nodes) if node != here]
+        where = f"{kind}{' stays' if len(others) == 1 else 's stay'} on {join_names(others)}" if others else ""
+        if where:
+            sentences.append(f"the other {where}" if here in nodes else f"the {where}: run hansa fetch {run[:6]} there")
+    return sentences
