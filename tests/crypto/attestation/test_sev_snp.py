@@ -9,7 +9,7 @@ import pytest
 from hansa.crypto.attestation import Firmware, SnpPolicy, bound_data, verify_snp
 from hansa.crypto.attestation.sev_snp import read_report
 from hansa.errors import ConfigError, TrustError
-from tests.crypto.attestation.fake_hardware import NOW, SnpProcessor
+from tests.crypto.attestation.fake_hardware import NOW, SnpProcessor, certificate
 from tests.crypto.attestation.real_evidence import DAY, SNP
 
 REPORT, CHAIN = SNP["genoa"]
@@ -37,10 +37,10 @@ def test_tampered_real_evidence_is_rejected() -> None:
         changed = REPORT[:offset] + bytes((REPORT[offset] ^ 1,)) + REPORT[offset + 1 :]
         with pytest.raises(TrustError):
             verify_snp(changed, CHAIN, REAL_POLICY, read_report(changed).data, DAY)
-    for number, certificate in enumerate(CHAIN):
-        for offset in (len(certificate) // 2, len(certificate) - 1):
+    for number, der in enumerate(CHAIN):
+        for offset in (len(der) // 2, len(der) - 1):
             chain = [*CHAIN]
-            chain[number] = certificate[:offset] + bytes((certificate[offset] ^ 1,)) + certificate[offset + 1 :]
+            chain[number] = der[:offset] + bytes((der[offset] ^ 1,)) + der[offset + 1 :]
             with pytest.raises(TrustError):
                 verify_snp(REPORT, chain, REAL_POLICY, REAL.data, DAY)
 
@@ -62,7 +62,9 @@ def test_evidence_is_bound_to_its_challenge() -> None:
 @pytest.mark.parametrize(
     ("changes", "reason"),
     [
-        ({0x00: b"\x02"}, "version 2"),
+        ({0x00: b"\x01"}, "version 1"),
+        ({0x00: b"\x06"}, "version 6"),
+        ({0x188: b"\x1a", 0x180: bytes((0, 4, 0, 23, 0, 0, 0, 84))}, "TCB version mismatch"),
         ({0x0A: b"\x0b"}, "debugger"),
         ({0x0A: b"\x07"}, "migration agent"),
         ({0x30: b"\x01"}, "privilege level 1"),
@@ -111,3 +113,38 @@ def test_policy_without_valid_measurements_is_a_config_error() -> None:
     for measurements in ((), ("AA" * 48,), ("aa",)):
         with pytest.raises(ConfigError, match="measurements"):
             SnpPolicy(measurements, POLICY.least_firmware)
+
+
+@pytest.mark.parametrize("version", [2, 3, 4, 5])
+def test_report_versions_are_verified_alike(version: int) -> None:
+    changes = {0x00: bytes([version]), 0x1F8: bytes([version // 5] * 16)}  # version 5 adds mitigation vectors
+    report = PROCESSOR.report(DATA, changes)
+    assert verify_snp(report, PROCESSOR.chain, POLICY, DATA, NOW, PROCESSOR.roots).version == version
+    debuggable = PROCESSOR.report(DATA, changes | {0x0A: b"\x0b"})
+    with pytest.raises(TrustError, match="debugger"):
+        verify_snp(debuggable, PROCESSOR.chain, POLICY, DATA, NOW, PROCESSOR.roots)
+
+
+def test_turin_has_its_own_tcb_layout_and_policy() -> None:
+    levels = {9: 1, 1: 2, 2: 3, 3: 4, 8: 81}  # by the last arc of the OID
+    extensions = {f"1.3.6.1.4.1.3704.1.3.{arc}": bytes((2, 1, level)) for arc, level in levels.items()}
+    extensions["1.3.6.1.4.1.3704.1.4"] = b"turin-id"
+    vcek = certificate("VCEK", PROCESSOR.key, "ASK", PROCESSOR.middle, issues=False, extensions=extensions)
+    turin = {0x00: b"\x05", 0x180: bytes((1, 2, 3, 4, 0, 0, 0, 81)), 0x188: b"\x1a", 0x1A0: b"turin-id" + bytes(56)}
+
+    def verify(changes: dict[int, bytes], fmc: int | None, leaf: bytes = vcek) -> tuple[object, ...]:
+        policy = SnpPolicy(POLICY.measurements, Firmware(2, 0, 4, 81), least_fmc=fmc)
+        chain = [leaf, *PROCESSOR.chain[1:]]
+        fields = verify_snp(PROCESSOR.report(DATA, changes), chain, policy, DATA, NOW, PROCESSOR.roots)
+        return (fields.fmc, *fields.firmware)
+
+    assert verify(turin, 1) == (1, 2, 3, 4, 81)
+    for reason, arguments in {
+        "fmc is 1, but least_firmware requires 2": (turin, 2),
+        "including fmc": (turin, None),
+        "from an earlier processor": ({}, 0, PROCESSOR.chain[0]),
+        "TCB version mismatch": (turin | {0x188: b"\x19", 0x180: bytes((2, 3, 0, 0, 0, 0, 4, 81))}, None),
+        "chip ID mismatch": (turin | {0x1A0: bytes(64)}, 1),
+    }.items():
+        with pytest.raises(TrustError, match=reason):
+            verify(*arguments)

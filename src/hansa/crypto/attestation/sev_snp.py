@@ -10,6 +10,8 @@ later. AMD's revocation lists are not consulted. Attacks on the processor itself
 | | |
 |---|---|
 | tested on evidence from real hardware | EPYC 7003 (Milan) and 9004 (Genoa), report version 3 |
+| tested only on simulated evidence | report versions 2, 4 and 5, whose checked fields are the same; EPYC 9005 (Turin) |
+| not checked | the mitigation vectors of version 5 |
 | rejected | cloud provider keys (VLEK), masked chip IDs, other roots and report versions |
 
 References: AMD, SEV Secure Nested Paging Firmware ABI Specification (56860), and VCEK Certificate and KDS Interface
@@ -19,7 +21,7 @@ Specification (57230).
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Final, NamedTuple, final
 
@@ -34,9 +36,11 @@ REPORT_BYTES: Final = 1184
 AMD_ROOTS: Final[Mapping[str, str]] = {
     "9f056bee44377e29308cb5ffa895bdfb62d18881fa6bed8d6f075b0204089cb9": "AMD Milan",
     "429a69c9422aa258ee4d8db5fcda9c6470ef15f8cd5a9cebd6cbc7d90b863831": "AMD Genoa",
+    "4f125410563a2ab9a50356f9243f6fe0b6f73de98603f53f90339c70e9d7ad08": "AMD Turin",
 }
 """AMD's root keys (ARK), by the SHA-256 of the public key."""
-_VERSION: Final = 3
+_VERSIONS: Final = range(2, 6)
+_TURIN_FAMILY: Final = b"\x1a"  # the CPUID family, in reports from version 3 on
 _SIGNED_BYTES, _SCALAR_BYTES = 0x2A0, 72  # the signed prefix, and the size of each of r and s
 _ECDSA_P384_SHA384: Final = "1.2.840.10045.4.3.3"
 _DEBUG, _MIGRATION = 1 << 19, 1 << 18
@@ -63,6 +67,8 @@ class SnpPolicy:
         measurements: the accepted launch measurements, 96 hexadecimal digits each.
         least_firmware: the minimum TCB version, per component.
         privilege: the VMPL at which the report must have been requested; 0 is the most privileged.
+        least_fmc: the minimum version of the FMC firmware, a component that only Turin has. A policy with it accepts
+            only Turin, and one without it only Milan and Genoa, because Turin's version numbers start anew.
 
     Raises:
         ConfigError: there is no measurement, or one is malformed.
@@ -71,6 +77,7 @@ class SnpPolicy:
     measurements: Sequence[str]
     least_firmware: Firmware
     privilege: int = 0
+    least_fmc: int | None = field(default=None, kw_only=True)
 
     def __post_init__(self) -> None:
         require_measurements(self.measurements)
@@ -79,7 +86,7 @@ class SnpPolicy:
 @final
 @dataclass(frozen=True, slots=True)
 class SnpReport:
-    """The fields of a report that are checked."""
+    """The fields of a report that are checked. ``fmc`` is None before Turin."""
 
     version: int
     guest_policy: int
@@ -88,6 +95,7 @@ class SnpReport:
     measurement: bytes
     firmware: Firmware
     chip: bytes
+    fmc: int | None = field(default=None, kw_only=True)
 
 
 def read_report(report: bytes) -> SnpReport:
@@ -99,9 +107,14 @@ def read_report(report: bytes) -> SnpReport:
     if len(report) != REPORT_BYTES:
         raise TrustError(f"an SEV-SNP report must have {REPORT_BYTES} bytes, got {len(report)}")
     version, privilege = (int.from_bytes(report[offset : offset + 4], "little") for offset in (0x00, 0x30))
+    tcb = report[0x180:0x188]
+    if version >= 3 and report[0x188:0x189] == _TURIN_FAMILY:
+        fmc, firmware = tcb[0], Firmware(tcb[1], tcb[2], tcb[3], tcb[7])
+    else:
+        fmc, firmware = None, Firmware(tcb[0], tcb[1], tcb[6], tcb[7])
     return SnpReport(
         version, int.from_bytes(report[0x08:0x10], "little"), privilege, report[0x50:0x90], report[0x90:0xC0],
-        Firmware(report[0x180], report[0x181], report[0x186], report[0x187]), report[0x1A0:0x1E0],
+        firmware, report[0x1A0:0x1E0], fmc=fmc,
     )  # fmt: skip
 
 
@@ -127,8 +140,8 @@ def verify_snp(
     References: the table "ATTESTATION_REPORT" of the ABI specification; the KDS specification for the VCEK extensions.
     """
     fields = read_report(report)
-    if fields.version != _VERSION:
-        raise TrustError(f"the report has version {fields.version}; only version {_VERSION} is supported")
+    if fields.version not in _VERSIONS:
+        raise TrustError(f"the report has version {fields.version}; only versions 2 to 5 are supported")
     certificate = verify_chain(chain, roots, at)[0]
     r_and_s = (report[start : start + _SCALAR_BYTES] for start in (_SIGNED_BYTES, _SIGNED_BYTES + _SCALAR_BYTES))
     signature = encode_dss_signature(*(int.from_bytes(scalar, "little") for scalar in r_and_s))
@@ -142,19 +155,33 @@ def verify_snp(
         )
     if fields.privilege != policy.privilege:
         raise TrustError(f"the report was requested at privilege level {fields.privilege}, not {policy.privilege}")
-    for name, minimum, version in zip(Firmware._fields, policy.least_firmware, fields.firmware, strict=True):
-        if version < minimum:
-            raise TrustError(f"TCB version too low: {name} is {version}, but least_firmware requires {minimum}")
+    _require_tcb(policy, fields)
     if fields.measurement.hex() not in policy.measurements:
         raise TrustError(f"the policy does not list the virtual machine's measurement {fields.measurement.hex()}")
     return fields
 
 
+def _require_tcb(policy: SnpPolicy, report: SnpReport) -> None:
+    if report.fmc is None and policy.least_fmc is not None:
+        raise TrustError("least_firmware has fmc, so it is for Turin, but the report is from an earlier processor")
+    if report.fmc is not None and policy.least_fmc is None:
+        raise TrustError("the report is from a Turin processor; give least_firmware Turin's versions, including fmc")
+    minimums, versions = (*policy.least_firmware, policy.least_fmc or 0), (*report.firmware, report.fmc or 0)
+    for name, minimum, version in zip((*Firmware._fields, "fmc"), minimums, versions, strict=True):
+        if version < minimum:
+            raise TrustError(f"TCB version too low: {name} is {version}, but least_firmware requires {minimum}")
+
+
 def _require_same_processor(certificate: Certificate, report: SnpReport) -> None:
-    """Check that the VCEK certificate matches the report's chip ID and TCB version."""
-    parts = [parse_der(certificate.extensions.get(f"{_TCB_OID_PREFIX}{part}", b"")) for part in (1, 2, 3, 8)]
-    versions = [int.from_bytes(value.content, "big") for part in parts for value in part]
-    if versions != [*report.firmware]:
+    """Check that the VCEK certificate matches the report's chip ID and TCB version.
+
+    Only Turin's VCEK has the FMC component, so this also authenticates the TCB layout that the report chose.
+    """
+    parts = [parse_der(certificate.extensions.get(f"{_TCB_OID_PREFIX}{part}", b"")) for part in (1, 2, 3, 8, 9)]
+    versions = [[int.from_bytes(value.content, "big") for value in part] for part in parts]
+    if versions != [[] if version is None else [version] for version in (*report.firmware, report.fmc)]:
         raise TrustError("TCB version mismatch between the report and its VCEK certificate")
-    if certificate.extensions.get(_CHIP_ID_OID) != report.chip:
+    chip = report.chip if report.fmc is None else report.chip[:8]  # Turin's chip ID has 8 bytes
+    # The extension's value is the bare ID, or a DER OCTET STRING of it.
+    if certificate.extensions.get(_CHIP_ID_OID) not in (chip, bytes((4, len(chip))) + chip):
         raise TrustError("chip ID mismatch between the report and its VCEK certificate, or the chip ID is masked")

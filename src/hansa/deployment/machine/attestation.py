@@ -60,7 +60,7 @@ class RequiredEvidence:
             is only for testing.
         measurements: the accepted measurements, each 96 hex digits (64 for ``sgx``).
         least_firmware: for ``sev-snp``, the minimum security version of ``bootloader``, ``tee``, ``snp`` and
-            ``microcode``.
+            ``microcode``; for Turin processors, and only for them, also ``fmc``.
         registers: the accepted values by register number. For ``tdx``, ``"0"`` to ``"3"``; firmware usually measures
             the kernel and its settings into 1 and 2. For ``aws-nitro``, ``"1"`` to ``"15"``.
         statuses: for ``tdx`` and ``sgx``, the accepted Intel TCB statuses; only ``"UpToDate"`` by default.
@@ -135,10 +135,13 @@ class RequiredEvidence:
         measurements = self.measurements or ()
         statuses = ("UpToDate",) if self.statuses is None else self.statuses
         if self.platform == "sev-snp":
-            min_versions = self.least_firmware or {}
+            min_versions = dict(self.least_firmware or {})
+            fmc = min_versions.pop("fmc", None)
             if {*min_versions} != {*Firmware._fields}:
-                raise ConfigError(f"least_firmware needs exactly one version for each of {', '.join(Firmware._fields)}")
-            return SnpPolicy(measurements, Firmware(**min_versions))
+                raise ConfigError(
+                    f"least_firmware needs exactly one version for each of {', '.join(Firmware._fields)}, and fmc for Turin"
+                )
+            return SnpPolicy(measurements, Firmware(**min_versions), least_fmc=fmc)
         if self.platform == "sgx":
             return SgxPolicy(measurements, statuses)
         if self.platform == "test-issuer":
