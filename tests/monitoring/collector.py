@@ -10,8 +10,8 @@ from typing import Any
 
 
 @contextlib.contextmanager
-def collector() -> Iterator[tuple[str, list[Any]]]:
-    """Yield the collector's address, and the resource spans that have arrived."""
+def collector(requests: list[Any] | None = None) -> Iterator[tuple[str, list[Any]]]:
+    """Yield the collector's address, and the resource spans that have arrived; ``requests`` gets paths and headers."""
     from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
 
     resources: list[Any] = []
@@ -19,6 +19,8 @@ def collector() -> Iterator[tuple[str, list[Any]]]:
     class Handler(BaseHTTPRequestHandler):
         def do_POST(self) -> None:
             body = self.rfile.read(int(self.headers["Content-Length"]))
+            if requests is not None:
+                requests.append((self.path, self.headers))
             if self.path == "/v1/traces":
                 resources.extend(ExportTraceServiceRequest.FromString(body).resource_spans)
             self.send_response(200)

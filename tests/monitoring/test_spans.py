@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import logging
 import socket
 import time
+from typing import Any
 
 import pytest
 
@@ -65,3 +67,48 @@ def test_invalid_collector_address_is_rejected(text: str) -> None:
     with pytest.raises(ConfigError, match="collector") as raised:
         traces_address(text)
     assert "u:p" not in str(raised.value)
+
+
+@pytest.mark.parametrize(
+    ("general", "traces", "path"),
+    [("", None, "/v1/traces"), ("/otlp/", None, "/otlp/v1/traces"), ("/otlp", "/spans", "/spans"), ("/otlp", "", "/")],
+)
+def test_endpoint_and_headers_follow_the_exporter_specification(
+    general: str, traces: str | None, path: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    requests: list[Any] = []
+    with collector(requests) as (address, _):
+        monkeypatch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", address + general)
+        monkeypatch.setenv("OTEL_EXPORTER_OTLP_HEADERS", "Authorization=Basic%20YQ==, team=a")
+        if traces is not None:
+            monkeypatch.setenv("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", address + traces)
+            monkeypatch.setenv("OTEL_EXPORTER_OTLP_TRACES_HEADERS", "Authorization=Bearer b")
+        exporter = OpenTelemetry()._exporter
+        exporter.add(Span("r/1/1", (), "round", 1, 2))
+        exporter.close()
+    expected = "Basic YQ==" if traces is None else "Bearer b"
+    assert [(seen, headers["authorization"]) for seen, headers in requests] == [(path, expected)]
+
+
+@pytest.mark.parametrize("value", ["Authorization: hunter2", "a=b,key=hunter2;x", "key=hunter2%0A"])
+def test_malformed_header_is_rejected_without_its_value(value: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("OTEL_EXPORTER_OTLP_HEADERS", value)
+    with pytest.raises(ConfigError, match="of OTEL_EXPORTER_OTLP_HEADERS is invalid") as raised:
+        OpenTelemetry()
+    assert "hunter2" not in str(raised.value)
+
+
+@pytest.mark.slow
+def test_connection_error_does_not_log_the_path() -> None:
+    messages, logger, handler = list[str](), logging.getLogger("opentelemetry"), logging.Handler()
+    handler.emit = lambda record: messages.append(record.getMessage())  # type: ignore[method-assign]
+    logger.addHandler(handler)
+    try:
+        with socket.socket() as closed:
+            closed.bind(("127.0.0.1", 0))
+            exporter = SpanExporter(f"http://127.0.0.1:{closed.getsockname()[1]}/hunter2?key=hunter2", "test")
+            exporter.add(Span("r/1/1", (), "round", 1, 2))
+            exporter.close()
+    finally:
+        logger.removeHandler(handler)
+    assert "Connection refused" in "".join(messages) and "hunter2" not in "".join(messages)

@@ -5,13 +5,11 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable
-from typing import Final, final
+from typing import final
 
 from hansa.artifacts.records import RoundRecord, RunEnd, RunInfo
-from hansa.monitoring.spans import Span, SpanExporter, trace_of
-
-DEFAULT_ENDPOINT: Final = "http://127.0.0.1:4318"
-"""The default OTLP/HTTP endpoint of a local collector."""
+from hansa.monitoring.spans import DEFAULT_ENDPOINT as DEFAULT_ENDPOINT  # noqa: PLC0414
+from hansa.monitoring.spans import Span, SpanExporter, read_endpoint, trace_of
 
 
 @final
@@ -21,7 +19,8 @@ class OpenTelemetry:
     Time outside these spans is messaging and aggregation. Spans use wall-clock time.
 
     Args:
-        address: the collector's endpoint; defaults to ``OTEL_EXPORTER_OTLP_ENDPOINT``, then to :data:`DEFAULT_ENDPOINT`.
+        address: the collector's endpoint; defaults to ``OTEL_EXPORTER_OTLP_TRACES_ENDPOINT``, then to ``v1/traces``
+            under ``OTEL_EXPORTER_OTLP_ENDPOINT`` or :data:`DEFAULT_ENDPOINT`.
         clock: returns the Unix time in nanoseconds.
 
     Raises:
@@ -30,9 +29,7 @@ class OpenTelemetry:
     """
 
     def __init__(self, address: str | None = None, clock: Callable[[], int] = time.time_ns) -> None:
-        self._exporter = SpanExporter(
-            address or os.environ.get("OTEL_EXPORTER_OTLP_ENDPOINT") or DEFAULT_ENDPOINT, "hansa-simulation"
-        )
+        self._exporter = SpanExporter(address or read_endpoint(os.environ), "hansa-simulation", exact=not address)
         self._clock = clock
         self._run = ""
         self._last = 0

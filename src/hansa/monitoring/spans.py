@@ -10,18 +10,25 @@ References: OpenTelemetry specification, Trace API and OTLP over HTTP.
 
 from __future__ import annotations
 
+import logging
+import os
+import re
 import threading
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from hashlib import blake2b
 from typing import Final, TypeAlias, final
-from urllib.parse import urlsplit
+from urllib.parse import SplitResult, unquote, urlsplit
 
 from hansa.errors import ConfigError, MissingExtra
 
 TIMEOUT: Final = 5.0
 """Timeout in seconds for a request to the collector, and for the final flush."""
+DEFAULT_ENDPOINT: Final = "http://127.0.0.1:4318"
+"""The default OTLP/HTTP endpoint of a local collector."""
+_HEADER: Final = re.compile(r"[\w!#$%&'*+.^`|~-]+[ \t]*=[ \t]*([ !#-+\--:<-\[\]-~]*)", re.ASCII)
+_EXPORTER_LOGGER: Final = "opentelemetry.exporter.otlp.proto.http.trace_exporter"
 
 
 @final
@@ -80,17 +87,57 @@ def traces_address(text: str) -> str:
     Raises:
         ConfigError: it is not an HTTP(S) URL, or it contains credentials, which would appear in logs.
     """
-    scheme, host, path = "", None, ""
+    parts = _split_address(text)
+    return text if parts.path.strip("/") else parts._replace(path="/v1/traces").geturl()
+
+
+def read_endpoint(environment: Mapping[str, str]) -> str:
+    """Return the URL for spans as the OTLP exporter specification defines it.
+
+    The variable for traces wins and is used as it is. The general one is a base URL, whatever its path.
+
+    >>> read_endpoint({"OTEL_EXPORTER_OTLP_ENDPOINT": "https://collector.example.org/otlp/"})
+    'https://collector.example.org/otlp/v1/traces'
+
+    Raises:
+        ConfigError: the URL is invalid.
+    """
+    if exact := environment.get("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT"):
+        parts = _split_address(exact)
+        return parts._replace(path=parts.path or "/").geturl()
+    parts = _split_address(environment.get("OTEL_EXPORTER_OTLP_ENDPOINT") or DEFAULT_ENDPOINT)
+    return parts._replace(path=f"{parts.path.rstrip('/')}/v1/traces").geturl()
+
+
+def _split_address(text: str) -> SplitResult:
     with suppress(ValueError):
         parts = urlsplit(text)
-        scheme, path, host = parts.scheme, parts.path, parts.hostname if parts.port != 0 else None
         if "@" in parts.netloc:
             raise ConfigError(
                 "the collector's address must not contain credentials; set OTEL_EXPORTER_OTLP_HEADERS instead"
             )
-    if scheme not in {"http", "https"} or not host:
-        raise ConfigError(f'invalid collector address {text!r}: expected a URL such as "http://127.0.0.1:4318"')
-    return text if path.strip("/") else f"{text.rstrip('/')}/v1/traces"
+        if parts.scheme in {"http", "https"} and parts.hostname and parts.port != 0:
+            return parts
+    raise ConfigError('invalid collector address: expected a URL such as "http://127.0.0.1:4318"')
+
+
+def _check_headers(environment: Mapping[str, str]) -> None:
+    """Reject a malformed header variable. The SDK would drop the entry and log it, secret included."""
+    for variable in ("OTEL_EXPORTER_OTLP_TRACES_HEADERS", "OTEL_EXPORTER_OTLP_HEADERS"):
+        for number, entry in enumerate(environment.get(variable, "").split(","), 1):
+            header = _HEADER.fullmatch(entry.strip())
+            if entry.strip() and not (header and unquote(header[1]).isprintable()):
+                raise ConfigError(
+                    f"entry {number} of {variable} is invalid; use name=value, with a percent-encoded value"
+                )
+        if environment.get(variable):
+            return  # the variable for traces replaces the general one
+
+
+def _hide_path(record: logging.LogRecord) -> bool:
+    """Remove the request's path and query, which may contain an API key, from a connection error of the SDK."""
+    record.msg, record.args = re.sub(r"(url: )\S+", r"\1(hidden)", record.getMessage()), None
+    return True
 
 
 @final
@@ -102,14 +149,17 @@ class SpanExporter:
     Args:
         address: the collector's URL; see :func:`traces_address`.
         service: this process's ``service.name``.
+        exact: whether ``address`` is complete even without a path.
 
     Raises:
         MissingExtra: the OpenTelemetry SDK is not installed.
-        ConfigError: the address is invalid.
+        ConfigError: the address or a header variable is invalid.
     """
 
-    def __init__(self, address: str, service: str) -> None:
-        address = traces_address(address)
+    def __init__(self, address: str, service: str, *, exact: bool = False) -> None:
+        address = _split_address(address).geturl() if exact else traces_address(address)
+        _check_headers(os.environ)
+        logging.getLogger(_EXPORTER_LOGGER).addFilter(_hide_path)
         try:
             from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
             from opentelemetry.sdk.resources import Resource
