@@ -76,7 +76,7 @@ TEXT, _, LINE = NOTE.rpartition("\n\n")
         "", "\n\n", TEXT, f"{TEXT}\n{LINE}", NOTE[:-1], f"{NOTE}more\n", NOTE + "x" * 70_000, NOTE.replace("—", "-"),
         NOTE.replace("\n2085", "\n02085"), NOTE.replace("\n2085", "\n-2085"), NOTE.replace("20852163", "\u0662"),
         NOTE.replace("20852163", "9" * 20), NOTE.replace("\n2085", "\r\n2085"), NOTE.replace("hansa", "\x1b[2Jhansa"),
-        NOTE.replace("hansa/audit", "hansa audit"), NOTE.replace(TEXT, f"{TEXT}\nmore"), NOTE.replace("AAEC", "AA\u00e9C"),
+        NOTE.replace("hansa/audit", "hansa audit"), NOTE.replace(TEXT, f"{TEXT}\n\nmore"), NOTE.replace("AAEC", "AA\u00e9C"),
         NOTE.replace("AAECAwQF", ""), NOTE.replace("— hansa/audit/1 ", "— "),
     ],
 )  # fmt: skip

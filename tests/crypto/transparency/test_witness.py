@@ -12,9 +12,12 @@ from hansa.crypto.transparency.signed_note import (
     MAX_NOTE,
     Checkpoint,
     cosign,
+    open_checkpoint,
     read_checkpoint,
     read_key,
+    read_log_key,
     sign_checkpoint,
+    sign_note,
     verify_cosignature,
     write_key,
 )
@@ -70,7 +73,7 @@ def test_only_consistent_checkpoints_are_cosigned() -> None:
         (HTTPStatus.UNPROCESSABLE_ENTITY, write_request(9, HONEST.consistency(9, 10), signed_checkpoint(10, FORKED))),
         (HTTPStatus.CONFLICT, growth_request(5, 10)),
         (HTTPStatus.CONFLICT, growth_request(0, 10, FORKED)),
-        (HTTPStatus.CONFLICT, write_request(9, (), signed_checkpoint(9, FORKED))),
+        (HTTPStatus.UNPROCESSABLE_ENTITY, write_request(9, (), signed_checkpoint(9, FORKED))),
     ):
         response = log_witness.add_checkpoint(request)
         assert response.status == status, request
@@ -109,3 +112,27 @@ def test_witness_and_log_keys_are_not_interchangeable() -> None:
         read_key(text)
     with pytest.raises(AuditError, match="invalid witness verifier key"):
         read_key(write_key("w", WITNESS.public_key()), witness=True)
+
+
+def test_foreign_log_with_extension_lines_and_spaces_in_its_origin() -> None:
+    origin, storage = "go.sum database tree", dict[str, str]()
+    logs = dict([read_log_key(f"{write_key('sum.example.org', OTHER.public_key())} {origin}")])
+    log_witness = LogWitness("w", WITNESS, logs, lambda name: storage.get(name, ""), storage.__setitem__, lambda: 7)
+    for old, size in ((0, 5), (5, 9)):
+        head = Checkpoint(origin, size, HONEST.root(size))
+        note = sign_note(f"{head}Timestamp: 1\n", "sum.example.org", OTHER)
+        response = log_witness.add_checkpoint(write_request(old, HONEST.consistency(old, size) if old else (), note))
+        assert verify_cosignature(note + response.text, "w", WITNESS.public_key()) == 7
+        assert open_checkpoint(storage[origin], OTHER.public_key()) == head
+    with pytest.raises(AuditError, match="invalid signature"):
+        open_checkpoint(storage[origin].replace("Timestamp: 1", "Timestamp: 2"), OTHER.public_key())
+
+
+def test_empty_log_must_have_the_empty_root() -> None:
+    request = write_request(0, (), sign_checkpoint(Checkpoint("log", 0, bytes(32)), LOG))
+    assert make_witness({}).add_checkpoint(request).status == HTTPStatus.UNPROCESSABLE_ENTITY
+
+
+def test_other_key_types_are_rejected_by_name() -> None:
+    with pytest.raises(AuditError, match="type is 0x06, and only Ed25519"):
+        read_key("w+00000000+Bg" + "A" * 1750, witness=True)

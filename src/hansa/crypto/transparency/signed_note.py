@@ -1,8 +1,8 @@
 """C2SP signed notes, log checkpoints and witness cosignatures.
 
-A *checkpoint* is a signed tree head: three lines of text (origin, size, root hash), followed by signatures. The first
-is the log's own. Each further one is a *cosignature*, by which a witness states that the checkpoint is consistent with
-every earlier one that it has seen::
+A *checkpoint* is a signed tree head: three lines of text (origin, size, root hash), optional extension lines, and
+signatures. The first is the log's own. Each further one is a *cosignature*, by which a witness states that the
+checkpoint is consistent with every earlier one that it has seen::
 
     hansa/audit/5f1c09d2a7b34e68
     128
@@ -87,9 +87,26 @@ def read_key(text: str, *, witness: bool = False) -> tuple[str, Ed25519PublicKey
         key = Ed25519PublicKey.from_public_bytes(raw[1:])
         if _key_id(parsed[1], kind, key).hex() == parsed[2]:
             return parsed[1], key
-    raise AuditError(
-        f"invalid {'witness' if witness else 'log'} verifier key: expected <name>+<8 hex digits>+<base64 key>"
-    )
+    role = "witness" if witness else "log"
+    if parsed and len(raw) > 32 and raw[:1] != kind:
+        raise AuditError(
+            f"invalid {role} verifier key: its signature type is 0x{raw[0]:02x}, and only Ed25519 (0x{kind.hex()}) is "
+            f"supported for a {role}"
+        )
+    raise AuditError(f"invalid {role} verifier key: expected <name>+<8 hex digits>+<base64 key>")
+
+
+def read_log_key(line: str) -> tuple[str, Ed25519PublicKey]:
+    """Parse a log's verifier key, followed by its origin if that is not the key's name; return origin and key.
+
+    A key name has no spaces, but an origin such as ``go.sum database tree`` may.
+
+    Raises:
+        AuditError: the key is malformed.
+    """
+    text, _, origin = line.strip().partition(" ")
+    name, key = read_key(text)
+    return origin.strip() or name, key
 
 
 def sign_note(text: str, name: str, key: Ed25519PrivateKey) -> str:
@@ -117,11 +134,20 @@ def open_checkpoint(note: str, key: Ed25519PublicKey) -> Checkpoint:
     """Verify the log's signature on a note and return its checkpoint.
 
     Raises:
-        AuditError: the checkpoint is malformed, or lacks a valid signature by this key under its origin.
+        AuditError: the checkpoint is malformed, or lacks a valid signature by this key.
     """
     checkpoint = read_checkpoint(note)
-    open_note(note, checkpoint.origin, key)
+    open_note(note, find_key_name(note, key) or checkpoint.origin, key)
     return checkpoint
+
+
+def find_key_name(note: str, key: Ed25519PublicKey) -> str:
+    """Return the name under which a note has a signature line with this key's ID, or ""; nothing is verified.
+
+    Raises:
+        AuditError: the note is malformed.
+    """
+    return next((name for name, raw in _parse_note(note)[1] if raw[:4] == _key_id(name, _NOTE, key)), "")
 
 
 def read_checkpoint(note: str) -> Checkpoint:
@@ -130,9 +156,9 @@ def read_checkpoint(note: str) -> Checkpoint:
     Raises:
         AuditError: the checkpoint is malformed.
     """
-    lines = _parse_note(note)[0].split("\n")
-    if len(lines) != 4 or not re.fullmatch(r"\S+", lines[0]) or not _SIZE.fullmatch(lines[1]):
-        raise AuditError("malformed checkpoint: expected three lines, with the log's origin, size and root hash")
+    lines = _parse_note(note)[0].split("\n")[:-1]  # extension lines are signed, but opaque
+    if len(lines) < 3 or not all(lines) or not _SIZE.fullmatch(lines[1]):
+        raise AuditError("malformed checkpoint: expected non-empty lines, first the log's origin, size and root hash")
     root = decode_base64(lines[2])
     if len(root) != HASH_BYTES:
         raise AuditError(f"malformed checkpoint: the root hash must have {HASH_BYTES} bytes, got {len(root)}")

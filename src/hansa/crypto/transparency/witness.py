@@ -35,6 +35,7 @@ from hansa.crypto.transparency.signed_note import (
     Checkpoint,
     cosign,
     decode_base64,
+    find_key_name,
     read_checkpoint,
     strip_other_signatures,
     verify_cosignature,
@@ -125,7 +126,8 @@ class LogWitness:
         if origin not in self._logs:
             return Answer(HTTPStatus.NOT_FOUND, "this witness does not know the log\n")
         try:
-            note = strip_other_signatures(note, origin, self._logs[origin])
+            key = self._logs[origin]
+            note = strip_other_signatures(note, find_key_name(note, key) or origin, key)
             head = read_checkpoint(note)
         except AuditError as error:
             return Answer(HTTPStatus.FORBIDDEN, f"{error}\n")
@@ -134,7 +136,7 @@ class LogWitness:
         with self._lock:
             stored = self._load(origin)
             previous = read_checkpoint(stored) if stored else Checkpoint(origin, 0, MerkleTree().root())
-            if old != previous.size or (head.size == previous.size and head.root != previous.root):
+            if old != previous.size:
                 return Answer(HTTPStatus.CONFLICT, f"{previous.size}\n", SIZE_CONTENT_TYPE)
             try:
                 _require_consistency(previous, head, proof)
@@ -146,6 +148,8 @@ class LogWitness:
 
 
 def _require_consistency(previous: Checkpoint, head: Checkpoint, proof: Sequence[bytes]) -> None:
+    if head.size == previous.size and head.root != previous.root:
+        raise AuditError(f"root hash mismatch: the log has another root at size {head.size}")
     if previous.size:
         verify_consistency(previous.size, previous.root, head.size, head.root, proof)
     elif proof:

@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import fcntl
 import hashlib
+import re
 import socket
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
@@ -21,7 +22,7 @@ from typing import Final, final
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 
-from hansa.crypto.transparency.signed_note import read_key, write_key
+from hansa.crypto.transparency.signed_note import read_log_key, write_key
 from hansa.crypto.transparency.witness import MAX_REQUEST, Answer, LogWitness
 from hansa.deployment.identity.files import private_folder, read_private, write_private
 from hansa.deployment.process.address import Address
@@ -42,7 +43,7 @@ def digest_of(origin: str) -> str:
 
 
 def read_logs(text: str) -> dict[str, Ed25519PublicKey]:
-    """Parse verifier keys, one per line, into a mapping from log origin to public key.
+    """Parse verifier keys, one per line and optionally followed by an origin, into public keys by origin.
 
     A key may have only one log: a hub with two could get both cosigned and show them to different nodes.
 
@@ -51,7 +52,8 @@ def read_logs(text: str) -> dict[str, Ed25519PublicKey]:
         AuditError: a line is not a log's verifier key.
     """
     logs: dict[str, Ed25519PublicKey] = {}
-    for name, key in map(read_key, text.split()):
+    lines = re.split(r"\n|\s(?=[^\s+]+\+[0-9a-f]{8}\+)", text)  # a key also ends the entry before it
+    for name, key in map(read_log_key, filter(str.strip, lines)):
         if name in logs:
             raise ConfigError(f"duplicate log {name!a}; keep one line")
         if other := next((log for log, log_key in logs.items() if log_key == key), ""):
