@@ -75,7 +75,7 @@ def test_mirror_supports_verify_prove_and_watch(tmp_path: Path, url: str, capfd:
     write_mirror(tmp_path, 9)
     assert "previous head at 5" in run_cli(capfd, "watch", "--head", str(head_file), *options)
     assert "consistent with the given head" in run_cli(capfd, "verify", "--head", str(head_file), *options)
-    assert "File not found" in run_cli(capfd, "verify", "--log", f"{url}other", *options[2:], code=1)
+    assert "HTTP 404 Not Found" in run_cli(capfd, "verify", "--log", f"{url}other", *options[2:], code=1)
 
 
 def test_replaced_log_keeps_both_heads_as_evidence(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:

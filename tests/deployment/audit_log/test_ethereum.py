@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import traceback
 from collections.abc import Iterator
@@ -12,7 +13,7 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from hansa.crypto.transparency.signed_note import read_checkpoint, sign_checkpoint
-from hansa.deployment.audit_log.ethereum import Anchored, Node, anchor_on_ethereum, check_on_ethereum
+from hansa.deployment.audit_log.ethereum import UNLOCATED, Anchored, Node, anchor_on_ethereum, check_on_ethereum
 from hansa.deployment.audit_log.opentimestamps import store_checkpoint
 from hansa.errors import AuditError, ConfigError, HansaError, IdentityError, LinkError
 from tests.deployment.audit_log.test_opentimestamps import make_checkpoint
@@ -56,6 +57,32 @@ def test_checkpoint_is_timestamped_and_paid_once(tmp_path: Path, chain: Chain) -
         first.transaction,
         second.transaction,
     }
+
+
+def test_anchor_outlives_the_transaction_index(tmp_path: Path, chain: Chain) -> None:
+    (first,) = timestamp(chain, tmp_path, 9)
+    chain.mine()
+    timestamp(chain, tmp_path, 9)
+    file = tmp_path / "dates" / "9.head.ethereum-1"
+    assert json.loads(Path(f"{file}.block").read_text()) == {"number": 1, "hash": f"0x{1:064x}"}
+    chain.unindexed.add(first.transaction)
+    assert check_on_ethereum(file, chain.address).time == 1000
+    assert [anchor.time for anchor in timestamp(chain, tmp_path, 12)] == [1000, 0]
+    Path(f"{file}.block").write_text('{"number": 2}')
+    with pytest.raises(AuditError, match="not found on the chain"):  # the record alone proves nothing
+        check_on_ethereum(file, chain.address)
+
+
+def test_unindexed_anchor_without_block_record_is_found_by_its_time(tmp_path: Path, chain: Chain) -> None:
+    (first,) = timestamp(chain, tmp_path, 9)
+    chain.block[first.transaction], chain.answers["eth_blockNumber"] = 703, hex(5000)
+    chain.unindexed.add(first.transaction)
+    unlocated, second = timestamp(chain, tmp_path, 12)
+    assert unlocated.blocks == UNLOCATED and second.transaction in chain.block
+    file = tmp_path / "dates" / "9.head.ethereum-1"
+    os.utime(file, (700_000, 700_000))
+    assert timestamp(chain, tmp_path, 12)[0] == first._replace(time=703_000, blocks=4298)
+    assert json.loads(Path(f"{file}.block").read_text())["number"] == 703
 
 
 def test_stored_checkpoint_with_other_signatures_is_reused(tmp_path: Path, chain: Chain) -> None:
@@ -115,7 +142,6 @@ def test_malformed_rpc_response_is_rejected(tmp_path: Path, chain: Chain, answer
 @pytest.mark.parametrize(
     "url",
     [
-        "http://ada:hunter2@127.0.0.1",
         "http://ada:hunter2@127.0.0.1:1",
         "http://ada:[hunter2@127.0.0.1:1",
         "http://127.0.0.1:hunter2/x@127.0.0.1:1",  # an unescaped slash makes the password parse as a port
@@ -125,7 +151,7 @@ def test_malformed_rpc_response_is_rejected(tmp_path: Path, chain: Chain, answer
 )
 def test_errors_never_show_url_password(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("no_proxy", "*")
-    with pytest.raises(HansaError, match="invalid Ethereum node URL") as caught:
+    with pytest.raises(HansaError, match="Ethereum node") as caught:
         Node(url).ask(str, "eth_chainId")
     assert "hunter2" not in "".join(traceback.format_exception(caught.value))
 

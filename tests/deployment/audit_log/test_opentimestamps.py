@@ -6,7 +6,6 @@ import hashlib
 import http.server
 import threading
 from collections.abc import Iterator
-from http.client import BadStatusLine
 from pathlib import Path
 
 import pytest
@@ -122,11 +121,18 @@ def test_failed_timestamp_is_retried_with_next_checkpoint(tmp_path: Path, calend
 
 
 def test_malformed_http_response_raises_link_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def garbled(*_: object, **__: object) -> None:
-        raise BadStatusLine("what is this")
+    class Garbled(http.server.BaseHTTPRequestHandler):
+        def handle(self) -> None:
+            self.wfile.write(b"what is this\r\n")
+            self.rfile.read()
 
-    monkeypatch.setattr("urllib.request.urlopen", garbled)
-    with pytest.raises(LinkError, match="what is this"):
-        anchor(make_checkpoint(9), tmp_path / "anchors")
-    with pytest.raises(LinkError, match="what is this"):
-        reader("https://hearts.example")("checkpoint", 9)
+    with http.server.HTTPServer(("127.0.0.1", 0), Garbled) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        url = f"http://127.0.0.1:{server.server_port}"
+        monkeypatch.setattr(anchoring, "CALENDARS", (url,))
+        with pytest.raises(LinkError, match="not HTTP"):
+            anchor(make_checkpoint(9), tmp_path / "anchors")
+        with pytest.raises(LinkError, match="not HTTP") as raised:
+            reader(f"{url}/hunter2?key=hunter2")("checkpoint", 9)
+        server.shutdown()
+    assert "hunter2" not in str(raised.value)

@@ -9,7 +9,6 @@ import threading
 from collections.abc import Iterator
 from dataclasses import replace
 from http import HTTPStatus
-from http.client import BadStatusLine
 from pathlib import Path
 
 import pytest
@@ -25,8 +24,9 @@ from hansa.deployment.hub import external_witnesses
 from hansa.deployment.hub.external_witnesses import WitnessClient
 from hansa.deployment.machine.settings import HubSettings
 from hansa.deployment.process.address import Address
+from hansa.deployment.process.http_client import Response
 from hansa.deployment.process.logs import Log
-from hansa.errors import AuditError, ConfigError
+from hansa.errors import AuditError, ConfigError, Unreachable
 from tests.deployment.federation import ANYTHING, drive, federation
 
 KEY, OTHER_KEY = (Ed25519PrivateKey.from_private_bytes(bytes([n]) * 32) for n in range(2))
@@ -62,7 +62,7 @@ def test_checkpoint_needs_quorum_and_client_recovers_after_restart(
         log.append("admitted")
         origin = read_checkpoint(log.checkpoint()).origin
         servers = [WitnessServer(tmp_path / f"w{n}.example", {origin: KEY.public_key()}) for n in range(2)]
-        keys = {stack.enter_context(serving(server)): server.key for server in servers}
+        keys = {stack.enter_context(serving(server)).replace("//", "//hub:hunter2@"): server.key for server in servers}
 
         def collect_cosignatures(quorum: int) -> str:
             settings = AskedWitnesses(quorum, keys)
@@ -85,18 +85,18 @@ def test_checkpoint_needs_quorum_and_client_recovers_after_restart(
             (Answer(HTTPStatus.OK, cosign(log.checkpoint(), "w0.example", OTHER_KEY, 0)), "not signed by the key"),
             (Answer(HTTPStatus.CONFLICT, "99\n", "text/x.tlog.size"), "checkpoint of 99 records"),
             (Answer(HTTPStatus.CONFLICT, "99\n"), "HTTP 409"),
-            (Answer(HTTPStatus.FORBIDDEN, "no"), "HTTP 403: no"),
+            (Answer(HTTPStatus.FORBIDDEN, "no"), "HTTP 403 Forbidden: it has another key"),
         ):
             monkeypatch.setattr(servers[0]._witness, "add_checkpoint", lambda _, answer=answer: answer)
             assert collect_cosignatures(1).count("w0.example") == 0
-            assert reason in format_log_fields(logged)
+            assert reason in format_log_fields(logged) and "hunter2" not in format_log_fields(logged)
         with pytest.raises(AuditError, match="1 of 2 witnesses cosigned the checkpoint; the quorum is 2"):
             collect_cosignatures(2)
 
         def garbled(*_: object, **__: object) -> None:
-            raise BadStatusLine("what is this")
+            raise Unreachable("the response is not HTTP")
 
-        monkeypatch.setattr("urllib.request.urlopen", garbled)
+        monkeypatch.setattr(external_witnesses, "request", garbled)
         with pytest.raises(AuditError, match="0 of 2 witnesses"):
             collect_cosignatures(1)
 
@@ -110,11 +110,11 @@ def test_slow_witness_does_not_block_checkpoint(tmp_path: Path, monkeypatch: pyt
         for name, key in (("a", KEY), ("b", OTHER_KEY))
     }
 
-    def answer(self: WitnessClient, address: str, old: int, size: int, note: str) -> tuple[int, str]:
+    def answer(self: WitnessClient, address: str, old: int, size: int, note: str) -> Response:
         requests.append(address)
         if "a.example" in address:
             ended.wait()
-        return HTTPStatus.OK, cosign(note, "b", OTHER_KEY, 0)
+        return Response(HTTPStatus.OK, {}, cosign(note, "b", OTHER_KEY, 0).encode())
 
     monkeypatch.setattr(WitnessClient, "_ask", answer)
     with AuditLog(tmp_path / "audit.log", lambda: 0.0, key=KEY, durable=False) as log:
@@ -177,6 +177,7 @@ def test_witness_accepts_one_log_per_key() -> None:
     """Otherwise a hub could get two logs cosigned under two origins and present a split view."""
     first, twin, other = (write_key(name, key.public_key()) for name, key in (("a", KEY), ("b", KEY), ("c", OTHER_KEY)))
     assert read_logs(f"{first}\n{other}\n") == {"a": KEY.public_key(), "c": OTHER_KEY.public_key()}
+    assert [*read_logs(f"{first} an origin\r\n\n{other}")] == ["an origin", "c"]
     for text, reason in (
         (f"{first}\n{twin}", "share a key"),
         (f"{first} {first}", "duplicate log"),

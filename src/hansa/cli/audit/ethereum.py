@@ -49,4 +49,6 @@ def _print_timestamps(timestamps: Sequence[Anchored], json: bool) -> None:
     for stamp in timestamps:
         mined = f"mined at {date(stamp.time)} UTC with {stamp.blocks - 1:,} later blocks, according to the endpoint"
         status = mined if stamp.time else "no block yet; run this again in a minute"
+        if stamp.blocks < 0:
+            status = "not found, though its nonce is spent: replaced, or older than the node's index; keep the file"
         show(f"{stamp.size:,} records: {status}; transaction {stamp.transaction}")

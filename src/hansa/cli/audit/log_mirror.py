@@ -24,12 +24,14 @@ def open_mirror(location: str, key: str, home: Path) -> tuple[TiledLog, Ed25519P
         AuditError: it mirrors another log than the key's.
     """
     from hansa.crypto.transparency.tiled_log import TiledLog
-    from hansa.deployment.audit_log.mirror import reader
+    from hansa.deployment.audit_log.mirror import describe_source, reader
 
     origin, signer = _resolve_key(key, home)
     mirror = TiledLog(reader(location), signer)
     if origin and mirror.head.origin != origin:
-        raise AuditError(f"{location} mirrors the log {mirror.head.origin!a}, but the key belongs to {origin!a}")
+        raise AuditError(
+            f"{describe_source(location)} mirrors the log {mirror.head.origin!a}, but the key belongs to {origin!a}"
+        )
     return mirror, signer
 
 
@@ -113,13 +115,13 @@ def _resolve_key(key: str, home: Path) -> tuple[str, Ed25519PublicKey]:
     """Return the log's origin, if known, and its public key: the one from ``--key``, or else the key of this home's hub."""
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
-    from hansa.crypto.transparency.signed_note import read_key
+    from hansa.crypto.transparency.signed_note import read_log_key
     from hansa.deployment.identity import Credentials
     from hansa.deployment.identity.credentials import has_identity
     from hansa.deployment.identity.names import HUB
 
     if key:
-        return read_key(read_inline_or_file(key))
+        return read_log_key(read_inline_or_file(key))
     if has_identity(home):
         credentials = Credentials.load(home, 0.0, even_expired=True)
         pinned = credentials.pins().get(HUB)

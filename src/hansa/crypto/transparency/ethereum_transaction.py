@@ -57,6 +57,27 @@ def hash_transaction(transaction: bytes) -> str:
     return f"0x{_keccak256(transaction).hex()}"
 
 
+def read_account_and_nonce(transaction: bytes) -> tuple[str, int]:
+    """Return the account and nonce of a transaction from :func:`sign_transaction`, whose recipient is its sender.
+
+    >>> read_account_and_nonce(sign_transaction(bytes([1] * 32), b"", chain=1, number=300, gas=1, fee=1, tip=0))
+    ('0x1a642f0e3c3af545e7acbd38b07251b3990914f1', 300)
+
+    Raises:
+        ValueError: it is not such a transaction.
+    """
+    if len(transaction) < 3 or transaction[:1] != _TYPE or transaction[1] < 0xF8:
+        raise ValueError("not an EIP-1559 transaction")
+    rest, fields = transaction[2 + transaction[1] - 0xF7 :], []
+    while rest and len(fields) < 6 and rest[0] <= 0x80 + 32:  # the first six fields are short strings
+        start, end = (0, 1) if rest[0] < 0x80 else (1, 1 + rest[0] - 0x80)
+        fields.append(rest[start:end])
+        rest = rest[end:]
+    if len(fields) < 6 or len(fields[5]) != 20:
+        raise ValueError("not an EIP-1559 transaction")
+    return f"0x{fields[5].hex()}", int.from_bytes(fields[1], "big")
+
+
 def _address_bytes(key: bytes) -> bytes:
     return _keccak256(public_key(key))[-20:]
 

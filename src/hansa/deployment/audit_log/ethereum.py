@@ -4,7 +4,8 @@
 
 The operator's account sends itself a transaction whose data is the SHA-256 of a signed checkpoint, and pays the fee.
 The signed transaction is persisted before it is broadcast, and rebroadcast while the chain lacks it, so no checkpoint
-is paid for twice and an Ethereum node cannot substitute another transaction.
+is paid for twice and an Ethereum node cannot substitute another transaction. Nodes index only recent transactions by
+hash, so the block is recorded next to the transaction once it is known.
 
 **Not verified:** the block, its timestamp and its confirmations are taken on trust from the queried Ethereum node.
 Query your own node, or several.
@@ -14,18 +15,22 @@ from __future__ import annotations
 
 import hashlib
 import secrets
-import urllib.error
-import urllib.request
-from http.client import HTTPException, InvalidURL
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Annotated, Any, Final, NamedTuple, final
-from urllib.parse import urlsplit
 
 import msgspec
 
-from hansa.crypto.transparency.ethereum_transaction import derive_address, hash_transaction, sign_transaction
+from hansa.crypto.transparency.ethereum_transaction import (
+    derive_address,
+    hash_transaction,
+    read_account_and_nonce,
+    sign_transaction,
+)
 from hansa.deployment.audit_log.opentimestamps import store_checkpoint
 from hansa.deployment.identity.files import private_folder, read_private, write_private
+from hansa.deployment.process.http_client import check_url, request
 from hansa.errors import AuditError, ConfigError, LinkError, Unreachable
 
 MAX_FEE_WEI: Final = 10**16
@@ -34,7 +39,10 @@ RPC_TIMEOUT: Final = 20.0
 """JSON-RPC timeout, in seconds."""
 _MAX_RESPONSE_BYTES: Final = 1 << 24
 _ETHER: Final = 10**18
-_INVALID_URL: Final = "invalid Ethereum node URL: use http[s]://host[:port][/path] in ASCII, without user:password@"
+UNLOCATED: Final = -1
+""":attr:`Anchored.blocks` of a transaction whose nonce is spent, but which the node cannot find."""
+_SEARCHED_BLOCKS: Final = 256
+_CLOCK_SKEW: Final = 120
 _Number = Annotated[str, msgspec.Meta(pattern=r"\A0x[0-9a-f]{1,64}\Z")]
 
 
@@ -46,6 +54,7 @@ class Anchored(NamedTuple):
         transaction: the transaction hash.
         time: the block's timestamp in POSIX seconds; 0 while the transaction is pending.
         blocks: the number of confirmations, counting that block. More make a reorganization less likely.
+            :data:`UNLOCATED` if the transaction was replaced, or is older than the node's index.
     """
 
     size: int
@@ -58,6 +67,7 @@ def anchor_on_ethereum(note: str, folder: Path, address: str, key: Path) -> list
     """Submit a checkpoint's hash to the chain, and look up the status of earlier checkpoints.
 
     In the folder, ``<size>.head`` is a signed checkpoint and ``<size>.head.ethereum-<chain>`` its signed transaction.
+    ``<size>.head.ethereum-<chain>.block`` has the number and hash of its block.
 
     Args:
         note: the signed checkpoint.
@@ -79,7 +89,7 @@ def anchor_on_ethereum(note: str, folder: Path, address: str, key: Path) -> list
         for file in folder.glob(f"*{suffix}")
         if file.name.removesuffix(suffix).isdecimal()
     )
-    anchors = [node.find(file) or node.send(file) for _, file in earlier]
+    anchors = [_refresh(node, file) for _, file in earlier]
     if not tx_file.exists():  # an earlier transaction that the chain refuses would block this one
         write_private(
             tx_file, _build_transaction(node, chain, _account_key(key), hashlib.sha256(read_private(head)).digest())
@@ -100,8 +110,32 @@ def check_on_ethereum(file: Path, address: str) -> Anchored:
         LinkError: the node is unreachable.
     """
     if (anchor := Node(address).find(file)) is None:
-        raise AuditError(f"the transaction in {file} was not found on the chain")
+        raise AuditError(
+            f"the transaction in {file} was not found on the chain. If it is older than the node's transaction index, "
+            f'write its block as {{"number": N}} into {_block_file(file).name}'
+        )
     return anchor
+
+
+def _refresh(node: Node, file: Path) -> Anchored:
+    """Return a stored transaction's status; record its block, or rebroadcast it if it can still be mined."""
+    if status := node.find(file, record=True):
+        return status
+    return _load_transaction(file)[1]._replace(blocks=UNLOCATED) if node.is_nonce_spent(file) else node.send(file)
+
+
+def _block_file(file: Path) -> Path:
+    return file.with_name(f"{file.name}.block")
+
+
+def _read_block_number(file: Path) -> int | None:
+    """Return the recorded block of a transaction. It is only a hint: the node's block must list the transaction."""
+    try:
+        return msgspec.json.decode(_block_file(file).read_bytes(), type=_BlockRecord).number
+    except FileNotFoundError:
+        return None
+    except (OSError, msgspec.DecodeError):
+        raise AuditError(f'{_block_file(file)} cannot be read; expected {{"number": N}}') from None
 
 
 def _load_transaction(file: Path) -> tuple[bytes, Anchored]:
@@ -146,7 +180,7 @@ def _build_transaction(node: Node, chain: int, key: bytes, digest: bytes) -> byt
     gas = node.number("eth_estimateGas", {"from": account, "to": account, "data": f"0x{digest.hex()}"})
     tip = node.number("eth_maxPriorityFeePerGas")
     # Allow the base fee to double while the transaction is pending; only the block's actual base fee is charged.
-    latest_block: _Block = node.ask(_Block, "eth_getBlockByNumber", "latest", False)
+    latest_block: _Fees = node.ask(_Fees, "eth_getBlockByNumber", "latest", False)
     fee = 2 * int(latest_block.baseFeePerGas, 16) + tip
     if (cost := gas * fee) > MAX_FEE_WEI:
         raise ConfigError(
@@ -170,6 +204,15 @@ class _Response(msgspec.Struct):
 class _Block(msgspec.Struct):
     timestamp: _Number
     transactions: list[str]
+    hash: _Number | None = None
+
+
+class _BlockRecord(msgspec.Struct):
+    number: Annotated[int, msgspec.Meta(ge=0)]
+    hash: str | None = None
+
+
+class _Fees(msgspec.Struct):
     baseFeePerGas: _Number  # noqa: N815 - the name on the wire
 
 
@@ -182,44 +225,82 @@ class Node:
     """A JSON-RPC client for an Ethereum node.
 
     Args:
-        address: the node's URL. Its path or query may contain an API key, so errors never show it.
+        address: the node's URL. It may contain ``user:password@`` or an API key, so errors show only its host.
 
     Raises:
-        ConfigError: the URL is not HTTP or HTTPS, or has a ``user:password@`` part.
+        ConfigError: the URL is invalid.
     """
 
     def __init__(self, address: str) -> None:
-        if not address.startswith(("https://", "http://")):
-            raise ConfigError("the Ethereum node's URL must start with https:// or http://")
         try:
-            netloc = urlsplit(address).netloc
-        except ValueError:  # its text may quote the password
-            raise ConfigError(_INVALID_URL) from None
-        # urllib takes user:password@ for part of the host name, and would send it to the resolver or a proxy.
-        if "@" in netloc:
-            raise ConfigError(_INVALID_URL)
+            check_url(address)
+        except ConfigError:
+            raise ConfigError(
+                "invalid Ethereum node URL: use http:// or https://[user:password@]host[:port][/path], with special "
+                "characters in the password percent-encoded"
+            ) from None
         self._address = address
 
-    def find(self, file: Path) -> Anchored | None:
+    def find(self, file: Path, *, record: bool = False) -> Anchored | None:
         """Look up the status of the transaction in ``file``; None if the node does not know it.
+
+        Args:
+            file: the signed transaction.
+            record: whether to save its block's number and hash next to it.
 
         Raises:
             AuditError: the file was not written by :func:`anchor_on_ethereum`.
             LinkError: the node is unreachable.
         """
         _, pending = _load_transaction(file)
-        transaction: _Transaction | None = self.ask(
-            _Transaction | None, "eth_getTransactionByHash", pending.transaction
-        )
-        if transaction is None:
+        indexed: _Transaction | None = self.ask(_Transaction | None, "eth_getTransactionByHash", pending.transaction)
+        if indexed is None:
+            candidates: Iterable[int] = self._guess_blocks(file)
+        else:
+            candidates = [int(indexed.blockNumber, 16)] if indexed.blockNumber else []
+        for number in candidates:
+            block = self._get_block(number)
+            if block and pending.transaction in block.transactions:  # a reorganization may have replaced the block
+                if record:
+                    write_private(
+                        _block_file(file), msgspec.json.encode(_BlockRecord(number, block.hash)), replace=True
+                    )
+                confirmations = self.number("eth_blockNumber") - number + 1
+                return pending._replace(time=int(block.timestamp, 16), blocks=confirmations)
+        return None if indexed is None else pending
+
+    def is_nonce_spent(self, file: Path) -> bool:
+        """Return whether the chain has a transaction, this or another, with the account and nonce of that in ``file``."""
+        try:
+            account, nonce = read_account_and_nonce(_load_transaction(file)[0])
+        except ValueError as error:
+            raise AuditError(f"{file} is {error}") from None
+        return self.number("eth_getTransactionCount", account, "latest") > nonce
+
+    def _guess_blocks(self, file: Path) -> Iterator[int]:
+        """Yield the recorded block of an unindexed transaction, then those mined just after its file was written."""
+        if (recorded := _read_block_number(file)) is not None:
+            yield recorded
+        if not self.is_nonce_spent(file):
+            return
+
+        def get_time(number: int) -> int:
+            block = self._get_block(number)
+            return int(block.timestamp, 16) if block else 0
+
+        blocks = range(min(self.number("eth_blockNumber") + 1, 1 << 40))
+        first = bisect_left(blocks, file.stat().st_mtime - _CLOCK_SKEW, key=get_time)
+        yield from blocks[first : first + _SEARCHED_BLOCKS]
+
+    def _get_block(self, number: int) -> _Block | None:
+        """Return a block; None if the node has pruned it, which some report as an error."""
+        try:
+            block: _Block | None = self.ask(_Block | None, "eth_getBlockByNumber", hex(number), False)
+        except LinkError as error:
+            if isinstance(error, Unreachable) or "pruned" not in str(error):
+                raise
             return None
-        if transaction.blockNumber is None:
-            return pending
-        block: _Block = self.ask(_Block, "eth_getBlockByNumber", transaction.blockNumber, False)
-        if pending.transaction not in block.transactions:  # a reorganization has just replaced the block
-            return pending
-        blocks = self.number("eth_blockNumber") - int(transaction.blockNumber, 16) + 1
-        return pending._replace(time=int(block.timestamp, 16), blocks=blocks)
+        return block
 
     def send(self, file: Path) -> Anchored:
         """Send the transaction in a file.
@@ -247,19 +328,19 @@ class Node:
             LinkError: the node is unreachable or returned an error.
         """
         payload = msgspec.json.encode({"jsonrpc": "2.0", "id": 1, "method": method, "params": arguments})
-        request = urllib.request.Request(self._address, payload, {"Content-Type": "application/json"})  # noqa: S310
+        headers = {"Content-Type": "application/json"}
         try:
-            with urllib.request.urlopen(request, timeout=RPC_TIMEOUT) as response:  # noqa: S310 - http, as was checked
-                reply = msgspec.json.decode(response.read(_MAX_RESPONSE_BYTES), type=_Response)
+            response = request(
+                "POST", self._address, body=payload, headers=headers, timeout=RPC_TIMEOUT, max_bytes=_MAX_RESPONSE_BYTES
+            )
+        except Unreachable as error:
+            raise Unreachable(f"the Ethereum node cannot be queried: {error}") from None
+        if not response.ok:
+            raise Unreachable(f"the Ethereum node returned {response.status_text} for {method}")
+        try:
+            reply = msgspec.json.decode(response.body, type=_Response)
             if reply.error is None:
                 return msgspec.convert(reply.result, kind)
-        except urllib.error.HTTPError as error:
-            error.close()  # it holds the connection
-            raise Unreachable(f"the Ethereum node returned HTTP {error.code} for {method}") from None
-        except (InvalidURL, UnicodeError):  # their text quotes the URL
-            raise Unreachable(_INVALID_URL) from None
-        except (OSError, HTTPException) as error:
-            raise Unreachable(f"the Ethereum node does not answer: {error}") from None
         except msgspec.DecodeError:
             raise Unreachable(f"the Ethereum node returned a malformed response to {method}") from None
         raise LinkError(f"the Ethereum node rejected {method}: {str(reply.error.get('message'))[:200]!a}")

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import urllib.error
-import urllib.request
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from http.client import HTTPException
+from functools import partial
 from pathlib import Path
 from typing import Final, final
 
@@ -15,39 +13,53 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from hansa.crypto.transparency.update_log import UpdateLog
 from hansa.deployment.audit_log.reader import Record, entries
+from hansa.deployment.process.http_client import ResponseTooLarge, check_url, join_url, request
 from hansa.errors import AuditError, ConfigError, LinkError, StoreError
 
-HTTP_TIMEOUT: Final = 30.0
-"""HTTP timeout, in seconds."""
+HTTP_TIMEOUT: Final = 120.0
+"""Timeout for the download of one file, in seconds."""
 
 
 def reader(source: str) -> Callable[[str, int], bytes]:
     """Return a fetch function for :class:`~hansa.crypto.transparency.tiled_log.TiledLog`, given a URL or a folder."""
-    is_url = source.startswith(("http://", "https://"))
+    if "://" in source:
+        check_url(source)
+        return partial(_download, source)
+    return partial(_read_file, source)
 
-    def fetch(path: str, max_bytes: int) -> bytes:
-        location = f"{source.rstrip('/')}/{path}"
-        try:
-            if is_url:
-                with urllib.request.urlopen(location, timeout=HTTP_TIMEOUT) as response:  # noqa: S310 - http or https
-                    data: bytes = response.read(max_bytes + 1)
-            else:
-                with Path(location).open("rb") as file:
-                    data = file.read(max_bytes + 1)
-        except FileNotFoundError:
-            raise AuditError(
-                f"{location} is missing: {source} is not a complete mirror of a log; create one with: hansa audit export"
-            ) from None
-        except (OSError, ValueError, HTTPException) as error:
-            if isinstance(error, urllib.error.HTTPError):
-                error.close()  # it holds the connection
-            reason = error.reason if isinstance(error, urllib.error.URLError) else error
-            raise (LinkError if is_url else StoreError)(f"{location} cannot be read: {reason}") from None
-        if len(data) > max_bytes:
-            raise AuditError(f"{location} is too large for a log file: more than {max_bytes} bytes")
-        return data
 
-    return fetch
+def describe_source(source: str) -> str:
+    """Return a mirror's folder, or its URL without the parts that may be secret."""
+    return check_url(source) if "://" in source else source
+
+
+def _download(url: str, path: str, max_bytes: int) -> bytes:
+    name = f"{path} of the mirror at {check_url(url)}"
+    try:
+        response = request("GET", join_url(url, path), timeout=HTTP_TIMEOUT, max_bytes=max_bytes)
+    except ResponseTooLarge:
+        raise AuditError(f"{name} is too large for a log file: more than {max_bytes} bytes") from None
+    except LinkError as error:
+        raise LinkError(f"the mirror's {path} cannot be read: {error}") from None
+    if not response.ok:
+        raise LinkError(f"{name} cannot be read: {response.status_text}")
+    return response.body
+
+
+def _read_file(folder: str, path: str, max_bytes: int) -> bytes:
+    location = Path(folder, path)
+    try:
+        with location.open("rb") as file:
+            data = file.read(max_bytes + 1)
+    except FileNotFoundError:
+        raise AuditError(
+            f"{location} is missing: {folder} is not a complete mirror of a log; create one with: hansa audit export"
+        ) from None
+    except (OSError, ValueError) as error:
+        raise StoreError(f"{location} cannot be read: {error}") from None
+    if len(data) > max_bytes:
+        raise AuditError(f"{location} is too large for a log file: more than {max_bytes} bytes")
+    return data
 
 
 @final

@@ -8,9 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-import urllib.error
-import urllib.request
-from http.client import HTTPException
 from pathlib import Path
 from typing import Final
 
@@ -23,6 +20,7 @@ from hansa.crypto.transparency.opentimestamps import (
 )
 from hansa.crypto.transparency.signed_note import read_checkpoint
 from hansa.deployment.identity.files import private_folder, read_private, write_private
+from hansa.deployment.process.http_client import request
 from hansa.errors import AuditError, LinkError
 
 CALENDARS: Final = (
@@ -106,7 +104,7 @@ def _submit_digest(digest: bytes, calendar: str) -> Branch | str:
     """Submit a digest to a calendar, and return its pending attestation or an error message."""
     try:
         branches = read_branches(_request(f"{calendar}/digest", digest))
-    except (OSError, HTTPException, AuditError) as error:
+    except (LinkError, AuditError) as error:
         return f"{calendar}: {error}"
     return next(
         (branch for branch in branches if branch.calendar == calendar),
@@ -135,17 +133,14 @@ def _upgrade_branch(branch: Branch, digest: bytes) -> list[Branch]:
         return [branch]
     try:
         extensions = read_branches(_request(f"{branch.calendar}/timestamp/{digest.hex()}"))
-    except (OSError, HTTPException, AuditError):  # still pending, or the calendar is unavailable
+    except (LinkError, AuditError):  # still pending, or the calendar is unavailable
         return [branch]
     return [branch.followed_by(extension) for extension in extensions if extension.block][:1] or [branch]
 
 
 def _request(address: str, body: bytes | None = None) -> bytes:
-    request = urllib.request.Request(address, body, {"Accept": "application/vnd.opentimestamps.v1"})  # noqa: S310
-    try:
-        with urllib.request.urlopen(request, timeout=HTTP_TIMEOUT) as response:  # noqa: S310 - of CALENDARS
-            data: bytes = response.read(MAX_RESPONSE_BYTES)
-    except urllib.error.HTTPError as error:
-        error.close()  # it holds the connection
-        raise
-    return data
+    method, headers = "GET" if body is None else "POST", {"Accept": "application/vnd.opentimestamps.v1"}
+    response = request(method, address, body=body, headers=headers, timeout=HTTP_TIMEOUT, max_bytes=MAX_RESPONSE_BYTES)
+    if not response.ok:
+        raise LinkError(response.status_text)
+    return response.body

@@ -9,12 +9,12 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Final, final
-from urllib.parse import urlsplit
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
 from hansa.crypto.transparency.signed_note import read_key
 from hansa.crypto.transparency.witness import list_cosigners
+from hansa.deployment.process.http_client import check_url
 from hansa.errors import AuditError, ConfigError
 
 MAX_WITNESSES: Final = 10
@@ -74,12 +74,13 @@ class AskedWitnesses:
 
     def __post_init__(self) -> None:
         _parse_witnesses(self.keys.values(), self.quorum)
-        for address in self.keys:
-            parts = urlsplit(address)
-            if parts.scheme not in ("http", "https") or not parts.hostname:
+        for number, address in enumerate(self.keys, 1):
+            try:
+                check_url(address)
+            except ConfigError:
                 raise ConfigError(
-                    f"keys has the invalid witness URL {address!a}; use an address such as https://witness.example"
-                )
+                    f"entry {number} of keys has an invalid witness URL; use an address such as https://witness.example"
+                ) from None
 
 
 def _parse_witnesses(keys: Collection[str], quorum: int) -> list[tuple[str, Ed25519PublicKey]]:

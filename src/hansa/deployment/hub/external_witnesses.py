@@ -4,24 +4,28 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import re
 import threading
-import urllib.error
-import urllib.request
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from http import HTTPStatus
-from http.client import HTTPException
 from typing import Final, final
 
 from hansa.crypto.transparency.signed_note import MAX_NOTE, read_checkpoint, read_key
 from hansa.crypto.transparency.witness import SIZE_CONTENT_TYPE, list_cosigners, write_request
 from hansa.deployment.audit_log.witness_quorum import AskedWitnesses
+from hansa.deployment.process.http_client import Response, check_url, join_url, request
 from hansa.deployment.process.logs import Log
-from hansa.errors import AuditError
+from hansa.errors import AuditError, HansaError
 
 REQUEST_TIMEOUT: Final = 10.0
-"""Socket timeout for a request to a witness, in seconds."""
+"""Timeout for a request to a witness, in seconds."""
 TOTAL_TIMEOUT: Final = 30.0
-"""Deadline for all witnesses together, in seconds, so that one that trickles bytes cannot delay a checkpoint."""
+"""Deadline for all witnesses together, in seconds."""
+_REJECTIONS: Final[Mapping[int, str]] = {
+    HTTPStatus.FORBIDDEN: "it has another key for this log, or denies access",
+    HTTPStatus.NOT_FOUND: "it does not know the log, or the URL is wrong",
+    HTTPStatus.UNPROCESSABLE_ENTITY: "the checkpoint is inconsistent with one that it has cosigned",
+}
 
 
 @final
@@ -47,12 +51,12 @@ class WitnessClient:
         """
         idle = {address: key for address, key in self._settings.keys.items() if address not in self._in_flight}
         self._in_flight.update(idle)
-        requests = [_run_in_daemon_thread(self._try_cosign, address, key, note) for address, key in idle.items()]
-        if requests:
-            await asyncio.wait(requests, timeout=TOTAL_TIMEOUT)
-        lines = [line for request in requests if request.done() and (line := request.result())]
-        for request in requests:
-            request.cancel()
+        pending = [_run_in_daemon_thread(self._try_cosign, address, key, note) for address, key in idle.items()]
+        if pending:
+            await asyncio.wait(pending, timeout=TOTAL_TIMEOUT)
+        lines = [line for future in pending if future.done() and (line := future.result())]
+        for future in pending:
+            future.cancel()
         if len(lines) < self._settings.quorum:
             raise AuditError(
                 f"{len(lines)} of {len(self._settings.keys)} witnesses cosigned the checkpoint; the quorum is "
@@ -64,41 +68,39 @@ class WitnessClient:
         """Return a witness's cosignature line, or an empty string on failure."""
         try:
             return self._request_cosignature(address, key, note)
-        except (AuditError, OSError, ValueError, HTTPException) as error:
-            self._log.warning("witness did not cosign", witness=address, reason=str(error))
+        except (HansaError, ValueError) as error:
+            self._log.warning("witness did not cosign", witness=check_url(address), reason=str(error))
             return ""
         finally:
             self._in_flight.discard(address)
 
     def _request_cosignature(self, address: str, key: str, note: str) -> str:
         old_size, size = self._last_sizes[address], read_checkpoint(note).size
-        status, text = self._ask(address, old_size, size, note)
-        if status == HTTPStatus.CONFLICT and text.strip().isdecimal() and len(text) < 21:
-            old_size = int(text)  # after a restart, the hub does not know the size that the witness last saw
+        response = self._ask(address, old_size, size, note)
+        if response.status == HTTPStatus.CONFLICT:
+            if response.content_type != SIZE_CONTENT_TYPE or not re.fullmatch(rb"\d{1,19}\n?", response.body):
+                raise AuditError(f"the witness returned {response.status_text} without a tree size")
+            old_size = int(response.body)  # after a restart, the hub does not know the size that the witness last saw
             if old_size > size:
                 raise AuditError(
                     f"the witness has a checkpoint of {old_size} records, but the audit log has only {size}"
                 )
-            status, text = self._ask(address, old_size, size, note)
-        if status != HTTPStatus.OK:
-            raise AuditError(f"the witness returned HTTP {status}: {text[:200].strip()}")
+            response = self._ask(address, old_size, size, note)
+        if response.status != HTTPStatus.OK:
+            # Not the body: a web server's error page may repeat the URL.
+            reason = _REJECTIONS.get(response.status)
+            raise AuditError(f"the witness returned {response.status_text}" + (f": {reason}" if reason else ""))
+        text = response.body.decode("utf-8", "replace")
         for line in text.splitlines(keepends=True):
             if list_cosigners(note + line, [read_key(key, witness=True)]):
                 self._last_sizes[address] = size
                 return line
         raise AuditError("the response is not signed by the key configured for this witness")
 
-    def _ask(self, address: str, old_size: int, size: int, note: str) -> tuple[int, str]:
+    def _ask(self, address: str, old_size: int, size: int, note: str) -> Response:
         body = write_request(old_size, self._consistency(old_size, size) if old_size else (), note).encode()
-        request = urllib.request.Request(f"{address.rstrip('/')}/add-checkpoint", body, method="POST")  # noqa: S310 - http or https
-        try:
-            with urllib.request.urlopen(request, timeout=REQUEST_TIMEOUT) as response:  # noqa: S310
-                return response.status, response.read(MAX_NOTE).decode("utf-8", "replace")
-        except urllib.error.HTTPError as error:
-            with error:
-                text = error.read(MAX_NOTE).decode("utf-8", "replace")
-                keep_body = error.code != HTTPStatus.CONFLICT or error.headers.get_content_type() == SIZE_CONTENT_TYPE
-                return error.code, text if keep_body else "conflict without a tree size"
+        url = join_url(address, "add-checkpoint")
+        return request("POST", url, body=body, timeout=REQUEST_TIMEOUT, max_bytes=MAX_NOTE)
 
 
 def _run_in_daemon_thread(function: Callable[..., str], *arguments: str) -> asyncio.Future[str]:

@@ -100,6 +100,16 @@ def check_url(url: str) -> str:
     raise ConfigError(_INVALID_URL)
 
 
+def join_url(base: str, path: str) -> str:
+    """Append a relative path to a valid URL, keeping its query, which may be an access token.
+
+    >>> join_url("https://logs.example.org/hearts/?token=1", "tile/0/000")
+    'https://logs.example.org/hearts/tile/0/000?token=1'
+    """
+    parts = urlsplit(base)
+    return parts._replace(path=f"{parts.path.rstrip('/')}/{path}").geturl()
+
+
 def request(
     method: str,
     url: str,
