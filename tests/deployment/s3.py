@@ -28,7 +28,12 @@ class Bucket:
     @property
     def variables(self) -> Mapping[str, str]:
         """The environment variables for its clients."""
-        return {"AWS_ACCESS_KEY_ID": KEY, "AWS_SECRET_ACCESS_KEY": SECRET, "AWS_ENDPOINT_URL": self.endpoint}
+        return {
+            "AWS_ACCESS_KEY_ID": KEY,
+            "AWS_SECRET_ACCESS_KEY": SECRET,
+            "AWS_ENDPOINT_URL": self.endpoint,
+            "AWS_EC2_METADATA_DISABLED": "true",
+        }
 
     def objects(self) -> list[Path]:
         """Return the files of all objects."""

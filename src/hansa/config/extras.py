@@ -35,6 +35,7 @@ MODULES: Final[Mapping[str, tuple[str, ...]]] = {
     "postgresql": ("psycopg",),
     "sql": ("pyarrow", "psycopg"),
     "s3": ("obstore",),
+    "aws": ("obstore", "botocore"),
     "audit": ("PIL", "torch", "dp_accounting"),
     "vision": ("PIL", "torch"),
     "ethereum": ("coincurve", "Crypto"),

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import threading
+import time
 from collections.abc import Callable, Collection, Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -20,6 +21,11 @@ from tests.deployment.s3 import KEY, SECRET, Bucket, bucket
 BIG = 9 << 20
 """More than one part of an upload."""
 KEYS = SealingKeys.make()
+
+
+@pytest.fixture(autouse=True)
+def _no_metadata_service(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
 
 
 class SharedStorage:
@@ -145,8 +151,8 @@ def test_cancelled_upload_leaves_no_replica(tmp_path: Path) -> None:
 
 
 @contextlib.contextmanager
-def serve_response(body: Callable[[BaseHTTPRequestHandler], bytes], status: int) -> Iterator[str]:
-    """Serve one answer to all requests; yield the address."""
+def serve_response(body: Callable[[BaseHTTPRequestHandler], bytes], status: int, pause: float = 0.0) -> Iterator[str]:
+    """Serve one answer to all requests, with a pause before each 100 bytes; yield the address."""
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
@@ -160,7 +166,9 @@ def serve_response(body: Callable[[BaseHTTPRequestHandler], bytes], status: int)
                 self.send_header(name, value)
             self.end_headers()
             with contextlib.suppress(ConnectionError):
-                self.wfile.write(sent)
+                for start in range(0, len(sent), 100):
+                    time.sleep(pause)
+                    self.wfile.write(sent[start : start + 100])
 
         def log_message(self, *_: object) -> None:
             pass
@@ -211,6 +219,21 @@ def test_oversized_download_is_aborted(tmp_path: Path, monkeypatch: pytest.Monke
 
 
 @pytest.mark.slow
+def test_download_may_outlast_the_timeout_while_it_progresses(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    pytest.importorskip("obstore", reason="the extra 's3' is not installed")
+    monkeypatch.setattr("hansa.deployment.store.backends.s3._STALL_TIMEOUT", "2s")
+    monkeypatch.setattr("hansa.deployment.store.backends.s3._RETRY_CONFIG", {"max_retries": 0})
+    for pause, size, reason in ((0.05, 6000, "corrupt copy"), (3.5, 100, "(?i)timed ?out")):
+        with serve_response(lambda _, size=size: bytes(size), 200, pause) as endpoint:
+            for name, value in Bucket(tmp_path, endpoint).variables.items():
+                monkeypatch.setenv(name, value)
+            copies = open_replicas("s3://hearts/frames", "e", KEYS)
+            assert copies is not None
+            with pytest.raises(StoreError, match=reason):  # only a complete download is found to be corrupt
+                copies.get("0" * 40, tmp_path / "frame")
+
+
+@pytest.mark.slow
 def test_corrupt_local_file_and_lost_replica_are_repaired(
     served: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -252,7 +275,7 @@ def test_replicas_are_encrypted_and_errors_hide_credentials(
 @pytest.mark.slow
 def test_credentials_are_read_from_aws_files(served: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     place = SharedStorage(tmp_path, use_bucket(served, monkeypatch))
-    for name in served.variables:
+    for name in served.variables.keys() - {"AWS_EC2_METADATA_DISABLED"}:
         monkeypatch.delenv(name)
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.setenv("AWS_PROFILE", "hearts")

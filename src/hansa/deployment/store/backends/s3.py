@@ -6,14 +6,12 @@ updates, and a modified, truncated or substituted frame is rejected.
 
 from __future__ import annotations
 
-import configparser
 import contextlib
-import os
 import re
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator
 from datetime import timedelta
 from pathlib import Path
-from typing import Final, final
+from typing import Any, Final, final
 
 import obstore
 from obstore.exceptions import BaseError, NotFoundError
@@ -22,6 +20,7 @@ from obstore.store import S3Store
 from hansa.deployment.identity.keys import SealingKeys
 from hansa.deployment.identity.names import HUB
 from hansa.deployment.process.spool import Spool
+from hansa.deployment.store.backends.aws_settings import read_aws_settings
 from hansa.deployment.wire.packets import LARGEST
 from hansa.deployment.wire.sealing import Envelope, open_sealed, seal
 from hansa.errors import ConfigError, SealError, StoreError, Unavailable
@@ -31,15 +30,10 @@ _CHUNK_BYTES: Final = 1 << 23
 _MAX_SEALED_BYTES: Final = LARGEST + (LARGEST >> 8)
 """Maximum size of a sealed frame, in bytes."""
 _RETRY_CONFIG: Final = {"max_retries": 5, "retry_timeout": timedelta(seconds=10)}
-_AWS_FILE_SETTINGS: Final = (
-    ("config", "region", "region", "AWS_REGION"),
-    ("config", "endpoint_url", "endpoint", "AWS_ENDPOINT_URL"),
-    ("credentials", "aws_access_key_id", "access_key_id", "AWS_ACCESS_KEY_ID"),
-    ("credentials", "aws_secret_access_key", "secret_access_key", "AWS_ACCESS_KEY_ID"),
-    ("credentials", "aws_session_token", "session_token", "AWS_ACCESS_KEY_ID"),
-)
-"""Settings read from the AWS files: (file, key, client option, environment variable that takes precedence)."""
-_KEYS: Final = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN")
+_STALL_TIMEOUT: Final = "10min"
+"""The longest wait for a response or its next bytes, which includes the upload of one chunk."""
+_TRANSFER_TIMEOUT: Final = "24h"
+"""The limit on a whole request: enough for a frame of 8 GiB at 100 kB/s."""
 _URL: Final = re.compile(r"s3://([a-z0-9][a-z0-9.-]{1,61}[a-z0-9])((?:/[\w=-][\w.=-]*)*)/?")
 
 
@@ -48,34 +42,38 @@ class S3Replicas:
     """The S3 implementation of :class:`~hansa.deployment.process.spool.Copies`, scoped to one database epoch.
 
     Args:
-        url: ``s3://bucket/folder``. Credentials, region and endpoint come from the AWS environment variables, the AWS
-            configuration files or the instance role.
+        url: ``s3://bucket/folder``. Credentials, region and endpoint are resolved by
+            :mod:`~hansa.deployment.store.backends.aws_settings`.
         epoch, keys: see :func:`~hansa.deployment.store.backends.blob_replicas.open_replicas`.
 
     Raises:
-        ConfigError: the URL is invalid, or a credential variable contains non-printable characters.
+        ConfigError: the URL or one of AWS's settings is invalid.
     """
 
     def __init__(self, url: str, epoch: str, keys: SealingKeys) -> None:
         match = _URL.fullmatch(url)
         if match is None:
-            raise ConfigError(f"invalid objects URL {url!r}; use s3://bucket/folder")
-        for variable in _KEYS:
-            if not os.environ.get(variable, "").isprintable():
-                raise ConfigError(f"{variable} contains a newline or another non-printable character; remove it")
+            raise ConfigError("invalid objects URL; use s3://bucket/folder, and give credentials by AWS's settings")
         self._text, self._epoch, self._keys = url, epoch, keys
-        settings = _read_aws_settings()
-        endpoint = settings.get("endpoint") or os.environ.get("AWS_ENDPOINT_URL") or ""
-        with self._failures():
+        settings = read_aws_settings(match[1])
+        self._provider: Any = settings.credential_provider
+        config: Any = dict(settings.config)
+        options: Any = {
+            "allow_http": config.get("endpoint", "").startswith("http://"),
+            "timeout": _TRANSFER_TIMEOUT,
+            "read_timeout": _STALL_TIMEOUT,
+            "connect_timeout": "5s",
+            **({"root_certificate": settings.ca_bundle} if settings.ca_bundle else {}),
+        }
+        if "endpoint" in config:  # obstore reads AWS_ENDPOINT_URL_S3 itself, and prefers it
+            config["aws_endpoint_url_s3"] = config["endpoint"]
+        with self._failures(authenticate=False):
             self._store = S3Store(
                 match[1],
                 prefix=f"{match[2].strip('/')}/{epoch}".lstrip("/"),
-                config=settings,  # type: ignore[arg-type]
-                client_options={
-                    "allow_http": endpoint.startswith("http://"),
-                    "timeout": "10min",
-                    "connect_timeout": "5s",
-                },
+                config=config,
+                credential_provider=self._provider,
+                client_options=options,
                 retry_config=_RETRY_CONFIG,  # type: ignore[arg-type]
             )
 
@@ -124,8 +122,10 @@ class S3Replicas:
             sealed.unlink(missing_ok=True)
 
     @contextlib.contextmanager
-    def _failures(self) -> Iterator[None]:
+    def _failures(self, *, authenticate: bool = True) -> Iterator[None]:
         """Translate the S3 client's errors in this block into ``StoreError`` or ``Unavailable``."""
+        if authenticate and self._provider:
+            self._provider()  # the client would bury this error in its own
         try:
             yield
         except (NotFoundError, FileNotFoundError):
@@ -140,33 +140,4 @@ def _describe_failure(error: Exception) -> str:
     if separator:  # the store's own words may repeat the request, with its credentials
         code = re.search(r"<Code>([A-Za-z]{1,60})</Code>", response)
         message += separator + response[:3] + (f" {code[1]}" if code else "")
-    return " ".join(message.split())[:300]
-
-
-def _read_aws_settings() -> dict[str, str]:
-    """Read the AWS_PROFILE profile from the AWS files, skipping settings that the environment overrides.
-
-    Raises:
-        ConfigError: a file cannot be read.
-    """
-    profile = os.environ.get("AWS_PROFILE", "default")
-    sections = {
-        "config": _read_section("AWS_CONFIG_FILE", "config", profile if profile == "default" else f"profile {profile}"),
-        "credentials": _read_section("AWS_SHARED_CREDENTIALS_FILE", "credentials", profile),
-    }
-    settings = {
-        option: sections[file].get(key, "")
-        for file, key, option, variable in _AWS_FILE_SETTINGS
-        if variable not in os.environ
-    }
-    return {name: value for name, value in settings.items() if value}
-
-
-def _read_section(variable: str, file: str, section: str) -> Mapping[str, str]:
-    path = Path(os.environ.get(variable) or Path.home() / ".aws" / file)
-    parser = configparser.RawConfigParser()
-    try:
-        parser.read(path, encoding="utf-8")
-    except (configparser.Error, UnicodeDecodeError, OSError):  # the error's text may quote a key
-        raise ConfigError(f"{path} is not a valid AWS configuration file") from None
-    return parser[section] if parser.has_section(section) else {}
+    return re.sub(r"\?\S+", "", " ".join(message.split()))[:300]  # a query to STS contains the web identity token

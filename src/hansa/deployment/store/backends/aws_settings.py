@@ -1,0 +1,190 @@
+"""Resolve region, endpoint and credentials for S3 in the order of AWS's own tools: variables first, then the profile.
+
+Static keys are read here. Profiles that assume a role, use SSO or run a credential process need botocore. Without any
+keys, the S3 client asks for the role of the pod, container or instance.
+
+References: AWS SDKs and Tools Reference Guide, "Settings reference" and "Standardized credential providers".
+"""
+
+from __future__ import annotations
+
+import configparser
+import logging
+import os
+import re
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Any, Final, final
+
+from hansa.deployment.process.http_client import check_url
+from hansa.errors import ConfigError, MissingExtra, Unavailable
+
+_KEYS: Final = ("aws_access_key_id", "aws_secret_access_key", "aws_session_token")
+_DYNAMIC: Final = (
+    "role_arn", "web_identity_token_file", "sso_session", "sso_start_url", "login_session", "credential_process",
+)  # fmt: skip
+"""Profile settings that make credentials, instead of stating them."""
+_ROLE_VARIABLES: Final = (
+    "AWS_WEB_IDENTITY_TOKEN_FILE", "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI", "AWS_CONTAINER_CREDENTIALS_FULL_URI",
+)  # fmt: skip
+
+
+@final
+@dataclass(frozen=True)
+class AwsSettings:
+    """What an S3 client needs.
+
+    Args:
+        config: obstore's ``S3Config``.
+        ca_bundle: further trusted CA certificates, as PEM.
+        credential_provider: returns current credentials; None for the machine's role.
+    """
+
+    config: Mapping[str, Any]
+    ca_bundle: bytes = b""
+    credential_provider: Callable[[], dict[str, Any]] | None = field(default=None, repr=False)
+
+
+def read_aws_settings(bucket: str) -> AwsSettings:
+    """Read the environment and the profile ``AWS_PROFILE``. An empty variable counts as unset.
+
+    Raises:
+        ConfigError: a file or setting is invalid, or there are no credentials.
+        MissingExtra: the profile needs botocore.
+    """
+    name = _get_variable("AWS_PROFILE", "AWS_DEFAULT_PROFILE")
+    profile, services = _read_profile(name)
+
+    def get_setting(key: str) -> str:
+        return _get_variable(f"AWS_{key.upper()}") or profile.get(key, "")
+
+    region = _get_variable("AWS_REGION", "AWS_DEFAULT_REGION") or profile.get("region") or "us-east-1"
+    endpoint = (
+        _get_variable("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
+        or _read_nested(services.get("s3", "")).get("endpoint_url")
+        or profile.get("endpoint_url")
+    )
+    if not endpoint or get_setting("ignore_configured_endpoint_urls").lower() == "true":
+        fips = "-fips" if get_setting("use_fips_endpoint").lower() == "true" else ""
+        dual_stack = ".dualstack" if get_setting("use_dualstack_endpoint").lower() == "true" else ""
+        endpoint = f"https://s3{fips}{dual_stack}.{region}.amazonaws.com{'.cn' if region.startswith('cn-') else ''}"
+        is_virtual, is_aws = bool(fips), True  # FIPS endpoints have no path-style addressing
+    else:
+        is_virtual = is_aws = False
+    try:
+        check_url(endpoint)
+    except ConfigError:
+        raise ConfigError("the S3 endpoint or region in AWS's settings is invalid; use http[s]://host[:port]") from None
+    if "@" in endpoint or "?" in endpoint:
+        raise ConfigError("the S3 endpoint must not contain credentials or a query; set AWS_ACCESS_KEY_ID instead")
+    config: dict[str, Any] = {"region": region, "endpoint": endpoint.rstrip("/")}
+    if is_virtual or _read_nested(profile.get("s3", "")).get("addressing_style") == "virtual":
+        config |= {
+            "endpoint": config["endpoint"].replace("://", f"://{bucket}.", 1),
+            "virtual_hosted_style_request": True,
+        }
+    elif is_aws and _get_variable("AWS_VIRTUAL_HOSTED_STYLE_REQUEST", "AWS_S3_EXPRESS"):
+        del config["endpoint"]  # obstore's own variables; it builds the address
+    ca_bundle = _read_ca_bundle(get_setting("ca_bundle"))
+    if not _get_variable("AWS_ACCESS_KEY_ID") and (dynamic := [key for key in _DYNAMIC if profile.get(key)]):
+        return AwsSettings(config, ca_bundle, _make_provider(dynamic[0], name, region))
+    # Also static keys go through a provider: obstore would mix its configuration with a stray AWS_SESSION_TOKEN.
+    keys = _read_keys(profile)
+    return AwsSettings(config, ca_bundle, keys.copy if keys else None)
+
+
+def _get_variable(*names: str) -> str:
+    return next(filter(None, map(os.environ.get, names)), "")
+
+
+def _read_keys(profile: Mapping[str, str]) -> dict[str, Any]:
+    """Return static keys, all from one source; none if the machine's role is to be used."""
+    variables = {key: _get_variable(key.upper()) for key in _KEYS}
+    for key, value in variables.items():
+        if not value.isprintable():
+            raise ConfigError(f"{key.upper()} contains a newline or another non-printable character; remove it")
+    for source, spell in ((variables, str.upper), (profile, str.lower)):
+        if source is profile and _get_variable("AWS_WEB_IDENTITY_TOKEN_FILE"):
+            break
+        if source.get("aws_access_key_id"):
+            if not source.get("aws_secret_access_key"):
+                raise ConfigError(f"{spell('aws_access_key_id')} is set, but {spell('aws_secret_access_key')} is not")
+            if not all(source.get(key, "").isprintable() for key in _KEYS):
+                raise ConfigError("a key in the AWS profile spans several lines; remove the indentation after it")
+            key_id, secret, token = (source.get(key) or None for key in _KEYS)
+            return {"access_key_id": key_id, "secret_access_key": secret, "token": token, "expires_at": None}
+    if _get_variable("AWS_EC2_METADATA_DISABLED").lower() == "true" and not _get_variable(*_ROLE_VARIABLES):
+        raise ConfigError(
+            "there are no AWS credentials, and AWS_EC2_METADATA_DISABLED rules out the instance's role; "
+            "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE"
+        )
+    return {}
+
+
+def _make_provider(setting: str, profile: str, region: str) -> Callable[[], dict[str, Any]]:
+    try:
+        from botocore.session import Session
+    except ImportError:
+        raise MissingExtra(f"{setting} in the AWS profile {profile or 'default'!r}", "aws") from None
+    logging.getLogger("botocore.credentials").disabled = True  # it logs the errors that provide() hides
+    session = Session(profile=profile or None)
+    session.set_config_variable("region", region)
+
+    def provide() -> dict[str, Any]:
+        try:
+            keys = session.get_credentials().get_frozen_credentials()
+        except Exception as error:  # botocore passes on the errors of parsers and of the credential process
+            # Its text may quote the output of that process, or a proxy's password.
+            response = getattr(error, "response", None)
+            code = re.sub(r"\W", "", str(response.get("Error", {}).get("Code"))) if isinstance(response, dict) else ""
+            raise Unavailable(
+                f"{setting} in the AWS profile {profile or 'default'!r} gave no credentials: "
+                f"{code[:60] or type(error).__name__}; for details run: aws sts get-caller-identity"
+            ) from None
+        # botocore caches and refreshes, so obstore may ask again soon.
+        expires_at = datetime.now(UTC) + timedelta(minutes=1)
+        return {"access_key_id": keys.access_key, "secret_access_key": keys.secret_key, "token": keys.token, "expires_at": expires_at}  # fmt: skip
+
+    return provide
+
+
+def _read_profile(name: str) -> tuple[dict[str, str], Mapping[str, str]]:
+    """Return a profile, merged from both files, and its ``services`` section."""
+    config, credentials = (
+        _read_file("AWS_CONFIG_FILE", "config"),
+        _read_file("AWS_SHARED_CREDENTIALS_FILE", "credentials"),
+    )
+    titles = ("default", "profile default") if name in {"", "default"} else (f"profile {name}",)
+    sections = [config[title] for title in titles if title in config]
+    if (name or "default") in credentials:
+        sections.append(credentials[name or "default"])
+    if not sections and name not in {"", "default"}:
+        raise ConfigError(
+            f"the AWS profile {name!r} is in neither ~/.aws/config nor ~/.aws/credentials; check AWS_PROFILE"
+        )
+    profile = {key: value for section in sections for key, value in section.items()}
+    return profile, config.get(f"services {profile.get('services')}", {})
+
+
+def _read_file(variable: str, file: str) -> dict[str, dict[str, str]]:
+    path = Path(os.path.expanduser(_get_variable(variable) or f"~/.aws/{file}"))
+    parser = configparser.RawConfigParser()
+    try:
+        parser.read(path, encoding="utf-8-sig")
+    except (configparser.Error, UnicodeDecodeError, OSError):  # the error's text may quote a key
+        raise ConfigError(f"{path} is not a valid AWS configuration file") from None
+    return {" ".join(title.replace('"', "").split()): dict(parser[title]) for title in parser.sections()}
+
+
+def _read_nested(value: str) -> dict[str, str]:
+    """Parse the indented ``key = value`` lines under a setting such as ``s3 =``."""
+    return {key.strip(): text.strip() for key, _, text in (line.partition("=") for line in value.splitlines())}
+
+
+def _read_ca_bundle(path: str) -> bytes:
+    try:
+        return Path(path).read_bytes() if path else b""
+    except OSError as error:
+        raise ConfigError(f"the AWS CA bundle {path} cannot be read: {error.strerror}") from None
