@@ -1,23 +1,27 @@
-"""Streaming AEAD: every recipient can decrypt, and every modification is detected."""
+"""Encrypted streams: every recipient can decrypt, also with ``age``, and every modification is detected."""
 
 from __future__ import annotations
 
+import errno
 import io
-import secrets
+import shutil
+import subprocess
+import sys
 from collections.abc import Callable
 from hashlib import blake2b
+from pathlib import Path
 
 import pytest
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from hansa.crypto import agreed_key, public_key, seal
 from hansa.crypto.primitives.prg import keystream, subkey
-from hansa.crypto.primitives.streaming_aead import CHUNK, decrypt, encrypt
+from hansa.crypto.primitives.streaming_aead import CHUNK, decrypt, encrypt, format_identity, format_recipient
 from hansa.errors import ConfigError, SealError
 
 SECRETS = [bytes([i]) * 32 for i in (1, 2, 3)]
-HEAD = 20 + 32 + 2 * 48 + 32
 BLOCK = CHUNK + 16
+Encryptor = Callable[[bytes], bytes]
 
 
 def encrypt_bytes(plain: bytes) -> bytes:
@@ -27,69 +31,66 @@ def encrypt_bytes(plain: bytes) -> bytes:
     return out.getvalue()
 
 
+def encrypt_as_0_2_0(plain: bytes, keys: tuple[bytes, bytes] = (bytes(32), bytes(32))) -> bytes:
+    """Write the former format, wrapping ``keys`` for the first two recipients."""
+    sender = bytes([9]) * 32
+    public, head = public_key(sender), b"hansa-encrypted-v1\n\2" + public_key(sender)
+    for key, recipient in zip(keys, map(public_key, SECRETS[:2]), strict=True):
+        head += seal(agreed_key(sender, recipient, public + recipient, "hansa encrypted stream"), key, b"")
+    head += blake2b(head, digest_size=32, key=subkey(keys[0], "header")).digest()
+    chunks = [plain[start : start + CHUNK] for start in range(0, len(plain), CHUNK)] or [b""]
+    cipher = AESGCM(subkey(keys[0], "chunks"))
+    nonces = (index.to_bytes(11, "big") + bytes([index == len(chunks) - 1]) for index in range(len(chunks)))
+    return head + b"".join(cipher.encrypt(nonce, chunk, None) for nonce, chunk in zip(nonces, chunks, strict=True))
+
+
 def decrypt_bytes(encrypted: bytes, secret: bytes = SECRETS[0]) -> bytes:
     out = io.BytesIO()
     decrypt(io.BytesIO(encrypted), out, secret)
     return out.getvalue()
 
 
-@pytest.mark.parametrize("size", [0, 1, CHUNK - 1, CHUNK, CHUNK + 1, 3 * CHUNK])
-def test_only_recipients_can_decrypt(size: int) -> None:
+both_formats = pytest.mark.parametrize("write", [encrypt_bytes, encrypt_as_0_2_0])
+
+
+@both_formats
+@pytest.mark.parametrize("size", [0, 1, CHUNK - 1, CHUNK, CHUNK + 1, 6 * CHUNK])
+def test_only_recipients_can_decrypt(size: int, write: Encryptor) -> None:
     plain = keystream(bytes(32), size)
-    encrypted = encrypt_bytes(plain)
-    assert len(encrypted) == HEAD + size + 16 * max(1, -(-size // CHUNK))
+    encrypted = write(plain)
     assert [decrypt_bytes(encrypted, secret) == plain for secret in SECRETS[:2]] == [True, True]
     with pytest.raises(SealError, match="for other recipients"):
         decrypt_bytes(encrypted, SECRETS[2])
 
 
-def test_chunks_are_standard_aes_gcm(monkeypatch: pytest.MonkeyPatch) -> None:
-    key = bytes(range(32))
-    monkeypatch.setattr(secrets, "token_bytes", lambda _: key)
-    plain = keystream(bytes(32), CHUNK + 5)
-    first, last = bytes(12), bytes(10) + b"\1\1"
-    reference = AESGCM(subkey(key, "chunks"))
-    assert encrypt_bytes(plain)[HEAD:] == reference.encrypt(first, plain[:CHUNK], None) + reference.encrypt(
-        last, plain[CHUNK:], None
-    )
+@pytest.mark.skipif(shutil.which("age") is None, reason="needs age")
+@pytest.mark.parametrize("size", [0, 2 * CHUNK, 2 * CHUNK + 5])
+def test_files_interoperate_with_age(size: int, tmp_path: Path) -> None:
+    def run(*command: str | Path, data: bytes = b"") -> bytes:
+        return subprocess.run(command, input=data, capture_output=True, check=True).stdout
+
+    plain, identity, out = keystream(bytes(32), size), tmp_path / "identity", io.BytesIO()
+    identity.write_text(format_identity(SECRETS[1]))
+    assert run("age", "-d", "-i", identity, data=encrypt_bytes(plain)) == plain
+    assert decrypt_bytes(run("age", "-r", format_recipient(public_key(SECRETS[0])), data=plain)) == plain
+    identity.write_bytes(run("age-keygen"))
+    encrypt(io.BytesIO(plain), out, [run("age-keygen", "-y", identity).decode()])
+    assert run("age", "-d", "-i", identity, data=out.getvalue()) == plain
 
 
-def test_encryption_is_randomized() -> None:
-    assert encrypt_bytes(b"model")[-21:] != encrypt_bytes(b"model")[-21:]
+@both_formats
+def test_dropped_added_or_reordered_chunks_are_rejected(write: Encryptor) -> None:
+    encrypted = write(bytes(3 * CHUNK))
+    head = encrypted[: -3 * BLOCK]
+    a, b, c = (encrypted[len(head) + index * BLOCK :][:BLOCK] for index in range(3))
+    for body in (a + b, a, b"", a + b + c[:-1], a + b + c + b"\0", a + b + c + c, b + c, b + a + c):
+        with pytest.raises(SealError, match="modified or truncated"):
+            decrypt_bytes(head + body)
 
 
-@pytest.mark.parametrize(
-    "change",
-    [
-        lambda e: e[: HEAD + 2 * BLOCK],
-        lambda e: e[: HEAD + BLOCK],
-        lambda e: e[:HEAD],
-        lambda e: e[:-1],
-        lambda e: e + b"\0",
-        lambda e: e + e[-BLOCK:],
-        lambda e: e[:HEAD] + e[HEAD + BLOCK :],
-        lambda e: e[:HEAD] + e[HEAD + BLOCK : HEAD + 2 * BLOCK] + e[HEAD : HEAD + BLOCK] + e[HEAD + 2 * BLOCK :],
-        lambda e: e[:HEAD] + encrypt_bytes(bytes(3 * CHUNK))[HEAD:],
-    ],
-    ids=[
-        "last-dropped",
-        "two-dropped",
-        "all-dropped",
-        "byte-dropped",
-        "byte-appended",
-        "chunk-appended",
-        "first-dropped",
-        "swapped",
-        "spliced",
-    ],
-)
-def test_dropped_added_or_reordered_chunks_are_rejected(change: Callable[[bytes], bytes]) -> None:
-    with pytest.raises(SealError, match="modified or truncated at chunk"):
-        decrypt_bytes(change(encrypt_bytes(bytes(3 * CHUNK))))
-
-
-def test_every_byte_is_authenticated() -> None:
-    encrypted = encrypt_bytes(b"model")
+@both_formats
+def test_every_byte_is_authenticated(write: Encryptor) -> None:
+    encrypted = write(b"model")
     for offset in range(len(encrypted)):
         with pytest.raises(SealError):
             decrypt_bytes(encrypted[:offset] + bytes([encrypted[offset] ^ 1]) + encrypted[offset + 1 :])
@@ -97,22 +98,53 @@ def test_every_byte_is_authenticated() -> None:
             decrypt_bytes(encrypted[:offset])
 
 
-def test_header_commits_to_one_key_for_all_recipients() -> None:
-    """Key commitment: a sender who wraps two different keys could otherwise craft chunks that decrypt under both."""
-    sender, keys = bytes([9]) * 32, [bytes([7]) * 32, bytes([8]) * 32]
-    public, head = public_key(sender), b"hansa-encrypted-v1\n\2" + public_key(sender)
-    for key, recipient in zip(keys, map(public_key, SECRETS[:2]), strict=True):
-        head += seal(agreed_key(sender, recipient, public + recipient, "hansa encrypted stream"), key, b"")
-    header_mac = blake2b(head, digest_size=32, key=subkey(keys[0], "header")).digest()
-    chunk = AESGCM(subkey(keys[0], "chunks")).encrypt(bytes(11) + b"\1", b"model", None)
-    assert decrypt_bytes(head + header_mac + chunk) == b"model"
+def test_former_header_commits_to_one_key_for_all_recipients() -> None:
+    encrypted = encrypt_as_0_2_0(b"model", (bytes([7]) * 32, bytes([8]) * 32))
+    assert decrypt_bytes(encrypted) == b"model"
     with pytest.raises(SealError, match="header of the encrypted file was modified"):
-        decrypt_bytes(head + header_mac + chunk, SECRETS[1])
+        decrypt_bytes(encrypted, SECRETS[1])
+
+
+def test_endless_header_is_rejected() -> None:
+    with pytest.raises(SealError, match="too long"):
+        decrypt_bytes(b"age-encryption.org/v1\n" + b"-> X25519 a\n\n" * 100_000)
+
+
+@pytest.mark.parametrize("size", [5, 3 * CHUNK])
+def test_write_error_is_raised_as_it_is(size: int) -> None:
+    class FullDisk(io.BytesIO):
+        def write(self, data: object) -> int:
+            raise OSError(errno.ENOSPC, "No space left on device")
+
+    with pytest.raises(OSError, match="No space left"):
+        encrypt(io.BytesIO(bytes(size)), FullDisk(), [public_key(SECRETS[0])])
+    with pytest.raises(OSError, match="No space left"):
+        decrypt(io.BytesIO(encrypt_bytes(bytes(size))), FullDisk(), SECRETS[0])
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+def test_memory_does_not_grow_with_the_stream(tmp_path: Path) -> None:
+    program = """
+import re
+from hansa.crypto import decrypt, encrypt, public_key
+for size in (1, 128 << 20):
+    with open("plain", "w+b") as plain, open("encrypted", "w+b") as encrypted, open("/dev/null", "wb") as out:
+        plain.truncate(size)
+        encrypt(plain, encrypted, [public_key(bytes(32))])
+        encrypted.seek(0)
+        decrypt(encrypted, out, bytes(32))
+    print(re.search(r"VmHWM:\\s*(\\d+)", open("/proc/self/status").read())[1])
+"""
+    output = subprocess.run([sys.executable, "-c", program], cwd=tmp_path, capture_output=True, check=True).stdout
+    small, large = map(int, output.split())
+    assert large - small < 16 << 10
 
 
 def test_invalid_recipients_are_rejected() -> None:
     for recipients in ([], [public_key(SECRETS[0])] * 256):
         with pytest.raises(ConfigError, match="for 1 to 255 recipients"):
             encrypt(io.BytesIO(), io.BytesIO(), recipients)
-    with pytest.raises(SealError, match="invalid X25519 public key"):
-        encrypt(io.BytesIO(), io.BytesIO(), [bytes(32)])
+    for key in (bytes(32), bytes(31), format_recipient(bytes(32)), format_recipient(public_key(SECRETS[0]))[:-1]):
+        with pytest.raises(SealError, match="invalid X25519 public key"):
+            encrypt(io.BytesIO(), io.BytesIO(), [key])

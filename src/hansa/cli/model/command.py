@@ -115,6 +115,10 @@ def check(
 def generate_key(
     file: Annotated[Path, typer.Argument(metavar="FILE", help="The private key to create. Keep it secret.")],
     json: Json = False,
+    age: Annotated[
+        Path | None,
+        typer.Option(metavar="OUT", help="Write the key's identity for 'age --decrypt' here. FILE may then exist."),
+    ] = None,
 ) -> None:
     """Generate a key pair for signing and encrypting model files.
 
@@ -123,7 +127,7 @@ def generate_key(
     _require_extra()
     from hansa.cli.model.encryption import write_key_pair
 
-    write_key_pair(file, json)
+    write_key_pair(file, json, age=age)
 
 
 def verify(
@@ -149,13 +153,15 @@ def verify(
 def encrypt(
     model: Model,
     key: Annotated[Path, typer.Option(metavar="FILE", help="Your private key, which signs the manifest.")],
-    to: Annotated[list[str], typer.Option(metavar="ADDRESS", help="A recipient's address. Repeatable.")],
+    to: Annotated[
+        list[str], typer.Option(metavar="ADDRESS", help="A recipient's address, or age1... key. Repeatable.")
+    ],
     out: Annotated[Path, typer.Option(metavar="FILE", help="The encrypted file to write.")],
     json: Json = False,
 ) -> None:
     """Encrypt a model file for one or more recipients (experimental).
 
-    Also writes a signed manifest, FILE.manifest. Recipients need both files.
+    Writes an age file and a signed manifest, FILE.manifest, which authenticates the sender.
     """
     _require_extra()
     from hansa.cli.model.encryption import encrypt_model

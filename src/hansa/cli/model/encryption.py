@@ -14,6 +14,7 @@ from hansa.cli.model.secret_files import read_text, write_secret
 from hansa.cli.model.watermark import resolve_model_file
 from hansa.cli.output import emit, show
 from hansa.crypto import decrypt, encrypt
+from hansa.crypto.primitives.streaming_aead import format_identity, format_recipient
 from hansa.errors import ConfigError
 from hansa.export.protection.signed_manifest import KeyPair, PublicKeys, check_manifest, sign_manifest
 
@@ -23,30 +24,33 @@ MANIFEST_SUFFIX: Final = ".manifest"
 """Appended to the encrypted file's name."""
 
 
-def write_key_pair(key: Path, json: bool) -> None:
-    """Write a new key pair, and print its address."""
-    pair = KeyPair(secrets.token_bytes(32))
-    write_secret(key, pair.secret.hex())
+def write_key_pair(key: Path, json: bool, *, age: Path | None = None) -> None:
+    """Write a new key pair, and print its address. With ``age``, keep an existing one, and write its age identity."""
+    is_new = age is None or not key.exists()
+    pair = KeyPair(secrets.token_bytes(32)) if is_new else read_key_pair(key)
+    if is_new:
+        write_secret(key, pair.secret.hex())
+    if age is not None:
+        write_secret(age, f"# public key: {format_recipient(pair.address.seal)}\n{format_identity(pair.opening)}\n")
     if json:
-        emit({"key": str(key), "address": str(pair.address)})
+        emit({"key": str(key), "address": str(pair.address), **({"age": str(age)} if age else {})})
     else:
-        show(f"wrote {key}: keep it secret. Share its public address with senders:\n{pair.address}")
+        written = " and ".join(str(file) for file in (key if is_new else None, age) if file)
+        show(f"wrote {written}: keep it secret. Share its public address with senders:\n{pair.address}")
 
 
 def encrypt_model(model: Path, key: Path, recipients: Sequence[str], out: Path, json: bool) -> None:
     """Encrypt a model for its recipients, and write a signed manifest next to it."""
-    sender, addresses, source = (
-        read_key_pair(key),
-        [PublicKeys.parse(address) for address in recipients],
-        resolve_model_file(model),
-    )
+    sender, source = read_key_pair(key), resolve_model_file(model)
+    age_recipients = [text for text in recipients if text.startswith("age1") and not text.rstrip().endswith("=")]
+    addresses = [PublicKeys.parse(text) for text in recipients if text not in age_recipients]
     manifest = out.with_name(out.name + MANIFEST_SUFFIX)
     if manifest.exists():
         raise ConfigError(f"{manifest} already exists; choose another --out")
 
     def write_ciphertext(target_file: BinaryIO) -> None:
         with source.open("rb") as plaintext:
-            encrypt(plaintext, target_file, [address.seal for address in addresses])
+            encrypt(plaintext, target_file, [*(address.seal for address in addresses), *age_recipients])
 
     _create(out, write_ciphertext)
     with out.open("rb") as file:

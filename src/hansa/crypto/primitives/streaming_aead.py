@@ -1,44 +1,31 @@
-"""Streaming authenticated encryption (STREAM over AES-256-GCM) for several recipients, in constant memory.
+"""Streaming public-key encryption for several recipients, in constant memory, as age files (C2SP ``age``).
 
-Each stream has a fresh key. The header holds it once per recipient, wrapped under an X25519 agreement (RFC 7748) with
-an ephemeral key pair. Each chunk's nonce is its index and a last-chunk flag.
+Any age implementation decrypts the output. The cryptography is that of ``pyrage``: X25519 wraps a fresh file key for
+each recipient, and the payload is STREAM over ChaCha20-Poly1305. :func:`decrypt` also reads the format of 0.2.0.
 
-======== ====================================================================
-bytes    header field
-======== ====================================================================
-20       ``hansa-encrypted-v1``, a newline, and the number of recipients
-32       the sender's ephemeral public key
-48 each  the stream key, wrapped for one recipient
-32       a MAC of all preceding bytes under the stream key
-======== ====================================================================
-
-References: Hoang, Reyhanitabar, Rogaway and Vizár, "Online Authenticated-Encryption and its Nonce-Reuse
-Misuse-Resistance", CRYPTO 2015; NIST SP 800-38D (GCM).
+References: https://c2sp.org/age; BIP 173 (Bech32, the encoding of age's keys).
 """
 
 from __future__ import annotations
 
-import hmac
-import secrets
-from collections.abc import Sequence
-from hashlib import blake2b
-from typing import BinaryIO, Final
+from collections.abc import Callable, Sequence
+from types import ModuleType
+from typing import Any, BinaryIO, Final, final
 
-from cryptography.exceptions import InvalidTag
-from cryptography.hazmat.primitives.ciphers.aead import AESGCM
-
-from hansa.crypto.primitives.key_agreement import agreed_key, public_key, seal, unseal
-from hansa.crypto.primitives.prg import subkey
-from hansa.errors import ConfigError, SealError
+from hansa._compat import encrypted_files
+from hansa.crypto.primitives.key_agreement import agreed_key
+from hansa.errors import ConfigError, MissingExtra, SealError
 
 CHUNK: Final = 1 << 16
 """The plaintext bytes per chunk; the last chunk may be shorter."""
-_MAGIC: Final = b"hansa-encrypted-v1\n"
-_TAG_BYTES: Final = 16
-_WRAPPED_KEY_BYTES: Final = 32 + _TAG_BYTES
+_MAGIC: Final = b"age-encryption.org/"
+"""As long as the first line of the former format."""
+_MAX_HEADER_BYTES: Final = 1 << 18
+_BECH32_ALPHABET: Final = "qpzry9x8gf2tvdw0s3jn54khce6mua7l"
+_BECH32_GENERATOR: Final = (0x3B6A57B2, 0x26508E6D, 0x1EA119FA, 0x3D4233DD, 0x2A1462B3)
 
 
-def encrypt(plain: BinaryIO, encrypted: BinaryIO, recipients: Sequence[bytes]) -> None:
+def encrypt(plain: BinaryIO, encrypted: BinaryIO, recipients: Sequence[bytes | str]) -> None:
     """Encrypt a stream so that any one of the recipients can decrypt it.
 
     *Guarantees*: without a recipient's private key, the output reveals only the length and the number of recipients.
@@ -46,6 +33,7 @@ def encrypt(plain: BinaryIO, encrypted: BinaryIO, recipients: Sequence[bytes]) -
     a stream.
 
     >>> import io
+    >>> from hansa.crypto import public_key
     >>> plain, encrypted, opened = io.BytesIO(b"weights"), io.BytesIO(), io.BytesIO()
     >>> encrypt(plain, encrypted, [public_key(bytes(range(32)))])  # a real private key: secrets.token_bytes(32)
     >>> _ = encrypted.seek(0)
@@ -56,7 +44,7 @@ def encrypt(plain: BinaryIO, encrypted: BinaryIO, recipients: Sequence[bytes]) -
     Args:
         plain: the input, read to its end.
         encrypted: the output, written from its current position.
-        recipients: 1 to 255 X25519 public keys, 32 bytes each.
+        recipients: 1 to 255 X25519 public keys, each as 32 bytes or as an age recipient, ``age1...``.
 
     Raises:
         ConfigError: there are no recipients, or more than 255.
@@ -64,24 +52,12 @@ def encrypt(plain: BinaryIO, encrypted: BinaryIO, recipients: Sequence[bytes]) -
     """
     if not 1 <= len(recipients) <= 255:
         raise ConfigError(f"a file is encrypted for 1 to 255 recipients, not {len(recipients)}")
-    key, ephemeral = secrets.token_bytes(32), secrets.token_bytes(32)
-    public = public_key(ephemeral)
-    header = _MAGIC + bytes([len(recipients)]) + public
-    header += b"".join(
-        seal(_derive_wrapping_key(ephemeral, recipient, public + recipient), key, b"") for recipient in recipients
-    )
-    encrypted.write(header + _header_mac(key, header))
-    cipher, index, chunk = AESGCM(subkey(key, "chunks")), 0, plain.read(CHUNK)
-    while True:
-        next_chunk = plain.read(CHUNK)
-        encrypted.write(cipher.encrypt(_nonce(index, last=not next_chunk), chunk, None))
-        if not next_chunk:
-            return
-        index, chunk = index + 1, next_chunk
+    pyrage = _import_pyrage()
+    _run(pyrage.encrypt_io, _Pipe(plain, encrypted), [_parse_recipient(pyrage, key) for key in recipients])
 
 
 def decrypt(encrypted: BinaryIO, plain: BinaryIO, secret: bytes) -> None:
-    """Decrypt the output of :func:`encrypt`.
+    """Decrypt the output of :func:`encrypt`, or any binary age file for an X25519 recipient.
 
     Each chunk is authenticated before it is written, but the output is known to be complete only when this function
     returns.
@@ -94,48 +70,109 @@ def decrypt(encrypted: BinaryIO, plain: BinaryIO, secret: bytes) -> None:
     Raises:
         SealError: the stream is for other recipients, or was modified, truncated, extended or reordered.
     """
-    key = _read_header(encrypted, secret)
-    cipher, index, chunk = AESGCM(subkey(key, "chunks")), 0, encrypted.read(CHUNK + _TAG_BYTES)
-    while True:
-        next_chunk = encrypted.read(CHUNK + _TAG_BYTES)
+    start = _read_up_to(encrypted, len(_MAGIC))
+    if start == encrypted_files.MAGIC:
+        encrypted_files.decrypt(encrypted, plain, secret)
+        return
+    if start != _MAGIC:
+        raise SealError("not a binary age file or a Hansa encrypted file")
+    start += _read_up_to(encrypted, _MAX_HEADER_BYTES)
+    if b"\n--- " not in start:  # the library would buffer a header of any length
+        raise SealError("the header of the encrypted file is truncated, modified or too long")
+    pyrage = _import_pyrage()
+    identity = pyrage.x25519.Identity.from_str(format_identity(secret))
+    try:
+        _run(pyrage.decrypt_io, _Pipe(encrypted, plain, start), [identity])
+    except pyrage.DecryptError as error:
+        if "No matching keys" in str(error):
+            raise SealError("the file is encrypted for other recipients, or its header was modified") from None
+        raise SealError("the header of the encrypted file was modified or truncated") from None
+
+
+def format_recipient(public: bytes) -> str:
+    """Return an X25519 public key as an age recipient, for ``age --recipient``."""
+    return _encode_bech32("age", public)
+
+
+def format_identity(secret: bytes) -> str:
+    """Return an X25519 private key as an age identity, for the file of ``age --identity``."""
+    return _encode_bech32("age-secret-key-", secret).upper()
+
+
+def _import_pyrage() -> ModuleType:
+    try:
+        import pyrage
+    except ImportError:
+        raise MissingExtra("file encryption", "privacy") from None
+    return pyrage
+
+
+def _parse_recipient(pyrage: ModuleType, key: bytes | str) -> Any:
+    text = key.strip().lower() if isinstance(key, str) else format_recipient(key)
+    try:
+        recipient = pyrage.x25519.Recipient.from_str(text)
+    except pyrage.RecipientError:
+        raise SealError("invalid X25519 public key: expected 32 bytes, or the age1... that age-keygen prints") from None
+    # The library panics on a point of low order, which the key agreement rejects.
+    bits = "".join(f"{_BECH32_ALPHABET.index(letter):05b}" for letter in text[len("age1") : -6])
+    agreed_key(bytes(32), int(bits[:256], 2).to_bytes(32, "big"), b"", "validate")
+    return recipient
+
+
+@final
+class _Pipe:
+    """The library's input and output. It keeps I/O errors, which the library would rewrap, or lose in its last flush."""
+
+    def __init__(self, source: BinaryIO, target: BinaryIO, prefix: bytes = b"") -> None:
+        self._source, self._target, self._prefix = source, target, prefix
+        self.error: BaseException | None = None
+
+    def read(self, size: int) -> bytes:
+        data, self._prefix = self._prefix[:size], self._prefix[size:]
+        return data or self._call(self._source.read, size)
+
+    def write(self, data: bytes) -> int:
+        written = self._call(self._target.write, data)
+        return len(data) if written is None else written
+
+    def flush(self) -> None:
+        """Leave flushing to the target's owner."""
+
+    def _call(self, method: Callable[[Any], Any], argument: object) -> Any:
         try:
-            plain.write(cipher.decrypt(_nonce(index, last=not next_chunk), chunk, None))
-        except (InvalidTag, ValueError):
-            raise SealError(f"the encrypted file was modified or truncated at chunk {index + 1:,}") from None
-        if not next_chunk:
-            return
-        index, chunk = index + 1, next_chunk
+            return method(argument)
+        except BaseException as error:
+            self.error = self.error or error
+            raise
 
 
-def _read_header(encrypted: BinaryIO, secret: bytes) -> bytes:
-    """Read and authenticate the header, and return the stream key."""
-    start = encrypted.read(len(_MAGIC) + 1)
-    if len(start) != len(_MAGIC) + 1 or not start.startswith(_MAGIC):
-        raise SealError("not a Hansa encrypted file, or an unsupported version")
-    public, sealed, mac = encrypted.read(32), encrypted.read(_WRAPPED_KEY_BYTES * start[-1]), encrypted.read(32)
-    if len(mac) != 32:
-        raise SealError("the encrypted file is truncated in its header")
-    wrapping_key = _derive_wrapping_key(secret, public, public + public_key(secret))
-    for offset in range(0, len(sealed), _WRAPPED_KEY_BYTES):
-        try:
-            key = unseal(wrapping_key, sealed[offset : offset + _WRAPPED_KEY_BYTES], b"")
-        except SealError:
-            continue
-        # GCM is not key-committing: without this MAC, a sender could give two recipients different keys and contents.
-        if hmac.compare_digest(mac, _header_mac(key, start + public + sealed)):
-            return key
-        raise SealError("the header of the encrypted file was modified")
-    raise SealError("the file is encrypted for other recipients, or its header was modified")
+def _run(function: Callable[..., None], pipe: _Pipe, keys: list[Any]) -> None:
+    try:
+        function(pipe, pipe, keys)
+    except OSError:  # unless the pipe failed, this is how the library reports an invalid chunk
+        if pipe.error is None:
+            raise SealError("the encrypted file was modified or truncated") from None
+    finally:
+        if pipe.error is not None:
+            raise pipe.error from None
 
 
-def _derive_wrapping_key(secret: bytes, public: bytes, binding: bytes) -> bytes:
-    return agreed_key(secret, public, binding, "hansa encrypted stream")
+def _read_up_to(stream: BinaryIO, size: int) -> bytes:
+    data = b""
+    while len(data) < size and (part := stream.read(size - len(data))):
+        data += part
+    return data
 
 
-def _header_mac(key: bytes, header: bytes) -> bytes:
-    return blake2b(header, digest_size=32, key=subkey(key, "header")).digest()
-
-
-def _nonce(index: int, last: bool) -> bytes:
-    """Return a chunk's nonce: its index and a last-chunk flag, so that chunks cannot be reordered or dropped."""
-    return index.to_bytes(11, "big") + bytes([last])
+def _encode_bech32(prefix: str, key: bytes) -> str:
+    if len(key) != 32:
+        raise SealError(f"invalid X25519 {'public' if prefix == 'age' else 'private'} key: {len(key)} bytes, not 32")
+    number = int.from_bytes(key, "big") << 4  # padded to 52 groups of 5 bits
+    groups = [number >> shift & 31 for shift in range(255, -1, -5)]
+    checksum = 1
+    for value in (*(ord(c) >> 5 for c in prefix), 0, *(ord(c) & 31 for c in prefix), *groups, *[0] * 6):
+        top, checksum = checksum >> 25, (checksum & 0x1FFFFFF) << 5 ^ value
+        for bit, generator in enumerate(_BECH32_GENERATOR):
+            checksum ^= generator * (top >> bit & 1)
+    groups += [(checksum ^ 1) >> shift & 31 for shift in range(25, -1, -5)]
+    return f"{prefix}1" + "".join(_BECH32_ALPHABET[group] for group in groups)
