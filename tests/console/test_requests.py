@@ -42,15 +42,16 @@ def test_owner_approves_and_refuses(tmp_path: Path) -> None:
                 ("POST", b"", {}),
                 ("POST", b"answer=approve", {"origin": "http://evil.example"}),
                 ("POST", b"answer=approve", {"cookie": ""}),
+                ("POST", b"answer=approve", {"sec-fetch-site": "same-origin"}),  # a browser, without the CSRF token
             ):
                 await asyncio.to_thread(owner.ask, f"/requests/{RUN}", method, body, **headers)
             assert (await asyncio.to_thread(owner.ask, "/requests/other", "POST", b"answer=approve"))[0] == 404
             assert [call for call in fake_node.calls if call != ("committed",)] == []
-            for answer in (b"answer=approve", b"answer=refuse"):
+            for answer in (b"answer=approve", b"answer=refuse&reason=ask+Zo%C3%AB%0D%0Afirst"):
                 assert (await asyncio.to_thread(owner.ask, f"/requests/{RUN}", "POST", answer))[0] == 303
             assert [call for call in fake_node.calls if call != ("committed",)] == [
                 ("approved", RUN),
-                ("refused", RUN, ""),
+                ("refused", RUN, "ask Zoë first"),
             ]
 
     asyncio.run(trial())
@@ -61,7 +62,7 @@ def test_homoglyphs_are_escaped() -> None:
     page = render_requests(
         "", AskedList((Waiting(RUN, "tri\u0430l", "\u0430da", "he\u0430rts", 'name = "fed\u0430vg"\n'),))
     )
-    assert page.count("CYRILLIC") == 4
+    assert page.count("\u0430") == page.count("CYRILLIC") >= 4
 
 
 def test_request_shows_plan_diff_and_privacy_spend() -> None:
@@ -69,6 +70,6 @@ def test_request_shows_plan_diff_and_privacy_spend() -> None:
     waiting = [Waiting(RUN, "trial", "ada", "hearts", plans[1], before=before) for before in ("", *plans)]
     spent = (owner_socket.Spent("hearts", 1.5, 6.0),)
     first, changed, same = (render_requests("", AskedList((request,), spent)) for request in waiting)
-    assert "has not used this dataset" in first and "25%" in first
-    assert "-rounds = 3\n+rounds = 9" in changed and "seed = 1" in changed
+    assert "no related plan" in first and "25%" in first
+    assert "<del>-rounds = 3\n</del><ins>+rounds = 9" in changed and "seed = 1" in changed
     assert "identical to the last one" in same

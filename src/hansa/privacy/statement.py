@@ -120,6 +120,11 @@ class Statement(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
         return not self.guarantee.startswith("none")
 
     @property
+    def asks_for_exact_metrics(self) -> bool:
+        """Whether a plan with DP makes its clients report their test metrics, which they otherwise withhold."""
+        return _EXACT_METRICS in self.warnings
+
+    @property
     def hides_participation(self) -> bool:
         """Whether client-level DP protects the fact that a party took part."""
         if not self.dp:  # 0.2.0 stored only the prose

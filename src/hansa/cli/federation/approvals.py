@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import shutil
 import subprocess
+import textwrap
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Final
 
 import msgspec
 import typer
 
 from hansa.cli.federation.bundle_review import SaveCode, review_code
-from hansa.cli.home import Home, date, hint, home_of, read_text, same_home, table
+from hansa.cli.home import Home, hint, home_of, read_text, same_home, table, terminal
 from hansa.cli.output import Json, emit, show
 from hansa.core.escaping import unmistakable
 from hansa.errors import ConfigError, Unreachable
@@ -19,16 +20,23 @@ from hansa.errors import ConfigError, Unreachable
 if TYPE_CHECKING:
     from hansa.deployment.node.owner_socket import Waiting
 
+_REVIEW_WIDTH: Final = 120
+
 Run = Annotated[str, typer.Argument(metavar="RUN", help="A run ID, or a unique prefix of it.")]
 
 
 def pending(
-    run: Annotated[str, typer.Argument(metavar="RUN", help="Show this run's plan and what it discloses.")] = "",
+    run: Annotated[
+        str, typer.Argument(metavar="RUN", help="Review this run: its data, receivers, guarantee and plan.")
+    ] = "",
     text: Annotated[bool, typer.Option("--text", help="Print the statement that approvers of RUN sign.")] = False,
     home: Home = None,
     json: Json = False,
     *,
     save_code: SaveCode = None,
+    details: Annotated[
+        bool, typer.Option("--details", help="Also print every protocol message and threat model.")
+    ] = False,
 ) -> None:
     """List the runs awaiting your approval."""
     home_dir = home_of(home, "hansa pending")
@@ -44,18 +52,10 @@ def pending(
         if json:
             emit(msgspec.to_builtins(request) | review_code(home_dir, request.run, save_code, quiet=True))
             return
-        show("\n".join(unmistakable(line, len(line)) for line in request.plan.rstrip().split("\n")))
-        review_code(home_dir, request.run, save_code)
-        if request.statement is not None:
-            hint("\n".join(["", *request.statement.lines(), ""]))
-            for disclosure in request.statement.disclosures:
-                hint(f"{disclosure.receiver} learns from {disclosure.senders}: {disclosure.discloses}")
-        if request.privacy:
-            hint(f"it costs {request.privacy}")
-        for approval in request.approvals:
-            hint(f"approved by {approval.name} at {date(approval.time)} UTC, with the key {approval.key}")
-        if request.missing:
-            hint(f"waits for {' and '.join(request.missing)}")
+        _print_review(request, details)
+        if save_code or (request.facts and request.facts.bundle):
+            review_code(home_dir, request.run, save_code)
+        _print_plan(request)
         return
     if json:
         emit(msgspec.to_builtins(waiting))
@@ -79,6 +79,41 @@ def pending(
     show(table(rows, headers))
     how = "hansa approve RUN --key FILE" if signed else "hansa approve RUN"
     show(f"see its plan: hansa pending RUN{same_home(home)}; then {how}, or hansa refuse RUN")
+
+
+def _print_review(request: Waiting, details: bool) -> None:
+    """Print the sections of the console's approval page on standard error."""
+    from hansa.deployment.node.review.sections import compare_plans, review_run
+
+    width, lines = min(terminal() or _REVIEW_WIDTH, _REVIEW_WIDTH), []
+    sections = review_run(request)
+    for section in sections:
+        lines += [section.title.upper(), *_wrap(section.lead, "  ", width)]
+        for item in (item for item in section.items if details or not item.is_detail):
+            text = " ".join(filter(None, (", ".join(item.names), item.text)))
+            lines += _wrap(f"{item.label}: {text}", "! " if item.tone in ("open", "bad") else "  ", width, "    ")
+            lines += [line for point in item.points for line in _wrap(point, "    - ", width)]
+        lines.append("")
+    comparison, diff = compare_plans(request)
+    lines += ["CHANGES", *_wrap(comparison, "  ", width), *(f"  {line}" for line in diff), ""]
+    if not details and any(item.is_detail for section in sections for item in section.items):
+        lines += [f"for every protocol message and threat model: hansa pending {request.run} --details", ""]
+    hint("\n".join(lines))
+
+
+def _print_plan(request: Waiting) -> None:
+    """Print the plan's text alone on standard output, so that it can be redirected to a file."""
+    from hansa.deployment.node.review.sections import list_plan_lines
+
+    hint(f"PLAN with digest {request.facts.digest}" if request.facts else "PLAN")
+    show("\n".join(line for line, _ in list_plan_lines(request)))
+
+
+def _wrap(text: str, prefix: str, width: int, indent: str = "") -> list[str]:
+    indent = indent or " " * len(prefix)
+    return textwrap.wrap(
+        text, width, initial_indent=prefix, subsequent_indent=indent, break_long_words=False, break_on_hyphens=False
+    )
 
 
 def approve(

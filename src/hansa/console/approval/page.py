@@ -1,101 +1,176 @@
-"""``GET /requests`` lists the runs that await the node owner's approval, and ``POST /requests/RUN`` answers one."""
+"""``GET /requests`` reviews the runs that await the node owner's approval, and ``POST /requests/RUN`` answers one."""
 
 from __future__ import annotations
 
-from difflib import unified_diff
-from hashlib import sha256
+from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Final
 from urllib.parse import quote
 
 from starlette.responses import Response
 
-from hansa.console.pages import form, frame
+from hansa.console import pages
 from hansa.console.routing import Context, Router, redirect
 from hansa.core.escaping import unmistakable
-from hansa.reporting import html as blocks
-from hansa.reporting.html import paragraph, section
+from hansa.reporting.html import count, paragraph, progress
 from hansa.reporting.svg_charts import text
 
 if TYPE_CHECKING:
-    from hansa.deployment.node.owner_socket import AskedList, Waiting
-    from hansa.privacy.statement import Statement
+    from hansa.deployment.node.owner_socket import AskedList, Spent, Waiting
+    from hansa.deployment.node.review.model import Item, Section
+
+MAX_REASON_CHARS: Final = 500
+_OUTCOMES: Final = {"approve": "You approved the run.", "refuse": "You refused the run."}
 
 router: Final = Router()
 
 
 @router.get("/requests")
 def _show_requests(context: Context) -> str:
-    return render_requests(context.top, context.view.member.list_requests(), context.csrf_token)
+    outcome = _OUTCOMES.get(context.query("done"), "")
+    return render_requests(context.top, context.view.member.list_requests(), context.csrf_token, outcome)
 
 
 @router.post("/requests/{run}", scriptable=True)
 def _answer(context: Context) -> Response:
     answer = context.form.get("answer", "")
-    if answer not in ("approve", "refuse"):
+    if answer not in _OUTCOMES:
         return context.error("the answer must be 'approve' or 'refuse'", 400)
-    context.view.member.answer(context.path["run"], answer)
-    return redirect("/requests")
+    reason = " ".join(context.form.get("reason", "").split())[:MAX_REASON_CHARS]
+    context.view.member.answer(context.path["run"], answer, reason)
+    return redirect(f"/requests?done={answer}")
 
 
-def render_requests(top: str, pending: AskedList, csrf_token: str = "") -> str:
-    """Render the runs that await the node owner's approval, with their plans, and the node's privacy budgets."""
-    parts = [_render_request(item, csrf_token) for item in pending.runs] or [
-        paragraph("No runs await your approval.", "lead")
+def render_requests(top: str, pending: AskedList, csrf_token: str = "", outcome: str = "") -> str:
+    """Render the review of each pending run, and the node's privacy budgets.
+
+    Args:
+        top: the page header.
+        pending: the node's answer.
+        csrf_token: the session's token.
+        outcome: a sentence on the user's last decision.
+    """
+    overview = "" if pending.runs else pages.panel("", paragraph("No runs await your approval."))
+    if len(pending.runs) > 1:
+        links = "".join(
+            f'<li><a href="#run-{text(each.run)}">{text(unmistakable(each.name))}</a> by {text(unmistakable(each.submitter))},'
+            f" on {text(unmistakable(each.data))}</li>"
+            for each in pending.runs
+        )
+        overview = pages.panel(f"{count(len(pending.runs), 'run')} await your approval", f"<ul>{links}</ul>")
+    content = [
+        top,
+        '<main class="requests"><h1>Requests</h1>',
+        paragraph(outcome, "notice"),
+        overview,
+        *(_render_request(request, csrf_token) for request in pending.runs),
+        _render_budgets(pending.spent),
+        "</main>",
     ]
-    rows = [
-        [item.data, f"{item.epsilon:g}", f"{item.limit:g}", f"{item.epsilon / item.limit:.0%}", item.scope]
-        for item in pending.spent
-    ]
-    budgets = section("Privacy budgets", blocks.table(["data", "cumulative epsilon", "limit", "spent", "scope"], rows))
-    return frame("Requests", [top, "<main><h1>Requests</h1>", *parts, budgets, "</main>"])
+    return pages.frame("Requests", content, styles=["approval.css"])
 
 
 def _render_request(request: Waiting, csrf_token: str) -> str:
-    facts = {
-        "submitter": unmistakable(request.submitter),
-        "data": unmistakable(request.data),
-        "privacy cost": request.privacy,
-        "plan's SHA-256": sha256(request.plan.encode()).hexdigest(),
-        "awaiting approval by": " and ".join(request.missing),
-    }
-    plan = _escape_plan(request.plan)
-    signing_hint = (
-        paragraph(f"This node requires signed approvals: hansa approve {request.run} --key FILE")
-        if request.text
-        else ""
-    )
-    answers = ["refuse"] if request.text else ["approve", "refuse"]
-    buttons = "".join(f'<button name="answer" value="{answer}">{answer.title()}</button> ' for answer in answers)
-    return section(
-        unmistakable(request.name),
-        blocks.key_value_table([(name, value) for name, value in facts.items() if value]),
-        "" if request.statement is None else _render_statement(request.statement),
-        f"<pre>{text(plan)}</pre>",
-        _render_plan_diff(request.before, request.plan),
-        signing_hint,
-        form(f"/requests/{quote(request.run, safe='')}", csrf_token, f'<p class="above">{buttons}</p>'),
+    from hansa.deployment.node.review.sections import compare_plans, review_run
+
+    sections, (comparison, diff) = review_run(request), compare_plans(request)
+    panels = [
+        *(_render_section(section, request) for section in sections),
+        pages.panel("Changes", paragraph(comparison), render_diff(diff), level=3),
+        pages.panel("Plan", _render_plan(request), level=3),
+    ]
+    return (
+        f'<article id="run-{text(request.run)}"><h2>{text(unmistakable(request.name))} <small>run {text(request.run)}</small></h2>'
+        f'<div class="review"><div>{"".join(panels)}</div>{_render_decision(request, sections, csrf_token)}</div></article>'
     )
 
 
-def _render_statement(statement: Statement) -> str:
-    """Render the guarantee, and what each role learns."""
-    disclosures = [[entry.receiver, entry.senders, entry.discloses] for entry in statement.disclosures]
-    return blocks.key_value_table([(label.strip(), value) for label, value in statement.rows()]) + blocks.table(
-        ["receiver", "sender", "what the receiver learns"], disclosures
+def _render_section(section: Section, request: Waiting) -> str:
+    details = _render_items(item for item in section.items if item.is_detail)
+    return pages.panel(
+        section.title,
+        paragraph(section.lead, f"notice {section.tone}" if section.tone else "answer"),
+        _render_budget_bar(request) if section.key == "cost" else "",
+        _render_items(item for item in section.items if not item.is_detail),
+        details and f"<details><summary>Details</summary>{details}</details>",
+        kind=section.key,
+        level=3,
     )
 
 
-def _render_plan_diff(before: str, plan: str) -> str:
-    """Render a diff against the last plan that the node accepted for the same data."""
-    if not before:
-        return paragraph("This node has not used this dataset in a run before.", "above")
-    if before == plan:
-        return paragraph("The plan is identical to the last one that this node ran on this dataset.", "above")
-    lines = [*unified_diff(before.split("\n"), plan.split("\n"), lineterm="", n=1)][2:]
-    about = "Changes from the last plan that this node ran on this dataset:"
-    return paragraph(about, "above") + f"<pre>{text(_escape_plan(chr(10).join(lines)))}</pre>"
+def _render_items(items: Iterable[Item]) -> str:
+    rows = []
+    for item in items:
+        names = "".join(f"<li><code>{text(name)}</code></li>" for name in item.names)
+        points = "".join(f"<li>{text(point)}</li>" for point in item.points)
+        body = (names and f'<ul class="names">{names}</ul>') + text(item.text) + (points and f"<ul>{points}</ul>")
+        tone = f' class="{item.tone}"' if item.tone else ""
+        rows.append(f"<div{tone}><dt>{text(item.label)}</dt><dd>{body}</dd></div>")
+    return f'<dl class="facts">{"".join(rows)}</dl>' if rows else ""
 
 
-def _escape_plan(plan: str) -> str:
-    """Escape the characters of a plan that could be mistaken for others."""
-    return "\n".join(unmistakable(line, len(line)) for line in plan.split("\n"))
+def _render_budget_bar(request: Waiting) -> str:
+    budget = request.facts.budget if request.facts else None
+    if budget is None or budget.cost is None or not budget.limit:
+        return ""
+    before, after = (min(100.0, 100 * epsilon / budget.limit) for epsilon in (budget.before, budget.after))
+    legend = (("spent", "spent"), ("cost", "this run"), ("free", "remaining"))
+    return (
+        '<svg class="budget" viewBox="0 0 100 1" preserveAspectRatio="none" aria-hidden="true"><rect class="free" width="100" height="1"/>'
+        f'<rect class="cost" width="{after:.2f}" height="1"/><rect class="spent" width="{before:.2f}" height="1"/></svg>'
+        f'<p class="legend" aria-hidden="true">{"".join(f"<span class={kind}>{label}</span>" for kind, label in legend)}</p>'
+    )
+
+
+def render_diff(lines: Sequence[str]) -> str:
+    """Render the lines of a unified diff in colour. Each keeps its sign, so colour is not the only cue."""
+    tags = [{"+": "ins", "-": "del"}.get(line[:1], "span") for line in lines]
+    body = "".join(f"<{tag}>{text(line)}\n</{tag}>" for tag, line in zip(tags, lines, strict=True))
+    return body and f'<pre class="diff">{body}</pre>'
+
+
+def _render_plan(request: Waiting) -> str:
+    from hansa.deployment.node.review.sections import list_plan_lines
+
+    lines = [
+        f'<span class="unused">{text(line)}{"  # not used by this node" * (line == "[data]")}</span>' if unused else text(line)
+        for line, unused in list_plan_lines(request)
+    ]  # fmt: skip
+    return "<pre>" + "\n".join(lines) + "</pre>"
+
+
+def _render_decision(request: Waiting, sections: Sequence[Section], csrf_token: str) -> str:
+    """Render the buttons in two forms, so that Enter in the reason field cannot approve."""
+    action = f"/requests/{quote(request.run, safe='')}"
+    recap = "".join(
+        paragraph(section.lead, f"notice {section.tone}".strip()) for section in sections if section.key in ("guarantee", "cost")
+    )  # fmt: skip
+    digest = f"<p><small>Plan digest</small><code>{text(request.facts.digest)}</code></p>" if request.facts else ""
+    approve = pages.form(action, csrf_token, '<button class="primary" name="answer" value="approve">Approve</button>')
+    if request.text:
+        approve = (
+            f"<p>This node requires signed approvals: <code>hansa approve {text(request.run)} --key FILE</code></p>"
+        )
+    refuse = pages.form(
+        action,
+        csrf_token,
+        f'<label>Reason, which the submitter sees<textarea name="reason" rows="2" maxlength="{MAX_REASON_CHARS}"></textarea></label>',
+        '<button class="danger" name="answer" value="refuse">Refuse</button>',
+        kind="refusal",
+    )
+    return pages.panel("Your decision", recap, digest, approve, refuse, kind="decision", level=3)
+
+
+def _render_budgets(budgets: Sequence[Spent]) -> str:
+    rows = [
+        [
+            f"<strong>{text(each.data)}</strong>",
+            f"{each.epsilon:g} of {each.limit:g} ({each.epsilon / each.limit:.0%})"
+            + progress(100 * each.epsilon / each.limit, 100, f"budget spent on {each.data}"),
+            f"{max(0.0, each.limit - each.epsilon):.3g}",
+            text(each.scope),
+        ]
+        for each in budgets
+    ]
+    return pages.panel(
+        "Privacy budgets", pages.table(("dataset", "ε of runs with a budget", "remaining", "scope"), rows)
+    )

@@ -10,6 +10,7 @@ import asyncio
 import dataclasses
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
+from itertools import islice
 from pathlib import Path
 from typing import Any, Final, final
 
@@ -32,6 +33,7 @@ from hansa.deployment.node.offer_checks import (
     require_new,
 )
 from hansa.deployment.node.privacy_ledger import DataBudgets
+from hansa.deployment.node.run_facts import RunFacts, collect_facts
 from hansa.deployment.node.sealed_channel import SealedChannel
 from hansa.deployment.process.address import Address
 from hansa.deployment.process.logs import Log
@@ -59,8 +61,9 @@ class PendingOffer:
         privacy: the run's privacy cost for the dataset; empty if the plan has no privacy budget.
         approvals: the valid approvals so far.
         missing: the approvers who have not signed yet.
-        before: the last plan that this node ran on the same dataset, if any.
+        before: the last related plan that this node approved; see :func:`~hansa.deployment.node.run_facts.find_related`.
         statement: the plan's privacy statement, derived locally from the plan.
+        facts: what else the owner needs to decide.
     """
 
     run: str
@@ -76,6 +79,7 @@ class PendingOffer:
     missing: tuple[str, ...] = ()
     before: str = ""
     statement: Statement | None = None
+    facts: RunFacts | None = None
 
 
 @final
@@ -153,8 +157,9 @@ class Offers:
         require_new(offer, self._runs.offer(offer.run) if state else None, state, waiting)
         self._runs.add(offer, self._clock())
         self._audit.append(
-            "asked", run=offer.run, plan=offer.digest, submitter=offer.submitter, data=offer.data, attempt=offer.attempt
-        )
+            "asked", run=offer.run, plan=offer.digest, submitter=offer.submitter, data=offer.data, attempt=offer.attempt,
+            name=offer.name, hosts=dict(islice(((p, host) for p, host in offer.hosts.items() if p != host), 16)),
+        )  # fmt: skip
         self.consider_next()
 
     def pending(self) -> list[PendingOffer]:
@@ -164,10 +169,11 @@ class Offers:
             offer = self._runs.offer(run.run)
             described = self._runs.described(run.run)
             cost = "" if described is None else self._budgets.cost(offer, described.summary, described.statement)
-            last = self._runs.last_approved(offer.data)
+            facts = described and collect_facts(self._name, run, self._runs, self._settings(), self._budgets)
             pending_offer = PendingOffer(
                 run.run, offer.name, offer.submitter, offer.data, run.state, run.reason, offer.plan, privacy=cost,
-                before="" if last is None else last.plan, statement=None if described is None else described.statement,
+                before=self._runs.offer(facts.related.run).plan if facts and facts.related else "",
+                statement=None if described is None else described.statement, facts=facts,
             )  # fmt: skip
             if self._policy_for(offer).approvers:
                 approvals, missing = self._approvals.valid(offer), self._approvals.missing(offer)
@@ -349,6 +355,7 @@ class Offers:
                 shape = data.shape
             if self._is_current(offer):
                 self._runs.keep_shape(offer.run, shape)
+                self._runs.keep_described(offer.run, replace(self._trace(offer, described), data_use=data.use))
 
     async def _measure(self, offer: Offer, table: Mapping[str, Any]) -> Measured:
         """Load a dataset in a worker, for as long as the offer stands and ``[limits] reading`` allows.

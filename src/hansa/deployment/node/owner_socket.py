@@ -27,6 +27,7 @@ from hansa.deployment.machine.policy import importable
 from hansa.deployment.node.approvals import Approval
 from hansa.deployment.node.node import Node
 from hansa.deployment.node.offers import PendingOffer
+from hansa.deployment.node.run_facts import RunFacts
 from hansa.deployment.process.listeners import local_socket, short_path
 from hansa.deployment.process.logs import Log
 from hansa.deployment.wire.api import Done, Problem, RecordBackup
@@ -58,7 +59,7 @@ M = TypeVar("M", bound=Message)
 class ListAsked(Message, frozen=True, omit_defaults=True):
     """Request for the runs that await the owner's decision.
 
-    ``details`` asks for the whole privacy statement, which the commands of 0.2.0 cannot decode.
+    ``details`` asks for the whole privacy statement and the run's facts, which the commands of 0.2.0 cannot decode.
     """
 
     tag = "hansa.control.list-asked/1"
@@ -81,6 +82,7 @@ class Waiting(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     missing: tuple[str, ...] = ()
     before: str = ""
     statement: Statement | None = None
+    facts: RunFacts | msgspec.UnsetType = msgspec.UNSET
 
 
 class Spent(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -285,7 +287,7 @@ def _to_waiting(offer: PendingOffer, details: bool) -> Waiting:
     statement = offer.statement if details or offer.statement is None else offer.statement.without_details()
     return Waiting(
         offer.run, offer.name, offer.submitter, offer.data, offer.plan, offer.text, offer.privacy, offer.approvals, offer.missing,
-        offer.before, statement,
+        offer.before, statement, offer.facts if details and offer.facts else msgspec.UNSET,
     )  # fmt: skip
 
 

@@ -36,13 +36,16 @@ class Balance:
     unbudgeted: int
     assumptions: tuple[str, ...] = ()
 
+    def describe_scope(self) -> str:
+        """Describe what ``epsilon`` means."""
+        terms = format_scope(self.delta, *self.relation) if self.epsilon else ""
+        return "; ".join(filter(None, (terms, *(f"assumes that {assumption}" for assumption in self.assumptions))))
+
     def qualify(self) -> str:
         """Describe what ``epsilon`` means and what it leaves out."""
-        terms = format_scope(self.delta, *self.relation) if self.epsilon else ""
-        assumed = [f"assumes that {assumption}" for assumption in self.assumptions]
         runs = f"{self.unbudgeted} run{'s' * (self.unbudgeted != 1)}"
         gap = f"not counted: {runs} without a privacy budget, so no epsilon holds for all runs on this dataset"
-        return "; ".join(filter(None, (terms, *assumed, gap if self.unbudgeted else "")))
+        return "; ".join(filter(None, (self.describe_scope(), gap if self.unbudgeted else "")))
 
 
 def compute_balance(policy: Policy, spent: Sequence[tuple[Expense, int]], unbudgeted: int) -> Balance:
@@ -185,6 +188,17 @@ class DataBudgets:
         cost = f"epsilon {own:.3g}; {total.epsilon:.3g} composed over {runs} on {offer.data}{limit_text}, {total.qualify()}"
         guarantees = () if statement is None else statement.model_guarantees
         return cost + "".join(f"; model guarantee: {g}" for g in guarantees if g.voided_by or g.not_covered)
+
+    def forecast(self, offer: Offer, plan: PlanSummary) -> tuple[Balance, Balance, float | None]:
+        """Return a dataset's balance without an offered run and with all of it, and the run's own epsilon if it has a budget."""
+        policy, spent = self._policy(), self._table.of(offer.data, but=offer.run)
+        unbudgeted = self._table.count_unbudgeted(offer.data)
+        before = compute_balance(policy, spent, unbudgeted)
+        if plan.expense is None:
+            return before, before, None
+        run = plan.expense, plan.expense.answers
+        after = compute_balance(policy, [*spent, run], unbudgeted)
+        return before, after, lifetime([run], policy.max_delta, relation=after.relation)
 
     def balance(self, data: str) -> Balance:
         """Return the privacy loss of the runs on ``data``, including reservations."""

@@ -42,7 +42,7 @@ from hansa.data.readers.row_screening import screen_rows
 from hansa.data.sources import load_one, load_party
 from hansa.deployment.wire.catalogue import MAX_DESCRIPTION_CHARS
 from hansa.deployment.wire.data_shape import add_units, shape_of, shape_of_reading
-from hansa.deployment.wire.worker_messages import Measured
+from hansa.deployment.wire.worker_messages import DataUse, Measured
 from hansa.deployment.worker import signatures, source_cache
 from hansa.errors import ConfigError, DataError, HansaError, nearest
 
@@ -400,7 +400,9 @@ def measure(
         rows = len(train) if train.has_size else None
         return Measured(shape, train_rows=rows, lazy=True, smallest_batch=_find_smallest_batch(train))
     train_rows = len(train)
-    return Measured(shape, mixed_by, unstable_split, train_rows, data.example.labelled)
+    rows = train_rows + len(_get_own_shard(binding, data).test)
+    use = DataUse(tuple(data.recipe.get("columns", data.features)), rows)
+    return Measured(shape, mixed_by, unstable_split, train_rows, data.example.labelled, use=use)
 
 
 def _measure_for_query(binding: Binding, data: FederatedData, check: _Check, declared_only: bool) -> Measured:
@@ -414,9 +416,9 @@ def _measure_for_query(binding: Binding, data: FederatedData, check: _Check, dec
             raise  # it may quote a cell
         public = f"{error.public}; see the node's log" if isinstance(error, ColumnError) else str(error)
         return Measured(shape_of_reading(Reading()), refusal=(public, str(error)))
-    if shard.table is not None:
-        return Measured(shape, train_rows=len(shard.table))
-    return Measured(shape, find_dependence(data, "example", trains=False), train_rows=len(shard.train))
+    rows = len(shard.train if shard.table is None else shard.table)
+    mixed_by = find_dependence(data, "example", trains=False) if shard.table is None else ""
+    return Measured(shape, mixed_by, train_rows=rows, use=DataUse(tuple(sorted(reading.columns)), rows))
 
 
 def _find_smallest_batch(train: LocalData) -> int | UnsetType:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final, final
 
@@ -148,12 +148,12 @@ class NodeRunTable:
         )
         return [NodeRun(*row) for row in rows]
 
-    def last_approved(self, data: str) -> Offer | None:
-        """Return the latest offer on ``data`` that this node approved or started, or None."""
+    def list_approved(self, data: str) -> Iterator[str]:
+        """Yield the runs on ``data`` that this node approved or started, the latest first."""
         rows = self._db.read(
             "SELECT run FROM node_runs WHERE began IS NOT NULL OR state IN ('approved', 'accepted') ORDER BY since DESC, run"
         )
-        return next((offer for (run,) in rows if (offer := self.offer(run)).data == data), None)
+        return (run for (run,) in rows if self.offer(run).data == data)
 
     def ended_before(self, now: float, until: float, most: int) -> list[str]:
         """Return up to ``most`` runs that had ended by ``until``, in order of end time.

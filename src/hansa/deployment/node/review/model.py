@@ -1,0 +1,70 @@
+"""The structure of a review, independent of how it is displayed."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Literal, TypeAlias, final
+
+from hansa.core.escaping import unmistakable
+from hansa.deployment.identity.names import HUB
+from hansa.deployment.node.run_facts import RoleFacts
+
+Tone: TypeAlias = Literal["", "good", "open", "bad"]
+"""Neutral, a formal guarantee, a caution, or a missing protection."""
+
+
+@final
+@dataclass(frozen=True)
+class Item:
+    """A labelled statement.
+
+    Args:
+        label: a short noun phrase.
+        text: one paragraph; may be empty if there are points or names.
+        points: a list below the text.
+        names: identifiers, such as columns.
+        tone: its emphasis.
+        is_detail: whether it is shown only on request.
+    """
+
+    label: str
+    text: str = ""
+    points: tuple[str, ...] = ()
+    names: tuple[str, ...] = ()
+    tone: Tone = ""
+    is_detail: bool = False
+
+
+@final
+@dataclass(frozen=True)
+class Section:
+    """One question of the reviewer, with a one-sentence answer and the statements behind it."""
+
+    key: str
+    title: str
+    lead: str
+    items: tuple[Item, ...] = ()
+    tone: Tone = ""
+
+
+def name_machines(role: RoleFacts) -> str:
+    """Name the other machines that run a role.
+
+    >>> name_machines(RoleFacts(("hub",), 0, False)), name_machines(RoleFacts((), 2, True))
+    ('the hub', '2 other sites, which the hub does not name')
+    """
+    names = ["the hub" if name == HUB else unmistakable(name) for name in role.machines]
+    if role.unnamed:
+        names.append(f"{role.unnamed} other site{'s' * (role.unnamed > 1)}")
+    return join_words(names) + (", which the hub does not name" if role.unnamed and not role.machines else "")
+
+
+def join_words(words: Sequence[str]) -> str:
+    """Join words as in "a, b and c"."""
+    return " and ".join(filter(None, (", ".join(words[:-1]), *words[-1:])))
+
+
+def as_sentence(text: str) -> str:
+    """Capitalize a clause and end it with a full stop."""
+    return text and f"{text[0].upper()}{text[1:].removesuffix('.')}."

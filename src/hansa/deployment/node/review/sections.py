@@ -1,0 +1,164 @@
+"""The sections of a review, in the order in which they are read, and the comparison with an earlier plan."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+from difflib import unified_diff
+from typing import Any, Final
+
+from hansa.core.escaping import unmistakable
+from hansa.deployment.node.owner_socket import Waiting
+from hansa.deployment.node.review import flows, guarantee
+from hansa.deployment.node.review.model import Item, Section, as_sentence
+from hansa.deployment.node.run_facts import RunFacts
+from hansa.plan import inline
+from hansa.privacy.statement import Statement
+
+UNUSED_DATA: Final = (
+    "The plan's [data] table is for simulations and does not count: this node reads only its own binding."
+)
+_ROLES: Final = {
+    "guest": "guest (leads the run, and holds any labels)",
+    "host": "host (holds other columns of the same records)",
+}
+_OPTIONS: Final = {
+    "target": "Target (label)",
+    "event": "Event",
+    "exposure": "Exposure",
+    "weight": "Sample weight",
+    "ids": "IDs, to match rows",
+}
+
+
+def review_run(request: Waiting) -> list[Section]:
+    """Return the review of a pending run: who asks, which data, what leaves, who sees it, the guarantee and the cost."""
+    statement, facts = request.statement, request.facts or None
+    sections = [_describe_submission(request, statement, facts)]
+    if statement is None or facts is None:
+        return [*sections, *_describe_without_facts(request, statement)]
+    sections += [
+        _describe_data(request, statement, facts),
+        flows.describe_outflow(statement, facts),
+        flows.describe_audience(statement, facts, unmistakable(request.submitter)),
+        guarantee.describe_guarantee(statement, facts),
+    ]
+    return sections if facts.budget is None else [*sections, guarantee.describe_cost(facts.budget, request.data)]
+
+
+def _describe_submission(request: Waiting, statement: Statement | None, facts: RunFacts | None) -> Section:
+    items = []
+    if statement is not None:
+        query = statement.settings.get("protocol", {}).get("query")
+        items.append(Item("Query", _escape(_format_query(query))) if query else Item("Method", statement.method))
+        items += [Item("Model", statement.model)] if statement.model else []
+        items += [Item("Builds on", ancestor.describe()) for ancestor in statement.ancestors]
+    if facts is not None:
+        if not facts.is_query and not facts.is_vertical:
+            items.append(Item("Rounds", "no limit" if facts.rounds is None else f"at most {facts.rounds:,}"))
+        roles = [role for role, placed in facts.roles.items() if placed.here]
+        items.append(Item("This site's role", " and ".join(_ROLES.get(role, role) for role in roles)))
+        items += [Item("Code and files", names=tuple(map(_escape, facts.code)))] if facts.code else []
+        items += [Item("Programs", names=tuple(map(_escape, facts.programs)))] if facts.programs else []
+        again = f"; attempt {facts.attempt} of a resumed run" if facts.attempt > 1 else ""
+        items.append(Item("Asked", f"{_format_time(facts.asked)}{again}"))
+    items += [
+        Item("Approved by", f"{approval.name} at {_format_time(approval.time)}, with the key {approval.key}")
+        for approval in request.approvals
+    ]
+    items += [Item("Waits for", " and ".join(request.missing))] if request.missing else []
+    lead = f"{unmistakable(request.submitter)} asks this site to take part in the run '{unmistakable(request.name)}'."
+    return Section("who", "Who asks", lead, tuple(items))
+
+
+def _describe_data(request: Waiting, statement: Statement, facts: RunFacts) -> Section:
+    title, data = "Which data", facts.data
+    if data is None:
+        return Section("data", title, "None. This node only runs a role that has no data of its own.")
+    items = [Item("Description", data.description)] if data.description else []
+    items.append(Item("Source", names=(data.source,)))
+    if data.columns:
+        more = f"and {data.unnamed:,} more" if data.unnamed else ""
+        label = "Columns of the query" if facts.is_query else "Feature columns"
+        items.append(Item(label, more, names=tuple(map(_escape, data.columns))))
+    elif not (facts.is_query or facts.is_vertical):
+        items.append(Item("Columns", "Not listed: the run can read everything in this source.", tone="open"))
+    relevant = {"weight"} if facts.is_query else {*_OPTIONS} - (set() if facts.is_vertical else {"ids"})
+    items += [Item(_OPTIONS[key], names=(value,)) for key, value in data.options.items() if key in relevant]
+    items += [Item("Not used", UNUSED_DATA)] if statement.settings.get("data") else []
+    rows = "" if data.rows is None else f": {data.rows:,} row{'s' * (data.rows != 1)}"
+    return Section("data", title, f"This node's dataset '{unmistakable(request.data)}'{rows}.", tuple(items))
+
+
+def _describe_without_facts(request: Waiting, statement: Statement | None) -> list[Section]:
+    """Describe a request of a node that still runs 0.2.0, and so knows only the plan's roles."""
+    restart = Item(
+        "Incomplete", "Restart the node to see the columns, the receivers by name and the digest.", tone="open"
+    )
+    sections = [Section("data", "Which data", f"This node's dataset '{unmistakable(request.data)}'.", (restart,))]
+    if statement is not None:
+        points = tuple(
+            f"{each.receiver} learns from {each.senders}: {each.discloses}" for each in statement.disclosures
+        )
+        lead = "These are the messages of all roles."
+        sections.append(Section("leaves", "What leaves this site", lead, (Item("Messages", points=points),)))
+        sections.append(guarantee.describe_guarantee(statement, None))
+    if request.privacy:
+        sections.append(Section("cost", "Cost and remaining budget", as_sentence(f"it costs {request.privacy}")))
+    return sections
+
+
+def compare_plans(request: Waiting) -> tuple[str, list[str]]:
+    """Return a sentence on the last related approved plan, and the lines of a unified diff against it."""
+    related = request.facts.related if request.facts else None
+    if not request.before:
+        return "This node has approved no related plan on this dataset before.", []
+    earlier = "the last one approved on this dataset"
+    if related is not None:
+        earlier = f"that of '{unmistakable(related.name)}' by {unmistakable(related.submitter)} (run {related.run}), which this node approved"
+    if request.before == request.plan:
+        return f"The plan is identical to {earlier}.", []
+    # Full context, so that each changed line stands below the header of its table.
+    old, new = (plan.rstrip("\n").split("\n") for plan in (request.before, request.plan))
+    lines = [*unified_diff(old, new, lineterm="", n=len(old) + len(new))][3:]
+    return f"The plan compared with {earlier}:", [line[0] + _escape(line[1:]) for line in _keep_changes(lines)]
+
+
+def _keep_changes(lines: list[str]) -> list[str]:
+    """Keep the changed lines of a diff, each after the unchanged header of its table and that table's ``name``."""
+    kept, context = list[str](), list[str]()
+    for line in lines:
+        if line.startswith(" ["):
+            context = [line]
+        elif line.startswith(" name = ") and context:
+            context.append(line)
+        elif line.startswith(("+", "-")) and line[1:].strip():
+            kept += [line] if line[1] == "[" else [*context, line]
+            context = context if line.startswith("-[") else []
+    return kept
+
+
+def list_plan_lines(request: Waiting) -> list[tuple[str, bool]]:
+    """Return the plan's escaped lines, each with whether it is in the unused ``[data]`` table.
+
+    Only canonical text is marked: elsewhere, a line that looks like a header may be inside a string.
+    """
+    lines, is_unused = [], False
+    for line in request.plan.rstrip().split("\n"):
+        if line.startswith("["):
+            is_unused = line == "[data]" and bool(request.facts and request.facts.is_canonical)
+        lines.append((_escape(line), is_unused))
+    return lines
+
+
+def _format_query(query: Mapping[str, Any]) -> str:
+    settings = ", ".join(f"{key} = {inline(value)}" for key, value in query.items() if key != "name" and value != [])
+    return f"{query.get('name', '')}: {settings}".removesuffix(": ")
+
+
+def _escape(text: str) -> str:
+    return unmistakable(text, len(text))
+
+
+def _format_time(seconds: float) -> str:
+    return time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(seconds))

@@ -1,0 +1,181 @@
+"""What a node knows about an offered run beyond its plan: the local data, the other machines, the budget and earlier runs."""
+
+from __future__ import annotations
+
+from itertools import islice
+from typing import Any, Final
+from urllib.parse import parse_qsl
+
+import msgspec
+
+from hansa.config.source_strings import redact, split_source
+from hansa.deployment.machine.settings import NodeSettings
+from hansa.deployment.node.privacy_ledger import DataBudgets
+from hansa.deployment.store import NodeRunTable
+from hansa.deployment.store.tables.node_runs import NodeRun
+from hansa.deployment.wire.packets import Offer
+from hansa.deployment.wire.worker_messages import DataUse, Described
+from hansa.deployment.worker.binding import Binding
+
+MAX_NAMES: Final = 200
+"""Maximum number of columns, and of machines per role, that are named. The rest are counted."""
+_MAX_CANDIDATES: Final = 50
+"""The number of recent runs that are searched for a related plan."""
+_COLUMN_OPTIONS: Final = ("target", "event", "exposure", "weight", "ids")
+
+
+class RoleFacts(msgspec.Struct, frozen=True):
+    """Where a role runs.
+
+    Args:
+        machines: the other machines that run it, by name.
+        unnamed: the number of further such machines.
+        here: whether this node runs it.
+        holds: a noun for the result that it keeps; empty for none.
+    """
+
+    machines: tuple[str, ...]
+    unnamed: int
+    here: bool
+    holds: str = ""
+
+
+class DataFacts(msgspec.Struct, frozen=True):
+    """The node's own binding of the run's dataset.
+
+    Args:
+        source: where the data is, without a password.
+        description: the binding's description.
+        rows: the number of rows; None if unknown.
+        columns: the feature columns, or those that a query reads.
+        unnamed: the number of further columns.
+        options: the columns that the binding names, by option: ``target``, ``ids`` and so on.
+    """
+
+    source: str
+    description: str
+    rows: int | None
+    columns: tuple[str, ...]
+    unnamed: int
+    options: dict[str, str]
+
+
+class BudgetFacts(msgspec.Struct, frozen=True):
+    """The privacy budget of the run's dataset.
+
+    Args:
+        cost: the run's epsilon; None if its plan has no privacy budget.
+        before, after: the epsilon composed over the dataset's budgeted runs, without the run and with it.
+        limit: the policy's limit on that epsilon, if any.
+        scope: the delta, unit, adjacency and assumptions of ``after``.
+        unbudgeted: the number of runs that used the dataset without a budget.
+    """
+
+    cost: float | None
+    before: float
+    after: float
+    limit: float | None
+    scope: str
+    unbudgeted: int
+
+
+class RelatedRun(msgspec.Struct, frozen=True):
+    """An earlier run whose plan the offered one is compared with."""
+
+    run: str
+    name: str
+    submitter: str
+
+
+class RunFacts(msgspec.Struct, frozen=True):
+    """The facts behind an approval, all derived on the node from the offer, its plan and ``node.toml``.
+
+    Args:
+        node: this node's name.
+        digest: the plan's digest, as this node computed it.
+        asked: when the offer arrived, in POSIX seconds.
+        attempt: above 1 for a resumed run.
+        rounds: the maximum number of rounds; None if unbounded.
+        roles: by role name.
+        data, budget: None if no party on this node owns data.
+        related: see :func:`find_related`.
+        code: the import paths and model files that the plan names.
+        programs: the programs of ``node.toml`` that it launches.
+        is_query, is_vertical: whether the plan is an analysis, and whether it joins rows by their IDs.
+        reports_metrics: whether this node evaluates models on its test rows, which it does not under DP unless asked.
+        is_canonical: whether the offered text is the plan's canonical form, which has one line per setting.
+        bundle: the digest of the code bundle that comes with the plan; empty for none.
+    """
+
+    node: str
+    digest: str
+    asked: float
+    attempt: int
+    rounds: int | None
+    roles: dict[str, RoleFacts]
+    data: DataFacts | None
+    budget: BudgetFacts | None
+    related: RelatedRun | None
+    code: tuple[str, ...]
+    programs: tuple[str, ...]
+    is_query: bool
+    is_vertical: bool
+    reports_metrics: bool
+    is_canonical: bool
+    bundle: str = ""
+
+
+def collect_facts(
+    node: str, run: NodeRun, runs: NodeRunTable, settings: NodeSettings, budgets: DataBudgets
+) -> RunFacts:
+    """Return the facts of an offer that the node ``node`` has examined."""
+    offer, plan = runs.offer(run.run), runs.described(run.run)
+    assert plan is not None
+    summary, roles = plan.summary, {role: _locate_role(node, role, offer, plan) for role in plan.roles}
+    data = budget = None
+    if any(facts.here and plan.roles[role].owns for role, facts in roles.items()) and offer.data in settings.data:
+        data = _describe_binding(settings.data[offer.data], plan.data_use or DataUse())
+        before, after, cost = budgets.forecast(offer, summary)
+        limit = settings.policy.limit_of(offer.data)
+        budget = BudgetFacts(cost, before.epsilon, after.epsilon, limit, after.describe_scope(), after.unbudgeted)
+    reports_metrics = not plan.dp_unit or plan.statement is None or plan.statement.asks_for_exact_metrics
+    return RunFacts(
+        node, summary.digest, run.since, offer.attempt, summary.terms.rounds, roles, data, budget,
+        find_related(offer, plan, runs), summary.code, summary.safeguards.programs if summary.safeguards else (),
+        bool(summary.question), "guest" in roles, reports_metrics, offer.plan == plan.plan, plan.bundle,
+    )  # fmt: skip
+
+
+def find_related(offer: Offer, plan: Described, runs: NodeRunTable) -> RelatedRun | None:
+    """Return the latest approved run with the same dataset and protocol, or with the same dataset and name.
+
+    One that shares both is preferred. A diff against any other plan would mark every line as changed.
+    """
+    best, best_score = None, 0
+    for run in islice(runs.list_approved(offer.data), _MAX_CANDIDATES):
+        earlier, described = runs.offer(run), runs.described(run)
+        same_protocol = described is not None and described.summary.protocol == plan.summary.protocol
+        score = 2 * same_protocol + (earlier.name == offer.name)
+        if score > best_score:
+            best, best_score = RelatedRun(run, earlier.name, earlier.submitter), score
+    return best
+
+
+def _locate_role(node: str, role: str, offer: Offer, plan: Described) -> RoleFacts:
+    hosts = {offer.hosts[party] for party in offer.roles[role]}
+    others = sorted(hosts - {node})
+    unnamed = offer.others.get(role, 0) + len(others[MAX_NAMES:])
+    return RoleFacts(tuple(others[:MAX_NAMES]), unnamed, node in hosts, getattr(plan.roles[role], "holds", "") or "")
+
+
+def _describe_binding(binding: Binding, use: DataUse) -> DataFacts:
+    options: dict[str, Any] = {**dict(parse_qsl(split_source(binding.source)[2])), **binding.options}
+    named = {
+        key: ", ".join(map(str, value)) if isinstance(value, list | tuple) else str(value)
+        for key in _COLUMN_OPTIONS
+        if (value := options.get(key))
+    }
+    columns = use.columns[:MAX_NAMES]
+    return DataFacts(
+        redact(binding.source), binding.description, use.rows, columns, len(use.columns[MAX_NAMES:]), named
+    )
