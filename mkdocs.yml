@@ -75,6 +75,7 @@ nav:
       - Evaluation and early stopping: evaluation.md
       - Simulation and hyperparameter search: simulation.md
       - Checkpoints, tracking and export: runs.md
+      - Web console: console.md
       - Contribution valuation: contributions.md
   - Privacy and security:
       - Threat model: threat-model.md

@@ -53,8 +53,9 @@ def test_page_serves_export_tiles_and_raw_records(tmp_path: Path) -> None:
     text = (tmp_path / "audit.log").read_bytes()
     (tmp_path / "audit.log").write_bytes(text.replace(b"alert(1)", b"alert(2)"))
     assert "alert(2)" in owner.ask("/audit")[2]
+    assert "do not match" in owner.ask("/audit?kind=opened")[2] and "do not match" not in page
     (tmp_path / "audit.log").write_bytes(text[: text.index(b'{"n":299')])
-    assert "2 of these records are missing" in owner.ask("/audit")[2]
+    assert "2 of the signed records are missing" in owner.ask("/audit")[2]
     (tmp_path / "audit.head").write_bytes((tmp_path / "audit.head").read_bytes().replace(b"\n300\n", b"\n298\n"))
     assert "was altered, or forged" in owner.ask("/audit")[2]
 

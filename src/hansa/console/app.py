@@ -37,7 +37,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from hansa.console import pages, run_routes
 from hansa.console.approval import page as approval_page
-from hansa.console.audit import log_page
+from hansa.console.audit import log_page, outflow_page
 from hansa.console.feed import Source
 from hansa.console.member import Member
 from hansa.console.member_view import MemberView
@@ -64,6 +64,7 @@ ROUTERS: Final = (
     members_page.router,
     run_controls.router,
     approval_page.router,
+    outflow_page.router,
     log_page.router,
     run_routes.router,
 )

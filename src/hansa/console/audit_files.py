@@ -2,24 +2,78 @@
 
 The server verifies only the machine's signature on the tree head. It serves records and hashes as they are on disk, so
 a tampered record reaches the page, which detects it. Tiles follow :mod:`hansa.crypto.transparency.tiled_log` and are
-generated on demand.
+generated on demand. Only the tree, an index and the lines' offsets are kept in memory, and an append extends them.
 """
 
 from __future__ import annotations
 
+import hashlib
+import os
 import re
 import threading
+from array import array
+from collections.abc import Mapping
+from dataclasses import dataclass
+from itertools import pairwise, takewhile
 from pathlib import Path
-from typing import Final, final
+from typing import Any, BinaryIO, Final, final
+
+import msgspec
+import numpy as np
+import numpy.typing as npt
 
 from hansa.crypto.transparency.merkle_tree import MerkleTree
 from hansa.crypto.transparency.signed_note import Checkpoint
 from hansa.crypto.transparency.tiled_log import TILE_WIDTH
+from hansa.deployment.audit_log.activity import Filter, LogIndex, RunLabel, Transfer
 from hansa.deployment.audit_log.reader import LOG_FILE, MAX_LINE, read_signed, store_error
 from hansa.deployment.identity.credentials import Credentials
 from hansa.errors import AuditError, ConfigError
 
 _TILE: Final = re.compile(r"(entries|[0-7])/((?:x[0-9]{3}/){0,5}[0-9]{3})(?:\.p/([1-9][0-9]{0,2}))?")
+
+
+class StoredRecord(msgspec.Struct, frozen=True):
+    """An unverified line of the log. All fields are empty if it cannot be parsed."""
+
+    time: str = ""
+    kind: str = ""
+    fields: dict[str, Any] = {}
+
+
+def parse_record(line: bytes) -> StoredRecord:
+    """Parse a line that may have been tampered with."""
+    try:
+        return msgspec.json.decode(line, type=StoredRecord)
+    except (msgspec.MsgspecError, RecursionError, UnicodeError):
+        return StoredRecord()
+
+
+@final
+@dataclass(frozen=True)
+class LogView:
+    """A filtered snapshot of the log.
+
+    Args:
+        head: the signed tree head.
+        is_intact: whether the records on disk have the signed root.
+        missing: the number of signed records that the file lacks.
+        continues_legacy: whether a log of 0.1.0 precedes this one.
+        positions: the zero-based positions of the matching signed records.
+        transfers: the totals of the matching sent messages.
+        runs, receivers, record_kinds, message_kinds: all that occur in the log.
+    """
+
+    head: Checkpoint
+    is_intact: bool
+    missing: int
+    continues_legacy: bool
+    positions: npt.NDArray[np.intp]
+    transfers: list[Transfer]
+    runs: Mapping[str, RunLabel]
+    receivers: list[str]
+    record_kinds: list[str]
+    message_kinds: list[str]
 
 
 @final
@@ -35,8 +89,11 @@ class AuditFiles:
         self._home = home
         self._lock = threading.Lock()
         self._file_state = (-1, -1)
-        self._lines: list[bytes] = []
-        self._tree = MerkleTree()
+        self._reset()
+
+    def _reset(self) -> None:
+        self._offsets, self._digest = array("Q", [0]), hashlib.sha256()
+        self._tree, self._index = MerkleTree(), LogIndex()
 
     @property
     def exists(self) -> bool:
@@ -53,9 +110,27 @@ class AuditFiles:
         credentials = Credentials.load(self._home, 0.0, even_expired=True)
         return read_signed(self._path, credentials.sealing.sign.public_key())
 
+    def view(self, wanted: Filter) -> LogView:
+        """Return the log's current state under a filter.
+
+        Raises:
+            AuditError, StoreError: as :meth:`head`, or the log cannot be read.
+        """
+        head = self.head()  # first: concurrent appends only make the log longer than its head
+        with self._lock:
+            self._refresh()
+            index, missing = self._index, max(0, head.size - len(self._tree))
+            positions, opening = index.select(wanted), b"".join(self._read_lines(0, 1))
+            return LogView(
+                head, not missing and self._tree.root(head.size) == head.root, missing,
+                "continues_sha256" in parse_record(opening).fields, positions[positions < head.size],
+                index.sum_transfers(wanted), dict(index.runs), index.list_receivers(), *index.list_kinds(),
+            )  # fmt: skip
+
     def records(self, first: int, most: int) -> list[bytes]:
-        """Return up to ``most`` raw records, starting at the zero-based index ``first``."""
-        return self._load()[0][first : first + most]
+        """Return up to ``most`` raw records of the last :meth:`view`, starting at the zero-based index ``first``."""
+        with self._lock:
+            return self._read_lines(first, most)
 
     def tile(self, path: str) -> bytes:
         """Return a hash tile or an entry bundle. ``path`` is relative to ``tile/``.
@@ -68,25 +143,55 @@ class AuditFiles:
         if match is None:
             raise ConfigError("the audit log has no such file")
         index, width = int(re.sub(r"[x/]", "", match[2])), int(match[3] or TILE_WIDTH)
-        lines, tree = self._load()
-        if match[1] != "entries":
+        level = 0 if match[1] == "entries" else int(match[1])
+        with self._lock:
+            if (index * TILE_WIDTH + width) * TILE_WIDTH**level > len(self._tree):  # not covered by the page's view
+                self._refresh()
+            if match[1] == "entries":
+                entries = self._read_lines(index * TILE_WIDTH, width)
+                return b"".join(len(line).to_bytes(2, "big") + line for line in entries)
             try:
-                return tree.tile(int(match[1]), index, width)
+                return self._tree.tile(level, index, width)
             except AuditError as error:
                 raise ConfigError(str(error)) from None
-        entries = lines[index * TILE_WIDTH : index * TILE_WIDTH + width]
-        return b"".join(len(line).to_bytes(2, "big") + line for line in entries)
 
-    def _load(self) -> tuple[list[bytes], MerkleTree]:
-        """Return the lines of the log and their tree; they are read again when the file has changed."""
-        with self._lock:
-            try:
-                state = self._path.stat()
-                if (state.st_size, state.st_mtime_ns) != self._file_state:
+    def _read_lines(self, first: int, most: int) -> list[bytes]:
+        offsets = self._offsets[first : first + most + 1]
+        try:
+            with self._path.open("rb") as file:
+                return [
+                    os.pread(file.fileno(), min(end - start, MAX_LINE) - 1, start) for start, end in pairwise(offsets)
+                ]
+        except OSError as error:
+            raise store_error(self._path, error) from error
+
+    def _refresh(self) -> None:
+        """Index the lines that were appended, or all lines again if an indexed one has changed."""
+        try:
+            state = self._path.stat()
+            if (state.st_size, state.st_mtime_ns) == self._file_state:
+                return
+            with self._path.open("rb") as file:
+                if _hash_prefix(file, self._offsets[-1]) != self._digest.digest():
+                    self._reset()
+                    file.seek(0)
+                for line in takewhile(lambda line: line.endswith(b"\n"), file):
+                    self._digest.update(line)
+                    self._offsets.append(self._offsets[-1] + len(line))
                     # An overlong line must have been tampered with, and truncating it does not hide that.
-                    self._lines = [line[: MAX_LINE - 1] for line in self._path.read_bytes().split(b"\n")[:-1]]
-                    self._tree = MerkleTree(self._lines)
-                    self._file_state = (state.st_size, state.st_mtime_ns)
-            except OSError as error:
-                raise store_error(self._path, error) from error
-            return self._lines, self._tree
+                    entry = line[:-1][: MAX_LINE - 1]
+                    record = parse_record(entry)
+                    self._tree.append(entry)
+                    self._index.add(record.kind, record.time, record.fields)
+            self._file_state = (state.st_size, state.st_mtime_ns)
+        except OSError as error:
+            raise store_error(self._path, error) from error
+
+
+def _hash_prefix(file: BinaryIO, size: int) -> bytes:
+    """Return the SHA-256 of the next ``size`` bytes."""
+    digest = hashlib.sha256()
+    while size and (chunk := file.read(min(size, 1 << 20))):
+        digest.update(chunk)
+        size -= len(chunk)
+    return digest.digest()

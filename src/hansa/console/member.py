@@ -55,6 +55,7 @@ class Member:
         pages = {
             "Members": ("/members", _may(kind, "see", "member")),
             "Requests": ("/requests", owner and kind == "node"),
+            "Sent": ("/sent", owner and kind == "node" and self._files.exists),
             "Audit log": ("/audit", self._files.exists and (owner or _may(kind, "see", "audit"))),
         }
         return {name: url for name, (url, visible) in pages.items() if visible}

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from hansa.cli.audit import log, privacy, timestamps, vertical, witness
+from hansa.cli.audit import activity, log, privacy, timestamps, vertical, witness
 from hansa.cli.groups import build_group
 
 audit = build_group(
@@ -13,7 +13,8 @@ audit = build_group(
     """,
     {
         "Audit log": {
-            "summary": log.summarize,
+            "summary": activity.summarize,
+            "records": activity.list_records,
             "verify": log.verify,
             "head": log.print_head,
             "export": log.export,

@@ -1,4 +1,4 @@
-"""``hansa audit`` subcommands on an audit log: summary, verification, export and inclusion proofs."""
+"""``hansa audit`` subcommands on an audit log: verification, export and inclusion proofs."""
 
 from __future__ import annotations
 
@@ -10,26 +10,12 @@ import typer
 from hansa.cli.audit import log_mirror
 from hansa.cli.audit.ethereum import check_on_chain
 from hansa.cli.audit.options import Mirror, MirrorKey, read_inline_or_file, reject_key_without_mirror
-from hansa.cli.home import Home, date, hint, home_of, read_text, table
+from hansa.cli.home import Home, date, hint, home_of, read_text
 from hansa.cli.output import Json, emit, show
 from hansa.errors import AuditError, ConfigError
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
-
-
-def summarize(home: Home = None, json: Json = False) -> None:
-    """Summarize what this machine sent, by run and receiver."""
-    path = require_log(home_of(home, "hansa audit"))
-    from hansa.deployment.audit_log import reader
-
-    flows = reader.summary(path)
-    if json:
-        keys = ("run", "receiver", "tag", "discloses", "messages", "bytes")
-        emit([{key: getattr(flow, key) for key in keys} for flow in flows])
-        return
-    rows = [(flow.run, flow.receiver, flow.discloses, f"{flow.messages:,}", f"{flow.bytes:,}") for flow in flows]
-    show(table(rows, ("run", "to", "what", "messages", "bytes")) if rows else "this party has sent no messages")
 
 
 def verify(

@@ -1,4 +1,9 @@
-"""The audit log page. It shows the records as stored, and its script verifies each against the signed tree head.
+"""The audit log as sentences. The page's script verifies each record's inclusion proof against the signed tree head.
+
+=============================  ==========================================================================
+``GET /audit``                 50 records per page, filtered by ``run``, ``receiver``, ``kind``, ``since``, ``until``
+``GET /audit/tile/PATH``       the log's tiles, for verification in the browser
+=============================  ==========================================================================
 
 *Limit*: the page, the script and the tree head all come from the console, so they detect tampering with the log on
 disk, but not a malicious console.
@@ -6,30 +11,61 @@ disk, but not a malicious console.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
-import msgspec
 from starlette.responses import Response
 
-from hansa.console.pages import frame
+from hansa.console import pages
+from hansa.console.audit.filters import make_url, read_filter, render_filter, render_integrity
 from hansa.console.routing import PAGE_SIZE, Context, Router
-from hansa.reporting.html import paragraph
+from hansa.core.escaping import printable
+from hansa.errors import ConfigError
+from hansa.reporting.html import count, paragraph
 from hansa.reporting.svg_charts import text
 
 if TYPE_CHECKING:
-    from hansa.crypto.transparency.signed_note import Checkpoint
+    from hansa.console.audit_files import LogView
+    from hansa.deployment.audit_log.activity import Filter
 
 router: Final = Router()
 
 
 @router.get("/audit")
-def _show_log(context: Context) -> str:
-    log, page = context.view.member.audit(), context.page_number
-    head = log.head()
-    end = max(0, head.size - (page - 1) * PAGE_SIZE)
-    first = max(0, end - PAGE_SIZE)
-    return audit(context.top, head, log.records(first, end - first), first, end, page)
+def _show_log(context: Context) -> str | Response:
+    files, page = context.view.member.audit(), context.page_number
+    try:
+        wanted = read_filter(context)
+    except ConfigError as error:
+        return context.error(str(error), 400)
+    log = files.view(wanted)
+    head, shown = log.head, log.positions[::-1][(page - 1) * PAGE_SIZE : page * PAGE_SIZE].tolist()
+    rows = "".join(_render_record(at + 1, line, log, wanted) for at in shown for line in files.records(at, 1))
+    cells = "".join(f'<th scope="col">{name}</th>' for name in ("record", "time (UTC)", "run", "event", "proof"))
+    attributes = f'data-size="{head.size}" data-root="{head.root.hex()}" data-origin="{text(head.origin)}"'
+    table = (
+        f'<table class="words" id="records" {attributes}><thead><tr>{cells}</tr></thead><tbody>{rows}</tbody></table>'
+    )
+    links = [f'<a class="button" href="{make_url("/audit", wanted, page=page - 1)}">Newer</a>'] if page > 1 else []
+    if (older := len(log.positions) - page * PAGE_SIZE) > 0:
+        links.append(f'<a class="button" href="{make_url("/audit", wanted, page=page + 1)}">{older:,} older</a>')
+    about = (
+        f"The signed head is {head.size}:{head.root.hex()}. This page comes from the console; if you do not trust its"
+        " owner, verify the log yourself with hansa audit verify --log"
+    )
+    content = [
+        context.top,
+        "<main><h1>Audit log</h1>",
+        render_integrity(log),
+        '<p id="live" class="notice" role="status">Verifying the inclusion proofs requires JavaScript.</p>',
+        render_filter("/audit", wanted, log, [*log.record_kinds, *log.message_kinds]),
+        pages.panel(
+            "", paragraph(f"{len(log.positions):,} of {count(head.size, 'record')}, newest first.", "faint"), table
+        ),
+        f'<nav class="actions" aria-label="Pages">{"".join(links)}</nav>' if links else "",
+        paragraph(about, "faint above"),
+        "</main>",
+    ]
+    return pages.frame("Audit log", content, ["audit.js"], styles=["audit.css"])
 
 
 @router.get("/audit/tile/{path:path}")
@@ -37,49 +73,19 @@ def _get_tile(context: Context) -> Response:
     return Response(context.view.member.audit().tile(context.path["path"]), media_type="application/octet-stream")
 
 
-def audit(top: str, head: Checkpoint, lines: Sequence[bytes], first: int, end: int, page: int) -> str:
-    """Render one page of audit records, newest first.
+def _render_record(number: int, line: bytes, log: LogView, wanted: Filter) -> str:
+    """Render a record as a sentence that unfolds to the stored line, which the script compares with the proven one."""
+    from hansa.console.audit_files import parse_record
+    from hansa.deployment.audit_log.activity import RunLabel
+    from hansa.deployment.audit_log.sentences import describe_record
 
-    Args:
-        top: the page header.
-        head: the log's signed tree head.
-        lines: the records.
-        first, end: their zero-based index range in the signed log. ``lines`` is shorter if the log was truncated.
-        page: the page number, starting at 1.
-    """
-    rows = "".join(_render_record(number, line) for number, line in reversed([*enumerate(lines, first + 1)]))
-    cells = "".join(f'<th scope="col">{name}</th>' for name in ("record", "time, UTC", "kind", "fields", "proof"))
-    about = (
-        f"{head.size:,} records; the signed head is {head.size}:{head.root.hex()}. This page comes from the"
-        " console; if you do not trust its owner, verify the log yourself with hansa audit verify --log"
+    record = parse_record(line)
+    run = str(record.fields.get("run", ""))
+    label = log.runs.get(run, RunLabel())
+    sentence = describe_record(record.kind, record.fields, label) if record.kind else "This line is not a valid record."
+    link = run and f'<a href="{make_url("/audit", wanted, run=run)}">{text(printable(label.name or run[:8], 40))}</a>'
+    event = (
+        f"<details><summary>{text(sentence)}</summary><code>{text(line.decode('utf-8', 'replace'))}</code></details>"
     )
-    head_attributes = f' data-size="{head.size}" data-root="{head.root.hex()}" data-origin="{text(head.origin)}"'
-    missing = end - first - len(lines)
-    links = [f'<a href="/audit?page={page - 1}">newer</a>'] if page > 1 else []
-    links += [f'<a href="/audit?page={page + 1}">{first:,} older</a>'] if first else []
-    return frame(
-        "Audit log",
-        [
-            top,
-            '<main><h1>Audit log</h1><p id="live" role="status">Verifying the inclusion proofs requires JavaScript.</p>',
-            paragraph(f"{missing} of these records are missing: the log was truncated.", "wrong") if missing else "",
-            f'<div class="wide" tabindex="0" role="region" aria-label="Records"><table class="words" id="records"{head_attributes}><thead><tr>{cells}</tr></thead><tbody>{rows}</tbody></table></div>',
-            f'<nav aria-label="Pages"><p>{" ".join(links)}</p></nav>' if links else "",
-            paragraph(about, "faint"),
-            "</main>",
-        ],
-        ["audit.js"],
-    )
-
-
-def _render_record(number: int, line: bytes) -> str:
-    """Render a record as a table row, or its raw bytes if it cannot be parsed."""
-    columns: Sequence[Any]
-    try:
-        record = msgspec.json.decode(line, type=dict[str, Any])
-        fields = msgspec.json.encode(record.get("fields")).decode()
-        columns = str(record.get("time"))[:19].replace("T", " "), record.get("kind"), fields
-    except (msgspec.MsgspecError, RecursionError, UnicodeError):
-        columns = "", "", line.decode("ascii", "backslashreplace")
-    cells = "".join(f"<td>{text(cell)}</td>" for cell in columns)
-    return f'<tr data-record="{number}"><th scope="row">{number:,}</th>{cells}<td>not checked</td></tr>'
+    cells = (text(record.time[:19].replace("T", " ")), link, event, "not checked")
+    return f'<tr data-record="{number}"><th scope="row">{number:,}</th>{"".join(f"<td>{cell}</td>" for cell in cells)}</tr>'

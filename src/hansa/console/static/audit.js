@@ -68,12 +68,8 @@ async function consistencyRoots(old, start, end) {  // the old and the new root,
 async function verifyRecord(row) {
   const index = Number(row.dataset.record) - 1, line = await entry(index)
   const signed = hex(await inclusionRoot(await leaf(line), index, 0, size)) === root
-  if (signed) {  // display the verified bytes, not the server's rendering of them
-    const { n, time, kind, fields } = JSON.parse(text(line))
-    const cells = [n, time.slice(0, 19).replace("T", " "), kind, JSON.stringify(fields)]
-    cells.forEach((value, i) => { row.cells[i].textContent = value })
-    return "verified"
-  }
+  // The row's sentence was made from the stored line that it shows, which must be the proven one.
+  if (signed) return row.querySelector("code").textContent === text(line) ? "verified" : "altered"
   // Each record holds its predecessor's hash, which identifies the record that was altered.
   const next = index + 1 < size ? text(await entry(index + 1)).match(/"previous":"([0-9a-f]{64})"/)?.[1] : ""
   return next && next !== hex(await sha256(line)) ? "altered" : "unverified"
@@ -82,22 +78,28 @@ async function verifyRecord(row) {
 async function checkConsistency() {  // against the head that this browser saw last
   const key = `audit ${origin}`, before = JSON.parse(localStorage.getItem(key) ?? "null")
   if (before && (before.size > size || (await consistencyRoots(before.size, 0, size)).map(hex).join() !== [before.root, root].join()))
-    return `This log is inconsistent with the one that this browser saw on ${before.day}, with ${before.size} records: records were changed or removed.`
+    return ["bad", `This log is inconsistent with the one that this browser saw on ${before.day}, with ${before.size} records: records were changed or removed.`]
   localStorage.setItem(key, JSON.stringify({ size, root, day: new Date().toLocaleDateString() }))
-  return before ? `The log is consistent with the one that this browser saw on ${before.day}.` : ""
+  return ["good", before ? `The log is consistent with the one that this browser saw on ${before.day}.` : ""]
 }
 
 async function check() {
-  if (!globalThis.crypto?.subtle) return "This browser can verify proofs only over HTTPS or on localhost."
+  if (!globalThis.crypto?.subtle) return ["open", "This browser can verify proofs only over HTTPS or on localhost."]
   const results = await Promise.all(Array.from(table.tBodies[0].rows, async row => {
     const result = await verifyRecord(row).catch(() => "unverified")
     row.cells[4].textContent = result
-    row.cells[4].className = result === "verified" ? "" : "wrong"
+    row.cells[4].className = result === "verified" ? result : "wrong"
     return result
   }))
   const count = kind => results.filter(result => result === kind).length
-  if (count("verified") === results.length) return `This browser has verified the inclusion proofs of all records below. ${await checkConsistency()}`
-  return `The log does not match its signed head. Of the records below, altered: ${count("altered")}; unverified: ${count("unverified")}.`
+  if (count("verified") < results.length)
+    return ["bad", `The log does not match its signed head. Of the records below, altered: ${count("altered")}; unverified: ${count("unverified")}.`]
+  const [tone, consistency] = await checkConsistency()
+  if (!results.length) return [tone === "bad" ? tone : "", `No records to verify. ${consistency}`]
+  return [tone, `This browser has verified the inclusion proofs of all records below. ${consistency}`]
 }
 
-check().catch(error => `The log could not be checked: ${error.message}.`).then(message => { live.textContent = message })
+check().catch(error => ["bad", `The log could not be checked: ${error.message}.`]).then(([tone, message]) => {
+  live.className = `notice ${tone}`
+  live.textContent = message
+})

@@ -18,7 +18,7 @@ from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from io import BufferedReader
 from pathlib import Path
-from typing import Any, Final, cast, final
+from typing import Any, Final, final
 
 import msgspec
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
@@ -249,15 +249,23 @@ def summary(path: Path) -> tuple[Outflow, ...]:
     totals: dict[tuple[str, str, str, str], tuple[int, int]] = {}
     for record in records(path):
         if record.kind == "sent":
+            require_well_formed(path, record)
             fields = record.fields
-            key_fields = [fields.get(name) for name in ("run", "receiver", "tag", "discloses")]
-            size = fields.get("bytes")
-            if not all(isinstance(text, str) for text in key_fields) or type(size) is not int or size < 0:
-                raise AuditError(f"{path}: line {record.n} is a malformed 'sent' record")
-            key = cast("tuple[str, str, str, str]", tuple(key_fields))
+            key = fields["run"], fields["receiver"], fields["tag"], fields["discloses"]
             messages, total = totals.get(key, (0, 0))
-            totals[key] = messages + 1, total + size
+            totals[key] = messages + 1, total + fields["bytes"]
     return tuple(Outflow(*key, messages=count, bytes=total) for key, (count, total) in sorted(totals.items()))
+
+
+def require_well_formed(path: Path, sent: Record) -> None:
+    """Check the fields of a ``sent`` record.
+
+    Raises:
+        AuditError: one is missing or has the wrong type.
+    """
+    texts, size = [sent.fields.get(name) for name in ("run", "receiver", "tag", "discloses")], sent.fields.get("bytes")
+    if not all(isinstance(text, str) for text in texts) or type(size) is not int or size < 0:
+        raise AuditError(f"{path}: line {sent.n} is a malformed 'sent' record")
 
 
 def entries(path: Path, runs: Collection[str]) -> dict[tuple[str, str], list[bytes]]:

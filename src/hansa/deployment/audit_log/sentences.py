@@ -1,0 +1,86 @@
+"""Audit records as sentences. A record of an unknown kind, or without its usual fields, is listed field by field."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+from hansa.core.escaping import printable
+from hansa.deployment.audit_log.activity import RunLabel
+
+_MAX_CHARS: Final = 1200
+_TEMPLATES: Final[Mapping[str, tuple[str, ...]]] = {
+    "opened": ("The log was started",),
+    "restored": ("This machine was restored from a backup",),
+    "unsigned": ("The records from {unsigned_from} on were not signed when they were written",),
+    "torn": ("An incomplete record was set aside after a crash",),
+    "asked": ("{submitter} asked to use the dataset {data}, with the plan {plan:.12}",),
+    "judged": ("The node's checks {verdict} the run",),
+    "code-judged": (
+        "The code bundle {code:.12} needs approval: {needs_approval}",
+        "The code bundle {code:.12} needs no approval",
+    ),
+    "approved": ("{by} approved the run with the key {key}", "{by} approved the run"),
+    "refused": (
+        "{by} refused the run",
+        "A message from {sender} was rejected",
+        "A request of {peer} from {address} was denied",
+        "A request from {address} was denied",
+        "The node refused the run {run}",
+    ),
+    "sent": ("Sent {bytes:,} bytes to {receiver}: {discloses}", "Sent {bytes:,} bytes to {receiver}"),
+    "withheld": ("A message to {receiver} was withheld",),
+    "counted": (
+        "Answer {answers} was charged to the budget of {data}; its budgeted runs now have epsilon {epsilon:g}",
+    ),
+    "failed": ("The program of {party} failed with {error}",),
+    "ended": ("The run ended as {status}",),
+    "set-back": ("The run was set back",),
+    "recalled": ("The hub announced that {name} was revoked",),
+    "renewed": ("This machine's certificate was renewed",),
+    "peer-restored": ("{peer} was restored from a backup",),
+    "two-logs": ("The hub showed two inconsistent versions of its log",),
+    "fetched": ("{by} fetched {files}",),
+    "backed-up": ("{by} made a backup",),
+    "submitted": ("{by} submitted the run",),
+    "round": ("Round {round} was recorded",),
+    "stopped": ("{by} stopped the run",),
+    "resumed": ("{by} resumed the run",),
+    "released": ("{by} released {name} from the run",),
+    "forgot": ("{by} deleted the run {run}", "The run {run} was deleted"),
+    "invited": ("{by} invited the {member} {name}",),
+    "certified": ("The {member} {name} received a certificate",),
+    "adopted": ("A certificate of the {member} {name} from after the backup was accepted",),
+    "revoked": ("{by} revoked {name}",),
+}
+"""By kind of record. The first template whose fields are all present applies."""
+
+
+def describe_record(kind: str, fields: Mapping[str, Any], label: RunLabel) -> str:
+    """Return a record as one printable sentence; ``label`` is that of its run.
+
+    >>> describe_record("stopped", {"run": "00ff", "by": "submitter ada", "through": "operator olga"}, RunLabel())
+    'submitter ada stopped the run, through the console of operator olga.'
+    >>> describe_record("moved", {"to": "attic"}, RunLabel())
+    'moved: to attic.'
+    """
+    values = {key: value for key, value in fields.items() if value not in ("", None)}
+    values["verdict"] = "refused" if fields.get("refused") else "allowed"
+    values["files"] = "the run's result" if fields.get("model", True) else "the run's metrics and report"
+    if fields.get("by") == "owner":
+        values["by"] = "The node's owner"
+    if "receiver" in values:
+        values["receiver"] = label.name_receiver(str(values["receiver"]))
+    for template in _TEMPLATES.get(kind, ()):
+        try:
+            sentence = template.format_map(values)
+        except (KeyError, ValueError, TypeError):
+            continue
+        if "through" in values:
+            sentence += f", through the console of {values['through']}"
+        sentence += "".join(f": {values[key]}" for key in ("reason", "cause") if key in values)
+        break
+    else:
+        listed = ", ".join(f"{key} {value}" for key, value in fields.items() if key != "run")
+        sentence = f"{kind}: {listed}" if listed else kind
+    return printable(sentence.removesuffix(".") + ".", _MAX_CHARS)
