@@ -38,12 +38,36 @@ from __future__ import annotations
 
 import difflib
 import heapq
+import re
 from collections.abc import Iterable, Sequence
 from itertools import pairwise
 
+_URL_SECRETS = (
+    # A password, unless it is the placeholder of a usage hint, or a port.
+    re.compile(r"(://[^\s:/@]{0,256}:)(?!(?i:password)@|\d+[/?,'\"])\S{1,512}(?=@)"),
+    re.compile(r"(https?://)[^\s:/@\[]{1,512}(?=@)"),  # a token in place of the user
+    re.compile(r"(https?://[^\s?]{1,512}\?)[^\s'\"]*[^\s'\".,:;)]"),
+    re.compile(r"([?&](?:ssl)?password=)[^\s&'\"]+"),
+    re.compile(r"(with url: )/\S+"),  # how urllib3 quotes a path
+)
+
+
+def hide_url_secrets(text: str) -> str:
+    """Mask the credentials of each URL in a text, and the query of an HTTP URL.
+
+    >>> hide_url_secrets("cannot reach postgresql://ann:s3cr@t@db/clinic or https://mlflow.example.org/?token=abc")
+    'cannot reach postgresql://ann:***@db/clinic or https://mlflow.example.org/?***'
+    """
+    for pattern in _URL_SECRETS:
+        text = pattern.sub(r"\1***", text)
+    return text
+
 
 class HansaError(Exception):
-    """The base class of all Hansa errors."""
+    """The base class of all Hansa errors. Credentials of URLs in the message are masked, since libraries quote them."""
+
+    def __init__(self, *args: object) -> None:
+        super().__init__(*(hide_url_secrets(arg) if isinstance(arg, str) else arg for arg in args))
 
 
 class ConfigError(HansaError):
@@ -59,7 +83,7 @@ class PlanError(ConfigError):
     """
 
     def __init__(self, mistakes: Sequence[str], source: str = "plan") -> None:
-        self.mistakes = tuple(mistakes)
+        self.mistakes = tuple(map(hide_url_secrets, mistakes))
         self.source = source
         super().__init__("\n".join(f"{source}: {mistake}" for mistake in self.mistakes))
 
@@ -125,7 +149,7 @@ class RunError(HansaError):
     """
 
     def __init__(self, what: str, *, party: str = "", round: int | None = None, remedy: str = "") -> None:
-        self.what = what
+        self.what = hide_url_secrets(what)
         self.party = party
         self.round = round
         self.remedy = remedy

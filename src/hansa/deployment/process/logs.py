@@ -5,8 +5,8 @@ controls levels, formats or destinations.
 
 *Guarantees*, whatever a peer sends: a record is one line, and a field has at most :data:`LONGEST` characters.
 Non-printable characters are escaped, including line breaks, terminal escape sequences and bidirectional controls. A
-field named like a secret is rejected, and a value that contains a PEM block is redacted. Bytes and unknown objects are
-never written in full.
+field named like a secret is rejected. A value that contains a PEM block is redacted, and so are a URL's password and
+query. Bytes and unknown objects are never written in full.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from typing import Final, Literal, TextIO, TypeAlias, final
 
 from hansa.core.escaping import LONGEST, printable
 from hansa.deployment.process.rate_limit import Rates
+from hansa.errors import hide_url_secrets
 
 MAX_LINES_PER_MINUTE: Final = 60
 """Rate limit on log lines, per minute, event and peer."""
@@ -180,7 +181,7 @@ def _safe_tail(text: str) -> str:
 
 
 def _redact(text: str) -> str:
-    return "(PEM block redacted)" if "-----BEGIN" in text else text
+    return "(PEM block redacted)" if "-----BEGIN" in text else hide_url_secrets(text)
 
 
 def _check(fields: Mapping[str, Value]) -> None:
