@@ -121,7 +121,7 @@ def test_doctor_distinguishes_clock_skew_from_expiry(homes: Path, monkeypatch: p
         return Unreachable("the hub's certificate is not valid yet: one of both clocks is wrong")
 
     now = time.time()
-    monkeypatch.setattr(doctor, "diagnose_connection", fail_handshake)
+    monkeypatch.setattr(doctor, "diagnose_member", fail_handshake)
     monkeypatch.setattr(doctor, "is_free", lambda _: False)
     monkeypatch.setattr("time.time", lambda: now + 100 * 86400.0)
     output = {

@@ -100,6 +100,7 @@ RENAMED: Final = {
     "hansa.crypto.zk.norm_proof": {"ProvenNorm": "NormProof"},
     "hansa.decentralized.mixing": {"agreement": "consensus_error", "Meeting": "RoundGraph"},
     "hansa.deployment.doctor": {"examine": "diagnose"},
+    "hansa.deployment.transport.leader_discovery": {"answering": "find_leader"},
     "hansa.export.protection.rate_limited_model": {"RationedModel": "RateLimitedModel"},
     "hansa.horizontal.engine.sampling": {"Turns": "RoundRobin"},
     "hansa.privacy.dp_ftrl": {"Buffered": "BLT"},

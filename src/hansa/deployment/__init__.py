@@ -10,7 +10,7 @@ from hansa.core.platforms import require_posix as _require_posix
 # These two configure gRPC through the environment, so they must run before anything imports it.
 from hansa.deployment.process import grpc_fork, tls  # noqa: F401
 
-__all__, _resolve, __dir__ = _lazy.attach(__name__, dict.fromkeys(("cryptography", "grpc"), "net"))
+__all__, _resolve, __dir__ = _lazy.attach(__name__, dict.fromkeys(("cryptography", "grpc", "h11", "websockets"), "net"))
 
 
 def __getattr__(name: str) -> object:

@@ -17,9 +17,10 @@ from hansa.deployment.identity.credentials import Credentials, has_identity
 from hansa.deployment.identity.csr import make_request
 from hansa.deployment.identity.invitation import read_invitation
 from hansa.deployment.identity.keys import make_tls_key
-from hansa.deployment.process.address import Address
+from hansa.deployment.process.address import Address, Route
 from hansa.deployment.process.listeners import require_free
 from hansa.deployment.transport import hub_client
+from hansa.deployment.transport.settings import apply_node_network
 from hansa.deployment.wire import api, packets, versions
 from hansa.deployment.wire.catalogue import ListNodes, NodeEntry, NodeList
 from hansa.errors import ConfigError, HansaError, IdentityError, LinkError, Unreachable, VersionMismatch
@@ -41,6 +42,7 @@ def credentials_at(home: Path) -> Credentials:
 
     Raises:
         IdentityError: the home has no valid identity.
+        ConfigError: the network settings in its ``node.toml`` are invalid.
     """
     now = time.time()
     if has_identity(home / "operator"):
@@ -53,17 +55,17 @@ def credentials_at(home: Path) -> Credentials:
             )
         credentials.certificate.require_valid(now)
         local_address = listens_at(home)
-        return (
-            credentials
-            if local_address is None
-            else replace(credentials, addresses=(str(local_address), *credentials.addresses))
-        )
+        if local_address is None:
+            return credentials
+        # A proxy would take a loopback address for one of its own.
+        route = Route(no_proxy=(str(local_address),) if local_address.loopback else ())
+        return replace(credentials, addresses=(str(local_address), *credentials.addresses), route=route)
     if not has_identity(home):
         raise IdentityError(
             f"no federation was joined in {home}; join with: hansa join -, or pass the home that you joined with "
             "as --home"
         )
-    return Credentials.load(home, now)
+    return apply_node_network(Credentials.load(home, now))
 
 
 def listens_at(home: Path) -> Address | None:
@@ -72,9 +74,7 @@ def listens_at(home: Path) -> Address | None:
         address = Address.of((home / ADDRESS).read_text(encoding="ascii").strip())
     except (OSError, UnicodeDecodeError, ConfigError):
         return None
-    if address.wildcard:
-        return Address("::1" if ":" in address.host else "127.0.0.1", address.port)
-    return address
+    return address.local
 
 
 def is_free(address: Address) -> bool:

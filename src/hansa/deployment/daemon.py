@@ -17,7 +17,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mappin
 from dataclasses import dataclass, replace
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Final, final
+from typing import Any, Final, final
 
 from hansa.core.site import EXCHANGE_FOLDER
 from hansa.deployment.client import ADDRESS, is_free, listens_at
@@ -46,7 +46,7 @@ from hansa.deployment.machine.settings import (
 from hansa.deployment.machine.upgrade import upgrade_home
 from hansa.deployment.node import owner_socket
 from hansa.deployment.node.node import Node
-from hansa.deployment.process.address import Address
+from hansa.deployment.process.address import Address, parse_hub_address
 from hansa.deployment.process.cgroups import MemoryGroups
 from hansa.deployment.process.disk import reason
 from hansa.deployment.process.http_server import HttpServer
@@ -55,6 +55,7 @@ from hansa.deployment.process.malloc_tuning import use_single_arena
 from hansa.deployment.process.metrics import Metrics
 from hansa.deployment.process.signals import Ending, run_until_signal
 from hansa.deployment.process.tcp_proxy import Relay
+from hansa.deployment.transport.settings import make_proxy_environment
 from hansa.deployment.worker.binding import missing_files
 from hansa.deployment.worker.process import Workers
 from hansa.errors import ConfigError, HansaError, IdentityError, MissingExtra, StoreError, Unavailable
@@ -94,31 +95,38 @@ class Started:
 OnStart = Callable[[Started], None]
 
 
-def hub_settings(home: Path, listen: str = "", address: str = "") -> HubSettings:
+def hub_settings(home: Path, listen: str = "", address: str = "", *, tunnel: str = "") -> HubSettings:
     """Read the settings of the hub in ``home``, or the template's if it has no file. Nothing is written.
 
     Args:
         home: the hub's home.
         listen, address: override the file's values.
+        tunnel: overrides ``[tunnel] listen``.
 
     Raises:
         ConfigError: the file or an override is invalid.
     """
-    overrides = {name: Address.of(text) for name, text in (("listen", listen), ("address", address)) if text}
+    overrides: dict[str, Any] = {
+        name: Address.of(text) for name, text in (("listen", listen), ("tunnel", tunnel)) if text
+    }
+    if address:
+        overrides["address"] = parse_hub_address(address)
     file = home / HUB_FILE
     if not file.exists():
         return parse(HubSettings, _hub_text(overrides), file)
     settings = load_hub(file)
-    return replace(settings, **overrides) if overrides else settings  # type: ignore[arg-type]
+    if tunnel:
+        overrides["tunnel"] = replace(settings.tunnel, listen=overrides["tunnel"])
+    return replace(settings, **overrides) if overrides else settings
 
 
-def _hub_text(overrides: Mapping[str, Address]) -> str:
+def _hub_text(overrides: Mapping[str, object]) -> str:
     """Return the ``hub.toml`` template with these addresses substituted."""
     text = template_hub()
     for name, value in overrides.items():
-        default_line = {"listen": 'listen = "127.0.0.1:7400"', "address": 'address = ""'}[name]
-        assert default_line in text
-        text = text.replace(default_line, f'{name} = "{value}"', 1)
+        line = {"listen": 'listen = "127.0.0.1:7400"', "address": 'address = ""', "tunnel": 'listen = ""'}[name]
+        assert line in text
+        text = text.replace(line, f'{line.split()[0]} = "{value}"', 1)
     return text
 
 
@@ -159,7 +167,7 @@ def _write_hub_file(home: Path, settings: HubSettings) -> None:
     """Write ``hub.toml`` with the hub's addresses, unless it exists."""
     file = private_folder(home) / HUB_FILE
     if not file.exists():
-        addresses = {"listen": settings.listen, "address": settings.address}
+        addresses = {"listen": settings.listen, "address": settings.address, "tunnel": settings.tunnel.listen}
         write_private(file, _hub_text({name: value for name, value in addresses.items() if value is not None}).encode())
 
 
@@ -318,6 +326,7 @@ def run_node(home: Path, settings: NodeSettings, on_start: OnStart, ready: Path 
             await node.close()
 
     _remove(ready)
+    os.environ.update(make_proxy_environment(settings.route, os.environ))
     with write_logs(settings.log), _traces(settings.traces, "hansa-node") as add_span:
         use_single_arena()
         return asyncio.run(serve())

@@ -35,15 +35,17 @@ from hansa.deployment.machine.settings import HubLimits, HubSettings, NodeLimits
 from hansa.deployment.machine.upgrade import needs_upgrade
 from hansa.deployment.node.privacy_ledger import compute_balance
 from hansa.deployment.node.witness import OTHER, explain_restores
-from hansa.deployment.process.address import Address
+from hansa.deployment.process.address import Address, TunnelUrl
 from hansa.deployment.store.tables.privacy_spend import count_stored_unbudgeted, stored_expenses
 from hansa.deployment.transport import hub_client
-from hansa.deployment.transport.reachability import diagnose_connection
+from hansa.deployment.transport.dialer import Dialer
+from hansa.deployment.transport.reachability import diagnose_member
+from hansa.deployment.transport.settings import apply_node_network
 from hansa.deployment.wire import api, packets
 from hansa.deployment.wire.plan_summary import summary_of
 from hansa.deployment.wire.versions import FEATURES, Peer
 from hansa.deployment.worker import binding
-from hansa.errors import HansaError, MissingExtra, StoreError, Unreachable, VersionMismatch, nearest
+from hansa.errors import ConfigError, HansaError, MissingExtra, StoreError, Unreachable, VersionMismatch, nearest
 
 Verdict = Literal["ok", "warning", "problem"]
 
@@ -91,6 +93,9 @@ def diagnose(home: Path) -> Iterator[Finding]:
         yield from _check_local_hub(home)
     try:
         credentials = credentials_at(home)
+    except ConfigError:  # node.toml is invalid, so the route to the hub is unknown
+        yield from _check_node(home)
+        return
     except HansaError as error:
         yield Finding("problem", "identity", str(error))
         if not is_hub:
@@ -337,9 +342,7 @@ def _check_port(home: Path, settings: HubSettings) -> Iterator[Finding]:
     if not address.port or is_free(address):
         yield Finding("ok", "port", f"the hub is not running, and {settings.listen} is free")
         return
-    local_address = (
-        Address("127.0.0.1" if ":" not in address.host else "::1", address.port) if address.wildcard else address
-    )
+    local_address = address.local
     try:
         credentials = credentials_at(home)
     except HansaError:  # reported by a separate finding
@@ -354,6 +357,18 @@ def _check_port(home: Path, settings: HubSettings) -> Iterator[Finding]:
         yield Finding("problem", "port", f"{address} is in use by something other than this hub: {error}")
         return
     yield Finding("ok", "port", f"this hub is running at {local_address} and accepts {greeting.kind} '{greeting.name}'")
+    for url in (settings.address, *settings.others):
+        if isinstance(url, TunnelUrl):
+            yield _check_ingress(credentials, str(url))
+
+
+def _check_ingress(operator: Credentials, url: str) -> Finding:
+    """Call the hub at its public URL. A failure is only a warning, since this machine may have no route to it."""
+    try:
+        asyncio.run(_greet(operator, url))
+    except HansaError as error:
+        return Finding("warning", "tunnel", str(error))
+    return Finding("ok", "tunnel", f"{url} leads to this federation's hub")
 
 
 def _check_remote_hub(credentials: Credentials) -> Iterator[Finding]:
@@ -362,13 +377,16 @@ def _check_remote_hub(credentials: Credentials) -> Iterator[Finding]:
             greeting = asyncio.run(_greet(credentials, address))
         except HansaError as error:
             hint = f"; if its address has changed, edit {credentials.home / 'identity' / 'hub.json'}"
-            text = f"{error}{hint if isinstance(error, Unreachable) else ''}"
+            text = (
+                f"{error}{hint if isinstance(error, Unreachable) and Dialer(address, credentials.route).direct else ''}"
+            )
             yield Finding("problem", f"hub {address}", text)
             continue
+        proxy = Dialer(address, credentials.route).proxy
         yield Finding(
             "ok",
             f"hub {address}",
-            f"reachable, federation '{greeting.federation}', authenticated as {greeting.kind} '{greeting.name}'",
+            f"reachable{f' through {proxy}' if proxy else ''}, federation '{greeting.federation}', authenticated as {greeting.kind} '{greeting.name}'",
         )
         yield from _check_greeting(greeting)
 
@@ -376,15 +394,11 @@ def _check_remote_hub(credentials: Credentials) -> Iterator[Finding]:
 def _check_clock_via_hub(home: Path, reported: str) -> Iterator[Finding]:
     """Contact the hub to determine whether the certificate has expired or the local clock is wrong."""
     try:
-        credentials = Credentials.load(home, time.time(), even_expired=True)
+        credentials = apply_node_network(Credentials.load(home, time.time(), even_expired=True))
     except HansaError:
         return
     for address in credentials.addresses:
-        error = asyncio.run(
-            diagnose_connection(
-                address, credentials.authority_pem, credentials.certificate.pem, credentials.tls_key_pem
-            )
-        )
+        error = asyncio.run(diagnose_member(credentials, address))
         if str(error) != reported:
             yield Finding("problem", f"hub {address}", str(error))
 
@@ -405,11 +419,9 @@ async def _greet(credentials: Credentials, address: str) -> api.Greeting:
             if Peer(greeting.software, greeting.protocol).ambiguous:
                 await hub.reject_first_release()
             return greeting
-        except Unreachable:
+        except (Unreachable, rpc.DeadlineExceeded):
             pass
-    raise await diagnose_connection(
-        address, credentials.authority_pem, credentials.certificate.pem, credentials.tls_key_pem
-    )
+    raise await diagnose_member(credentials, address)
 
 
 def _check_greeting(greeting: api.Greeting) -> Iterator[Finding]:

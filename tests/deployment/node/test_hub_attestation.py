@@ -88,7 +88,7 @@ def test_channel_is_pinned_to_attested_key(tmp_path: Path, monkeypatch: pytest.M
         async with federation(tmp_path / "homes", hub=settings, start=["node-0"]) as fed:
             attested = fed.nodes["node-0"].credentials.certificate  # any other certificate issued by the CA
 
-            async def fetch_attested(*_: object) -> object:
+            async def fetch_attested(*_: object, **__: object) -> object:
                 return attested
 
             monkeypatch.setattr(hub_attestation, "shown_certificate", fetch_attested)
@@ -97,7 +97,7 @@ def test_channel_is_pinned_to_attested_key(tmp_path: Path, monkeypatch: pytest.M
             )
             assert isinstance(await connect_error(fed, required), Unreachable)
 
-            async def fail_handshake(*_: object) -> object:
+            async def fail_handshake(*_: object, **__: object) -> object:
                 raise IdentityError("another party intercepts the connection")
 
             monkeypatch.setattr(hub_attestation, "shown_certificate", fail_handshake)

@@ -149,11 +149,14 @@ def test_urllib_client_works() -> None:
         (get("/%2e%2e/etc/passwd"), 404),
         (get("//healthz"), 404),
         (get("http://h/healthz"), 404),
-        (b"GET * HTTP/1.1\r\n\r\n", 404),
-        (b"POST /healthz HTTP/1.1\r\nContent-Length: 3\r\n\r\nabc", 405),
-        (b"HEAD /healthz HTTP/1.1\r\n\r\n", 405),
-        (b"DELETE /metrics HTTP/1.1\r\n\r\n", 405),
-        (b"get /healthz HTTP/1.1\r\n\r\n", 400),
+        (get("*"), 404),
+        (b"POST /healthz HTTP/1.1\r\nHost: h\r\nContent-Length: 3\r\n\r\nabc", 405),
+        (b"HEAD /healthz HTTP/1.0\r\n\r\n", 405),
+        (b"DELETE /metrics HTTP/1.0\r\n\r\n", 405),
+        (b"get /healthz HTTP/1.0\r\n\r\n", 405),
+        (b"GET /healthz HTTP/1.1\r\n\r\n", 400),
+        (b"GET /healthz HTTP/1.1\r\nHost: a\r\nHost: b\r\n\r\n", 400),
+        (b"POST /healthz HTTP/1.1\r\nHost: h\r\nTransfer-Encoding: gzip\r\n\r\n", 501),
         (b"GET /healthz HTTP/2.0\r\n\r\n", 400),
         (b"GET /healthz\r\n\r\n", 400),
         (b"GET  /healthz HTTP/1.1\r\n\r\n", 400),
@@ -162,9 +165,9 @@ def test_urllib_client_works() -> None:
         ("GET /h\u00e9 HTTP/1.1\r\n\r\n".encode(), 400),
         (b"\r\n\r\n", 400),
         (b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03\r\n\r\n", 400),
-        (b"GET /" + b"a" * 3000 + b" HTTP/1.1\r\n\r\n", 400),
-        (b"GET /healthz HTTP/1.1\r\nno header\r\n\r\n", 400),
-        (b"GET /healthz HTTP/1.1\r\nX: a\nY: b\r\n\r\n", 400),
+        (get("/" + "a" * 3000), 400),
+        (b"GET /healthz HTTP/1.0\r\nno header\r\n\r\n", 400),
+        (b"GET /healthz HTTP/1.0\r\nX: a\rY: b\r\n\r\n", 400),
         (b"GET /" + b"a" * (2 * MAX_HEAD_BYTES), 431),
         (b"GET /healthz HTTP/1.1\r\nX: " + b"a" * (2 * MAX_HEAD_BYTES) + b"\r\n\r\n", 431),
         (b"GET /healthz HTTP/1.1\r\n" + b"X: y\r\n" * 3000 + b"\r\n", 431),
@@ -211,7 +214,7 @@ def test_truncated_request_is_rejected() -> None:
     run(test)
 
 
-@pytest.mark.parametrize("drip", [b"", b"G", b"GET /healthz HTTP/1.1\r\nX: ", b"\r\n"])
+@pytest.mark.parametrize("drip", [b"", b"G", b"GET /healthz HTTP/1.1\r\nX: "])
 def test_slow_request_times_out(drip: bytes) -> None:
     async def test() -> None:
         async with listener(timeout=0.05) as health:
@@ -345,13 +348,28 @@ def test_rejects_invalid_address(address: str) -> None:
         (b"Content-Length: 4\r\n", b"abcd", 200, b"abcd"),
         (b"Content-Length: 0\r\n", b"", 200, b""),
         (b"Content-Length: 5\r\n", b"abcde", 413, None),
-        (b"Content-Length: " + b"9" * 5000 + b"\r\n", b"", 413, None),
+        (b"Content-Length: " + b"9" * 18 + b"\r\n", b"", 413, None),
         (b"", b"abcd", 411, None),
         (b"Content-Length: -1\r\n", b"", 400, None),
         (b"Content-Length: 1\r\nContent-Length: 2\r\n", b"ab", 400, None),
         (b"Content-Length: 4\r\n", b"ab", 400, None),
+        (b"Content-Length: " + b"9" * 5000 + b"\r\n", b"", 400, None),
+        (b"Transfer-Encoding: chunked\r\n", b"1\r\na\r\n3\r\nbcd\r\n0\r\n\r\n", 200, b"abcd"),
+        (b"Transfer-Encoding: chunked\r\n", b"2\r\nab\r\n3\r\ncde\r\n0\r\n\r\n", 413, None),
     ],
-    ids=["at-limit", "empty", "too-large", "huge-length", "no-length", "negative", "two-lengths", "truncated"],
+    ids=[
+        "at-limit",
+        "empty",
+        "too-large",
+        "huge-length",
+        "no-length",
+        "negative",
+        "two-lengths",
+        "truncated",
+        "overlong-length",
+        "chunked",
+        "chunked-too-large",
+    ],
 )
 def test_post_body_is_read_up_to_the_limit(headers, body, status, echoed) -> None:
     received = []
@@ -363,7 +381,7 @@ def test_post_body_is_read_up_to_the_limit(headers, body, status, echoed) -> Non
     async def scenario():
         async with HttpServer("127.0.0.1:0", app, timeout=LONG, max_body=4) as server:
             reader, writer = await connect(server)
-            writer.write(b"POST / HTTP/1.1\r\n" + headers + b"\r\n" + body)
+            writer.write(b"POST / HTTP/1.1\r\nHost: h\r\n" + headers + b"\r\n" + body)
             writer.write_eof()
             response = await reader.read()
             writer.close()

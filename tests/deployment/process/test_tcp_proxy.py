@@ -71,9 +71,11 @@ def test_public_host_header_cannot_reach_metrics(tmp_path: Path) -> None:
     async def test() -> None:
         relay = Relay(tmp_path / "none.sock", PATHS, "https://hub.example.org")
         async with HttpServer("127.0.0.1:0", App(list, str), relay=relay) as front:
-            for host in ("hub.example.org", "Hub.Example.org:443", "hub.example.org.", "x\r\nHost: hub.example.org"):
+            for host in ("hub.example.org", "Hub.Example.org:443", "hub.example.org."):
                 request = f"GET /metrics HTTP/1.1\r\nHost: {host}\r\n\r\n".encode()
                 assert status(await exchange(front, request)) == 503, host  # proxied, but the console is not running
+            two_hosts = b"GET /metrics HTTP/1.1\r\nHost: x\r\nHost: hub.example.org\r\n\r\n"
+            assert status(await exchange(front, two_hosts)) == 400
             assert status(await exchange(front, b"GET /metrics HTTP/1.1\r\nHost: 127.0.0.1:9464\r\n\r\n")) == 200
 
     run(test)

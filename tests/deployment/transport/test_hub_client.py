@@ -22,6 +22,7 @@ from hansa.deployment.identity.credentials import Credentials
 from hansa.deployment.identity.csr import make_request, read_request
 from hansa.deployment.identity.keys import SealingKeys, make_tls_key
 from hansa.deployment.machine.settings import HubSettings
+from hansa.deployment.process.address import Route
 from hansa.deployment.transport import rpc
 from hansa.deployment.transport.hub_client import Caller, calling
 from hansa.deployment.wire import api
@@ -189,7 +190,7 @@ def test_fails_over_to_next_hub(error: LinkError, monkeypatch: pytest.MonkeyPatc
 
     monkeypatch.setattr(Caller, "ask", ask)
     monkeypatch.setattr(rpc, "channel_of", lambda *_: contextlib.nullcontext())
-    credentials: Any = SimpleNamespace(addresses=("a:1", "b:2"), authority_pem=b"none", member="")
+    credentials: Any = SimpleNamespace(addresses=("a:1", "b:2"), authority_pem=b"none", member="", route=Route())
 
     async def scenario() -> str:
         async with calling(credentials) as hub:

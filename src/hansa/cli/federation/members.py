@@ -37,16 +37,21 @@ def hub(
         typer.Option(metavar="HOST:PORT", help="Override the listen address in hub.toml; port 0 picks a free port."),
     ] = "",
     address: Annotated[
-        str, typer.Option(metavar="HOST:PORT", help="The address that members connect to, if it differs from --listen.")
+        str,
+        typer.Option(metavar="HOST:PORT", help="The address or wss:// URL that members connect to, if not --listen."),
     ] = "",
     ready_file: ReadyFile = None,
     json: Json = False,
+    *,
+    tunnel: Annotated[
+        str, typer.Option(metavar="HOST:PORT", help="Accept WebSocket tunnels here, from the ingress of a wss:// URL.")
+    ] = "",
 ) -> None:
     """Run the hub; the first start creates the federation."""
     home_dir = home_of(home, "hansa hub", settings="hub.toml")
     from hansa.deployment import daemon
 
-    settings = daemon.hub_settings(home_dir, listen, address)
+    settings = daemon.hub_settings(home_dir, listen, address, tunnel=tunnel)
     if daemon.found_federation(home_dir, federation, operator, settings) and not json:
         show(f"created the federation '{federation}' in {home_dir}; its settings are in {home_dir / daemon.HUB_FILE}")
 

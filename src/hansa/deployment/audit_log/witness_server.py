@@ -12,7 +12,6 @@ import asyncio
 import fcntl
 import hashlib
 import re
-import socket
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager
@@ -28,6 +27,7 @@ from hansa.deployment.identity.files import private_folder, read_private, write_
 from hansa.deployment.process.address import Address
 from hansa.deployment.process.formats import MARKER_FILE, require_folder_format
 from hansa.deployment.process.http_server import Event, HttpServer
+from hansa.deployment.process.listeners import resolve_listener
 from hansa.errors import ConfigError
 
 CONNECTION_TIMEOUT: Final = 10.0
@@ -130,11 +130,7 @@ class WitnessServer:
             ConfigError: the address cannot be bound, or another process has locked the folder. Two processes could
                 cosign conflicting histories.
         """
-        if address.ip is None:
-            try:
-                address = Address(await asyncio.to_thread(socket.gethostbyname, address.host), address.port)
-            except OSError as error:
-                raise ConfigError(f"the witness cannot listen on {address}: {error.strerror}") from None
+        address = await resolve_listener(address, "the witness")
         with (self._folder / "lock").open("wb") as lock:
             try:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)

@@ -33,6 +33,7 @@ from hansa.deployment.store import TERMINAL, Record
 from hansa.deployment.transport import rpc
 from hansa.deployment.transport.handshake import lanes_received, read_hello, welcome
 from hansa.deployment.transport.idle_connections import IdleConnections
+from hansa.deployment.transport.tunnel import FILES_PER_TUNNEL, serve_tunnel
 from hansa.deployment.wire import api, packets, versions
 from hansa.deployment.wire.catalogue import ListNodes
 from hansa.errors import ConfigError, HansaError, IdentityError, LinkError, MalformedMessage, NotAuthorized, StoreError
@@ -90,7 +91,7 @@ class Service:
             reader = self._reader(who, context)
             if reader is not who and not isinstance(request, api.DELEGABLE):
                 refuse(who.identity.kind, who.identity.name, "represent", "member")
-            answer = await self._answer(reader, request, _address(context), _name_console(who, reader))
+            answer = await self._answer(reader, request, self._visitors.address_of(context), _name_console(who, reader))
             # Make the effect durable before acknowledging it.
             self._hub.database.commit()
         except HansaError as error:
@@ -231,7 +232,7 @@ class Service:
             connected = self._hub.connected(who.identity.name)
             if not connected and self._hub.nodes() >= self._hub.settings.limits.connections:
                 raise LinkError(f"the hub has {self._hub.nodes()} nodes connected, which is its limit")
-            self._streams.count(_address(context), "streams")
+            self._streams.count(self._visitors.address_of(context), "streams")
             hello = await read_hello(rpc.reader(context.read))
             hub, task, closed = self._hub, asyncio.current_task(), ""
             assert task is not None
@@ -433,15 +434,25 @@ class Service:
         peer = who.identity.name if who is not None else None
         self._hub.metrics.refusals.add(type(error).__name__)
         log = self._hub.log.warning if not isinstance(error, ConfigError) else self._hub.log.info
-        log("refused", peer=peer, address=_address(context), kind=type(error).__name__, reason=str(error))
+        log(
+            "refused",
+            peer=peer,
+            address=self._visitors.address_of(context),
+            kind=type(error).__name__,
+            reason=str(error),
+        )
         if not isinstance(error, NotAuthorized | IdentityError):
             return
         # Every denial is answered, but audit writes are rate-limited so that they cannot stall other callers.
-        suppressed = self._audited_denials.take(peer or _address(context))
+        suppressed = self._audited_denials.take(peer or self._visitors.address_of(context))
         if suppressed is not None:
             extra_fields = {"left_out": suppressed} if suppressed else {}
             self._hub.audit.append(
-                "refused", peer=peer or "", address=_address(context), reason=str(error), **extra_fields
+                "refused",
+                peer=peer or "",
+                address=self._visitors.address_of(context),
+                reason=str(error),
+                **extra_fields,
             )
 
 
@@ -468,19 +479,16 @@ def _object(thing: str, record: Record) -> Resource:
     return Resource(thing, record.owner)
 
 
-def _address(context: Context) -> str:
-    """Return the address of a caller, without its port."""
-    return context.peer().rpartition(":")[0]
-
-
 @contextlib.asynccontextmanager
 async def serving(hub: Hub, address: Address) -> AsyncIterator[Address]:
-    """Serve on ``address`` only, for the duration of the context. Yield the address with the bound port.
+    """Serve on ``address`` and the tunnel's, for the duration of the context. Yield the address with the bound port.
 
     Raises:
         ConfigError: the address cannot be bound.
     """
-    max_connections = rpc.reserve_connections(hub.settings.limits.connections)
+    tunnel = hub.settings.tunnel
+    files_each = 1 if tunnel.listen is None else FILES_PER_TUNNEL
+    max_connections = rpc.reserve_connections(hub.settings.limits.connections, files_each=files_each)
     server, visitors = grpc.aio.server(options=rpc.server_options(max_connections)), IdleConnections(max_connections)
     server.add_generic_rpc_handlers((Service(hub, visitors).handlers(),))
     try:
@@ -500,9 +508,13 @@ async def serving(hub: Hub, address: Address) -> AsyncIterator[Address]:
     await server.start()
     watcher = asyncio.ensure_future(visitors.watch(port))
     hub.address = Address(address.host, port)
-    try:
-        yield hub.address
-    finally:
-        watcher.cancel()
-        await hub.drain()
-        await server.stop(1.0)
+    async with contextlib.AsyncExitStack() as stack:  # tunnels close last, so that they carry the goodbyes
+        try:
+            await stack.enter_async_context(
+                serve_tunnel(tunnel, hub.address, visitors.origins, max_connections, hub.log)
+            )
+            yield hub.address
+        finally:
+            watcher.cancel()
+            await hub.drain()
+            await server.stop(1.0)

@@ -30,6 +30,7 @@ from hansa.deployment.identity.files import private_folder, read_private, write_
 from hansa.deployment.identity.key_pinning import Pins
 from hansa.deployment.identity.keys import SealingKeys, pem_blocks, private_pem, public_der, tls_key_from_pem
 from hansa.deployment.identity.names import Identity
+from hansa.deployment.process.address import DEFAULT_ROUTE, Route
 from hansa.deployment.process.disk import sync
 from hansa.deployment.process.formats import MARKER_FILE, require_folder_format
 from hansa.errors import IdentityError, StoreError
@@ -61,10 +62,11 @@ class Credentials:
         certificate: the party's certificate.
         tls_key_pem: the private TLS key, as PEM.
         sealing: the private sealing keys.
-        addresses: the hub's addresses, as ``host:port``; empty for the hub itself.
+        addresses: the hub's addresses, as ``host:port`` or ``wss://`` URLs; empty for the hub itself.
         invitation: hex serial number of the invitation that the party last enrolled with; empty if it used none.
         member: PEM certificate of the member on whose behalf an operator's console acts, with only that member's
             permissions; empty when the party acts for itself.
+        route: the proxy and CA settings with which the party reaches hubs and peers. They are not stored here.
     """
 
     home: Path
@@ -75,6 +77,7 @@ class Credentials:
     addresses: tuple[str, ...]
     invitation: str = ""
     member: str = ""
+    route: Route = field(default=DEFAULT_ROUTE, kw_only=True)
 
     def __post_init__(self) -> None:
         _require_matching_keys(self.certificate, self.tls_key_pem, self.sealing)

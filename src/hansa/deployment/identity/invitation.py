@@ -37,7 +37,8 @@ from hansa.deployment.identity.authority import LIFETIME, Authority
 from hansa.deployment.identity.certificates import PARSE_ERRORS, Certificate, read_anchor, read_undated
 from hansa.deployment.identity.keys import private_pem, public_der
 from hansa.deployment.identity.names import MemberKind
-from hansa.errors import IdentityError
+from hansa.deployment.process.address import parse_hub_address
+from hansa.errors import ConfigError, IdentityError
 
 MAX_TOKEN: Final = 8192
 """Maximum length of a token, in characters; a typical one has about 1,700."""
@@ -57,7 +58,7 @@ class Invitation:
     """A parsed and verified token. Its expiry and single use are checked elsewhere.
 
     Args:
-        addresses: the hub's addresses, as ``host:port``.
+        addresses: the hub's addresses, as ``host:port`` or ``wss://`` URLs.
         authority_pem: the CA certificate, which the new member stores.
         certificate: the one-time certificate, whose identity names the member that the holder may become.
         key: the private key for that certificate.
@@ -103,7 +104,7 @@ def make_invitation(
 
     Args:
         authority: the federation's CA.
-        address: the hub's external address as ``host:port``, or several in order of preference.
+        address: the hub's external address, or several in order of preference.
         kind: the new member's kind.
         name: the new member's name.
         now: POSIX seconds.
@@ -151,7 +152,7 @@ def read_invitation(token: str) -> Invitation:
 
 
 def hub_address(text: str) -> str:
-    """Check that ``text`` is the address of a hub, ``host:port``, and return it.
+    """Check that ``text`` is the address of a hub, ``host:port`` or ``wss://host[:port][/path]``, and return it.
 
     The host is a DNS name, an IPv4 address, or an IPv6 address in brackets; the port is from 1 to 65535.
 
@@ -161,6 +162,12 @@ def hub_address(text: str) -> str:
     >>> hub_address("hub.hospital.example:8443"), hub_address("[::1]:8443")
     ('hub.hospital.example:8443', '[::1]:8443')
     """
+    if text.startswith(("wss://", "ws://")):
+        try:
+            parse_hub_address(text)
+        except ConfigError as error:
+            raise IdentityError(str(error)) from None
+        return text
     host, colon, port = text.rpartition(":")
     number = int(port) if re.fullmatch(r"[1-9][0-9]{0,4}", port, re.ASCII) else 0
     if not (colon and 1 <= number <= 65535 and _is_host(host)):

@@ -20,7 +20,9 @@ from hansa.deployment.bundles.settings import BundleSettings
 from hansa.deployment.machine.gpus import check_gpus
 from hansa.deployment.machine.policy import ANY, HubPolicy, Policy
 from hansa.deployment.machine.policy.rules import NODE_WIDE
-from hansa.deployment.process.address import Address
+from hansa.deployment.process.address import Address, Route, TunnelUrl
+from hansa.deployment.transport.proxies import parse_proxy
+from hansa.deployment.transport.settings import HubAddress, OptionalHubAddress, Tunnel, resolve_ca_file
 from hansa.deployment.wire.catalogue import MAX_DATASETS
 from hansa.deployment.worker.binding import Binding, resolve_paths
 from hansa.errors import ConfigError, nearest
@@ -74,13 +76,13 @@ def _check_retention(keep: float) -> Iterator[str]:
         yield from _at_least('keep (0 for forever, or a duration such as "90d")', keep, 3600)
 
 
-def _check_dialable(name: str, addresses: Iterable[Address]) -> Iterator[str]:
+def _check_dialable(name: str, addresses: Iterable[Address | TunnelUrl]) -> Iterator[str]:
     for address in addresses:
         if address.wildcard or address.port == 0:
             yield f"{name} must be dialable: each needs a specific host and port, not {address}"
 
 
-def _check_advertised(listen: Address | None, address: Address | None) -> Iterator[str]:
+def _check_advertised(listen: Address | None, address: Address | TunnelUrl | None) -> Iterator[str]:
     if address is not None and (address.wildcard or address.port == 0):
         yield f"address must be dialable: it needs a specific host and port, not {address}"
     if address is None and listen is not None and listen.wildcard:
@@ -150,12 +152,15 @@ class NodeSettings:
         traces: the OpenTelemetry collector to export spans to; empty disables tracing.
         programs: the training scripts that plans may name.
         bundles: whether and how the node runs code that comes with a plan.
+        proxy: the URL of the HTTP proxy for outbound connections; empty follows the environment's ``https_proxy``.
+        no_proxy: hosts, domains and networks that are reached without the proxy, besides the environment's.
+        ca_file: a PEM file of CAs to trust for an ingress or an inspecting proxy, besides the system's.
     """
 
     data: Mapping[str, Binding] = field(default_factory=dict)
     policy: Policy = field(default_factory=Policy)
     limits: NodeLimits = field(default_factory=NodeLimits)
-    hubs: tuple[AddressSetting, ...] = ()
+    hubs: tuple[HubAddress, ...] = ()
     listen: OptionalAddress = None
     address: OptionalAddress = None
     health: OptionalAddress = None
@@ -163,6 +168,9 @@ class NodeSettings:
     traces: Collector = ""
     programs: Mapping[str, Program] = field(default_factory=dict, kw_only=True)
     bundles: BundleSettings = field(default_factory=BundleSettings, kw_only=True)
+    proxy: str = field(default="", kw_only=True, repr=False)  # it may hold a password
+    no_proxy: tuple[str, ...] = field(default=(), kw_only=True)
+    ca_file: str = field(default="", kw_only=True)
 
     def __post_init__(self) -> None:
         if self.listen is None and self.address is not None:
@@ -170,6 +178,13 @@ class NodeSettings:
         _require(_check_advertised(self.listen, self.address), _check_dialable("hubs", self.hubs))
         if sum(binding.publish for binding in self.data.values()) > MAX_DATASETS:
             raise ConfigError(f"data has more than {MAX_DATASETS} datasets with publish = true")
+        if self.proxy:
+            parse_proxy(self.proxy, "proxy")
+
+    @property
+    def route(self) -> Route:
+        """The settings for outbound connections."""
+        return Route(self.proxy, self.no_proxy, self.ca_file)
 
 
 @final
@@ -294,8 +309,8 @@ class HubSettings:
 
     Args:
         listen: where nodes and users connect; loopback by default.
-        address: the address advertised in invitations, if it differs from ``listen``.
-        others: the addresses of the other hubs, also advertised in invitations. Failover needs a shared ``store``.
+        address: the address advertised in invitations, if it differs from ``listen``; a ``wss://`` URL behind an ingress.
+        others: further advertised addresses: this hub's ``wss://`` URL, or other hubs', which need a shared ``store``.
         health: where to serve health checks and metrics over plain HTTP; None disables them.
         console: the URL at which browsers reach the console, which is served on ``health``; empty disables it.
         log: the log format, ``"text"`` or ``"json"``.
@@ -307,11 +322,12 @@ class HubSettings:
         policy: the code that submitted plans may make the hub import; only Hansa's built-in components by default.
         attestation: how the hub obtains attestation evidence for nodes that require it.
         witnesses: the witnesses that cosign its audit log checkpoints, in addition to the nodes.
+        tunnel: the WebSocket endpoint to which an ingress forwards the ``wss://`` address.
     """
 
     listen: AddressSetting = field(default=Address("127.0.0.1", 7400))
-    address: OptionalAddress = None
-    others: tuple[AddressSetting, ...] = ()
+    address: OptionalHubAddress = None
+    others: tuple[HubAddress, ...] = ()
     health: OptionalAddress = None
     console: str = ""
     log: LogFormat = "text"
@@ -323,17 +339,28 @@ class HubSettings:
     policy: HubPolicy = field(default_factory=HubPolicy)
     attestation: Attestation = field(default_factory=Attestation)
     witnesses: AskedWitnesses = field(default_factory=AskedWitnesses)
+    tunnel: Tunnel = field(default_factory=Tunnel, kw_only=True)
 
     def __post_init__(self) -> None:
         _require(
             _check_advertised(self.listen, self.address),
             _check_dialable("others", self.others),
             ["others lists failover hubs, which require a shared [store] url"]
-            if self.others and not self.store.url
+            if any(isinstance(other, Address) for other in self.others) and not self.store.url
             else [],
             _check_console(self.console, self.health),
             [f"data.{name}.publish is for nodes; remove it" for name, binding in self.data.items() if binding.publish],
+            self._check_tunnel(),
         )
+
+    def _check_tunnel(self) -> Iterator[str]:
+        own = {"address": (self.address,), "others": () if self.store.url else self.others}
+        for name, addresses in own.items():
+            if self.tunnel.listen is None and any(isinstance(address, TunnelUrl) for address in addresses):
+                yield (
+                    f"{name} has a WebSocket URL, so the ingress needs a port to forward it to; set [tunnel] listen, "
+                    "or pass --tunnel 127.0.0.1:7480"
+                )
 
     def addresses(self, listens: Address | None = None) -> tuple[str, ...]:
         """Return the advertised addresses of all hubs. ``listens`` is this hub's bound address, if it is running."""
@@ -478,4 +505,5 @@ def _resolve(
         return replace(value, data=data, policy=replace(value.policy, lines=lines))
     value = replace(value, bundles=value.bundles.resolve_paths(folder))
     programs = {name: program.resolve_paths(folder) for name, program in value.programs.items()}
+    value = replace(value, ca_file=resolve_ca_file(value.ca_file, folder))
     return replace(value, data=data, programs=programs, policy=replace(value.policy, lines=lines))

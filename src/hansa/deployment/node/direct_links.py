@@ -15,7 +15,7 @@ import grpc
 import grpc.aio
 
 from hansa.core.message import encode
-from hansa.deployment.identity.certificates import Certificate, read, tls_name
+from hansa.deployment.identity.certificates import Certificate, read
 from hansa.deployment.identity.credentials import Credentials
 from hansa.deployment.process.address import Address
 from hansa.deployment.process.logs import Log
@@ -163,11 +163,7 @@ class DirectLinks:
         while self._shares_run(peer_name):
             address = self._addresses[peer_name]
             try:
-                identity, options = self._credentials(), rpc.client_options(tls_name(peer_name))
-                credentials = grpc.ssl_channel_credentials(
-                    identity.authority_pem, identity.tls_key_pem, identity.certificate.pem
-                )
-                async with grpc.aio.secure_channel(address, credentials, options=options) as channel:
+                async with rpc.channel_of(self._credentials(), address, node=peer_name) as channel:
                     await open_stream(
                         channel, _PEER, address, self._instance, self._link(peer_name), self._accept(peer_name)
                     )

@@ -95,13 +95,22 @@ class AttestedHub:
         """Yield a channel that is pinned to the attested TLS key, and that key."""
         try:
             certificate = await shown_certificate(
-                address, credentials.authority_pem, credentials.certificate.pem, credentials.tls_key_pem
+                address,
+                credentials.authority_pem,
+                credentials.certificate.pem,
+                credentials.tls_key_pem,
+                route=credentials.route,
             )
         except IdentityError as error:  # anyone on the network path can cause this, so it must be retryable
             raise Unreachable(str(error)) from None
         multiple_hubs = len(credentials.addresses) > 1
         async with rpc.channel(
-            address, certificate.pem, credentials.certificate.pem, credentials.tls_key_pem, multiple_hubs
+            address,
+            certificate.pem,
+            credentials.certificate.pem,
+            credentials.tls_key_pem,
+            multiple_hubs,
+            route=credentials.route,
         ) as channel:
             await self._verify(Caller(channel, address), certificate.tls)
             yield channel, certificate.tls

@@ -50,7 +50,7 @@ from hansa.deployment.transport.handshake import open_stream
 from hansa.deployment.transport.hub_client import Caller
 from hansa.deployment.transport.leader_discovery import find_leader
 from hansa.deployment.transport.link import Link
-from hansa.deployment.transport.reachability import diagnose_connection
+from hansa.deployment.transport.reachability import diagnose_member
 from hansa.deployment.wire import api, packets, versions
 from hansa.deployment.wire.packets import End, LogHead, Offer, Recall, Refused, Sending, Start, Welcome
 from hansa.errors import (
@@ -251,8 +251,8 @@ class Node:
 
     async def _hubs(self) -> Sequence[str]:
         """Return the addresses to dial: the leader's if one of several hubs answers, otherwise all."""
-        addresses = self.credentials.addresses
-        leader = await find_leader(addresses, self.credentials.authority_pem) if len(addresses) > 1 else ""
+        addresses, route = self.credentials.addresses, self.credentials.route
+        leader = await find_leader(addresses, self.credentials.authority_pem, route=route) if len(addresses) > 1 else ""
         return (leader,) if leader else addresses
 
     async def _log_disconnect(self, address: str, error: HansaError) -> None:
@@ -263,9 +263,7 @@ class Node:
         """
         cause, credentials = error, self.credentials
         if isinstance(error, Unreachable) and address == credentials.addresses[-1]:  # the next one may answer meanwhile
-            cause = await diagnose_connection(
-                address, credentials.authority_pem, credentials.certificate.pem, credentials.tls_key_pem
-            )
+            cause = await diagnose_member(credentials, address)
         self.log.warning("no link", peer=HUB, address=address, reason=str(cause))
         if isinstance(cause, IdentityError):
             credentials.certificate.require_valid(self.clock())
@@ -312,7 +310,7 @@ class Node:
         interval = PROBE_INTERVAL
         while True:
             await asyncio.sleep(interval)
-            if not await find_leader(others, credentials.authority_pem):
+            if not await find_leader(others, credentials.authority_pem, route=credentials.route):
                 interval = PROBE_INTERVAL
             elif await self.link.answers(FAILOVER_TIMEOUT):
                 interval = min(MAX_PROBE_INTERVAL, 1.25 * interval)  # both addresses may belong to the same hub
@@ -518,7 +516,7 @@ class Node:
 
 def _load_credentials(home: Path, settings: NodeSettings, now: float) -> Credentials:
     """Load the credentials in ``home``. Hub addresses in the settings override those from the invitation."""
-    credentials = Credentials.load(home, now)
+    credentials = replace(Credentials.load(home, now), route=settings.route)
     return (
         replace(credentials, addresses=tuple(str(address) for address in settings.hubs))
         if settings.hubs

@@ -1,16 +1,19 @@
-"""Parsing and validation of ``host:port`` addresses."""
+"""Parsing and validation of addresses: ``host:port``, and the URL of a hub's WebSocket tunnel."""
 
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from ipaddress import IPv4Address, IPv6Address, ip_address
-from typing import final
+from typing import Final, TypeAlias, final
 
 from hansa.errors import ConfigError
 
 _LABEL = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9-]{0,61}[A-Za-z0-9])?")
 _PORT = re.compile(r"0|[1-9][0-9]{0,4}")
+_TUNNEL_URL = re.compile(r"(wss?)://(\[[^]/%]+\]|[^]/:@?#[]+)(?::([1-9][0-9]{0,4}))?(/[A-Za-z0-9._~/%-]{0,200})?")
+
+IpAddress: TypeAlias = IPv4Address | IPv6Address
 
 
 @final
@@ -84,3 +87,92 @@ class Address:
         if isinstance(ip, IPv6Address) and ip.ipv4_mapped is not None:
             ip = ip.ipv4_mapped
         return ip is not None and ip.is_unspecified
+
+    @property
+    def local(self) -> Address:
+        """The address at which this machine reaches a listener bound here: loopback in place of a wildcard."""
+        return Address("::1" if ":" in self.host else "127.0.0.1", self.port) if self.wildcard else self
+
+
+@final
+@dataclass(frozen=True)
+class TunnelUrl:
+    """The address of a hub behind an ingress.
+
+    Args:
+        endpoint: the ingress's host and port.
+        path: the path that it routes to the hub's tunnel.
+        secure: whether it speaks HTTPS. The federation's own TLS runs inside the tunnel either way.
+    """
+
+    endpoint: Address
+    path: str = "/"
+    secure: bool = True
+
+    def __str__(self) -> str:
+        authority = str(self.endpoint).removesuffix(":443" if self.secure else ":80")
+        return f"{'wss' if self.secure else 'ws'}://{authority}{'' if self.path == '/' else self.path}"
+
+    @property
+    def port(self) -> int:
+        """The ingress's port."""
+        return self.endpoint.port
+
+    @property
+    def loopback(self) -> bool:
+        """Whether the ingress has a loopback address."""
+        return self.endpoint.loopback
+
+    @property
+    def wildcard(self) -> bool:
+        """Whether the host is a wildcard, which nobody can dial."""
+        return self.endpoint.wildcard
+
+
+@final
+@dataclass(frozen=True)
+class Route:
+    """A machine's settings for outbound connections to hubs and peers. By default, the environment decides.
+
+    Args:
+        proxy: the URL of an HTTP proxy.
+        no_proxy: patterns of the hosts that are reached directly.
+        ca_file: a PEM file of further CAs that are trusted for an ingress or a proxy, but never for a member.
+    """
+
+    proxy: str = field(default="", repr=False)  # it may hold a password
+    no_proxy: tuple[str, ...] = ()
+    ca_file: str = ""
+
+
+DEFAULT_ROUTE: Final = Route()
+
+
+def parse_hub_address(text: str) -> Address | TunnelUrl:
+    """Parse ``host:port`` or ``wss://host[:port][/path]``.
+
+    >>> parse_hub_address("wss://hansa.example.org/hearts")
+    TunnelUrl(endpoint=Address(host='hansa.example.org', port=443), path='/hearts', secure=True)
+
+    Raises:
+        ConfigError: the address is malformed.
+    """
+    if "://" not in text:
+        return Address.of(text)
+    if (match := _TUNNEL_URL.fullmatch(text)) is None:
+        shown = re.sub(r"(?s)//.*@", "//...@", text)[:80]
+        raise ConfigError(
+            f"invalid address {shown!a}; write host:port, or for a hub behind an ingress wss://HOST[:PORT][/PATH]"
+        )
+    scheme, host, port, path = match.groups()
+    return TunnelUrl(Address.of(f"{host}:{port or (443 if scheme == 'wss' else 80)}"), path or "/", scheme == "wss")
+
+
+def parse_ip(text: str) -> IpAddress:
+    """Parse a peer's IP address, dropping its zone and unwrapping an IPv4-mapped one.
+
+    Raises:
+        ValueError: it is not an IP address.
+    """
+    address = ip_address(text.partition("%")[0])
+    return (address.ipv4_mapped or address) if isinstance(address, IPv6Address) else address

@@ -1,13 +1,14 @@
-"""A minimal HTTP/1.1 server for an ASGI application.
+"""A minimal HTTP/1.1 server for an ASGI application, on the ``h11`` parser.
 
 The server itself responds with these statuses; every other response is the application's.
 
 ===  ===========================================================================
 400  malformed request
-411  a POST without ``Content-Length``, if the server accepts bodies
+411  a POST with neither ``Content-Length`` nor chunks, if the server accepts bodies
 413  a body of more than ``max_body`` bytes
 431  a request head of more than :data:`MAX_HEAD_BYTES` bytes
 500  the application failed; the cause is logged, not returned
+501  an unknown transfer coding
 503  the upstream server is unreachable
 ===  ===========================================================================
 
@@ -28,14 +29,15 @@ import contextlib
 import ipaddress
 import os
 import re
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from http import HTTPStatus
-from typing import Any, Final, TypeAlias, final
+from typing import Any, Final, Protocol, TypeAlias, final
 from urllib.parse import unquote
+
+import h11
 
 from hansa.core.escaping import printable
 from hansa.deployment.process.logs import Log
-from hansa.deployment.process.tcp_proxy import Relay
 from hansa.errors import ConfigError
 
 Event: TypeAlias = dict[str, Any]
@@ -53,9 +55,20 @@ MAX_CONNECTIONS: Final = 64
 MAX_HEAD_BYTES: Final = 8192
 """Maximum size of the request line and headers, in bytes."""
 
-_REQUEST: Final = re.compile(rb"([A-Z]{1,16}) ([\x21-\x7e]{1,2048}) HTTP/(1\.[01])")
-_HEADER: Final = re.compile(rb"([!#$%&'*+.^_`|~0-9A-Za-z-]+):[ \t]*(.*?)[ \t]*")
+_MAX_TARGET_BYTES: Final = 2048
 _ADDRESS: Final = re.compile(r"(\[[0-9A-Fa-f:.]+\]|[0-9.]+):([0-9]{1,5})", re.ASCII)
+
+
+class Upstream(Protocol):
+    """Takes whole connections over from the server."""
+
+    def takes(self, path: str, headers: Iterable[tuple[bytes, bytes]] = ()) -> bool:
+        """Return whether it wants the connection that began with this request."""
+        ...
+
+    async def join(self, head: bytes, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> bool:
+        """Serve a connection from which ``head`` was already read. Return False to have the server answer 503."""
+        ...
 
 
 @final
@@ -84,7 +97,7 @@ class HttpServer:
         timeout: float = TIMEOUT,
         connections: int = MAX_CONNECTIONS,
         log: Log | None = None,
-        relay: Relay | None = None,
+        relay: Upstream | None = None,
         max_body: int = 0,
         name: str = "the health listener",
     ) -> None:
@@ -148,28 +161,27 @@ class HttpServer:
             self._log.failed("a connection failed", error)
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        parser, relay = h11.Connection(h11.SERVER, max_incomplete_event_size=MAX_HEAD_BYTES), self._relay
         try:
-            with contextlib.suppress(TimeoutError, ConnectionError):
+            with contextlib.suppress(OSError):  # includes the timeout
                 async with asyncio.timeout(self._timeout):
-                    head = await _read_head(reader)
-                    request = head if isinstance(head, HTTPStatus) else _parse_head(head)
-                    proxied = (
-                        isinstance(request, dict)
-                        and self._relay is not None
-                        and self._relay.takes(request["path"], request["headers"])
-                    )
-                    if not proxied:
-                        await self._answer(request, reader, writer)
+                    scope, received = await _read_request(parser, reader)
+                    if (
+                        relay is None
+                        or isinstance(scope, HTTPStatus)
+                        or not relay.takes(scope["path"], scope["headers"])
+                    ):
+                        await self._answer(scope, parser, reader, writer)
                         writer.write_eof()
                         # Closing with unread data sends a TCP reset, which could discard the response.
                         await _drain(reader)
-                if proxied and self._relay is not None and isinstance(head, bytes):
-                    self._mark_proxied()
-                    if not await self._relay.join(head, reader, writer):
-                        writer.write(_error_response(HTTPStatus.SERVICE_UNAVAILABLE))
-                    async with asyncio.timeout(self._timeout):
-                        writer.close()
-                        await writer.wait_closed()  # flush the end of the response
+                        return
+                self._mark_proxied()
+                if not await relay.join(received, reader, writer):
+                    writer.write(_error_response(HTTPStatus.SERVICE_UNAVAILABLE))
+                async with asyncio.timeout(self._timeout):
+                    writer.close()
+                    await writer.wait_closed()  # flush the end of the response
         finally:
             writer.transport.abort()
 
@@ -180,27 +192,40 @@ class HttpServer:
         self._open.pop(task, None)
         self._proxied.add(task)
 
-    async def _read_body(self, scope: Event, reader: asyncio.StreamReader) -> bytes | HTTPStatus:
+    async def _read_body(
+        self, scope: Event, parser: h11.Connection, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> bytes | HTTPStatus:
         """Return the body of a request, or the status with which it is rejected."""
         if not self._max_body or scope["method"] != "POST":
             return b""
-        lengths = {value for name, value in scope["headers"] if name == b"content-length"}
-        if not lengths:
+        headers = dict(scope["headers"])
+        if b"content-length" not in headers and b"transfer-encoding" not in headers:
             return HTTPStatus.LENGTH_REQUIRED
-        length = lengths.pop()
-        if lengths or not length.isdigit():
-            return HTTPStatus.BAD_REQUEST
-        if len(length) > 18 or int(length) > self._max_body:  # int() rejects very long strings
+        if int(headers.get(b"content-length", 0)) > self._max_body:
             return HTTPStatus.REQUEST_ENTITY_TOO_LARGE
+        if parser.they_are_waiting_for_100_continue:
+            writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+        body = bytearray()
         try:
-            return await reader.readexactly(int(length))
-        except asyncio.IncompleteReadError:
-            return HTTPStatus.BAD_REQUEST
+            while not isinstance(event := parser.next_event(), h11.EndOfMessage):
+                if isinstance(event, h11.Data):
+                    body += event.data
+                else:
+                    parser.receive_data(await reader.read(MAX_HEAD_BYTES))
+                if len(body) > self._max_body:
+                    return HTTPStatus.REQUEST_ENTITY_TOO_LARGE
+        except h11.RemoteProtocolError as error:
+            return HTTPStatus(error.error_status_hint)
+        return bytes(body)
 
     async def _answer(
-        self, scope: Event | HTTPStatus, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+        self,
+        scope: Event | HTTPStatus,
+        parser: h11.Connection,
+        reader: asyncio.StreamReader,
+        writer: asyncio.StreamWriter,
     ) -> None:
-        body = scope if isinstance(scope, HTTPStatus) else await self._read_body(scope, reader)
+        body = scope if isinstance(scope, HTTPStatus) else await self._read_body(scope, parser, reader, writer)
         if isinstance(body, HTTPStatus):
             writer.write(_error_response(body))
             await writer.drain()
@@ -245,35 +270,38 @@ def _host_and_port(address: str, name: str) -> tuple[str, int]:
     return host, int(match[2])
 
 
-async def _read_head(reader: asyncio.StreamReader) -> bytes | HTTPStatus:
-    """Read the request line and headers, or return an error status."""
+async def _read_request(parser: h11.Connection, reader: asyncio.StreamReader) -> tuple[Event | HTTPStatus, bytes]:
+    """Return the ASGI scope of a request or the status with which it is rejected, and all bytes that were read."""
+    received = b""
     try:
-        return await reader.readuntil(b"\r\n\r\n")
-    except asyncio.LimitOverrunError:
-        return HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE
-    except asyncio.IncompleteReadError:
-        return HTTPStatus.BAD_REQUEST
-
-
-def _parse_head(head: bytes) -> Event | HTTPStatus:
-    """Parse a request head into an ASGI scope, or return an error status."""
-    first, *lines = head[:-4].split(b"\r\n")
-    request, headers = _REQUEST.fullmatch(first), [_HEADER.fullmatch(line) for line in lines]
-    if request is None or None in headers:
-        return HTTPStatus.BAD_REQUEST
-    path, _, query = request[2].partition(b"?")
-    return {
+        while (request := parser.next_event()) is h11.NEED_DATA:
+            if len(received) >= MAX_HEAD_BYTES:  # h11 limits only an incomplete head
+                return HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE, received
+            data = await reader.read(MAX_HEAD_BYTES - len(received))
+            received += data
+            parser.receive_data(data)
+    except h11.RemoteProtocolError as error:
+        return HTTPStatus(error.error_status_hint), received
+    if (
+        not isinstance(request, h11.Request)
+        or request.http_version not in (b"1.0", b"1.1")
+        or len(request.target) > _MAX_TARGET_BYTES
+    ):
+        return HTTPStatus.BAD_REQUEST, received
+    path, _, query = request.target.partition(b"?")
+    scope = {
         "type": "http",
         "asgi": {"version": "3.0", "spec_version": "2.3"},
-        "http_version": request[3].decode(),
-        "method": request[1].decode(),
+        "http_version": request.http_version.decode(),
+        "method": request.method.decode(),
         "scheme": "http",
         "path": unquote(path.decode(), errors="replace"),
         "raw_path": path,
         "query_string": query,
         "root_path": "",
-        "headers": [(header[1].lower(), header[2]) for header in headers if header is not None],
+        "headers": list(request.headers),
     }
+    return scope, received
 
 
 async def _drain(reader: asyncio.StreamReader) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import os
 import socket
@@ -38,6 +39,21 @@ def bound(address: Address) -> socket.socket:
     except OSError as error:
         raise ConfigError(error.strerror or str(error)) from None
     return sock
+
+
+async def resolve_listener(address: Address, name: str) -> Address:
+    """Replace a host name by one of its IP addresses, IPv4 if it has any. ``name`` is the server's, for errors.
+
+    Raises:
+        ConfigError: the lookup failed.
+    """
+    if address.ip is not None:
+        return address
+    try:
+        candidates = await asyncio.get_running_loop().getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM)
+    except OSError as error:
+        raise ConfigError(f"{name} cannot listen on {address}: {error.strerror}") from None
+    return Address(str(min(candidates, key=lambda info: info[0] != socket.AF_INET)[4][0]), address.port)
 
 
 def require_free(address: Address) -> None:

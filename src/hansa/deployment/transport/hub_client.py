@@ -20,7 +20,8 @@ from hansa.deployment.identity.invitation import Invitation
 from hansa.deployment.identity.names import HUB
 from hansa.deployment.transport import rpc
 from hansa.deployment.transport.leader_discovery import find_leader
-from hansa.deployment.transport.reachability import diagnose_connection, shown_certificate
+from hansa.deployment.transport.reachability import diagnose_connection, diagnose_member, shown_certificate
+from hansa.deployment.transport.settings import apply_node_network, read_node_network
 from hansa.deployment.wire import api, packets, versions
 from hansa.errors import (
     ConfigError,
@@ -198,7 +199,7 @@ async def calling(credentials: Credentials) -> AsyncIterator[Caller]:
     last_error: HansaError = IdentityError("these credentials contain no hub address")
     addresses: Sequence[str] = credentials.addresses
     if len(addresses) > 1:
-        leader = await find_leader(addresses, credentials.authority_pem)
+        leader = await find_leader(addresses, credentials.authority_pem, route=credentials.route)
         addresses = sorted(addresses, key=lambda address: address != leader)
     for address in addresses:
         async with rpc.channel_of(credentials, address) as channel:
@@ -212,10 +213,8 @@ async def calling(credentials: Credentials) -> AsyncIterator[Caller]:
                 raise
             except LinkError as error:  # another hub may have taken over from one that is down or stopping
                 last_error = error
-                if isinstance(error, Unreachable) and address == addresses[-1]:
-                    last_error = await diagnose_connection(
-                        address, credentials.authority_pem, credentials.certificate.pem, credentials.tls_key_pem
-                    )
+                if isinstance(error, Unreachable | rpc.DeadlineExceeded) and address == addresses[-1]:
+                    last_error = await diagnose_member(credentials, address)
                 continue
             try:
                 yield caller
@@ -258,7 +257,7 @@ async def join(home: Path, invitation: Invitation, now: float) -> Credentials:
     """Enrol with an invitation and return the credentials.
 
     Private keys are generated locally and never sent. Reusing an invitation in the same home returns the same
-    credentials.
+    credentials. If ``home`` already has a ``node.toml``, its hub addresses and proxy apply.
 
     *Guarantees*: a call that is interrupted before the certificate is persisted can be retried. After a rejection,
     keys that the hub cannot have certified are deleted.
@@ -267,15 +266,16 @@ async def join(home: Path, invitation: Invitation, now: float) -> Credentials:
         IdentityError: the invitation is invalid, or the hub rejected it.
         Unreachable: the hub does not respond.
     """
+    hubs, route = read_node_network(home)
     existing = joined(home, invitation, now)
     if existing is not None:
-        return existing
+        return apply_node_network(existing)
     enrolment = Enrolment.begin(home, invitation, now)
     maybe_certified = enrolment.again
     last_error: HansaError = IdentityError("the invitation contains no hub address")
-    for address in invitation.addresses:
+    for address in hubs or invitation.addresses:
         async with rpc.channel(
-            address, invitation.authority_pem, invitation.certificate.pem, invitation.key_pem
+            address, invitation.authority_pem, invitation.certificate.pem, invitation.key_pem, route=route
         ) as channel:
             hub = Caller(channel, address)
             try:
@@ -287,10 +287,10 @@ async def join(home: Path, invitation: Invitation, now: float) -> Credentials:
             except Unreachable:
                 maybe_certified = True  # the request may have arrived and only the response been lost
                 last_error = await diagnose_connection(
-                    address, invitation.authority_pem, invitation.certificate.pem, invitation.key_pem
+                    address, invitation.authority_pem, invitation.certificate.pem, invitation.key_pem, route=route
                 )
                 continue
-            credentials = enrolment.finish(certified.certificate, now)
+            credentials = apply_node_network(enrolment.finish(certified.certificate, now))
             await _pin_hub(credentials, address)
             return credentials
     raise last_error
@@ -299,7 +299,9 @@ async def join(home: Path, invitation: Invitation, now: float) -> Credentials:
 async def _pin_hub(member: Credentials, address: str) -> None:
     """Pin the hub's keys, which verify its audit log. Best effort: a node that fails here pins them in its first run."""
     with contextlib.suppress(HansaError):
-        certificate = await shown_certificate(address, member.authority_pem, member.certificate.pem, member.tls_key_pem)
+        certificate = await shown_certificate(
+            address, member.authority_pem, member.certificate.pem, member.tls_key_pem, route=member.route
+        )
         if certificate.sealing is not None:
             member.pins().pin(HUB, certificate.sealing)
 

@@ -12,14 +12,16 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import ipaddress
 import os
 import socket
 from collections import Counter
 from collections.abc import Iterator
 from typing import Any, Final, TypeAlias, final
+from urllib.parse import quote, unquote
 
+from hansa.deployment.process.address import parse_ip
 from hansa.deployment.transport import rpc
+from hansa.deployment.transport.tunnel import Origins
 
 CHECK_INTERVAL: Final = 0.1
 """Seconds between checks of the number of open file descriptors."""
@@ -43,6 +45,16 @@ class IdleConnections:
         self._used: set[int] = set()
         # The connections, in the order in which they were first seen.
         self._seen: dict[Peer, None] = {}
+        self.origins: Origins = {}
+
+    def address_of(self, context: Any) -> str:
+        """Return a caller's address in gRPC's notation, without the port. For a tunnel it is the original client's."""
+        address, _, port = str(context.peer()).rpartition(":")
+        if self.origins:
+            client = self.origins.get((parse_ip(unquote(address).partition(":")[2].strip("[]")), int(port)))
+            if client is not None:
+                return f"ipv4:{client}" if client.version == 4 else f"ipv6:{quote(f'[{client}]', safe=':')}"
+        return address
 
     def count(self, context: Any) -> None:
         """Protect a call's connection from eviction until the call ends.
@@ -68,11 +80,11 @@ class IdleConnections:
             # Inspecting every socket is expensive, so do it only when the limit may be exceeded.
             with contextlib.suppress(OSError):
                 if len(os.listdir(_FD_DIR)) > self._max_connections:
-                    await asyncio.to_thread(self._evict, port, set(self._calls))
+                    await asyncio.to_thread(self._evict, port, set(self._calls), dict(self.origins))
 
-    def _evict(self, port: int, busy: set[int]) -> None:
+    def _evict(self, port: int, busy: set[int], origins: Origins) -> None:
         """Evict the excess idle connections, starting with the oldest from the addresses that have the most."""
-        descriptors = dict(_connections(port))
+        descriptors = dict(_connections(port, origins))
         order = [
             *(peer for peer in self._seen if peer in descriptors),
             *(peer for peer in descriptors if peer not in self._seen),
@@ -87,17 +99,17 @@ class IdleConnections:
         ranked.sort(key=lambda entry: entry[:2], reverse=True)
         for _, _, peer in ranked[: max(0, len(descriptors) - self._max_connections)]:
             with contextlib.suppress(OSError), _dup_socket(descriptors[peer]) as entry:
-                if _peer(entry) == peer:  # the descriptor may have been reused
+                if _peer(entry, origins) == peer:  # the descriptor may have been reused
                     entry.shutdown(socket.SHUT_RDWR)
 
 
-def _connections(port: int) -> Iterator[tuple[Peer, int]]:
+def _connections(port: int, origins: Origins) -> Iterator[tuple[Peer, int]]:
     """Yield the peer and file descriptor of each connection accepted on the local ``port``."""
     for name in os.listdir(_FD_DIR):
         # Non-sockets, listening sockets and descriptors closed in the meantime raise OSError.
         with contextlib.suppress(OSError), _dup_socket(int(name)) as sock:
             if sock.family in (socket.AF_INET, socket.AF_INET6) and sock.getsockname()[1] == port:
-                yield _peer(sock), int(name)
+                yield _peer(sock, origins), int(name)
 
 
 @contextlib.contextmanager
@@ -113,11 +125,8 @@ def _dup_socket(fd: int) -> Iterator[socket.socket]:
         yield sock
 
 
-def _peer(sock: socket.socket) -> Peer:
-    """Return the remote address and port. An IPv6 address is reduced to its /64 prefix, which one subscriber controls."""
+def _peer(sock: socket.socket, origins: Origins) -> Peer:
+    """Return the client's address and the remote port. An IPv6 address is reduced to its /64, which one subscriber has."""
     host, port = sock.getpeername()[:2]
-    address = ipaddress.ip_address(host.partition("%")[0])
-    if isinstance(address, ipaddress.IPv6Address):
-        mapped = address.ipv4_mapped
-        return (address.packed[:8] if mapped is None else mapped.packed), port
-    return address.packed, port
+    address = parse_ip(host)
+    return origins.get((address, port), address).packed[:8], port

@@ -13,22 +13,27 @@ from functools import lru_cache
 from typing import Final
 
 from hansa.deployment.identity.certificates import HUB_TLS_NAME
-from hansa.deployment.process.address import Address
-from hansa.errors import ConfigError
+from hansa.deployment.process.address import DEFAULT_ROUTE, Route
+from hansa.deployment.transport.dialer import Dialer
+from hansa.deployment.transport.streams import TlsStream
+from hansa.errors import HansaError
 
 HANDSHAKE_TIMEOUT: Final = 3.0
 """Timeout for the TLS handshakes, in seconds."""
 
 
-async def find_leader(addresses: Sequence[str], authority_pem: bytes, seconds: float = HANDSHAKE_TIMEOUT) -> str:
+async def find_leader(
+    addresses: Sequence[str], authority_pem: bytes, seconds: float = HANDSHAKE_TIMEOUT, *, route: Route = DEFAULT_ROUTE
+) -> str:
     """Return the address of the first hub to complete a TLS handshake, or "" on timeout.
 
     Args:
-        addresses: ``host:port`` addresses, dialled concurrently.
+        addresses: the hubs' addresses, dialled concurrently.
         authority_pem: the CA certificate.
         seconds: the overall timeout.
+        route: this machine's proxy and CA settings.
     """
-    attempts = [asyncio.ensure_future(_try_handshake(address, authority_pem)) for address in addresses]
+    attempts = [asyncio.ensure_future(_try_handshake(address, authority_pem, route)) for address in addresses]
     try:
         async with asyncio.timeout(seconds):
             for attempt in asyncio.as_completed(attempts):
@@ -43,16 +48,13 @@ async def find_leader(addresses: Sequence[str], authority_pem: bytes, seconds: f
     return ""
 
 
-async def _try_handshake(address: str, authority_pem: bytes) -> str:
+async def _try_handshake(address: str, authority_pem: bytes, route: Route) -> str:
     """Return ``address`` if a hub completes a TLS handshake there, else ""."""
     try:
-        endpoint = Address.of(address)
-        _, writer = await asyncio.open_connection(
-            endpoint.host, endpoint.port, ssl=_context(authority_pem), server_hostname=HUB_TLS_NAME
-        )
-    except (ConfigError, OSError):  # the connection to this address reports the reason
+        async with Dialer(address, route).connect() as stream:
+            await TlsStream(stream, _context(authority_pem), HUB_TLS_NAME).handshake()
+    except (HansaError, OSError):  # the connection to this address reports the reason
         return ""
-    writer.transport.abort()
     return address
 
 

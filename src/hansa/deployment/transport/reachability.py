@@ -1,6 +1,6 @@
 """Connection diagnostics: find out why a hub is unreachable when gRPC only reports a broken connection.
 
-The TCP connection and TLS handshake are repeated step by step, which exposes network faults and problems with the hub's
+The connection and the TLS handshake are repeated step by step, which exposes faults of the network, a proxy or the hub's
 certificate directly. If the client certificate is rejected, the client gets at most a TLS alert, and from a Hansa hub
 only a closed connection. By then the hub has proved that it belongs to the same federation, so few causes remain.
 """
@@ -8,16 +8,21 @@ only a closed connection. By then the hub has proved that it belongs to the same
 from __future__ import annotations
 
 import asyncio
-import socket
 import ssl
 import tempfile
 import time
 from pathlib import Path
 from typing import Final
 
-from hansa.deployment.identity.certificates import HUB_TLS_NAME, Certificate, date, read_undated
-from hansa.deployment.process.address import Address
-from hansa.errors import ConfigError, HansaError, IdentityError, StoreError, Unreachable
+from cryptography import x509
+
+from hansa.core.escaping import printable
+from hansa.deployment.identity.certificates import HUB_TLS_NAME, PARSE_ERRORS, Certificate, date, read_undated
+from hansa.deployment.identity.credentials import Credentials
+from hansa.deployment.process.address import DEFAULT_ROUTE, Route
+from hansa.deployment.transport.dialer import USE_TUNNEL, Dialer
+from hansa.deployment.transport.streams import Stream, TlsStream
+from hansa.errors import HansaError, IdentityError, StoreError, Unreachable
 
 STEP_TIMEOUT: Final = 5.0
 """Default timeout for each step, in seconds."""
@@ -36,58 +41,62 @@ _ALERTS: Final = {
 
 
 async def diagnose_connection(
-    address: str, authority_pem: bytes, certificate_pem: bytes, key_pem: bytes, step_timeout: float = STEP_TIMEOUT
+    address: str,
+    authority_pem: bytes,
+    certificate_pem: bytes,
+    key_pem: bytes,
+    step_timeout: float = STEP_TIMEOUT,
+    *,
+    route: Route = DEFAULT_ROUTE,
 ) -> HansaError:
     """Diagnose why gRPC could not reach a hub, and return the error for the caller to raise.
 
     Args:
-        address: ``host:port``.
+        address: the hub's address.
         authority_pem: the CA certificate.
         certificate_pem, key_pem: the client's certificate and private key.
         step_timeout: timeout for each step, in seconds.
+        route: this machine's proxy and CA settings.
 
     Returns:
-        IdentityError for a certificate problem, ConfigError for an invalid ``address``, and Unreachable for anything
+        IdentityError for a certificate problem, ConfigError for an invalid address or proxy, and Unreachable for anything
         else, including clock skew, which is treated as transient.
     """
     try:
-        endpoint = Address.of(address)
-    except ConfigError as error:
+        dialer = Dialer(address, route)
+        certificate = read_undated(certificate_pem, authority_pem)
+        context = _context(authority_pem, certificate_pem, key_pem)
+        async with dialer.connect(step_timeout) as stream:
+            secure = await _handshake(context, stream, dialer, step_timeout)
+            diagnosis = await _probe(secure, certificate, dialer, step_timeout)
+        async with dialer.connect(step_timeout):  # tell a hub that just went down from a rejected certificate
+            return diagnosis
+    except HansaError as error:
         return error
-    return await asyncio.to_thread(_diagnose, endpoint, authority_pem, certificate_pem, key_pem, step_timeout)
 
 
-async def shown_certificate(address: str, authority_pem: bytes, certificate_pem: bytes, key_pem: bytes) -> Certificate:
+async def diagnose_member(member: Credentials, address: str) -> HansaError:
+    """Run :func:`diagnose_connection` with a member's certificate and route."""
+    return await diagnose_connection(
+        address, member.authority_pem, member.certificate.pem, member.tls_key_pem, route=member.route
+    )
+
+
+async def shown_certificate(
+    address: str, authority_pem: bytes, certificate_pem: bytes, key_pem: bytes, *, route: Route = DEFAULT_ROUTE
+) -> Certificate:
     """Fetch the hub's TLS certificate, verified as for any other connection.
 
     Args:
-        address, authority_pem, certificate_pem, key_pem: as in :func:`diagnose_connection`.
+        address, authority_pem, certificate_pem, key_pem, route: as in :func:`diagnose_connection`.
 
     Raises:
         HansaError: one of the errors that :func:`diagnose_connection` returns.
     """
-
-    def shake_hands() -> Certificate:
-        endpoint, context = Address.of(address), _context(authority_pem, certificate_pem, key_pem)
-        with _connect(endpoint, STEP_TIMEOUT) as plain, _handshake(context, plain, endpoint) as secure:
-            der = secure.getpeercert(binary_form=True)
-        return read_undated(ssl.DER_cert_to_PEM_cert(der or b"").encode("ascii"), authority_pem)
-
-    return await asyncio.to_thread(shake_hands)
-
-
-def _diagnose(
-    endpoint: Address, authority_pem: bytes, certificate_pem: bytes, key_pem: bytes, timeout: float
-) -> HansaError:
-    try:
-        certificate = read_undated(certificate_pem, authority_pem)
-        context = _context(authority_pem, certificate_pem, key_pem)
-        with _connect(endpoint, timeout) as plain, _handshake(context, plain, endpoint) as secure:
-            diagnosis = _probe(secure, certificate, endpoint)
-        with _connect(endpoint, timeout):  # tell a hub that just went down from a rejected certificate
-            return diagnosis
-    except HansaError as error:
-        return error
+    dialer, context = Dialer(address, route), _context(authority_pem, certificate_pem, key_pem)
+    async with dialer.connect() as stream:
+        der = (await _handshake(context, stream, dialer, STEP_TIMEOUT)).peer_certificate
+    return read_undated(ssl.DER_cert_to_PEM_cert(der).encode("ascii"), authority_pem)
 
 
 def _context(authority_pem: bytes, certificate_pem: bytes, key_pem: bytes) -> ssl.SSLContext:
@@ -108,90 +117,110 @@ def _context(authority_pem: bytes, certificate_pem: bytes, key_pem: bytes) -> ss
     return context
 
 
-def _connect(endpoint: Address, timeout: float) -> socket.socket:
-    try:
-        return socket.create_connection((endpoint.host, endpoint.port), timeout=timeout)
-    except socket.gaierror:
-        reason = f"DNS lookup failed for {endpoint.host}"
-    except TimeoutError:
-        reason = f"connection timed out after {timeout:g} s; a firewall may be blocking it, or the host is down"
-    except ConnectionRefusedError:
-        reason = "connection refused: nothing is listening on that port"
-        if endpoint.loopback:
-            reason = (
-                "connection refused: nothing is listening on this loopback address. If the hub is on another "
-                "machine, its operator must set listen and address in hub.toml, and issue a new invitation"
-            )
-    except (OSError, UnicodeError) as error:
-        reason = getattr(error, "strerror", None) or str(error)
-    raise Unreachable(f"the hub at {endpoint} cannot be reached: {reason}")
-
-
-def _handshake(context: ssl.SSLContext, plain: socket.socket, endpoint: Address) -> ssl.SSLSocket:
+async def _handshake(context: ssl.SSLContext, stream: Stream, dialer: Dialer, seconds: float) -> TlsStream:
     """Complete the client's side of the TLS handshake; the hub may still reject the client certificate."""
+    secure = TlsStream(stream, context, HUB_TLS_NAME)
     try:
-        return context.wrap_socket(plain, server_hostname=HUB_TLS_NAME)
+        async with asyncio.timeout(seconds):
+            await secure.handshake()
     except ssl.SSLCertVerificationError as error:
         if error.verify_code in (_EXPIRED, _NOT_YET_VALID):
             problem = "has expired" if error.verify_code == _EXPIRED else "is not valid yet"
             raise Unreachable(
-                f"the certificate of the hub at {endpoint} {problem} (local time: {date(time.time())}): probable "
+                f"the certificate of the hub at {dialer} {problem} (local time: {date(time.time())}): probable "
                 "clock skew; sync both clocks with NTP"
             ) from None
         if error.verify_code == _HOSTNAME_MISMATCH:
             raise IdentityError(
-                f"the server at {endpoint} is not a hub: its certificate belongs to another member"
+                f"the server at {dialer} is not a hub: its certificate belongs to another member"
             ) from None
-        raise IdentityError(
-            f"the certificate of the hub at {endpoint} was issued by an unknown CA: it belongs to another "
-            "federation, this federation was recreated, or the connection is being intercepted"
-        ) from None
+        raise await _explain_unknown_ca(dialer, seconds) from None
     except (ssl.SSLEOFError, ssl.SSLZeroReturnError):
-        raise _closed_error(endpoint) from None
+        raise _closed_error(dialer) from None
     except ssl.SSLError as error:
         alert = _alert(error)
         if alert:
-            raise IdentityError(f"{alert}, at {endpoint}") from None
-        raise Unreachable(f"the server at {endpoint} does not speak TLS 1.3; check the port") from None
+            raise IdentityError(f"{alert}, at {dialer}") from None
+        raise Unreachable(
+            f"the server at {dialer} does not speak TLS 1.3; check the port{_suggest_tunnel(dialer)}"
+        ) from None
     except TimeoutError:
-        raise Unreachable(f"TLS handshake with {endpoint} timed out; check that it is a running hub") from None
+        raise Unreachable(f"TLS handshake with {dialer} timed out; check that it is a running hub") from None
     except OSError:
-        raise _closed_error(endpoint) from None
+        raise _closed_error(dialer) from None
+    return secure
 
 
-def _closed_error(endpoint: Address) -> Unreachable:
-    return Unreachable(
-        f"the server at {endpoint} closed the connection during the TLS handshake: it is not a hub, or the "
-        "hub is full or shutting down"
+async def _explain_unknown_ca(dialer: Dialer, seconds: float) -> IdentityError:
+    """Tell another federation's hub from an intermediary that terminates TLS, by the issuer of its certificate."""
+    problem = f"the certificate of the hub at {dialer} was issued by an unknown CA"
+    issuer = await _read_foreign_issuer(dialer, seconds)
+    if not issuer:
+        return IdentityError(
+            f"{problem}: it belongs to another federation, this federation was recreated, or the connection is being "
+            "intercepted"
+        )
+    if dialer.tunnel is not None:
+        return IdentityError(f"{problem} ({issuer}): something answers inside the tunnel in the hub's place")
+    return IdentityError(
+        f"{problem} ({issuer}): a proxy inspects TLS, or an ingress terminates it. Have the hub exempted from "
+        f"inspection, or {USE_TUNNEL}"
     )
 
 
-def _probe(secure: ssl.SSLSocket, certificate: Certificate, endpoint: Address) -> HansaError:
+async def _read_foreign_issuer(dialer: Dialer, seconds: float) -> str:
+    """Return the issuer of the server's certificate; "" if it cannot be read, or looks like a federation's CA."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE  # nothing is sent, and the result is only shown
+    context.set_alpn_protocols(["h2", "http/1.1"])
+    try:
+        async with dialer.connect(seconds) as stream, asyncio.timeout(seconds):
+            secure = TlsStream(stream, context, HUB_TLS_NAME)
+            await secure.handshake()
+        issuer = x509.load_der_x509_certificate(secure.peer_certificate).issuer.rfc4514_string()
+    except (HansaError, OSError, *PARSE_ERRORS):
+        return ""
+    return "" if issuer.startswith("CN=authority,O=") else printable(issuer, 120)
+
+
+def _suggest_tunnel(dialer: Dialer) -> str:
+    return "" if dialer.tunnel is not None else f". If a proxy inspects TLS or an ingress terminates it, {USE_TUNNEL}"
+
+
+def _closed_error(dialer: Dialer) -> Unreachable:
+    return Unreachable(
+        f"the server at {dialer} closed the connection during the TLS handshake: it is not a hub, or the "
+        f"hub is full or shutting down{'' if dialer.proxy is None else _suggest_tunnel(dialer)}"
+    )
+
+
+async def _probe(secure: TlsStream, certificate: Certificate, dialer: Dialer, seconds: float) -> HansaError:
     """Find out whether the hub accepts the client certificate, which TLS 1.3 checks after the client has finished."""
     try:
-        secure.sendall(_PREFACE)
-        response = secure.recv(9)
+        secure.write(_PREFACE)
+        async with asyncio.timeout(seconds):
+            response = await secure.read()
     except TimeoutError:
         return Unreachable(
-            f"the hub at {endpoint} accepts connections but does not respond; it may be overloaded or paused"
+            f"the hub at {dialer} accepts connections but does not respond; it may be overloaded or paused"
         )
     except ssl.SSLError as error:
         alert = _alert(error)
         return (
-            IdentityError(f"{alert}, at {endpoint}")
+            IdentityError(f"{alert}, at {dialer}")
             if alert
-            else Unreachable(f"the hub at {endpoint} closed the connection")
+            else Unreachable(f"the hub at {dialer} closed the connection")
         )
     except OSError:
         response = b""
     if response:
-        return Unreachable(f"the hub at {endpoint} was unreachable, but accepts connections now; try again")
+        return Unreachable(f"the hub at {dialer} was unreachable, but accepts connections now; try again")
     try:
         certificate.require_valid(time.time())
     except HansaError as error:
         return error
     return IdentityError(
-        f"the hub at {endpoint} closed the connection on receiving our certificate ({certificate.identity}), "
+        f"the hub at {dialer} closed the connection on receiving our certificate ({certificate.identity}), "
         f"although its own CA issued it and it is valid here from {date(certificate.not_before)} to "
         f"{date(certificate.not_after)}: probable clock skew; sync both clocks with NTP"
     )

@@ -12,10 +12,13 @@ import grpc.aio
 
 from hansa.core.escaping import printable
 from hansa.core.message import encode
-from hansa.deployment.identity.certificates import HUB_TLS_NAME
+from hansa.deployment.identity.certificates import HUB_TLS_NAME, tls_name
 from hansa.deployment.identity.credentials import Credentials
+from hansa.deployment.process.address import DEFAULT_ROUTE, Route
 from hansa.deployment.process.limits import raise_file_limit
 from hansa.deployment.process.tls import require_tls13
+from hansa.deployment.transport.bridge import bridge
+from hansa.deployment.transport.dialer import Dialer
 from hansa.deployment.wire import api
 from hansa.deployment.wire.packets import MAX_PACKET
 from hansa.errors import (
@@ -55,7 +58,6 @@ _SHARED: Final[tuple[tuple[str, Any], ...]] = (
     ("grpc.http2.ping_timeout_ms", 15_000),  # otherwise gRPC waits 60 s, despite the keepalive timeout
     ("grpc.keepalive_permit_without_calls", 1),
     ("grpc.http2.max_pings_without_data", 0),
-    ("grpc.enable_http_proxy", 1),
 )
 SERVER_OPTIONS: Final = (
     *_SHARED,
@@ -77,11 +79,11 @@ RESERVED_FILES: Final = 512
 """File descriptors reserved for the process itself, its database and its workers."""
 
 
-def reserve_connections(nodes: int) -> int:
-    """Return the connection limit for a server with ``nodes`` nodes, after raising the open-file limit to match."""
+def reserve_connections(nodes: int, *, files_each: int = 1) -> int:
+    """Return the connection limit for ``nodes`` nodes, after raising the open-file limit to ``files_each`` for each."""
     desired = nodes + 2 * EXTRA_CONNECTIONS
-    files = raise_file_limit(desired + RESERVED_FILES)
-    return min(desired, max(files // 2, files - RESERVED_FILES))
+    files = raise_file_limit(desired * files_each + RESERVED_FILES)
+    return min(desired, max(files // 2, files - RESERVED_FILES) // files_each)
 
 
 def server_options(connections: int) -> tuple[tuple[str, Any], ...]:
@@ -98,6 +100,7 @@ _CLIENT: Final = (
     # Keep gRPC's backoff short: callers have their own retry policy and need to fail fast.
     ("grpc.initial_reconnect_backoff_ms", 100),
     ("grpc.max_reconnect_backoff_ms", 1_000),
+    ("grpc.enable_http_proxy", 0),  # the dialer selects the proxy
 )
 
 
@@ -114,31 +117,56 @@ _FAILOVER_KEEPALIVE: Final = {
 """Faster keepalive for a client that can fail over to another hub. Servers allow one ping every 5 s."""
 
 
+Opening: TypeAlias = "contextlib.AbstractAsyncContextManager[grpc.aio.Channel]"
+
+
 def channel(
-    address: str, authority_pem: bytes, certificate_pem: bytes, key_pem: bytes, failover: bool = False
-) -> grpc.aio.Channel:
-    """Create a channel to a hub, which connects on first use.
+    address: str,
+    authority_pem: bytes,
+    certificate_pem: bytes,
+    key_pem: bytes,
+    failover: bool = False,
+    *,
+    route: Route = DEFAULT_ROUTE,
+    node: str = "",
+) -> Opening:
+    """Return a context manager for a channel to a hub or node, which connects on first use.
 
     Args:
-        address: ``host:port``.
+        address: ``host:port``, or the URL of a hub's tunnel.
         authority_pem: the CA certificate.
         certificate_pem, key_pem: the client's certificate and private key.
         failover: whether the client can fail over to another hub if this one stops responding.
+        route: this machine's proxy and CA settings.
+        node: the name of the node at ``address``; empty for a hub.
 
     Raises:
-        ConfigError: gRPC in this process is not restricted to TLS 1.3.
+        ConfigError: gRPC in this process is not restricted to TLS 1.3, or the address or the proxy is invalid.
     """
     require_tls13()
+    dialer = Dialer(address, route, f"node '{node}'" if node else "the hub")
     credentials = grpc.ssl_channel_credentials(authority_pem, key_pem, certificate_pem)
-    options = dict(client_options(HUB_TLS_NAME)) | (_FAILOVER_KEEPALIVE if failover else {})
-    return grpc.aio.secure_channel(address, credentials, options=[*options.items()])
+    options = dict(client_options(tls_name(node) if node else HUB_TLS_NAME)) | (_FAILOVER_KEEPALIVE if failover else {})
+    return _open_channel(dialer, credentials, [*options.items()])
 
 
-def channel_of(credentials: Credentials, address: str) -> grpc.aio.Channel:
-    """Create a channel to a hub that authenticates with ``credentials``."""
+@contextlib.asynccontextmanager
+async def _open_channel(
+    dialer: Dialer, credentials: grpc.ChannelCredentials, options: list[tuple[str, Any]]
+) -> AsyncIterator[grpc.aio.Channel]:
+    # gRPC opens a direct connection itself, which saves copying every byte through Python.
+    async with (
+        contextlib.nullcontext(str(dialer.target)) if dialer.direct else bridge(dialer) as target,
+        grpc.aio.secure_channel(target, credentials, options=options) as opened,
+    ):
+        yield opened
+
+
+def channel_of(credentials: Credentials, address: str, *, node: str = "") -> Opening:
+    """Return a context manager for a channel to a hub, or to ``node``, that authenticates with ``credentials``."""
     return channel(
         address, credentials.authority_pem, credentials.certificate.pem, credentials.tls_key_pem,
-        failover=len(credentials.addresses) > 1,
+        failover=not node and len(credentials.addresses) > 1, route=credentials.route, node=node,
     )  # fmt: skip
 
 
@@ -246,6 +274,10 @@ def parse_error(text: str) -> HansaError:
     return ERRORS[kind]("\n".join(lines)) if colon and kind in ERRORS else LinkError(printable(text, 1000))
 
 
+class DeadlineExceeded(LinkError):
+    """A call got no answer in time. For the first call on a channel, the connection itself may be at fault."""
+
+
 def from_grpc(error: grpc.aio.AioRpcError, address: str) -> HansaError:
     """Convert a failed gRPC call into a HansaError."""
     code, details = error.code(), error.details() or ""
@@ -257,7 +289,8 @@ def from_grpc(error: grpc.aio.AioRpcError, address: str) -> HansaError:
         return parse_error(details)
     if code is grpc.StatusCode.RESOURCE_EXHAUSTED:
         return LinkError(f"{address} is out of resources: {details}")
-    return LinkError(f"RPC to {address} failed: {code.name.lower().replace('_', ' ')}: {details}")
+    kind = DeadlineExceeded if code is grpc.StatusCode.DEADLINE_EXCEEDED else LinkError
+    return kind(f"RPC to {address} failed: {code.name.lower().replace('_', ' ')}: {details}")
 
 
 def _explain_unavailable(details: str) -> str:

@@ -1,0 +1,118 @@
+"""Selection of the HTTP proxy for a connection to a hub or peer."""
+
+from __future__ import annotations
+
+import base64
+import os
+import re
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from ipaddress import ip_network
+from typing import Final, final
+from urllib.parse import unquote_to_bytes, urlsplit
+
+from hansa.deployment.process.address import Address, Route
+from hansa.errors import ConfigError
+
+PROXY_VARIABLES: Final = ("grpc_proxy", "https_proxy", "HTTPS_PROXY", "http_proxy")
+NO_PROXY_VARIABLES: Final = ("no_grpc_proxy", "no_proxy", "NO_PROXY")
+"""In each list the first variable that is set applies, even if it is empty. The order extends gRPC's."""
+
+
+@final
+@dataclass(frozen=True)
+class Proxy:
+    """An HTTP proxy that supports CONNECT. Its string form omits the credentials.
+
+    Args:
+        host, port: where it listens.
+        tls: whether the connection to the proxy itself uses TLS.
+        source: the setting or environment variable that names it.
+        authorization: the value of ``Proxy-Authorization``; empty for none.
+    """
+
+    host: str
+    port: int
+    tls: bool
+    source: str
+    authorization: str = field(default="", repr=False)
+
+    def __str__(self) -> str:
+        host = f"[{self.host}]" if ":" in self.host else self.host
+        return f"the proxy {host}:{self.port} (from {self.source})"
+
+
+def parse_proxy(url: str, source: str) -> Proxy:
+    """Parse ``[http[s]://][user:password@]host[:port]``.
+
+    >>> print(parse_proxy("http://ada:secret@proxy.example:3128", "https_proxy"))
+    the proxy proxy.example:3128 (from https_proxy)
+
+    Raises:
+        ConfigError: the URL is invalid. The message never quotes it, because it may hold a password.
+    """
+    invalid = ConfigError(
+        f"{source} is not a valid proxy URL; write http://HOST:PORT or http://USER:PASSWORD@HOST:PORT, and "
+        "percent-encode special characters in the password"
+    )
+    try:
+        parts = urlsplit(url.strip() if "://" in url else f"http://{url.strip()}")
+        host, port = parts.hostname or "", parts.port
+    except ValueError:
+        raise invalid from None
+    if parts.scheme.startswith("socks"):
+        raise ConfigError(f"{source} names a SOCKS proxy, which is not supported; use an HTTP proxy with CONNECT")
+    has_extras = parts.path.strip("/") or parts.query or parts.fragment
+    if parts.scheme not in ("http", "https") or has_extras or port == 0 or not re.fullmatch(r"[\w.:-]{1,253}", host):
+        raise invalid
+    tls, authorization = parts.scheme == "https", ""
+    if parts.username:
+        pair = unquote_to_bytes(f"{parts.username}:{parts.password or ''}".encode(errors="surrogateescape"))
+        authorization = f"Basic {base64.b64encode(pair).decode()}"
+    return Proxy(host, port or (443 if tls else 80), tls, source, authorization)
+
+
+def find_proxy(target: Address, route: Route, environment: Mapping[str, str] = os.environ) -> Proxy | None:
+    """Return the proxy through which ``target`` is reached, or None for a direct connection.
+
+    ``route.proxy`` overrides the environment's proxy; the exceptions of both apply.
+
+    Raises:
+        ConfigError: the proxy's URL is invalid. Connecting directly instead would bypass the site's policy.
+    """
+    source, url = ("proxy in node.toml", route.proxy) if route.proxy else _first_set(PROXY_VARIABLES, environment)
+    exceptions = _first_set(NO_PROXY_VARIABLES, environment)[1].replace(",", " ").split()
+    if not url.strip() or is_exempt(target, (*route.no_proxy, *exceptions)):
+        return None
+    return parse_proxy(url, source)
+
+
+def is_exempt(target: Address, patterns: Iterable[str]) -> bool:
+    """Return whether a ``no_proxy`` pattern matches: ``*``, a domain, an IP address or network, or ``host:port``.
+
+    >>> is_exempt(Address("hub.example.org", 443), [".example.org"]), is_exempt(Address("10.1.2.3", 1), ["10.0.0.0/8"])
+    (True, True)
+    >>> is_exempt(Address("badexample.org", 443), ["example.org"])
+    False
+    """
+    return any(_matches(target, pattern.lower()) for pattern in patterns)
+
+
+def _matches(target: Address, pattern: str) -> bool:
+    if pattern == "*":
+        return True
+    if with_port := re.fullmatch(r"(\[.*\]|[^:]*):([0-9]{1,5})", pattern):
+        if int(with_port[2]) != target.port:
+            return False
+        pattern = with_port[1]
+    if target.ip is not None:
+        try:
+            return target.ip in ip_network(pattern.strip("[]"), strict=False)
+        except ValueError:
+            return False
+    domain = pattern.removeprefix("*").strip(".")
+    return bool(domain) and f".{target.host.lower().removesuffix('.')}".endswith(f".{domain}")
+
+
+def _first_set(names: Iterable[str], environment: Mapping[str, str]) -> tuple[str, str]:
+    return next(((name, environment[name]) for name in names if name in environment), ("", ""))
