@@ -48,6 +48,7 @@ from bench import (
     split_learning_pipeline,
     tables,
     throughput,
+    tunnel,
 )
 from bench.figure import Disagreement, Figure, Size, Unavailable, as_json, as_row, as_text
 from bench.peers import robust_rules
@@ -107,6 +108,7 @@ SUITES: Final[dict[str, Callable[[Size], Iterable[Figure]]]] = {
     "deployment/small_round": deployment.measure_small_round,
     "deployment/postgresql": deployment.measure_postgresql,
     "deployment/failover": failover.measure,
+    "deployment/tunnel": tunnel.measure,
     "deployment/large_round": deployment.measure_large_round,
     "deployment/hub_memory": deployment.measure_hub_memory,
     "deployment/idle_nodes": deployment.measure_idle_nodes,

@@ -3,8 +3,10 @@
 python -m bench.federation hub FOLDER PORT STORE [OTHER]
     Run a hub, and print its address once it leads. STORE is empty or a database URL, optionally followed by a space
     and a bucket URL. OTHER is a second hub's port.
+python -m bench.federation tunnel-hub FOLDER PORT TUNNEL
+    Run a hub that also accepts WebSocket tunnels on the port TUNNEL.
 python -m bench.federation node FOLDER NUMBER DATA [PORTS...]
-    Run a node with its workers. PORTS are the hubs'.
+    Run a node with its workers. PORTS are the hubs', or the URL of an ingress whose CA is FOLDER/ingress.pem.
 python -m bench.federation console FOLDER ADDRESS
     Serve the operator's console, and print a login link.
 python -m bench.federation light FOLDER ADDRESS HOMES FIRST COUNT
@@ -39,12 +41,13 @@ from hansa.deployment.machine.policy import HubPolicy, Policy
 from hansa.deployment.machine.settings import HubLimits, HubSettings, NodeSettings, Store
 from hansa.deployment.node.node import Node
 from hansa.deployment.node.owner_socket import listening
-from hansa.deployment.process.address import Address
+from hansa.deployment.process.address import Address, parse_hub_address
 from hansa.deployment.process.listeners import bound
 from hansa.deployment.process.logs import Log, write_logs
 from hansa.deployment.process.malloc_tuning import use_single_arena
 from hansa.deployment.process.metrics import Metrics
 from hansa.deployment.transport import hub_client
+from hansa.deployment.transport.settings import Tunnel
 from hansa.deployment.wire import api
 from hansa.deployment.worker.binding import Binding
 from hansa.deployment.worker.inline import InlineWorkers
@@ -107,10 +110,11 @@ class Process:
 class Federation:
     """A hub and its nodes; see :func:`federation`."""
 
-    def __init__(self, folder: Path, store: str, ports: Sequence[int]) -> None:
+    def __init__(self, folder: Path, store: str, ports: Sequence[int], tunnel: int = 0) -> None:
         self.folder = folder
         self.store = store
         self.ports = ports
+        self.tunnel = tunnel
         self.address = f"127.0.0.1:{ports[0]}" if ports else ""
         self.processes: list[Process] = []
         self._hub: Process | None = None
@@ -130,7 +134,10 @@ class Federation:
     async def open(self) -> None:
         """Start the hub, on its former port if it ran before."""
         port = self.address.rpartition(":")[2] or "0"
-        self._hub = Process(self.folder, "hub", str(self.folder), port, self.store, *map(str, self.ports[1:]))
+        if self.tunnel:
+            self._hub = Process(self.folder, "tunnel-hub", str(self.folder), port, str(self.tunnel))
+        else:
+            self._hub = Process(self.folder, "hub", str(self.folder), port, self.store, *map(str, self.ports[1:]))
         self.processes.append(self._hub)
         self.address = (await self.hub.read_json())["address"]
 
@@ -139,18 +146,21 @@ class Federation:
         self.hub.kill()
         self.processes.remove(self.hub)
 
-    async def start_nodes(self, count: int, data: Sequence[str] = ()) -> None:
+    async def start_nodes(self, count: int, data: Sequence[str] = (), url: str = "") -> None:
         """Enrol and start nodes, one per process, and wait until all are connected.
 
         Args:
             count: the number of nodes.
             data: each node's source; eight dummy rows if empty.
+            url: the ingress through which they connect; empty for direct connections.
         """
         for number in range(count):
             await _join(self.folder, number, self.credentials)
         sources = data or [f"npz:{self.folder / 'few.npz'}"] * count
         started = [
-            Process(self.folder, "node", str(self.folder), str(number), source, *map(str, self.ports))
+            Process(
+                self.folder, "node", str(self.folder), str(number), source, *([url] if url else map(str, self.ports))
+            )
             for number, source in enumerate(sources)
         ]
         self.processes += started
@@ -209,18 +219,21 @@ class Federation:
 
 
 @contextlib.asynccontextmanager
-async def federation(folder: Path, store: str = "", ports: Sequence[int] = ()) -> AsyncIterator[Federation]:
+async def federation(
+    folder: Path, store: str = "", ports: Sequence[int] = (), tunnel: int = 0
+) -> AsyncIterator[Federation]:
     """Start a hub in an empty folder.
 
     Args:
         folder: for the federation's files.
         store: the database URL; empty for SQLite.
         ports: the ports of this hub and of a second one that the caller starts; empty for one hub on any port.
+        tunnel: the port on which the hub accepts WebSocket tunnels; 0 for none.
     """
     write_package(folder / "package")
     np.savez(folder / "few.npz", x=np.ones((8, 2), np.float32), y=np.zeros(8, np.int64))
     create(folder / "hub", "bench", "ada", hub_settings(0, store), time.time())
-    deployed = Federation(folder, store, ports)
+    deployed = Federation(folder, store, ports, tunnel)
     try:
         await deployed.open()
         yield deployed
@@ -259,13 +272,18 @@ async def _enrol(folder: Path, number: int, hub: hub_client.Caller) -> None:
     await hub_client.join(folder / f"node-{number}", read_invitation(invited.token), time.time())
 
 
-def _run_hub(folder: Path, port: int, store: str, other: int) -> None:
-    run_hub(folder / "hub", hub_settings(port, store, other), lambda started: _print_json(address=started.address))
+def _run_hub(folder: Path, port: int, store: str, other: int, tunnel: int = 0) -> None:
+    settings = replace(
+        hub_settings(port, store, other), tunnel=Tunnel(Address("127.0.0.1", tunnel) if tunnel else None)
+    )
+    run_hub(folder / "hub", settings, lambda started: _print_json(address=started.address))
 
 
 async def _run_node(folder: Path, number: int, source: str, ports: Sequence[str]) -> None:
-    hubs = tuple(Address("127.0.0.1", int(port)) for port in ports)
-    settings = NodeSettings(data={DATA: Binding(source, test=0.0)}, policy=_ALLOW_ALL, hubs=hubs)
+    hubs = tuple(parse_hub_address(f"127.0.0.1:{port}" if port.isdecimal() else port) for port in ports)
+    settings = NodeSettings(
+        data={DATA: Binding(source, test=0.0)}, policy=_ALLOW_ALL, hubs=hubs, ca_file=str(folder / "ingress.pem")
+    )
     node = Node(folder / f"node-{number}", settings, Workers(), Log("node"), Metrics())
     await node.start()
     running = asyncio.ensure_future(node.run())
@@ -318,6 +336,9 @@ def main(arguments: list[str]) -> None:
     kind, folder, *rest = arguments
     if kind == "hub":
         _run_hub(Path(folder), int(rest[0]), rest[1], int(rest[2]) if rest[2:] else 0)
+        return
+    if kind == "tunnel-hub":
+        _run_hub(Path(folder), int(rest[0]), "", 0, int(rest[1]))
         return
     if kind == "console":
         _run_console(Path(folder), rest[0])

@@ -144,6 +144,8 @@ LABELS: Final = {
     "deployment/prediction": "Prediction latency, 1 row",
     "deployment/prediction/hundred": "Prediction latency, 100 rows",
     "deployment/recovery": "Hub restart",
+    "deployment/tunnel": "Round with a 1 kB model, through nginx",
+    "deployment/tunnel/large": "Round with a 100 MB model, through nginx",
     "deployment/failover": "Failover, median",
     "deployment/failover/worst": "Failover, worst",
     "deployment/failover/paused": "Failover after a pause, worst",

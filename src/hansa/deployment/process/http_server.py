@@ -183,7 +183,9 @@ class HttpServer:
                     writer.close()
                     await writer.wait_closed()  # flush the end of the response
         finally:
-            writer.transport.abort()
+            # Python 3.11 raises if a transport is aborted after a close that had to flush.
+            if not writer.is_closing() or writer.transport.get_write_buffer_size():
+                writer.transport.abort()
 
     def _mark_proxied(self) -> None:
         """Mark the current connection as proxied, which exempts it from this server's eviction."""
