@@ -87,6 +87,7 @@ nav:
   - Operations:
       - Deploying a federation: operate.md
       - Node policy and approvals: policy.md
+      - Firewalls, proxies and ingresses: network.md
       - systemd, Docker, Kubernetes and monitoring: running.md
       - Audit log, witnesses and timestamping: audit.md
       - High availability: postgresql.md

@@ -85,13 +85,8 @@ def test_settings_page_matches_templates() -> None:
     assert template_hub() in text and template_node() in text, "run `python docs/operate.py`"
 
 
-def test_firewall_section_lists_all_ports_and_names() -> None:
-    ports = (
-        PAGE.with_name("running.md")
-        .read_text(encoding="utf-8")
-        .partition("## Ports and firewalls")[2]
-        .partition("\n## ")[0]
-    )
+def test_network_page_lists_all_ports_and_names() -> None:
+    ports = PAGE.with_name("network.md").read_text(encoding="utf-8")
     for fact in (f"TCP {HubSettings().listen.port}", HUB_TLS_NAME, tls_name("NAME"), owner_socket.SOCKET):
         assert fact in ports, fact
     listening = {

@@ -17,6 +17,8 @@ from typing import Any
 import pytest
 import yaml
 
+from hansa.deployment.machine.settings import HubSettings, parse
+
 CHART = Path(__file__).resolve().parents[2] / "packaging" / "helm" / "hansa"
 HELM = shutil.which("helm")
 pytestmark = pytest.mark.skipif(HELM is None, reason="needs helm; conda-forge has it as kubernetes-helm")
@@ -84,6 +86,25 @@ def test_chart_starts_hub_and_node(tmp_path: Path) -> None:
         for _ in range(2):  # the second start has no invitation, as after a restart
             with pod(tmp_path / "node", {"9464": free_port()}, "north", role="node", invitation="north"):
                 (tmp_path / "node" / "etc" / "token").unlink(missing_ok=True)
+
+
+def test_manuals_ingress_leads_to_the_tunnel() -> None:
+    manual = (CHART.parents[2] / "docs" / "network.md").read_text(encoding="utf-8")
+    values = manual.partition("```yaml\n")[2].partition("```")[0]
+    command = [str(HELM), "template", "hub", str(CHART), "--values", "-"]
+    rendered = subprocess.run(command, input=values, capture_output=True, text=True, check=True).stdout
+    manifests = {(item["kind"], item["metadata"]["name"]): item for item in yaml.safe_load_all(rendered)}
+    settings = parse(HubSettings, manifests["ConfigMap", "hub"]["data"]["hub.toml"], Path("hub.toml"))
+    ingress = manifests["Ingress", "hub"]["spec"]
+    (rule,) = ingress["rules"]
+    (path,) = rule["http"]["paths"]
+    assert settings.addresses() == (f"wss://{rule['host']}{path['path']}",)
+    assert ingress["tls"] == [{"hosts": [rule["host"]], "secretName": "hansa-tls"}]
+    backend = path["backend"]["service"]
+    (port,) = manifests["Service", backend["name"]]["spec"]["ports"]
+    assert port == {**backend["port"], "port": settings.tunnel.listen.port}
+    assert settings.tunnel.trusted_proxies == ("10.244.0.0/16",)
+    assert "needs a hub whose address" in render("hub", **{"address": "h:1", "ingress.enabled": "true"}).stderr
 
 
 @pytest.mark.parametrize("service", ["LoadBalancer", "NodePort"])

@@ -8,8 +8,15 @@ serviceAccount: "" # an existing ServiceAccount, such as one that is bound to an
 # Hub only.
 federation: hansa # the federation's name, set on first start
 operator: operator # the operator's name, set on first start
-address: "" # where nodes reach it, such as "hub.example.org:7400"; goes into invitations
+address: "" # where nodes reach it, such as "hub.example.org:7400" or "wss://hansa.example.org/hansa"; goes into invitations
 service: ClusterIP # or "LoadBalancer"
+ingress: # for a wss:// address
+  enabled: false # create an Ingress for the address's host and path
+  className: ""
+  annotations: {}
+  tlsSecret: "" # an existing TLS Secret for that host
+  trustedProxies: [] # the ingress controller's addresses or networks, whose X-Forwarded-For is believed
+  keepalive: 10s # ping interval of an idle tunnel
 
 # Node only: the Secret with the invitation under the key "token", and the PersistentVolumeClaim with its data.
 invitation: ""

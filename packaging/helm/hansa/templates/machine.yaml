@@ -22,6 +22,11 @@ data:
     {{- if $hub }}
     listen = "0.0.0.0:7400"
     address = {{ .Values.address | quote }}
+    {{- if regexMatch "^wss?://" .Values.address }}
+    tunnel.listen = "0.0.0.0:7480"
+    tunnel.trusted_proxies = {{ toJson .Values.ingress.trustedProxies }}
+    tunnel.keepalive = {{ toJson .Values.ingress.keepalive }}
+    {{- end }}
     {{- end }}
     {{- with .Values.settings }}
     {{- . | trim | nindent 4 }}
@@ -94,10 +99,10 @@ spec:
             - |
               umask 077
               mkdir -p {{ $home }}
+              cat /etc/hansa/settings/{{ .Values.role }}.toml >{{ $home }}/{{ .Values.role }}.toml
               {{- if not $hub }}
               [ -e {{ $home }}/identity ] || hansa join /etc/hansa/invitation/token --home {{ $home }}
               {{- end }}
-              cat /etc/hansa/settings/{{ .Values.role }}.toml >{{ $home }}/{{ .Values.role }}.toml
           volumeMounts:
             - {name: home, mountPath: /var/lib/hansa}
             - {name: settings, mountPath: /etc/hansa/settings, readOnly: true}
