@@ -13,6 +13,7 @@ import pytest
 from hansa.core.message import encode
 from hansa.deployment.node import direct_links as direct
 from hansa.deployment.node.direct_links import DirectLinks
+from hansa.deployment.process.address import Route
 from hansa.deployment.process.logs import Log
 from hansa.deployment.process.spool import Spool
 from hansa.deployment.store import Database, Mailbox
@@ -86,7 +87,9 @@ def test_unexpected_dial_error_is_logged_and_retried(tmp_path: Path, monkeypatch
 
     async def scenario() -> None:
         database, spool = Database(tmp_path / "node.db"), Spool(tmp_path / "spool")
-        credentials: Any = SimpleNamespace(authority_pem=None, tls_key_pem=None, certificate=SimpleNamespace(pem=None))
+        credentials: Any = SimpleNamespace(
+            authority_pem=None, tls_key_pem=None, certificate=SimpleNamespace(pem=None), route=Route()
+        )
         ingress: Any = None
         peers = DirectLinks(
             database, Mailbox(database, spool), spool, ingress, lambda: credentials, lambda _: True, lambda *_: frozenset(), "two",

@@ -207,8 +207,6 @@ PERMITTED = {
     "deployment/transport/tunnel.py": {"open_socket"},  # to the hub's own listener
     "deployment/process/http_client.py": {"requests", "urllib3"},
     "deployment/process/listeners.py": {"socket"},  # binds
-    "deployment/hub/external_witnesses.py": {"urlopen"},
-    **{f"deployment/audit_log/{name}.py": {"urlopen"} for name in ("mirror", "ethereum", "opentimestamps")},
     "simulation/workers/ray.py": {"HTTPConnection"},
 }
 

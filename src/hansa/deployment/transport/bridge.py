@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import socket
 import tempfile
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -25,34 +26,40 @@ async def bridge(dialer: Dialer) -> AsyncIterator[str]:
         StoreError: the socket cannot be created.
         Unreachable: the block raised it. gRPC knows only that the socket closed, so the dialer's error replaces its own.
     """
-    connections: dict[asyncio.Task[None], SocketStream] = {}
+    loop, connections = asyncio.get_running_loop(), dict[asyncio.Task[None], socket.socket]()
     failure: HansaError | None = None
 
-    async def forward(local: SocketStream) -> None:
+    async def forward(connection: socket.socket) -> None:
         nonlocal failure
+        local = SocketStream(*await asyncio.open_unix_connection(sock=connection, limit=READ_BYTES))
         try:
             async with dialer.connect() as remote:
                 failure = None
                 await splice(local, remote)
         except HansaError as error:
             failure = error
-
-    def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        local = SocketStream(reader, writer)
-        if not server.is_serving():
+        finally:
             local.abort()
-            return
-        task = asyncio.ensure_future(forward(local))
-        connections[task] = local
-        task.add_done_callback(lambda _: connections.pop(task).abort())
+
+    # asyncio's own server leaks a connection that arrives while it closes, as gRPC's reconnections do.
+    def accept() -> None:
+        with contextlib.suppress(OSError):
+            connection, _ = listener.accept()
+            task = loop.create_task(forward(connection))
+            connections[task] = connection
+            task.add_done_callback(lambda _: connections.pop(task).close())
 
     with contextlib.ExitStack() as stack:
         try:
             folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="hansa-", ignore_cleanup_errors=True))
             path = stack.enter_context(short_path(Path(folder) / "grpc"))
-            server = await asyncio.start_unix_server(accept, path, limit=READ_BYTES)
+            listener = stack.enter_context(socket.socket(socket.AF_UNIX))
+            listener.bind(path)
+            listener.listen()
+            listener.setblocking(False)
         except OSError as error:
             raise StoreError(f"cannot create a temporary socket: {error.strerror or error}; check TMPDIR") from None
+        loop.add_reader(listener, accept)
         try:
             yield f"unix:{path}"
         except Unreachable as error:
@@ -60,7 +67,7 @@ async def bridge(dialer: Dialer) -> AsyncIterator[str]:
                 raise Unreachable(f"{error}; the connection goes through {dialer.proxy}") from None
             raise failure or error from None
         finally:
-            server.close()
+            loop.remove_reader(listener)
             for task in connections:
                 task.cancel()
             await asyncio.gather(*connections, return_exceptions=True)
