@@ -110,10 +110,20 @@ class Cluster:
             machine.stop()
 
     def hansa(self, member, *arguments):
-        """Run a member's command, and return its standard output and error.
+        """Run a member's command, again if the hub is just restarting, and return its standard output and error."""
 
-        It runs in this process, since starting an interpreter for each would double the time of the suite.
-        """
+        def attempt():
+            try:
+                return self._run(member, arguments)
+            except CommandFailed as error:
+                if "hansa: the hub at" not in str(error):
+                    raise
+                return None
+
+        return until(attempt, "the hub is back")
+
+    def _run(self, member, arguments):
+        """Run a command in this process, since starting an interpreter for each would double the time of the suite."""
         output, errors = io.StringIO(), io.StringIO()
         words = [*map(str, arguments), *(("--home", str(self.folder / member)) if member else ())]
         with contextlib.redirect_stdout(output), contextlib.redirect_stderr(errors):

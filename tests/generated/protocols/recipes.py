@@ -29,6 +29,7 @@ TREES = {"rounds": 3, "depth": 3, "bins": 8, "least_rows": 2}
 REQUESTS = [PredictionRequest(1, [["p10"]]), PredictionRequest(2, [["p11"], ["p12"]])]
 """What the guest's owner asks a prediction service."""
 CLIP = {"name": "clip", "bound": 2.0}
+EXACT_SUM = ({"name": "clip", "bound": 1.0}, {"name": "secure_sum"})
 
 
 @dataclass(frozen=True)
@@ -133,6 +134,25 @@ OPTIONS = {
     "transfer_noise": _set("transfer_learning", {"epochs": 2, "width": 2, "label_epsilon": 3.0}),
     "split_prediction": _set("joint_prediction", model="split_learning"),
     "regression_prediction": _set("joint_prediction", model="regression_two_hosts", nodes=3),
+    "boosting_noise": dataclasses.replace(
+        SPECIAL["boosting"],
+        protocol={"name": "boosting", "rounds": 1, "row_noise": {"epsilon": 5.0}, "ranges": [[-3.0, 3.0]] * 4},
+        aggregation=EXACT_SUM,
+        nodes=3,
+    ),
+    "analysis_noise": _set(
+        "analysis",
+        {"query": {"name": "histogram", "column": "a", "edges": [-1.0, 0.0, 1.0]}, "row_noise": {"epsilon": 5.0}},
+        aggregation=EXACT_SUM,
+        nodes=3,
+    ),
+    **{
+        f"analysis_{query['name']}": _set("analysis", {"query": query}, aggregation=EXACT_SUM, nodes=3)
+        for query in (
+            {"name": "quantiles", "columns": ["a"]},
+            {"name": "kmeans", "columns": ["a", "b"], "clusters": 2, "low": [-3.0, -3.0], "high": [3.0, 3.0]},
+        )
+    },
     "unbalanced_query": _set("psi", model="unbalanced_psi"),
 }
 """Settings with computations of their own, which only the replay test runs."""

@@ -167,19 +167,20 @@ def list_named_nodes(text):
 
 def read_table(path):
     with path.open(newline="") as file:
-        header, *rows = csv.reader(file)
-    return header, sorted(rows, key=lambda row: int(row[0])) if header == ["row"] else rows  # PSI's order is secret
+        rows = [*csv.DictReader(file)]
+    assert rows, path
+    return sorted(rows, key=lambda row: int(row["row"])) if [*rows[0]] == ["row"] else rows  # PSI's order is secret
 
 
 def compare_tables(trial, actual, expected):
-    (header, rows), (expected_header, expected_rows) = read_table(actual), read_table(expected)
-    assert header == expected_header and rows, actual
-    if trial.recipe.tolerance is None and "importance" in header:
+    rows, expected_rows = read_table(actual), read_table(expected)
+    assert rows[0].keys() == expected_rows[0].keys(), actual
+    if trial.recipe.tolerance is None and rows[0].keys() & {"importance", "splits"}:
         return  # the noise decides which features have splits
     for row, expected_row in zip(rows, expected_rows, strict=True):
-        for column, cell, expected_cell in zip(header, row, expected_row, strict=True):
-            if cell != expected_cell:
-                trial.compare(float(cell), float(expected_cell), f"{actual.name}: {column}")
+        for column, cell in row.items():
+            if cell != expected_row[column]:
+                trial.compare(float(cell), float(expected_row[column]), f"{actual.name}: {column}")
 
 
 def predict(trial, folder, *options):

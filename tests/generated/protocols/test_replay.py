@@ -3,16 +3,18 @@
 import dataclasses
 import secrets
 
+import numpy as np
 import pytest
 
 import hansa as hs
 from hansa.config import registry
+from hansa.core.learner import TreeLearner
 from hansa.core.message import Message
 from hansa.core.protocol import OBSERVER, Progress, Protocol, Role
 from hansa.core.terms import Terms
 from hansa.horizontal.engine.sampling import RoundRobin
 from hansa.testing import LeastSquares, laws, regression
-from tests.generated.pairwise_components import OWN_FIXTURES, PARTIES, build_pipeline
+from tests.generated.pairwise_components import OWN_FIXTURES, PARTIES, build, build_pipeline, list_names, make_columns
 from tests.generated.protocols.recipes import NAMES, OPTIONS, REQUESTS, get_recipe, load_plan, write_tables
 
 FAST = {"fedavg", "d_psgd", "analysis", "secureboost", "secure_sum"}
@@ -44,6 +46,18 @@ def test_stage_survives_replay(name):
     sampling = {"sampling": RoundRobin()} if name == "correlated_gaussian" else {}
     protocol = hs.FedAvg(rounds=2, cohort=PARTIES, quorum=1.0, **sampling)
     laws.survives_replay(hs.Plan(protocol, hs.learners.Linear(), build_pipeline(name)), data)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", list_names("learners"))
+def test_learner_survives_replay(name):
+    columns = make_columns(rows=64)
+    x = np.column_stack([columns[key] for key in "abcde"])
+    data, learner = hs.data.arrays(x, columns["y"]).partition(hs.data.IID(), parties=2), build("learners", name)
+    protocol = build("protocols", "fedavg", rounds=2, cohort=2)
+    if isinstance(learner, TreeLearner):
+        protocol = build("protocols", "boosting", rounds=2, bagging=name != "boosted_trees")
+    laws.survives_replay(hs.Plan(protocol, learner), data)
 
 
 @pytest.mark.slow

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -22,9 +22,10 @@ if TYPE_CHECKING:
 
 DEFAULT_LIMIT = 20
 """The number of runs listed without ``--all``."""
+_PERSONAL = "personalized model"
 _RESULT_FILES = {
     "model.safetensors": "model",
-    "personal.safetensors": "personalized model",
+    "personal.safetensors": _PERSONAL,
     "part-*": "this party's part of the model",
     "result-*": "result",
 }
@@ -215,7 +216,7 @@ def fetch(
     answer = get_answer(read_tail(folder).status, "text") if folder / "status.json" in written else ""
     for line in (answer or describe_answer(tables.get("server")).get("text", "")).splitlines():
         show(printable(line, 4000))
-    for sentence in _explain_remainder(credentials, view, here, bool(results)):
+    for sentence in _explain_remainder(credentials, view, here, [label for label, _ in results]):
         show(printable(sentence, 1000))
     statement = read_tail(folder).statement if folder / "status.json" in written else None
     for guarantee in () if statement is None else statement.model_guarantees:
@@ -255,18 +256,22 @@ def show_next_steps(credentials: Credentials, run: str, home: Path | None) -> No
         hint(f"predict the rows that the guest binds as NAME: hansa predict {run[:6]} --data NAME{same_home(home)}")
 
 
-def _explain_remainder(credentials: Credentials, view: RunView, here: str, has_result: bool) -> list[str]:
+def _explain_remainder(credentials: Credentials, view: RunView, here: str, fetched: Sequence[str]) -> list[str]:
     """Return sentences about the results that were not fetched; ``here`` is the node whose own results were read."""
     from hansa.deployment.results import describe_remainder, locate_results
 
     if view.status != "completed":
-        return [] if has_result else [f"no result was fetched: the run is {view.status}"]
+        return [] if fetched else [f"no result was fetched: the run is {view.status}"]
     if results := locate_results(credentials, view.run):
-        return describe_remainder(results, view.run, here)
+        sentences = describe_remainder(results, view.run, here)
+        if _PERSONAL not in fetched and any(result.holds == _PERSONAL and here in result.hosts for result in results):
+            reason = "this party has no state from any round" if "model" in fetched else "it needs the global model"
+            sentences.append(f"no {_PERSONAL} was written: {reason}")
+        return sentences
     unknown = (
         "no result was fetched, and a hub of release 0.2.0 does not record where it is: try hansa fetch on each node"
     )
-    return [] if has_result else [unknown]
+    return [] if fetched else [unknown]
 
 
 def _to_folder_name(name: str) -> str:
