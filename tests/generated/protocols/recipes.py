@@ -93,7 +93,7 @@ VARIANTS = {
     "encrypted_sum": _sum("encrypted_sum"),
     "verifiable_sum": _sum("verifiable_sum"),
     "two_server_sum": _sum(
-        "two_server_sum", deployment={"roles": {"client": {"nodes": list(NODES)}, "second": {"nodes": ["west"]}}}
+        "two_server_sum", deployment={"roles": {"client": {"nodes": list(NODES)}, "second_server": {"nodes": ["west"]}}}
     ),
     "gaussian": _set(
         "fedavg",
