@@ -14,6 +14,7 @@ from hansa.deployment import fetching
 from hansa.deployment.identity.credentials import Credentials
 from hansa.deployment.results import locate_results
 from hansa.deployment.wire import api
+from hansa.deployment.wire.results import RoleResult
 from hansa.errors import ConfigError
 
 MODEL_PART: Final = "model part"
@@ -21,7 +22,7 @@ _ID_SETTINGS: Final = ("key", "duplicates", "method")
 """The PSI settings that carry over. A minimum intersection does not, as it is meant for the training set."""
 
 
-def is_split_model(results: Sequence[api.RoleResult]) -> bool:
+def is_split_model(results: Sequence[RoleResult]) -> bool:
     """Return whether a run's results are the parts of one model, and the caller may predict with them."""
     return any(result.holds == MODEL_PART and result.data for result in results)
 

@@ -7,24 +7,24 @@ from collections.abc import Sequence
 from hansa.deployment import client
 from hansa.deployment.identity.credentials import Credentials
 from hansa.deployment.identity.names import HUB
-from hansa.deployment.wire import api
+from hansa.deployment.wire.results import ListResults, ResultList, RoleResult
 from hansa.deployment.wire.waiting import join_names
 from hansa.errors import MessageError
 
 
-def locate_results(credentials: Credentials, run: str) -> tuple[api.RoleResult, ...]:
+def locate_results(credentials: Credentials, run: str) -> tuple[RoleResult, ...]:
     """Return what each role of a run keeps, and on which machines; empty if the run is from release 0.2.0.
 
     Raises:
         HansaError: as for :func:`hansa.deployment.client.ask`.
     """
     try:
-        return client.ask(credentials, api.ListResults(run), api.ResultList).roles
+        return client.ask(credentials, ListResults(run), ResultList).roles
     except MessageError:  # a hub of 0.2.0 does not know the request
         return ()
 
 
-def describe_download(results: Sequence[api.RoleResult]) -> str:
+def describe_download(results: Sequence[RoleResult]) -> str:
     """Return what ``hansa fetch`` downloads from the hub for the caller, such as ``"the model and the report"``."""
     if not results:
         return "the run's files"
@@ -32,10 +32,10 @@ def describe_download(results: Sequence[api.RoleResult]) -> str:
     return f"the {' and the '.join(fetchable or ['metrics'])} and the report"
 
 
-def describe_remainder(results: Sequence[api.RoleResult], run: str, here: str = "") -> list[str]:
+def describe_remainder(results: Sequence[RoleResult], run: str, here: str = "") -> list[str]:
     """Return a sentence for each kind of result that the caller cannot download.
 
-    >>> parts = [api.RoleResult(role, (node,), "", "model part") for role, node in (("guest", "bank"), ("host", "shop"))]
+    >>> parts = [RoleResult(role, (node,), "", "model part") for role, node in (("guest", "bank"), ("host", "shop"))]
     >>> describe_remainder(parts, "5261d9e0")
     ['the model parts stay on bank and shop: run hansa fetch 5261d9 there']
     >>> describe_remainder(parts, "5261d9e0", here="bank")

@@ -17,6 +17,7 @@ from hansa.deployment.machine.settings import HubLimits, HubSettings
 from hansa.deployment.transport.hub_client import Caller, calling
 from hansa.deployment.wire import api
 from hansa.deployment.wire.catalogue import ListNodes
+from hansa.deployment.wire.results import ListResults
 from hansa.errors import HansaError, NotAuthorized
 from tests.deployment.adversarial.helpers import FEDAVG_PLAN, assert_no_traceback, capture_logs, channel, issue_identity
 from tests.deployment.federation import Federation, drive, federation
@@ -27,7 +28,7 @@ MALFORMED_NAMES = ("", "../../etc", ABSENT + "\n", "x" * 100_000, "1", "0" * 16,
 REQUESTS: dict[type[Message], Callable[[str], Message]] = {
     api.Submit: lambda _: api.Submit(FEDAVG_PLAN, data="iris", parties=("node-0",), least=1),
     api.ListRuns: lambda _: api.ListRuns(),
-    api.ListResults: api.ListResults,
+    ListResults: ListResults,
     api.StopRun: api.StopRun,
     api.ReleaseParty: lambda run: api.ReleaseParty(run, "node-0"),
     api.ResumeRun: api.ResumeRun,
@@ -46,7 +47,7 @@ REQUESTS: dict[type[Message], Callable[[str], Message]] = {
 }
 REQUIRED_PERMISSIONS: dict[type[Message], tuple[str, str]] = {
     api.Submit: ("submit", "run"), api.StopRun: ("stop", "run"), api.ResumeRun: ("resume", "run"),
-    api.ForgetRun: ("forget", "run"), api.ReleaseParty: ("release", "run"), api.ListResults: ("see", "run"),
+    api.ForgetRun: ("forget", "run"), api.ReleaseParty: ("release", "run"), ListResults: ("see", "run"),
     api.Invite: ("invite", "invitation"), api.Revoke: ("revoke", "member"), api.ListMembers: ("see", "member"),
     api.RecordBackup: ("record", "audit"), api.ListCredentials: ("see", "invitation"),
     api.Enrol: ("enrol", "invitation"), api.Renew: ("renew", "member"),

@@ -152,7 +152,7 @@ def forget(
     With --party, retrains without that party into a new folder. Delete the old folder and all copies of its model yourself.
     """
     if party:
-        from hansa.cli.local.unlearn import unlearn_from_run
+        from hansa.cli.model.unlearn import unlearn_from_run
 
         unlearn_from_run(Path(run), party, out, epochs, json)
         return

@@ -19,8 +19,9 @@ from hansa.deployment.hub.authorization import Resource, may
 from hansa.deployment.identity.names import HUB
 from hansa.deployment.process.spool import Spool
 from hansa.deployment.store import Record, Seat
-from hansa.deployment.wire.api import Event, ResultList, RolePlacement, RoleResult, RunView, Submit
+from hansa.deployment.wire.api import Event, RolePlacement, RunView, Submit
 from hansa.deployment.wire.data_shape import DataShape
+from hansa.deployment.wire.results import ResultList, RoleResult
 from hansa.deployment.wire.worker_messages import Described, Result
 
 _STATUS: dict[str, Status] = {"completed": "completed", "stopped": "stopped", "failed": "failed"}

@@ -36,6 +36,7 @@ from hansa.deployment.transport.idle_connections import IdleConnections
 from hansa.deployment.transport.tunnel import FILES_PER_TUNNEL, serve_tunnel
 from hansa.deployment.wire import api, packets, versions
 from hansa.deployment.wire.catalogue import ListNodes
+from hansa.deployment.wire.results import ListResults
 from hansa.errors import ConfigError, HansaError, IdentityError, LinkError, MalformedMessage, NotAuthorized, StoreError
 
 MAX_ATTESTATIONS_PER_MINUTE: Final = 30
@@ -278,7 +279,7 @@ class Service:
             return await self._submit_run(who, request)
         if isinstance(request, api.ListRuns):
             return page(hub.runs, kind, name, request)
-        if isinstance(request, api.ListResults):
+        if isinstance(request, ListResults):
             record = self._run(who, request.run, "see")
             access = Access.of(kind, name, self._object(record, "model"))
             return list_results(record, hub.runs.table.seats(record.run), access)

@@ -9,6 +9,7 @@ import msgspec
 from hansa.core.message import Message
 from hansa.deployment.wire.catalogue import ListNodes, NodeList
 from hansa.deployment.wire.packets import Count, Name, RunName
+from hansa.deployment.wire.results import ListResults, ResultList
 
 
 class RolePlacement(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -152,49 +153,6 @@ class RunList(Message, frozen=True):
 
     runs: tuple[RunView, ...]
     more: Count = 0
-
-
-class ListResults(Message, frozen=True):
-    """Request for the machines that keep a run's results.
-
-    Args:
-        run: the run ID.
-    """
-
-    tag = "hansa.api.list-results/1"
-    discloses = "only the caller's identity"
-
-    run: str
-
-
-class RoleResult(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What the parties of one role keep when a run completes.
-
-    Args:
-        role, hosts: the role's name, and the machines that run it.
-        data: the name of its dataset; empty unless the caller may resume the run.
-        holds: a noun for its result, such as "model part"; empty if it has none.
-        fetchable: whether the result is on the hub and the caller may fetch it.
-    """
-
-    role: str
-    hosts: tuple[str, ...]
-    data: str
-    holds: str
-    fetchable: bool = False
-
-
-class ResultList(Message, frozen=True):
-    """The location of a run's results.
-
-    Args:
-        roles: one entry per role; none for a run that release 0.2.0 admitted.
-    """
-
-    tag = "hansa.api.result-list/1"
-    discloses = "the roles of a run's machines, and the kind of result that each keeps"
-
-    roles: tuple[RoleResult, ...]
 
 
 class StopRun(Message, frozen=True):
