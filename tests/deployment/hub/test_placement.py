@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from hansa.core.terms import Terms
-from hansa.deployment.hub.placement import place, resolve_dataset
+from hansa.deployment.hub.placement import place, require_enough, resolve_dataset
 from hansa.deployment.wire.api import RolePlacement, Submit
 from hansa.deployment.wire.plan_summary import PlanSummary
 from hansa.deployment.wire.worker_messages import Described, RoleSummary
@@ -103,3 +103,13 @@ def test_invalid_placement_is_rejected(
 ) -> None:
     with pytest.raises(ConfigError, match=why):
         place(plan, Submit("", **request_), nodes)
+
+
+def test_guest_counts_as_a_data_owning_party() -> None:
+    def needing(count: int) -> Described:
+        terms = Terms(1, 1.0, needs=count)
+        return msgspec.structs.replace(VERTICAL, summary=msgspec.structs.replace(SUMMARY, terms=terms))
+
+    require_enough(needing(2), Submit(""), ["telecom"])
+    with pytest.raises(ConfigError, match="needs 3 parties"):
+        require_enough(needing(3), Submit(""), ["telecom"])

@@ -312,6 +312,18 @@ def run_trial(shared, name):
 
 
 @pytest.mark.slow
+def test_joint_prediction_needs_a_vertical_model_of_ones_own(shared):
+    cluster, horizontal, vertical = shared[0], run_trial(shared, "ditto"), run_trial(shared, "secureboost")
+    with pytest.raises(CommandFailed, match="did not train a model that is split across parties"):
+        cluster.hansa("ada", "predict", horizontal.run, "--data", "applicants")
+    with pytest.raises(CommandFailed, match="only the submitter of run"):
+        cluster.hansa("north", "predict", vertical.run, "--data", "applicants")
+    part = cluster.folder / "fetched" / f"{vertical.run}-north"
+    with pytest.raises(CommandFailed, match=f"cannot predict alone.* hansa predict {vertical.run} --data NAME"):
+        cluster.hansa("", "predict", part, cluster.folder / "applicants.csv")
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("name", NAMES if os.environ.get("HANSA_TEST_EXHAUSTIVE") else SAMPLE)
 def test_protocol_delivers_its_result_despite_kills(name, shared):
     run_trial(shared, name)

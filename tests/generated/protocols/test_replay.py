@@ -1,6 +1,7 @@
 """Every protocol recovers by replay, whichever of its computed values the journal holds."""
 
 import dataclasses
+import os
 import secrets
 
 import numpy as np
@@ -14,10 +15,11 @@ from hansa.core.protocol import OBSERVER, Progress, Protocol, Role
 from hansa.core.terms import Terms
 from hansa.horizontal.engine.sampling import RoundRobin
 from hansa.testing import LeastSquares, laws, regression
-from tests.generated.pairwise_components import OWN_FIXTURES, PARTIES, build, build_pipeline, list_names, make_columns
+from tests.generated.pairwise_components import PARTIES, build, build_pipeline, list_names, make_columns
 from tests.generated.protocols.recipes import NAMES, OPTIONS, REQUESTS, get_recipe, load_plan, write_tables
 
-FAST = {"fedavg", "d_psgd", "analysis", "secureboost", "secure_sum"}
+FAST = {"fedavg", "d_psgd", "analysis", "secureboost"}
+COSTLY = {"proven_sum", "verifiable_sum", "mpc_without_dealer", "mpc_noise", "secureboost_label_dp", "selection_noise"}
 
 
 @pytest.fixture(scope="module")
@@ -27,9 +29,13 @@ def folder(tmp_path_factory):
     return path
 
 
-@pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=() if name in FAST else pytest.mark.slow) for name in (*NAMES, *OPTIONS)]
-)
+def select(names):
+    """Return pytest parameters; the costly cases run only under ``make protocols``."""
+    chosen = [name for name in names if name not in COSTLY or os.environ.get("HANSA_TEST_EXHAUSTIVE")]
+    return [pytest.param(name, marks=() if name in FAST else pytest.mark.slow) for name in chosen]
+
+
+@pytest.mark.parametrize("name", select([*NAMES, *OPTIONS]))
 def test_protocol_survives_replay(name, folder):
     model = get_recipe(name).model
     plan, data = load_plan(folder, name, model)
@@ -40,7 +46,7 @@ def test_protocol_survives_replay(name, folder):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", [name for name in registry.BUILT_IN["stages"] if name not in OWN_FIXTURES])
+@pytest.mark.parametrize("name", select(list_names("stages")))
 def test_stage_survives_replay(name):
     data = regression([8] * PARTIES, names=[f"p{index}" for index in range(PARTIES)])
     sampling = {"sampling": RoundRobin()} if name == "correlated_gaussian" else {}

@@ -120,7 +120,8 @@ def require_enough(plan: Described, request: Submit, parties: Sequence[str]) -> 
     if not 0 <= request.seconds <= APPROVAL_TIMEOUT:
         raise ConfigError(f"the join window must be between 0 and {APPROVAL_TIMEOUT:g} seconds, not {request.seconds}")
     n_invited, min_parties = len(parties), request.least or len(parties)
-    if terms.needs <= min_parties:
+    n_single_owners = sum(role.owns and not role.many for role in plan.roles.values())  # such as a guest
+    if terms.needs <= min_parties + n_single_owners:
         return
     requirement = f"[protocol] {terms.setting} = {terms.needs}" if terms.setting else "the plan"
     hint = (
