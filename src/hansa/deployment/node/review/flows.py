@@ -101,8 +101,8 @@ def describe_audience(statement: Statement, facts: RunFacts, submitter: str) -> 
     here = {role for role, placed in facts.roles.items() if placed.here}
     incoming = [each.discloses for each in _list_possible(statement, facts) if each.receiver in here]
     items.append(Item("This site receives", points=tuple(dict.fromkeys(incoming)), is_detail=True))
-    reports = ", and reports to the hub" * any(disclosure.receiver == OBSERVER for disclosure in outgoing)
-    lead = f"This site sends to {join_words(receivers) or 'no other party'}{reports}."
+    reports = ", and report to the hub" * any(disclosure.receiver == OBSERVER for disclosure in outgoing)
+    lead = f"This site can send to {join_words(receivers) or 'no other party'}{reports}."
     return Section("audience", "Who sees it", lead, tuple(items))
 
 
