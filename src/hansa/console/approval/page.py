@@ -129,10 +129,10 @@ def render_diff(lines: Sequence[str]) -> str:
 
 
 def _render_plan(request: Waiting) -> str:
-    from hansa.deployment.node.review.sections import list_plan_lines
+    from hansa.deployment.node.review.sections import UNUSED_NOTE, list_plan_lines
 
     lines = [
-        f'<span class="unused">{text(line)}{"  # not used by this node" * (line == "[data]")}</span>' if unused else text(line)
+        f'<span class="unused">{text(line)}{UNUSED_NOTE * (line == "[data]")}</span>' if unused else text(line)
         for line, unused in list_plan_lines(request)
     ]  # fmt: skip
     return "<pre>" + "\n".join(lines) + "</pre>"

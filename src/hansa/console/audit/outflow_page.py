@@ -48,7 +48,7 @@ def _show_outflow(context: Context) -> str | Response:
         links.append(
             f'<a class="button" href="{make_url("/sent", wanted, page=page + 1)}">{count(older, "older run")}</a>'
         )
-    about = "Every message of a run that this node sent, from its signed audit log. Its answers to offers and its error reports are in the log itself."
+    about = "Every message of a run that this node sent, from its signed audit log. Its answers to offers, error reports and published schemas are in the log itself."
     if log.continues_legacy:
         about += " Messages from before the upgrade from 0.1.0 are only in the output of hansa audit."
     content = [

@@ -34,9 +34,13 @@ _TEMPLATES: Final[Mapping[str, tuple[str, ...]]] = {
         "Answer {answers} was charged to the budget of {data}; its budgeted runs now have epsilon {epsilon:g}",
     ),
     "failed": ("The program of {party} failed with {error}",),
-    "ended": ("The run ended as {status}",),
+    "ended": ("The run ended with the status {status}",),
     "set-back": ("The run was set back",),
     "recalled": ("The hub announced that {name} was revoked",),
+    "reloaded": ("The settings were reloaded, with changes to {changed}",),
+    "published": ("The schema of the dataset {data} was published to the hub's catalogue",),
+    "unpublished": ("The dataset {data} was withdrawn from the hub's catalogue",),
+    "catalogue": ("{peer} updated its catalogue; datasets listed: {datasets}",),
     "renewed": ("This machine's certificate was renewed",),
     "peer-restored": ("{peer} was restored from a backup",),
     "two-logs": ("The hub showed two inconsistent versions of its log",),
@@ -65,6 +69,7 @@ def describe_record(kind: str, fields: Mapping[str, Any], label: RunLabel) -> st
     'moved: to attic.'
     """
     values = {key: value for key, value in fields.items() if value not in ("", None)}
+    values |= {key: ", ".join(map(str, value)) for key, value in values.items() if isinstance(value, list)}
     values["verdict"] = "refused" if fields.get("refused") else "allowed"
     values["files"] = "the run's result" if fields.get("model", True) else "the run's metrics and report"
     if fields.get("by") == "owner":

@@ -137,7 +137,10 @@ def collect_facts(
         data = _describe_binding(settings.data[offer.data], plan.data_use or DataUse())
         before, after, cost = budgets.forecast(offer, summary)
         limit = settings.policy.limit_of(offer.data)
-        budget = BudgetFacts(cost, before.epsilon, after.epsilon, limit, after.describe_scope(), after.unbudgeted)
+        # A frame that holds an int for a float is not canonical, and would be rejected.
+        budget = BudgetFacts(
+            _to_float(cost), float(before.epsilon), float(after.epsilon), _to_float(limit), after.describe_scope(), after.unbudgeted,
+        )  # fmt: skip
     reports_metrics = not plan.dp_unit or plan.statement is None or plan.statement.asks_for_exact_metrics
     return RunFacts(
         node, summary.digest, run.since, offer.attempt, summary.terms.rounds, roles, data, budget,
@@ -161,11 +164,15 @@ def find_related(offer: Offer, plan: Described, runs: NodeRunTable) -> RelatedRu
     return best
 
 
+def _to_float(number: float | None) -> float | None:
+    return None if number is None else float(number)
+
+
 def _locate_role(node: str, role: str, offer: Offer, plan: Described) -> RoleFacts:
     hosts = {offer.hosts[party] for party in offer.roles[role]}
     others = sorted(hosts - {node})
     unnamed = offer.others.get(role, 0) + len(others[MAX_NAMES:])
-    return RoleFacts(tuple(others[:MAX_NAMES]), unnamed, node in hosts, getattr(plan.roles[role], "holds", "") or "")
+    return RoleFacts(tuple(others[:MAX_NAMES]), unnamed, node in hosts, plan.roles[role].holds or "")
 
 
 def _describe_binding(binding: Binding, use: DataUse) -> DataFacts:

@@ -6,7 +6,6 @@ import re
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from hansa.core.escaping import unmistakable
 from hansa.core.initial_model import SCHEME
 from hansa.core.protocol import OBSERVER
 from hansa.deployment.identity.names import HUB
@@ -61,15 +60,33 @@ def describe_outflow(statement: Statement, facts: RunFacts) -> Section:
         else:
             label = f"To {name_machines(facts.roles[role])} ({role})"
             items += _group(label, (each.discloses for each in outgoing if each.receiver == role))
-    if facts.data is not None and statement.protections:
-        items.append(Item("Aggregation", points=tuple(f"{name}: {effect}" for name, effect in statement.protections)))
+    # An effect's further sentences concern rounding and weighting, not privacy.
+    effects = [
+        effect.partition(". ")[0] for _, effect in statement.protections if not effect.startswith("has no effect")
+    ]
+    if facts.data is not None and effects:
+        items.append(Item("The aggregation", points=tuple(effects)))
     answer = "this site's answer" + (", with its numbers of features and classes" if facts.data else "")
     items.append(Item("To the hub, in any run", as_sentence(f"{answer}, and error messages"), is_detail=True))
-    lead = "Hansa sends at most these messages, and records each in the audit log."
+    lead = f"{_summarize_contribution(statement, facts)} Hansa sends at most the messages below, and logs each.".strip()
     if facts.programs or facts.bundle or any(not reference.startswith(SCHEME) for reference in facts.code):
         text = "The plan runs code that is not Hansa's. That code decides what an update contains, and can open its own connections unless it is sandboxed."
         items.insert(0, Item("Other code", text, tone="open"))
     return Section("leaves", "What leaves this site", lead, tuple(items))
+
+
+def _summarize_contribution(statement: Statement, facts: RunFacts) -> str:
+    """Say in one sentence what this node contributes to an aggregate on another machine; empty if it does not."""
+    server = facts.roles.get("server")
+    if facts.data is None or server is None or server.here:
+        return ""
+    what = "Statistics of this site's rows" if facts.is_query or not statement.model else "This site's model updates"
+    if statement.visibility.startswith("no party sees a single update"):
+        return f"{what}, protected by secure aggregation."
+    if "sees every update" in statement.visibility:
+        noised = "after its sender has added the noise" in statement.visibility
+        return f"{what}, {'with noise added here' if noised else 'readable by their receiver'}."
+    return ""
 
 
 def describe_audience(statement: Statement, facts: RunFacts, submitter: str) -> Section:
@@ -114,8 +131,8 @@ def _locate_results(facts: RunFacts, submitter: str) -> Iterator[str]:
             readers += ["the sites that take part"] if placed.holds in ("model", "answer") else []
             yield f"the hub stores the {placed.holds}; {join_words(readers)} can fetch it"
         elif placed.holds:
-            places = join_words([*(["this site"] if placed.here else []), *filter(None, [name_machines(placed)])])
-            yield f"the {role}'s {placed.holds} stays with its owner: {unmistakable(places, len(places))}"
+            places = ", ".join(filter(None, ("this site" * placed.here, name_machines(placed))))
+            yield f"the {role}'s {placed.holds} stays with its owner: {places}"
 
 
 def _list_possible(statement: Statement, facts: RunFacts) -> list[Disclosure]:

@@ -34,7 +34,7 @@ def describe_guarantee(statement: Statement, facts: RunFacts | None) -> Section:
         for guarantee in statement.model_guarantees
     ]
     for claim in statement.dp:
-        items += _explain_claim(claim)
+        items += _explain_claim(claim, facts is None or facts.reports_metrics)
     if statement.visibility:
         items.append(Item("This site's contribution", _name_aggregator(statement.visibility, facts)))
     lead, tone = _summarize(statement)
@@ -77,7 +77,7 @@ def _format_parameters(claim: DPClaim) -> str:
     return "ε not computed" if claim.epsilon is None else f"ε = {claim.epsilon:.3g}, δ = {claim.delta:g}"
 
 
-def _explain_claim(claim: DPClaim) -> Iterator[Item]:
+def _explain_claim(claim: DPClaim, reports_metrics: bool) -> Iterator[Item]:
     if claim.epsilon is not None:
         change = _CHANGES.get((claim.unit, claim.adjacency), f"Changing one {claim.unit}")
         if claim.epsilon <= WEAK_EPSILON:
@@ -91,8 +91,9 @@ def _explain_claim(claim: DPClaim) -> Iterator[Item]:
         yield Item("What it means", text)
     if claim.assumptions:
         yield Item("It assumes that", points=claim.assumptions)
-    if claim.exclusions:
-        yield Item("It does not cover", points=claim.exclusions)
+    # Test metrics are no gap for a node that reports none.
+    if exclusions := tuple(text for text in claim.exclusions if reports_metrics or not text.startswith("test metrics")):
+        yield Item("It does not cover", points=exclusions)
     rows = dict(claim.rows())
     mechanism = tuple(f"{key}: {rows[key]}" for key in ("unit", "mechanism", "sampling", "note") if key in rows)
     yield Item("Mechanism", points=mechanism, is_detail=claim.epsilon is not None)
@@ -119,6 +120,7 @@ def describe_cost(budget: BudgetFacts, dataset: str) -> Section:
             lead += f"The node's policy sets no limit for {name}."
         else:
             lead += f"Of the limit of {budget.limit:g} for {name}, {max(0.0, budget.limit - budget.after):.3g} then remains."
+        lead += " Earlier runs without a budget are not counted." if budget.unbudgeted else ""
     if budget.cost is not None or budget.before:
         after = "" if budget.cost is None else f", and {budget.after:.3g} with this one"
         scope = f" ({budget.scope})" if budget.scope else ""
@@ -127,4 +129,5 @@ def describe_cost(budget: BudgetFacts, dataset: str) -> Section:
         runs = f"{budget.unbudgeted} earlier run{'s' * (budget.unbudgeted != 1)}"
         text = f"{runs} used {name} without a privacy budget, so no epsilon holds for all runs on this dataset."
         items.append(Item("Not counted", text, tone="open"))
-    return Section("cost", "Cost and remaining budget", lead, tuple(items), "open" if budget.cost is None else "")
+    tone: Tone = "open" if budget.cost is None or budget.unbudgeted else ""
+    return Section("cost", "Cost and remaining budget", lead, tuple(items), tone)

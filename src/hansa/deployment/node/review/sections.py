@@ -18,6 +18,7 @@ from hansa.privacy.statement import Statement
 UNUSED_DATA: Final = (
     "The plan's [data] table is for simulations and does not count: this node reads only its own binding."
 )
+UNUSED_NOTE: Final = "  # not used by this node"
 _ROLES: Final = {
     "guest": "guest (leads the run, and holds any labels)",
     "host": "host (holds other columns of the same records)",
@@ -121,7 +122,9 @@ def compare_plans(request: Waiting) -> tuple[str, list[str]]:
     # Full context, so that each changed line stands below the header of its table.
     old, new = (plan.rstrip("\n").split("\n") for plan in (request.before, request.plan))
     lines = [*unified_diff(old, new, lineterm="", n=len(old) + len(new))][3:]
-    return f"The plan compared with {earlier}:", [line[0] + _escape(line[1:]) for line in _keep_changes(lines)]
+    diff = [line[0] + _escape(line[1:]) for line in _keep_changes(lines)]
+    note = UNUSED_NOTE * bool(request.facts and request.facts.is_canonical)
+    return f"The plan compared with {earlier}:", [line + note * (line[1:] == "[data]") for line in diff]
 
 
 def _keep_changes(lines: list[str]) -> list[str]:

@@ -1,0 +1,153 @@
+"""The review of a pending run, checked against what the approved run then does."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+pytest.importorskip("grpc")
+
+from hansa import plan as plans
+from hansa.deployment.audit_log.reader import records
+from hansa.deployment.machine.settings import NodeSettings
+from hansa.deployment.node import owner_socket
+from hansa.deployment.node.review import flows
+from hansa.deployment.node.review.guarantee import describe_cost, describe_guarantee
+from hansa.deployment.node.review.sections import compare_plans, list_plan_lines, review_run
+from hansa.deployment.node.run_facts import BudgetFacts
+from hansa.deployment.process.logs import Log
+from hansa.deployment.wire.api import RolePlacement
+from hansa.deployment.worker.binding import Binding
+from hansa.privacy.statement import statement
+from tests.deployment.federation import ANYTHING, Federation, drive, federation, iris
+
+FEDAVG = '[protocol]\nname = "fedavg"\nrounds = 1\ncohort = 3\nquorum = 1.0\n[learner]\nname = "softmax"\n'
+SECURE = '[[aggregation]]\nname = "clip"\nbound = 10.0\n[[aggregation]]\nname = "secure_sum"\n'
+PRIVACY = '[privacy]\nunit = "example"\nepsilon = {}\ndelta = 1e-5\n'
+ANALYSIS = '[protocol]\nname = "analysis"\nquery = { name = "statistics", columns = ["age"] }\n'
+SECUREBOOST = '[protocol]\nname = "secureboost"\ntrees = { rounds = 1, depth = 1, bins = 4 }\n'
+GOSSIP = '[protocol]\nname = "d_psgd"\nrounds = 1\n[learner]\nname = "softmax"\n'
+VERTICAL = {"guest": RolePlacement(("node-1",), "labels"), "host": RolePlacement(("node-0",), "columns")}
+
+
+def parse(folder: Path, text: str) -> plans.Plan:
+    (folder / "plan.toml").write_text(text)
+    return plans.Plan.load(folder / "plan.toml")
+
+
+def flatten(section, details: bool = False) -> str:
+    items = [item for item in section.items if details or not item.is_detail]
+    return " ".join([section.lead, *(" ".join([item.label, item.text, *item.points, *item.names]) for item in items)])
+
+
+@pytest.mark.parametrize(
+    ("text", "tone"),
+    [
+        (FEDAVG, "bad"),
+        (GOSSIP, "bad"),
+        (ANALYSIS, "bad"),
+        (FEDAVG + SECURE, "open"),
+        (ANALYSIS + SECURE, "open"),
+        (SECUREBOOST, "open"),
+        (SECUREBOOST + "label_epsilon = 2.0\n", "open"),
+        (FEDAVG + PRIVACY.format(1.0), "good"),
+        (FEDAVG + PRIVACY.format(50.0), "open"),
+    ],
+)
+def test_only_moderate_dp_is_good_and_the_threat_model_is_stated(tmp_path: Path, text: str, tone: str) -> None:
+    declared = statement(parse(tmp_path, text))
+    section = describe_guarantee(declared, None)
+    assert section.tone == tone and ("no differential privacy" in section.lead) == (not declared.dp)
+    assert declared.threats[0] in flatten(section) and "that of the threat model" not in flatten(section, True)
+
+
+def test_remaining_budget_names_runs_that_it_does_not_count() -> None:
+    counted = describe_cost(BudgetFacts(1.5, 3.0, 4.5, 5.0, "", 0), "hearts")
+    assert "0.5 then remains" in counted.lead and "without" not in flatten(counted)
+    gap = describe_cost(BudgetFacts(1.5, 3.0, 4.5, 5.0, "", 2), "hearts")
+    assert "not counted" in gap.lead and "2 earlier runs used hearts without a privacy budget" in flatten(gap)
+
+
+async def start_nodes(fed: Federation) -> None:
+    """Start three nodes with tables. Only the first asks its owner."""
+    rows = [(f"p{row}", 30 + row, row * 7 % 11, "yes" if row > 60 else "no") for row in range(120)]
+    table = fed.folder / "table.csv"
+    table.write_text("id,age,ldl,sick\n" + "".join(",".join(map(str, row)) + "\n" for row in rows))
+    data = {
+        "hearts": Binding(f"csv:{table}", options={"target": "sick", "drop": ["id"]}),
+        "labels": Binding(f"csv:{table}?ids=id&target=sick", options={"drop": ["ldl"]}),
+        "columns": Binding(f"csv:{table}?ids=id", options={"drop": ["age", "sick"]}),
+    }
+    for name in fed.names:
+        policy = replace(ANYTHING, approval="manual" if name == "node-0" else "automatic")
+        await fed.start_node(name, NodeSettings(data=data, policy=policy))
+
+
+async def review_and_run(fed: Federation, text: str, **fields):
+    """Return the request and its sections, after checking them against the node's audit log of the approved run."""
+    node, home = fed.nodes["node-0"], fed.folder / "node-0"
+    run = await fed.submit(text, **{"data": "hearts", **fields})
+    await fed.until(lambda: node.runs.state(run) == "pending")
+    (request,) = (await asyncio.to_thread(owner_socket.list_pending, home)).runs
+    sections = {section.key: section for section in review_run(request)}
+    assert [*sections] == ["who", "data", "leaves", "audience", "guarantee", "cost"]
+    node.offers.approve(run)
+    view = await fed.end(run)
+    assert view.status == "completed", view.cause
+    assert request.facts.digest == view.digest == parse(fed.folder, text).digest
+
+    hosts = {"observer": "hub"} | {each.party: each.host for each in view.participants}
+    sent = [each.fields for each in records(home / "audit.log") if each.kind == "sent" and each.fields["run"] == run]
+    announced = {disclosure.tag for disclosure in flows.list_outgoing(request.statement, request.facts)}
+    assert sent and {fields["tag"] for fields in sent} <= announced
+    for fields in sent:
+        assert hosts[fields["receiver"]] in sections["audience"].lead
+        assert fields["receiver"] == "observer" or fields["discloses"] in flatten(sections["leaves"], details=True)
+    return request, {key: flatten(section) for key, section in sections.items()}
+
+
+@pytest.mark.slow
+def test_review_states_what_the_run_does(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with federation(tmp_path, iris(3), processes=True, start=()) as fed:
+            await start_nodes(fed)
+            async with owner_socket.listening(fed.folder / "node-0", fed.nodes["node-0"], Log("node")):
+                await check_horizontal(fed)
+                await check_others(fed)
+
+    drive(scenario(), 900.0)
+
+
+async def check_horizontal(fed: Federation) -> None:
+    plain, text = await review_and_run(fed, FEDAVG + '[data]\nsource = "sklearn:iris"\nparties = 3\n')
+    assert all(words in text["data"] for words in ("120 rows", "table.csv", "age ldl", "sick", "does not count"))
+    assert "readable by their receiver" in text["leaves"] and "test examples" in text["leaves"]
+    assert "the hub stores the model" in text["audience"]
+    assert [line for line, unused in list_plan_lines(plain) if unused][:2] == ["[data]", 'source = "sklearn:iris"']
+
+    query, text = await review_and_run(fed, 'name = "ages"\n' + ANALYSIS + SECURE)
+    assert "Columns of the query  age" in text["data"] and "ldl" not in text["data"] and "sick" not in text["data"]
+    assert "secure aggregation" in text["leaves"] and compare_plans(query)[1] == []
+
+    private, text = await review_and_run(fed, FEDAVG + SECURE + PRIVACY.format(1.0))
+    assert "test examples" not in text["leaves"] and "node-1 and node-2" in text["audience"]
+    assert "costs ε = 1." in text["cost"] and "2 earlier runs used hearts without" in text["cost"]
+    assert private.facts.related.run == plain.run and "+[privacy]" in compare_plans(private)[1]
+
+
+async def check_others(fed: Federation) -> None:
+    _, text = await review_and_run(fed, FEDAVG, server="node-1")
+    assert "To node-1 (server)" in text["leaves"] and "(node-1) sees every update" in text["guarantee"]
+    assert "stays with its owner: node-1" in text["audience"] and "hub stores" not in text["audience"]
+
+    _, text = await review_and_run(fed, GOSSIP)
+    assert "To node-1 and node-2 (peer)" in text["leaves"]
+
+    request, text = await review_and_run(fed, SECUREBOOST, roles=VERTICAL)
+    assert "ldl" in text["data"] and "age" not in text["data"].partition("table.csv")[2]
+    assert "To node-1 (guest)" in text["leaves"] and "histograms" in text["leaves"]
+    assert "which rows share a leaf" not in text["leaves"] and "random group" not in text["leaves"]
+    assert sum(len(item.points) for item in review_run(request)[2].items if not item.is_detail) <= 8
