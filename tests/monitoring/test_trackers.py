@@ -131,7 +131,7 @@ def test_mlflow_logs_values_and_final_status(mlflow_uri: str, status: Status, ml
         run.data.params.items() >= {"protocol.name": "fedavg", "aggregation.0.bound": "10.0", "parties": "10"}.items()
     )
     assert run.data.metrics["traffic/TrainTask/bytes"] == 400
-    assert run.data.metrics["odd _name_ _"] == 1.0
+    assert run.data.metrics["odd _name_ é"] == 1.0
     assert math.isnan(run.data.metrics["test_loss"])
     assert (run.data.tags["hansa.cause"], run.data.tags["hansa.digest"]) == ("because", "abc")
     path = Path(client.download_artifacts(run.info.run_id, "plan.toml"))
@@ -180,9 +180,13 @@ def test_mlflow_invalid_uri_gives_one_line_error(mlflow_uri: str, tmp_path: Path
 
 def wandb_records(folder: Path) -> Iterator[Any]:
     """Yield the records of an offline run: protocol buffers in LevelDB's log format."""
-    proto: Any = importlib.import_module("wandb.proto.wandb_internal_pb2")
     importlib.import_module("wandb").teardown()  # a run's end does not wait for its file to be written; this does
-    (path,) = folder.rglob("*.wandb")
+    for path in folder.rglob("*.wandb"):
+        yield from read_wandb_file(path)
+
+
+def read_wandb_file(path: Path) -> Iterator[Any]:
+    proto: Any = importlib.import_module("wandb.proto.wandb_internal_pb2")
     file = io.BytesIO(path.read_bytes())
     file.seek(7)
     payload = b""
@@ -262,3 +266,53 @@ def test_wandb_tracks_two_concurrent_runs(quiet_wandb: Path) -> None:
 def test_wandb_rejects_unknown_mode(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="'offline', 'online' or 'disabled'"):
         WandB("p", mode="of-line", folder=tmp_path)  # type: ignore[arg-type]
+
+
+def reattach(create: Any) -> None:
+    """Follow a networked run three times: up to round 1, to its end, and again after its end."""
+    info = RunInfo("digits", PLAN, "abc", 3, 2, 0, settings={"run": "00000000000000ff"}, virtual=False)
+    for rounds, status in ((2, "interrupted"), (4, "completed"), (4, "completed")):
+        tracker = create()
+        tracker.begin(info)
+        for number in range(rounds):
+            tracker.round(RoundRecord(number, {"test_accuracy": number / 4}, {}, "", 0.0, 0.0))
+        tracker.end(RunEnd(status, "", 1.0, {"TrainTask": {"bytes": 400}} if status == "completed" else {}))  # type: ignore[arg-type]
+
+
+EACH_ROUND_ONCE = [(0, 0.0), (1, 0.25), (2, 0.5), (3, 0.75)]
+
+
+def test_tensorboard_logs_each_round_once_after_reattaching(tmp_path: Path) -> None:
+    accumulator = pytest.importorskip("tensorboard.backend.event_processing.event_accumulator")
+    reattach(lambda: TensorBoard(tmp_path))
+    events = accumulator.EventAccumulator(str(tmp_path), purge_orphaned_data=False).Reload()
+    assert [(point.step, point.value) for point in events.Scalars("test_accuracy")] == EACH_ROUND_ONCE
+    assert len(events.Scalars("traffic/TrainTask/bytes")) == len(events.Tensors("end")) == 1
+
+
+@pytest.mark.slow
+def test_mlflow_continues_its_run_after_reattaching(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("MLFLOW_DISABLE_TELEMETRY", "true")
+    monkeypatch.setenv("MLFLOW_ALLOW_FILE_STORE", "true")
+    client = pytest.importorskip("mlflow.tracking").MlflowClient((tmp_path / "store").as_uri())
+    reattach(lambda: MLflow("trial", client.tracking_uri))
+    (run,) = client.search_runs([client.get_experiment_by_name("trial").experiment_id])
+    history = client.get_metric_history(run.info.run_id, "test_accuracy")
+    assert [(point.step, point.value) for point in history] == EACH_ROUND_ONCE and run.info.status == "FINISHED"
+    assert len(client.get_metric_history(run.info.run_id, "traffic/TrainTask/bytes")) == 1
+
+    metrics = {"准确率": 1.0, "召回率": 2.0, "f1@5": 3.0, "f1#5": 4.0, "é" * 200: 5.0}
+    tracker = MLflow("names", client.tracking_uri)
+    tracker.begin(RunInfo("", PLAN, "abc", 1, 1, 1))
+    tracker.round(RoundRecord(0, metrics, {}, "", 0.0, 0.0))
+    (run,) = client.search_runs([client.get_experiment_by_name("names").experiment_id])
+    assert {*metrics.values()} <= {*run.data.metrics.values()} and run.data.metrics["召回率"] == 2.0
+
+
+@pytest.mark.slow
+def test_wandb_logs_each_round_once_after_reattaching(quiet_wandb: Path) -> None:
+    reattach(lambda: WandB("project", folder=quiet_wandb))
+    records = list(wandb_records(quiet_wandb))
+    rows = [items(record.history.item) for record in records if record.HasField("history")]
+    assert sorted((int(row["_step"]), float(row["test_accuracy"])) for row in rows) == EACH_ROUND_ONCE
+    assert {record.run.run_id for record in records if record.HasField("run")} == {"00000000000000ff"}

@@ -61,6 +61,11 @@ class RunInfo:
     signature: Mapping[str, Any] = field(default_factory=dict, kw_only=True)
     bundle: bytes = field(default=b"", kw_only=True, repr=False)
 
+    @property
+    def run_id(self) -> str:
+        """The ID of a networked run, by which a tracker recognizes one that it has logged before; empty in a simulation."""
+        return "" if self.virtual else str(self.settings.get("run", ""))
+
 
 @dataclass(frozen=True)
 class RoundRecord:

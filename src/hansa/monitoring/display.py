@@ -65,7 +65,7 @@ class Notebook:
     def begin(self, info: RunInfo) -> None:
         """Show the empty bar."""
         self._name, self._rounds = info.name or "run", info.rounds or 0
-        self._replace = self._show(self._bar(info.first_round, f"{info.parties:,} parties"))
+        self._replace = self._show(self._bar(info.first_round, f"{info.parties:,} parties" * bool(info.parties)))
 
     def round(self, record: RoundRecord) -> None:
         """Update the bar, at most once every :data:`REDRAW_INTERVAL` seconds."""

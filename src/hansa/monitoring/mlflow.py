@@ -6,6 +6,7 @@ import os
 import re
 import time
 from collections.abc import Callable, Mapping
+from hashlib import sha256
 from pathlib import Path
 from typing import Any, Final, final
 
@@ -16,6 +17,7 @@ from hansa.reporting.compare import flat
 
 _STATUS: Final = {"completed": "FINISHED", "stopped": "FINISHED", "interrupted": "KILLED", "failed": "FAILED"}
 _MAX_VALUE_LENGTH: Final = 500
+_MAX_KEY_BYTES: Final = 240
 _BATCH: Final = 100
 _FILE_STORE: Final = "MLFLOW_ALLOW_FILE_STORE"
 
@@ -26,6 +28,7 @@ class MLflow:
 
     It uses its own client and does not touch MLflow's global state. MLflow accepts a file store only if
     ``MLFLOW_ALLOW_FILE_STORE`` is set, so the tracker sets that variable, if unset, when ``uri`` is a folder.
+    Following a networked run again continues its MLflow run after the last logged round.
 
     Args:
         experiment: the experiment name; created if missing.
@@ -53,6 +56,9 @@ class MLflow:
         self._clock = clock
         self._run = ""
         self._last = 0
+        self._names: dict[str, str] = {}  # by key
+        self._logged = -1  # the last round that an earlier tracker logged
+        self._is_remote = self._has_traffic = False
         try:
             self._client: Any = MlflowClient(tracking_uri=uri)
             existing = self._client.get_experiment_by_name(experiment)
@@ -63,43 +69,73 @@ class MLflow:
 
     def begin(self, info: RunInfo) -> None:
         """Start a run in MLflow, and log the plan."""
-        run = self._client.create_run(self._experiment, run_name=info.name or None)
+        self._is_remote, self._logged, self._has_traffic = bool(info.run_id), -1, False
+        if info.run_id and self._reopen(info.run_id):
+            return
+        identity = {"hansa.run": info.run_id} if info.run_id else None
+        run = self._client.create_run(self._experiment, tags=identity, run_name=info.name or None)
         self._run = run.info.run_id
         settings = {**flat(tables_of(info.plan)), "parties": info.parties, "parameters": info.parameters}
-        params = [self._param(_sanitize_key(key), str(value)[:_MAX_VALUE_LENGTH]) for key, value in settings.items()]
+        params = [self._param(self._assign_key(key), str(value)[:_MAX_VALUE_LENGTH]) for key, value in settings.items()]
         tags = [self._tag("hansa.digest", info.digest), self._tag("hansa.first_round", str(info.first_round))]
         for start in range(0, len(params), _BATCH):
             self._client.log_batch(self._run, params=params[start : start + _BATCH])
         self._client.log_batch(self._run, tags=tags)
         self._client.log_text(self._run, info.plan, "plan.toml")
 
+    def _reopen(self, run_id: str) -> bool:
+        """Continue the MLflow run of a networked run; return False if there is none."""
+        found = self._client.search_runs([self._experiment], f"tags.`hansa.run` = {run_id!r}", max_results=1)
+        if not found:
+            return False
+        self._run = found[0].info.run_id
+        self._logged = max(
+            (point.step for point in self._client.get_metric_history(self._run, "real_seconds")), default=-1
+        )
+        self._last = max(self._logged, 0)
+        self._has_traffic = any(name.startswith("traffic/") for name in found[0].data.metrics)
+        self._client.update_run(self._run, status="RUNNING")
+        return True
+
     def round(self, record: RoundRecord) -> None:
         """Log a round's metrics."""
-        self._last = record.round
+        if record.round <= self._logged:
+            return
+        self._last, self._has_traffic = record.round, False
         self._log({**record.metrics, "virtual_seconds": record.time, "real_seconds": record.seconds}, record.round)
 
     def end(self, end: RunEnd) -> None:
         """Log traffic, baselines and the cause, and end the run with its status."""
-        for kind, counts in end.traffic.items():
+        if self._is_remote and end.status == "interrupted":
+            return  # only the client stopped following it
+        for kind, counts in () if self._has_traffic else end.traffic.items():
             self._log({f"traffic/{kind}/{unit}": float(count) for unit, count in counts.items()}, self._last)
         for name, metrics in end.baselines.items():
             self._log({f"baseline/{name}/{metric}": value for metric, value in metrics.items()}, self._last)
         self._client.set_tag(self._run, "hansa.status", end.status)
-        if end.cause:
+        if end.cause or self._logged >= 0:  # a resumed run no longer has its earlier cause
             self._client.set_tag(self._run, "hansa.cause", end.cause[:_MAX_VALUE_LENGTH])
         self._client.set_terminated(self._run, _STATUS[end.status])
 
+    def _assign_key(self, name: str) -> str:
+        """Return the key of a metric or parameter, with a digest appended if another name has the same one."""
+        key = _sanitize_key(name)
+        if self._names.setdefault(key, name) == name:
+            return key
+        return f"{key}-{sha256(name.encode(errors='replace')).hexdigest()[:6]}"
+
     def _log(self, values: Mapping[str, float], step: int) -> None:
         now = int(self._clock() * 1000)
-        metrics = [self._metric(_sanitize_key(name), float(value), now, step) for name, value in values.items()]
+        metrics = [self._metric(self._assign_key(name), float(value), now, step) for name, value in values.items()]
         for start in range(0, len(metrics), _BATCH):
             self._client.log_batch(self._run, metrics=metrics[start : start + _BATCH])
 
 
 def _sanitize_key(name: str) -> str:
-    """Return a name that MLflow accepts: letters, digits and ``_ - . / space``.
+    """Return a name that MLflow accepts: letters of any script, digits and ``_ - . / space``, short enough for a file.
 
-    >>> _sanitize_key("aggregation[0].bound")
-    'aggregation.0.bound'
+    >>> _sanitize_key("aggregation[0].bound"), _sanitize_key("准确率@5")
+    ('aggregation.0.bound', '准确率_5')
     """
-    return re.sub(r"[^\w\-. /]", "_", re.sub(r"\[(\d+)\]", r".\1", name), flags=re.ASCII)
+    key = re.sub(r"[^\w\-. /]", "_", re.sub(r"\[(\d+)\]", r".\1", name))
+    return key.encode()[:_MAX_KEY_BYTES].decode(errors="ignore")

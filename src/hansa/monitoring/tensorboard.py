@@ -16,6 +16,7 @@ class TensorBoard:
     """A tracker that writes event files; show them with ``tensorboard --logdir FOLDER``.
 
     A run resumed in the same folder replaces the rounds that it repeats. Non-finite values are written as they are.
+    Following a networked run again continues after the last round that the folder holds of it.
 
     Args:
         folder: the directory for the event files; created if missing.
@@ -27,6 +28,7 @@ class TensorBoard:
 
     def __init__(self, folder: str | Path, clock: Callable[[], float] = time.time) -> None:
         try:
+            from tensorboard.backend.event_processing.event_file_loader import LegacyEventFileLoader
             from tensorboard.compat.proto import event_pb2, summary_pb2
             from tensorboard.plugins.text import metadata
             from tensorboard.summary.writer.event_file_writer import EventFileWriter
@@ -38,14 +40,19 @@ class TensorBoard:
         self._text: Any = metadata
         self._tensors: Any = tensor_util
         self._open: Any = EventFileWriter
+        self._loader: Any = LegacyEventFileLoader
         self._writer: Any = None
         self._folder = Path(folder)
         self._clock = clock
         self._last = 0
+        self._earlier: dict[str, int] = {}  # the last step of each tag that earlier trackers wrote
+        self._is_remote = False
 
     def begin(self, info: RunInfo) -> None:
         """Open an event file and write the plan and run metadata."""
-        self._writer = self._open(str(self._folder))
+        self._is_remote, suffix = bool(info.run_id), f".{info.run_id}" if info.run_id else ""
+        self._earlier = self._read_steps(suffix) if suffix else {}
+        self._writer = self._open(str(self._folder), filename_suffix=suffix)
         if info.first_round:
             log = self._events.SessionLog(status=self._events.SessionLog.START)
             self._add(info.first_round + 1, session_log=log)
@@ -66,6 +73,9 @@ class TensorBoard:
 
     def end(self, end: RunEnd) -> None:
         """Write the run's status and cause, and close the file."""
+        if self._is_remote and end.status == "interrupted":  # only the client stopped following it
+            self._writer.close()
+            return
         self._add_text("end", f"{end.status}{': ' if end.cause else ''}{end.cause}", self._last)
         for kind, counts in end.traffic.items():
             self._add_scalars({f"traffic/{kind}/{unit}": float(count) for unit, count in counts.items()}, self._last)
@@ -73,14 +83,28 @@ class TensorBoard:
             self._add_scalars({f"baseline/{name}/{metric}": value for metric, value in metrics.items()}, self._last)
         self._writer.close()
 
+    def _read_steps(self, suffix: str) -> dict[str, int]:
+        steps: dict[str, int] = {}
+        for file in self._folder.glob(f"events.out.tfevents.*{suffix}"):
+            for event in self._loader(str(file)).Load():
+                steps |= {value.tag: max(event.step, steps.get(value.tag, 0)) for value in event.summary.value}
+        return steps
+
     def _add(self, step: int, **content: Any) -> None:
         self._writer.add_event(self._events.Event(wall_time=self._clock(), step=step, **content))
 
     def _add_scalars(self, values: Mapping[str, float], step: int) -> None:
-        scalars = [self._summaries.Summary.Value(tag=name, simple_value=value) for name, value in values.items()]
-        self._add(step, summary=self._summaries.Summary(value=scalars))
+        scalars = [
+            self._summaries.Summary.Value(tag=name, simple_value=value)
+            for name, value in values.items()
+            if step > self._earlier.get(name, -1)
+        ]
+        if scalars:
+            self._add(step, summary=self._summaries.Summary(value=scalars))
 
     def _add_text(self, tag: str, content: str, step: int) -> None:
+        if step <= self._earlier.get(tag, -1):
+            return
         value = self._summaries.Summary.Value(
             tag=tag,
             metadata=self._text.create_summary_metadata(display_name=tag, description=""),

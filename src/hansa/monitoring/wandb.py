@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+from hashlib import sha256
 from pathlib import Path
 from typing import Any, Literal, final
 
@@ -15,7 +17,8 @@ class WandB:
     """A tracker that logs to Weights & Biases: the plan as configuration, metrics by round, the run's end as summary.
 
     Only what Hansa reports is logged: no source code, no console, no machine, packages or repository. Offline,
-    everything stays in a folder until ``wandb sync`` sends it.
+    everything stays in a folder until ``wandb sync`` sends it. A networked run keeps its ID in Weights & Biases, and
+    following it again with the same folder continues after the last logged round.
 
     Args:
         project: the project's name.
@@ -44,6 +47,8 @@ class WandB:
         self._mode = mode
         self._folder = None if folder is None else Path(folder)
         self._run: Any = None
+        self._cursor: Path | None = None  # holds the last logged round; an offline run cannot be asked for it
+        self._logged = -1
 
     def begin(self, info: RunInfo) -> None:
         """Start a run in Weights & Biases, with the plan as its configuration."""
@@ -65,6 +70,13 @@ class WandB:
             "parameters": info.parameters,
             "first_round": info.first_round,
         }
+        self._cursor, self._logged, identity = None, -1, dict[str, str]()
+        if info.run_id and self._mode != "disabled":
+            name = sha256(f"{self._project}/{self._mode}/{info.run_id}".encode()).hexdigest()[:16]
+            self._cursor = (self._folder or Path()) / "wandb" / f"hansa-{name}.round"
+            with contextlib.suppress(OSError, ValueError):
+                self._logged = int(self._cursor.read_text(encoding="ascii"))
+            identity = {"id": info.run_id} | ({"resume": "allow"} if self._mode == "online" else {})
         self._run = self._library.init(
             project=self._project,
             name=info.name or None,
@@ -73,20 +85,30 @@ class WandB:
             config={"plan": tables_of(info.plan), **metadata},
             settings=settings,
             reinit="create_new",
+            **identity,
         )
 
     def round(self, record: RoundRecord) -> None:
         """Log a round's metrics."""
+        if record.round <= self._logged:
+            return
         values = {**record.metrics, "virtual_seconds": record.time, "real_seconds": record.seconds}
-        self._run.log(values, step=record.round)
+        if self._cursor is None:
+            self._run.log(values, step=record.round)
+            return
+        self._run.log(values, step=record.round, commit=True)  # else the round would show only when the next one ends
+        self._cursor.parent.mkdir(parents=True, exist_ok=True)
+        self._cursor.write_text(str(record.round), encoding="ascii")
 
     def end(self, end: RunEnd) -> None:
         """Write traffic, baselines and the cause into the summary, and end the run."""
+        is_detached = self._cursor is not None and end.status == "interrupted"  # the networked run continues
+        status = "running" if is_detached else end.status
         traffic = {f"traffic/{kind}/{unit}": n for kind, counts in end.traffic.items() for unit, n in counts.items()}
         baselines = {
             f"baseline/{name}/{metric}": value
             for name, metrics in end.baselines.items()
             for metric, value in metrics.items()
         }
-        self._run.summary.update({"status": end.status, "cause": end.cause, **traffic, **baselines})
+        self._run.summary.update({"status": status, "cause": end.cause, **traffic, **baselines})
         self._run.finish(exit_code=1 if end.status == "failed" else 0)

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import importlib
 import subprocess
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -17,7 +16,6 @@ import hansa.simulation.simulate as simulating
 from hansa import plan as planning
 from hansa._installation import join_command
 from hansa.analytics import Analysis
-from hansa.artifacts.records import Tracker
 from hansa.cli.home import hint
 from hansa.cli.needs import simulation_needs
 from hansa.cli.output import Json, emit, show, write
@@ -26,7 +24,8 @@ from hansa.config.bundles.folder import describe_bundle
 from hansa.config.extras import require
 from hansa.data import ByColumn, FederatedData
 from hansa.data.readers.detection.record import describe_record
-from hansa.errors import ConfigError, nearest
+from hansa.errors import ConfigError
+from hansa.monitoring.by_name import create_tracker
 from hansa.monitoring.progress import progress
 from hansa.monitoring.run_folder import holds_run, numbered
 from hansa.plan import Plan
@@ -35,12 +34,6 @@ from hansa.simulation.plan_data import load_role_data
 from hansa.simulation.run import Run
 from hansa.simulation.settings import TABLES, Simulation, build_settings
 
-_TRACKERS: Mapping[str, str] = {
-    "tensorboard": "TensorBoard",
-    "mlflow": "MLflow",
-    "wandb": "WandB",
-    "otel": "OpenTelemetry",
-}
 _EXIT_CODES = {"completed": 0, "stopped": 0, "interrupted": 130, "failed": 1}
 
 
@@ -100,7 +93,7 @@ def simulate(
                 f"the rows of all files are pooled and split into {len(data)} parties; without partition and parties, each file is a party"
             )
     folder = resume or numbered(out or Path("runs", f"{plan.name or file.stem}-*"))
-    trackers = [progress(json), *(_create_tracker(name, plan, folder) for name in tracker or [])]
+    trackers = [progress(json), *(create_tracker(name, plan.name, folder) for name in tracker or [])]
     console = _start_console(folder.parent) if with_console else None
     run = simulating.simulate(
         plan,
@@ -166,21 +159,6 @@ def _load_plan(
     if plan.bundle is not None:
         hint("\n".join(describe_bundle(plan.bundle)))
     return plan, build_settings(others)
-
-
-def _create_tracker(name: str, plan: Plan, folder: Path) -> Tracker:
-    if name not in _TRACKERS:
-        raise ConfigError(f"no tracker is named {name!r}; {nearest(name, _TRACKERS)}")
-    module = importlib.import_module(f"hansa.monitoring.{name}")
-    if name == "tensorboard":
-        tracker: Tracker = module.TensorBoard(folder / "tensorboard")
-    elif name == "mlflow":
-        tracker = module.MLflow(plan.name or "hansa")
-    elif name == "otel":
-        tracker = module.OpenTelemetry()
-    else:
-        tracker = module.WandB(plan.name or "hansa", folder=folder)
-    return tracker
 
 
 def finish(run: Run, folder: Path, json: bool, resume_command: str = "", resumed: bool = False) -> None:
