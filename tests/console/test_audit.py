@@ -66,4 +66,9 @@ def test_member_links_depend_on_kind(tmp_path: Path) -> None:
     for kind in ("operator", "submitter", "observer", "node"):
         credentials = cast(Any, replace(operator, member="eve"))
         links[kind] = [*Member(tmp_path, lambda credentials=credentials: credentials, lambda kind=kind: kind).links]  # type: ignore[misc]
-    assert links == {"operator": ["Members", "Audit log"], "submitter": [], "observer": [], "node": []}
+    assert links == {
+        "operator": ["Data", "Members", "Audit log"],
+        "submitter": ["Data"],
+        "observer": [],
+        "node": ["Data"],
+    }

@@ -53,6 +53,7 @@ PANELS: Final[Mapping[str, Mapping[str, tuple[str, str]]]] = {
         "revoke": ("federation.members.revoke", "Revoke a member's access immediately."),
     },
     "Federated runs": {
+        "data": ("federation.catalogue.list_data", "List the nodes and the datasets that they publish."),
         "submit": ("federation.submit.submit", "Submit a plan to the federation."),
         "runs": ("federation.runs.list_runs", "List the runs visible to you, newest first."),
         "watch": ("federation.watch.watch", "Follow a run's progress until it ends."),

@@ -41,7 +41,7 @@ from hansa.console.audit import log_page, outflow_page
 from hansa.console.feed import Source
 from hansa.console.member import Member
 from hansa.console.member_view import MemberView
-from hansa.console.operations import members_page, run_controls
+from hansa.console.operations import data_page, members_page, run_controls
 from hansa.console.routing import Context, Endpoint, redirect
 from hansa.console.sessions import SESSION_TTL, Principal, Session, Sessions
 from hansa.errors import (
@@ -62,6 +62,7 @@ if TYPE_CHECKING:
 
 ROUTERS: Final = (
     members_page.router,
+    data_page.router,
     run_controls.router,
     approval_page.router,
     outflow_page.router,

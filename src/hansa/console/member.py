@@ -53,6 +53,7 @@ class Member:
     def list_links(self, kind: str, *, owner: bool) -> Mapping[str, str]:
         """Return the URLs by label of the pages that a kind of member may open, as the console's owner or as a guest."""
         pages = {
+            "Data": ("/data", kind == "node" or _may(kind, "see", "catalogue")),
             "Members": ("/members", _may(kind, "see", "member")),
             "Requests": ("/requests", owner and kind == "node"),
             "Sent": ("/sent", owner and kind == "node" and self._files.exists),

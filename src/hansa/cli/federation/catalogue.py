@@ -1,0 +1,54 @@
+"""``hansa data``: the federation's nodes and their published datasets."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+import typer
+
+from hansa.cli.home import Home, hint, home_of, same_home, table, terminal
+from hansa.cli.output import Json, emit, show
+from hansa.errors import ConfigError, nearest
+
+
+def list_data(
+    name: Annotated[str, typer.Argument(metavar="[NAME]", help="Show this dataset's columns at each node.")] = "",
+    home: Home = None,
+    json: Json = False,
+) -> None:
+    """List the nodes and the datasets that they publish.
+
+    A node's owner publishes a dataset with publish = true in its [data.NAME] table.
+    """
+    home_dir = home_of(home, "hansa data")
+    from hansa.deployment import client
+    from hansa.deployment.catalogue import listing
+
+    nodes = client.list_nodes(client.credentials_at(home_dir))
+    datasets = listing.group_by_name(nodes)
+    if name and name not in datasets:
+        known = nearest(name, datasets) if datasets else "none is published"
+        raise ConfigError(f"no node publishes a dataset {name!r} that you may use; {known}")
+    if name:
+        nodes = [
+            msgspec.structs.replace(node, datasets=(datasets[name][node.name],))
+            for node in nodes
+            if node.name in datasets[name]
+        ]
+    if json:
+        listed = msgspec.to_builtins(nodes)
+        for node, entry in zip(nodes, listed, strict=True):
+            for dataset, fields in zip(node.datasets, entry["datasets"], strict=True):
+                fields |= {"target": dataset.target, "ids": dataset.ids}
+        emit(listed)
+        return
+    show(table(listing.list_rows(nodes), listing.HEADS, terminal()))
+    if not datasets:
+        hint("no dataset is published for you; a node's owner sets publish = true in [data.NAME] of node.toml")
+    elif not name and len(datasets) > 1:
+        hint(f"show a dataset's columns: hansa data NAME{same_home(home)}")
+    else:
+        heads, rows = listing.compare_columns(datasets[name or min(datasets)])
+        if rows:
+            show(f"\n{table(rows, heads)}")
