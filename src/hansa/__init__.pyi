@@ -9,6 +9,7 @@ from hansa import errors as errors
 from hansa import horizontal as horizontal
 from hansa import learners as learners
 from hansa import monitoring as monitoring
+from hansa import remote as remote
 from hansa import simulation as simulation
 from hansa import vertical as vertical
 from hansa.aggregation import adaptive_clip as adaptive_clip
@@ -105,6 +106,7 @@ from hansa.learners.optimizers import SGD as SGD
 from hansa.learners.optimizers import Adam as Adam
 from hansa.learners.optimizers import AdamW as AdamW
 from hansa.plan import Plan as Plan
+from hansa.remote.connection import connect as connect
 from hansa.simulation.run import Run as Run
 from hansa.simulation.settings import Simulation as Simulation
 from hansa.simulation.simulate import simulate as simulate

@@ -45,12 +45,16 @@ PANELS: Final[Mapping[str, Mapping[str, tuple[str, str]]]] = {
         "export": ("model.export.export", "Export a run's model (ONNX, peft, ...) or its model card."),
         "model": ("model.command.model", "Create, verify, watermark and encrypt model files."),
     },
-    "Federation membership": {
+    "Members, nodes and approvals": {
         "hub": ("federation.members.hub", "Run the hub; the first start creates the federation."),
         "invite": ("federation.invite.invite", "Create a single-use invitation token for a new member."),
         "join": ("federation.members.join", "Join a federation with an invitation token."),
         "members": ("federation.members.members", "List the federation's members and their connection status."),
         "revoke": ("federation.members.revoke", "Revoke a member's access immediately."),
+        "node": ("federation.members.node", "Run a node, which joins the runs that its policy allows."),
+        "pending": ("federation.approvals.pending", "List the runs awaiting your approval."),
+        "approve": ("federation.approvals.approve", "Approve your node's participation in a pending run."),
+        "refuse": ("federation.approvals.refuse", "Reject your node's participation in a pending run."),
     },
     "Federated runs": {
         "data": ("federation.catalogue.list_data", "List the nodes and the datasets that they publish."),
@@ -62,12 +66,6 @@ PANELS: Final[Mapping[str, Mapping[str, tuple[str, str]]]] = {
         "resume": ("federation.runs.resume", "Resume a stopped or failed run from its last checkpoint."),
         "forget": ("federation.runs.forget", "Delete a run from the hub, or unlearn a party in a simulation."),
         "fetch": ("federation.runs.fetch", "Download a run's model, metrics and report."),
-    },
-    "Node and approvals": {
-        "node": ("federation.members.node", "Run a node, which joins the runs that its policy allows."),
-        "pending": ("federation.approvals.pending", "List the runs awaiting your approval."),
-        "approve": ("federation.approvals.approve", "Approve your node's participation in a pending run."),
-        "refuse": ("federation.approvals.refuse", "Reject your node's participation in a pending run."),
     },
     "Auditing and maintenance": {
         "audit": ("audit.command.audit", "Inspect and verify audit logs, or audit a plan by attacking it."),

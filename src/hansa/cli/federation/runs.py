@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -11,12 +11,9 @@ import typer
 from hansa.cli.home import Home, date, hint, home_of, same_home, table, terminal
 from hansa.cli.output import Json, emit, show
 from hansa.core.escaping import printable
-from hansa.errors import ConfigError, HansaError, Unreachable
+from hansa.errors import ConfigError
 
 if TYPE_CHECKING:
-    from hansa.core.message import Message
-    from hansa.core.params import Params
-    from hansa.core.tensor import Array
     from hansa.deployment.identity import Credentials
     from hansa.deployment.wire.api import RunView
 
@@ -186,26 +183,15 @@ def fetch(
     home_dir = home_of(home, "hansa fetch")
     from hansa.artifacts.result_table import describe_answer, get_answer
     from hansa.artifacts.saved_run import read_tail
-    from hansa.deployment import client, fetching
-    from hansa.deployment.node import local_models
+    from hansa.deployment import client
     from hansa.monitoring.run_folder import numbered
+    from hansa.remote.download import download, to_folder_name
 
     credentials = client.credentials_at(home_dir)
     view = client.find_run(credentials, run)
-    folder = numbered(out or Path("runs", f"{_to_folder_name(view.name)}-*"))
-    local_params: Mapping[str, Params] = {}
-    tables: Mapping[str, Message] = {}
-    unshared: Mapping[str, Mapping[str, Array]] = {}
-    here = ""
-    if credentials.identity.kind == "node":
-        try:
-            local_params, tables = local_models.models(home_dir, view.run), local_models.tables(home_dir, view.run)
-            unshared, here = local_models.read_unshared(home_dir, view.run), credentials.identity.name
-        except Unreachable as error:
-            hint(f"fetching from the hub only: {error}")
-    written = fetching.fetch(credentials, view.run, folder, local_params, tables, unshared=unshared)
-    if credentials.identity.kind == "node":
-        written += _write_local_files(home_dir, view.run, folder)
+    folder = numbered(out or Path("runs", f"{to_folder_name(view.name)}-*"))
+    fetched = download(home_dir, credentials, view.run, folder, hint)
+    written, tables, here = fetched.files, fetched.tables, fetched.here
     if json:
         emit({"folder": str(folder), "files": sorted(path.name for path in written)})
         return
@@ -223,24 +209,6 @@ def fetch(
         show(f"model guarantee: {printable(str(guarantee), 4000)}")
     if folder / "report.html" in written:
         show(f"report: {folder / 'report.html'}")
-
-
-def _write_local_files(home_dir: Path, run: str, folder: Path) -> list[Path]:
-    """Write what only the node has: the signature of its data, and its party's personalized model, if any."""
-    from hansa.deployment.node import local_models
-
-    written = []
-    for write, name in (
-        (local_models.write_signature, "signature"),
-        (local_models.write_personal, "personalized model"),
-    ):
-        try:
-            written.append(write(home_dir, run, folder))
-        except HansaError as error:
-            hint(f"{name} not fetched: {error}")
-            if isinstance(error, Unreachable):
-                break
-    return [path for path in written if path is not None]
 
 
 def show_next_steps(credentials: Credentials, run: str, home: Path | None) -> None:
@@ -272,9 +240,3 @@ def _explain_remainder(credentials: Credentials, view: RunView, here: str, fetch
         "no result was fetched, and a hub of release 0.2.0 does not record where it is: try hansa fetch on each node"
     )
     return [] if fetched else [unknown]
-
-
-def _to_folder_name(name: str) -> str:
-    """Return a safe folder name for a run's name, which may contain any characters."""
-    safe = "".join(c if c.isascii() and (c.isalnum() or c in "-_") else "-" for c in name[:60]).strip("-")
-    return safe or "run"

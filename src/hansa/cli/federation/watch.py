@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -21,8 +21,13 @@ if TYPE_CHECKING:
     from hansa.deployment.identity import Credentials
     from hansa.deployment.wire.api import Event, RunView
 
+Trackers = Annotated[
+    list[str] | None,
+    typer.Option("--tracker", metavar="NAME", help="Also log the rounds to tensorboard, mlflow or wandb. Repeatable."),
+]
 
-def watch(run: Run, home: Home = None, json: Json = False) -> None:
+
+def watch(run: Run, home: Home = None, json: Json = False, *, tracker: Trackers = None) -> None:
     """Follow a run's progress until it ends.
 
     Exits with 0 if the run completed.
@@ -31,10 +36,12 @@ def watch(run: Run, home: Home = None, json: Json = False) -> None:
     from hansa.deployment import client
 
     credentials = client.credentials_at(home_dir)
-    follow(credentials, client.find_run(credentials, run), json, home)
+    follow(credentials, client.find_run(credentials, run), json, home, trackers=tracker or [])
 
 
-def follow(credentials: Credentials, view: RunView, json: bool, home: Path | None) -> None:
+def follow(
+    credentials: Credentials, view: RunView, json: bool, home: Path | None, *, trackers: Sequence[str] = ()
+) -> None:
     """Display a run until it ends, then exit with its exit code.
 
     Args:
@@ -42,9 +49,10 @@ def follow(credentials: Credentials, view: RunView, json: bool, home: Path | Non
         view: the run.
         json: whether to print JSON lines.
         home: the value of ``--home``.
+        trackers: the values of ``--tracker``.
     """
     try:
-        view, _ = watch_until_end(credentials, view, json)
+        view, _ = watch_until_end(credentials, view, json, trackers=trackers)
     except KeyboardInterrupt:
         hint(f"the run continues; watch it: hansa watch {view.run[:6]}{same_home(home)}, or stop it: hansa stop")
         raise typer.Exit(130) from None
@@ -57,26 +65,38 @@ def follow(credentials: Credentials, view: RunView, json: bool, home: Path | Non
     raise typer.Exit(0 if view.status == "completed" else 1)
 
 
-def watch_until_end(credentials: Credentials, view: RunView, json: bool) -> tuple[RunView, Mapping[str, float]]:
+def watch_until_end(
+    credentials: Credentials, view: RunView, json: bool, *, trackers: Sequence[str] = ()
+) -> tuple[RunView, Mapping[str, float]]:
     """Display a run until it ends; return its final status and latest metrics.
 
     Args:
-        credentials, view, json: as in :func:`follow`.
+        credentials, view, json, trackers: as in :func:`follow`.
     """
     from hansa.deployment import client
+    from hansa.remote.tracking import TrackerFeed, get_tracker_folder
 
+    feed = TrackerFeed(credentials, view, trackers)
+    if {"tensorboard", "wandb"} & {*trackers}:
+        hint(f"tracker files: {get_tracker_folder(view)}")
     display = WatchView(view, json)
+
+    def on_event(event: Event) -> None:
+        display.event(event)
+        feed.event(event)
 
     def on_disconnect(reason: str) -> None:
         display.show_text(f"the hub is unreachable ({reason}); retrying")
 
     try:
-        client.watch(credentials, view.run, display.event, lost=on_disconnect)
+        client.watch(credentials, view.run, on_event, lost=on_disconnect)
     except BaseException:
         display.leave()
+        feed.leave()
         raise
     view = client.find_run(credentials, view.run)
     display.end(view)
+    feed.end(view)
     return view, display.metrics
 
 

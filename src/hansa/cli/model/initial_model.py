@@ -4,70 +4,12 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from hansa.artifacts import model_file
 from hansa.cli.needs import require_for_plan
 from hansa.cli.output import emit, show
 from hansa.cli.plan_file import load_plan
-from hansa.core.examples import Examples, LocalData
-from hansa.core.initial_model import SupportsAddedLayers, SupportsGivenLayout
-from hansa.core.params import Params
-from hansa.core.party import begun
-from hansa.core.rng import Key
 from hansa.errors import ConfigError
-from hansa.plan import Plan
-from hansa.simulation.plan_data import load_data
-from hansa.simulation.settings import TABLES, Simulation
-from hansa.simulation.sites import request_initial_model
-
-
-def save_initial_model(plan: Plan, plan_file: Path, file: Path) -> Params:
-    """Write the plan's untrained model to ``file``, and return it."""
-    params = _build_initial_model(plan, plan_file)
-    model_file.write(file, params, plan.learner)
-    return params
-
-
-def save_bundle_model(plan: Plan, settings: Simulation, file: Path) -> None:
-    """Write the model from which a simulation of a plan with a bundle would start, since a hub cannot build it.
-
-    That is the plan's model file in the layout of its learner, or else a fresh model. A script without ``initial`` is
-    launched to supply it.
-
-    Raises:
-        ConfigError, ProgramFailed: the model cannot be built.
-    """
-    learner, data = plan.learner, None if plan.data is None else load_data(plan)
-    params = learner.init(Key.root(plan.seed).child("server/init"), LocalData.empty() if data is None else data.example)
-    lineage = ""
-    if "model" in plan.files:
-        params = begun("server", {"model": model_file.load_initial_model(plan.files["model"])}, learner, params)
-        with plan.files["model"].open("rb") as given:
-            lineage = model_file.read_lineage(given)
-    elif not params.size:
-        params = request_initial_model(plan, settings, data)
-    model_file.write(file, params, lineage=lineage)
-
-
-def _build_initial_model(plan: Plan, plan_file: Path) -> Params:
-    """Return the plan's untrained model, using its ``[data]`` table if it has one.
-
-    Raises:
-        ConfigError: the plan trains no model, or its learner needs examples that it does not name.
-    """
-    if "learner" not in plan.protocol.uses:
-        raise ConfigError(f"{plan_file} trains no model")
-    learner, rng = plan.learner, Key.root(plan.seed).child("server/init")
-    data = None if plan.data is None else load_data(plan)
-    if data is None and not getattr(learner, "reads_local_data", False):
-        raise ConfigError(f"{type(learner).__name__} needs the shape of an example; add a [data] table to {plan_file}")
-    example: Examples = LocalData.empty() if data is None else data.example
-    if not (isinstance(learner, SupportsAddedLayers) and isinstance(learner, SupportsGivenLayout)):
-        return learner.init(rng, example)
-    party = example if data is None else data.shard(0).train
-    if data is not None and (adapted := learner.init_at_party(rng, party)) is not None:
-        return adapted
-    params = learner.init(rng, example)
-    return params if params.size else learner.request_initial_model(party)
+from hansa.simulation.initial_model import save_initial_model
+from hansa.simulation.settings import TABLES
 
 
 def write_initial_model(plan_file: Path, file: Path, json: bool) -> None:

@@ -325,8 +325,7 @@ def _encode_target(column: Column, origins: RowOrigins, options: TableOptions) -
         row = int(np.argmin(np.isfinite(numbers)))
         raise DataError(f"target '{name}' is {numbers[row]} ({origins[row]}); correct it")
     if options.threshold is not None:
-        limit = f"{options.threshold:g}"
-        return (numbers > options.threshold).astype(np.int64), (f"<= {limit}", f"> {limit}")
+        return (numbers > options.threshold).astype(np.int64), name_threshold_classes(options.threshold)
     distinct = np.unique(numbers)
     all_integers = bool((distinct == np.floor(distinct)).all())
     if (
@@ -339,6 +338,11 @@ def _encode_target(column: Column, origins: RowOrigins, options: TableOptions) -
             str(int(value)) for value in distinct.tolist()
         )
     return numbers.astype(np.float64), ()
+
+
+def name_threshold_classes(threshold: float) -> tuple[str, str]:
+    """Return the names of the two classes of a binarized target."""
+    return f"<= {threshold:g}", f"> {threshold:g}"
 
 
 def _is_number(text: str) -> bool:

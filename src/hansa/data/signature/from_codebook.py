@@ -6,7 +6,7 @@ digests, so it succeeds if the codebook lists every feature column and the class
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import islice
 from typing import Any, Final
@@ -17,8 +17,9 @@ from hansa.data.codebook import Code
 from hansa.data.readers.encoding.columns import identify_encoding
 from hansa.data.readers.table_options import TableOptions
 from hansa.data.signature.affine import list_columns
-from hansa.data.signature.digests import digest_codes, digest_names
+from hansa.data.signature.digests import digest_codes, digest_encoding, digest_names
 
+_ENCODINGS: Final = (("onehot", False), ("onehot", True), ("ordinal", False))
 _MAX_ORDERS: Final = 720
 """The number of column orders to try; columns of equal encoding, such as yes/no answers, can stand in any order."""
 
@@ -35,7 +36,7 @@ def reconstruct(
     """
     entries = codebooks.read(codebook)
     declared = [list(code.categories) for code in entries.values() if 0 < class_count == len(code.categories)]
-    for categories, drop_first in (("onehot", False), ("onehot", True), ("ordinal", False)):
+    for categories, drop_first in _ENCODINGS:
         options = TableOptions("", categories=categories, drop_first=drop_first)
         by_digest: dict[str, list[str]] = {}
         for name, code in entries.items():
@@ -49,6 +50,33 @@ def reconstruct(
             for classes in (*declared, [str(index) for index in range(class_count)]):
                 if digest_names(features, classes) == names:
                     return features, classes, recipe
+    return None
+
+
+def reconstruct_from_columns(
+    codebook: Mapping[str, Any], columns: Sequence[str], class_lists: Iterable[Sequence[str]], digest: str
+) -> tuple[list[str], list[str], dict[str, Any]] | None:
+    """Like :func:`reconstruct`, given the feature columns in order, so that numeric ones need no entry in the codebook.
+
+    Args:
+        codebook: the plan's codebook.
+        columns: the feature columns.
+        class_lists: candidates for the classes, besides the codebook's categories and small ranges of integers.
+        digest: :attr:`~hansa.data.signature.signature.Signature.digest`.
+    """
+    entries = codebooks.read(codebook)
+    candidates = [*map(list, class_lists), *(list(code.categories) for code in entries.values() if code.categories)]
+    candidates += [[str(index) for index in range(first, first + count)] for first in (0, 1) for count in range(21)]
+    for categories, drop_first in _ENCODINGS:
+        options = TableOptions("", categories=categories, drop_first=drop_first)
+        agreed = {name: entries.get(name, Code()) for name in columns}
+        codes = [identify_encoding(entries.get(name), code.categories, options) for name, code in agreed.items()]
+        recipe = _build_recipe(agreed, options)
+        features = [feature for column in list_columns(recipe) for feature in column.features]
+        code_digests = digest_codes(codes if any(codes) else ())
+        for classes in candidates:
+            if digest_encoding(digest_names(features, classes), code_digests, "none") == digest:
+                return features, classes, recipe
     return None
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from base64 import b64encode
+
 from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
@@ -35,6 +37,8 @@ def wrap_message(result: object, role: Role) -> Result:
     A server's table is also rendered as CSV, because the hub's own process imports no protocol to decode it.
     """
     answer = describe_answer(result)
+    if answer and isinstance(result, Message):  # the Python API restores it exactly, infinite values included
+        answer["frame"] = b64encode(encode(result)).decode()
     if not answer and not role.owns and isinstance(result, Tabular):
         answer = {"csv": to_csv(result)}
     return Result(None, encode(result) if isinstance(result, Message) else b"", answer=answer or UNSET)

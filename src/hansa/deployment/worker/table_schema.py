@@ -15,6 +15,7 @@ from hansa.core.table import Table
 from hansa.data import Dataset
 from hansa.data.forms import read_for_query
 from hansa.data.lazy.deferred import DeferredDataset
+from hansa.data.readers.table import name_threshold_classes
 from hansa.data.sources import load_party
 from hansa.deployment.wire.catalogue import (
     MAX_CLASSES,
@@ -53,10 +54,13 @@ def describe_schema(binding: Binding) -> DatasetEntry:
         if source.raw.table is not None and not (table.target or table.ids or "header" in options):
             _require_header(table)
         columns = [ColumnEntry(name, _find_type(table, name), _find_role(table, name)) for name in names]
+    declared = (
+        table.ordinal.get(table.target, ()) if table.threshold is None else name_threshold_classes(table.threshold)
+    )
     return DatasetEntry(
         "",
         columns=(*(ColumnEntry(name, "unknown", "id") for name in table.ids), *columns),
-        classes=_limit_classes(binding.classes or table.ordinal.get(table.target, ())),
+        classes=_limit_classes(binding.classes or declared),
         hides_columns=bool(options.get("drop")) or len(names) < len(table.names),
         has_codebook="codebook" in options,
     )

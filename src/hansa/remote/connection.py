@@ -1,0 +1,31 @@
+"""The entry point, :func:`connect`. It imports gRPC only when it is called."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from hansa.config.extras import Need, require
+from hansa.core.platforms import require_posix
+
+if TYPE_CHECKING:
+    from hansa.remote.federation import Federation
+
+
+def connect(home: str | Path | None = None) -> Federation:
+    """Connect to the federation that was joined in ``home``, as the member who joined there.
+
+    Args:
+        home: a member's state directory, or a hub's for its operator. Defaults to ``$HANSA_HOME``, or ``~/.hansa``.
+
+    Raises:
+        IdentityError: the home has no valid identity.
+        Unreachable: the hub does not answer.
+        MissingExtra: the extra ``net`` is not installed.
+    """
+    require_posix("hansa.connect")
+    require("hansa.connect", [Need("net", ("grpc", "cryptography"))])
+    from hansa.remote.federation import Federation
+
+    return Federation(Path(home or os.environ.get("HANSA_HOME") or "~/.hansa").expanduser().absolute())

@@ -1,0 +1,117 @@
+"""Everything that a member can have of a run, in one folder: the hub's files, a node's own results, and the signature."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import final
+
+from msgspec import structs
+
+from hansa.artifacts import model_file, prediction
+from hansa.artifacts.saved_run import read_tail
+from hansa.config.toml import tables_of
+from hansa.core.message import Message
+from hansa.core.params import Params
+from hansa.core.tensor import Array
+from hansa.data.signature.from_codebook import reconstruct_from_columns
+from hansa.deployment import client, fetching
+from hansa.deployment.identity.credentials import Credentials
+from hansa.deployment.node import local_models
+from hansa.errors import HansaError, Unreachable
+
+
+@final
+@dataclass(frozen=True)
+class Download:
+    """A fetched run.
+
+    Args:
+        files: the files that were written.
+        tables: the results of the local node's parties that are not models, by party.
+        here: the node whose own results were read; empty if there is none.
+    """
+
+    files: list[Path]
+    tables: Mapping[str, Message]
+    here: str
+
+
+def download(home: Path, credentials: Credentials, run: str, folder: Path, notify: Callable[[str], None]) -> Download:
+    """Fetch a run into a new folder.
+
+    Args:
+        home, credentials: those of the member.
+        run: the full run ID.
+        folder: the destination, which must be empty or not exist.
+        notify: receives a sentence for each part that could not be fetched.
+
+    Raises:
+        HansaError: as for :func:`hansa.deployment.fetching.fetch`.
+    """
+    local_params: Mapping[str, Params] = {}
+    tables: Mapping[str, Message] = {}
+    unshared: Mapping[str, Mapping[str, Array]] = {}
+    is_node, here = credentials.identity.kind == "node", ""
+    if is_node:
+        try:
+            local_params, tables = local_models.models(home, run), local_models.tables(home, run)
+            unshared, here = local_models.read_unshared(home, run), credentials.identity.name
+        except Unreachable as error:
+            notify(f"fetching from the hub only: {error}")
+    files = fetching.fetch(credentials, run, folder, local_params, tables, unshared=unshared)
+    files += _write_local_files(home, run, folder, notify) if is_node else _complete_signature(credentials, folder)
+    return Download(files, tables, here)
+
+
+def _write_local_files(home: Path, run: str, folder: Path, notify: Callable[[str], None]) -> list[Path]:
+    """Write what only the node has: the signature of its data, and its party's personalized model, if any."""
+    written = []
+    for write, name in (
+        (local_models.write_signature, "signature"),
+        (local_models.write_personal, "personalized model"),
+    ):
+        try:
+            written.append(write(home, run, folder))
+        except HansaError as error:
+            notify(f"{name} not fetched: {error}")
+            if isinstance(error, Unreachable):
+                break
+    return [path for path in written if path is not None]
+
+
+def _complete_signature(credentials: Credentials, folder: Path) -> list[Path]:
+    """Take the model's columns from the data catalogue, if a published table has the digest that the parties reported."""
+    if not (folder / model_file.FILE).is_file():
+        return []
+    try:
+        saved = read_tail(folder)
+        signature, codebook = saved.signature, tables_of(saved.plan).get("codebook", {})
+        nodes = client.list_nodes(credentials) if signature.digest and not signature.recipe else []
+    except HansaError:  # an older hub, or a member who may not list the data
+        return []
+    schemas = {
+        (tuple(column for column in dataset.columns if column.role == "feature"), dataset.classes)
+        for node in nodes
+        for dataset in node.datasets
+        if node.name in saved.table("members") and dataset.target
+    }
+    for columns, declared in schemas:
+        if any(column.type == "date" for column in columns):  # the catalogue lacks their format
+            continue
+        found = reconstruct_from_columns(codebook, [column.name for column in columns], [declared], signature.digest)
+        if found is not None:
+            signature = structs.replace(signature, features=found[0], classes=found[1], recipe=found[2], withheld="")
+            for model in (folder / model_file.FILE, folder / model_file.BEST):
+                if model.is_file():
+                    model_file.update_metadata(model, model_file.serialize_signature(signature))
+            (folder / prediction.FILE).write_bytes(prediction.serialize_schema(signature))
+            return [folder / prediction.FILE]
+    return []
+
+
+def to_folder_name(name: str) -> str:
+    """Return a safe folder name for a run's name, which may contain any characters."""
+    safe = "".join(c if c.isascii() and (c.isalnum() or c in "-_") else "-" for c in name[:60]).strip("-")
+    return safe or "run"

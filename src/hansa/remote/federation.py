@@ -1,0 +1,252 @@
+"""A member's view of its federation."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any, TypeAlias, final
+
+from hansa.aggregation import clip, secure_sum
+from hansa.analytics import Analysis, Answer, Query, RowNoise
+from hansa.artifacts import model_file
+from hansa.artifacts.plan_text import override_code
+from hansa.config.settings import shown
+from hansa.config.toml import inline
+from hansa.core.escaping import printable
+from hansa.core.protocol import Aggregation
+from hansa.deployment import client
+from hansa.deployment.catalogue import listing
+from hansa.deployment.wire import api, packets
+from hansa.deployment.wire.catalogue import NodeEntry
+from hansa.errors import ConfigError, nearest
+from hansa.plan import Plan
+from hansa.remote import job as jobs
+from hansa.remote.job import Job, notify
+from hansa.remote.plan_source import PlanSource, Roles, read_source
+from hansa.remote.run import RemoteRun
+from hansa.remote.submission import check_source, submit_source
+from hansa.reporting.svg_charts import text
+from hansa.simulation.run import Run
+
+Input: TypeAlias = Job | Run | str | Path
+"""A run of this federation, a simulated run, a model file, or ``"run:ID"``."""
+
+
+@final
+class Nodes(list[NodeEntry]):
+    """A list of nodes, which can also be indexed by name and displays as a table of their datasets."""
+
+    def __getitem__(self, key: Any) -> Any:
+        if not isinstance(key, str):
+            return super().__getitem__(key)
+        by_name = {node.name: node for node in self}
+        if key not in by_name:
+            raise KeyError(f"no node is named {key!r}; {nearest(key, by_name)}")
+        return by_name[key]
+
+    def __repr__(self) -> str:
+        return _format_table(listing.HEADS, listing.list_rows(self))
+
+    def _repr_html_(self) -> str:
+        details = [
+            f"<details><summary>Columns of {text(printable(name))}</summary>"
+            f"{listing.render_table(*listing.compare_columns(datasets))}</details>"
+            for name, datasets in listing.group_by_name(self).items()
+        ]
+        return listing.render_table(listing.HEADS, listing.list_rows(self)) + "".join(details)
+
+
+@final
+class Jobs(list[Job]):
+    """A list of runs, which displays as a table."""
+
+    def __repr__(self) -> str:
+        return _format_table(jobs.HEADS, [job.to_row() for job in self])
+
+    def _repr_html_(self) -> str:
+        return listing.render_table(jobs.HEADS, [job.to_row() for job in self])
+
+
+def _format_table(heads: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
+    widths = [max(map(len, column)) for column in zip(heads, *rows, strict=True)]
+    return "\n".join("  ".join(map(str.ljust, row, widths)).rstrip() for row in [heads, *rows])
+
+
+@final
+class Federation:
+    """A federation, as :func:`hansa.connect` returns it. It holds no connection between calls, so it needs no closing.
+
+    Attributes:
+        home: the member's state directory.
+        name: the federation's name.
+        member, kind: the member's name, and its kind, such as "submitter".
+    """
+
+    def __init__(self, home: Path) -> None:
+        greeting = client.ask(client.credentials_at(home), api.Greet(packets.SOFTWARE, packets.PROTOCOL), api.Greeting)
+        self.home, self.name, self.member, self.kind = home, greeting.federation, greeting.name, greeting.kind
+
+    def __repr__(self) -> str:
+        return printable(f"<Federation {self.name!r} as {self.kind} {self.member!r}>")
+
+    def _repr_html_(self) -> str:
+        row = [printable(cell) for cell in (self.name, self.member, self.kind, str(self.home))]
+        return listing.render_table(("federation", "member", "kind", "home"), [row])
+
+    def nodes(self) -> Nodes:
+        """Return the nodes, each with the published ``datasets`` that this member may use, and their ``columns``."""
+        return Nodes(client.list_nodes(client.credentials_at(self.home)))
+
+    def jobs(self, limit: int | None = 20) -> Jobs:
+        """Return the newest runs that this member may see; all of them if ``limit`` is None."""
+        if limit is not None and limit < 1:
+            raise ConfigError(f"limit must be at least 1, or None for all runs, not {limit}")
+        return Jobs(Job(self.home, view) for view in client.list_runs(client.credentials_at(self.home), limit)[0])
+
+    def job(self, run: str, *, trust_code: bool = False) -> Job:
+        """Reopen a run by its ID, or a unique prefix of it.
+
+        Args:
+            run: the ID.
+            trust_code: let the result import the run's code bundle, which its model may need.
+
+        Raises:
+            ConfigError: no run matches, or several do.
+        """
+        return Job(self.home, client.find_run(client.credentials_at(self.home), run), trust_code=trust_code)
+
+    def check(self, plan: Plan | str | Path, data: str | None = None, **options: Any) -> list[str]:
+        """Check a plan against the published datasets without submitting it, and return the warnings.
+
+        Args:
+            plan, data: as for :meth:`submit`.
+            options: its ``parties``, ``min_parties``, ``server``, ``roles``, ``join_timeout``, ``overrides`` and ``code``.
+
+        Raises:
+            PlanError: the plan is invalid, or does not fit the data.
+        """
+        source = _read(plan, options.pop("overrides", None), options.pop("code", None))
+        return check_source(client.credentials_at(self.home), source.place(data=data, **options))
+
+    def submit(
+        self,
+        plan: Plan | str | Path,
+        data: str | None = None,
+        *,
+        parties: str | Sequence[str] | None = None,
+        min_parties: int | None = None,
+        server: str | None = None,
+        roles: Roles | None = None,
+        join_timeout: float | None = None,
+        inputs: Mapping[str, Input] | None = None,
+        overrides: Mapping[str, Any] | None = None,
+        code: str | Path | None = None,
+        build_model: bool = False,
+        check: bool = True,
+    ) -> Job:
+        """Submit a plan, and return at once. The placement defaults to a plan file's ``[deployment]`` table.
+
+        Args:
+            plan: a plan, or the path of a TOML plan.
+            data: the name under which the nodes bind their dataset; by default the plan's name.
+            parties: the nodes to invite; by default all.
+            min_parties: the minimum number that must accept; by default all that are invited.
+            server: where the server role runs: "hub", or a node's name.
+            roles: the nodes of individual roles: ``{"guest": "bank", "host": {"nodes": ["shop"], "data": "sales"}}``.
+            join_timeout: the seconds that nodes have to accept.
+            inputs: earlier runs of this federation, or an initial model as a file or a simulated run: ``{"model": run}``.
+            overrides: settings that replace the plan's: ``{"protocol.rounds": 5}``.
+            code: a folder of source files to attach as the plan's code bundle.
+            build_model: build the initial model here, so that the hub loads no frozen base.
+            check: first check the plan against the published datasets, as :meth:`check` does.
+
+        Raises:
+            ConfigError: the plan is invalid or does not fit the data; nothing was submitted.
+        """
+        credentials = client.credentials_at(self.home)
+        with TemporaryDirectory(prefix="hansa-") as scratch:
+            references = {
+                f"inputs.{name}": _to_reference(value, Path(scratch, f"{index}.safetensors"))
+                for index, (name, value) in enumerate((inputs or {}).items())
+            }
+            source = _read(plan, {**(overrides or {}), **references}, code).place(
+                data=data,
+                parties=parties,
+                min_parties=min_parties,
+                server=server,
+                join_timeout=join_timeout,
+                roles=roles,
+            )
+            for warning in check_source(credentials, source) if check else ():
+                warnings.warn(warning, stacklevel=2)
+            run = submit_source(credentials, source, build_model, notify)
+        return Job(self.home, client.find_run(credentials, run), source.plan)
+
+    def ask(
+        self,
+        query: Query,
+        data: str,
+        *,
+        aggregation: Aggregation[Any, Any] | None = None,
+        row_noise: RowNoise | None = None,
+        min_rows: int = 5,
+        timeout: float | None = None,
+        progress: bool | None = None,
+        **options: Any,
+    ) -> Answer:
+        """Submit a query, wait for it, and return its answer.
+
+        Args:
+            query: a query of :mod:`hansa.analytics`.
+            data: the name under which the nodes bind their dataset.
+            aggregation: by default secure aggregation, so that the hub sees only totals.
+            row_noise, min_rows: as for :class:`~hansa.analytics.Analysis`.
+            timeout, progress: as for :meth:`Job.wait`.
+            options: as for :meth:`submit`, such as ``parties``.
+
+        Raises:
+            ConfigError, RunError, TimeoutError: as for :meth:`submit` and :meth:`Job.result`.
+        """
+        if not isinstance(query, Query):
+            raise ConfigError(f"ask needs a query such as Statistics(columns=...), not {shown(query)}; submit a plan")
+        protocol = Analysis(query=query, row_noise=row_noise, min_rows=min_rows)
+        plan = Plan(protocol, aggregation=aggregation or clip(1.0) | secure_sum(), name=type(query).__name__.lower())
+        try:
+            job = self.submit(plan, data, **options)
+        except ConfigError as error:
+            if aggregation is None and "the plan needs" in str(error):
+                raise ConfigError(
+                    f"{error}. Secure aggregation sets this minimum; aggregation=hs.mean() shows the hub each node's sums"
+                ) from None
+            raise
+        return job.result(timeout=timeout, progress=progress).answer
+
+
+def _read(plan: Plan | str | Path, overrides: Mapping[str, Any] | None, code: str | Path | None) -> PlanSource:
+    if not isinstance(plan, Plan | str | Path):
+        raise ConfigError(f"expected a plan or its path, not {shown(plan)}" + "; use ask" * isinstance(plan, Query))
+    changes = [
+        f"{key}={inline(str(value) if isinstance(value, Path) else value)}" for key, value in (overrides or {}).items()
+    ]
+    changes = override_code(changes, None if code is None else Path(code))
+    return read_source(plan if isinstance(plan, Plan) else Path(plan), changes, notify)
+
+
+def _to_reference(value: Input, scratch: Path) -> str:
+    """Return an input as a plan file spells it. A simulated run's model is written to the file ``scratch``."""
+    if isinstance(value, Job | RemoteRun):
+        return f"run:{value.id}"
+    if isinstance(value, Run):
+        if value.params is None:
+            raise ConfigError("a simulated run can be an input only if it ended with a model")
+        lineage, signature = value.statement.dump_lineage(value.plan.name), value.signature.without_statistics()
+        metadata = model_file.serialize_signature(signature)
+        model_file.write(scratch, value.params, value.plan.learner, lineage=lineage, metadata=metadata)
+        return f"file:{scratch}"
+    if not isinstance(value, str | Path):
+        raise ConfigError(f"an input must be a run or the path of a model file, not {shown(value)}")
+    if isinstance(value, str) and value.startswith("run:"):
+        return value
+    return f"file:{Path(str(value).removeprefix('file:')).absolute()}"

@@ -1,0 +1,284 @@
+"""A handle on a submitted run."""
+
+from __future__ import annotations
+
+import shutil
+import sys
+import tempfile
+import time
+import warnings
+import weakref
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Final, final
+
+from hansa.artifacts.records import RunEnd, RunInfo, Tracker, build_round_record
+from hansa.artifacts.saved_run import read_run
+from hansa.core.escaping import printable, printable_lines
+from hansa.core.message import decode
+from hansa.core.protocol import Progress
+from hansa.deployment import client, joint_prediction
+from hansa.deployment.catalogue.listing import render_table
+from hansa.deployment.identity.credentials import Credentials
+from hansa.deployment.results import describe_remainder, locate_results
+from hansa.deployment.wire import api
+from hansa.deployment.wire.waiting import describe_wait
+from hansa.monitoring.display import progress_trackers
+from hansa.monitoring.run_folder import numbered
+from hansa.plan import Plan
+from hansa.remote.download import download
+from hansa.remote.run import RemoteRun, build_error
+from hansa.remote.tracking import ENDINGS, TrackerFeed
+
+HEADS: Final = ("run", "name", "status", "round", "owner", "detail")
+_POLL_INTERVAL: Final = 1.0
+"""Seconds between a node's requests for a run's status; a node may not stream events."""
+
+
+def notify(message: str) -> None:
+    """Show a message on standard error."""
+    sys.stderr.write(f"{printable_lines(message)}\n")
+    sys.stderr.flush()
+
+
+@final
+class Job:
+    """A run at the hub. It continues whatever happens to this object or process; :meth:`Federation.job` reopens it.
+
+    Attributes:
+        id: the run ID.
+        view: the run's status when it was last read; see :meth:`refresh`.
+    """
+
+    def __init__(self, home: Path, view: api.RunView, plan: Plan | None = None, *, trust_code: bool = False) -> None:
+        self._home, self._plan, self._trust_code = home, plan, trust_code
+        self.id, self.view = view.run, view
+
+    @property
+    def _credentials(self) -> Credentials:
+        return client.credentials_at(self._home)  # read each time, as certificates are renewed
+
+    def refresh(self) -> api.RunView:
+        """Read and return the run's status, with its round, its parties and their answers."""
+        self.view = client.find_run(self._credentials, self.id)
+        return self.view
+
+    @property
+    def status(self) -> str:
+        """The current status: "queued", "joining", "running", "completed", "failed" or "stopped"."""
+        return self.refresh().status
+
+    @property
+    def waiting_for(self) -> str:
+        """Whom the run is waiting for, such as "waiting for approval by the owner of south"; empty if nobody."""
+        return printable(describe_wait(self.refresh()), 1000)
+
+    def events(self) -> list[api.Event]:
+        """Return the run's events so far, as ``hansa logs`` prints them."""
+        events: list[api.Event] = []
+        client.watch(self._credentials, self.id, events.append, follow=False)
+        return events
+
+    def stop(self) -> None:
+        """Stop the run; it can be resumed later."""
+        client.ask(self._credentials, api.StopRun(self.id), api.Done)
+        self.refresh()
+
+    def resume(self) -> Job:
+        """Resume a stopped or failed run from its last checkpoint, and return this job.
+
+        The nodes are asked again. If a machine was restored from a backup, the run restarts under a new :attr:`id`.
+        """
+        self.id = client.ask(self._credentials, api.ResumeRun(self.id), api.Submitted).run
+        self.refresh()
+        return self
+
+    def wait(
+        self,
+        *,
+        timeout: float | None = None,
+        trackers: Sequence[Tracker | str] = (),
+        on_event: Callable[[api.Event], object] | None = None,
+        progress: bool | None = None,
+    ) -> str:
+        """Follow the run until it ends, and return its status. Neither an interrupt nor the timeout stops the run.
+
+        Args:
+            timeout: the maximum seconds to wait; None for no limit.
+            trackers: trackers, or the names "mlflow", "tensorboard" and "wandb". They receive every round from the
+                first; these three skip the rounds that they logged earlier.
+            on_event: called on this thread with each of the run's events, from the first.
+            progress: display progress and whom the run waits for; None does so on a terminal or in a notebook.
+
+        Raises:
+            TimeoutError: the run has not ended in time.
+            Unreachable: the hub did not answer for two minutes.
+        """
+        try:
+            if self.refresh().status not in ENDINGS or trackers or on_event:
+                self._follow(timeout, trackers, on_event, progress)
+        except KeyboardInterrupt:
+            notify(self._explain_reattaching())
+            raise
+        except TimeoutError:
+            state = self.waiting_for or f"the run is {self.view.status}"
+            raise TimeoutError(f"timed out after {timeout or 0:g} s, {state}; {self._explain_reattaching()}") from None
+        return self.view.status
+
+    def _explain_reattaching(self) -> str:
+        job = f"hansa.connect({str(self._home)!r}).job({self.id!r})"
+        return f"run {self.id} continues; reattach with {job}.result(), or end it with .stop()"
+
+    def _follow(
+        self,
+        timeout: float | None,
+        trackers: Sequence[Tracker | str],
+        on_event: Callable[[api.Event], object] | None,
+        progress: bool | None,
+    ) -> None:
+        credentials = self._credentials
+        if credentials.identity.kind == "node" and not (trackers or on_event):
+            self._poll(timeout)
+            return
+        feed = TrackerFeed(credentials, self.view, trackers)
+        with progress_trackers(progress) as bars:
+            display = _Display(self, bars)
+
+            def receive(event: api.Event) -> None:
+                feed.event(event)
+                display.event(event)
+                if on_event is not None:
+                    on_event(event)
+
+            try:
+                client.watch(credentials, self.id, receive, lost=display.show_outage, timeout=timeout)
+                feed.end(self.refresh())
+                display.end()
+            finally:
+                feed.leave()
+
+    def _poll(self, timeout: float | None) -> None:
+        started = time.monotonic()
+        while self.status not in ENDINGS:
+            if timeout is not None and time.monotonic() - started >= timeout:
+                raise TimeoutError
+            time.sleep(_POLL_INTERVAL)
+
+    def fetch(self, folder: str | Path | None = None) -> RemoteRun:
+        """Download the run as it is now, whatever its status. On a node, this includes the results that stay there.
+
+        Args:
+            folder: where to keep the files, as for :meth:`RemoteRun.save`; None keeps them as long as the result lives.
+        """
+        credentials, view = self._credentials, self.refresh()
+        scratch = Path(tempfile.mkdtemp(prefix="hansa-")) if folder is None else None
+        target = numbered(Path(folder or "")) if scratch is None else scratch / view.run
+        try:
+            fetched = download(
+                self._home, credentials, view.run, target, lambda text: warnings.warn(text, stacklevel=4)
+            )
+            located = locate_results(credentials, view.run) if view.status == "completed" else ()
+            elsewhere = [printable(sentence, 1000) for sentence in describe_remainder(located, view.run, fetched.here)]
+            if joint_prediction.is_split_model(located):
+                elsewhere.append("Job.predict(NAME) predicts the rows that the guest binds as NAME")
+            saved = read_run(target.absolute(), trust_code=self._trust_code)
+            run = RemoteRun(view, saved, fetched=fetched, elsewhere=elsewhere, is_kept=not scratch, plan=self._plan)
+        except BaseException:
+            if scratch is not None:
+                shutil.rmtree(scratch, ignore_errors=True)
+            raise
+        if scratch is not None:
+            weakref.finalize(saved, shutil.rmtree, scratch, True)
+        return run
+
+    def result(
+        self,
+        *,
+        timeout: float | None = None,
+        folder: str | Path | None = None,
+        trackers: Sequence[Tracker | str] = (),
+        on_event: Callable[[api.Event], object] | None = None,
+        progress: bool | None = None,
+    ) -> RemoteRun:
+        """Wait for the run to complete, and return it. The arguments are those of :meth:`wait` and :meth:`fetch`.
+
+        Raises:
+            RunError: the run failed or was stopped; it has the cause, the party and the remedy. :meth:`fetch` still
+                returns the rounds so far.
+            TimeoutError, Unreachable: as for :meth:`wait`.
+        """
+        if self.wait(timeout=timeout, trackers=trackers, on_event=on_event, progress=progress) != "completed":
+            raise build_error(self.view)
+        return self.fetch(folder)
+
+    def predict(self, data: str) -> Job:
+        """Submit a joint prediction with this run's vertical model. Only the guest's node can fetch its result.
+
+        Args:
+            data: the name under which the guest's node binds the rows to predict.
+
+        Raises:
+            ConfigError: the run is not a completed vertical training.
+        """
+        credentials = self._credentials
+        run = client.submit(credentials, joint_prediction.build_request(credentials, self.refresh(), data), {})
+        return Job(self._home, client.find_run(credentials, run))
+
+    def to_row(self) -> tuple[str, ...]:
+        """Return :attr:`view` as a row of a table of runs."""
+        view = self.view
+        progress = "" if view.round is None else f"{view.round}/{view.rounds}" if view.rounds else str(view.round)
+        cells = (view.run, view.name, view.status, progress, view.owner, view.cause or describe_wait(view))
+        return tuple(printable(cell, 1000) for cell in cells)
+
+    def __repr__(self) -> str:
+        run, name, status, progress, _, detail = self.to_row()
+        return f"<Job {run} {name}: {'; '.join(filter(None, [status, progress and f'round {progress}', detail]))}>"
+
+    def _repr_html_(self) -> str:
+        return render_table(HEADS, [self.to_row()])
+
+
+@final
+class _Display:
+    """Shows whom a run waits for, and then its rounds. It does nothing without a progress bar."""
+
+    def __init__(self, job: Job, bars: Sequence[Tracker]) -> None:
+        self._job, self._bars = job, bars
+        self._shown, self._has_begun = "", False
+        self._previous_time = job.view.started or job.view.created
+        self._show(describe_wait(job.view))
+
+    def event(self, event: api.Event) -> None:
+        if not self._bars:
+            return
+        if event.progress is None:
+            if event.kind in ("status", "answer") and self._job.view.status not in ENDINGS:
+                self._show(self._job.waiting_for)
+            return
+        self._begin()
+        started = self._job.view.started or self._job.view.created
+        duration, self._previous_time = max(0.0, event.time - max(started, self._previous_time)), event.time
+        for bar in self._bars:
+            bar.round(build_round_record(decode(event.progress, Progress), event.time - started, duration))
+
+    def end(self) -> None:
+        view = self._job.view
+        self._begin()
+        seconds = (view.ended or self._previous_time) - (view.started or view.created)
+        for bar in self._bars:
+            bar.end(RunEnd(ENDINGS.get(view.status, "interrupted"), view.cause, seconds, {}))
+
+    def show_outage(self, reason: str) -> None:
+        self._show(f"the hub is unreachable ({reason}); retrying")
+
+    def _begin(self) -> None:
+        view = self._job.view
+        for bar in () if self._has_begun else self._bars:
+            bar.begin(RunInfo(view.name, "", view.digest, view.rounds, 0, 0))
+        self._has_begun = True
+
+    def _show(self, line: str) -> None:
+        if self._bars and line and line != self._shown:
+            notify(f"run {self._job.id}: {printable(line, 1000)}")
+        self._shown = line

@@ -1,0 +1,215 @@
+"""A plan on its way to a hub: read from a file or a ``Plan``, placed on nodes, and packed with its files."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any, TypeAlias, final
+
+from hansa import plan as plans
+from hansa.artifacts import model_file
+from hansa.artifacts.plan_text import apply_overrides, read_plan
+from hansa.config import schema
+from hansa.config.bundles.folder import describe_bundle
+from hansa.config.bundles.format import UPLOAD
+from hansa.config.extras import plan_needs, require
+from hansa.config.plan_files import replace_files_by_digest
+from hansa.config.respell import to_canonical
+from hansa.config.settings import shown
+from hansa.config.toml import tables_of
+from hansa.deployment.placement import Deployment, Placement
+from hansa.errors import ConfigError, MissingExtra, PlanError
+from hansa.plan import Plan
+from hansa.simulation.initial_model import save_bundle_model, save_initial_model
+from hansa.simulation.settings import Simulation, build_settings
+
+Notify: TypeAlias = Callable[[str], None]
+"""Shows a message to the user."""
+Roles: TypeAlias = Mapping[str, str | Sequence[str] | Mapping[str, Any]]
+"""Each role's node, its nodes, or its table in ``[deployment.roles]``."""
+
+
+@final
+@dataclass(frozen=True)
+class PlanSource:
+    """A plan as its submitter has it.
+
+    Args:
+        text, table: the plan's TOML, and its parsed tables.
+        label: its name in errors.
+        folder: the base of its relative paths.
+        name: the run's display name; empty for a ``Plan`` without one.
+        deployment: its placement.
+        plan: the parsed plan; None if this machine lacks a library for it.
+        settings: the ``[simulation]`` table, with whose programs a bundle's initial model is built.
+        missing: the error that kept the plan from being parsed, if any.
+    """
+
+    text: str
+    table: Mapping[str, Any]
+    label: str
+    folder: Path
+    name: str
+    deployment: Deployment
+    plan: Plan | None
+    settings: Simulation
+    missing: MissingExtra | None = None
+
+    def place(
+        self,
+        *,
+        data: str | None = None,
+        parties: str | Sequence[str] | None = None,
+        min_parties: int | None = None,
+        server: str | None = None,
+        join_timeout: float | None = None,
+        roles: Roles | None = None,
+    ) -> PlanSource:
+        """Return the plan with the given settings in place of those in its ``[deployment]`` table.
+
+        Raises:
+            ConfigError: a setting is invalid.
+        """
+        if not isinstance(data, str | None):
+            raise ConfigError(f"data must be the name under which the nodes bind their dataset, not {shown(data)}")
+        given = {
+            "data": data, "parties": None if parties is None else _list_names(parties), "min_parties": min_parties,
+            "server": server, "join_timeout": join_timeout,
+        }  # fmt: skip
+        table = {key: value for key, value in given.items() if value is not None}
+        parsed: Deployment = schema.read(Deployment, table, "deployment", _reject_setting)
+        placed = dict(self.deployment.roles)
+        for role, value in (roles or {}).items():
+            fields = dict(value) if isinstance(value, Mapping) else {"nodes": value}
+            fields |= {"nodes": _list_names(fields["nodes"])} if "nodes" in fields else {}
+            read: Placement = schema.read(Placement, fields, f"roles.{role}", _reject_setting)
+            placed[role] = replace(placed.get(role, read), **{key: getattr(read, key) for key in fields})
+        settings = {key: getattr(parsed, key) for key in table}
+        return replace(self, deployment=replace(self.deployment, roles=placed, **settings))
+
+
+def _list_names(names: Any) -> Any:
+    if isinstance(names, str):
+        return [name.strip() for name in names.split(",") if name.strip()]
+    return list(names) if isinstance(names, Sequence) else names
+
+
+def _reject_setting(key: str, message: str) -> None:
+    raise ConfigError(message if key == "deployment" else f"{key.removeprefix('deployment.')}: {message}")
+
+
+def read_source(given: Plan | Path, overrides: Sequence[str], notify: Notify) -> PlanSource:
+    """Read a plan, and parse it locally so that errors have line numbers.
+
+    Args:
+        given: a plan, or its file.
+        overrides: as for ``--set``.
+        notify: told if the plan cannot be validated here.
+
+    Raises:
+        ConfigError: the plan is invalid.
+    """
+    if isinstance(given, Plan):
+        table, label = _to_tables(given), "the plan"
+        apply_overrides(table, overrides)
+        text, folder, name = plans.to_toml(table), (given.data and given.data.folder) or Path(), ""
+    else:
+        (text, table, label), folder, name = read_plan(given, overrides), given.parent, given.stem
+
+    def reject(key: str, message: str) -> None:
+        raise ConfigError(f"{label}: [{key}] {message}")
+
+    deployment: Deployment = schema.read(Deployment, table.get("deployment", {}), "deployment", reject)
+    plan, others, missing = None, dict[str, Any](), None
+    try:
+        plan, others = plans.parse(text, {"simulation": Simulation} if table.get("code") else {}, label, folder)
+    except PlanError:
+        try:
+            require(label, plan_needs({key: table[key] for key in table.keys() - {"data", "simulation"}}))
+        except MissingExtra as error:
+            if table.get("code"):
+                raise
+            # This machine may lack a part of the plan that the parties have; a party that lacks it refuses.
+            notify(f"plan not validated locally: {error}")
+            missing = error
+        else:
+            raise
+    if isinstance(given, Plan) and plan is not None and plan.code and plan.code == given.code:
+        plan = replace(plan, bundle=given.bundle)
+    schema.read(dict[str, str], table.get("inputs", {}), "inputs", reject)
+    name = str(table.get("name") or name)
+    return PlanSource(text, table, label, folder, name, deployment, plan, build_settings(others), missing)
+
+
+def _to_tables(plan: Plan) -> dict[str, Any]:
+    """Return the tables of a file with this plan.
+
+    Raises:
+        ConfigError: the plan names code that no other machine can import.
+    """
+    table = tables_of(plan.to_toml())
+    if local := next(_find_main_references([table.get(key) for key in ("protocol", "learner", "aggregation")]), ""):
+        raise ConfigError(
+            f"the plan uses {local!r} from this notebook or script, which no node can import; move it into a module, and"
+            " install that at the nodes or attach its folder with code="
+        )
+    if plan.files:
+        table["inputs"] |= {name: f"file:{Path(path).absolute()}" for name, path in plan.files.items()}
+    return table
+
+
+def _find_main_references(value: Any) -> Iterator[str]:
+    if isinstance(value, Mapping | list):
+        for item in value.values() if isinstance(value, Mapping) else value:
+            yield from _find_main_references(item)
+    elif isinstance(value, str) and value.startswith("__main__:"):
+        yield value.removeprefix("__main__:")
+
+
+def pack(source: PlanSource, scratch: Path | None, build_model: bool, notify: Notify) -> tuple[str, dict[str, Path]]:
+    """Return the plan's text for the hub, and the files to upload: initial models and the code bundle.
+
+    With ``build_model``, or if the learner sets ``server_builds = false``, an initial model that the plan lacks is
+    built here and written to ``scratch``. So is that of a plan with ``code``, and its bundle.
+
+    Raises:
+        ConfigError: a file is invalid, or the model cannot be built.
+    """
+    if build_model and source.missing is not None:
+        raise source.missing
+    plan, inputs, bundled = source.plan, dict(source.table.get("inputs", {})), dict[str, Path]()
+    if plan and plan.code and scratch:
+        bundled = _write_bundle(plan, source.settings, scratch, notify)
+        inputs |= {"model": f"file:{bundled.pop('model')}"} if "model" in bundled else {}
+    elif (
+        plan and scratch and "model" not in inputs and (build_model or not getattr(plan.learner, "server_builds", True))
+    ):
+        notify("building the initial model")
+        save_initial_model(plan, source.label, scratch / "initial.safetensors")
+        inputs["model"] = f"file:{scratch / 'initial.safetensors'}"
+    inputs, files = replace_files_by_digest(inputs, source.folder)
+    for path in files.values():
+        model_file.load_initial_model(path)
+    # A hub of an older release reads only the canonical spelling.
+    canonical = to_canonical(source.table) | ({"inputs": inputs} if files else {})
+    if plan and plan.code:
+        canonical["code"] = plan.code
+    if "programs" in canonical.get("simulation", {}):  # command lines and their environment stay on this machine
+        canonical["simulation"] = {key: value for key, value in canonical["simulation"].items() if key != "programs"}
+    return source.text if canonical == source.table else plans.to_toml(canonical), files | bundled
+
+
+def _write_bundle(plan: Plan, settings: Simulation, scratch: Path, notify: Notify) -> dict[str, Path]:
+    """List a plan's bundle, and write it and the initial model that it builds. Return the files by upload name."""
+    if plan.bundle is None:
+        raise ConfigError("the plan has only the digest of its code bundle; name the folder with --code")
+    notify("\n".join(describe_bundle(plan.bundle)))
+    files = {UPLOAD: scratch / "code.bundle"}
+    files[UPLOAD].write_bytes(plan.bundle.encoded)
+    # Only a wrapped learner converts a model file; a script or a Flower app takes it as it is.
+    if "model" not in plan.inputs or ("model" in plan.files and hasattr(plan.learner, "table")):
+        notify("building the initial model")
+        files["model"] = scratch / "initial.safetensors"
+        save_bundle_model(plan, settings, files["model"])
+    return files

@@ -1,0 +1,261 @@
+"""The result of a networked run, with the interface of a simulation's."""
+
+from __future__ import annotations
+
+import shutil
+from base64 import b64decode
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from functools import cached_property
+from pathlib import Path
+from typing import Any, NoReturn, final
+
+from hansa.analytics.query import Answer
+from hansa.artifacts import model_file, personal_models, result_table
+from hansa.artifacts.model_artifact import ModelArtifact
+from hansa.artifacts.prediction import Prediction
+from hansa.artifacts.saved_run import SavedRun
+from hansa.core.escaping import printable, printable_lines
+from hansa.core.examples import Examples
+from hansa.core.message import Message, decode
+from hansa.core.params import Params
+from hansa.core.protocol import View
+from hansa.data.signature.signature import Signature
+from hansa.deployment.wire.api import RunView
+from hansa.errors import ConfigError, RunError
+from hansa.monitoring.display import render_summary
+from hansa.monitoring.run_folder import numbered
+from hansa.plan import Plan
+from hansa.privacy.statement import Statement
+from hansa.remote.download import Download
+from hansa.reporting.svg_charts import text
+from hansa.simulation.engine.message_log import Traffic, total
+from hansa.simulation.provenance import Provenance
+from hansa.simulation.run import Run
+
+_STATES = "each party's state stays on its machine; to build on it there, submit a plan with inputs={'model': run}"
+_MESSAGES = "messages are recorded by their senders; see hansa audit on a node, or simulate the plan"
+
+
+def build_error(view: RunView) -> RunError:
+    """Return the error for a run that has not completed, with the hub's cause and remedy."""
+    cause = printable(view.cause, 4000) or "no cause was recorded"
+    remedy = printable(view.remedy, 4000) or ("Job.resume() continues it" if view.status == "stopped" else "")
+    what = f"run {view.run} {'was ' * (view.status == 'stopped')}{view.status}: {cause}"
+    return RunError(what, party=printable(view.party), round=view.round, remedy=remedy)
+
+
+@final
+class _Results(dict[str, Any]):
+    """The fetched results by party. Asking for another party's raises an error that says where it is."""
+
+    def __init__(self, results: Mapping[str, Any], location: str) -> None:
+        super().__init__(results)
+        self._location = location
+
+    def __missing__(self, party: str) -> NoReturn:
+        raise RunError(f"the result of {party!r} was not fetched", remedy=self._location)
+
+
+@final
+class RemoteRun(Run):
+    """A networked run, as :meth:`hansa.remote.Job.result` returns it.
+
+    It has the attributes and methods of a simulated :class:`~hansa.simulation.Run`. Those that need what stays with the
+    parties, such as ``states`` or a vertical ``model()``, raise a :class:`~hansa.errors.RunError` that says where it is.
+
+    Attributes:
+        id: the run ID.
+        saved: the fetched files. They are temporary unless :attr:`folder` is set; see :meth:`save`.
+    """
+
+    id: str
+    saved: SavedRun
+    _view: RunView
+    _tables: Mapping[str, Message]
+    _here: str
+    _elsewhere: Sequence[str]
+
+    def __init__(
+        self,
+        view: RunView,
+        saved: SavedRun,
+        *,
+        fetched: Download,
+        elsewhere: Sequence[str],
+        is_kept: bool,
+        plan: Plan | None = None,
+    ) -> None:
+        statement, seconds = saved.statement, saved.number("seconds") or 0.0
+        lineage = Provenance() if statement is None else Provenance(
+            tuple(statement.ancestors), tuple(statement.fingerprints), int(saved.number("parties") or 0) or None,
+            began=saved.number("began") or 0.0,
+        )  # fmt: skip
+        # The base class is frozen.
+        vars(self).update(
+            id=view.run, saved=saved, status=saved.status.get("status", view.status), cause=view.cause,
+            history=saved.records, seconds=seconds, time=seconds, baselines={}, provenance=lineage,
+            error=build_error(view) if view.status == "failed" else None, folder=saved.folder if is_kept else None,
+            _view=view, _tables=fetched.tables, _here=fetched.here,
+            _elsewhere=elsewhere, **({} if plan is None else {"plan": plan}),
+        )  # fmt: skip
+
+    @cached_property
+    def plan(self) -> Plan:
+        """The plan that ran. Reading it imports the code that it names."""
+        return self.saved.parse_plan()
+
+    @cached_property
+    def params(self) -> Params | None:
+        """The final model, or None if it was not fetched."""
+        return self.saved.params if (self.saved.folder / model_file.FILE).is_file() else None
+
+    @cached_property
+    def best(self) -> Params | None:
+        """The model of the best round, or None if it was not kept or not fetched."""
+        if (path := self.saved.folder / model_file.BEST).is_file():
+            return model_file.read(path)
+        return self.params if self.history and self.metrics.get("best_round") == self.history[-1].round else None
+
+    @cached_property
+    def results(self) -> Mapping[str, Any]:
+        """The results that this member may have, by party: a model, a query's answer, or a node's own results."""
+        frame = self.saved.table("answer").get("frame")
+        result = decode(b64decode(frame), Answer) if frame else self.params
+        has_server = any(member.party == "server" for member in self._view.participants)
+        own = {} if result is None else {"server" if has_server else self._here: result}  # else a peer's own model
+        return _Results({**own, **self._tables}, self._location)
+
+    @property
+    def answer(self) -> Answer:
+        """The answer to the run's query, which is also ``results["server"]``.
+
+        Raises:
+            RunError: the run asked no query, or its answer was not fetched.
+        """
+        if not isinstance(answer := self.results.get("server"), Answer):
+            raise RunError(f"run {self.id} has no answer here", remedy=self._location)
+        return answer
+
+    @property
+    def _location(self) -> str:
+        if self.status != "completed":
+            return f"the run is {self.status}" + (f": {printable(self.cause, 4000)}" if self.cause else "")
+        tables = [f"{path.name} is among the files of save()" for path in self.saved.folder.glob(result_table.PATTERN)]
+        return "; ".join([*self._elsewhere, *tables]) or "the run has no such result"
+
+    @cached_property
+    def signature(self) -> Signature:
+        """The model's columns, classes and preprocessor, as far as this member knows them."""
+        return self.saved.signature
+
+    @property
+    def statement(self) -> Statement:
+        """The privacy statement that the hub recorded for the run."""
+        return self.saved.statement or super().statement
+
+    @property
+    def traffic(self) -> dict[str, Traffic]:
+        """Message and byte counts by message class, of the messages that passed through the hub."""
+        return {name: Traffic(counts["messages"], counts["bytes"]) for name, counts in self.saved.traffic.items()}
+
+    def _get_params(self, best: bool) -> Params:
+        if self.params is None:
+            raise RunError(f"run {self.id} has no model here", remedy=self._location)
+        if best and self.best is None and "best_round" in self.metrics:
+            raise RunError("the model of the best round was not kept", remedy="set evaluation.keep_best")
+        return super()._get_params(best)
+
+    def artifact(self, *, party: str = "", best: bool = False) -> ModelArtifact:
+        """Return a model with its signature and preprocessor; a personalized one only on its party's node."""
+        if not (party and personal_models.find_file(self.saved.folder, party)):
+            self._get_params(best)
+        # The submitter has the code bundle itself, and need not trust the hub's copy.
+        learner = self.plan.learner if "plan" in vars(self) and self.plan.bundle is not None else None
+        return self.saved.artifact(learner, party=party, best=best)
+
+    def predict(self, table: Any, *, party: str = "", best: bool = False) -> list[Prediction]:
+        """Predict each row of a file or data frame, which is preprocessed as in training.
+
+        Raises:
+            RunError: this member lacks the model or its preprocessor.
+        """
+        artifact = self.artifact(party=party, best=best)
+        if not artifact.signature.recipe:
+            raise RunError(
+                f"the preprocessor of run {self.id} is not known here: "
+                + (artifact.signature.withheld or "the hub does not know the columns of the training data"),
+                remedy="put all categories and scales into the plan's codebook and have a node publish the dataset, fetch"
+                " the run on a node, or pass data with the same encoding: run.artifact().with_data(data).predict(table)",
+            )
+        return artifact.predict(table)
+
+    def personal(self, party: str, examples: Examples | None = None) -> Params:
+        """Return a party's personalized model, which only that party's node can fetch."""
+        try:
+            return self.saved.personal(party)
+        except ConfigError:
+            remedy = f"if the protocol personalizes, it stays on that node: connect there and fetch run {self.id}"
+            raise RunError(f"the personalized model of {party!r} was not fetched", remedy=remedy) from None
+
+    def report(self) -> str:
+        """Return the run's report, a self-contained HTML page."""
+        return (self.saved.folder / "report.html").read_text(encoding="utf-8")
+
+    def save(self, folder: str | Path) -> Path:
+        """Copy the run's files to a new folder, as ``hansa fetch`` writes them; a trailing ``-*`` becomes a run number.
+
+        Raises:
+            ConfigError: the folder is not empty, or cannot be written.
+        """
+        target = numbered(Path(folder))
+        if target.exists() and (not target.is_dir() or any(target.iterdir())):
+            raise ConfigError(f"{target} already exists; choose another folder")
+        try:
+            shutil.copytree(self.saved.folder, target, dirs_exist_ok=True)
+        except OSError as error:
+            raise ConfigError(f"{target} cannot be written: {error.strerror or error}") from None
+        return target
+
+    def _reject(self, name: str, location: str) -> NoReturn:
+        raise SimulationOnly(f"a networked run has no {name}", remedy=location)
+
+    states = property(lambda self: self._reject("states", _STATES))  # type: ignore[assignment]
+    journals = property(lambda self: self._reject("journals", _STATES))  # type: ignore[assignment]
+    log = property(lambda self: self._reject("message log", _MESSAGES))  # type: ignore[assignment]
+    stale = property(lambda self: self._reject("count of stale messages", _MESSAGES))  # type: ignore[assignment]
+    refused = property(lambda self: self._reject("count of refused messages", _MESSAGES))  # type: ignore[assignment]
+    answers = property(lambda self: self._reject("answers to owners", "ask on the guest's node: hansa predict --id"))  # type: ignore[assignment]
+    failures = property(lambda self: self._reject("tracebacks", "they are in each node's log; see Job.events()"))  # type: ignore[assignment]
+
+    def view(self, party: str) -> View:
+        """Raise ``RunError``: only a simulation records a party's view."""
+        self._reject("party views", _MESSAGES)
+
+    def summary(self) -> str:
+        """Return a short summary of the run's status, metrics, answer and guarantee. It imports none of the plan's code."""
+        rounds, sent = max((record.round for record in self.history), default=0), total(self.traffic.values())
+        lines = [f"cause: {self.cause}"] * bool(self.cause)
+        lines += [f"{name:<24} {value:.4f}" for name, value in self.saved.metrics.items() if _is_headline(name)]
+        lines += result_table.get_answer(self.saved.status, "text").splitlines()
+        lines += self.saved.statement.summarize() if self.saved.statement else []
+        lines += [*self._elsewhere, f"{sent.messages:,} messages, {sent.nbytes / 1e6:,.1f} MB through the hub"]
+        lines += [] if self.folder is None else [f"report: {self.folder / 'report.html'}"]
+        head = f"{printable(self._view.name)} ({self.id}): {self.status} after {rounds} rounds in {self.seconds:.1f} s"
+        return printable_lines("\n  ".join([head, *lines]))
+
+    def _repr_html_(self) -> str:
+        """Render a query's answer, or learning curves and a metrics table, for notebooks."""
+        if result_table.get_answer(self.saved.status, "text"):
+            return f"<pre>{text(self.summary())}</pre>"
+        notes = "".join(f"<p>{text(sentence)}</p>" for sentence in self._elsewhere)
+        return render_summary(replace(self.saved, status={**self.saved.status, "name": self._view.name})) + notes
+
+
+class SimulationOnly(RunError, AttributeError):
+    """An attribute that only a simulated run has. Debuggers and tab completion skip an ``AttributeError``."""
+
+
+def _is_headline(metric: str) -> bool:
+    spreads = ("_mean", "_median", "_worst_decile", "_count")
+    return metric.startswith(("test_", "train_", "party_", "epsilon")) and not metric.endswith(spreads)

@@ -1,0 +1,126 @@
+"""Trackers for a networked run: they receive its rounds from the hub's event stream."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Final, final
+
+from hansa.artifacts.records import RunEnd, RunInfo, Status, Tracker, build_round_record
+from hansa.artifacts.round_timing import decode_timing
+from hansa.artifacts.saved_run import SavedRun, read_tail
+from hansa.config.extras import Need, require
+from hansa.core.message import decode
+from hansa.core.protocol import Progress
+from hansa.deployment import client, fetching
+from hansa.deployment.identity.credentials import Credentials
+from hansa.deployment.wire.api import Event, RunView
+from hansa.errors import ConfigError
+from hansa.monitoring.by_name import create_tracker, require_known
+from hansa.remote.download import to_folder_name
+
+ENDINGS: Final[dict[str, Status]] = {"completed": "completed", "stopped": "stopped", "failed": "failed"}
+"""The statuses of a run that has ended."""
+
+
+def check_names(trackers: Sequence[Tracker | str]) -> None:
+    """Check that the trackers that are given by name can follow a networked run.
+
+    Raises:
+        ConfigError: one is unknown or unsuitable, or its library is missing.
+    """
+    if isinstance(trackers, str):
+        raise ConfigError(f"trackers must be a list, such as [{trackers!r}]")
+    names = [name for name in trackers if isinstance(name, str)]
+    for name in names:
+        require_known(name)
+    if "otel" in names:
+        raise ConfigError("the hub exports a networked run's spans itself: set traces in hub.toml")
+    require("the tracker", map(Need, names))
+
+
+def get_tracker_folder(view: RunView) -> Path:
+    """Return the folder of a run's TensorBoard and W&B files. It depends only on the run, so that reattaching finds it."""
+    return Path("runs", "trackers", f"{to_folder_name(view.name)}-{view.run}")
+
+
+@final
+class TrackerFeed:
+    """Passes a run's events to trackers, each round once.
+
+    The trackers begin with the first round, since only then are the parties known.
+
+    Args:
+        credentials: the following member's credentials.
+        view: the run.
+        trackers: trackers, or their names as for ``--tracker``.
+
+    Raises:
+        ConfigError: as for :func:`check_names`.
+    """
+
+    def __init__(self, credentials: Credentials, view: RunView, trackers: Sequence[Tracker | str]) -> None:
+        check_names(trackers)
+        self._credentials, self._run = credentials, view.run
+        self._waiting = [
+            create_tracker(tracker, view.name, get_tracker_folder(view)) if isinstance(tracker, str) else tracker
+            for tracker in trackers
+        ]
+        self._begun: list[Tracker] = []
+        self._start_time = self._previous_time = 0.0
+        self._reported: set[str] = set()  # the metrics of the latest round
+        self._round = -1
+
+    def event(self, event: Event) -> None:
+        """Pass on an event if it reports a new round. Peers report the same round, and a resumed run repeats some."""
+        if event.progress is None or not (self._waiting or self._begun):
+            return
+        if self._waiting:
+            self._begin(self._read_state())
+            self._start_time = self._previous_time = min(self._start_time or event.time, event.time)
+        progress = decode(event.progress, Progress)
+        if progress.round < self._round or (progress.round == self._round and self._reported >= {*progress.metrics}):
+            return
+        self._reported = {*progress.metrics} | (self._reported if progress.round == self._round else set())
+        elapsed, duration = event.time - self._start_time, event.time - self._previous_time
+        self._round, self._previous_time = progress.round, event.time
+        for tracker in self._begun:
+            tracker.round(build_round_record(progress, elapsed, duration, decode_timing(event.pace)))
+
+    def end(self, view: RunView) -> None:
+        """Tell the trackers how the run ended."""
+        if not (self._waiting or self._begun):
+            return
+        state = self._read_state()
+        self._begin(state)
+        status = ENDINGS.get(view.status, "interrupted")
+        self._finish(RunEnd(status, view.cause, state.number("seconds") or 0.0, state.traffic, remedy=view.remedy))
+
+    def leave(self) -> None:
+        """Close the trackers, if they are still open, while the run continues."""
+        self._finish(RunEnd("interrupted", "", self._previous_time - self._start_time, {}))
+
+    def _finish(self, end: RunEnd) -> None:
+        while self._begun:
+            self._begun.pop(0).end(end)
+
+    def _read_state(self) -> SavedRun:
+        with TemporaryDirectory(prefix="hansa-") as scratch:
+            fetching.fetch(self._credentials, self._run, Path(scratch, "run"), model=False)
+            return read_tail(Path(scratch, "run"))
+
+    def _begin(self, state: SavedRun) -> None:
+        if not self._waiting:
+            return
+        view, self._start_time = client.find_run(self._credentials, self._run), state.number("began") or 0.0
+        parties, parameters = (int(state.number(name) or 0) for name in ("parties", "parameters"))
+        info = RunInfo(
+            view.name, state.plan, view.digest, view.rounds, parties, parameters,
+            settings={"run": view.run, "owner": view.owner}, statement=state.statement, members=state.table("members"),
+            virtual=False, began=self._start_time, inputs=state.table("inputs"),
+        )  # fmt: skip
+        while self._waiting:
+            tracker = self._waiting.pop(0)
+            tracker.begin(info)
+            self._begun.append(tracker)

@@ -1,0 +1,202 @@
+"""The Python API against a hub and nodes over mutual TLS, called from inside a running event loop as in a notebook."""
+
+import asyncio
+import json
+import re
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+import hansa as hs
+from hansa.analytics import Analysis, Histogram, Statistics
+from hansa.cli.app import main
+from hansa.console.operations.data_page import render_data
+from hansa.deployment.machine.settings import NodeSettings
+from hansa.deployment.wire.catalogue import ColumnEntry, DatasetEntry, NodeEntry
+from hansa.deployment.worker import binding
+from hansa.deployment.worker.inline import InlineWorkers
+from hansa.errors import ConfigError, PlanError, RunError
+from hansa.remote.federation import Federation, Nodes
+from tests.deployment.federation import ANYTHING, TWO, drive, federation
+
+PLAN = hs.Plan(hs.FedAvg(rounds=3, cohort=2), hs.learners.Softmax(batch_size=100), name="hearts")
+NODES = ("node-0", "node-1")
+
+
+def write_tables(folder: Path) -> dict[str, dict[str, str]]:
+    """Write each node's tables, and return their sources."""
+    rng, sources = np.random.default_rng(0), {}
+    for index, name in enumerate(NODES):
+        x = rng.normal(size=(60, 2))
+        (folder / f"{name}.csv").write_text("age,dose,grade\n" + "".join(f"{a},{b},{int(a > b) * 2}\n" for a, b in x))
+        columns = "".join(f"p{row},{a},{int(a > 0)}\n" for row, (a, _) in enumerate(x))
+        (folder / f"{name}-ids.csv").write_text(f"patient,x{index},sick\n{columns}")
+        sources[name] = {
+            "hearts": f"csv:{folder / name}.csv?target=grade&threshold=0",
+            "patients": f"csv:{folder / name}-ids.csv?ids=patient&{('target', 'drop')[index]}=sick",
+        }
+    return sources
+
+
+def use_federation(folder: Path, cell: Callable[[Federation], None], approval: Any = "automatic") -> None:
+    async def in_notebook() -> None:
+        fed = hs.connect(folder / "homes" / "hub")
+        while not all(node.datasets for node in fed.nodes()):  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+        cell(fed)
+
+    async def scenario() -> None:
+        async with federation(folder / "homes", TWO, start=[]) as running:
+            (running.folder / "hub" / "address").write_text(str(running.address))
+            for name, sources in write_tables(folder).items():
+                running.workers[name] = InlineWorkers(binding.load_serialized)
+                data = {key: binding.Binding(source, test=0.0, publish=True) for key, source in sources.items()}
+                await running.start_node(name, NodeSettings(data, replace(ANYTHING, approval=approval)))
+            await asyncio.to_thread(asyncio.run, in_notebook())
+
+    drive(scenario(), 300)
+
+
+def simulate(plan: hs.Plan, folder: Path) -> hs.Run:
+    data = hs.data.load(f"csv:{folder}/node-[01].csv?target=grade&threshold=0").partition(test=0.0)
+    return hs.simulate(plan, data, progress=False).raise_if_failed()
+
+
+class Recorder:
+    def __init__(self) -> None:
+        self.calls: list[Any] = []
+        self.begin = self.round = self.end = self.calls.append
+
+
+def test_training_gives_the_run_of_a_simulation(tmp_path: Path) -> None:
+    def cell(fed: Federation) -> None:
+        assert fed.nodes()["node-1"].datasets[0].target == "grade"
+        with pytest.raises(PlanError, match="did you mean 'hearts'"):
+            fed.submit(PLAN, "haerts")
+        assert fed.check(PLAN) == [] and not fed.jobs()
+        recorder, simulated, table = Recorder(), simulate(PLAN, tmp_path), tmp_path / "node-0.csv"
+        run = fed.submit(PLAN).result(trackers=[recorder])
+        assert isinstance(run, hs.Run) and run.raise_if_failed().plan.digest == PLAN.digest
+        np.testing.assert_allclose(run.model()["weight"], simulated.model()["weight"], atol=1e-6)
+        np.testing.assert_allclose(run.curve("train_loss"), simulated.curve("train_loss"), atol=1e-5)
+        assert run.predict(table) == simulated.predict(table) and run.results["server"] is run.params
+        assert run.statement.disclosures == simulated.statement.disclosures
+        info, *rounds, end = recorder.calls
+        assert (info.run_id, info.parties, end.status) == (run.id, 2, "completed") and end.traffic
+        assert [record.metrics for record in rounds] == [record.metrics for record in run.history]
+        assert hs.read_run(run.save(tmp_path / "kept")).predict(table) == run.predict(table)
+        assert "<svg" in run._repr_html_() and "completed after 3 rounds" in repr(run) and "<html" in run.report()
+        with pytest.raises(RunError, match="stays on its machine"):
+            run.states  # noqa: B018
+        reopened = fed.job(run.id[:6]).result()
+        assert reopened.metrics == run.metrics and reopened.plan == PLAN
+
+        expected = hs.simulate(
+            PLAN,
+            hs.data.load(f"csv:{tmp_path}/node-[01].csv?target=grade&threshold=0").partition(test=0.0),
+            inputs={"model": tmp_path / "kept" / "model.safetensors"},
+        )
+        job = fed.submit(PLAN, inputs={"model": run})
+        np.testing.assert_allclose(job.result().params.flat, expected.params.flat, atol=1e-5)
+
+    use_federation(tmp_path, cell)
+
+
+def test_query_gives_the_answer_of_a_simulation(tmp_path: Path) -> None:
+    def cell(fed: Federation) -> None:
+        for query in (Statistics(columns=("age",)), Histogram(column="dose", edges=(-9.0, -1.9, 0.0, 9.0))):
+            plan = hs.Plan(Analysis(query=query))
+            answer, expected = fed.ask(query, "hearts", aggregation=hs.mean()), simulate(plan, tmp_path).results["server"]
+            assert type(answer) is type(expected) and (answer.rows, answer.names) == (expected.rows, expected.names)
+            np.testing.assert_allclose(answer.values, expected.values)
+        with pytest.raises(PlanError, match="no column 'agee'; did you mean 'age'"):
+            fed.ask(Statistics(columns=("agee",)), "hearts")
+        with pytest.raises(ConfigError, match=r"data= must name the dataset.*'hearts', 'patients'"):
+            fed.submit(plan)
+        with pytest.raises(RunError, match=r"failed: .*no column 'agee'"):
+            fed.ask(Statistics(columns=("agee",)), "hearts", aggregation=hs.mean(), check=False)
+        with pytest.raises(ConfigError, match="Secure aggregation sets this minimum"):
+            fed.ask(query, "hearts")
+
+    use_federation(tmp_path, cell)
+
+
+@pytest.mark.slow
+def test_vertical_model_says_where_it_is(tmp_path: Path) -> None:
+    def cell(fed: Federation) -> None:
+        plan = hs.Plan(hs.vertical.SecureBoost(trees=hs.learners.GradientBoosting(rounds=2, depth=2)))
+        with pytest.raises(PlanError, match="node-1: 'patients' has no target"):
+            fed.submit(plan, "patients", roles={"guest": "node-1"})
+        job = fed.submit(plan, "patients", roles={"guest": "node-0", "host": ["node-1"]})
+        run = job.result()
+        assert run.history and run.params is None
+        for use in (run.model, lambda: run.predict("rows.csv"), lambda: run.results["guest"]):
+            with pytest.raises(RunError, match="model parts stay on node-0 and node-1"):
+                use()
+        assert job.predict("patients").wait() == "completed"
+
+    use_federation(tmp_path, cell)
+
+
+@pytest.mark.slow
+def test_waiting_timeout_interrupt_stop_and_resume(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    def interrupt(_: object) -> None:
+        raise KeyboardInterrupt
+
+    def cell(fed: Federation) -> None:
+        job = fed.submit(PLAN)
+        while "approval by the owners of node-0 and node-1" not in job.waiting_for:
+            assert job.status in ("queued", "joining")
+        with pytest.raises(TimeoutError, match=rf"waiting for approval.*\.job\('{job.id}'\)\.result\(\)"):
+            job.result(timeout=0.1)
+        with pytest.raises(KeyboardInterrupt):
+            job.wait(on_event=interrupt, progress=True)
+        assert re.search(f"(?s)waiting for approval.*run {job.id} continues; reattach", capsys.readouterr().err)
+        assert job.status == "joining" and [listed.id for listed in fed.jobs()] == [job.id]
+        job.stop()
+        with pytest.raises(RunError, match="was stopped"):
+            job.result()
+        assert job.fetch().status == "stopped" and job.resume().status in ("queued", "joining")
+
+    use_federation(tmp_path, cell, "manual")
+
+
+@pytest.mark.slow
+def test_commands_list_check_and_track(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Any) -> None:
+    accumulator = pytest.importorskip("tensorboard.backend.event_processing.event_accumulator")
+    monkeypatch.chdir(tmp_path)
+    Path("plan.toml").write_text(replace(PLAN, name="study").to_toml())
+
+    def cell(fed: Federation) -> None:
+        def hansa(*words: str, code: int = 0) -> str:
+            with pytest.raises(SystemExit) as exited:
+                main([*words, "--home", str(fed.home)])
+            output = capsys.readouterr()
+            assert exited.value.code == code, output.err
+            return str(output.err if code else output.out)
+
+        listed = json.loads(hansa("data", "patients", "--json"))
+        assert [(node["name"], node["datasets"][0]["ids"]) for node in listed] == [
+            (name, ["patient"]) for name in NODES
+        ]
+        assert re.search(r"sick +number \(target\) +-", hansa("data", "patients"))
+        assert "no dataset 'study' (the plan's name" in hansa("submit", "plan.toml", code=2)
+        run = hansa("submit", "plan.toml", "--data", "hearts", "--watch", "--tracker", "tensorboard").split()[1]
+        hansa("watch", run, "--tracker", "tensorboard")
+        events = accumulator.EventAccumulator(f"runs/trackers/study-{run}/tensorboard", purge_orphaned_data=False)
+        assert [point.step for point in events.Reload().Scalars("train_loss")] == [1, 2, 3]
+
+    use_federation(tmp_path, cell)
+
+
+def test_names_from_nodes_are_escaped() -> None:
+    hostile = "<script>\x1b[2J\n"
+    dataset = DatasetEntry(hostile, hostile, (ColumnEntry(hostile, "string", "target"),), (hostile,))
+    nodes = Nodes([NodeEntry("a", True, (dataset,))])
+    for page in (nodes._repr_html_(), render_data("", nodes)):
+        assert "&lt;script&gt;" in page and "<script>" not in page and "\x1b" not in page
+    assert "\x1b" not in repr(nodes) and len(repr(nodes).splitlines()) == 2
