@@ -86,6 +86,7 @@ nav:
       - Tested attacks on the deployment: security.md
   - Operations:
       - Deploying a federation: operate.md
+      - Python API and data catalogue: python-api.md
       - Node policy and approvals: policy.md
       - Firewalls, proxies and ingresses: network.md
       - systemd, Docker, Kubernetes and monitoring: running.md

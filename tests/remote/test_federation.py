@@ -55,15 +55,19 @@ def use_federation(folder: Path, cell: Callable[[Federation], None], approval: A
             for name, sources in write_tables(folder).items():
                 running.workers[name] = InlineWorkers(binding.load_serialized)
                 data = {key: binding.Binding(source, test=0.0, publish=True) for key, source in sources.items()}
-                await running.start_node(name, NodeSettings(data, replace(ANYTHING, approval=approval)))
+                await running.start_node(
+                    name, NodeSettings(data, replace(ANYTHING, approval=approval, code=("sha256:*",)))
+                )
             await asyncio.to_thread(asyncio.run, in_notebook())
 
     drive(scenario(), 300)
 
 
-def simulate(plan: hs.Plan, folder: Path) -> hs.Run:
-    data = hs.data.load(f"csv:{folder}/node-[01].csv?target=grade&threshold=0").partition(test=0.0)
-    return hs.simulate(plan, data, progress=False).raise_if_failed()
+def simulate(plan: hs.Plan, folder: Path, **options: Any) -> hs.Run:
+    data = hs.data.load(f"csv:{folder}/node-[01].csv?target=grade&threshold=0")
+    return hs.simulate(
+        plan, data.partition(hs.data.ByColumn("file"), test=0.0), progress=False, **options
+    ).raise_if_failed()
 
 
 class Recorder:
@@ -95,13 +99,10 @@ def test_training_gives_the_run_of_a_simulation(tmp_path: Path) -> None:
         reopened = fed.job(run.id[:6]).result()
         assert reopened.metrics == run.metrics and reopened.plan == PLAN
 
-        expected = hs.simulate(
-            PLAN,
-            hs.data.load(f"csv:{tmp_path}/node-[01].csv?target=grade&threshold=0").partition(test=0.0),
-            inputs={"model": tmp_path / "kept" / "model.safetensors"},
-        )
-        job = fed.submit(PLAN, inputs={"model": run})
-        np.testing.assert_allclose(job.result().params.flat, expected.params.flat, atol=1e-5)
+        expected = simulate(PLAN, tmp_path, inputs={"model": tmp_path / "kept" / "model.safetensors"})
+        for start in (run, simulated):
+            job = fed.submit(PLAN, inputs={"model": start})
+            np.testing.assert_allclose(job.result().params.flat, expected.params.flat, atol=1e-5)
 
     use_federation(tmp_path, cell)
 
@@ -110,7 +111,10 @@ def test_query_gives_the_answer_of_a_simulation(tmp_path: Path) -> None:
     def cell(fed: Federation) -> None:
         for query in (Statistics(columns=("age",)), Histogram(column="dose", edges=(-9.0, -1.9, 0.0, 9.0))):
             plan = hs.Plan(Analysis(query=query))
-            answer, expected = fed.ask(query, "hearts", aggregation=hs.mean()), simulate(plan, tmp_path).results["server"]
+            answer, expected = (
+                fed.ask(query, "hearts", aggregation=hs.mean()),
+                simulate(plan, tmp_path).results["server"],
+            )
             assert type(answer) is type(expected) and (answer.rows, answer.names) == (expected.rows, expected.names)
             np.testing.assert_allclose(answer.values, expected.values)
         with pytest.raises(PlanError, match="no column 'agee'; did you mean 'age'"):

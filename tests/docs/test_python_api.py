@@ -1,0 +1,50 @@
+"""The examples of docs/python-api.md, against a hub and four nodes."""
+
+import asyncio
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import hansa as hs
+from hansa.deployment.machine.settings import NodeSettings
+from hansa.deployment.wire.catalogue import ListNodes
+from hansa.deployment.worker.binding import Binding, load_serialized
+from hansa.deployment.worker.inline import InlineWorkers
+from tests.deployment.federation import ANYTHING, drive, federation, rename_parties
+from tests.test_documents import ROOT, blocks
+
+HOSPITALS = ("cleveland", "hungarian", "switzerland", "va")
+
+
+@pytest.mark.slow
+def test_examples_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    pytest.importorskip("tensorboard")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("HANSA_HOME", str(tmp_path / "homes" / "hub"))
+    rows = [f"p{row},{40 + row % 30},{180 + 7 * row % 90},{int(row % 30 > 15)}" for row in range(80)]
+    Path("patients.csv").write_text("\n".join(["patient,age,chol,sick", *rows]))
+    options = {
+        "hearts": "target=sick&drop=patient",
+        "clinic": "ids=patient&target=sick&drop=chol",
+        "lab": "ids=patient&drop=age,sick",
+    }
+    data = {name: Binding(f"csv:{tmp_path}/patients.csv?{query}", publish=True) for name, query in options.items()}
+    names: dict[str, Any] = {}
+
+    async def scenario() -> None:
+        parties = rename_parties(hs.data.load("sklearn:iris").partition(hs.data.IID(), parties=4), HOSPITALS)
+        async with federation(tmp_path / "homes", parties, start=[]) as fed:
+            (fed.folder / "hub" / "address").write_text(str(fed.address))
+            for name in HOSPITALS:
+                fed.workers[name] = InlineWorkers(load_serialized)
+                await fed.start_node(name, NodeSettings(data, ANYTHING))
+            await fed.until(
+                lambda: all(n.datasets for n in fed.hub.directory.list_nodes("operator", "", ListNodes()).nodes)
+            )
+            page = (ROOT / "docs" / "python-api.md").read_text(encoding="utf-8")
+            await asyncio.to_thread(exec, "\n".join(blocks(page, "py")), names)
+
+    drive(scenario(), 300)
+    assert names["longer"].statement.ancestors and names["vertical"].view.status == "completed"
+    assert len(hs.read_run("runs/hearts-1").predict("patients.csv")) == 80
