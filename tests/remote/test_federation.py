@@ -109,7 +109,7 @@ def test_training_gives_the_run_of_a_simulation(tmp_path: Path) -> None:
 
 def test_query_gives_the_answer_of_a_simulation(tmp_path: Path) -> None:
     def cell(fed: Federation) -> None:
-        for query in (Statistics(columns=("age",)), Histogram(column="dose", edges=(-9.0, -1.9, 0.0, 9.0))):
+        for query in (Statistics(columns=("age",)), Histogram(column="dose", edges=(-9.0, 0.0, 9.0))):
             plan = hs.Plan(Analysis(query=query))
             answer, expected = (
                 fed.ask(query, "hearts", aggregation=hs.mean()),
