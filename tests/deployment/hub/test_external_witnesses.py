@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import socket
 import threading
 from collections.abc import Iterator
 from dataclasses import replace
@@ -24,7 +25,7 @@ from hansa.deployment.hub import external_witnesses
 from hansa.deployment.hub.external_witnesses import WitnessClient
 from hansa.deployment.machine.settings import HubSettings
 from hansa.deployment.process.address import Address
-from hansa.deployment.process.http_client import Response
+from hansa.deployment.process.http_client import Response, request
 from hansa.deployment.process.logs import Log
 from hansa.errors import AuditError, ConfigError, Unreachable
 from tests.deployment.federation import ANYTHING, drive, federation
@@ -171,6 +172,16 @@ def test_witness_folder_is_locked_exclusively(tmp_path: Path) -> None:
 def test_witness_listens_on_a_host_name(tmp_path: Path) -> None:
     with serving(WitnessServer(tmp_path / "w.example", {}), "localhost") as url:
         assert url.startswith("http://127.")
+
+
+def test_witness_listens_on_ipv6(tmp_path: Path) -> None:
+    try:
+        socket.create_server(("::1", 0), family=socket.AF_INET6).close()
+    except OSError:
+        pytest.skip("needs IPv6 on loopback")
+    with serving(WitnessServer(tmp_path / "w.example", {}), "::1") as url:
+        assert url.startswith("http://[::1]:")
+        assert request("GET", f"{url}/nothing").status == 404
 
 
 def test_witness_accepts_one_log_per_key() -> None:

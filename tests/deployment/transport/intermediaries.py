@@ -35,6 +35,7 @@ class ConnectProxy:
         answer: sent in place of connecting; empty to stay silent.
         inspection: terminates the client's TLS, and opens a new session to the server.
         modify: called with the direction ("up" or "down") and each chunk; returns the chunk to relay.
+        rate: its bandwidth in each direction, in bytes per second; 0 for no limit.
         source: the local address of its outbound connections.
     """
 
@@ -42,6 +43,7 @@ class ConnectProxy:
     answer: bytes | None = None
     inspection: ssl.SSLContext | None = None
     modify: Callable[[str, bytes], bytes] = lambda _, chunk: chunk
+    rate: float = 0
     source: str = "127.0.0.1"
     address: str = ""
     targets: list[str] = field(default_factory=list)
@@ -112,6 +114,8 @@ class ConnectProxy:
                 transcript += chunk
                 writer.write(self.modify(direction, chunk))
                 await writer.drain()
+                if self.rate:
+                    await asyncio.sleep(len(chunk) / self.rate)
 
 
 def make_server_context(folder: Path, issuer: str, *hosts: str) -> tuple[Path, ssl.SSLContext]:

@@ -24,7 +24,8 @@ from hansa.deployment.transport.leader_discovery import find_leader
 from hansa.deployment.transport.proxies import find_proxy, is_exempt, parse_proxy
 from hansa.deployment.wire import api
 from hansa.errors import ConfigError, IdentityError, Unreachable
-from tests.deployment.federation import TWO, drive, federation
+from tests.deployment.faults.process_cluster import free_port
+from tests.deployment.federation import PLAN, TWO, drive, federation
 from tests.deployment.transport.intermediaries import ConnectProxy, make_server_context, no_proxy_variables  # noqa: F401
 
 HUB_ADDRESS = Address("hub.example.org", 7400)
@@ -168,6 +169,20 @@ def test_https_proxy_and_inspection_of_plain_address(tmp_path: Path) -> None:
                 ):
                     async with hub_client.calling(replace(member, route=Route(proxy.url, ca_file=str(ca_file)))):
                         pass
+
+    drive(scenario())
+
+
+def test_direct_links_follow_proxy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario() -> None:
+        async with ConnectProxy().running() as proxy, federation(tmp_path, TWO, start=[]) as fed:
+            monkeypatch.setenv("https_proxy", proxy.url)
+            port = free_port()
+            listening = {"listen": Address("127.0.0.1", port), "address": Address("peer.invalid", port)}
+            await fed.start_node("node-0", replace(fed.settings("node-0"), **listening))
+            await fed.start_node("node-1")
+            await fed.run(PLAN.format(name="fedavg").replace("cohort = 4", "cohort = 2"), server="node-0")
+            assert set(proxy.targets) == {str(fed.address), f"peer.invalid:{port}"}
 
     drive(scenario())
 

@@ -207,6 +207,24 @@ def test_pings_outlast_idle_timeout(tmp_path: Path, keepalive: float, survives: 
     drive(scenario())
 
 
+def test_node_fails_over_between_urls_and_outlasts_a_hub_restart(tmp_path: Path) -> None:
+    standby = f"location /standby {{ proxy_pass http://127.0.0.1:{free_port()}; }} location /hansa {{"
+
+    async def scenario() -> None:
+        async with site(tmp_path, {"location /hansa {": standby}) as here:
+            fed, node = here.fed, await here.fed.start_node("node-0", connect=False)
+            addresses = (here.url.replace("/hansa", "/standby"), here.url)
+            node.credentials = replace(here.member(here.inspected, home="node-0"), addresses=addresses)
+            await node.connected.wait()
+            await fed.stop_hub()
+            await fed.until(lambda: not node.connected.is_set(), "the node notices")
+            await fed.start_hub()
+            await node.connected.wait()
+            assert node.dialled == here.url
+
+    drive(scenario())
+
+
 NODE_TOML = """
 {network}
 [data.iris]

@@ -13,6 +13,7 @@ from dataclasses import replace
 from ipaddress import ip_network
 from pathlib import Path
 
+import grpc.aio
 import pytest
 from websockets.asyncio.client import connect
 from websockets.exceptions import ConnectionClosed, InvalidStatus
@@ -23,7 +24,7 @@ from hansa.deployment.identity.invitation import hub_address
 from hansa.deployment.machine.settings import HubSettings, load_hub, parse
 from hansa.deployment.process.address import Address, Route, parse_hub_address, parse_ip
 from hansa.deployment.process.logs import Log
-from hansa.deployment.transport import hub_client
+from hansa.deployment.transport import hub_client, rpc
 from hansa.deployment.transport.dialer import Dialer
 from hansa.deployment.transport.idle_connections import IdleConnections
 from hansa.deployment.transport.settings import Tunnel
@@ -32,7 +33,7 @@ from hansa.deployment.transport.tunnel import Origins, find_client, serve_tunnel
 from hansa.errors import ConfigError, IdentityError, Unreachable
 from tests.deployment.faults.process_cluster import free_port
 from tests.deployment.federation import TWO, drive, federation
-from tests.deployment.transport.intermediaries import no_proxy_variables  # noqa: F401
+from tests.deployment.transport.intermediaries import ConnectProxy, no_proxy_variables  # noqa: F401
 
 Accepted = asyncio.Queue[tuple[asyncio.StreamReader, asyncio.StreamWriter]]
 
@@ -193,5 +194,36 @@ def test_client_falls_back_from_plain_address_to_tunnel(tmp_path: Path) -> None:
         with socket.create_server((listen.host, listen.port)), pytest.raises(ConfigError, match="tunnel cannot listen"):
             async with serve_tunnel(Tunnel(listen), listen, {}, 1, Log("hub")):
                 pass
+
+    drive(scenario())
+
+
+@pytest.mark.slow
+def test_download_over_slow_link_outlasts_ping_timeout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The intermediaries buffer several seconds of data, so the answer to any ping would come too late."""
+    monkeypatch.setattr(rpc, "_CLIENT", (*rpc._CLIENT, ("grpc.http2.ping_timeout_ms", 500)))
+    listen, size = Address("127.0.0.1", free_port()), 8
+
+    async def download(*_: object) -> AsyncIterator[bytes]:
+        for _ in range(size):
+            yield bytes(rpc.PART)
+
+    async def scenario() -> None:
+        async with federation(tmp_path, TWO, start=[]) as fed, ConnectProxy(rate=2e6).running() as proxy:
+            handlers = {"Fetch": grpc.unary_stream_rpc_method_handler(download)}
+            server = grpc.aio.server(
+                None, [grpc.method_handlers_generic_handler(rpc.SERVICE, handlers)], options=rpc.SERVER_OPTIONS
+            )
+            port = server.add_secure_port("127.0.0.1:0", rpc.server_credentials(lambda: fed.hub.credentials))
+            await server.start()
+            member = replace(Credentials.load(tmp_path / "node-0", time.time()), route=Route(proxy.url))
+            try:
+                async with (
+                    serve_tunnel(Tunnel(listen), Address("127.0.0.1", port), {}, 1, Log("hub")),
+                    rpc.channel_of(member, f"ws://{listen}") as channel,
+                ):
+                    assert len([part async for part in channel.unary_stream(rpc.FETCH)(b"")]) == size
+            finally:
+                await server.stop(0)
 
     drive(scenario())

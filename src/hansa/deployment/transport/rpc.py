@@ -115,6 +115,10 @@ _FAILOVER_KEEPALIVE: Final = {
     "grpc.http2.ping_timeout_ms": 5_000,
 }
 """Faster keepalive for a client that can fail over to another hub. Servers allow one ping every 5 s."""
+_FIXED_WINDOW: Final = {"grpc.http2.bdp_probe": 0, "grpc.http2.lookahead_bytes": 2 << 20}
+"""Flow control without bandwidth probes. A probe is a ping, and its answer queues behind the download. On a slow link
+it would time out if intermediaries buffer megabytes, or with the short timeout for failover.
+"""
 
 
 Opening: TypeAlias = "contextlib.AbstractAsyncContextManager[grpc.aio.Channel]"
@@ -147,6 +151,8 @@ def channel(
     dialer = Dialer(address, route, f"node '{node}'" if node else "the hub")
     credentials = grpc.ssl_channel_credentials(authority_pem, key_pem, certificate_pem)
     options = dict(client_options(tls_name(node) if node else HUB_TLS_NAME)) | (_FAILOVER_KEEPALIVE if failover else {})
+    if failover or not dialer.direct:
+        options |= _FIXED_WINDOW
     return _open_channel(dialer, credentials, [*options.items()])
 
 
