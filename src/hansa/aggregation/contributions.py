@@ -15,7 +15,7 @@ import numpy as np
 
 from hansa.core.message import check_scalar_count
 from hansa.core.party import Party
-from hansa.core.patterns.phase import Arrived, gather
+from hansa.core.patterns.phase import Arrived, at_least, gather
 from hansa.core.protocol import CollectRequest, Numbered, RoundContext
 from hansa.core.tensor import HALF_DTYPES, MAX_NORM, Rows, Tensor, all_finite, dtype_of
 from hansa.core.update import Bounded, Encoded, Randomized, Update
@@ -129,7 +129,7 @@ async def collect_contributions(
 
     kind: Any = Contribution if codec is None else Coded
     arrived = await gather(me, kind, rounds, round=rounds, until=gathering.deadline, take=take, enough=gathering.enough,
-                           after=sink.settled)  # fmt: skip
+                           after=sink.settled, has_quorum=at_least(gathering.quorum))  # fmt: skip
     if len(arrived.parties) < max(gathering.quorum, 0 if gathering.fixed else 1):  # an empty mean is undefined
         waiting = {party: rounds[party] for party in arrived.silent}
         raise make_quorum_error(me, gathering, list(arrived.parties), waiting, arrived.refused)
@@ -265,9 +265,7 @@ def make_quorum_error(
     for party, reason in refused.items():
         by_reason.setdefault(reason, []).append(party)
     rejections = "; ".join(f"{_abbreviate(parties)}: {reason}" for reason, parties in list(by_reason.items())[:5])
-    message = (
-        f"{len(contributors)} of {len(gathering.invited)} invited parties contributed, the quorum is {gathering.quorum}"
-    )
+    message = f"{len(contributors)} of {len(gathering.invited)} invited parties contributed, the quorum is {max(1, gathering.quorum)}"
     message += f"; silent: {silent}" if waiting else ""
     message += f"; refused: {rejections}" if refused else ""
     return QuorumNotReached(

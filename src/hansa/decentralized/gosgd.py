@@ -22,7 +22,7 @@ from hansa.core.learner import Learner, get_full_model
 from hansa.core.params import Params
 from hansa.core.party import Party, broadcast
 from hansa.core.privacy.threat_model import ThreatModel
-from hansa.core.protocol import Aggregation, Numbered, Role
+from hansa.core.protocol import Aggregation, Numbered, Role, Withdraw
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import share_of
 from hansa.decentralized.push_sum import MassState, RunningSum, SumTaken, accept_mass, push_mass, receive_acks
@@ -38,6 +38,7 @@ from hansa.decentralized.rounds import (
     mean_distance,
     resume,
     train_locally,
+    waive_scores,
 )
 from hansa.decentralized.topology import RandomTargets, Topology
 from hansa.errors import ConfigError, DeadlineExpired
@@ -139,7 +140,7 @@ async def _run_peer(protocol: GoSGD, learner: Learner, me: Party) -> Params:
         state, models = _with_mass(replace(state, round=round), mass), dict[str, Array]()
         with contextlib.suppress(DeadlineExpired):
             while True:
-                state, name, model = await _merge_next(me, state, 0.0)
+                state, name, model = await _merge_next(protocol, me, state, 0.0)
                 if model is not None:
                     models[name] = model
         state = replace(state, owed=await receive_acks(me, state.owed))
@@ -164,13 +165,20 @@ async def _run_peer(protocol: GoSGD, learner: Learner, me: Party) -> Params:
     return get_full_model(learner, state.params, me.data.train)
 
 
-async def _merge_next(me: Party, state: FreeState, within: float) -> tuple[FreeState, str, Array | None]:
+async def _merge_next(
+    protocol: GoSGD, me: Party, state: FreeState, within: float
+) -> tuple[FreeState, str, Array | None]:
     """Receive and merge one message; return the new state, the sender, and the model in any new mass.
 
     Raises:
         DeadlineExpired: no message arrived within ``within`` seconds.
     """
-    sender, message = await me.recv((RunningSum, RoundsMade), within=within)
+    sender, message = await me.recv((RunningSum, RoundsMade, Withdraw), within=within)
+    if isinstance(message, Withdraw):
+        if within and message.round >= state.round:  # only the final wait depends on an absent peer
+            scores = waive_scores(protocol, me, state.scores, sender, protocol.rounds)
+            state = replace(state, ended=sorted({*state.ended, sender}), scores=scores)
+        return state, sender, None
     if isinstance(message, RoundsMade):
         return replace(state, ended=sorted({*state.ended, sender})), sender, None
     if not is_usable(message, {"total": state.mass}):
@@ -188,7 +196,7 @@ async def _wait_for_peers(protocol: GoSGD, me: Party, state: FreeState) -> FreeS
     await broadcast(me, others, RoundsMade(state.round))
     with contextlib.suppress(DeadlineExpired):
         while len(state.ended) < len(others):
-            state, name, model = await _merge_next(me, state, protocol.deadline)
+            state, name, model = await _merge_next(protocol, me, state, protocol.deadline)
             if model is not None and name not in state.ended:
                 mass, state = await push_mass(protocol, me, state, state.mass.array, [name], protocol.rounds)
                 state = _with_mass(state, mass)

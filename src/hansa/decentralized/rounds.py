@@ -20,7 +20,7 @@ from hansa.core.learner import Learner, LocalWork, get_learner_note, has_local_s
 from hansa.core.message import Message, check_scalar_count, decode, encode
 from hansa.core.params import Params
 from hansa.core.party import Party, fit_key, get_initial_model
-from hansa.core.protocol import MAX_LISTED_PARTIES, OBSERVER, Numbered, Progress, Protocol, Role, sent_by
+from hansa.core.protocol import MAX_LISTED_PARTIES, OBSERVER, Numbered, Progress, Protocol, Role, Withdraw, sent_by
 from hansa.core.rng import Key
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms
@@ -139,7 +139,7 @@ def make_peer_role(
 ) -> Mapping[str, Role]:
     """Return a method's single role, whose peers send each other messages of ``kinds`` and their metrics."""
     probe_kinds = (PeerProbe, PeerLinks, PeerPlaces) if protocol.places == "links" else ()
-    receives = sent_by("peer", kinds=(*kinds, PeerScores, *probe_kinds))
+    receives = sent_by("peer", kinds=(*kinds, PeerScores, Withdraw, *probe_kinds))
     return {
         "peer": Role(program, receives, starts=True, several=True, owns=True, peers=True, saves=saves, result=Params)
     }
@@ -254,6 +254,7 @@ async def receive(
 
     *Guarantees*: a neighbour's message counts once, and only in its own round. No wait exceeds ``protocol.deadline``. A
     neighbour that timed out is not waited for again until one of its messages arrives, or all others have timed out too.
+    Nor is one that the runtime reports as absent, unless all are.
 
     Args:
         protocol, me, neighbourhood, state: the peer and its round.
@@ -271,15 +272,20 @@ async def receive(
     silent = set(state.silent) - {sender for sender, _ in ahead}
     if expected <= silent:
         silent = set()  # wait again, or an isolated peer would race through all remaining rounds alone
-    deadline = me.now() + protocol.deadline
+    deadline, absent = me.now() + protocol.deadline, set[str]()
     while True:
-        waiting = expected - received.keys() - silent
+        waiting = expected - received.keys() - silent - (set() if expected <= absent else absent)
         try:
             # Once no neighbour is missing, only drain the messages that have already arrived.
             within = deadline - me.now() if waiting else 0.0
-            sender, message = await me.recv((kind, PeerScores), within=within)
+            sender, message = await me.recv((kind, PeerScores, Withdraw), within=within)
         except DeadlineExpired:
             break
+        if isinstance(message, Withdraw):
+            if message.round >= round:
+                absent.add(sender)
+                scores = waive_scores(protocol, me, scores, sender, round)
+            continue
         if isinstance(message, PeerScores):
             if round <= message.round <= protocol.rounds and me.name == me.roster["peer"][0]:
                 scores[f"{message.round}/{sender}"] = message
@@ -302,6 +308,18 @@ async def receive(
     valid = {name: received[name] for name in neighbourhood.sources if name in received and name not in invalid}
     state = msgspec.structs.replace(state, ahead=list(ahead.values()), scores=scores, silent=missing)
     return Received(valid, late, "; ".join(notes)), state
+
+
+def waive_scores(
+    protocol: Gossip, me: Party, scores: Mapping[str, PeerScores], peer: str, round: int
+) -> dict[str, PeerScores]:
+    """Return the buffered metrics with an empty entry for an absent peer, so that the round's report does not wait for it."""
+    is_awaited = me.name == me.roster["peer"][0] and _is_evaluated(protocol, round)
+    return {f"{round}/{peer}": PeerScores(round, {}, 0), **scores} if is_awaited else dict(scores)
+
+
+def _is_evaluated(protocol: Gossip, round: int) -> bool:
+    return round == protocol.rounds or (protocol.evaluate_every > 0 and round % protocol.evaluate_every == 0)
 
 
 def is_usable(message: Message, like: Mapping[str, Tensor]) -> bool:
@@ -367,8 +385,7 @@ async def finish_round(
 async def _report(protocol: Gossip, learner: Learner, me: Party, state: S, metrics: dict[str, float], note: str) -> S:
     """Evaluate the model if that is due; the first peer gathers all metrics and reports to the observer."""
     round, names = state.round, me.roster["peer"]
-    last = round == protocol.rounds
-    due = last or (protocol.evaluate_every > 0 and round % protocol.evaluate_every == 0)
+    due = _is_evaluated(protocol, round)
     local_scores = PeerScores(round, {}, 0)
     if due and me.data.test.total:
         result = await me.compute(learner.evaluate, state.params, me.data.test.after_round(round))
@@ -401,10 +418,12 @@ async def _gather_scores(
     later: dict[str, PeerScores] = {key: scores for key, scores in state.scores.items() if scores.round > state.round}
     while waiting:
         try:
-            sender, message = await me.recv(PeerScores, within=deadline - me.now())
+            sender, message = await me.recv((PeerScores, Withdraw), within=deadline - me.now())
         except DeadlineExpired:
             break
-        if state.round < message.round <= protocol.rounds:
+        if isinstance(message, Withdraw):
+            waiting -= {sender} if message.round >= state.round else set()
+        elif state.round < message.round <= protocol.rounds:
             later[f"{message.round}/{sender}"] = message
         elif message.round == state.round and sender in waiting:
             waiting.discard(sender)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import replace
@@ -23,12 +24,15 @@ from hansa.deployment.transport import hub_client
 from hansa.deployment.transport.settings import apply_node_network
 from hansa.deployment.wire import api, packets, versions
 from hansa.deployment.wire.catalogue import ListNodes, NodeEntry, NodeList
+from hansa.deployment.wire.request_checks import check_request
 from hansa.errors import ConfigError, HansaError, IdentityError, LinkError, Unreachable, VersionMismatch
 
 M = TypeVar("M", bound=Message)
 
 RECONNECT_TIMEOUT: Final = 120.0
-"""Seconds for which :func:`watch` retries an unreachable hub."""
+"""Seconds of continuous outage after which :func:`watch` gives up."""
+_STABLE_AFTER: Final = 2.0
+"""Seconds after which a silent event stream counts as established; a hub may accept a connection but reject the stream."""
 ADDRESS: Final = "address"
 """File in the hub's home that holds its current or last listening address."""
 _PAGE_SIZE: Final = 200
@@ -122,6 +126,7 @@ def submit(credentials: Credentials, request: api.Submit, files: Mapping[str, Pa
         HansaError: as for :func:`ask`.
         ConfigError: a file cannot be read.
     """
+    check_request(request)
     if not files:
         return ask(credentials, request, api.Submitted).run
 
@@ -238,14 +243,18 @@ def watch(
     async def stream_events() -> None:
         last, backoff, lost_at = after, 0.1, 0.0
         while True:
+            connected_at = math.inf
             try:
                 async with hub_client.calling(credentials) as hub:
+                    connected_at = asyncio.get_running_loop().time()
                     async for event in hub.events(run, last, follow):
                         last, backoff, lost_at = event.number, 0.1, 0.0
                         each(event)
                     return
             except (Unreachable, LinkError) as error:
                 now = asyncio.get_running_loop().time()
+                if now - connected_at > _STABLE_AFTER:
+                    backoff, lost_at = 0.1, 0.0
                 if isinstance(error, VersionMismatch) or not follow or (lost_at and now - lost_at > RECONNECT_TIMEOUT):
                     raise
                 if not lost_at:

@@ -321,7 +321,7 @@ def run_node(home: Path, settings: NodeSettings, on_start: OnStart, ready: Path 
                         node.run(), _raise_result(node.disk_failure()), started(health), reloader.watch(reload)
                     )
 
-            return await run_until_signal(work, _noop, within=SHUTDOWN_TIMEOUT, log=log)
+            return await run_until_signal(work, node.drain, within=SHUTDOWN_TIMEOUT, log=log)
         finally:
             await node.close()
 
@@ -378,10 +378,6 @@ async def _first(work: Awaitable[None], failure: Awaitable[None], *background: A
 
 async def _raise_result(failure: Awaitable[StoreError]) -> None:
     raise await failure
-
-
-async def _noop(_: str) -> None:
-    return None
 
 
 @contextlib.asynccontextmanager

@@ -44,6 +44,7 @@ from hansa.deployment.transport.settings import apply_node_network
 from hansa.deployment.wire import api, packets
 from hansa.deployment.wire.plan_summary import summary_of
 from hansa.deployment.wire.versions import FEATURES, Peer
+from hansa.deployment.wire.waiting import describe_wait, explain_late_join, find_waits, name_party
 from hansa.deployment.worker import binding
 from hansa.errors import ConfigError, HansaError, MissingExtra, StoreError, Unreachable, VersionMismatch, nearest
 
@@ -463,16 +464,14 @@ def post_mortem(run: api.RunView, events: Sequence[api.Event]) -> Iterator[Findi
     for seat in run.participants:
         if seat.answer == "refused":
             yield Finding("warning", seat.party, f"refused: {seat.reason}; contact its owner")
-        elif seat.answer == "pending" and not run.ended:
-            yield Finding(
-                "warning", seat.party, f"its owner has not answered; on that node, run: hansa approve {run.run}"
-            )
-        elif not seat.answer:
+        elif run.status == "running" and seat.answer != "accepted":
+            yield Finding("warning", seat.party, f"the run started without it; {explain_late_join(run.run)}")
+        elif run.ended and not seat.answer:
             yield Finding("warning", seat.party, seat.reason or "did not answer; on that node, run: hansa doctor")
-        elif not run.ended and not seat.connected:
-            yield Finding(
-                "warning", seat.party, f"its machine, {seat.host}, is not connected; on that node, run: hansa doctor"
-            )
+    advice = {"approval": f"its owner has not answered; on that node, run: hansa approve {run.run}",
+              "offline": "it is not connected; on that node, run: hansa doctor"}  # fmt: skip
+    for wait in find_waits(run):
+        yield from (Finding("warning", node, advice[wait.reason]) for node in wait.nodes if wait.reason in advice)
     for event in events:
         if event.kind in ("trouble", "refused"):
             location = f"{event.party}{'' if event.round is None else f', round {event.round}'}"
@@ -480,13 +479,13 @@ def post_mortem(run: api.RunView, events: Sequence[api.Event]) -> Iterator[Findi
         elif event.kind == "round" and event.text:
             yield Finding("warning", f"round {event.round}", event.text)
     if run.status in ("failed", "stopped"):
-        where = f"{run.party}: " if run.party else ""
+        where = f"{name_party(run, run.party)}: " if run.party else ""
         remedy = run.remedy or f"resume from its last checkpoint with: hansa resume {run.run}"
         verdict: Verdict = "problem" if run.status == "failed" else "warning"
         yield Finding(verdict, f"run {run.run}", f"{run.status}: {where}{run.cause}; {remedy}")
     else:
         rounds = "" if run.round is None else f" at round {run.round}{f' of {run.rounds}' if run.rounds else ''}"
-        yield Finding("ok", f"run {run.run}", f"{run.status}{rounds}")
+        yield Finding("ok", f"run {run.run}", "; ".join(filter(None, [f"{run.status}{rounds}", describe_wait(run)])))
 
 
 def _load(request: Mapping[str, Any]) -> dict[str, Any]:

@@ -29,7 +29,7 @@ from hansa.core.learner import Learner, SupportsPredict, uses_dp_sgd
 from hansa.core.message import Message
 from hansa.core.params import Params
 from hansa.core.party import Party, get_initial_model
-from hansa.core.patterns.phase import gather
+from hansa.core.patterns.phase import at_least, gather
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.protocol import OBSERVER, Aggregation, Numbered, Progress, Protocol, Role, Withdraw, sent_by
 from hansa.core.rng import Key
@@ -209,9 +209,9 @@ async def _run_server(protocol: FedGKT, learner: Learner, me: Party) -> Params:
             received[party] = reply  # noqa: B023 - the wait ends before the next round begins
             return _validate_features(reply, protocol.width, classes)
 
-        until = me.now() + protocol.deadline
-        arrived = await gather(me, Features, parties, round=round, until=until, take=take)
-        if len(arrived.parties) < share_of(len(parties), protocol.quorum):
+        until, quorum = me.now() + protocol.deadline, share_of(len(parties), protocol.quorum)
+        arrived = await gather(me, Features, parties, round=round, until=until, take=take, has_quorum=at_least(quorum))
+        if len(arrived.parties) < quorum:
             missing = {**dict.fromkeys(arrived.silent, "no answer in time"), **arrived.refused}
             raise QuorumNotReached(
                 "too few parties sent features: " + "; ".join(f"{name}: {reason}" for name, reason in missing.items()),

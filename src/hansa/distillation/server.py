@@ -24,7 +24,7 @@ from hansa.core.learner import Learner, get_full_model, uses_dp_sgd
 from hansa.core.message import Message, check_scalar_count
 from hansa.core.params import Params
 from hansa.core.party import Party, broadcast, get_initial_model
-from hansa.core.patterns.phase import gather
+from hansa.core.patterns.phase import at_least, gather
 from hansa.core.pipeline import stages
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.protocol import (
@@ -346,5 +346,7 @@ class _Server:
             return None
 
         await broadcast(me, parties, task)
-        await gather(me, Examined, parties, round=task.round, until=me.now() + task.seconds, take=take)
+        await gather(
+            me, Examined, parties, round=task.round, until=me.now() + task.seconds, take=take, has_quorum=at_least(0)
+        )
         return {name: metrics[name] for name in parties if name in metrics}

@@ -22,7 +22,7 @@ from hansa.core.learner import Learner, LocalWork
 from hansa.core.message import Message
 from hansa.core.params import Params
 from hansa.core.party import Party, begun, broadcast, fit_key
-from hansa.core.patterns.phase import gather
+from hansa.core.patterns.phase import at_least, gather
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.protocol import OBSERVER, Aggregation, Numbered, Progress, Protocol, Role, Withdraw, sent_by
 from hansa.core.tensor import Array, Tensor
@@ -176,8 +176,11 @@ async def _serve(protocol: CrossSiteEvaluation, learner: Learner, me: Party) -> 
         models[party] = answer.params
         return None
 
+    has_quorum = at_least(share_of(len(clients), protocol.quorum))
     await broadcast(me, clients, TrainAlone(1, fresh))
-    arrived = await gather(me, TrainedAlone, clients, round=1, until=me.now() + protocol.deadline, take=accept_model)
+    arrived = await gather(
+        me, TrainedAlone, clients, round=1, until=me.now() + protocol.deadline, take=accept_model, has_quorum=has_quorum
+    )
     _check_quorum(protocol, me, len(clients), arrived.parties, "trained")
     if "model" in me.inputs:
         models[COMMON] = begun(me.name, {"model": me.inputs["model"]}, learner, fresh)
@@ -191,7 +194,13 @@ async def _serve(protocol: CrossSiteEvaluation, learner: Learner, me: Party) -> 
 
         await broadcast(me, clients, Measure(number, models[name]))
         arrived = await gather(
-            me, Measured, clients, round=number, until=me.now() + protocol.deadline, take=accept_metrics
+            me,
+            Measured,
+            clients,
+            round=number,
+            until=me.now() + protocol.deadline,
+            take=accept_metrics,
+            has_quorum=has_quorum,
         )
         _check_quorum(protocol, me, len(clients), arrived.parties, "evaluated a model")
     table = _build_table(sorted(models, key=lambda name: (name == COMMON, name)), clients, results)

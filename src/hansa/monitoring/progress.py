@@ -35,8 +35,8 @@ class Lines:
     round 12  test_accuracy 0.9123  0.02 s
     """
 
-    def __init__(self, stream: TextIO) -> None:
-        self.stream = stream
+    def __init__(self, stream: TextIO, *, epsilon: bool = False) -> None:
+        self.stream, self._epsilon = stream, epsilon
         self._rounds: int | None = None
 
     def begin(self, info: RunInfo) -> None:
@@ -51,7 +51,8 @@ class Lines:
         """Print the metrics of a round."""
         label = f"round {record.round}" + (f"/{self._rounds}" if self._rounds else "")
         note = f"  ({printable(record.note)})" if record.note else ""
-        print(f"{label}  {format_metrics(record.metrics)}  {record.seconds:.2f} s{note}", file=self.stream, flush=True)
+        metrics = format_metrics(record.metrics, epsilon=self._epsilon)
+        print(f"{label}  {metrics}  {record.seconds:.2f} s{note}", file=self.stream, flush=True)
 
     def end(self, end: RunEnd) -> None:
         """Print the run's status and cause."""
@@ -89,7 +90,8 @@ class JsonLines:
 class Live:
     """A terminal progress bar with the estimated time remaining and the latest metrics."""
 
-    def __init__(self, console: Console) -> None:
+    def __init__(self, console: Console, *, epsilon: bool = False) -> None:
+        self._epsilon = epsilon
         self._bar = Bar(
             TextColumn("{task.description}", style="bold", markup=False),  # a name could hold markup, links too
             BarColumn(bar_width=28),
@@ -110,7 +112,9 @@ class Live:
 
     def round(self, record: RoundRecord) -> None:
         """Advance the bar and print the round's note, if any."""
-        self._bar.update(self._task, completed=record.round, metrics=format_metrics(record.metrics))
+        self._bar.update(
+            self._task, completed=record.round, metrics=format_metrics(record.metrics, epsilon=self._epsilon)
+        )
         if record.note:
             self._bar.console.print(
                 f"round {record.round}: {printable(record.note)}", style="yellow", highlight=False, markup=False
@@ -125,8 +129,12 @@ class Live:
         self._bar.stop()
 
 
-def format_metrics(metrics: Mapping[str, float], limit: int = 3) -> str:
-    """Return the most important metrics in one line."""
+def format_metrics(metrics: Mapping[str, float], limit: int = 3, *, epsilon: bool = False) -> str:
+    """Return the most important metrics in one line, and with ``epsilon`` the privacy budget spent so far."""
     names = [name for name in _PRIORITY_METRICS if name in metrics]
     names += [name for name in metrics if name not in names and name.startswith(("test_", "party_", "train_"))]
-    return "  ".join(f"{printable(name)} {metrics[name]:.4f}" for name in names[:limit])
+    parts = [f"{printable(name)} {metrics[name]:.4f}" for name in names[:limit]]
+    if epsilon and "epsilon" in metrics:
+        budget = f" of {metrics['epsilon_limit']:g}" if "epsilon_limit" in metrics else ""
+        parts.append(f"epsilon {metrics['epsilon']:.3g}{budget}")
+    return "  ".join(parts)

@@ -12,7 +12,6 @@ import pytest
 from hansa.core.message import encode
 from hansa.core.protocol import Progress
 from hansa.deployment.hub import run_admission
-from hansa.deployment.hub.placement import APPROVAL_TIMEOUT
 from hansa.deployment.wire import api
 from hansa.deployment.wire.packets import MAX_PACKET, Answer, Finished, Report, Trouble
 from hansa.errors import ConfigError
@@ -164,6 +163,6 @@ def test_clock_rollback_does_not_delay_runs(tmp_path: Path) -> None:
             fed.hub.runs.receive("node-1", Answer(run, 1, "pending", "asked"))
             fed.hub.runs.joining._decide(run)
             alarm = fed.hub.runs.run_events._timers[run]
-            assert alarm.when() - asyncio.get_running_loop().time() <= APPROVAL_TIMEOUT
+            assert alarm.when() - asyncio.get_running_loop().time() <= fed.hub.settings.limits.approval
 
     drive(scenario())

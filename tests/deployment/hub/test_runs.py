@@ -292,7 +292,7 @@ def test_join_event_names_offline_nodes(tmp_path: Path) -> None:
             assert (await fed.end(run)).status == "completed"
             texts = [event.text for event in await fed.events(run, "status") if "waiting up to" in event.text]
             assert texts == [
-                "waiting up to 60 s for node-1, which is offline", "waiting up to 60 s for node-0, node-1, which are offline",
+                "waiting up to 60 s for node-1, which is offline", "waiting up to 60 s for node-0 and node-1, which are offline",
             ]  # fmt: skip
             await fed.stop_node("node-1")
             single_run = await fed.submit(with_cohort(FEDAVG, 1), parties=("node-0",), seconds=5.5)
@@ -322,15 +322,16 @@ def test_server_refusal_fails_run_immediately(tmp_path: Path) -> None:
             run = await fed.submit(with_cohort(FEDAVG, 1), server="node-3", parties=("node-0", "node-1"), least=1)
             view = await fed.end(run)
             assert (view.status, view.party) == ("failed", "server")
-            assert "server refused (policy:" in view.cause and "node-1" not in view.cause
+            assert "node-3 (server) refused (policy:" in view.cause and "node-1" not in view.cause
             assert "place the server elsewhere" in view.remedy
 
     drive(scenario(), 15.0)
 
 
-def test_manual_approval_extends_join_window_until_timeout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_manual_approval_extends_join_window_until_timeout(tmp_path: Path) -> None:
     async def scenario() -> None:
-        async with federation(tmp_path, TWO, start=["node-0"]) as fed:
+        now, hub = time.time(), HubSettings(limits=HubLimits(approval=100.0))
+        async with federation(tmp_path, TWO, hub=hub, start=["node-0"], clock=lambda: now) as fed:
             manual = fed.settings("node-1", policy=replace(ANYTHING, approval="manual"))
             node = await fed.start_node("node-1", manual)
             run = await fed.submit(FEDAVG)
@@ -358,11 +359,11 @@ def test_manual_approval_extends_join_window_until_timeout(tmp_path: Path, monke
             await fed.until(
                 lambda: get_answers(fed, run).count("accepted") == 2 and "pending" in get_answers(fed, run), "asked"
             )
-            monkeypatch.setattr(joining, "APPROVAL_TIMEOUT", 0.0)
+            now += 101.0
             fed.hub.runs.joining._decide(run)
             view = await fed.end(run)
             assert (view.status, view.party) == ("failed", "node-1")
-            assert "its owner has not answered" in view.cause
+            assert "the owner of node-1 has not approved it in time" in view.cause
 
     drive(scenario())
 
@@ -529,7 +530,7 @@ def test_events_report_disconnect_and_reconnect(tmp_path: Path) -> None:
             run = await fed.submit(LONG)
             await wait_for_round(fed, run, 1)
             await fed.stop_node("node-1")
-            fed.hub.runs.running._report_offline("node-1")  # skip the grace period for brief disconnections
+            fed.hub.runs.running.absentees._report("node-1")  # skip the grace period for brief disconnections
             await fed.start_node("node-1")
             texts = [event.text for event in await fed.events(run, "status") if event.party == "node-1"]
             until = "a round that needs it times out after at most 600 s"

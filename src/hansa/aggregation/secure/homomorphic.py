@@ -416,7 +416,12 @@ class _Server:
             raise steps.abort(f"all {holders.count} key holders could collude; raise key_holders")
         await broadcast(me, names, keys)
 
-        names = await steps.run_phase(_PHASE_ENDS[1], Encrypted, names, self._accept_ciphertext)
+        def has_threshold(names: Sequence[str]) -> bool:
+            return len(names) >= stage.fewest(holders) and len({*names} & {*holders.names}) >= holders.witnesses
+
+        names = await steps.run_phase(
+            _PHASE_ENDS[1], Encrypted, names, self._accept_ciphertext, has_threshold=has_threshold
+        )
         steps.require(names, stage.fewest(holders))
         live_holders = [name for name in holders.names if name in self.shares]
         if len(live_holders) < holders.witnesses:

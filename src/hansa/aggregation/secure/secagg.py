@@ -20,6 +20,7 @@ server can grind the keys of colluding clients for a favourable order. Each atte
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -380,14 +381,20 @@ class _Server:
         """
         me, steps, round = self.me, self.steps, self.steps.round
         await self._exchange_keys()
-        names = await steps.run_phase(_PHASE_ENDS[1], Shares, list(self.groups), self._accept_shares)
+        names = await steps.run_phase(
+            _PHASE_ENDS[1], Shares, list(self.groups), self._accept_shares, has_threshold=self._has_threshold
+        )
         for group in self._active_groups():
             group.dealt = {name: group.dealt[name] for name in names if name in group.dealt}
             if await self._check_group_size(group, [*group.dealt]):
                 for name in group.dealt:
                     await me.send(name, group.delivery(round, name))
         names = await steps.run_phase(
-            _PHASE_ENDS[2], Masked, [name for name in names if name in self.groups], self._accept_masked
+            _PHASE_ENDS[2],
+            Masked,
+            [name for name in names if name in self.groups],
+            self._accept_masked,
+            has_threshold=self._has_threshold,
         )
         for group in self._active_groups():
             group.survivors = [name for name in names if self.groups.get(name) is group]
@@ -408,6 +415,11 @@ class _Server:
     def _active_groups(self) -> list[_GroupState]:
         """Return the groups that are still in the round."""
         return list(dict.fromkeys(self.groups.values()))
+
+    def _has_threshold(self, names: Sequence[str]) -> bool:
+        """Return whether every group can be unmasked with only these clients."""
+        sizes = Counter(self.groups[name] for name in names)
+        return all(sizes[group] >= max(group.circle.witnesses, self.min_size) for group in self._active_groups())
 
     async def _check_group_size(self, group: _GroupState, remaining: list[str]) -> bool:
         """Return whether enough of a group's clients remain; otherwise exclude the group or abort the round."""
@@ -453,7 +465,14 @@ class _Server:
 
         occasion = per_group(steps.occasion, self.n_groups)
         invited, enough = list(steps.gathering.invited), steps.gathering.enough
-        names = await steps.run_phase(_PHASE_ENDS[0], Keys, invited, take, lambda: len(keys) >= enough)
+        names = await steps.run_phase(
+            _PHASE_ENDS[0],
+            Keys,
+            invited,
+            take,
+            lambda: len(keys) >= enough,
+            has_threshold=lambda names: len(names) >= self.n_groups * self.min_size,
+        )
         for members in self.partition(names):
             adverts = [keys[name] for name in members]
             roster = KeyRoster(

@@ -247,7 +247,7 @@ class SecureSumBase(Stage, Aggregation[S, Mean[S]]):
         if not grouped:  # clients would reject a smaller sum
             gathering = replace(gathering, quorum=max(gathering.quorum, min_summands(occasion.cohort, self.corrupt)))
         try:
-            return await sum_up(ServerRound(me, gathering, occasion))
+            return await sum_up(ServerRound(me, gathering, occasion, min_size=self.min_summands(occasion)))
         except RunError:
             await broadcast(me, gathering.invited, Excused(occasion.round))
             raise
@@ -453,9 +453,11 @@ class ServerRound:
         me: the server.
         gathering: the collect request.
         occasion: the round context.
+        min_size: the size of the smallest sum that a client joins.
     """
 
-    def __init__(self, me: Party, gathering: CollectRequest, occasion: RoundContext) -> None:
+    def __init__(self, me: Party, gathering: CollectRequest, occasion: RoundContext, *, min_size: int = 0) -> None:
+        self._min_size = max(min_size, gathering.quorum, MIN_CLIENTS)
         self.me, self.gathering, self.occasion = me, gathering, occasion
         self.round, self.refused = occasion.round, dict[str, str]()
         # A DP mechanism's codec carries no scalars, because its noise would not cover them.
@@ -467,22 +469,35 @@ class ServerRound:
         self._used_keys = set[bytes]()
 
     async def run_phase(
-        self, end: float, kind: type[M], waiting: Sequence[str], take: Take[M], enough: Enough | None = None
-    ) -> list[str]:
+        self, end: float, kind: type[M], waiting: Sequence[str], take: Take[M], enough: Enough | None = None,
+        *, has_threshold: Callable[[Sequence[str]], bool] = lambda _: True,
+    ) -> list[str]:  # fmt: skip
         """Run one phase: return the clients that responded, in the order of ``waiting``, and excuse the others.
 
         Args:
             end: the phase's deadline, as a fraction of the round.
             kind, waiting, take, enough: see :func:`~hansa.core.patterns.phase.gather`.
+            has_threshold: whether the protocol can finish with these clients, given that they are a quorum. If so, the
+                phase does not wait for offline clients.
 
         Raises:
             QuorumNotReached: too few clients responded.
         """
-        responders = frozenset(await self.answers(end, kind, waiting, take, enough, late=self._excuse))
+
+        def has_quorum(names: Sequence[str]) -> bool:
+            return len(names) >= self._min_size and has_threshold(names)
+
+        responders = frozenset(
+            await self.answers(end, kind, waiting, take, enough, late=self._excuse, has_quorum=has_quorum)
+        )
         names = [name for name in waiting if name in responders]
         await broadcast(self.me, [name for name in waiting if name not in responders], Excused(self.round))
         self.require(names, max(self.gathering.quorum, MIN_CLIENTS))
         return names
+
+    async def require_all(self, end: float, kind: type[M], waiting: Sequence[str], take: Take[M]) -> None:
+        """Run a phase that tolerates no dropout; see :meth:`run_phase`."""
+        self.require(await self.run_phase(end, kind, waiting, take, has_threshold=lambda _: False), len(waiting))
 
     async def confirm(self, end: float, kind: type[M], waiting: Sequence[str], take: Take[M], enough: Enough) -> None:
         """Receive responses until ``enough`` holds. A client that drops out in such a phase remains in the sum.
@@ -503,11 +518,20 @@ class ServerRound:
         enough: Enough | None,
         *,
         late: Callable[[str, int], Awaitable[None]] | None = None,
+        has_quorum: Callable[[Sequence[str]], bool] | None = None,
     ) -> Sequence[str]:
         """Return the clients that responded, in arrival order; the arguments are those of :meth:`run_phase`."""
         until = self._start_time + end * (self.gathering.deadline - self._start_time)
         arrived = await gather(
-            self.me, kind, waiting, round=self.round, until=until, take=take, enough=enough, late=late
+            self.me,
+            kind,
+            waiting,
+            round=self.round,
+            until=until,
+            take=take,
+            enough=enough,
+            late=late,
+            has_quorum=has_quorum,
         )
         self.refused |= arrived.refused
         return arrived.parties

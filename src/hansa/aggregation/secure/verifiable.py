@@ -402,11 +402,11 @@ class _Server:
         self.session = session = Session(steps.occasion, roster, gathering.size, self.stage.share(gathering.bound))
         await broadcast(me, names, roster)
 
-        steps.require(await steps.run_phase(_PHASE_ENDS[1], Committed, names, self._accept_digest), len(names))
+        await steps.require_all(_PHASE_ENDS[1], Committed, names, self._accept_digest)
         digests = {name: self.committed[name].digest for name in names}
         await broadcast(me, names, Digests(round, digests, {name: self.committed[name].signature for name in names}))
 
-        steps.require(await steps.run_phase(_PHASE_ENDS[2], Proven, names, self._accept_proof), len(names))
+        await steps.require_all(_PHASE_ENDS[2], Proven, names, self._accept_proof)
         points = {name: self.proven[name].point for name in names}
         total = await self._verify_and_sum(names, points)
         codes = Tensor(total.codes.view(np.int32))
@@ -415,7 +415,7 @@ class _Server:
         except AuditError as error:
             raise steps.abort(str(error)) from None
         await broadcast(me, names, Published(round, codes, points))
-        steps.require(await steps.run_phase(_PHASE_ENDS[3], Checked, names, _accept_acknowledgement), len(names))
+        await steps.require_all(_PHASE_ENDS[3], Checked, names, _accept_acknowledgement)
         return Collected(
             self.stage.mean(steps, [(total, len(names))], len(names)), names, steps.refused, notes=steps.notes
         )

@@ -58,17 +58,21 @@ def _format_round(run: RunView) -> str:
 
 
 def _format_cause(run: RunView) -> str:
-    """Return why a run ended."""
-    return ": ".join(filter(None, [run.party if run.cause else "", run.cause]))
+    """Return why a run ended, or what it is waiting for."""
+    from hansa.deployment.wire.waiting import describe_wait, name_party
+
+    return ": ".join(filter(None, [name_party(run, run.party), run.cause])) if run.cause else describe_wait(run)
 
 
 def _run_to_json(run: RunView) -> dict[str, object]:
     """Return a run as plain data."""
+    from hansa.deployment.wire.waiting import find_waits
+
     data: dict[str, object] = {name: getattr(run, name) for name in run.__struct_fields__}
     participants = [
         {name: getattr(participant, name) for name in participant.__struct_fields__} for participant in run.participants
     ]
-    return {**data, "participants": participants}
+    return {**data, "participants": participants, "waiting": [wait._asdict() for wait in find_waits(run)]}
 
 
 def stop(run: Run, home: Home = None, json: Json = False) -> None:

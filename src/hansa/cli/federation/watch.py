@@ -16,6 +16,7 @@ from hansa.cli.output import Json, emit, show
 from hansa.core.escaping import printable
 from hansa.core.message import decode
 from hansa.core.protocol import Progress
+from hansa.errors import Unreachable
 
 if TYPE_CHECKING:
     from hansa.deployment.identity import Credentials
@@ -56,6 +57,9 @@ def follow(
     except KeyboardInterrupt:
         hint(f"the run continues; watch it: hansa watch {view.run[:6]}{same_home(home)}, or stop it: hansa stop")
         raise typer.Exit(130) from None
+    except Unreachable:
+        hint(f"this does not end the run; once the hub is back: hansa watch {view.run[:6]}{same_home(home)}")
+        raise
     if json:
         _emit_end_event(view)
     elif view.status == "completed":

@@ -19,6 +19,10 @@ if TYPE_CHECKING:
     from hansa.deployment.wire.api import Event, RunView
 
 _MAX_LINE_CHARS = 4000
+_NO_QUALITY = (
+    "under a privacy budget the parties report no test metrics, since epsilon would not cover them;"
+    " to measure quality, bind a test set on the server's machine ([data.NAME] in hub.toml)"
+)
 _FINAL_STATUSES: dict[str, Status] = {"completed": "completed", "stopped": "stopped", "failed": "failed"}
 
 
@@ -35,19 +39,24 @@ class WatchView:
         self.metrics: dict[str, float] = {}
         self._json = json
         self._console = Console(file=sys.stderr, highlight=False)
-        self._tracker: Tracker = Live(self._console) if self._console.is_terminal else Lines(sys.stderr)
+        self._tracker: Tracker = Lines(sys.stderr, epsilon=True)  # a bar would count the wait for approval
+        self._run = run
+        self._info = RunInfo(run.name, "", run.digest, run.rounds, 0, 0)
         self._start_time = self._last_round_time = run.created
         self._end_status = ""
         self._answers: list[str] = []
         if not json:
-            self._tracker.begin(RunInfo(run.name, "", run.digest, run.rounds, 0, 0))
+            self._tracker.begin(self._info)
 
     def event(self, event: Event) -> None:
         """Show an event."""
         if event.time < self._last_round_time and self._last_round_time == self._start_time:
             # Resuming resets a run's creation time, but the view also shows its earlier events.
             self._start_time = self._last_round_time = event.time
+        if event.kind == "status" and event.text.startswith("runs with "):
+            self._start_time = self._last_round_time = event.time
         progress = None if event.progress is None else decode(event.progress, Progress)
+        is_first_epsilon = progress is not None and "epsilon" in progress.metrics.keys() - self.metrics.keys()
         if progress is not None:
             self.metrics.update(progress.metrics)
         if self._json:
@@ -56,7 +65,12 @@ class WatchView:
         if self._end_status:  # an event after an end status means that the run was resumed
             self.show_text(self._end_status)
             self._end_status = ""
+        if is_first_epsilon and not any(name.startswith(("test_", "party_")) for name in self.metrics):
+            self.show_text(_NO_QUALITY)
         if progress is not None:
+            if self._console.is_terminal and not isinstance(self._tracker, Live):
+                self._tracker = Live(self._console, epsilon=True)
+                self._tracker.begin(self._info)
             elapsed, duration = event.time - self._start_time, event.time - self._last_round_time
             self._last_round_time = event.time
             record = build_round_record(progress, elapsed, duration)
@@ -67,6 +81,10 @@ class WatchView:
             self.show_text(format_event(event))
             if event.kind == "answer":
                 self._answers.append(event.text)
+            elif self._run.status == "queued" and event.text.endswith("; queued") and event.time >= self._run.created:
+                from hansa.deployment.wire.waiting import describe_wait
+
+                self.show_text(describe_wait(self._run))
 
     def show_text(self, text: str) -> None:
         """Print a line without disturbing the progress bar."""
@@ -88,8 +106,14 @@ class WatchView:
             Lines(sys.stderr).end(end)
 
     def _format_cause(self, run: RunView) -> str:
+        from hansa.deployment.wire.waiting import name_party
+
         status, _, cause = self._end_status.partition(": ")
-        cause = cause if status == run.status else ": ".join(filter(None, [run.party if run.cause else "", run.cause]))
+        cause = (
+            cause
+            if status == run.status
+            else ": ".join(filter(None, [name_party(run, run.party) if run.cause else "", run.cause]))
+        )
         for participant in run.participants:
             if participant.reason and any(text.endswith(f": {participant.reason}") for text in self._answers):
                 cause = cause.replace(f" ({participant.reason})", "")

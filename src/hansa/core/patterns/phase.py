@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TypeVar
+from typing import Final, TypeVar
 
 from hansa.core.party import Party
 from hansa.core.protocol import Numbered, Withdraw
 from hansa.errors import DeadlineExpired
 
 P = TypeVar("P", bound=Numbered)
+
+OFFLINE: Final = "it is offline"
+"""The reason in the :class:`Withdraw` that the runtime sends on behalf of a party that is offline, but may return."""
 
 
 @dataclass(frozen=True)
@@ -29,6 +32,11 @@ class Arrived:
     silent: tuple[str, ...]
 
 
+def at_least(count: int) -> Callable[[Sequence[str]], bool]:
+    """Return the ``has_quorum`` argument of :func:`gather` for a quorum of ``count`` parties."""
+    return lambda parties: len(parties) >= count
+
+
 async def gather(
     me: Party,
     kind: type[P],
@@ -40,6 +48,7 @@ async def gather(
     enough: int | Callable[[], bool] | None = None,
     after: Callable[[str, bool], None] | None = None,
     late: Callable[[str, int], Awaitable[None]] | None = None,
+    has_quorum: Callable[[Sequence[str]], bool] | None = None,
 ) -> Arrived:
     """Receive one reply from each party in ``waiting``.
 
@@ -56,13 +65,20 @@ async def gather(
         enough: the number of valid replies that ends the phase early, or a predicate that does; None waits for all.
         after: called once each message has been freed, with its sender and whether it was valid.
         late: called with the sender and the round of each reply to an earlier round than the sender's pending one.
+        has_quorum: whether valid replies from these parties suffice. Once they do, and all other parties are reported
+            :data:`OFFLINE`, the phase ends and lists those as refused. Until then, an offline party may return and reply.
     """
     pending = {party: round if isinstance(round, int) else round[party] for party in waiting}
     kinds = (kind, Withdraw)
     parties: list[str] = []
     refused: dict[str, str] = {}
+    offline = set[str]()
+
+    def lacks_only_offline() -> bool:
+        return has_quorum is not None and len(offline) == len(pending) and has_quorum(parties)
+
     is_done, limit = (enough, math.inf) if callable(enough) else (None, math.inf if enough is None else enough)
-    while pending and len(parties) < limit and (is_done is None or not is_done()):
+    while pending and len(parties) < limit and (is_done is None or not is_done()) and not lacks_only_offline():
         try:
             sender, message = await me.recv(kinds, within=until - me.now())
         except DeadlineExpired:
@@ -71,6 +87,10 @@ async def gather(
             if late is not None and isinstance(message, kind) and message.round < pending.get(sender, 0):
                 await late(sender, message.round)
             continue
+        if isinstance(message, Withdraw) and message.reason == OFFLINE:
+            offline.add(sender)
+            continue
+        offline.discard(sender)
         del pending[sender]
         error = message.reason[:200] if isinstance(message, Withdraw) else take(sender, message)
         if error:
@@ -80,4 +100,10 @@ async def gather(
         del message  # it may be as large as the model
         if after is not None:
             after(sender, not error)
+    if offline and has_quorum is not None and has_quorum(parties):
+        for party in [party for party in pending if party in offline]:
+            del pending[party]
+            refused[party] = OFFLINE
+            if after is not None:
+                after(party, False)
     return Arrived(tuple(parties), refused, tuple(pending))

@@ -468,7 +468,7 @@ class Hub:
         if peer.ambiguous:
             self.mailbox.put(name, "", "", "", packets.control(versions.NODE_PROBE))
         self.runs.set_version(name, peer)
-        self.runs.running.node_connected(name)
+        self.runs.node_connected(name)
         try:
             yield link
         finally:
@@ -481,7 +481,7 @@ class Hub:
             if not self.draining:
                 with contextlib.suppress(StoreError):
                     self.members.set_seen(name, self.clock())
-                    self.runs.running.node_disconnected(name)
+                    self.runs.node_disconnected(name, shut_down=link.heard_farewell)
 
     async def _disconnect(self, name: str, reason: str, at_once: bool = False) -> None:
         stream = self._streams.get(name)

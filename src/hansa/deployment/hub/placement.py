@@ -13,8 +13,8 @@ from hansa.deployment.wire.api import RolePlacement, Submit
 from hansa.deployment.wire.worker_messages import Described
 from hansa.errors import ConfigError, nearest
 
-APPROVAL_TIMEOUT: Final = 86400.0
-"""Timeout for data owners' manual approval of a run, in seconds."""
+MAX_JOIN_WINDOW: Final = 86400.0
+"""The longest join window that a submitter may request, in seconds."""
 
 
 @final
@@ -117,8 +117,8 @@ def require_enough(plan: Described, request: Submit, parties: Sequence[str]) -> 
         )
     if not 0 <= request.least <= len(parties):
         raise ConfigError(f"min_parties must be between 0 and the {len(parties)} invited parties, not {request.least}")
-    if not 0 <= request.seconds <= APPROVAL_TIMEOUT:
-        raise ConfigError(f"the join window must be between 0 and {APPROVAL_TIMEOUT:g} seconds, not {request.seconds}")
+    if not 0 <= request.seconds <= MAX_JOIN_WINDOW:
+        raise ConfigError(f"the join window must be between 0 and {MAX_JOIN_WINDOW:g} seconds, not {request.seconds}")
     n_invited, min_parties = len(parties), request.least or len(parties)
     n_single_owners = sum(role.owns and not role.many for role in plan.roles.values())  # such as a guest
     if terms.needs <= min_parties + n_single_owners:

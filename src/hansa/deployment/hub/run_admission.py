@@ -1,7 +1,7 @@
 """The ``joining`` state of a run: the hub sends offers, compares the parties' data shapes, and starts or fails the run.
 
 The join window is a timeout, so an unresponsive party cannot block a run. If the run cannot start without a node that
-is waiting for its owner's approval, the window is extended to at most one day.
+is busy or awaits its owner's approval, the window is extended to ``[limits] approval``; see :mod:`.lifecycle.slots`.
 """
 
 from __future__ import annotations
@@ -13,24 +13,35 @@ from typing import Final, final
 from msgspec.structs import asdict, replace
 
 from hansa.core.message import encode
-from hansa.deployment.hub.placement import APPROVAL_TIMEOUT, resolve_dataset
+from hansa.deployment.hub.lifecycle.causes import explain_missing
+from hansa.deployment.hub.lifecycle.slots import CALLED_UP, ON_STANDBY, find_busy, find_held, is_held, needs_person
+from hansa.deployment.hub.placement import resolve_dataset
 from hansa.deployment.hub.rosters import MachineRoster, RosterBuilder
-from hansa.deployment.hub.run_events import Ending, RunEvents, failed, request_of, shape_of
+from hansa.deployment.hub.run_events import Ending, RunEvents, request_of, shape_of
 from hansa.deployment.identity.names import HUB
 from hansa.deployment.machine.policy import submitter_name
+from hansa.deployment.machine.settings import HubLimits
 from hansa.deployment.process.address import Address
 from hansa.deployment.store import Journal, MemberTable, Record, Seat
 from hansa.deployment.wire import versions
 from hansa.deployment.wire.api import Submit
 from hansa.deployment.wire.data_shape import DataShape
-from hansa.deployment.wire.packets import BUSY, MAX_PACKET, Answer, End, Offer, OfferWithBundle, OfferWithLineage, Start
+from hansa.deployment.wire.packets import (
+    BUSY,
+    MAX_PACKET,
+    Answer,
+    End,
+    Offer,
+    OfferWithBundle,
+    OfferWithLineage,
+    Standby,
+    Start,
+)
+from hansa.deployment.wire.request_checks import MAX_NAME_LENGTH
+from hansa.deployment.wire.waiting import explain_late_join, join_names
 from hansa.deployment.wire.worker_messages import Described
 from hansa.errors import ConfigError, DataError, MessageRefused
 
-MAX_LISTED_PARTIES: Final = 8
-"""Maximum number of missing parties that a failure cause lists by name."""
-MAX_NAME_LENGTH: Final = 200
-"""Maximum length of a run name or dataset name, in characters."""
 MAX_OFFER_BYTES: Final = MAX_PACKET - (1 << 18)
 """Maximum offer size in bytes: one packet, minus headroom for certificates that grow on renewal."""
 REFUSAL_GRACE: Final = 3.0
@@ -48,13 +59,14 @@ class Joining:
         run_events: state and events of all runs.
         journal: the journal of the hub's own programs.
         members: the source of the certificates sent to the parties.
-        window: default join window in seconds, used if the submitter sets none.
+        limits: the hub's timeouts and its number of run slots.
         certificate: returns the hub's current PEM certificate.
         connected: returns whether a node is connected.
         rehearse: dry-runs the start with the given parties, and returns its failure or None.
         begin: called when a run starts, after its parties have been notified.
         end: called when a run cannot start.
         peers: each node's version at its last handshake.
+        on_wait: called when a run may have begun to wait for a person, and so freed its slot at the hub.
     """
 
     def __init__(
@@ -62,7 +74,7 @@ class Joining:
         run_events: RunEvents,
         journal: Journal,
         members: MemberTable,
-        window: float,
+        limits: HubLimits,
         certificate: Callable[[], bytes],
         connected: Callable[[str], bool],
         rehearse: Callable[[Record, Collection[Seat]], Awaitable[Ending | None]],
@@ -70,19 +82,22 @@ class Joining:
         end: Callable[[str, Ending], None],
         *,
         peers: Mapping[str, versions.Peer],
+        on_wait: Callable[[], None],
     ) -> None:
         self._run_events = run_events
         self._table = run_events.table
         self._journal = journal
         self._members = members
-        self._default_window = window
+        self._limits = limits
         self._certificate = certificate
         self._connected = connected
         self._rehearse = rehearse
         self._begin = begin
         self._end = end
         self._peers = peers
+        self._on_wait = on_wait
         self._answers: dict[tuple[str, str], int] = {}
+        self._closed: set[str] = set()  # the runs whose join window has closed
         self._dry_runs: dict[str, asyncio.Future[Ending | None]] = {}
 
     def require_sendable(
@@ -118,6 +133,7 @@ class Joining:
         """Discard the admission state of a run that has ended."""
         for key in [key for key in self._answers if key[0] == run]:
             del self._answers[key]
+        self._closed.discard(run)
         if (rehearsal := self._dry_runs.pop(run, None)) is not None:
             rehearsal.cancel()
 
@@ -194,10 +210,7 @@ class Joining:
     def _announce_wait(self, record: Record, offline: list[str]) -> None:
         """Record an event listing the offline machines that the run is waiting for."""
         if offline:
-            names = ", ".join(offline[:MAX_LISTED_PARTIES]) + (
-                f" and {len(offline) - MAX_LISTED_PARTIES} more" if len(offline) > MAX_LISTED_PARTIES else ""
-            )
-            description = f"{names}, which {'is' if len(offline) == 1 else 'are'} offline"
+            description = f"{join_names(offline)}, which {'is' if len(offline) == 1 else 'are'} offline"
             self._run_events.record(record.run, "status", f"waiting up to {self._window(record):g} s for {description}")
 
     def recover(self, record: Record) -> None:
@@ -222,23 +235,26 @@ class Joining:
         self._answers[record.run, node] = count = self._answers.get((record.run, node), 0) + 1
         if count > MAX_ANSWERS:
             raise MessageRefused("too many answers to this offer")
-        previous_answer = next((seat.answer for seat in self._table.seats(record.run) if seat.host == node), "")
+        seat = next(seat for seat in self._table.seats(record.run) if seat.host == node)
         if record.status != "joining":
-            if answer.verdict == "accepted" and record.status == "running" and previous_answer != "accepted":
+            if answer.verdict == "accepted" and record.status == "running" and seat.answer != "accepted":
                 self._exclude(record, node)
             return
-        if previous_answer in ("accepted", "refused"):
-            return  # the first decision is final
+        if seat.answer == "refused" or is_held(seat):
+            return  # a decision is final, except on standby
         try:
             address = str(Address.of(answer.address)) if answer.address else ""
         except ConfigError:
             address = ""  # a machine without a usable address cannot be dialled
-        self._table.set_answer(record.run, node, answer.verdict, answer.reason, address, answer.shape)
+        reason = "" if answer.verdict == "accepted" else answer.reason
+        self._table.set_answer(record.run, node, answer.verdict, reason, address, answer.shape)
         text = f"{node} {_VERDICT_TEXT[answer.verdict]}" + (f": {answer.reason}" if answer.reason else "")
         if answer.verdict == "pending" and answer.reason.startswith(BUSY):
             text = f"{node} is {answer.reason}"
-        self._run_events.record(record.run, "answer", text, party=node)
+        if not seat.answer == answer.verdict == "accepted":  # a renewed acceptance is no news
+            self._run_events.record(record.run, "answer", text, party=node)
         self._decide_if_ready(record.run)
+        self._on_wait()
 
     def node_lost_state(self, record: Record, node: str, cause: str) -> None:
         """Treat a node that has lost its offer, or cannot accept it, as having refused."""
@@ -246,17 +262,72 @@ class Joining:
         self._run_events.record(record.run, "answer", f"{node} {_VERDICT_TEXT['refused']}: {cause}", party=node)
         self._decide_if_ready(record.run)
 
+    def reconsider(self, node: str = "") -> None:
+        """Decide again on the joining runs, after a run has ended or ``node`` has connected or disconnected."""
+        for run in [record.run for record in self._table.all(("joining",))]:
+            # A first answer triggers a decision by itself, and may still be in flight after a restart of the hub.
+            concerned = not node or any(
+                seat.host == node and seat.answer in ("accepted", "pending") for seat in self._table.seats(run)
+            )
+            if concerned and self._run_events.get(run).status == "joining":
+                self._decide_if_ready(run)
+
+    def waits_for_person(self, record: Record) -> bool:
+        """Return whether a joining run cannot start before an owner approves it, or brings a node back online."""
+        seats = self._table.seats(record.run)
+        blocked = {seat.party for seat in seats if needs_person(seat, self._connected)}
+        if not blocked or record.run not in self._closed:
+            return bool(blocked)
+        willing = [seat for seat in seats if seat.answer in ("accepted", "pending")]
+        return not self._suffices(record, [seat for seat in willing if seat.party not in blocked])
+
+    def _suffices(self, record: Record, seats: Collection[Seat]) -> bool:
+        """Return whether a run may start with these of its parties."""
+        plan, parties = record.described, {seat.party for seat in seats}
+        invited = [seat.party for seat in self._table.seats(record.run)]
+        clients = {party for party in invited if plan.is_one_of_several(party)}
+        has_singletons = parties >= set(invited) - clients
+        return has_singletons and len(parties & clients) >= (request_of(record).least or len(clients))
+
+    def _share_slots(self, record: Record) -> None:
+        """Put a run's nodes on standby while it waits for a person, call them up afterwards, and break deadlocks."""
+        seats = self._table.seats(record.run)
+        if self.waits_for_person(record):
+            self._set_standby(record, find_held(seats), True)
+            return
+        on_standby = {seat.host for seat in seats if seat.answer == "accepted" and seat.reason == ON_STANDBY}
+        self._set_standby(record, set(filter(self._connected, on_standby)), False)
+        if not find_busy(seats):
+            return
+        wanted = set[str]()
+        for other in sorted(self._table.all(("joining",)), key=lambda joining: joining.started or 0.0):
+            other_seats = self._table.seats(other.run)
+            if (busy := find_busy(other_seats)) and not self.waits_for_person(other):
+                contested = find_held(other_seats) & wanted
+                self._set_standby(other, contested, True)
+                self._set_standby(other, contested, False)  # it queues behind the older run
+                wanted |= busy
+
+    def _set_standby(self, record: Record, nodes: Collection[str], waiting: bool) -> None:
+        for node in nodes:
+            if node in self._peers and self._peers[node].protocol >= 2:  # a node of 0.2.0 keeps its reservations
+                self._table.set_reason(record.run, node, ON_STANDBY if waiting else CALLED_UP)
+                self._answers.pop((record.run, node), None)
+                self._run_events.send(node, Standby(record.run, record.attempt, waiting))
+
     def _decide_if_ready(self, run: str) -> None:
         """Start or fail the run as soon as the answers determine the outcome."""
         record, seats = self._run_events.get(run), self._table.seats(run)
         expired = record.started is not None and self._run_events.clock() >= record.started + self._window(record)
-        if expired or all(seat.answer in ("accepted", "refused") for seat in seats):
+        if expired or run in self._closed or all(seat.answer in ("accepted", "refused") for seat in seats):
             self._decide(run)
         elif self._is_infeasible(record, seats):
             if all(seat.answer or not self._connected(seat.host) for seat in seats):
                 self._give_up(run)
             else:
                 self._run_events.schedule(run, REFUSAL_GRACE, self._give_up)
+        else:
+            self._share_slots(record)
 
     def _is_infeasible(self, record: Record, seats: list[Seat]) -> bool:
         """Return whether the refusals so far prevent the run from starting, whatever the remaining answers are."""
@@ -276,28 +347,36 @@ class Joining:
         if record is None or record.status != "joining":
             return
         plan, now = record.described, self._run_events.clock()
-        self._exclude_mismatched_shapes(record)
+        self._closed.add(run)
+        if not self._list_called_up(run):  # otherwise a further answer follows, and the comparison is costly
+            self._exclude_mismatched_shapes(record)
         seats = self._table.seats(run)
-        clients = [seat for seat in seats if plan.is_one_of_several(seat.party)]
-        singletons = [seat for seat in seats if seat not in clients]
-        accepted = [seat for seat in clients if seat.answer == "accepted"]
-        min_parties = request_of(record).least or len(clients)
-        missing = [seat for seat in singletons if seat.answer != "accepted"]
-        if not missing and len(accepted) >= min_parties:
-            if not plan.files or self._is_dry_run_done(record, [*singletons, *accepted]):
-                self._start(record, singletons, accepted)
+        if not self._suffices(record, [seat for seat in seats if seat.answer in ("accepted", "pending")]):
+            missing = [seat for seat in seats if seat.answer in ("", "refused")]
+            self._end(run, explain_missing(record, seats, missing))
             return
-        pending = [seat for seat in seats if seat.answer == "pending"]
-        infeasible = any(seat not in pending for seat in missing)
-        infeasible = infeasible or len(accepted) + sum(seat in pending for seat in clients) < min_parties
+        self._share_slots(record)
+        seats = self._table.seats(run)
+        held = [seat for seat in seats if is_held(seat)]
         start_time = record.started or now
         if start_time > now:  # the clock was set back
             start_time = now
             self._table.set(run, started=now)
-        if not infeasible and now < start_time + APPROVAL_TIMEOUT:
-            self._run_events.schedule(run, start_time + APPROVAL_TIMEOUT - now, self._decide)
-            return
-        self._fail(record, seats, [seat for seat in (*singletons, *clients) if seat.answer != "accepted"])
+        remaining = start_time + max(self._limits.approval, self._window(record)) - now
+        if self._suffices(record, held) and not self._list_called_up(run):
+            # A run that waited for a person gave up its slot at the hub; the end of another run triggers a new decision.
+            has_slot = len(self._table.all(("running",))) < self._limits.runs_at_once
+            if has_slot and (not plan.files or self._is_dry_run_done(record, held)):
+                self._start(record, held)
+        elif remaining > 0:
+            self._run_events.schedule(run, remaining, self._decide)
+        else:
+            missing = [s for s in seats if not is_held(s) and not (s.reason == ON_STANDBY and self._connected(s.host))]
+            self._end(run, explain_missing(record, seats, missing))
+
+    def _list_called_up(self, run: str) -> list[Seat]:
+        """Return the seats whose nodes are about to renew their acceptance."""
+        return [seat for seat in self._table.seats(run) if seat.reason == CALLED_UP and self._connected(seat.host)]
 
     def _give_up(self, run: str) -> None:
         """Fail a run that can no longer start, without waiting for the remaining answers."""
@@ -305,30 +384,7 @@ class Joining:
         for seat in seats:
             if not seat.answer:
                 self._table.set_answer(record.run, seat.host, "", "the run ended before it answered")
-        self._fail(record, seats, [seat for seat in seats if seat.answer == "refused"])
-
-    def _fail(self, record: Record, seats: list[Seat], missing: list[Seat]) -> None:
-        """Fail a run because the ``missing`` parties did not accept."""
-        plan = record.described
-        clients = [seat for seat in seats if plan.is_one_of_several(seat.party)]
-        accepted = sum(seat.answer == "accepted" for seat in clients)
-        # Parties that refused come first, because the cause names only the first few.
-        missing = sorted(missing, key=lambda seat: (plan.is_one_of_several(seat.party), seat.answer != "refused"))
-        reasons = "; ".join(_describe_answer(seat) for seat in missing[:MAX_LISTED_PARTIES])
-        reasons += f"; and {len(missing) - MAX_LISTED_PARTIES} more" if len(missing) > MAX_LISTED_PARTIES else ""
-        singleton_missing = not plan.is_one_of_several(missing[0].party)
-        self._end(
-            record.run,
-            failed(
-                "joining",
-                f"{accepted} of {len(clients)} parties accepted and {request_of(record).least or len(clients)} are required: {reasons}",
-                missing[0].party,
-                "contact the node's owner, or place the server elsewhere"
-                if singleton_missing
-                else "contact their owners, exclude them by naming the others with --parties, or submit with a lower "
-                "--min-parties",
-            ),
-        )
+        self._end(run, explain_missing(record, seats, [seat for seat in seats if seat.answer == "refused"]))
 
     def _exclude_mismatched_shapes(self, record: Record) -> None:
         """Exclude parties whose features or classes differ from the most common data shape, since they cannot share a model.
@@ -380,12 +436,20 @@ class Joining:
         else:
             self._end(run, ending)
 
-    def _start(self, record: Record, singletons: list[Seat], clients: list[Seat]) -> None:
+    def _start(self, record: Record, seats: list[Seat]) -> None:
         """Start the run with these parties, and notify every invited machine."""
-        run, seats, plan = record.run, [*singletons, *clients], record.described
+        run, plan = record.run, record.described
+        seats = sorted(seats, key=lambda seat: plan.is_one_of_several(seat.party))
+        late = [seat for seat in self._table.seats(run) if not is_held(seat) and seat.answer != "refused"]
+        for seat in late:
+            if seat.answer == "accepted":
+                self._table.set_answer(run, seat.host, "", "it was offline when the run started")
         parties = sum(plan.roles[plan.role_of(seat.party)].owns for seat in seats)
         self._table.set(run, status="running", started=self._run_events.clock())
         self._run_events.record(run, "status", f"runs with {parties} parties")
+        if late:
+            names = join_names([seat.host for seat in late])
+            self._run_events.record(run, "status", f"started without {names}; {explain_late_join(run)}")
         hosts = {seat.party: seat.host for seat in seats}
         addresses = {seat.host: seat.address for seat in seats if seat.address}
         epochs = {machine: self._run_events.epoch(machine) for machine in set(hosts.values()) - {HUB}}
@@ -410,12 +474,11 @@ class Joining:
         self._begin(self._run_events.get(run))
 
     def _exclude(self, record: Record, machine: str) -> None:
-        self._run_events.send(
-            machine, End(record.run, record.attempt, "left out", "the run started without this party")
-        )
+        cause = f"the run started without this party; {explain_late_join(record.run)}"
+        self._run_events.send(machine, End(record.run, record.attempt, "left out", cause))
 
     def _window(self, record: Record) -> float:
-        return request_of(record).seconds or self._default_window
+        return request_of(record).seconds or self._limits.join
 
     def _certificates(self, hosts: Mapping[str, str]) -> dict[str, str]:
         """Return the PEM certificates of a run's machines and of the hub."""
@@ -435,10 +498,3 @@ def _restrict_offer(
         certificates={name: certificates[name] for name in roster.machines | {HUB} if name in certificates},
         others=dict(roster.others),
     )
-
-
-def _describe_answer(seat: Seat) -> str:
-    if seat.answer == "pending" and seat.reason.startswith(BUSY):
-        return f"{seat.party} is {seat.reason}"
-    outcome = {"refused": "refused", "pending": "its owner has not answered"}.get(seat.answer, "did not answer")
-    return f"{seat.party} {outcome}" + (f" ({seat.reason})" if seat.reason else "")

@@ -13,7 +13,7 @@ from hansa.deployment.store import BundleTable, Database, Mailbox, Record, RunTa
 from hansa.deployment.wire import packets
 from hansa.deployment.wire.api import Submit
 from hansa.deployment.wire.data_shape import DataShape
-from hansa.deployment.wire.packets import End, Offer, Start
+from hansa.deployment.wire.packets import Absences, End, Offer, Standby, Start
 from hansa.deployment.wire.worker_messages import Described
 
 
@@ -80,7 +80,7 @@ class RunEvents:
             self._db.after_commit(news.set)
         self.log.info(kind, run=run, party=party or None, round=round, text=text or None)
 
-    def send(self, machine: str, message: Offer | Start | End) -> None:
+    def send(self, machine: str, message: Offer | Start | End | Standby | Absences) -> None:
         """Send a control message to a node."""
         self._mailbox.put(machine, "", "", "", packets.control(message))
 

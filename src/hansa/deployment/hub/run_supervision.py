@@ -1,7 +1,8 @@
 """The ``running`` state of a run: the hub's own programs, progress reports, failures, offline nodes and termination.
 
 A run ends when all self-starting programs have finished, an indispensable program fails, too few parties remain, or
-its time limit expires. A machine that hosts a self-starting program may be offline for :data:`LOST_AFTER` seconds.
+its time limit expires. A machine that hosts a self-starting or indispensable program may be offline for
+:data:`LOST_AFTER` seconds. Rounds stop waiting for any other after ``[limits] offline``, if they reach their quorum.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable, Collection, Mapping
+from dataclasses import replace
 from typing import Final, final
 
 import msgspec
@@ -16,12 +18,15 @@ import msgspec
 from hansa.artifacts.round_timing import RoundClock
 from hansa.core.message import decode, encode
 from hansa.core.protocol import OWNER, Progress, Release, Withdraw
+from hansa.deployment.hub.lifecycle import causes
+from hansa.deployment.hub.lifecycle.absences import Absentees
+from hansa.deployment.hub.lifecycle.failures import Failures
 from hansa.deployment.hub.round_records import RoundRecords
 from hansa.deployment.hub.run_events import Ending, RunEvents, failed, request_of, shape_of
 from hansa.deployment.identity.names import HUB
 from hansa.deployment.machine.settings import HubSettings
 from hansa.deployment.machine.supervisor import RunSpec, Supervisor
-from hansa.deployment.process.metrics import ERRORS, Metrics
+from hansa.deployment.process.metrics import Metrics
 from hansa.deployment.store import ACTIVE, LEFT, Mailbox, Record, Seat
 from hansa.deployment.wire.packets import MAX_PROGRESS, Finished, Report, Trouble
 from hansa.deployment.wire.versions import Peer
@@ -30,8 +35,6 @@ from hansa.errors import ConfigError, MessageError, MessageRefused, nearest
 
 LOST_AFTER: Final = 600.0
 """Seconds that a machine may be offline while the run waits for one of its programs."""
-REPORT_OFFLINE_AFTER: Final = 10.0
-"""Seconds before an offline machine is reported in a run's events. Most disconnections are shorter."""
 UNASKED, ANSWERS = 100, 16
 """A party may send the hub's programs a fixed number of messages, plus a further number per message that it receives."""
 ANY_MACHINE: Final = ""
@@ -102,8 +105,9 @@ class Running:
         self._clocks: dict[str, RoundClock] = {}
         self._names: dict[str, dict[str, str]] = {}
         self._reconnect_timers: dict[tuple[str, str], asyncio.TimerHandle] = {}
-        self._offline_timers: dict[str, asyncio.TimerHandle] = {}
-        self._reported_offline: set[str] = set()
+        self.absentees = Absentees(run_events, settings.limits.offline, connected, peers, lambda: self.supervisor)
+        self.absentees.on_offline = self._complete_without_offline
+        self._failures = Failures(run_events, end)
         self._cleanups: set[asyncio.Future[list[None]]] = set()
         self.supervisor: Supervisor | None = None
 
@@ -124,17 +128,17 @@ class Running:
         spec = self._spec(record, seats)
         assert self.supervisor is not None
         self.supervisor.begin(spec)
-        for party, seat in seats.items():
-            if seat.finished == LEFT:
-                self._mark_left(record.run, party)
-            elif seat.finished == 2 and not self._starts(record.run, party):
-                self.supervisor.excuse(record.run, party)
-                self._failed.setdefault(record.run, set()).add(party)
+        self._left[record.run] = {party for party, seat in seats.items() if seat.finished == LEFT}
+        self._failed[record.run] = {party for party, seat in seats.items() if seat.finished >= 2}
+        self.absentees.begin(record.run)
         for machine in set(spec.hosts.values()):
             if not self._connected(machine):
                 self._await_reconnect(record.run, machine)
         elapsed = max(0.0, now - (record.started or now))  # a clock may be set back
         self._run_events.schedule(record.run, max(1.0, self.settings.limits.run - elapsed), self._time_out)
+        self._failures.recover(
+            record, [party for party in self._failed[record.run] if self._is_indispensable(record.run, party)]
+        )
 
     def _spec(self, record: Record, seats: Mapping[str, Seat]) -> RunSpec:
         """Build the supervisor's specification of a run with these participants."""
@@ -158,7 +162,7 @@ class Running:
             if host == HUB and spec.role_of(party) in spec.starting:
                 failure = await self.supervisor.rehearse(spec, party)
                 if failure is not None:
-                    return failed(_failure_label(failure.kind), failure.what, party, failure.remedy)
+                    return failed(causes.label_failure(failure.kind), failure.what, party, failure.remedy)
         return None
 
     def end(self, run: str) -> None:
@@ -175,6 +179,8 @@ class Running:
         self._classes.pop(run, None)
         self._left.pop(run, None)
         self._failed.pop(run, None)
+        self._failures.forget(run)
+        self.absentees.forget(run)
         for key in [key for key in self._reconnect_timers if key[0] == run]:
             self._reconnect_timers.pop(key).cancel()
         for counts in (self._quota_used, self._message_counts):
@@ -183,7 +189,8 @@ class Running:
 
     def close(self) -> None:
         """Cancel all reconnection timeouts."""
-        for timer in (*self._reconnect_timers.values(), *self._offline_timers.values()):
+        self.absentees.close()
+        for timer in self._reconnect_timers.values():
             timer.cancel()
 
     def seat_of(self, run: str, party: str) -> str:
@@ -199,35 +206,13 @@ class Running:
             hosts = (seat.host for seat in self._seats[run].values())
             if awaited == node or (awaited == ANY_MACHINE and node in hosts):
                 self._reconnect_timers.pop((run, awaited)).cancel()
-        if (timer := self._offline_timers.pop(node, None)) is not None:
-            timer.cancel()
-        if node in self._reported_offline:
-            self._reported_offline.remove(node)
-            for run in self._runs_with(node):
-                self._run_events.record(run, "status", f"{node} reconnected", party=node)
+        self.absentees.connect(node)
 
-    def node_disconnected(self, node: str) -> None:
+    def node_disconnected(self, node: str, *, shut_down: bool = False) -> None:
         """Start reconnection timeouts in the runs that depend on a node."""
         for run in self._seats:
             self._await_reconnect(run, node)
-        if (timer := self._offline_timers.pop(node, None)) is not None:
-            timer.cancel()
-        self._offline_timers[node] = asyncio.get_running_loop().call_later(
-            REPORT_OFFLINE_AFTER, self._report_offline, node
-        )
-
-    def _runs_with(self, node: str) -> list[str]:
-        """Return the runs in which a node hosts a party that has not left."""
-        return [run for run, seats in self._seats.items() if any(self.seat_of(run, party) == node for party in seats)]
-
-    def _report_offline(self, node: str) -> None:
-        """Record in each affected run that a node is offline, and how long a round may wait for it."""
-        del self._offline_timers[node]
-        self._reported_offline.add(node)
-        for run in self._runs_with(node):
-            wait = self._run_events.get(run).described.summary.terms.wait
-            until = "" if wait is None else f"; a round that needs it times out after at most {wait:g} s"
-            self._run_events.record(run, "status", f"{node} is offline{until}", party=node)
+        self.absentees.disconnect(node, shut_down=shut_down)
 
     def _has_live_node(self, run: str) -> bool:
         """Return whether any connected node hosts a party of the run that has neither failed nor left."""
@@ -246,14 +231,17 @@ class Running:
 
     def _await_reconnect(self, run: str, node: str) -> None:
         self._await_any_node(run)
-        if node != HUB and any(
-            seat.host == node and self._starts(run, seat.party) for seat in self._seats[run].values()
-        ):
+        plan = self._run_events.get(run).described
+        parties = [seat.party for seat in self._seats[run].values() if seat.host == node != HUB]
+        if any(self._starts(run, party) or causes.is_irreplaceable(plan, party) for party in parties):
             timer = self._reconnect_timers.pop((run, node), None)
             if timer is not None:
                 timer.cancel()
+            # Parties that wait for this one have the plan's timeout, which may be longer.
+            is_awaited = causes.needs_everyone(plan) or not any(self._starts(run, party) for party in parties)
+            seconds = max(LOST_AFTER, plan.summary.terms.wait or 0.0) if is_awaited else LOST_AFTER
             self._reconnect_timers[run, node] = asyncio.get_running_loop().call_later(
-                LOST_AFTER, self._on_reconnect_timeout, run, node
+                seconds, self._on_reconnect_timeout, run, node, seconds
             )
 
     def _on_all_offline(self, run: str, seconds: float) -> None:
@@ -262,12 +250,12 @@ class Running:
             cause = f"no party has been available for {seconds:g} s"
             self._end(run, failed("away", cause, "", f"reconnect the nodes, then: hansa resume {run}"))
 
-    def _on_reconnect_timeout(self, run: str, node: str) -> None:
+    def _on_reconnect_timeout(self, run: str, node: str, seconds: float) -> None:
         self._reconnect_timers.pop((run, node), None)
         record = self._table.get(run)
         if record is None or record.status != "running" or self._connected(node):
             return
-        cause = f"{node} has been offline for {LOST_AFTER:g} s"
+        cause = f"{node} has been offline for {seconds:g} s"
         self._continue_without(run, node, "away", cause, f"reconnect it, then: hansa resume {run}")
 
     def node_lost_state(self, record: Record, node: str, cause: str) -> None:
@@ -278,52 +266,44 @@ class Running:
     def revoked(self, record: Record, node: str) -> None:
         """Continue without a revoked node, or fail the run."""
         remedy = f"continue without it: hansa resume {record.run}"
+        if any(
+            seat.host == node and causes.is_irreplaceable(record.described, seat.party)
+            for seat in self._table.seats(record.run)
+        ):
+            remedy = "submit the plan again, with another node in its place"
         self._continue_without(record.run, node, "revoked", f"{node} was revoked", remedy, all_programs=True)
-
-    def _mark_left(self, run: str, party: str) -> None:
-        """Mark a party as having left: it may send nothing more in this run, and the hub's programs stop waiting for it."""
-        self._left.setdefault(run, set()).add(party)
-        self._failed.setdefault(run, set()).add(party)
-        assert self.supervisor is not None
-        self.supervisor.excuse(run, party)
-
-    def _require_quorum(self, run: str, kind: str, cause: str, party: str, remedy: str) -> None:
-        """Fail a run if too few parties remain for any round to succeed."""
-        record = self._run_events.get(run)
-        plan = record.described
-        clients = [
-            seat for seat in self._table.seats(run) if seat.answer == "accepted" and plan.is_one_of_several(seat.party)
-        ]
-        n_remaining, quorum = (
-            sum(seat.finished < 2 for seat in clients),
-            plan.summary.terms.fewest([seat.party for seat in clients]),
-        )
-        if record.status == "running" and n_remaining < quorum:
-            shortfall = (
-                "no party is left" if not n_remaining else f"only {n_remaining} left, but a round needs {quorum}"
-            )
-            self._end(run, failed(kind, f"{cause}, and {shortfall}", party, remedy))
 
     def _continue_without(
         self, run: str, node: str, kind: str, cause: str, remedy: str, all_programs: bool = False
     ) -> None:
         """Continue without a node's self-starting programs (all its programs if ``all_programs``), or fail the run."""
-        for seat in self._table.seats(run):
-            if self._run_events.get(run).status != "running":
-                return
-            starts = self._starts(run, seat.party)
-            if seat.host != node or seat.answer != "accepted" or seat.finished or not (starts or all_programs):
-                continue
+        seats = [s for s in self._table.seats(run) if s.host == node and s.answer == "accepted" and not s.finished]
+        for seat in seats:
             if self._is_indispensable(run, seat.party):
                 self._end(run, failed(kind, f"{cause}, and the run cannot continue without it", seat.party, remedy))
                 return
-            self._run_events.record(run, "trouble", f"{cause}; the run continues without it", party=seat.party)
-            if all_programs:
-                self._mark_left(run, seat.party)
-                self._table.set_finished(run, seat.party, LEFT)
-                self._require_quorum(run, kind, cause, seat.party, remedy)
-            if starts and self._run_events.get(run).status == "running":
-                self._finish(run, seat.party, LEFT if all_programs else 2)
+        for seat in seats:
+            if run in self._seats and (all_programs or self._starts(run, seat.party)):
+                if all_programs:
+                    self._left[run].add(seat.party)
+                self._drop(run, failed(kind, cause, seat.party, remedy), LEFT if all_programs else 2)
+                if run in self._seats:
+                    self._run_events.record(run, "trouble", f"{cause}; the run continues without it", party=seat.party)
+
+    def _drop(self, run: str, failure: Ending, outcome: int) -> None:
+        """Continue without a party that has failed or left, or fail the run if no round can reach its quorum any more."""
+        party = failure.party
+        self._table.set_finished(run, party, outcome)
+        self._failed[run].add(party)
+        self._failures.note(run, failure, permanent=True)
+        plan = self._run_events.get(run).described
+        if shortfall := causes.explain_shortfall(plan, list(self._seats[run].values()), self._failed[run]):
+            self._end(run, replace(failure, cause=f"{failure.cause}, and {shortfall}"))
+            return
+        self.absentees.announce(run)
+        self._await_any_node(run)
+        if self._starts(run, party):
+            self._finish(run, party, outcome)
 
     # Messages from programs on nodes.
 
@@ -483,6 +463,7 @@ class Running:
             parties = [name for name, seat in self._seats.get(run, {}).items() if seat.host != HUB]
             self._rounds.write(record, parties, progress, party)
         self._table.set(run, round=progress.round)
+        self._failures.end_round(run)
         self._metrics.rounds.add()
         now = self._run_events.clock()
         round_start = min(now, self._round_starts.get(run, now))
@@ -495,21 +476,20 @@ class Running:
     def _apply_trouble(self, trouble: Trouble) -> None:
         text = f"{trouble.kind}: {trouble.cause}" + (f"; {trouble.remedy}" if trouble.remedy else "")
         self._run_events.record(trouble.run, "trouble", text, party=trouble.party, round=trouble.round)
-        if not trouble.fatal:
+        run, party, plan = trouble.run, trouble.party, self._run_events.get(trouble.run).described
+        if trouble.kind in causes.TRANSIENT_ERRORS and not trouble.fatal:
             return
-        if self._is_indispensable(trouble.run, trouble.party):
-            self._end(
-                trouble.run,
-                failed(_failure_label(trouble.kind), trouble.cause, trouble.party, trouble.remedy, trouble.round),
-            )
-        elif self._starts(trouble.run, trouble.party):
-            self._finish(trouble.run, trouble.party, 2)
+        # An invited program may succeed in the next round, but nothing proceeds without a dealer, arbiter or second server.
+        is_final = trouble.fatal or (
+            causes.is_irreplaceable(plan, party) and trouble.kind not in causes.SECONDARY_ERRORS
+        )
+        if is_final and self._is_indispensable(run, party):
+            self._table.set_finished(run, party, 2)
+            self._failures.fail(trouble, self._seats[run].keys())
+        elif is_final:
+            self._drop(run, causes.to_ending(trouble), 2)
         else:
-            assert self.supervisor is not None
-            self.supervisor.excuse(trouble.run, trouble.party)
-            self._table.set_finished(trouble.run, trouble.party, 2)
-            self._failed.setdefault(trouble.run, set()).add(trouble.party)
-            self._await_any_node(trouble.run)
+            self._failures.note(run, causes.to_ending(trouble), permanent=False)
 
     def _finish(self, run: str, party: str, outcome: int) -> None:
         """Mark a self-starting party as finished, and end the run once all of them are."""
@@ -517,12 +497,24 @@ class Running:
         starting = [
             seat for seat in self._table.seats(run) if self._starts(run, seat.party) and seat.answer == "accepted"
         ]
-        if not all(seat.finished for seat in starting):
+        if self._failures.is_failing(run):
             return
-        if any(seat.finished == 1 for seat in starting):
+        if not all(seat.finished for seat in starting):
+            self._complete_without_offline(run)
+        elif any(seat.finished == 1 for seat in starting):
             self._end(run, Ending("completed"))
         else:
             self._end(run, failed("program", "every party's program failed", party, f"see: hansa logs {run}"))
+
+    def _complete_without_offline(self, run: str) -> None:
+        """Complete a decentralized run once all its peers have finished, except those that are offline."""
+        starting = [s for s in self._table.seats(run) if s.answer == "accepted" and self._starts(run, s.party)]
+        unfinished = [seat.party for seat in starting if not seat.finished]
+        if any(seat.finished == 1 for seat in starting) and set(unfinished) <= set(self.absentees.get_offline(run)):
+            for party in unfinished:
+                self._table.set_finished(run, party, 2)
+                self._run_events.record(run, "trouble", f"{party} is offline, and has no final model", party=party)
+            self._end(run, Ending("completed"))
 
     def _time_out(self, run: str) -> None:
         cause = f"timeout: the run exceeded the hub's limit of {self.settings.limits.run:g} s"
@@ -533,13 +525,10 @@ class Running:
         return plan.roles[plan.role_of(party)].starts
 
     def _is_indispensable(self, run: str, party: str) -> bool:
-        """Return whether the party is the run's last self-starting party that has neither failed nor left."""
+        """Return whether the party is irreplaceable, or the last self-starting party that has neither failed nor left."""
+        if causes.is_irreplaceable(self._run_events.get(run).described, party):
+            return True
         if not self._starts(run, party):
             return False
         seats = [seat for seat in self._table.seats(run) if seat.answer == "accepted" and seat.party != party]
         return not any(self._starts(run, seat.party) and seat.finished < 2 for seat in seats)
-
-
-def _failure_label(kind: str) -> str:
-    """Return the metrics label for a program error."""
-    return kind if kind in ERRORS else "program"

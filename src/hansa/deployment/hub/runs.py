@@ -39,6 +39,7 @@ from hansa.deployment.store import ACTIVE, TERMINAL, Database, Journal, Mailbox,
 from hansa.deployment.wire import packets, versions
 from hansa.deployment.wire.api import Participant, RunView, Submit
 from hansa.deployment.wire.packets import Answer, End, Finished, Report, Trouble
+from hansa.deployment.wire.waiting import describe_wait, find_waits, name_party
 from hansa.deployment.wire.worker_messages import Body, Described
 from hansa.errors import ConfigError, MessageRefused, NotAuthorized
 
@@ -83,13 +84,14 @@ class Runs:
             self.run_events,
             journal,
             members,
-            settings.limits.join,
+            settings.limits,
             certificate,
             connected,
             self.running.rehearse,
             self.running.begin,
             self._end,
             peers=self.peers,
+            on_wait=self._begin_next,
         )
         self._mailbox = mailbox
         self._journal = journal
@@ -102,6 +104,7 @@ class Runs:
         self._metrics = metrics
         self._submitting: Counter[tuple[str, str]] = Counter()
         self._submit_locks: dict[tuple[str, str], asyncio.Lock] = {}
+        self._announced_waits: dict[str, str] = {}
         self.on_end: Callable[[str], None] | None = None
 
     def reload(self, settings: HubSettings) -> None:
@@ -289,9 +292,12 @@ class Runs:
         """Return the API view of a run. The caller checks authorization."""
         plan = record.described
         seats = tuple(
-            Participant(seat.party, seat.host, seat.answer, seat.reason, seat.host == HUB or self._connected(seat.host))
+            Participant(
+                seat.party, seat.host, seat.answer, "" if record.ended and seat.answer == "accepted" else seat.reason,
+                seat.host == HUB or self._connected(seat.host),
+            )
             for seat in self.table.seats(record.run)
-        )
+        )  # fmt: skip
         return RunView(
             record.run, record.name, record.owner[1], record.status, record.cause, record.party, record.remedy,
             record.round, plan.summary.terms.last, record.created, record.started, record.ended, plan.summary.digest, seats,
@@ -329,8 +335,33 @@ class Runs:
             return  # stale: the run or attempt ended while the message was in flight
         if isinstance(message, Answer):
             self.joining.receive(record, node, message)
+            self._announce_wait(self.run_events.get(message.run))
         elif self.running.seat_of(message.run, message.party):  # ignore excluded parties
             self.running.receive(record, message)
+
+    def _announce_wait(self, record: Record) -> None:
+        """Record whom a joining run waits for, once every connected node has answered and whenever that changes."""
+        if record.status != "joining":
+            return
+        view = self.view(record)
+        reasons, text = {wait.reason for wait in find_waits(view)}, describe_wait(view)
+        if reasons - {"offline"} and "checking" not in reasons and text != self._announced_waits.get(record.run):
+            self._announced_waits[record.run] = text
+            self.run_events.record(record.run, "status", text)
+
+    def node_connected(self, node: str) -> None:
+        """Continue the runs that were waiting for a node."""
+        self.running.node_connected(node)
+        self._reconsider(node)
+
+    def node_disconnected(self, node: str, *, shut_down: bool = False) -> None:
+        """Start the timeouts for a node that lost its connection, or that ``shut_down`` in order."""
+        self.running.node_disconnected(node, shut_down=shut_down)
+        self._reconsider(node)
+
+    def _reconsider(self, node: str) -> None:
+        self.joining.reconsider(node)
+        self._begin_next()
 
     def node_lost_state(self, node: str, cause: str) -> None:
         """Record that a node has lost its state for unfinished runs. Active runs continue without it, or fail."""
@@ -421,15 +452,17 @@ class Runs:
         self.running.close()
 
     def _begin_next(self) -> None:
-        """Start queued runs up to the concurrency limit, preferring the owner with the fewest active runs."""
-        active = self.table.all(ACTIVE)
-        queued = self.table.all(("queued",))
-        while queued and len(active) < self._max_active:
-            active_owners = [record.owner for record in active]
-            record = min(queued, key=lambda waiting: (active_owners.count(waiting.owner), waiting.created))
-            queued.remove(record)
-            active.append(record)
-            self.joining.send_offers(record)
+        """Start queued runs up to the concurrency limit, preferring the owner with the fewest active runs.
+
+        A run that waits for a person does not count.
+        """
+        while queued := self.table.all(("queued",)):
+            active = self.table.all(ACTIVE)
+            occupying = [run for run in active if run.status == "running" or not self.joining.waits_for_person(run)]
+            if len(occupying) >= self._max_active:
+                break
+            owners = [record.owner for record in occupying]
+            self.joining.send_offers(min(queued, key=lambda waiting: (owners.count(waiting.owner), waiting.created)))
         self._update_gauges()
 
     def _update_gauges(self) -> None:
@@ -443,6 +476,7 @@ class Runs:
         self.run_events.unschedule(run)
         self.running.end(run)
         self.joining.end(run)
+        self._announced_waits.pop(run, None)
         if ending.status == "completed":
             self._journal.complete(run)
         else:
@@ -455,7 +489,8 @@ class Runs:
             remedy=ending.remedy,
             ended=self.run_events.clock(),
         )
-        location = ", ".join(filter(None, [ending.party, "" if ending.round is None else f"round {ending.round}"]))
+        party = name_party(self.view(record), ending.party)
+        location = ", ".join(filter(None, [party, "" if ending.round is None else f"round {ending.round}"]))
         detail = f": {location + ': ' if location else ''}{ending.cause}" if ending.cause else ""
         statement = self.run_events.get(run).described.statement if ending.status == "completed" else None
         for line in () if statement is None else statement.summarize():
@@ -472,6 +507,8 @@ class Runs:
                 self.run_events.withdraw(machine, run)
                 # Truncate the cause: it may quote many parties, and an oversized control message is rejected.
                 self.run_events.send(machine, End(run, record.attempt, ending.status, packets.sentence(ending.cause)))
+        if record.status == "running":
+            self.joining.reconsider()
         self._begin_next()
 
 

@@ -236,6 +236,8 @@ class HubLimits:
         connections_per_minute: rate limit on new connections, per address.
         enrolments_per_minute: rate limit on enrolment attempts, per address.
         environment: patterns of further environment variables for workers, as for a node.
+        approval: seconds that a run waits for owners' approvals and for busy nodes, if it cannot start without them.
+        offline: seconds after which rounds stop waiting for a disconnected node, if they reach their quorum without it.
     """
 
     runs_at_once: int = 4
@@ -251,6 +253,8 @@ class HubLimits:
     connections_per_minute: int = 600
     enrolments_per_minute: int = 10
     environment: tuple[str, ...] = field(default=(), kw_only=True)
+    approval: Seconds = field(default=DAY, kw_only=True)
+    offline: Seconds = field(default=30.0, kw_only=True)
 
     def __post_init__(self) -> None:
         _require(
@@ -262,6 +266,8 @@ class HubLimits:
             [] if self.spool >= self.message else ["spool must be at least as large as message"],
             _check_retention(self.keep),
             _positive("join", self.join),
+            _positive("approval", self.approval),
+            _positive("offline", self.offline),
             _positive("run", self.run),
             _at_least("connections", self.connections, 1),
             _at_least("connections_per_minute", self.connections_per_minute, 1),

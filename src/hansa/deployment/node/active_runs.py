@@ -29,7 +29,7 @@ from hansa.deployment.node.sealed_channel import SealedChannel
 from hansa.deployment.process.logs import Log
 from hansa.deployment.store import Journal, NodeRunTable
 from hansa.deployment.wire import packets, versions
-from hansa.deployment.wire.packets import End, Offer, Trouble
+from hansa.deployment.wire.packets import Absences, End, Offer, Trouble
 from hansa.deployment.wire.worker_messages import Failed
 from hansa.deployment.worker import signatures
 from hansa.deployment.worker.binding import PROGRAMS, SPLIT_SECRET
@@ -208,6 +208,16 @@ class ActiveRuns:
             self._journal.complete(run)
         else:
             self._journal.rewind(run)
+
+    def note_absences(self, absences: Absences) -> None:
+        """Stop waiting for the parties that the hub reports as offline or gone."""
+        run, active_run = absences.run, self._active.get(absences.run)
+        if active_run is None or active_run.spec.attempt != absences.attempt:
+            return
+        remote = {party for party, host in active_run.spec.hosts.items() if host != self._name}
+        for party in remote.intersection(absences.gone):
+            self._supervisor.excuse(run, party, round=absences.round)
+        self._supervisor.set_offline(run, remote.intersection(absences.offline), absences.round)
 
     def recall(self, name: str) -> None:
         """Drop a revoked machine: stop all communication with it, and stop waiting for its parties."""

@@ -8,6 +8,7 @@ messages; ``offers.py`` decides on runs, ``active_runs.py`` executes them, and `
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import secrets
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -52,7 +53,19 @@ from hansa.deployment.transport.leader_discovery import find_leader
 from hansa.deployment.transport.link import Link
 from hansa.deployment.transport.reachability import diagnose_member
 from hansa.deployment.wire import api, packets, versions
-from hansa.deployment.wire.packets import End, LogHead, Offer, Recall, Refused, Sending, Start, Welcome
+from hansa.deployment.wire.packets import (
+    Absences,
+    End,
+    Farewell,
+    LogHead,
+    Offer,
+    Recall,
+    Refused,
+    Sending,
+    Standby,
+    Start,
+    Welcome,
+)
 from hansa.errors import (
     HansaError,
     IdentityError,
@@ -70,6 +83,8 @@ INITIAL_BACKOFF, MAX_BACKOFF = 0.1, 10.0
 """Initial and maximum reconnection backoff, in seconds."""
 PROBE_INTERVAL, MAX_PROBE_INTERVAL, FAILOVER_TIMEOUT = 1.0, 60.0, 1.0
 """Initial and maximum interval between failover probes, and the connected hub's timeout once another answers (s)."""
+FAREWELL_TIMEOUT: Final = 2.0
+"""Seconds that a node which shuts down waits for its ``Farewell`` to be sent."""
 RENEWAL_RETRY_DELAY: Final = 60.0
 """Seconds before retrying a failed certificate renewal."""
 MAX_CLOCK_SKEW: Final = 60.0
@@ -144,6 +159,7 @@ class Node:
         self.link = Link(HUB, self.database, self.mailbox, self.spool, self, packets.LARGEST, limits.spool, whole=True)
         self.attested_hub = AttestedHub(settings.policy.require_attestation, clock)
         self.connected = asyncio.Event()
+        self._draining, self._drained = False, asyncio.Event()
         self.dialled = ""  # the address of the hub that is connected, or was tried last
         self._hub = versions.Peer("", 0)  # until the first welcome
         metrics.link_connected.set(0)
@@ -272,6 +288,15 @@ class Node:
         """Wait for a storage failure, after which the process must restart."""
         return await asyncio.shield(self._failure)
 
+    async def drain(self, signal: str = "") -> None:
+        """Tell the hub that this node is shutting down, so that rounds do not wait for it."""
+        self._draining = True
+        if self.link.connected.is_set():
+            self.link.send(Farewell("the node is shutting down"))
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(FAREWELL_TIMEOUT):
+                    await self._drained.wait()
+
     async def close(self) -> None:
         """Shut down gracefully. Programs resume from their current state at the next start."""
         self.retention.close()
@@ -287,6 +312,9 @@ class Node:
 
     async def _connect(self, address: str) -> None:
         """Open a stream to the hub, and serve it until it ends or another hub takes over."""
+        if self._draining:
+            self._drained.set()
+            await asyncio.get_running_loop().create_future()  # until the shutdown cancels this task
         self.dialled = address
         serving = asyncio.ensure_future(self._serve(address))
         replaced = asyncio.ensure_future(self._wait_for_failover(address))
@@ -463,6 +491,10 @@ class Node:
                 self.active_runs.end(message)
                 self.mailbox.end_run(message.run)
                 self.offers.consider_next()
+        elif isinstance(message, Standby):
+            self.offers.stand_by(message)
+        elif isinstance(message, Absences):
+            self.active_runs.note_absences(message)
         elif isinstance(message, Recall):
             for name in message.names:
                 self.active_runs.recall(name)

@@ -39,7 +39,8 @@ from hansa.deployment.process.address import Address
 from hansa.deployment.process.logs import Log
 from hansa.deployment.store import NodeRunTable
 from hansa.deployment.wire import packets, versions
-from hansa.deployment.wire.packets import BUSY, Answer, Offer, OfferWithLineage
+from hansa.deployment.wire.packets import BUSY, Answer, Offer, OfferWithLineage, Standby
+from hansa.deployment.wire.waiting import LOADING
 from hansa.deployment.wire.worker_messages import Described, Measured
 from hansa.deployment.worker import signatures
 from hansa.deployment.worker.binding import DECLARED_ONLY, PLAN, SCREEN
@@ -48,6 +49,8 @@ from hansa.privacy.statement import Statement
 
 READING_NOTICE: Final = 20.0
 """Seconds after which a node tells the hub that it is still loading its data; below the hub's default join window."""
+_ON_STANDBY: Final = "on standby"
+"""The reason of an approved run that takes no slot until the hub calls this node up."""
 
 
 @final
@@ -231,7 +234,8 @@ class Offers:
 
     def _require_pending(self, run: str) -> None:
         if self._runs.state(run) != "pending":
-            raise ConfigError(f"no run {run!r} is awaiting approval; see: hansa pending")
+            reason = next((ended.reason for ended in self._runs.all(("ended",)) if ended.run == run), "")
+            raise ConfigError(f"no run {run!r} is awaiting approval; {reason or 'see: hansa pending'}")
 
     def _accept(self, run: str) -> None:
         admission.record_approval(self._runs.bundles, self._runs.offer(run), self._runs.described(run))
@@ -249,21 +253,31 @@ class Offers:
                 self._runs.set_state(run.run, "offered")
         self.consider_next()
 
+    def stand_by(self, message: Standby) -> None:
+        """Release an accepted run's slot and privacy budget reservation while it waits for others, or renew them."""
+        run, state = message.run, self._runs.state(message.run)
+        if self._runs.attempt(run) != message.attempt or state != ("accepted" if message.waiting else "approved"):
+            return
+        self._runs.set_state(run, "approved", _ON_STANDBY if message.waiting else "")
+        self.consider_next()
+
     def consider_next(self) -> None:
         """Evaluate queued offers while the node has free run slots."""
         free_slots = self._settings().limits.runs_at_once - len(self._runs.all(("examined", "accepted", "started")))
         for run in self._runs.all(("approved", "offered")):
-            if free_slots > 0:
+            if run.reason == _ON_STANDBY:
+                continue
+            if free_slots > 0 and run.state == "approved":
+                self._answer(self._runs.offer(run.run), "accepted", "")
+                free_slots -= self._runs.state(run.run) == "accepted"  # the budget may be spent by now
+            elif free_slots > 0:
                 free_slots -= 1
-                if run.state == "approved":
-                    self._answer(self._runs.offer(run.run), "accepted", "")
-                else:
-                    self._runs.set_state(run.run, "examined")
-                    self._spawn(self._consider(run.run))
-            elif run.state == "offered" and not run.reason:
-                # Without an answer the hub would count this node as absent.
+                self._runs.set_state(run.run, "examined")
+                self._spawn(self._consider(run.run))
+            elif not run.reason:
+                # Without an answer the hub would count this node as absent, or its owner as undecided.
                 reason = f"{BUSY} with another run; it will answer when that run ends"
-                self._runs.set_state(run.run, "offered", reason)
+                self._runs.set_state(run.run, run.state, reason)
                 self._egress.send_to_hub(Answer(run.run, self._runs.attempt(run.run), "pending", reason))
 
     async def _consider(self, run: str) -> None:
@@ -364,7 +378,7 @@ class Offers:
             DataError: the data cannot be used, or loading was stopped.
         """
         limit, task = self._settings().limits.reading, asyncio.ensure_future(self._workers.measure(table))
-        notice: Answer | None = Answer(offer.run, offer.attempt, "pending", f"{BUSY} loading its data")
+        notice: Answer | None = Answer(offer.run, offer.attempt, "pending", LOADING)
         try:
             async with asyncio.timeout(limit):
                 while not (await asyncio.wait([task], timeout=READING_NOTICE))[0]:

@@ -1,9 +1,9 @@
 """Per-dataset budgets on a node: cumulative privacy loss across runs, answered analytics queries, and daily row quotas.
 
-A run reserves its full privacy cost when the node accepts it. Each answer is counted in the same transaction that
-releases it, so after a crash every released answer has been counted exactly once. The unused part of a reservation is
-refunded when the run ends, unless its epsilon relies on secret cohorts. Runs without a budget are recorded too: no epsilon
-covers them, and every total says so.
+A run reserves its full privacy cost when the node accepts it, except while it is on standby. Each answer is counted in
+the same transaction that releases it, so after a crash every released answer has been counted exactly once. The unused
+part of a reservation is refunded when the run ends, unless it started and its epsilon relies on secret cohorts. Runs
+without a budget are recorded too: no epsilon covers them, and every total says so.
 """
 
 from __future__ import annotations
@@ -117,6 +117,7 @@ class DataBudgets:
             PolicyRefused: combined with earlier answers, this one would reveal too much.
         """
         self._require_query_allowed(offer, start, plan)
+        self._table.mark_started(offer.run)
         if plan.expense is None:
             self._table.add_unbudgeted(offer.run, offer.data)
         if plan.question:
@@ -147,7 +148,7 @@ class DataBudgets:
         """
         self.require_budget(offer, plan)
         if plan.expense is not None:
-            self._table.reserve(offer.run, offer.data, plan.expense)
+            self._table.reserve(offer.run, offer.data, plan.expense, started=False)
 
     def counts(self, run: str) -> bool:
         """Return whether the answers of this node's party in a run are counted."""

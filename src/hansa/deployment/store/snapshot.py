@@ -136,7 +136,7 @@ def reset_after_restore(database: Database, spool: Spool, taken: float, now: flo
     # Active runs may have spent the rest of their privacy reservation since the backup, so charge it in full.
     database.write(
         "UPDATE expenses SET answers = max(answers, most)"
-        " WHERE run IN (SELECT run FROM node_runs WHERE state IN ('accepted', 'started'))"
+        " WHERE run IN (SELECT run FROM node_runs WHERE state IN ('approved', 'accepted', 'started'))"
     )
     members = MemberTable(database)
     members.add_restoration(taken, now)

@@ -116,6 +116,7 @@ class Link:
     _received: dict[str, int] = field(default_factory=dict)
     _wake: asyncio.Event = field(default_factory=asyncio.Event)
     _packets: int = 0
+    heard_farewell: bool = field(default=False, init=False)  # whether the peer ended the last stream in order
     connected: asyncio.Event = field(default_factory=asyncio.Event)
     probed: asyncio.Event = field(default_factory=asyncio.Event)
 
@@ -153,6 +154,7 @@ class Link:
             LinkError, MalformedMessage: the peer violated the protocol.
             StoreError: there is no disk space for an incoming parcel.
         """
+        self.heard_farewell = False
         self._messages.clear()
         self._ready_lanes.clear()
         self._lanes.clear()
@@ -335,6 +337,7 @@ class Link:
                 else:
                     self.send(Probe(message.nonce, answer=True))
             elif isinstance(message, Farewell):
+                self.heard_farewell = True
                 return message.reason
             else:
                 raise LinkError(f"unexpected {type(message).__name__} from {self.peer} after the handshake")

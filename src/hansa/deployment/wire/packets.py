@@ -388,6 +388,43 @@ class End(Message, frozen=True):
     cause: Sentence
 
 
+class Standby(Message, frozen=True):
+    """Instruction to release or renew the reservations for an accepted run that has not started; from protocol 2 on.
+
+    Args:
+        run, attempt: as in the offer.
+        waiting: if true, the node frees the run's slot and privacy budget reservation. If false, it reserves them again and
+            sends a new answer, without asking its owner again.
+    """
+
+    tag = "hansa.control.standby/1"
+    discloses = "that a run is waiting for another party"
+
+    run: RunName
+    attempt: Count
+    waiting: bool
+
+
+class Absences(Message, frozen=True):
+    """The parties for which a node's aggregator or peer need not wait; from protocol 2 on. It replaces the previous list.
+
+    Args:
+        run, attempt: as in the offer.
+        offline: parties whose nodes are offline, and may return.
+        gone: parties that have left the attempt.
+        round: the round in progress, as far as the hub knows.
+    """
+
+    tag = "hansa.control.absences/1"
+    discloses = "which of a run's parties are offline or have left it"
+
+    run: RunName
+    attempt: Count
+    offline: list[Name]
+    gone: list[Name]
+    round: Count
+
+
 class Report(Message, frozen=True):
     """A program's progress report to the run's owner.
 
@@ -523,7 +560,7 @@ class Committed(Message, frozen=True):
 
 TO_HUB: Final[tuple[type[Message], ...]] = (Answer, Report, Trouble, Finished, ReadHead, Cosignature, Catalogue)
 OFFERS: Final[tuple[type[Message], ...]] = (Offer, OfferWithLineage, OfferWithBundle)
-TO_NODE: Final[tuple[type[Message], ...]] = (*OFFERS, Start, End, Recall, LogHead)
+TO_NODE: Final[tuple[type[Message], ...]] = (*OFFERS, Start, End, Standby, Absences, Recall, LogHead)
 IN_RUN: Final[tuple[type[Message], ...]] = (Committed,)
 
 

@@ -58,6 +58,17 @@ def describe_wait(view: RunView) -> str:
     return "waiting for " + "; and for ".join(map(str, waits))
 
 
+def name_party(view: RunView, party: str) -> str:
+    """Return a party's name, with its node if the party is named after its role: "ward (guest)"."""
+    host = next((participant.host for participant in view.participants if participant.party == party), party)
+    return party if host in (party, "hub") else f"{host} ({party})"
+
+
+def explain_late_join(run: str) -> str:
+    """Return how to add a party to a run that has started without it."""
+    return f"to add a late party, the submitter runs: hansa stop {run[:6]}, then: hansa resume {run[:6]}"
+
+
 def join_names(names: Sequence[str]) -> str:
     """Join names for a sentence, listing at most :data:`MAX_LISTED`.
 
@@ -71,8 +82,10 @@ def join_names(names: Sequence[str]) -> str:
 def _find_reason(status: str, participant: Participant) -> Reason | None:
     if status == "running":
         return "offline" if participant.answer == "accepted" and not participant.connected else None
-    if status != "joining" or participant.answer in ("accepted", "refused"):
+    if status != "joining" or participant.answer == "refused":
         return None
+    if participant.answer == "accepted":  # with a reason, it is on standby and must answer again
+        return "offline" if participant.reason and not participant.connected else None
     if not participant.connected:
         return "offline"  # also with a pending approval: the owner can approve only on a running node
     if participant.answer != "pending":

@@ -16,6 +16,7 @@ from hansa.core.learner import BatchLearner, Learner, get_full_model, get_learne
 from hansa.core.message import Message, check_scalar_count
 from hansa.core.params import Params
 from hansa.core.party import Party, broadcast
+from hansa.core.patterns.phase import OFFLINE
 from hansa.core.protocol import GONE, MAX_LISTED_PARTIES, OBSERVER, Progress, Verdict, Withdraw
 from hansa.core.tensor import Tensor
 from hansa.core.update import Credit
@@ -352,8 +353,8 @@ async def _evaluate_parties(
             break
         if sender not in pending or answer.round != round:
             continue
-        if isinstance(answer, Withdraw):  # refers to its training, unless the client has left the run
-            pending -= {sender} if answer.reason == GONE else set()
+        if isinstance(answer, Withdraw):  # refers to its training, unless the client is absent
+            pending -= {sender} if answer.reason in (GONE, OFFLINE) else set()
             continue
         pending.discard(sender)
         try:

@@ -17,7 +17,7 @@ from dataclasses import replace
 from hansa.core.examples import Examples
 from hansa.core.params import Params
 from hansa.core.party import Party, broadcast
-from hansa.core.patterns.phase import Arrived, gather
+from hansa.core.patterns.phase import Arrived, at_least, gather
 from hansa.core.protocol import Numbered
 from hansa.core.rng import Key
 from hansa.core.tensor import Array
@@ -82,7 +82,7 @@ def grow_local_trees(
 
 
 async def gather_trees(
-    me: Party, learner: BoostedTrees, parties: Sequence[str], task: TreeTask, seconds: float
+    me: Party, learner: BoostedTrees, parties: Sequence[str], task: TreeTask, seconds: float, *, quorum: int = 1
 ) -> tuple[list[Tree], Arrived]:
     """Return the responders' trees in the order of ``parties``, averaged unless the clients have scaled them."""
     before, by_party = learner.trees(task.grown), dict[str, Trees]()
@@ -99,7 +99,9 @@ async def gather_trees(
         return None
 
     await broadcast(me, parties, task)
-    arrived = await gather(me, OwnTrees, parties, round=task.round, until=me.now() + seconds, take=take)
+    arrived = await gather(
+        me, OwnTrees, parties, round=task.round, until=me.now() + seconds, take=take, has_quorum=at_least(quorum)
+    )
     local_trees = [tree for party in parties if party in by_party for tree in by_party[party].trees]
     divisor = len(by_party) if task.total_weight is None else 1
     return [replace(tree, value=tree.value / divisor) for tree in local_trees], arrived

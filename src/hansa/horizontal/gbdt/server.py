@@ -367,11 +367,14 @@ class _Server:
         before = model.trees if cyclic else model.trees[-len(active) * self.learner.forest * len(model.start) :]
         total_weight = None if cyclic or state.setup is None else state.setup.weight
         task = TreeTask(state.sums + 1, state.round + 1, encode_without_covers(model, before), cyclic, total_weight)
-        trees, arrived = await gather_trees(self.me, self.learner, invited, task, self.protocol.deadline)
+        quorum = share_of(len(self.me.roster["client"]), self.protocol.quorum)
+        n_needed = quorum - (len(active) - len(invited))
+        trees, arrived = await gather_trees(
+            self.me, self.learner, invited, task, self.protocol.deadline, quorum=n_needed
+        )
         if state.setup is not None:
             trees = [estimate_cover(tree, state.setup.bin_rows.array) for tree in trees]
         parties = [party for party in active if party in arrived.parties or party not in invited]
-        quorum = share_of(len(self.me.roster["client"]), self.protocol.quorum)
         if len(parties) < quorum:
             missing = "; ".join([*arrived.silent, *(f"{party}: {reason}" for party, reason in arrived.refused.items())])
             raise QuorumNotReached(

@@ -296,7 +296,8 @@ class Hierarchical(Protocol):
         roles = {
             SERVER: Role(
                 server,
-                {**receives(SERVER), **sent_by("client", kinds=(Scores,))},
+                # The runtime withdraws an absent client from the server's evaluation.
+                {**receives(SERVER), Scores: ("client",), Withdraw: (*receives(SERVER)[Withdraw], "client")},
                 starts=True,
                 saves=RoundState,
                 result=Params,

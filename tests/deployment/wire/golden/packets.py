@@ -83,6 +83,8 @@ PLACES: dict[str, list[tuple[str, Fields]]] = {
                                    "addresses": {"hospital-a": "a.example.org:7402"}, "shape": SHAPE,
                                    "epochs": {"hospital-b": "e3" * 16}, "others": {"client": 2}}),
         ("hansa.control.end/1", {"run": RUN, "attempt": 1, "status": "failed", "cause": "no quorum"}),
+        ("hansa.control.standby/1", {"run": RUN, "attempt": 1, "waiting": True}),
+        ("hansa.control.absences/1", {"run": RUN, "attempt": 1, "offline": ["hospital-b"], "gone": [], "round": 3}),
         ("hansa.control.recall/1", {"names": ["hospital-b"]}),
         ("hansa.control.log-head/1", {"old": 5, "checkpoint": "hansa/audit/1\n7\n", "proof": [b"\x01" * 32], "certificate": "-----"}),
     ],

@@ -154,6 +154,15 @@ class Mailbox:
         )  # fmt: skip
         return True
 
+    def discard(self, peer: str, run: str, numbers: Sequence[int]) -> None:
+        """Remove parcels that were queued after ``peer`` disconnected, by their sequence numbers."""
+        for seq in numbers:
+            for (blob,) in self._db.read(
+                "SELECT blob FROM outbox WHERE peer = ? AND run = ? AND seq = ?", peer, run, seq
+            ):
+                self.release(blob)
+            self._db.write("DELETE FROM outbox WHERE peer = ? AND run = ? AND seq = ?", peer, run, seq)
+
     def drop(self, run: str, peer: str | None = None) -> None:
         """Remove the parcels of a run: those to one peer, or to all."""
         where, values = "run = ?", [run]

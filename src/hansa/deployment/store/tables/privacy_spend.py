@@ -14,11 +14,12 @@ from hansa.deployment.store.database import Database
 from hansa.errors import StoreError
 from hansa.privacy.renyi_filter import Expense
 
+_NEVER_STARTED: Final = -1
+"""The ``attempt`` of a run that was accepted, but has never started."""
 _SPEND_QUERY: Final = """
-    SELECT expense, CASE WHEN EXISTS (
-        SELECT 1 FROM node_runs n WHERE n.run = e.run AND n.state IN ('accepted', 'started')
-    ) THEN max(answers, most) ELSE answers END
-    FROM expenses e WHERE data = ? AND run != ? ORDER BY run
+    SELECT expense, CASE WHEN n.run IS NULL THEN answers ELSE max(answers, most) END
+    FROM expenses e LEFT JOIN node_runs n ON n.run = e.run AND n.state IN ('accepted', 'started')
+    WHERE data = ? AND e.run != ? AND (attempt >= 0 OR answers > 0 OR n.run IS NOT NULL) ORDER BY e.run
 """
 _UNBUDGETED_QUERY: Final = "SELECT count(*) FROM unbudgeted_runs WHERE data = ?"
 
@@ -30,12 +31,19 @@ class ExpenseTable:
     def __init__(self, database: Database) -> None:
         self._db = database
 
-    def reserve(self, run: str, data: str, expense: Expense) -> None:
-        """Reserve a run's privacy spend. A later attempt keeps the answer count of the earlier ones."""
+    def reserve(self, run: str, data: str, expense: Expense, *, started: bool = True) -> None:
+        """Reserve a run's privacy spend. A later attempt keeps the answer count of the earlier ones.
+
+        Until :meth:`mark_started`, a run that has not ``started`` is charged only while the node holds a slot for it.
+        """
         self._db.write(
-            "INSERT INTO expenses (run, data, expense, most) VALUES (?, ?, ?, ?) ON CONFLICT (run) DO NOTHING",
-            run, data, msgspec.msgpack.encode(expense), expense.answers,
+            "INSERT INTO expenses (run, data, expense, most, attempt) VALUES (?, ?, ?, ?, ?) ON CONFLICT (run) DO NOTHING",
+            run, data, msgspec.msgpack.encode(expense), expense.answers, 0 if started else _NEVER_STARTED,
         )  # fmt: skip
+
+    def mark_started(self, run: str) -> None:
+        """Record that a run has started. With secret cohorts, it now costs its full epsilon even without an answer."""
+        self._db.write("UPDATE expenses SET attempt = 0 WHERE run = ? AND attempt = ?", run, _NEVER_STARTED)
 
     def of(self, data: str, but: str = "") -> list[tuple[Expense, int]]:
         """Return (spend, answers) for each run on ``data`` except ``but``. An active run is charged its full reservation."""

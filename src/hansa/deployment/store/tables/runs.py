@@ -194,6 +194,10 @@ class RunTable:
             answer, reason, address, shape_json, run, host,
         )  # fmt: skip
 
+    def set_reason(self, run: str, host: str, reason: str) -> None:
+        """Replace the reason of a machine's answer, keeping its address and data shape."""
+        self._db.write("UPDATE seats SET reason = ? WHERE run = ? AND host = ?", reason, run, host)
+
     def set_finished(self, run: str, party: str, how: int) -> None:
         """Record that a self-starting party ended (1) or failed (2), or that a party left (:data:`LEFT`)."""
         self._db.write("UPDATE seats SET finished = ? WHERE run = ? AND party = ?", how, run, party)

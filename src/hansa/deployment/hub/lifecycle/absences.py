@@ -1,0 +1,149 @@
+"""Which parties of the running runs are offline or gone, and telling the programs that would wait for them.
+
+A node is offline once it has announced its shutdown, or has been disconnected for ``[limits] offline``. A node that
+restarts within that grace period therefore misses no round. The list goes to the hub's own programs, and to the nodes
+that run a server, an edge or a peer. Each decides for itself whether a round has its quorum without these parties.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping
+from typing import Final, final
+
+from hansa.deployment.hub.lifecycle.causes import explain_shortfall, is_irreplaceable
+from hansa.deployment.hub.run_events import RunEvents
+from hansa.deployment.identity.names import HUB
+from hansa.deployment.machine.supervisor import Supervisor
+from hansa.deployment.store import Seat
+from hansa.deployment.wire.packets import Absences
+from hansa.deployment.wire.versions import Peer
+
+REPORT_OFFLINE_AFTER: Final = 10.0
+"""Seconds before a disconnected node is reported in a run's events. Most disconnections are shorter."""
+
+
+@final
+class Absentees:
+    """The absent parties of all running runs.
+
+    Args:
+        run_events: state and events of all runs.
+        grace: seconds after which a disconnected node counts as offline.
+        connected: returns whether a node is connected.
+        peers: each node's version at its last handshake.
+        get_supervisor: returns the supervisor of the hub's own programs.
+    """
+
+    def __init__(
+        self,
+        run_events: RunEvents,
+        grace: float,
+        connected: Callable[[str], bool],
+        peers: Mapping[str, Peer],
+        get_supervisor: Callable[[], Supervisor | None],
+    ) -> None:
+        self._run_events = run_events
+        self._grace = grace
+        self._connected = connected
+        self._peers = peers
+        self._get_supervisor = get_supervisor
+        self._hosts: dict[str, set[str]] = {}
+        self._announced: dict[str, tuple[list[str], list[str]]] = {}
+        self._timers: dict[str, list[asyncio.TimerHandle]] = {}
+        self._reported: set[str] = set()
+        self._offline: set[str] = set()
+        self.on_offline: Callable[[str], None] = lambda _: None
+
+    def begin(self, run: str) -> None:
+        """Track a run that has started, or has been recovered after a restart of the hub."""
+        self._hosts[run] = {seat.host for seat in self._list_seats(run)} - {HUB}
+        self._announced[run] = [], []
+        for node in self._hosts[run]:
+            if not self._connected(node) and node not in self._timers:
+                self.disconnect(node)
+        self.announce(run)
+
+    def forget(self, run: str) -> None:
+        """Stop tracking a run that has ended."""
+        self._hosts.pop(run, None)
+        self._announced.pop(run, None)
+
+    def close(self) -> None:
+        """Cancel all timers."""
+        for node in list(self._timers):
+            self._cancel_timers(node)
+
+    def connect(self, node: str) -> None:
+        """Let rounds wait for a node again, and send it the absences that it may have missed or forgotten."""
+        self._cancel_timers(node)
+        self._offline.discard(node)
+        for run in self._list_runs(node):
+            if node in self._reported:
+                self._run_events.record(run, "status", f"{node} reconnected", party=node)
+            self.announce(run, also_to=node)
+        self._reported.discard(node)
+
+    def disconnect(self, node: str, *, shut_down: bool = False) -> None:
+        """Start a node's grace period, or skip it if the node has ``shut_down`` in order."""
+        self._cancel_timers(node)
+        loop = asyncio.get_running_loop()
+        self._timers[node] = [
+            loop.call_later(REPORT_OFFLINE_AFTER, self._report, node),
+            loop.call_later(0.0 if shut_down else self._grace, self._mark_offline, node),
+        ]
+
+    def announce(self, run: str, *, also_to: str = "") -> None:
+        """Tell a run's programs who is absent if that has changed, and the node ``also_to`` in any case."""
+        record, seats, supervisor = self._run_events.get(run), self._list_seats(run), self._get_supervisor()
+        assert supervisor is not None
+        plan, round = record.described, (record.round or 0) + 1
+        gone = [seat.party for seat in seats if seat.finished >= 2]
+        offline = [s.party for s in seats if s.host in self._offline and not s.finished]
+        # Without a quorum among the rest, rounds wait as if nothing were known; none is skipped for lack of parties.
+        if any(is_irreplaceable(plan, party) for party in offline) or explain_shortfall(plan, seats, {*gone, *offline}):
+            offline = []
+        changed, self._announced[run] = self._announced[run] != (offline, gone), (offline, gone)
+        for party in gone:
+            supervisor.excuse(run, party, round=round)
+        supervisor.set_offline(run, offline, round)
+        roles = {seat.party: plan.roles[plan.role_of(seat.party)] for seat in seats}
+        for node in {seat.host for seat in seats if roles[seat.party].starts or not roles[seat.party].many} - {HUB}:
+            if (changed or node == also_to) and self._connected(node) and self._peers[node].protocol >= 2:
+                self._run_events.send(node, Absences(run, record.attempt, offline, gone, round))
+
+    def get_offline(self, run: str) -> list[str]:
+        """Return the parties for which a run's rounds currently do not wait."""
+        return self._announced[run][0]
+
+    def _mark_offline(self, node: str) -> None:
+        self._offline.add(node)
+        self._report(node)
+        for run in self._list_runs(node):
+            self.announce(run)
+            if any(seat.host == node and seat.party in self.get_offline(run) for seat in self._list_seats(run)):
+                text = f"rounds that reach their quorum continue without {node} until it reconnects"
+                self._run_events.record(run, "status", text, party=node)
+                self.on_offline(run)
+
+    def _report(self, node: str) -> None:
+        """Record in each affected run that a node is offline, and how long a round may wait for it."""
+        if node in self._reported:
+            return
+        self._reported.add(node)
+        for run in self._list_runs(node):
+            wait = self._run_events.get(run).described.summary.terms.wait
+            until = "" if wait is None else f"; a round that needs it times out after at most {wait:g} s"
+            self._run_events.record(run, "status", f"{node} is offline{until}", party=node)
+
+    def _list_runs(self, node: str) -> list[str]:
+        """Return the runs in which a node hosts a party that has neither finished nor left."""
+        runs = [run for run, hosts in self._hosts.items() if node in hosts]
+        return [run for run in runs if any(seat.host == node and not seat.finished for seat in self._list_seats(run))]
+
+    def _list_seats(self, run: str) -> list[Seat]:
+        return [seat for seat in self._run_events.table.seats(run) if seat.answer == "accepted"]
+
+    def _cancel_timers(self, node: str) -> None:
+        for timer in self._timers.pop(node, ()):
+            timer.cancel()

@@ -1,0 +1,108 @@
+"""Why a run failed, and which party is responsible."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Sequence
+from typing import Final
+
+from hansa.deployment.hub.run_events import Ending, failed, request_of
+from hansa.deployment.process.metrics import ERRORS
+from hansa.deployment.store import Record, Seat
+from hansa.deployment.wire.packets import BUSY, Trouble
+from hansa.deployment.wire.waiting import MAX_LISTED
+from hansa.deployment.wire.worker_messages import Described
+
+SECONDARY_ERRORS: Final = ("QuorumNotReached", "DeadlineExpired")
+"""The errors with which a program fails because another party did."""
+TRANSIENT_ERRORS: Final = ("StoreError", "OversizedMessage")
+"""The errors that a machine reports while the program continues: a full disk, and a dropped progress report."""
+
+
+def needs_everyone(plan: Described) -> bool:
+    """Return whether a plan is vertical: its parties hold different columns, so it tolerates no dropout."""
+    terms = plan.summary.terms
+    return sum(role.owns for role in plan.roles.values()) > 1 and terms.quorum == 1 and terms.cohort is None
+
+
+def is_irreplaceable(plan: Described, party: str) -> bool:
+    """Return whether a run cannot continue without a party, however many others remain.
+
+    That holds for every party of a vertical plan, for the server, and for a role that must not collude with the server,
+    such as the second server of ``two_server_sum``. An edge server is subject to its parent's quorum.
+    """
+    role = plan.roles[plan.role_of(party)]
+    return needs_everyone(plan) or (not role.many and (role.starts or bool(role.apart)))
+
+
+def explain_shortfall(plan: Described, seats: Sequence[Seat], absent: Collection[str]) -> str:
+    """Return why no round can reach its quorum without the ``absent`` parties, or "" if one can."""
+    terms = plan.summary.terms
+    clients = [seat.party for seat in seats if plan.is_one_of_several(seat.party)]
+    n_remaining = sum(party not in absent and (terms.named is None or party in terms.named) for party in clients)
+    if n_remaining >= (quorum := terms.fewest(clients)):
+        return ""
+    return f"only {n_remaining} left, but a round needs {quorum}" if n_remaining else "no party is left"
+
+
+def label_failure(kind: str) -> str:
+    """Return the metrics label for a program error."""
+    return kind if kind in ERRORS else "program"
+
+
+def to_ending(trouble: Trouble) -> Ending:
+    """Return the end of a run that fails with a program's error."""
+    return failed(label_failure(trouble.kind), trouble.cause, trouble.party, trouble.remedy, trouble.round)
+
+
+def explain_missing(record: Record, seats: Sequence[Seat], missing: Sequence[Seat]) -> Ending:
+    """Return the end of a run that cannot start because the ``missing`` parties did not accept."""
+    plan, request = record.described, request_of(record)
+    # Parties that refused come first, because the cause names only the first few.
+    missing = sorted(missing, key=lambda seat: (plan.is_one_of_several(seat.party), seat.answer != "refused"))
+    reasons = "; ".join(_describe_answer(seat) for seat in missing[:MAX_LISTED])
+    reasons += f"; and {len(missing) - MAX_LISTED} more" if len(missing) > MAX_LISTED else ""
+    if needs_everyone(plan):
+        cause = f"a vertical run needs all its parties: {reasons}"
+        remedy = "contact their owners, or name other nodes in [deployment.roles]"
+    elif not plan.is_one_of_several(missing[0].party):
+        cause = f"the run cannot start without its {missing[0].party}: {reasons}"
+        remedy = "contact the node's owner, or place the server elsewhere"
+    else:
+        clients = [seat for seat in seats if plan.is_one_of_several(seat.party)]
+        n_accepted = sum(seat.answer == "accepted" and seat not in missing for seat in clients)
+        cause = f"{n_accepted} of {len(clients)} parties accepted and {request.least or len(clients)} are required: {reasons}"
+        remedy = (
+            "contact their owners, exclude them by naming the others with --parties, or submit with a lower "
+            "--min-parties"
+        )
+    names = dict.fromkeys([*(role.data for role in request.roles.values() if role.data), request.data])
+    for name in names:
+        if any(seat.answer == "refused" and _rejects_dataset(seat.reason, name) for seat in missing):
+            option = "--data NAME" if name == request.data else "data in [deployment.roles]"
+            remedy = (
+                f"the run asked for the dataset {name!r}; if the nodes call theirs otherwise, name it with {option}"
+            )
+            break
+    else:
+        if all(seat.answer != "refused" for seat in missing):
+            remedy = f"once they are ready, ask them again with: hansa resume {record.run}; or {remedy}"
+    return failed("joining", cause, missing[0].party if len(missing) == 1 else "", remedy)
+
+
+def _rejects_dataset(reason: str, name: str) -> bool:
+    """Return whether a refusal says that the node does not bind a dataset, or that its policy does not list it."""
+    return name[:20] in reason and bool(
+        re.search(r"\] data (allows|does not allow)|^no data(set named| called)", reason)
+    )
+
+
+def _describe_answer(seat: Seat) -> str:
+    name = seat.host if seat.party == seat.host else f"{seat.host} ({seat.party})"
+    if seat.answer == "accepted":
+        return f"{name} accepted, but then stopped answering"
+    if seat.answer == "pending" and seat.reason.startswith(BUSY):
+        return f"{name} is {seat.reason}"
+    if seat.answer == "pending":
+        return f"the owner of {name} has not approved it in time"
+    return f"{name} {'refused' if seat.answer else 'did not answer'}" + (f" ({seat.reason})" if seat.reason else "")

@@ -1,0 +1,95 @@
+"""Withdrawals on behalf of absent parties, so that no local program waits for them until its deadline.
+
+A withdrawal is journaled like any received message, so a replay after a crash takes the same decisions. That of a party
+which has left is final. That of an offline party is advisory: see :func:`hansa.core.patterns.phase.gather`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass, field
+from typing import final
+
+from hansa.core.message import encode
+from hansa.core.patterns.phase import OFFLINE
+from hansa.core.protocol import GONE, Withdraw
+from hansa.deployment.wire.worker_messages import Body
+
+
+def make_withdrawal(round: int, reason: str) -> Body:
+    """Return the body of a :class:`~hansa.core.protocol.Withdraw`."""
+    frame = encode(Withdraw(round, reason))
+    return Body(Withdraw.tag, len(frame), frame)
+
+
+@final
+@dataclass
+class AbsentParties:
+    """The remote parties of one run that are offline or have left it.
+
+    Args:
+        deliver: delivers a body from a remote party to a local one.
+        collectors: the local parties that wait for others: servers, edges and peers.
+        peers: those of them that also wait for parties to which they send nothing.
+    """
+
+    deliver: Callable[[str, str, Body], object]
+    collectors: frozenset[str] = frozenset()
+    peers: frozenset[str] = frozenset()
+    gone: set[str] = field(default_factory=set)
+    offline: set[str] = field(default_factory=set)
+    # By remote party, the last round that each local party sent it.
+    _last_rounds: dict[str, dict[str, int]] = field(default_factory=dict)
+    _peer_rounds: dict[str, int] = field(default_factory=dict)
+    # By sender and offline receiver, the sequence numbers of a round that began while it was offline.
+    _queued: dict[tuple[str, str], list[int]] = field(default_factory=dict)
+
+    def excuse(self, party: str, current: Mapping[str, int]) -> None:
+        """Withdraw a party from its latest round and every later one.
+
+        ``current`` has the rounds of local parties that may have invited it before this process started.
+        """
+        if party not in self.gone:
+            self.gone.add(party)
+            for sender, round in self._find_rounds(party, current).items():
+                self.deliver(party, sender, make_withdrawal(round, GONE))
+
+    def set_offline(self, parties: Collection[str], current: Mapping[str, int]) -> None:
+        """Replace the set of offline parties; ``current`` as in :meth:`excuse`."""
+        added, self.offline = sorted(set(parties) - self.offline - self.gone), set(parties)
+        self._queued = {key: numbers for key, numbers in self._queued.items() if key[1] in self.offline}
+        for party in added:
+            for sender, round in self._find_rounds(party, current).items():
+                if sender in self.collectors:
+                    self.deliver(party, sender, make_withdrawal(round, OFFLINE))
+
+    def _find_rounds(self, party: str, current: Mapping[str, int]) -> dict[str, int]:
+        return {**current, **self._last_rounds.get(party, {}), **self._peer_rounds}
+
+    def replace_backlog(self, sender: str, receiver: str, round: int, number: int) -> list[int]:
+        """Track a message that was queued for an offline party; return the sequence numbers of those that it makes obsolete.
+
+        These belong to a round that began and ended while the party was offline. On its return it would otherwise
+        train for every round that it missed. Call this before :meth:`note_sent`.
+        """
+        key = sender, receiver
+        if self._last_rounds.get(receiver, {}).get(sender, round) < round:
+            obsolete, self._queued[key] = self._queued.get(key, []), [number]
+            return obsolete
+        if key in self._queued:
+            self._queued[key].append(number)
+        return []
+
+    def note_sent(self, sender: str, receiver: str, round: int) -> None:
+        """Record a local party's message, and answer it with a withdrawal if the receiver is absent."""
+        self._last_rounds.setdefault(receiver, {})[sender] = round
+        absent: Collection[str] = [receiver]
+        if sender in self.peers:
+            if round <= self._peer_rounds.get(sender, -1):
+                return
+            self._peer_rounds[sender], absent = round, sorted(self.gone | self.offline)
+        for party in absent:
+            if party in self.gone:
+                self.deliver(party, sender, make_withdrawal(round, GONE))
+            elif party in self.offline and sender in self.collectors:
+                self.deliver(party, sender, make_withdrawal(round, OFFLINE))

@@ -1,0 +1,169 @@
+"""A run that waits for a person reserves nothing, and runs that compete for nodes never deadlock."""
+
+import asyncio
+import random
+from dataclasses import replace
+
+import pytest
+
+from hansa.deployment.machine.settings import HubLimits, HubSettings, NodeLimits
+from hansa.deployment.wire import api, versions
+from hansa.deployment.wire.waiting import describe_wait
+from hansa.errors import ConfigError
+from tests.deployment.federation import ANYTHING, DATA, drive, federation, iris
+from tests.deployment.hub.test_runs import FEDAVG, LONG, get_record, wait_for_round
+from tests.deployment.node.test_privacy_ledger import PLAN as BUDGETED
+
+ONE_SLOT, MANUAL = NodeLimits(runs_at_once=1), replace(ANYTHING, approval="manual")
+ONE_ROUND = FEDAVG.replace("rounds = 3", "rounds = 1")
+OTHERS = ("node-0", "node-1")
+
+
+async def submit_unapproved(fed, plan, **fields):
+    """Submit a run that node-0 and node-1 accept, and that waits for the owner of node-2."""
+    run = await fed.submit(plan, **fields)
+    await fed.until(lambda: all(fed.nodes[name].runs.state(run) == "approved" for name in OTHERS), "both stand by")
+    return run
+
+
+async def ask_owner_of_third(fed, policy=MANUAL):
+    return await fed.start_node("node-2", fed.settings("node-2", policy))
+
+
+@pytest.mark.parametrize("restart", ["", "hub", "node"])
+def test_unapproved_run_blocks_neither_nodes_nor_hub(restart, tmp_path):
+    hub = HubSettings(limits=HubLimits(runs_at_once=1))
+
+    async def scenario():
+        async with federation(tmp_path, iris(3), limits=ONE_SLOT, hub=hub, start=OTHERS) as fed:
+            owner = await ask_owner_of_third(fed)
+            waiting = await submit_unapproved(fed, ONE_ROUND)
+            if restart == "hub":
+                await fed.stop_hub(crash=True)
+                await fed.start_hub()
+                await fed.until(lambda: fed.hub.nodes() == 3)
+            elif restart == "node":
+                await fed.stop_node("node-0")
+                await fed.start_node("node-0")
+            text = "waiting for approval by the owner of node-2"
+            assert describe_wait(await fed.view(waiting)) == text
+            assert text in [event.text for event in await fed.events(waiting, "status")]
+            other = await fed.submit(LONG, parties=OTHERS)
+            await wait_for_round(fed, other, 1)
+            owner.offers.approve(waiting)
+            await fed.until(
+                lambda: (
+                    "node-0 and node-1, which are busy" in describe_wait(fed.hub.runs.view(get_record(fed, waiting)))
+                )
+            )
+            await fed.caller.ask(api.StopRun(other), api.Done)
+            view = await fed.end(waiting)
+            assert view.status == "completed", view.cause
+            assert {(seat.answer, seat.reason) for seat in view.participants} == {("accepted", "")}
+
+    drive(scenario())
+
+
+def test_approved_run_waits_for_the_hubs_slot(tmp_path):
+    async def scenario():
+        async with federation(
+            tmp_path, iris(3), hub=HubSettings(limits=HubLimits(runs_at_once=1)), start=OTHERS
+        ) as fed:
+            owner = await ask_owner_of_third(fed)
+            waiting = await submit_unapproved(fed, ONE_ROUND)
+            other = await fed.submit(LONG, parties=OTHERS)
+            await wait_for_round(fed, other, 1)
+            owner.offers.approve(waiting)
+            await fed.until(
+                lambda: all(s.answer == "accepted" and not s.reason for s in fed.hub.runs.table.seats(waiting))
+            )
+            assert get_record(fed, waiting).status == "joining"
+            await fed.caller.ask(api.StopRun(other), api.Done)
+            assert (await fed.end(waiting)).status == "completed"
+
+    drive(scenario())
+
+
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 8))])
+def test_runs_approved_in_any_order_all_complete_one_at_a_time(seed, tmp_path):
+    rng = random.Random(seed)
+
+    async def scenario():
+        async with federation(tmp_path, iris(3), limits=ONE_SLOT, policy=MANUAL) as fed:
+            runs = [
+                await fed.submit(ONE_ROUND, parties=tuple(rng.sample(fed.names, rng.choice([2, 3])))) for _ in range(4)
+            ]
+            approvals = [
+                (run, seat.host) for run in runs for seat in fed.hub.runs.table.seats(run) if seat.host != "hub"
+            ]
+            await fed.until(lambda: all(fed.nodes[name].runs.state(run) == "pending" for run, name in approvals))
+            rng.shuffle(approvals)
+            for run, name in approvals:
+                fed.nodes[name].offers.approve(run)
+                await asyncio.sleep(rng.choice([0.0, 0.0, 0.01]) * (seed % 2))
+
+            def have_completed():
+                assert all(len(node.runs.all(("accepted", "started"))) <= 1 for node in fed.nodes.values())
+                return all(get_record(fed, run).status == "completed" for run in runs)
+
+            await fed.until(have_completed, "all complete")
+
+    drive(scenario())
+
+
+@pytest.mark.parametrize("sampling", ["", 'sampling = { name = "poisson" }\n'])
+def test_waiting_run_reserves_no_privacy_budget(sampling, tmp_path):
+    """With Poisson sampling the cohorts are secret, so a run that has started costs its epsilon without any answer."""
+    plan = BUDGETED.replace("quorum = 1.0\n", f"quorum = 1.0\n{sampling}").replace(
+        "[privacy]", "[privacy]\npopulation = 3" if sampling else "[privacy]"
+    )
+    policy = replace(ANYTHING, max_epsilon={DATA: 2.0})
+
+    async def scenario():
+        async with federation(tmp_path, iris(3), policy=policy, start=OTHERS) as fed:
+            owner, budgets = await ask_owner_of_third(fed), fed.nodes["node-0"].budgets
+            refused = await submit_unapproved(fed, plan)
+            assert budgets.spent(DATA) == 0
+            owner.offers.refuse(refused, "no")
+            await fed.until(lambda: fed.nodes["node-0"].runs.state(refused) == "ended")
+            assert budgets.spent(DATA) == 0
+            if sampling:
+                return
+            waiting = await submit_unapproved(fed, plan)
+            await fed.run(plan, parties=OTHERS)
+            owner.offers.approve(waiting)
+            view = await fed.end(waiting)
+            assert view.status == "failed" and "max_epsilon = 2 does not allow" in view.cause
+            assert budgets.spent(DATA) == 1.7
+
+    drive(scenario())
+
+
+def test_node_of_protocol_1_gets_no_standby(tmp_path):
+    async def scenario():
+        async with federation(tmp_path, iris(3), start=OTHERS) as fed:
+            owner = await ask_owner_of_third(fed)
+            fed.hub.runs.peers["node-0"] = versions.Peer("0.1.0", 1)
+            run = await fed.submit(ONE_ROUND)
+            await fed.until(lambda: fed.nodes["node-1"].runs.state(run) == "approved", "the new node stands by")
+            assert fed.nodes["node-0"].runs.state(run) == "accepted"
+            owner.offers.approve(run)
+            assert (await fed.end(run)).status == "completed"
+
+    drive(scenario())
+
+
+def test_run_with_enough_parties_starts_with_all_that_stood_by(tmp_path):
+    async def scenario():
+        async with federation(tmp_path, iris(3), start=OTHERS) as fed:
+            owner = await ask_owner_of_third(fed)
+            run = await submit_unapproved(fed, LONG.replace("cohort = 2", "cohort = 1"), least=1)
+            fed.hub.runs.joining._decide(run)  # expire the join window
+            await fed.until(lambda: owner.runs.state(run) == "ended", "the late node is told")
+            texts = [event.text for event in await fed.events(run, "status")]
+            advice = f"to add a late party, the submitter runs: hansa stop {run[:6]}, then: hansa resume {run[:6]}"
+            assert "runs with 2 parties" in texts and f"started without node-2; {advice}" in texts
+            with pytest.raises(ConfigError, match=advice):
+                owner.offers.approve(run)
+
+    drive(scenario())
