@@ -1,0 +1,241 @@
+"""Plans with a code bundle, from submission to the model: approval, launch, and storage at the hub."""
+
+import contextlib
+import tempfile
+import time
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+import hansa as hs
+from hansa.cli.federation.submit import load_submission
+from hansa.config.bundles.folder import collect_bundle
+from hansa.config.bundles.format import MAX_FILE_BYTES, Bundle
+from hansa.config.programs import Program
+from hansa.deployment.bundles.review import build_review, find_pending_bundle
+from hansa.deployment.bundles.settings import BundleSettings
+from hansa.deployment.machine import backup, restore
+from hansa.deployment.store import BundleTable, Database
+from hansa.deployment.wire import api
+from hansa.deployment.worker.binding import Binding, load_serialized
+from hansa.deployment.worker.inline import InlineWorkers
+from hansa.errors import ConfigError
+from tests.config.test_bundles import write
+from tests.deployment.federation import ANYTHING, DATA, TWO, drive, federation
+
+pytestmark = pytest.mark.slow
+
+ENABLED = BundleSettings(enabled=True, launcher=Program(("{python}", "{entry}")))
+FEDAVG = 'code = "."\nseed = 7\nprotocol = { name = "fedavg", rounds = 2, cohort = 2, quorum = 1.0 }\n'
+PLAN = f"""{FEDAVG}learner = {{ name = "script", program = "train.py", initial = "model:build" }}
+data = {{ source = "site:", sites = {{ node-0 = {{ path = "/1" }}, node-1 = {{ path = "/3" }} }} }}
+"""
+MODEL = """
+import os, numpy as np
+with open({marker!r}, "a") as marker:
+    print(os.environ.get("HANSA_PARTY", "this process"), file=marker)
+STEP = {step}
+def build():
+    return {{"w": np.zeros(1, np.float32)}}
+"""
+TRAIN = """
+import os, model
+from hansa import client
+open("leftover", "x").close()
+while task := client.receive():
+    client.send({"w": task.tensors["w"] + model.STEP * float(os.environ["HANSA_DATA"][1:])}, examples=1)
+"""
+
+
+def write_project(tmp_path, step=1, plan=PLAN):
+    model = MODEL.format(marker=str(tmp_path / "marker"), step=step)
+    return write(tmp_path / "project", {"model.py": model, "train.py": TRAIN, "plan.toml": plan})
+
+
+async def submit(fed, project, *overrides, by=None, swap=None):
+    with tempfile.TemporaryDirectory() as scratch:
+        text, _, _, files = load_submission(project / "plan.toml", overrides, scratch=Path(scratch))
+        if swap is not None:
+            files["code"].write_bytes(swap)
+        return (await (by or fed.caller).submit(api.Submit(text, data=DATA), files)).run
+
+
+@contextlib.asynccontextmanager
+async def start(tmp_path, bundles=ENABLED, **options):
+    async with federation(tmp_path / "homes", TWO, start=(), **options) as fed:
+        await fed.stop_hub()
+        await fed.start_hub(replace(fed.hub_settings, data={}))
+        for name, path in zip(fed.names, "13", strict=True):
+            fed.workers[name] = InlineWorkers(load_serialized)
+            await fed.start_node(name, replace(fed.settings(name), data={DATA: Binding(f"site:/{path}")}, bundles=bundles))
+        yield fed
+
+
+async def review(fed, run):
+    await fed.until(lambda: all(node.runs.state(run) == "pending" for node in fed.nodes.values()), "the run is pending")
+    node = fed.nodes[fed.names[0]]
+    return build_review(find_pending_bundle(node.settings.bundles, node.runs, run, lambda *_: node.settings.policy.code))
+
+
+async def finish(fed, run):
+    for node in fed.nodes.values():
+        if node.runs.state(run) == "pending":
+            node.offers.approve(run)
+    view = await fed.end(run)
+    assert view.status == "completed", view.cause
+    return fed.model(run)
+
+
+def test_new_code_waits_for_approval_and_runs_only_through_the_launcher(tmp_path):
+    project, marker = write_project(tmp_path), tmp_path / "marker"
+
+    async def scenario():
+        # The hub's and the nodes' workers run in this process, where the bundle is not importable for them.
+        async with start(tmp_path) as fed:
+            first = await submit(fed, project)
+            assert marker.read_text() == "this process\n"  # the submitter built the initial model
+            marker.unlink()
+            assert [file.status for file in (await review(fed, first)).files] == ["added", "added"]
+            assert not marker.exists() and not list((tmp_path / "homes").rglob("*.py"))
+            assert fed.nodes["node-0"].runs.described(first).bundle in fed.nodes["node-0"].offers._approvals.text(
+                fed.nodes["node-0"].runs.offer(first)
+            )
+            model = await finish(fed, first)
+            assert sorted(marker.read_text().split()) == fed.names
+            assert model["w"].tolist() == [4.0] == hs.simulate(project / "plan.toml").params["w"].tolist()
+
+            # The approval covers other settings, but neither another submitter nor another entry point.
+            again = await submit(fed, project, "protocol.rounds=1")
+            assert (await fed.end(again)).status == "completed"
+            async with fed.person("ada", "submitter") as ada:
+                foreign = await submit(fed, project, by=ada)
+            other_entry = await submit(fed, project, "learner.program=model.py")
+            for run, reason in ((foreign, "for this submitter"), (other_entry, "as an entry point")):
+                assert reason in dict((await review(fed, run)).facts)["Approval"]
+                fed.hub.runs.stop(run, "the test")
+
+            changed = await submit(fed, write_project(tmp_path, step=2))
+            diff = [(line.mark, line.text) for file in (await review(fed, changed)).files for line in file.lines]
+            assert [line for line in diff if line[0] in "+-"] == [("-", "STEP = 1"), ("+", "STEP = 2")]
+            assert (await finish(fed, changed))["w"].tolist() == [8.0]
+
+            def count_stored():
+                return fed.hub.database.read("SELECT count(*) FROM bundles")[0][0]
+
+            for run, left in ((first, 2), (again, 2), (foreign, 2), (other_entry, 1), (changed, 0)):
+                fed.hub.forget(run, "the test")
+                assert count_stored() == left
+
+    drive(scenario())
+
+
+def test_settings_refuse_or_allow_a_bundle(tmp_path):
+    project = write_project(tmp_path)
+    digest = collect_bundle(project).digest
+
+    async def scenario():
+        async with start(tmp_path) as fed:
+
+            def configure(bundles, **policy):
+                for node in fed.nodes.values():
+                    node.settings = replace(node.settings, bundles=bundles, policy=replace(ANYTHING, **policy))
+
+            for bundles, policy, overrides, reason in (
+                (BundleSettings(), {}, (), "[bundles] enabled = false"),
+                (replace(ENABLED, deny=(digest,)), {}, (), "[bundles] deny"),
+                (replace(ENABLED, max_files=1), {}, (), "[bundles] max_files = 1"),
+                (replace(ENABLED, max_size=100), {}, (), "[bundles] max_size = 100"),
+                (ENABLED, {"min_batch_size": 8}, (), "cannot be enforced on a code bundle"),
+                (ENABLED, {}, ("learner.config={call='os:system'}",), "does not allow 'os:system'"),
+            ):
+                configure(bundles, **policy)
+                run = await submit(fed, project, *overrides)
+                await fed.end(run)
+                assert reason in fed.nodes["node-0"].runs.all(("refused", "ended"))[-1].reason + str(await fed.events(run))
+            configure(replace(ENABLED, allow=(digest,)))
+            run = await submit(fed, project)
+            assert "initial model" in dict((await review(fed, run)).facts)["Approval"]
+            fed.hub.runs.stop(run, "the test")
+            configure(replace(ENABLED, allow=(digest,)), code=("sha256:*",))
+            assert (await fed.end(await submit(fed, project))).status == "completed"
+
+            with pytest.raises(ConfigError, match="digest mismatch"):
+                await submit(fed, project, swap=Bundle({"train.py": ""}).encoded)
+            # A hub that relays other files than the plan names is refused.
+            fed.hub.database.write("UPDATE bundles SET content = ?", Bundle({"train.py": ""}).encoded)
+            run = await submit(fed, project)
+            await fed.end(run)
+            assert "digest mismatch" in str(await fed.events(run))
+
+    drive(scenario())
+
+
+def test_largest_bundle_survives_restart_resume_and_backup(tmp_path):
+    project = write(write_project(tmp_path), {f"table{n}.py": "#" * (MAX_FILE_BYTES - 500) for n in range(4)})
+
+    async def scenario():
+        async with start(tmp_path) as fed:
+            run = await submit(fed, project)
+            await review(fed, run)
+            await fed.caller.ask(api.StopRun(run), api.Done)
+            await fed.until(lambda: all(node.runs.state(run) == "ended" for node in fed.nodes.values()))
+            await fed.stop_hub(crash=True)
+            await fed.start_hub()
+            await fed.caller.ask(api.ResumeRun(run), api.Submitted)
+            await review(fed, run)
+            assert (await finish(fed, run))["w"].tolist() == [4.0]
+            return run
+
+    run = drive(scenario())
+    backup.take(tmp_path / "homes" / "hub", tmp_path / "backup", time.time())
+    restore.restore(tmp_path / "backup", tmp_path / "restored", time.time())
+    with contextlib.closing(Database(tmp_path / "restored" / "hub.db")) as database:
+        assert BundleTable(database).read(run) == collect_bundle(project).encoded
+
+
+NET = """
+from torch import nn
+class Net(nn.Module):
+    def __init__(self):
+        super().__init__()
+        from layers import ACTIVATION
+        self.layers = nn.Sequential(nn.Linear(4, 5), nn.BatchNorm1d(5), ACTIVATION, nn.Linear(5, 3))
+        self.layers[0].bias.requires_grad = False
+    def forward(self, x):
+        return self.layers(x)
+"""
+
+
+def test_model_class_in_a_bundle_equals_its_simulation_and_predicts(tmp_path):
+    pytest.importorskip("torch")
+    plan = f'{FEDAVG}learner = {{ name = "torch", model = "model:Net", batch_size = 8, drop_last = true }}\n'
+    files = {"model.py": NET, "layers.py": "import torch\nACTIVATION = torch.nn.Tanh()", "plan.toml": plan}
+    project = write(tmp_path / "project", files)
+    (tmp_path / "fetched").mkdir()
+
+    async def scenario():
+        async with federation(tmp_path / "homes", TWO) as fed:  # the hub has a test set, but must not evaluate
+            for node in fed.nodes.values():
+                node.settings = replace(node.settings, bundles=ENABLED, policy=replace(ANYTHING, learners=("torch",)))
+            run = await submit(fed, project)
+            await review(fed, run)
+            model = await finish(fed, run)
+            await fed.caller.fetch(run, tmp_path / "fetched")
+            return model
+
+    model, simulated = drive(scenario(), 600), hs.simulate(project / "plan.toml", TWO).raise_if_failed()
+    np.testing.assert_allclose(model.flat, simulated.params.flat, rtol=1e-5, atol=1e-6)
+
+    # The run keeps its own version of the code, also in a process that has imported a newer one.
+    write(project, {"layers.py": "import torch\nACTIVATION = torch.nn.ReLU()"})
+    newer = hs.simulate(project / "plan.toml", TWO).raise_if_failed()
+    assert not np.allclose(newer.params.flat, model.flat)
+    with pytest.raises(ConfigError, match="--trust-code"):
+        hs.read_run(tmp_path / "fetched").artifact().model()
+    fetched = hs.read_run(tmp_path / "fetched", trust_code=True).artifact().model()
+    assert [type(net.layers[2]).__name__ for net in (fetched, newer.model())] == ["Tanh", "ReLU"]
+    with pytest.raises(ConfigError, match="DP-SGD gives no guarantee"):
+        private = plan.replace("drop_last = true", "private = { noise = 1.0 }")
+        hs.simulate(write(project, {"plan.toml": private}) / "plan.toml", TWO)
