@@ -135,11 +135,10 @@ def test_any_bytes_give_a_bundle_with_that_encoding_or_a_named_error(data, offse
         lambda: MAGIC + b"0 a\n\n" * (MAX_BYTES // 6),
         lambda: encode([(b"a.py", b"#" + b"coding:" * 10 + b" " * (MAX_BYTES - 200))]),
         lambda: encode([(b"a.py", b"#" + b"coding " * 70_000), (b"b.py", b" " * 499_000 + b"\0")]),
-        lambda: encode((b"%d/" % n + b"a/" * 400, b"") for n in range(MAX_FILES)),
+        lambda: encode((b"%03d/" % n + b"a/" * 400, b"") for n in range(MAX_FILES)),
         lambda: MAGIC * MAX_BYTES,
     ],
 )
-@pytest.mark.slow
 def test_largest_hostile_inputs_take_bounded_memory(make):
     data = make()
     tracemalloc.start()

@@ -237,5 +237,5 @@ def test_model_class_in_a_bundle_equals_its_simulation_and_predicts(tmp_path):
     fetched = hs.read_run(tmp_path / "fetched", trust_code=True).artifact().model()
     assert [type(net.layers[2]).__name__ for net in (fetched, newer.model())] == ["Tanh", "ReLU"]
     with pytest.raises(ConfigError, match="DP-SGD gives no guarantee"):
-        private = plan.replace("drop_last = true", "private = { noise = 1.0 }")
+        private = plan.replace("drop_last = true", "private = { noise_multiplier = 1.0, bound = 1.0 }")
         hs.simulate(write(project, {"plan.toml": private}) / "plan.toml", TWO)

@@ -116,21 +116,23 @@ class Bundle:
         if not data.startswith(_MAGIC):
             _reject("unknown format")
         files: dict[str, str] = {}
-        offset = len(_MAGIC)
+        offset, previous = len(_MAGIC), b""
         while offset < len(data):
             header = _HEADER.match(data, offset)
             if header is None:
                 _reject(f"malformed file header at byte {offset}")
             if len(files) == MAX_FILES:
                 _reject(f"it has more than {MAX_FILES} files")
-            offset = header.end() + int(header[1]) + 1
+            if header[2] <= previous:
+                _reject("its files are repeated or out of order")
+            offset, previous = header.end() + int(header[1]) + 1, header[2]
             try:
                 files[header[2].decode()] = data[header.end() : offset - 1].decode()
             except UnicodeDecodeError:
                 _reject(f"{header[2][:MAX_PATH_BYTES]!r} is not UTF-8 text")
         bundle = Bundle(files)
         if bundle.encoded != data:
-            _reject("its files are truncated, repeated or out of order")
+            _reject("a file does not have its stated size")
         return bundle
 
     def provides(self, reference: str) -> bool:
