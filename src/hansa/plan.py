@@ -45,7 +45,6 @@ from hansa.config.bundles.folder import collect_bundle
 from hansa.config.bundles.format import DIGEST, Bundle, Code
 from hansa.config.maturity import describe_unpublished, list_constructions, select_published
 from hansa.config.plan_files import open_modules, replace_files_by_digest
-from hansa.config.respell import to_canonical
 from hansa.config.settings import coerce_fields, shown
 from hansa.config.source_strings import has_password
 from hansa.config.toml import Lines, read_toml_text, tables_of
@@ -139,6 +138,7 @@ _LEARNERS: Final = {
     "torch": "Torch(model=...)",
 }
 """The learner that wraps each library's models, for error hints."""
+_BUNDLE_LIMITS: Final = " (a model from a code bundle supports only plain local training, and no DP-SGD)"
 _NO_LEARNER: Final = "this plan has no learner, because its protocol uses none"
 
 
@@ -237,10 +237,12 @@ class Plan:
                 errors.append("[inputs] names a model file, but no party in this protocol starts from a model")
             self.protocol.check_inputs(self.inputs)
             self.aggregation.check(terms := self.protocol.terms())
-        except PlanError:
-            raise
         except ConfigError as error:
-            raise PlanError([str(error)]) from error
+            note = _BUNDLE_LIMITS if self.code and hasattr(self.learner, "table") else ""
+            if isinstance(error, PlanError) and not note:
+                raise
+            mistakes = error.mistakes if isinstance(error, PlanError) else [str(error)]
+            raise PlanError([f"{mistake}{note}" for mistake in mistakes]) from error
         if isinstance(self.aggregation, Pipeline):
             object.__setattr__(self, "aggregation", replace(self.aggregation, terms=terms))
         if errors:
@@ -258,7 +260,7 @@ class Plan:
             if code and ("learner" not in self.protocol.uses or "layers" in self.inputs):
                 return ["code needs a protocol that trains a [learner], and no [inputs] layers"]
             if code and not hasattr(learner, "with_code"):
-                learner = _wrap_learner(schema.write(learner), code)
+                learner = _wrap_learner(learner, code)
             learner = learner.with_code(code) if hasattr(learner, "with_code") else learner
         except ConfigError as error:
             return [str(error)]
@@ -341,10 +343,10 @@ def _suggest_fix(part: object) -> str:
     return f"; write {part.__name__}(...)" if isinstance(part, type) or inspect.isfunction(part) else ""
 
 
-def _wrap_learner(table: Mapping[str, Any], code: Code) -> Any:
-    """Return a learner that builds the one in ``table`` only where the bundle may run."""
+def _wrap_learner(learner: Learner | Mapping[str, Any], code: Code) -> Any:
+    """Return a learner that builds ``learner``, which may be its table, only where the bundle may run."""
     bundled = importlib.import_module("hansa.learners.script.bundled")  # by name, as the registry loads learners
-    return bundled.wrap_learner(to_canonical({"learner": table})["learner"], code)
+    return bundled.wrap_learner(learner, code)
 
 
 def _check_parts(plan: Plan) -> list[str]:

@@ -42,8 +42,23 @@ def test_digest_is_independent_of_order_times_line_ends_and_normalization(tmp_pa
 
 
 def test_folder_leaves_out_data_secrets_and_tools_and_says_so(tmp_path):
-    left_out = ["patients.csv", "labels.json", "secrets.yaml", "notes.txt", "scratch/try.py", "local.py", "env/lib/x.py"]
-    hidden = [".env", ".git/hook.py", "__pycache__/a.py", "env/pyvenv.cfg", "runs/a-1/environment.json", "runs/a-1/x.py"]
+    left_out = [
+        "patients.csv",
+        "labels.json",
+        "secrets.yaml",
+        "notes.txt",
+        "scratch/try.py",
+        "local.py",
+        "env/lib/x.py",
+    ]
+    hidden = [
+        ".env",
+        ".git/hook.py",
+        "__pycache__/a.py",
+        "env/pyvenv.cfg",
+        "runs/a-1/environment.json",
+        "runs/a-1/x.py",
+    ]
     included = ["conf/model.yaml", "conf/vocabulary.json", "pkg/local.py", "requirements.txt", "train.py"]
     write(tmp_path, dict.fromkeys(left_out + hidden + included, "x"))
     write(tmp_path, {".hansaignore": "scratch/\n!conf/*.json", ".gitignore": "/local.py\n!notes.txt"})
@@ -110,7 +125,9 @@ def test_comment_that_python_would_execute_is_rejected(source):
 
 
 PATHS = st.text("aA./\\ _é\u0301ß\n\0", max_size=8).map(str.encode) | st.sampled_from([b"a.py", b"b/c.py", b"\xff"])
-ENCODINGS = st.lists(st.tuples(PATHS, st.text(max_size=20).map(str.encode) | st.binary(max_size=8)), max_size=3).map(encode)
+ENCODINGS = st.lists(st.tuples(PATHS, st.text(max_size=20).map(str.encode) | st.binary(max_size=8)), max_size=3).map(
+    encode
+)
 
 
 @given(ENCODINGS | st.binary(), st.integers(0, 80), st.integers(0, 2), st.just(b"") | st.binary(max_size=3))
@@ -157,7 +174,9 @@ def test_plan_digest_and_statement_cover_the_bundle(tmp_path):
     write(tmp_path, {"src/train.py": "a = 1\n", "plan.toml": PLAN})
     plan = hs.Plan.load(tmp_path / "plan.toml")
     assert plan.code == plan.bundle.digest
-    assert plan.digest == hs.Plan(hs.FedAvg(rounds=1, cohort=2), Script(program="train.py"), code=tmp_path / "src").digest
+    assert (
+        plan.digest == hs.Plan(hs.FedAvg(rounds=1, cohort=2), Script(program="train.py"), code=tmp_path / "src").digest
+    )
     received = parse(plan.to_toml(), {})[0]
     assert (received.digest, received.bundle) == (plan.digest, None)
     assert plan.code in statement(received).warnings[0]
@@ -180,6 +199,16 @@ def test_plan_digest_and_statement_cover_the_bundle(tmp_path):
 def test_plan_that_does_not_fit_its_bundle_is_rejected(tmp_path, old, new, message):
     write(tmp_path, {"src/train.py": "", "plan.toml": PLAN.replace(old, new)})
     with pytest.raises(PlanError, match=message):
+        hs.Plan.load(tmp_path / "plan.toml")
+
+
+def test_example_level_budget_is_rejected_for_a_bundled_model(tmp_path):
+    learner = PLAN.replace('"script", program = "train.py"', '"torch", model = "model:Net"')
+    write(
+        tmp_path,
+        {"src/model.py": "raise SystemExit", "plan.toml": f'{learner}privacy = {{ unit = "example", epsilon = 1.0 }}'},
+    )
+    with pytest.raises(PlanError, match="no DP-SGD"):
         hs.Plan.load(tmp_path / "plan.toml")
 
 

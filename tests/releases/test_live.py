@@ -8,6 +8,7 @@ import pytest
 from safetensors.numpy import load_file
 
 from hansa import __version__
+from tests.deployment.bundles.test_runs import write_project
 from tests.releases.harness import PATIENCE
 from tests.releases.live import CURRENT, NODES, Federation, extract_release, wait_for
 
@@ -97,6 +98,10 @@ def test_current_hub_with_node_and_commands_of_0_2(federation, v2):
     assert (failed.status, failed.round) == ("failed", None)
     assert refusal in failed.cause
 
+    bundled = federation.ask(CURRENT, "ada", "submit", write_project(federation.folder) / "plan.toml")["run"]
+    federation.wait_for_run(bundled)
+    assert refusal.replace("secure aggregation", "a code bundle") in federation.output(v2, "ada", "logs", bundled)
+
     # The offer to a node that is away waits in the mailbox, and is withdrawn when the node connects.
     federation.stop("north")
     without = federation.submit(v2, secure, "--least", 3)
@@ -117,6 +122,9 @@ def test_hub_of_0_2_with_current_nodes_and_commands(federation, v2):
     failed = federation.wait_for_run(federation.submit(CURRENT, fedavg(aggregation=SECURE_SUM)))
     assert (failed.status, failed.round) == ("failed", None)
     assert f"the hub runs Hansa 0.2.0 and west {__version__}; secure aggregation needs protocol 2" in failed.cause
+
+    refused = federation.run(CURRENT, "ada", "submit", write_project(federation.folder) / "plan.toml")
+    assert "the hub runs Hansa 0.2.0" in refused.stderr and "a code bundle needs protocol 2" in refused.stderr
 
 
 def test_plain_run_continues_while_machines_are_upgraded_one_by_one(federation, v2):

@@ -102,7 +102,7 @@ def explanation(plan: Plan) -> Explanation:
         remark = f"sizes are not known: {error}"
     if data is not None:
         require_stable_preprocessing(plan, data)
-    for program in list_programs(plan.learner):
+    for program in () if plan.code else list_programs(plan.learner):
         note = (
             f"each party runs its own program {program!r}: determinism is up to that script, and the guarantees cover"
             " only what it sends through hansa.client"

@@ -11,6 +11,7 @@ from hansa.errors import ConfigError, NotAuthorized, VersionMismatch
 
 if TYPE_CHECKING:
     from hansa.console.audit_files import AuditFiles
+    from hansa.deployment.bundles.review import PendingBundle
     from hansa.deployment.identity.credentials import Credentials
     from hansa.deployment.node.owner_socket import AskedList
 
@@ -127,6 +128,13 @@ class Member:
 
         self._require_owner()
         return owner_socket.list_pending(self._home)
+
+    def read_bundle(self, run: str) -> PendingBundle:
+        """Return the code bundle of a pending run. Raises as :meth:`list_requests` does."""
+        from hansa.deployment.node import owner_socket
+
+        self._require_owner()
+        return owner_socket.read_pending_bundle(self._home, run)
 
     def answer(self, run: str, answer: str, reason: str = "") -> None:
         """Approve a run, or refuse it with a reason that its submitter sees.

@@ -185,8 +185,9 @@ def check_local_data(learner: Learner, example: Examples) -> None:
         ConfigError: ``example`` is lazy, and the learner needs arrays.
     """
     if isinstance(example, LocalData) and not getattr(learner, "reads_local_data", False):
+        others = getattr(learner, "lazy_alternative", "Torch or TorchLoop")
         raise ConfigError(
-            f"the learner {type(learner).__name__} needs arrays, but the data is read lazily; use Torch or TorchLoop, or load"
+            f"the learner {type(learner).__name__} needs arrays, but the data is read lazily; use {others}, or load"
             " the data with hs.data.arrays or from an npz, csv or parquet source"
         )
 

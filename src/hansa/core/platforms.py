@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import mmap
 import os
+import shutil
 import sys
 import time
 from pathlib import Path
@@ -85,3 +86,11 @@ def map_file(path: Path) -> memoryview:
         if not (content := file.read()):
             raise ValueError(f"{path} is empty")
         return memoryview(content)
+
+
+def remove_tree(folder: Path) -> None:
+    """Delete a folder as far as possible, including its read-only subfolders, such as a code bundle's."""
+    for parent, _, _ in os.walk(folder):
+        with contextlib.suppress(OSError):
+            os.chmod(parent, 0o700)
+    shutil.rmtree(folder, ignore_errors=True)

@@ -11,7 +11,6 @@ import asyncio
 import contextlib
 import os
 import secrets
-import shutil
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -19,6 +18,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final, final
 
+from hansa.core.platforms import remove_tree
 from hansa.core.site import EXCHANGE_FOLDER
 from hansa.deployment.client import ADDRESS, is_free, listens_at
 from hansa.deployment.console_process import get_socket_path, supervise_console
@@ -297,7 +297,7 @@ def run_node(home: Path, settings: NodeSettings, on_start: OnStart, ready: Path 
         _warn(settings, log)
         node = Node(home, settings, workers, log, metrics, add_span=add_span)
         try:
-            shutil.rmtree(home / EXCHANGE_FOLDER, ignore_errors=True)  # left by a power failure
+            remove_tree(home / EXCHANGE_FOLDER)  # left by a power failure
             await node.start()
             workers.warm()
 

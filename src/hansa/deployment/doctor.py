@@ -258,8 +258,10 @@ def examine_plan(file: Path) -> Iterator[Finding]:
     """
     plan, _ = plans.load(file, {})
     references = summary_of(plan).code
+    if plan.code:
+        yield Finding("ok", "code", f"the learner's code is the bundle {plan.code}; each node needs [bundles] enabled")
     if not references:
-        yield Finding("ok", "code", "the plan references no custom code")
+        yield Finding("ok", "code", f"the plan references no {'other' if plan.code else 'custom'} code")
         return
     yield from check_code(references, "code", file.parent)
     listed = ", ".join(json.dumps(reference) for reference in references)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 import tempfile
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
@@ -17,6 +16,7 @@ from hansa.config.programs import ENTRY, LAUNCHER, Program, read_program
 from hansa.core.examples import Examples, LocalData, Shard, attach_site
 from hansa.core.initial_model import SupportsGivenLayout
 from hansa.core.params import Params
+from hansa.core.platforms import remove_tree
 from hansa.core.site import LOG_FOLDER, STATE_FOLDER, RunContext, Site, SupportsSite, get_site_folder, list_programs
 from hansa.data import FederatedData
 from hansa.errors import ConfigError
@@ -81,7 +81,7 @@ def open_sites(plan: Plan, settings: Simulation, run_folder: Path | None, resume
         else:
             root, logs = run_folder.resolve() / STATE_FOLDER, run_folder.resolve() / LOG_FOLDER
             for stale in () if resume else root.glob("party-*"):
-                shutil.rmtree(stale)
+                remove_tree(stale)
         stack.callback(learner.close)
         base = (plan.data and plan.data.folder) or Path()
         programs = {name: read_program(name, table).resolve_paths(base) for name, table in settings.programs.items()}

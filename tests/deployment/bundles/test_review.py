@@ -10,11 +10,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from hansa.config.bundles.format import Bundle
+from hansa.console.approval.code_review import render_code
+from hansa.core.platforms import remove_tree
 from hansa.deployment.bundles.review import PendingBundle, build_review, escape_source
 from hansa.deployment.machine.settings import NodeSettings, parse
 from hansa.errors import ConfigError
 from hansa.learners.script.bundle_code import Launch
-from hansa.learners.script.guardian import remove_folder
 
 
 def compare(old, new):
@@ -59,6 +60,14 @@ def test_review_lists_added_removed_and_unchanged_files_and_warns():
     assert files[2].lines[-1].text == "# <U+2028>y = 1<U+009B>2J" and files[2].warning.endswith("on line 2")
 
 
+def test_page_shows_markup_and_hidden_characters_as_text():
+    old, new = {"a.py": "x = 1", "b.py": "kept"}, {"a.py": "</pre><script>\u202e", "b.py": "kept"}
+    page = render_code(PendingBundle(Bundle(new).encoded, baseline=Bundle(old).encoded))
+    assert "<script>" not in page and "\u202e" not in page and "&lt;U+202E&gt;" in page
+    assert page.index("<del") < page.index("x = 1") < page.index("<ins") < page.index("<details>") < page.index("kept")
+    assert render_code(PendingBundle()) == ""
+
+
 @given(st.text())
 def test_escaped_source_has_only_visible_left_to_right_characters(line):
     for character in escape_source(line).replace("\t", ""):
@@ -66,7 +75,9 @@ def test_escaped_source_has_only_visible_left_to_right_characters(line):
         assert unicodedata.bidirectional(character) not in ("R", "AL", "AN")
 
 
-@pytest.mark.parametrize("line", ["a\u3164 = 1", "x\ufe0f", "\uff45val(x)", "s\u0430fe()", "x\u200b", "x" + " \t" * 30 + "y"])
+@pytest.mark.parametrize(
+    "line", ["a\u3164 = 1", "x\ufe0f", "\uff45val(x)", "s\u0430fe()", "x\u200b", "x" + " \t" * 30 + "y"]
+)
 def test_hidden_characters_are_revealed(line):
     assert escape_source(line).isascii() and "<" in escape_source(line)
 
@@ -104,5 +115,5 @@ def test_launch_verifies_the_bytes_and_keeps_them_read_only(tmp_path):
     assert json.loads(printed) == ["lr", 1]
     unpacked = list((folder / "code").rglob("*"))
     assert len(unpacked) == 4 and not any(path.stat().st_mode & 0o222 for path in unpacked)
-    remove_folder(folder)
+    remove_tree(folder)
     assert not folder.exists()

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from safetensors.numpy import load_file
 
 import hansa as hs
 from hansa.cli.federation.submit import load_submission
@@ -69,14 +70,18 @@ async def start(tmp_path, bundles=ENABLED, **options):
         await fed.start_hub(replace(fed.hub_settings, data={}))
         for name, path in zip(fed.names, "13", strict=True):
             fed.workers[name] = InlineWorkers(load_serialized)
-            await fed.start_node(name, replace(fed.settings(name), data={DATA: Binding(f"site:/{path}")}, bundles=bundles))
+            await fed.start_node(
+                name, replace(fed.settings(name), data={DATA: Binding(f"site:/{path}")}, bundles=bundles)
+            )
         yield fed
 
 
 async def review(fed, run):
     await fed.until(lambda: all(node.runs.state(run) == "pending" for node in fed.nodes.values()), "the run is pending")
     node = fed.nodes[fed.names[0]]
-    return build_review(find_pending_bundle(node.settings.bundles, node.runs, run, lambda *_: node.settings.policy.code))
+    return build_review(
+        find_pending_bundle(node.settings.bundles, node.runs, run, lambda *_: node.settings.policy.code)
+    )
 
 
 async def finish(fed, run):
@@ -153,7 +158,9 @@ def test_settings_refuse_or_allow_a_bundle(tmp_path):
                 configure(bundles, **policy)
                 run = await submit(fed, project, *overrides)
                 await fed.end(run)
-                assert reason in fed.nodes["node-0"].runs.all(("refused", "ended"))[-1].reason + str(await fed.events(run))
+                assert reason in fed.nodes["node-0"].runs.all(("refused", "ended"))[-1].reason + str(
+                    await fed.events(run)
+                )
             configure(replace(ENABLED, allow=(digest,)))
             run = await submit(fed, project)
             assert "initial model" in dict((await review(fed, run)).facts)["Approval"]
@@ -193,6 +200,31 @@ def test_largest_bundle_survives_restart_resume_and_backup(tmp_path):
     restore.restore(tmp_path / "backup", tmp_path / "restored", time.time())
     with contextlib.closing(Database(tmp_path / "restored" / "hub.db")) as database:
         assert BundleTable(database).read(run) == collect_bundle(project).encoded
+
+
+@pytest.mark.parametrize(
+    "launcher",
+    [
+        ["sh", "-c", 'cd / && exec env -i "$0" "$1"', "{python}", "{entry}"],  # like a container: no environment
+        ["torchrun", "--standalone", "--nproc-per-node=1", "{entry}"],
+    ],
+    ids=["container", "torchrun"],
+)
+def test_other_launchers_run_a_bundle(tmp_path, launcher):
+    if launcher[0] == "torchrun":
+        pytest.importorskip("torch")
+        launcher = ["{python}", "-m", "torch.distributed.run", *launcher[1:]]
+    plan = PLAN.replace("cohort = 2", "cohort = 1").replace(', node-1 = { path = "/3" }', "")
+    run = hs.simulate(hs.Plan.load(write_project(tmp_path, plan=plan) / "plan.toml"), programs={"any": launcher})
+    assert run.raise_if_failed().params["w"].tolist() == [2.0]
+
+
+def test_submit_launches_a_script_for_its_initial_model(tmp_path):
+    script = "import model\nfrom hansa import client\nfor task in client.rounds(model.build()): pass"
+    plan = f'{FEDAVG}learner = {{ name = "script", program = "train" }}'
+    project = write(write_project(tmp_path, plan=plan), {"train.py": script})
+    files = load_submission(project / "plan.toml", (), scratch=tmp_path)[3]
+    assert load_file(files["model"])["w"].tolist() == [0.0]
 
 
 NET = """
@@ -236,6 +268,8 @@ def test_model_class_in_a_bundle_equals_its_simulation_and_predicts(tmp_path):
         hs.read_run(tmp_path / "fetched").artifact().model()
     fetched = hs.read_run(tmp_path / "fetched", trust_code=True).artifact().model()
     assert [type(net.layers[2]).__name__ for net in (fetched, newer.model())] == ["Tanh", "ReLU"]
+    with pytest.raises(ConfigError, match="not an instance of Net"):
+        hs.Plan(hs.FedAvg(rounds=1, cohort=2), hs.learners.Torch(model=fetched), code=project)
     with pytest.raises(ConfigError, match="DP-SGD gives no guarantee"):
         private = plan.replace("drop_last = true", "private = { noise_multiplier = 1.0, bound = 1.0 }")
         hs.simulate(write(project, {"plan.toml": private}) / "plan.toml", TWO)

@@ -13,6 +13,7 @@ import pytest
 from safetensors.numpy import load_file
 
 from hansa.cli import main
+from hansa.deployment.node import owner_socket
 from tests.deployment.faults.process_cluster import free_port
 from tests.learners.flower.projects import run_with_flower, write_project
 
@@ -100,6 +101,31 @@ def test_secure_run_equals_flower_after_hub_and_node_are_killed_in_training(tmp_
         for name, process in victims.items():
             assert process.wait(TIMEOUT) == -signal.SIGKILL
             machines.start(name)
+        run_command("watch", run, "--home", hub)
+        run_command("fetch", run, "--out", tmp_path / "result", "--home", hub)
+    model = load_file(tmp_path / "result/model.safetensors")
+    for name, expected in zip(("z.weight", "a.bias"), run_with_flower(), strict=True):
+        np.testing.assert_allclose(model[name], expected, rtol=0, atol=1e-5)
+
+
+@pytest.mark.slow
+def test_app_in_a_bundle_equals_flower_without_being_installed(tmp_path, capsys):
+    project, hub = write_project(tmp_path / "app"), tmp_path / "hub"
+    run_command("import", "flower", project)
+    launcher = '[bundles]\nenabled = true\nlauncher = { command = ["python", "{entry}"] }\n'
+    with Machines(tmp_path, tmp_path / "nothing") as machines:
+        deploy(machines, [f"partition-id = {index}, num-partitions = 3" for index in range(3)], launcher)
+        capsys.readouterr()
+        run_command("submit", project / "plan.toml", "--code", project, "--data", "tiny", "--home", hub, "--json")
+        run, deadline = json.loads(capsys.readouterr().out)["run"], time.monotonic() + TIMEOUT
+        for name in NODES:
+            while not owner_socket.list_pending(tmp_path / name).runs:
+                assert time.monotonic() < deadline
+                time.sleep(0.1)
+            run_command("pending", run, "--save-code", tmp_path / f"{name}-code", "--home", tmp_path / name)
+            assert "+ app = ClientApp(mods=[count_calls])" in capsys.readouterr().out
+            assert (tmp_path / f"{name}-code/tiny_app.py").read_text() == (project / "tiny_app.py").read_text()
+            run_command("approve", run, "--home", tmp_path / name)
         run_command("watch", run, "--home", hub)
         run_command("fetch", run, "--out", tmp_path / "result", "--home", hub)
     model = load_file(tmp_path / "result/model.safetensors")

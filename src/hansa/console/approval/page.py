@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 from urllib.parse import quote
 
 from starlette.responses import Response
 
 from hansa.console import pages
+from hansa.console.approval.code_review import render_code
 from hansa.console.routing import Context, Router, redirect
 from hansa.core.escaping import unmistakable
 from hansa.reporting.html import count, paragraph, progress
@@ -27,7 +28,12 @@ router: Final = Router()
 @router.get("/requests")
 def _show_requests(context: Context) -> str:
     outcome = _OUTCOMES.get(context.query("done"), "")
-    return render_requests(context.top, context.view.member.list_requests(), context.csrf_token, outcome)
+    member = context.view.member
+    pending = member.list_requests()
+    code = {
+        each.run: render_code(member.read_bundle(each.run)) for each in pending.runs if each.facts and each.facts.bundle
+    }
+    return render_requests(context.top, pending, context.csrf_token, outcome, code=code)
 
 
 @router.post("/requests/{run}", scriptable=True)
@@ -40,7 +46,9 @@ def _answer(context: Context) -> Response:
     return redirect(f"/requests?done={answer}")
 
 
-def render_requests(top: str, pending: AskedList, csrf_token: str = "", outcome: str = "") -> str:
+def render_requests(
+    top: str, pending: AskedList, csrf_token: str = "", outcome: str = "", *, code: Mapping[str, str] = {}
+) -> str:
     """Render the review of each pending run, and the node's privacy budgets.
 
     Args:
@@ -48,6 +56,7 @@ def render_requests(top: str, pending: AskedList, csrf_token: str = "", outcome:
         pending: the node's answer.
         csrf_token: the session's token.
         outcome: a sentence on the user's last decision.
+        code: the rendered code bundle of each run that has one.
     """
     overview = "" if pending.runs else pages.panel("", paragraph("No runs await your approval."))
     if len(pending.runs) > 1:
@@ -62,19 +71,20 @@ def render_requests(top: str, pending: AskedList, csrf_token: str = "", outcome:
         '<main class="requests"><h1>Requests</h1>',
         paragraph(outcome, "notice"),
         overview,
-        *(_render_request(request, csrf_token) for request in pending.runs),
+        *(_render_request(request, csrf_token, code.get(request.run, "")) for request in pending.runs),
         _render_budgets(pending.spent),
         "</main>",
     ]
     return pages.frame("Requests", content, styles=["approval.css"])
 
 
-def _render_request(request: Waiting, csrf_token: str) -> str:
+def _render_request(request: Waiting, csrf_token: str, code: str) -> str:
     from hansa.deployment.node.review.sections import compare_plans, review_run
 
     sections, (comparison, diff) = review_run(request), compare_plans(request)
     panels = [
         *(_render_section(section, request) for section in sections),
+        code,
         pages.panel("Changes", paragraph(comparison), render_diff(diff), level=3),
         pages.panel("Plan", _render_plan(request), level=3),
     ]

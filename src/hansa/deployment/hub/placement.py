@@ -78,6 +78,7 @@ def place(plan: Described, request: Submit, nodes: Collection[str]) -> Assignmen
         raise ConfigError(
             f"[inputs] {next(iter(plan.files))}: model files are uploaded to the hub, but '{remote_starters[0]}' "
             f"runs on {placed.hosts[remote_starters[0]]}; place it on the hub, or use an earlier run as the input"
+            + (". A plan with a code bundle always uploads its initial model" if plan.bundle else "")
         )
     colocated = replace(plan, cast=placed.cast).together(placed.hosts)
     if colocated is not None:

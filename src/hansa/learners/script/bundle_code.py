@@ -17,9 +17,10 @@ from typing import Any, Final, TypeVar, final
 
 from hansa.config.bundles.format import Bundle, Code
 from hansa.config.programs import LAUNCHER, Program, read_program
+from hansa.core.platforms import remove_tree
 from hansa.core.site import Site
 from hansa.errors import ConfigError
-from hansa.learners.script import entry, guardian
+from hansa.learners.script import entry
 
 L = TypeVar("L")
 
@@ -117,7 +118,7 @@ def importing(code: Code | None) -> Iterator[None]:
     with _IMPORT_LOCK:
         if bundle.digest not in _UNPACKED:
             scratch = Path(tempfile.mkdtemp(prefix="hansa-"))
-            atexit.register(guardian.remove_folder, scratch)
+            atexit.register(remove_tree, scratch)
             bundle.unpack(scratch / "code")
             _UNPACKED[bundle.digest] = scratch / "code", {}
         folder, modules = _UNPACKED[bundle.digest]

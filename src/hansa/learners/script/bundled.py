@@ -22,6 +22,7 @@ import numpy as np
 from hansa.client.session import get_session
 from hansa.config import registry, schema
 from hansa.config.bundles.format import Bundle, Code
+from hansa.config.respell import to_canonical
 from hansa.core.examples import Examples, LocalData
 from hansa.core.initial_model import serialize_layout
 from hansa.core.learner import (
@@ -63,6 +64,7 @@ class Bundled:
     table: Mapping[str, Any] = field(hash=False)
     code: Code
     programs: ClassVar[tuple[str, ...]] = ("learner",)
+    lazy_alternative: ClassVar[str] = "a script in the code bundle"
     supported_options: ClassVar[tuple[str, ...]] = ("missing", "event")
     supported_work: ClassVar[frozenset[WorkField]] = frozenset(
         {"proximal", "epochs", "steps", "full_batch", "learning_rate"}
@@ -210,16 +212,23 @@ class Bundled:
             yield answer
 
 
-def wrap_learner(table: Mapping[str, Any], code: Code) -> Bundled:
-    """Return the learner of a plan with this ``[learner]`` table and bundle.
+def wrap_learner(learner: Learner | Mapping[str, Any], code: Code) -> Bundled:
+    """Return the wrapper of a learner, or of its ``[learner]`` table, in a plan with this bundle.
 
     Raises:
-        ConfigError: the table is not that of a learner, or is not plain data.
+        ConfigError: the learner is unknown, or holds an object that a launched process could not rebuild.
     """
+    for key, value in _list_settings(learner).items():
+        if callable(value) and not is_dataclass(value) and not hasattr(value, "__qualname__"):
+            raise ConfigError(
+                f"with a code bundle, the learner's {key} must be a class, a function or its name 'module:Name', not an"
+                f" instance of {type(value).__name__}"
+            )
+    table = to_canonical({"learner": schema.write(learner)})["learner"]
     name = table.get("name")
     if not isinstance(name, str) or name not in registry.names("learners"):
         raise ConfigError(f"no learner is named {name!r}; {registry.suggest('learners', str(name))}")
-    return Bundled(schema.write(table), code)
+    return Bundled(table, code)
 
 
 def serve(table: Mapping[str, Any]) -> None:
@@ -266,11 +275,18 @@ def _build_learner(table: Mapping[str, Any], provides: Callable[[str], bool]) ->
     if isinstance(learner, TreeLearner) or has_local_tensors(learner) or getattr(learner, "keeps_statistics", False):
         raise ConfigError("a code bundle supports neither trees nor tensors that stay local; use the learner script")
     # Learners cache models by their factory. Two bundles may use the same name for it, but never the same object.
-    settings = {item.name: getattr(learner, item.name) for item in fields(learner)} if is_dataclass(learner) else {}
-    names = {key: value for key, value in settings.items() if isinstance(value, str) and provides(value)}
+    names = {key: value for key, value in _list_settings(learner).items() if isinstance(value, str) and provides(value)}
     objects = {key: _import_object(name) for key, name in names.items() if ":" in name}
     built: Learner = replace(learner, **objects) if objects else learner
     return built
+
+
+def _list_settings(learner: Any) -> dict[str, Any]:
+    return (
+        {item.name: getattr(learner, item.name) for item in fields(learner) if item.init}
+        if is_dataclass(learner)
+        else {}
+    )
 
 
 def _import_object(reference: str) -> Any:

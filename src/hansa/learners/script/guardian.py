@@ -63,8 +63,8 @@ def kill_marked(variable: str, value: str) -> None:
                 os.kill(int(path.parent.name), signal.SIGKILL)
 
 
-def remove_folder(folder: Path) -> None:
-    """Delete a folder as far as possible, including its read-only subfolders, such as a bundle's."""
+def _remove_tree(folder: Path) -> None:
+    """Do what :func:`hansa.core.platforms.remove_tree` does, which this file cannot import."""
     for parent, _, _ in os.walk(folder):
         with contextlib.suppress(OSError):
             os.chmod(parent, 0o700)
@@ -145,7 +145,7 @@ def main() -> int:
         return _run(spec, signals)
     finally:
         if os.getppid() != spec["parent"]:  # otherwise the parent may still read the last answer
-            remove_folder(Path(spec["exchange"]))
+            _remove_tree(Path(spec["exchange"]))
 
 
 if __name__ == "__main__":

@@ -22,7 +22,7 @@ from safetensors import SafetensorError
 from hansa.client import exchange
 from hansa.client.session import RANK_VARIABLES
 from hansa.config.programs import Program
-from hansa.core.platforms import require_posix
+from hansa.core.platforms import remove_tree, require_posix
 from hansa.core.site import Site
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError, ProgramFailed
@@ -112,7 +112,7 @@ class ScriptProcess:
             return
         if process.wait() < 0:
             guardian.kill_marked(exchange.FOLDER_VARIABLE, str(self._folder))
-        guardian.remove_folder(self._folder)
+        remove_tree(self._folder)
 
     def _run_task(self, header: Mapping[str, Any], tensors: Mapping[str, Array], state: Path | None) -> None:
         """Post the task until it is answered. Without a retry, one killed process could cost a small cohort its quorum."""
@@ -146,7 +146,7 @@ class ScriptProcess:
                 values["entry"] = self._bundle.install(self._folder, self._describe_site())
                 self._log(f"verified the code bundle {self._bundle.digest}")
         except (OSError, ConfigError) as error:
-            guardian.remove_folder(self._folder)
+            remove_tree(self._folder)
             raise Fault("cannot be launched", str(error)) from None
         spec: dict[str, Any] = {
             "command": [_substitute(argument, values) for argument in program.command],

@@ -27,8 +27,8 @@ class BundleTable:
 
     def read(self, run: str) -> bytes:
         """Return the bundle of a hub's run; empty if it has none."""
-        rows = self._db.read("SELECT content FROM bundles JOIN run_bundles USING (digest) WHERE run = ?", run)
-        return bytes(rows[0][0]) if rows else b""
+        rows = self._db.read("SELECT digest FROM run_bundles WHERE run = ?", run)
+        return self._load(rows[0][0]) if rows else b""
 
     def forget(self, run: str) -> None:
         """Release the bundle of a hub's run."""
@@ -68,8 +68,11 @@ class BundleTable:
         if not rows:
             return b"", "", "", 0.0
         digest, *origin = max(rows, key=lambda row: (row[1] == submitter, row[2] == data, row[3]))
+        return self._load(digest), str(origin[0]), str(origin[1]), float(origin[2])
+
+    def _load(self, digest: str) -> bytes:
         ((content,),) = self._db.read("SELECT content FROM bundles WHERE digest = ?", digest)
-        return bytes(content), str(origin[0]), str(origin[1]), float(origin[2])
+        return bytes(content)
 
     def _store(self, content: bytes) -> str:
         digest = SCHEME + sha256(content).hexdigest()

@@ -1,0 +1,44 @@
+"""The files and the diff of a pending run's code bundle, on the approval page."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from hansa.console import pages
+from hansa.reporting.html import paragraph
+from hansa.reporting.svg_charts import text
+
+if TYPE_CHECKING:
+    from hansa.deployment.bundles.review import FileReview, Line, PendingBundle
+
+_TONES: Final = {"added": "good", "changed": "open", "removed": "bad", "unchanged": ""}
+
+
+def render_code(pending: PendingBundle) -> str:
+    """Render a bundle's facts and each of its files; empty if the run has no bundle. Changed files are expanded."""
+    from hansa.deployment.bundles.review import build_review
+
+    review = build_review(pending)
+    if review is None:
+        return ""
+    facts = "".join(f"<div><dt>{text(label)}</dt><dd>{text(value)}</dd></div>" for label, value in review.facts)
+    files = sorted(review.files, key=lambda file: file.status == "unchanged")
+    return pages.panel("Code", f'<dl class="facts">{facts}</dl>', *map(_render_file, files), kind="code", level=3)
+
+
+def _render_file(file: FileReview) -> str:
+    summary = f"<code>{text(file.path)}</code> {pages.badge(file.summary, _TONES[file.status])} <small>{file.size:,} bytes</small>"
+    lines = "".join(map(_render_line, file.lines))
+    return (
+        f"<details{' open' * (file.status != 'unchanged')}><summary>{summary}</summary>"
+        + paragraph(file.warning and f"Warning: {file.warning}.", "notice bad")
+        + (lines and f'<pre class="diff">{lines}</pre>')
+        + "</details>"
+    )
+
+
+def _render_line(line: Line) -> str:
+    if line.mark == "@":
+        return f'<span class="hunk">{text(line.text)}\n</span>'
+    tag = {"+": "ins", "-": "del"}.get(line.mark, "span")
+    return f'<{tag} class="source"><small>{line.number} {line.mark}</small><span>{text(line.text)}\n</span></{tag}>'
