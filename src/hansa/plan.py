@@ -319,6 +319,12 @@ class Plan:
         parts = stages(self.aggregation) if "aggregation" in self.protocol.uses else []
         return "client" if any(isinstance(stage, Mechanism) for stage in parts) else ""
 
+    @property
+    def sends_histograms(self) -> bool:
+        """Whether the parties report their test scores as histograms, for the metric ``pooled_roc_auc``."""
+        metrics = getattr(self.learner, "metrics", None) or ()
+        return any(str(getattr(metric, "name", metric)).endswith("pooled_roc_auc") for metric in metrics)
+
     def list_tensors(self, params: Params) -> list[TensorSpec]:
         """Return each tensor of a model of this plan, such as ``run.params``, with its shape, dtype and role.
 
@@ -367,6 +373,8 @@ def _check_parts(plan: Plan) -> list[str]:
         errors.append(
             f"{name} cannot keep tensors local; remove 'local' from the learner's roles, or use a synchronous algorithm such as fedavg"
         )
+    if plan.sends_histograms and (plan.privacy is not None or plan.dp_unit):
+        errors.append("pooled_roc_auc sends exact counts, which differential privacy does not cover; use roc_auc")
     if "aggregation" not in uses and plan.aggregation != _plain_mean():
         message = f"{name} uses no aggregation, so its stages would do nothing: remove [[aggregation]]"
         if digests.ignored_stages(

@@ -171,7 +171,7 @@ def test_summary_covers_result_configuration_and_privacy(tmp_path: Path) -> None
     for expected in (
         "The federation reaches an accuracy of", "Local only (mean over parties)", "\nFederated\n",
         "Centralized", "Federated averaging (FedAvg)", "up to 2, 4 parties per round",
-        "4 parties contributed data", *names, "The server received", "Each client received",
+        "4 parties contributed updates", *names, "The server received", "The clients received",
         "one party's model update", "from client: 8 messages", "trainable parameters to L2 norm 2.5", "Guarantee:", "no secure aggregation",
     ):  # fmt: skip
         assert expected in words, expected
@@ -190,7 +190,7 @@ def test_deployed_run_shows_members_and_wall_clock_time(tmp_path: Path) -> None:
     words = Page((tmp_path / "report.html").read_text(encoding="utf-8")).text
     for expected in (
         "running after 2 of at most 9 rounds",
-        "1 party contributed data",
+        "1 party joined the run",
         "york: refused: its policy",
         "50.0%",
     ):

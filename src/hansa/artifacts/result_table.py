@@ -6,6 +6,9 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Literal, Protocol, runtime_checkable
 
+import msgspec
+
+from hansa.artifacts.strict_json import dumps
 from hansa.core.tensor import Array
 from hansa.data.readers.formats.csv_output import format_csv
 
@@ -43,16 +46,16 @@ def to_csv(result: Tabular) -> str:
 
 
 def describe_answer(result: object) -> dict[str, str]:
-    """Return the answer to a query as printed ``text`` and as ``csv``; nothing for any other result.
+    """Return the answer to a query as printed ``text``, as ``csv`` and as ``json``; nothing for any other result.
 
     A run's status carries it in this form, so that the hub and the report need no code of the query.
     """
     if not (isinstance(result, Tabular) and hasattr(result, "sentences")):
         return {}
-    return {"text": str(result), "csv": to_csv(result)}
+    return {"text": str(result), "csv": to_csv(result), "json": dumps(msgspec.to_builtins(result))}
 
 
-def get_answer(status: Mapping[str, object], form: Literal["text", "csv"]) -> str:
+def get_answer(status: Mapping[str, object], form: Literal["text", "csv", "json"]) -> str:
     """Return a form of the answer in a run's status; empty if it has none."""
     answer = status.get("answer")
     return str(answer.get(form, "")) if isinstance(answer, Mapping) else ""

@@ -306,6 +306,7 @@ _METRICS: Final[Families] = {
         "f1": "F1 score",
         "roc_auc": "Area under the ROC curve",
         "auc": "Alias of roc_auc",
+        "pooled_roc_auc": "ROC AUC across parties from score histograms; reports plot the curve",
         "average_precision": "Average precision over the precision-recall curve",
         "ks": "Kolmogorov-Smirnov statistic of the scores",
         "lift": "Lift in the top decile",

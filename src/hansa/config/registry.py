@@ -251,6 +251,7 @@ _ENTRIES: Final[Mapping[str, Mapping[str, str]]] = {
         "f1": "hansa.learners.metrics:f1",
         "roc_auc": "hansa.learners.metrics:roc_auc",
         "auc": "hansa.learners.metrics:roc_auc",
+        "pooled_roc_auc": "hansa.learners.pooled_roc:pooled_roc_auc",
         "ks": "hansa.learners.metrics:ks",
         "lift": "hansa.learners.metrics:lift",
         "average_precision": "hansa.learners.metrics:average_precision",

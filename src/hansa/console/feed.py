@@ -260,7 +260,7 @@ def curves(run: SavedRun) -> dict[str, Any]:
     """Return the curves of a run: the charts with their lines, and the points of at most :data:`MAX_POINTS` rounds."""
     step = -(-len(run.records) // MAX_POINTS) or 1
     sampled = [*run.records[:-1:step], *run.records[-1:]]
-    charts, series = curve_groups(run.records), points(sampled)
+    charts, series = curve_groups(run), points(sampled)
     for title, lines in charts.items():
         for name, value in baseline_levels(run, lines).items():  # one horizontal line per baseline
             lines[name] = f"{title}: {name}"

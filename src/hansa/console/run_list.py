@@ -9,9 +9,9 @@ from urllib.parse import quote, urlencode
 from hansa.artifacts import saved_run
 from hansa.artifacts.saved_run import SavedRun
 from hansa.console.pages import display_name, frame
+from hansa.reporting.facts import STATUS_CLASSES
 from hansa.reporting.headline import describe_metric, format_metric, strip_split
 from hansa.reporting.html import count, paragraph, progress
-from hansa.reporting.report import STATUS_CLASSES
 from hansa.reporting.svg_charts import text
 
 

@@ -15,6 +15,7 @@ from hashlib import blake2b
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, Literal, TypeAlias, TypeVar
 
 import msgspec
+from msgspec import UNSET, UnsetType
 
 from hansa.core.examples import Examples
 from hansa.core.learner import Learner
@@ -71,6 +72,8 @@ class Progress(Message, frozen=True):
         invited: for each invited party, why its update is missing from the aggregate; empty if it is included.
         model: the hex SHA-256 of the parameters after the round; empty if the protocol has no model at that point.
         credits: each contributor's credit, if the plan values contributions.
+        counts: the sum of the parties' confusion counts and score histograms, if the plan has the metric
+            ``pooled_roc_auc``; otherwise it is not encoded.
     """
 
     tag = "hansa.progress/1"
@@ -87,6 +90,7 @@ class Progress(Message, frozen=True):
     invited: dict[str, str] = {}
     model: str = ""
     credits: dict[str, Credit] = {}
+    counts: list[float] | UnsetType = UNSET
 
 
 MAX_LISTED_PARTIES = 200

@@ -78,6 +78,7 @@ class FederatedData(ABC):
         recipe: the preprocessing that turns new rows into the same features; see
             :mod:`hansa.data.readers.inference_rows`.
         origin: how the data was derived from its source.
+        spec: the plan's ``[data]`` table from which it was loaded; None if it was built in Python.
         read_table: for lazy data that is a small table, reads it as arrays, which have a recipe; otherwise None.
     """
 
@@ -89,6 +90,7 @@ class FederatedData(ABC):
     mixed_by: str = ""
     recipe: Mapping[str, Any] = MappingProxyType({})
     origin: Origin = Origin()
+    spec: object = None
     read_table: Callable[[], FederatedData] | None = None
 
     def __len__(self) -> int:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, Final
 
@@ -17,14 +17,14 @@ from hansa.artifacts import model_file, saved_run
 from hansa.artifacts.saved_run import SavedRun
 from hansa.artifacts.strict_json import finite
 from hansa.core.escaping import printable
-from hansa.core.examples import has_index_names
 from hansa.core.params import Params
 from hansa.errors import ConfigError
+from hansa.reporting import facts
 from hansa.reporting.headline import describe_split, format_metric, strip_split
+from hansa.reporting.lineage import describe_signature
 
 _NOT_STATED: Final = "Not stated. Fill this in before you share the model."
 _MAX_PROSE: Final = 4000
-_MAX_NAMES: Final = 50
 _FOLDERS: Final = re.compile(r"[^:=&?]*[/\\]")
 """Matches the directory part of a data source, which could leak a user or project name from the training machine."""
 _DISTRIBUTION_SUFFIXES: Final = ("_mean", "_median", "_worst_decile")
@@ -77,7 +77,8 @@ def _section(title: str, lines: Iterable[str]) -> str:
 
 
 def _parties(run: SavedRun) -> str:
-    count = run.number("parties")
+    hidden = run.statement is not None and run.statement.hides_participation
+    count = (not hidden and len(facts.list_contributors(run) or ())) or run.number("parties")
     return "" if not count else f" among {count:,.0f} {'party' if count == 1 else 'parties'}"
 
 
@@ -86,17 +87,9 @@ def _signature(run: SavedRun) -> list[str]:
         signature = run.signature
     except ConfigError:  # a run of 0.1.0 whose data has changed
         return []
-    recipe, lines = signature.recipe, []
-    columns = [] if has_index_names(signature.features) else recipe.get("columns") or signature.features
-    for title, names in (("Columns", columns), ("Classes", signature.classes)):
-        if names:
-            more = f" and {len(names) - _MAX_NAMES} more" * (len(names) > _MAX_NAMES)
-            lines.append(f"- {title}: {', '.join(map(_escape_markdown, names[:_MAX_NAMES]))}{more}")
-    if signature.shape and not columns:
-        lines.append(f"- Shape of one example: {' x '.join(map(str, signature.shape))}")
-    if signature.withheld or "parties" in recipe:
-        lines.append("- The model file lacks the preprocessing, which each party must supply.")
-    return lines
+    return [
+        f"- {label}: {_escape_markdown(value, _MAX_PROSE)}" for label, value in describe_signature(signature).items()
+    ]
 
 
 def _results(run: SavedRun) -> list[str]:
@@ -115,21 +108,18 @@ def _results(run: SavedRun) -> list[str]:
 
 def _data(run: SavedRun) -> list[str]:
     statement = run.statement
-    data = {} if statement is None else statement.settings.get("data") or {}
-    source = str(data.get("source") or "") if isinstance(data, Mapping) else ""
-    if not source.startswith("hf:"):  # a Hugging Face id is owner/name, not a local path
-        source = _FOLDERS.sub("", source)
+    # A Hugging Face id is owner/name, not a local path.
+    names = [name if name.startswith("hf:") else _FOLDERS.sub("", name) for name in facts.list_datasets(run)]
+    source = ", ".join(names) if run.virtual and names else facts.describe_data(run)
+    contributors = facts.list_contributors(run)
+    joined = [name for name, reason in run.table("members").items() if not reason]
     # Client-level DP protects participation, which a list of names would reveal.
-    client_level_dp = statement is not None and statement.hides_participation
-    members = [] if client_level_dp else [name for name, reason in run.table("members").items() if not reason]
-    party_list = (
-        f"Parties: {', '.join(map(_escape_markdown, members[:20]))}{' and others' if len(members) > 20 else ''}."
-        if members
-        else ""
-    )
+    members = [] if statement is not None and statement.hides_participation else contributors or joined
+    listed = ", ".join(_escape_markdown(facts.name_party(run, name)) for name in members[:20])
+    label = "Parties" if contributors else "Parties that joined the run"
     return [
-        f"Source: {_escape_markdown(source)}." if source else "",
-        party_list,
+        f"Source: {_escape_markdown(source)}.\n" if source else "",
+        f"{label}: {listed}{' and others' * (len(members) > 20)}.\n" if members else "",
     ]
 
 
@@ -150,7 +140,7 @@ def _privacy(run: SavedRun) -> list[str]:
 
 
 def _lineage(run: SavedRun, params: Params) -> list[str]:
-    facts: dict[str, Any] = {
+    entries: dict[str, Any] = {
         "plan digest": run.status.get("digest"),
         "SHA-256 of `model.safetensors`": _digest(run.folder / model_file.FILE),
         "method": None if run.statement is None else run.statement.method,
@@ -162,7 +152,7 @@ def _lineage(run: SavedRun, params: Params) -> list[str]:
     }
     ancestors = () if run.statement is None else run.statement.ancestors
     return [
-        *(f"- {name}: {_escape_markdown(value)}" for name, value in facts.items() if value),
+        *(f"- {name}: {_escape_markdown(value)}" for name, value in entries.items() if value),
         *(f"- derived from: {_escape_markdown(ancestor.describe())}" for ancestor in ancestors),
     ]
 
@@ -175,5 +165,7 @@ def _digest(file: Path) -> str:
 def _limits(run: SavedRun) -> list[str]:
     status = str(run.status.get("status") or "unknown")
     early = "" if status == "completed" else f"The run's status is {status}; the model is from its last round."
+    if any(name.startswith("party_") for name in run.metrics) and facts.get_kind(run).layout == "decentralized":
+        early += " Each peer was evaluated with its own model; this file holds one peer's."
     simulated = "The parties were simulated on one machine." if run.virtual else ""
-    return [early, simulated, "Known failure modes and affected groups: not stated."]
+    return [early.strip(), simulated, "Known failure modes and affected groups: not stated."]

@@ -135,6 +135,12 @@ class RunFolder:
         self._checkpoint_prefix = b""
         self._replace("status.json", _encode_json(self._status))
 
+    def annotate(self, entries: Mapping[str, Any]) -> None:
+        """Add entries to the status that only the runtime knows, such as the machines of a networked run."""
+        if entries:
+            self._status |= entries
+            self._replace("status.json", _encode_json(self._status))
+
     def round(self, record: RoundRecord) -> None:
         """Append a round."""
         self._records.append(record)

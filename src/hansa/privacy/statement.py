@@ -53,6 +53,10 @@ _BUNDLED_CODE: Final = (
     " cover its metrics, its timing or its failures, nor anything that it sends by itself or reads from the node's home."
 )
 _BUNDLE_ASSUMPTION: Final = "This assumes that the code bundle releases data only through its update"
+_HISTOGRAMS: Final = (
+    "For pooled_roc_auc, each party sends the evaluating server its test rows' counts by class, prediction and score bin,"
+    " and the run's owner gets their sum. A count of 1 shows one row's class and approximate score."
+)
 _LINEAGE_MARKER: Final = ". That is for this run alone. With its ancestors: "
 
 
@@ -275,6 +279,7 @@ def statement(plan: Plan, population: int | None = None, sizes: Collection[int] 
             *([_BUNDLED_CODE.format(plan.code)] if plan.code else ()),
             *(text for part in (plan.protocol, *parts) for text in getattr(part, "privacy_warnings", ())),
             *list_accuracy_warnings(plan.aggregation),
+            *[_HISTOGRAMS] * plan.sends_histograms,
             *(f"{text}." for text in [describe_excess_noise(parts, terms.cohort)] if text),
             *(
                 [_EXACT_METRICS]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final, final
 
@@ -15,7 +15,7 @@ from hansa.config.respell import to_standard
 from hansa.config.toml import tables_of
 from hansa.errors import ConfigError
 from hansa.learners.metric_distribution import smaller_is_better
-from hansa.reporting import svg_charts
+from hansa.reporting import facts, svg_charts
 from hansa.reporting.compare import flat
 from hansa.reporting.headline import format_metric, get_baselines, strip_split
 from hansa.reporting.html import collapsible, count, key_value_table, paragraph, size, table
@@ -28,6 +28,7 @@ MAX_ROWS: Final = 200
 """The maximum number of rows in a table of notes, failures, verdicts or credits."""
 
 _SPLIT_LINES: Final = (("test_", "central test set"), ("train_", "training cohort"), ("party_", "over parties"))
+_VERTICAL_LINES: Final = {"central test set": "guest's test rows", "training cohort": "training rows"}
 _PRIVACY_LINES: Final = {"epsilon": "spent", "epsilon_limit": "budget"}
 _STATISTIC_LINES: Final = (("_worst_decile", "worst decile of parties"), ("_mean", ""), ("_median", ""))
 
@@ -174,7 +175,7 @@ def _render_baselines(run: SavedRun) -> str:
 
 def curves(run: SavedRun) -> str:
     """Return a chart of each metric over the rounds, and over virtual time where there is one."""
-    records, groups = run.records, curve_groups(run.records)
+    records, groups = run.records, curve_groups(run)
     if not groups:
         return ""
     charts = [_render_curve(run, stem, metrics, virtual=False) for stem, metrics in groups.items()]
@@ -188,11 +189,13 @@ def curves(run: SavedRun) -> str:
     return f'<div class="charts">{"".join(charts)}</div>'
 
 
-def curve_groups(records: Sequence[RoundRecord]) -> dict[str, dict[str, str]]:
+def curve_groups(run: SavedRun) -> dict[str, dict[str, str]]:
     """Group the plottable metrics as {chart: {line label: metric}}."""
     groups: dict[str, dict[str, str]] = {}
+    records, vertical = run.records, facts.get_kind(run).layout == "vertical"
     for metric in saved_run.names(records):
         stem, line = _chart_and_line(metric)
+        line = _VERTICAL_LINES.get(line, line) if vertical else line
         values = [value for _, value in saved_run.series(records, metric)]
         # Skip constant counters, unless they are a limit drawn in an existing chart.
         if line and len(values) > 1 and (saved_run.is_quality_metric(metric) or len(set(values)) > 1 or stem in groups):
@@ -307,7 +310,7 @@ def _defaults(run: SavedRun) -> list[tuple[str, Any]]:
         explicit = {}
     return [
         (name, "none" if value is None else value)
-        for name, value in flat(to_standard(statement.settings)).items()
+        for name, value in flat(to_standard(facts.drop_unused_data(run, statement.settings))).items()
         if name not in explicit
     ]
 
@@ -322,6 +325,8 @@ def _render_party_metrics(run: SavedRun) -> str:
 def _render_plan(run: SavedRun) -> str:
     digest = run.status.get("digest")
     plan = f"<pre>{text(run.plan)}</pre>" if run.plan.strip() else ""
+    unused = "data" in facts.get_table(run.table("statement"), "settings") and not facts.reads_plan_data(run)
+    plan = paragraph("The run did not read this plan's [data] table." * unused) + plan
     return plan + paragraph(f"Digest: {digest}" if digest else "", "faint")
 
 
@@ -335,7 +340,7 @@ def _any(table: Callable[[RoundRecord], object]) -> Callable[[SavedRun], bool]:
 
 
 DETAILS: Final[Mapping[str, Detail]] = {
-    "curves": Detail("Curves", lambda run: len(run.records) > 1, curves),
+    "curves": Detail("Curves", lambda run: len(run.records) > 1 and facts.get_kind(run).output != "answer", curves),
     "metrics": Detail(
         "All metrics", _any(lambda record: record.metrics), lambda run: metrics(run) + _render_baselines(run)
     ),

@@ -21,7 +21,7 @@ _SPLIT_LABELS: Final = {
     "party_": "on the parties' local test sets",
     "train_": "on the training examples",
 }
-_NAMES: Final = {"roc_auc": "area under the ROC curve"}
+_NAMES: Final = dict.fromkeys(("roc_auc", "pooled_roc_auc"), "area under the ROC curve")
 _PARTY_BASELINES: Final = {"local": LOCAL_ONLY, "common": GLOBAL_MODEL}
 _BASELINES: Final = {"local only": LOCAL_ONLY, "guest alone": GUEST_ONLY, "central": CENTRALIZED}
 
@@ -35,12 +35,14 @@ def strip_split(metric: str) -> str:
     return next((metric.removeprefix(prefix) for prefix in _SPLIT_LABELS if metric.startswith(prefix)), metric)
 
 
-def describe_split(metric: str) -> str:
-    """Return where a metric was measured, in words.
+def describe_split(metric: str, vertical: bool = False) -> str:
+    """Return where a metric was measured, in words. A ``vertical`` run has no central test set.
 
     >>> describe_split("test_accuracy"), describe_split("contributors")
     ('on the central test set', '')
     """
+    if vertical and metric.startswith("test_"):
+        return "on the guest's test rows"
     return next((label for prefix, label in _SPLIT_LABELS.items() if metric.startswith(prefix)), "")
 
 
@@ -106,7 +108,7 @@ def get_party_baselines(metric: str, metrics: Mapping[str, float]) -> dict[str, 
 
 
 def render_result_chart(
-    metric: str, points: Sequence[tuple[float, float | None]], baselines: Mapping[str, float]
+    metric: str, points: Sequence[tuple[float, float | None]], baselines: Mapping[str, float], vertical: bool = False
 ) -> str:
     """Render the result as SVG: a bar chart if there are baselines, otherwise a learning curve.
 
@@ -114,6 +116,7 @@ def render_result_chart(
         metric: the name in the round metrics.
         points: (round, value) pairs; the last finite value is the result.
         baselines: the baselines, as returned by :func:`get_baselines`.
+        vertical: as for :func:`describe_split`.
     """
     stem = strip_split(metric)
     name = describe_metric(stem)
@@ -122,7 +125,7 @@ def render_result_chart(
     final = next((value for _, value in reversed(points) if value is not None), None)
     if final is None or not baselines:
         return svg_charts.lines(
-            f"{name} by round{direction}", [Series(describe_split(metric), points)], "round", whole=True
+            f"{name} by round{direction}", [Series(describe_split(metric, vertical), points)], "round", whole=True
         )
     values = {FEDERATED: final, **baselines}
     bars: dict[str, float] = {
@@ -131,7 +134,7 @@ def render_result_chart(
         if label in values
     }
     return svg_charts.contrast(
-        f"{name} {describe_split(metric)}{direction}",
+        f"{name} {describe_split(metric, vertical)}{direction}",
         bars,
         FEDERATED,
         lambda value: format_metric(stem, value),

@@ -18,7 +18,7 @@ STYLE: Final = (
 @media screen and (prefers-color-scheme: dark) { :root { --paper: #12161b; --ink: #e6ebf0; --faint: #a0acb8; --line: #343d47;
   --good: #55c98d; --bad: #ff8a80; --open: #d9b534; --shade: #1b2128; --accent: #5cb3f2; } }
 * { box-sizing: border-box; }
-body { margin: 0 auto; max-width: 56rem; padding: 2.2rem 1.25rem 4rem; background: var(--paper); color: var(--ink);
+body { margin: 0 auto; max-width: 84rem; padding: 2.2rem 1.25rem 4rem; background: var(--paper); color: var(--ink);
   font: 16px/1.55 system-ui, -apple-system, "Segoe UI", Roboto, sans-serif; overflow-wrap: anywhere; }
 h1 { font-size: 2rem; line-height: 1.2; margin: 0.1rem 0 0.6rem; letter-spacing: -0.01em; }
 h2 { font-size: 1.3rem; line-height: 1.3; margin: 3rem 0 0.8rem; }
@@ -50,6 +50,15 @@ dl.asked dt { color: var(--faint); } dl.asked dd { margin: 0; }
 ul.names { display: flex; flex-wrap: wrap; gap: 0.4rem; list-style: none; padding: 0; margin: 0.8rem 0; }
 ul.names li { background: var(--shade); border-radius: 0.4rem; padding: 0.15rem 0.6rem; }
 .charts { display: grid; grid-template-columns: repeat(auto-fill, minmax(min(100%, 21rem), 1fr)); gap: 1.4rem 1.8rem; }
+.charts:not(:empty) + *, .answer { margin-top: 0.8rem; } .charts > div { min-width: 0; max-width: 34rem; }
+.report { display: grid; grid-template-columns: repeat(2, minmax(0, 1fr)); gap: 0 3rem; }
+.report > * { grid-column: 1 / -1; min-width: 0; } .report > :empty { display: none; }
+@media screen and (min-width: 64rem) { .report > :is(#asked, #members, #cost, #models) { grid-column: auto; }
+  .report:has(#models:empty) > #cost, .report:has(#cost:empty) > #models { grid-column: 1 / -1; }
+  .answer { display: grid; grid-template-columns: repeat(2, minmax(0, 1fr)); gap: 2.5rem; align-items: start; } }
+.answer .charts { margin-bottom: 1rem; grid-template-columns: repeat(auto-fit, minmax(min(100%, 19rem), 1fr)); }
+.answer .wide { max-height: 32rem; } .answer :is(td, th) { white-space: nowrap; } .cards h3 { font-size: 0.95rem; }
+table.placement :is(th, td) { overflow-wrap: break-word; } a { color: var(--accent); }
 .wide { overflow-x: auto; overflow-wrap: normal; }
 table { border-collapse: collapse; width: 100%; font-variant-numeric: tabular-nums; font-size: 0.92rem; }
 th, td { text-align: right; padding: 0.3rem 0.6rem; border-bottom: 1px solid var(--line); vertical-align: top; font-weight: 400; }
@@ -68,7 +77,7 @@ pre { background: var(--shade); padding: 0.9rem; border-radius: 0.5rem; white-sp
 @page { margin: 15mm; }
 @media print { html { font-size: 9.5pt; } body { max-width: none; padding: 0; font-size: 1rem; } h2 { margin-top: 1.8rem; }
   h2, h3 { break-after: avoid; } section:not(.engineers), svg, tr, .status { break-inside: avoid; }
-  .faint, .above, .lead { break-after: avoid; } .wide { overflow: visible; } .charts { grid-template-columns: 1fr 1fr; }
+  .faint, .above, .lead { break-after: avoid; } .report { display: block; } .wide, .answer .wide { overflow: visible; max-height: none; } .charts { grid-template-columns: 1fr 1fr; }
   .cards { grid-template-columns: repeat(3, 1fr); }
   .screen, details:not([open]), .engineers:not(:has(details[open])) { display: none; }
   * { print-color-adjust: exact; -webkit-print-color-adjust: exact; } }
@@ -84,7 +93,7 @@ def page(title: str, parts: Iterable[str]) -> str:
         '<!doctype html>\n<html lang="en"><head><meta charset="utf-8">\n'
         "<meta http-equiv=\"Content-Security-Policy\" content=\"default-src 'none'; style-src 'unsafe-inline'\">\n"
         '<meta name="viewport" content="width=device-width, initial-scale=1">\n'
-        f"<title>{text(title)}</title>\n<style>{STYLE}</style></head>\n<body><main>\n"
+        f"<title>{text(title)}</title>\n<style>{STYLE}</style></head>\n<body><main class=report>\n"
         + "\n".join(filter(None, parts))
         + "\n</main></body></html>\n"
     )
@@ -129,7 +138,7 @@ def table(head: Sequence[str], rows: Sequence[Sequence[str]], foot: Sequence[str
     names = "".join(f'<th scope="col">{text(cell)}</th>' for cell in head)
     top = f"<thead><tr>{names}</tr></thead>" if any(head) else ""
     end = f"<tfoot>{_row(foot)}</tfoot>" if foot else ""
-    return f'<div class="wide"><table class="{kind}">{top}<tbody>{"".join(map(_row, rows))}</tbody>{end}</table></div>'
+    return f'<div class="wide" tabindex="0"><table class="{kind}">{top}<tbody>{"".join(map(_row, rows))}</tbody>{end}</table></div>'
 
 
 def _row(cells: Sequence[str]) -> str:

@@ -11,19 +11,18 @@ import math
 from collections.abc import Mapping
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from hansa.artifacts import result_table, saved_run
 from hansa.artifacts.records import mean_message_sizes
 from hansa.artifacts.saved_run import SavedRun
 from hansa.artifacts.strict_json import finite
-from hansa.config.toml import tables_of
-from hansa.core.protocol import OBSERVER
 from hansa.errors import ConfigError
 from hansa.learners.metric_distribution import smaller_is_better
-from hansa.privacy.statement import Disclosure, Statement
-from hansa.reporting import svg_charts
-from hansa.reporting.details import render_details, render_party_charts
+from hansa.reporting import answers, classification, facts, svg_charts
+from hansa.reporting.details import render_details
+from hansa.reporting.disclosures import render_disclosures
+from hansa.reporting.facts import get_table
 from hansa.reporting.headline import (
     describe_metric,
     describe_result,
@@ -34,43 +33,21 @@ from hansa.reporting.headline import (
     render_result_chart,
     strip_split,
 )
-from hansa.reporting.html import (
-    count,
-    duration,
-    figures,
-    key_value_table,
-    page,
-    paragraph,
-    progress,
-    section,
-    short_duration,
-    size,
-)
+from hansa.reporting.html import count, duration, figures, page, paragraph, progress, section, short_duration, size
 from hansa.reporting.lineage import render_models
 from hansa.reporting.model_comparison import render_model_comparison
-from hansa.reporting.robust_verdicts import OUTLIER_SCORE, summarize_verdicts
-from hansa.reporting.svg_charts import text
-
-MAX_NAMES: Final = 40
-"""The maximum number of parties listed by name."""
-_MAX_OUTLIERS: Final = 8
-"""The maximum number of outlying or excluded parties named in the summary."""
+from hansa.reporting.participants import render_participants
+from hansa.reporting.svg_charts import number, text
 
 RECENT_ROUNDS: Final = 500
 """The number of recent rounds that a live report scans for outlying updates; the verdicts section covers all rounds."""
 
-STATUS_CLASSES: Final = {
-    "completed": "good",
-    "stopped": "good",
-    "running": "open",
-    "interrupted": "open",
-    "failed": "bad",
-}
-"""The CSS class of each status: good, open or bad."""
 _ETA_WINDOW: Final = 20
 """The number of recent rounds used to estimate the remaining time."""
 _NO_METRIC: Final = "the run reported no evaluation metric"
 _NO_END_RECORDED: Final = "no final status: the run is in progress, or its process was killed and it can be resumed"
+_COUNTERS: Final = {"common": "rows in common", "predicted": "rows predicted", "columns": "columns"}
+"""The metrics with which the protocols that train no model report their result."""
 
 
 def report(folder: Path) -> str:
@@ -94,15 +71,21 @@ def result_picture(folder: Path) -> str:
     Raises:
         ConfigError: it is not a run folder, a file is corrupt, or the run has no quality metric.
     """
-    metric, points, others = _get_primary_metric(saved_run.read_run(folder))
+    run = saved_run.read_run(folder)
+    metric, points, others = _get_primary_metric(run)
     if not metric:
         raise ConfigError(f"{folder} has nothing to plot: {_NO_METRIC}")
-    return svg_charts.standalone(render_result_chart(metric, points, others))
+    return svg_charts.standalone(render_result_chart(metric, points, others, facts.get_kind(run).layout == "vertical"))
 
 
 def render_report(run: SavedRun) -> str:
     """Render the report of a loaded run."""
-    return page(f"{run.name}: run report", render_sections(run).values())
+    return page(f"{run.name}: run report", (wrap_section(name, html) for name, html in render_sections(run).items()))
+
+
+def wrap_section(name: str, html: str) -> str:
+    """Wrap a section in the element by which the style sheet places it, and the console replaces it."""
+    return f'<div data-part="{name}" id="{name}">{html}</div>'
 
 
 def render_sections(run: SavedRun, at: str = "") -> dict[str, str]:
@@ -116,10 +99,10 @@ def render_sections(run: SavedRun, at: str = "") -> dict[str, str]:
     about = paragraph("Click a section to expand it. Only expanded sections are printed.", "faint screen")
     return {
         "head": _render_header(run, live=bool(at)),
-        "result": section("Result", _render_result(run), render_model_comparison(_latest_metrics(run))),
+        "result": section("Result", _render_result(run, at), render_model_comparison(run.metrics)),
         "asked": section("Configuration", _render_configuration(run)),
-        "members": section("Participants", _render_participants(run, RECENT_ROUNDS if at else None)),
-        "views": section("Data flows and privacy", _render_disclosures(run)),
+        "members": section("Participants", render_participants(run, RECENT_ROUNDS if at else None)),
+        "views": section("Data flows and privacy", render_disclosures(run)),
         "cost": section("Cost", _render_cost(run)),
         "models": section("Model", render_models(run, at)),
         "engineers": section("Technical details", about, folded, kind="engineers") if folded else "",
@@ -127,24 +110,43 @@ def render_sections(run: SavedRun, at: str = "") -> dict[str, str]:
 
 
 def _render_header(run: SavedRun, live: bool) -> str:
-    status = str(run.status.get("status") or "unknown")
-    cause = str(run.status.get("cause") or "")
+    status, done = facts.get_status(run), facts.count_rounds(run)
+    cause, waiting = str(run.status.get("cause") or ""), str(run.table("deployment").get("waiting") or "")
     in_progress = live and status == "running"
-    if status in {"running", "unknown"} and not cause and not in_progress:
+    if status in {"running", "unknown"} and run.virtual and not cause and not in_progress:
         cause = _NO_END_RECORDED
-    done = max((record.round for record in run.records), default=0)
-    planned = run.number("rounds")
-    rounds = (
-        count(done, "round") if planned is None or planned == done else f"{done:,} of at most {count(planned, 'round')}"
-    )
-    cause_text = f" <span>{text(cause)}</span>" if cause else ""
+    if status in ("queued", "waiting"):
+        line, cause = waiting or status, ""
+    else:
+        line, cause = _describe_progress(run, status, done), cause or waiting
     remedy, began = run.status.get("remedy"), finite(run.status.get("began"))
+    origin = "simulated" if run.virtual else "networked" if facts.has_started(run) else "submitted"
+    is_snapshot = not (live or run.virtual or status in facts.ENDED)
     return (
-        f'<p class="faint">Federated training{text(_format_date(began))}</p>\n<h1>{text(run.name)}</h1>\n'
-        f'<p class="status {STATUS_CLASSES.get(status, "open")}">{text(status)} after {rounds}{"." if not cause else ":"}{cause_text}</p>'
-        + (_render_progress(run, done, planned) if in_progress else "")
+        f'<p class="faint">{facts.get_kind(run).title}, {origin}{text(_format_date(began))}</p>\n<h1>{text(run.name)}</h1>\n'
+        f'<p class="status {facts.STATUS_CLASSES.get(status, "open")}">{text(line)}'
+        + (f": <span>{text(cause)}</span></p>" if cause else ".</p>")
+        + (_render_progress(run, done, _get_planned_rounds(run)) if in_progress else "")
         + paragraph(f"Hint: {remedy}" if remedy else "")
+        + paragraph("This report shows the run as it was when it was fetched." * is_snapshot, "faint")
     )
+
+
+def _get_planned_rounds(run: SavedRun) -> float | None:
+    """Return the plan's number of rounds. That of a query is only a bound, which allows for restarts."""
+    return None if facts.get_kind(run).output == "answer" else run.number("rounds")
+
+
+def _describe_progress(run: SavedRun, status: str, done: int) -> str:
+    planned = _get_planned_rounds(run)
+    if done:
+        is_all = planned is None or planned == done
+        return f"{status} after {count(done, 'round') if is_all else f'{done:,} of at most ' + count(planned or 0, 'round')}"
+    if facts.has_started(run) is False:
+        return f"{status} before it started"
+    if status == "running" and facts.has_started(run) is None:
+        return "unfinished, with no round reported"
+    return status if status == "completed" or not planned else f"{status}, with no round completed"
 
 
 def _render_progress(run: SavedRun, done: int, planned: float | None) -> str:
@@ -181,208 +183,147 @@ def _get_primary_metric(run: SavedRun) -> tuple[str, list[tuple[int, float | Non
     everyone = {run.number("parties")} == {value for _, value in saved_run.series(run.records, "party_count")[-1:]}
     has_value = bool(points) and points[-1][1] is not None
     baselines = (
-        get_baselines(metric, run.table("baselines"), everyone) | get_party_baselines(metric, _latest_metrics(run))
+        get_baselines(metric, run.table("baselines"), everyone) | get_party_baselines(metric, run.metrics)
         if has_value
         else {}
     )
     return metric, points, baselines
 
 
-def _render_result(run: SavedRun) -> str:
-    if answer := result_table.get_answer(run.status, "text"):
-        return f"<pre>{text(answer)}</pre>"
+def _render_result(run: SavedRun, at: str) -> str:
+    kind, status = facts.get_kind(run), facts.get_status(run)
+    if kind.output == "answer" or result_table.get_answer(run.status, "text"):
+        return answers.render_answer(run, at)
     metric, points, baselines = _get_primary_metric(run)
+    counters = figures(
+        (label, number(run.metrics[name]), "") for name, label in _COUNTERS.items() if name in run.metrics
+    )
     if not metric:
-        return paragraph(f"{_NO_METRIC[0].upper()}{_NO_METRIC[1:]}.")
-    final, name = points[-1][1], describe_metric(strip_split(metric))
+        return counters or paragraph(_explain_no_result(run))
+    (last_round, final), name, vertical = points[-1], describe_metric(strip_split(metric)), kind.layout == "vertical"
     if final is None:
         lead = paragraph(f"The model has diverged: its {name} is not finite.", "lead")
     else:
-        article = "an" if name[:1] in "aeiou" else "a"
-        subject = "The" if run.status.get("status") in ("completed", "stopped") else "So far, the"
+        subject = "The federation reaches" if status == "completed" else "So far, the federation reaches"
+        if (status in facts.ENDED and status != "completed") or last_round < facts.count_rounds(run):
+            subject = f"After round {last_round:,}, the model had" if last_round else "Before training, the model had"
+        elif not last_round and kind.output == "model":
+            subject = "Before training, the model has"
+        elif kind.output != "model":
+            subject = "The evaluation gives"
         value = f"<strong>{text(format_metric(strip_split(metric), final))}</strong>"
         first = points[0][1] if points[0][0] == 0 else None
-        lead = f'<p class="lead">{subject} federation reaches {article} {text(name)} of {value} {text(describe_split(metric))}.</p>'
+        article, split = "an" if name[:1] in "aeiou" else "a", describe_split(metric, vertical)
+        lead = f'<p class="lead">{subject} {article} {text(name)} of {value} {text(split)}.</p>'
         lead += paragraph(describe_result(final, first, baselines, smaller_is_better(metric)))
-    chart = (
-        f'<div class="hero">{render_result_chart(metric, points, baselines)}</div>'
-        if baselines or len(points) > 1
-        else ""
+    # The console draws the learning curves itself.
+    charts = (
+        [render_result_chart(metric, points, baselines, vertical)] if baselines or (len(points) > 1 and not at) else []
     )
-    hint = " Set baselines = true in [simulation] to add one." if run.virtual else ""
-    caveat = "" if baselines else f"There is no local-only baseline.{hint}"
-    return lead + chart + paragraph(caveat, "faint")
+    charts += classification.draw_classification(run)
+    wants_baseline = not baselines and run.virtual and kind.output == "model" and status == "completed"
+    caveats = (
+        classification.explain_absence(run),
+        "There is no local-only baseline. Set baselines = true in [simulation] to add one." * wants_baseline,
+    )
+    grid = f'<div class="charts">{"".join(f"<div>{chart}</div>" for chart in charts)}</div>' if charts else ""
+    return lead + counters + grid + "".join(paragraph(caveat, "faint") for caveat in caveats)
 
 
-def _latest_metrics(run: SavedRun) -> dict[str, float]:
-    """Return the last known value of every metric."""
-    return {name: value for record in run.records for name, value in record.metrics.items()}
+def _explain_no_result(run: SavedRun) -> str:
+    ended, statement = facts.get_status(run) in facts.ENDED, run.statement
+    if facts.has_started(run) is False:
+        return "There is no result: the run never started." if ended else "There is no result yet."
+    if not ended:
+        return "No evaluation metric has been reported yet."
+    hidden = statement is not None and statement.dp and not run.virtual and facts.get_status(run) == "completed"
+    hint = " Under differential privacy the parties report none; to measure the model, give the server a test set."
+    return f"The run reported no evaluation metric.{hint if hidden else ''}"
 
 
 def _render_configuration(run: SavedRun) -> str:
-    statement = run.statement
-    plan: Mapping[str, Any] = _parse_plan_tables(run) if statement is None else statement.settings
-    protocol, learner, data = (_table(plan, key) for key in ("protocol", "learner", "data"))
+    statement, plan = run.statement, facts.read_settings(run)
+    protocol, learner = get_table(plan, "protocol"), get_table(plan, "learner")
     method, model = (
         (protocol.get("name"), learner.get("name")) if statement is None else (statement.method, statement.model)
     )
-    parameters = run.number("parameters")
+    parameters, (query, query_settings) = run.number("parameters"), answers.get_query(run)
     cohort, rounds = finite(protocol.get("cohort")), finite(protocol.get("rounds"))
+    if cohort and facts.has_started(run):
+        cohort = min(cohort, run.number("parties") or cohort)
+    sampling = protocol.get("sampling")
+    on_average = " on average" * ((sampling.get("name") if isinstance(sampling, Mapping) else sampling) == "poisson")
     rows = {
         "Method": [method],
         "Model": [
             model,
             str(learner.get("model") or learner.get("estimator") or "").rpartition(":")[2],
-            parameters and count(parameters, "parameter"),
+            facts.get_kind(run).layout != "vertical"
+            and facts.get_kind(run).output != "answer"
+            and parameters
+            and count(parameters, "parameter"),
         ],
-        "Data": [data.get("source")],
-        "Rounds": [rounds and f"up to {rounds:,.0f}", cohort and f"{count(cohort, 'party', 'parties')} per round"],
+        "Query": [facts.look_up("queries", query)[2] or query],
+        **{
+            key.replace("_", " ").capitalize(): [answers.format_setting(value)]
+            for key, value in query_settings.items()
+            if value is not None
+        },
+        "Minimum cell size": [query and protocol.get("least_rows", protocol.get("min_rows"))],
+        "Data": [facts.describe_data(run)],
+        "Rounds": [
+            rounds and f"up to {rounds:,.0f}",
+            cohort and f"{count(cohort, 'party', 'parties')} per round{on_average}",
+            query_settings.get("rounds") and f"up to {query_settings['rounds']}",
+        ],
         "Submitted by": [run.table("settings").get("owner")],
+        "Run ID": [run.table("settings").get("run")],
     }
     items = [(name, ", ".join(str(value_part) for value_part in values if value_part)) for name, values in rows.items()]
-    listed = "".join(f"<dt>{name}</dt><dd>{text(value)}</dd>" for name, value in items if value)
+    listed = "".join(f"<dt>{text(name)}</dt><dd>{text(value)}</dd>" for name, value in items if value)
     return f'<dl class="asked">{listed}</dl>' if listed else ""
 
 
-def _parse_plan_tables(run: SavedRun) -> Mapping[str, Any]:
-    try:
-        return tables_of(run.plan)
-    except ConfigError:
-        return {}
-
-
-def _table(plan: Mapping[str, Any], key: str) -> Mapping[str, Any]:
-    value = plan.get(key)
-    return value if isinstance(value, Mapping) else {}
-
-
-def _render_participants(run: SavedRun, recent: int | None) -> str:
-    members = {str(name): str(reason or "") for name, reason in run.table("members").items()}
-    present = [name for name, reason in members.items() if not reason]
-    absent = [f"{name}: {reason}" for name, reason in members.items() if reason]
-    n_parties = run.number("parties")
-    parts = []
-    if n_parties is not None:
-        parts.append(paragraph(f"{count(n_parties, 'party', 'parties')} contributed data."))
-    if failures := run.table("failures"):
-        parts.append(paragraph(f"{count(len(failures), 'party', 'parties')} raised an error; see Party errors below."))
-    judged = run.records if recent is None else run.records[-recent:]
-    outliers = [
-        f"{entry.party} ({entry.median_score:,.0f}x)"
-        for entry in summarize_verdicts(judged)
-        if entry.median_score >= OUTLIER_SCORE
-    ]
-    if outliers:
-        others = f" and {len(outliers) - _MAX_OUTLIERS:,} more" if len(outliers) > _MAX_OUTLIERS else ""
-        period = f" in the last {recent} rounds" if len(judged) < len(run.records) else ""
-        parts.append(
-            paragraph(
-                f"Outlying updates{period}, by distance to the aggregate relative to the median: "
-                f"{', '.join(outliers[:_MAX_OUTLIERS])}{others}. Check with these parties."
-            )
-        )
-    last = next((record for record in reversed(run.records) if record.verdicts), None)
-    if last is not None and (
-        excluded := [f"{party}: {entry.reason}" for party, entry in last.verdicts.items() if entry.reason]
-    ):
-        more = [f"and {len(excluded) - _MAX_OUTLIERS:,} more"] if len(excluded) > _MAX_OUTLIERS else []
-        parts += [
-            paragraph(f"Excluded from round {last.round}:", "above"),
-            _render_names(excluded[:_MAX_OUTLIERS] + more),
-        ]
-    metric = saved_run.select_primary_metric(run.records)
-    charts = render_party_charts(run, only=metric) if metric else []
-    if charts:
-        tested = next(len(record.parties) for record in reversed(run.records) if record.parties)
-        who = "each party" if tested == n_parties else count(tested, "party", "parties")
-        worst = "worst decile" if tested > 10 else "worst party"
-        parts.append(
-            f'<p class="faint">Model quality for {who}, on local test data. <span class="swatch"></span> {worst}</p>'
-        )
-        parts.append(f'<div class="hero">{charts[0]}</div>')
-    elif present:
-        more = [f"and {n_parties - MAX_NAMES:,.0f} more"] if n_parties is not None and n_parties > MAX_NAMES else []
-        parts.append(_render_names(present[:MAX_NAMES] + more))
-    if absent:
-        parts += [paragraph("Invited, but not participating:", "above"), _render_names(absent[:MAX_NAMES])]
-    return "".join(parts)
-
-
-def _render_names(names: list[str]) -> str:
-    return f'<ul class="names">{"".join(f"<li>{text(name)}</li>" for name in names)}</ul>'
-
-
-def _render_disclosures(run: SavedRun) -> str:
-    """Render the messages that each role received, from the protocol's declared disclosures."""
-    statement = run.statement
-    if statement is None:
-        return ""
-    counted = run.virtual and bool(run.traffic)  # a hub does not see what nodes send to each other directly
-    cards = []
-    for receiver in dict.fromkeys(disclosure.receiver for disclosure in statement.disclosures):
-        received = [disclosure for disclosure in statement.disclosures if disclosure.receiver == receiver]
-        if counted and receiver != OBSERVER:
-            received = [
-                disclosure for disclosure in received if disclosure.message in run.traffic
-            ]  # the others were never sent
-        title = f"{'Each' if any(disclosure.several for disclosure in received) else 'The'} {receiver} received"
-        title = "The run's owner received" if receiver == OBSERVER else title
-        if received:
-            cards.append(
-                f"<div><h3>{text(title)}</h3><ul>{''.join(_render_disclosure(disclosure, run) for disclosure in received)}</ul></div>"
-            )
-    effects = "".join(f"<li>{text(effect)}</li>" for _, effect in statement.protections)
-    return (
-        paragraph(
-            f"Only these messages {'left' if counted else 'can leave'} a party. Each is described by what its receiver learns."
-        )
-        + f'<div class="cards">{"".join(cards)}</div>'
-        + (f'<h3>Aggregation pipeline</h3><ul class="effects">{effects}</ul>' if effects else "")
-        + _render_guarantee(statement)
-    )
-
-
-def _render_disclosure(disclosure: Disclosure, run: SavedRun) -> str:
-    sent = run.traffic.get(disclosure.message)
-    bytes_sent = size(sent["bytes"]).replace(" ", "\N{NO-BREAK SPACE}") if sent else ""
-    volume = f": {count(sent['messages'], 'message')}, {bytes_sent}" if sent else ""
-    return f"<li>{text(disclosure.discloses)}<small>from {text(disclosure.senders + volume)}</small></li>"
-
-
 def _render_cost(run: SavedRun) -> str:
-    n_parties = run.number("parties")
+    if facts.has_started(run) is False:
+        return ""
     virtual = max((record.time for record in run.records), default=0.0) if run.virtual else 0.0
-    messages = sum(counts["messages"] for counts in run.traffic.values())
-    sent = sum(counts["bytes"] for counts in run.traffic.values())
-    rounds = max((record.round for record in run.records), default=0)
+    rounds = facts.count_rounds(run)
     rows = _time_figures(run, rounds)
     if rounds:
-        rows.append(("rounds", f"{rounds:,}", "of federated training"))
+        rows.append(("rounds", f"{rounds:,}", ""))
     if epsilons := saved_run.series(run.records, "epsilon"):
         limit = saved_run.series(run.records, "epsilon_limit")[-1:]
         budget = "".join(f"of a budget of {value:g} per party" for _, value in limit if value is not None)
         if run.statement is not None and run.statement.ancestors:
             budget = f"for this run alone, without its ancestors; {budget}".removesuffix("; ")
-        scope = "" if run.statement is None else run.statement.budget_scope
-        rows.append(("privacy", f"epsilon {epsilons[-1][1] or math.inf:.3g}", ", ".join(filter(None, (budget, scope)))))
+        scope, spent = "" if run.statement is None else run.statement.budget_scope, epsilons[-1][1]
+        note = ", ".join(filter(None, (budget, scope)))
+        rows.append(("privacy", f"epsilon {math.inf if spent is None else spent:.3g}", note))
     if virtual > 0:
         rows.append(("virtual time", duration(virtual), "on the simulated clock"))
-    if run.traffic:
-        rows.append(("data sent" if run.virtual else "data through the hub", size(sent), count(messages, "message")))
-        if n_parties:
-            rows.append(("per party", size(sent / n_parties), "sent and received, on average"))
-        mean_sizes = mean_message_sizes(
-            {name: (counts["messages"], counts["bytes"]) for name, counts in run.traffic.items()}
-        )
-        if mean_sizes is not None:
-            saved = (
-                f"; compression saves {1 - mean_sizes[0] / mean_sizes[1]:.0%}"
-                if mean_sizes[0] < 0.99 * mean_sizes[1]
-                else ""
-            )
-            rows.append(("per update", size(mean_sizes[0]), f"model size {size(mean_sizes[1])}{saved}"))
-    audit_hint = "" if run.virtual else "Each party's audit log lists the messages it sent: hansa audit."
+    rows += _traffic_figures(run)
+    audit_hint = "" if run.virtual or not rows else "Each party's audit log lists the messages it sent: hansa audit."
     return figures(rows) + paragraph(audit_hint, "faint")
+
+
+def _traffic_figures(run: SavedRun) -> list[tuple[str, str, str]]:
+    if not run.traffic:
+        return []
+    messages, sent = (sum(counts[key] for counts in run.traffic.values()) for key in ("messages", "bytes"))
+    rows = [("data sent" if run.virtual else "data through the hub", size(sent), count(messages, "message"))]
+    if (n_parties := run.number("parties")) and (run.virtual or facts.get_kind(run).layout == "horizontal"):
+        rows.append(
+            ("per party", size(sent / n_parties), f"the total divided by {count(n_parties, 'party', 'parties')}")
+        )
+    sizes = mean_message_sizes({name: (counts["messages"], counts["bytes"]) for name, counts in run.traffic.items()})
+    if sizes is not None:
+        update, model = sizes
+        # The two messages also differ in their headers, and a ChangeTask holds no dense model to compare with.
+        compresses = facts.list_compression_stages(run) and "ChangeTask" not in run.traffic and update < 0.99 * model
+        saved = f"; compression saves {1 - update / model:.0%}" if compresses else ""
+        rows.append(("per update", size(update), f"{size(model)} per model download{saved}"))
+    return rows
 
 
 def _time_figures(run: SavedRun, rounds: int) -> list[tuple[str, str, str]]:
@@ -395,12 +336,3 @@ def _time_figures(run: SavedRun, rounds: int) -> list[tuple[str, str, str]]:
     return [
         ("time", duration(in_rounds), note if total < 1.2 * in_rounds else f"in rounds; {duration(total)} in total")
     ]
-
-
-def _render_guarantee(statement: Statement) -> str:
-    void = any(guarantee.voided_by for guarantee in statement.model_guarantees)
-    kind = "good" if statement.protects and not void else "open"
-    if not statement.dp:
-        warnings = "".join(f" {text(warning)}" for warning in statement.warnings)
-        return f'<p class="guarantee {kind}"><strong>Guarantee:</strong> {text(statement.guarantee)}.{warnings}</p>'
-    return f'<div class="guarantee {kind}">{key_value_table([(label.strip(), value) for label, value in statement.rows()])}</div>'

@@ -30,6 +30,8 @@ MAX_MAGNITUDE: Final = 1e100
 """The magnitude limit for plotted values, which keeps coordinate arithmetic from overflowing."""
 
 COLOURS: Final = 6
+STYLES: Final = 3 * COLOURS
+"""The number of distinct combinations of colour and dash pattern."""
 
 _MAX_ALT_ROWS: Final = 10
 """The maximum number of rows described in a chart's ARIA label."""
@@ -58,11 +60,13 @@ svg.chart .other {{ fill: currentColor; fill-opacity: 0.45; }}
 svg.chart .track {{ fill: currentColor; fill-opacity: 0.08; }}
 svg.chart .large {{ font-size: 14px; }}
 svg.chart .strong {{ font-weight: 700; }}
+svg.chart .whisker {{ stroke: var(--series-0); stroke-width: 2; }}
 svg.chart .missed {{ stroke: var(--marked); stroke-width: 1.5; fill: none; }}
 """ + "".join(
-    f"svg.chart .s{index} {{ stroke: var(--series-{index}); fill: none; stroke-width: 2; stroke-linejoin: round;"
-    f" stroke-dasharray: {dash or 'none'}; }}\nsvg.chart .p{index} {{ fill: var(--series-{index}); }}\n"
-    for index, dash in enumerate(_DASHES)
+    f"svg.chart .s{index} {{ stroke: var(--series-{index % COLOURS}); fill: none; stroke-width: 2; stroke-linejoin: round;"
+    f" stroke-dasharray: {_DASHES[(index + index // COLOURS) % COLOURS] or 'none'}; }}\n"
+    f"svg.chart .p{index} {{ fill: var(--series-{index % COLOURS}); }}\n"
+    for index in range(STYLES)
 )
 """The charts' style sheet; include it once per page."""
 
@@ -79,15 +83,17 @@ class Series:
     Args:
         name: its name in the legend.
         points: (x, y) in the order of x; a y that is None or not finite breaks the line.
+        style: the index of its colour and dash pattern, to keep them across charts; None for its position.
     """
 
     name: str
     points: Sequence[tuple[float, float | None]]
+    style: int | None = None
 
 
 @final
 @dataclass(frozen=True)
-class _Frame:
+class Frame:
     """Maps data coordinates to the plot area."""
 
     left: float
@@ -98,6 +104,7 @@ class _Frame:
     y: tuple[float, float]
 
     def at(self, x: float, y: float) -> tuple[float, float]:
+        """Return the position of a data point."""
         across = (x - self.x[0]) / (self.x[1] - self.x[0])
         up = (y - self.y[0]) / (self.y[1] - self.y[0])
         return self.left + across * (self.right - self.left), self.bottom - up * (self.bottom - self.top)
@@ -116,26 +123,26 @@ def lines(title: str, series: Sequence[Series], x_label: str, whole: bool = Fals
     >>> svg.startswith("<svg") and "polyline" in svg
     True
     """
-    segments = [_split_segments(curve.points) for curve in series]
+    segments = [split_segments(curve.points) for curve in series]
     xs, ys = ([point[index] for pieces in segments for piece in pieces for point in piece] for index in (0, 1))
     if not xs:
-        return _svg(title, 60, ['<text x="0" y="44" class="minor">no finite values to plot</text>'])
-    legend, top = _legend([curve.name for curve in series])
-    x_ticks = ticks(min(xs), max(xs), 6, whole)
+        return wrap_svg(title, 60, ['<text x="0" y="44" class="minor">no finite values to plot</text>'])
+    legend, top = draw_legend(series)
+    x_ticks = ticks(min(xs), max(xs), 6, whole) if max(xs) > min(xs) else xs[:1]
     y_ticks = ticks(min(ys), max(ys), 5, whole=all(float(y).is_integer() for y in ys))
     names = [number(value, y_ticks) for value in y_ticks]
-    left = 12 + _text_width(max(names, key=len))
+    left = 12 + estimate_width(max(names, key=len))
     x_range = (min(xs), max(xs)) if max(xs) > min(xs) else (xs[0] - max(1.0, abs(xs[0])), xs[0] + max(1.0, abs(xs[0])))
-    frame = _Frame(left, top + 10, WIDTH - 12, top + HEIGHT - 60, x_range, (y_ticks[0], y_ticks[-1]))
-    parts = [legend, *_y_axis(frame, y_ticks, names), *_x_axis(frame, x_ticks, x_label)]
-    for index, pieces in enumerate(segments):
-        parts += _line(frame, pieces, index % COLOURS)
+    frame = Frame(left, top + 10, WIDTH - 12, top + HEIGHT - 60, x_range, (y_ticks[0], y_ticks[-1]))
+    parts = [legend, *draw_y_axis(frame, y_ticks, names), *draw_x_axis(frame, x_ticks, x_label)]
+    for style, pieces in zip(list_styles(series), segments, strict=True):
+        parts += draw_line(frame, pieces, style)
     ends = [
         f"{curve.name}: from {number(pieces[0][0][1])} to {number(pieces[-1][-1][1])}"
         for curve, pieces in zip(series, segments, strict=True)
         if pieces
     ]
-    return _svg(title, int(frame.bottom + 40), parts, "; ".join(ends))
+    return wrap_svg(title, int(frame.bottom + 40), parts, "; ".join(ends))
 
 
 def bars(
@@ -152,25 +159,25 @@ def bars(
         marked: the names to highlight.
         format_value: formats a finite value.
     """
-    finite = [value for value in values.values() if _is_plottable(value)]
+    finite = [value for value in values.values() if is_plottable(value)]
     low, high = min([0.0, *finite]), max([0.0, *finite])
     high = high if high > low else low + 1
     fractions = any(not float(value).is_integer() for value in finite) and 1e-3 <= max(high, -low) < 1e4
-    label = min(150.0, 10 + max((_text_width(shorten(name, 24)) for name in values), default=0.0))
+    label = min(150.0, 10 + max((estimate_width(shorten(name, 24)) for name in values), default=0.0))
     step, room = 17, 52
-    frame = _Frame(label, 24, WIDTH - room, 24 + step * len(values), (low, high), (0, 1))
+    frame = Frame(label, 24, WIDTH - room, 24 + step * len(values), (low, high), (0, 1))
     parts, alt_text = [], []
     for row, (name, value) in enumerate(values.items()):
         middle = 24 + row * step + step / 2
-        value_label = f"{value:,.4f}" if _is_plottable(value) and fractions else number(value)
-        if format_value is not None and _is_plottable(value):
+        value_label = f"{value:,.4f}" if is_plottable(value) and fractions else number(value)
+        if format_value is not None and is_plottable(value):
             value_label = format_value(value)
         parts.append(
             f'<text x="{label - 6:.1f}" y="{middle + 4:.1f}" text-anchor="end">'
             f"<title>{text(name)}</title>{text(shorten(name, 24))}</text>"
         )
         end = frame.right
-        if _is_plottable(value):
+        if is_plottable(value):
             start, end = sorted((frame.at(0, 0)[0], frame.at(value, 0)[0]))
             kind = "marked" if name in marked else "bar"
             parts.append(
@@ -182,7 +189,7 @@ def bars(
         if row < _MAX_ALT_ROWS:
             alt_text.append(f"{name}: {value_label}")
     more = [f"and {len(values) - _MAX_ALT_ROWS} more"] if len(values) > _MAX_ALT_ROWS else []
-    return _svg(title, 30 + step * len(values), parts, "; ".join(alt_text + more))
+    return wrap_svg(title, 30 + step * len(values), parts, "; ".join(alt_text + more))
 
 
 def matrix(title: str, rows: Mapping[str, Sequence[bool | None]], columns: Sequence[int], x_label: str) -> str:
@@ -197,7 +204,7 @@ def matrix(title: str, rows: Mapping[str, Sequence[bool | None]], columns: Seque
     >>> matrix("took part", {"north": [True, None]}, [1, 2], "round").count('class="bar"')
     1
     """
-    left = min(150.0, 10 + max((_text_width(shorten(name, 24)) for name in rows), default=0.0))
+    left = min(150.0, 10 + max((estimate_width(shorten(name, 24)) for name in rows), default=0.0))
     step, cell_width = 15, (WIDTH - 12 - left) / max(1, len(columns))
     size, parts, alt_text = min(cell_width * 0.8, 10.0), [], []
     for row, (name, cells) in enumerate(rows.items()):
@@ -224,7 +231,7 @@ def matrix(title: str, rows: Mapping[str, Sequence[bool | None]], columns: Seque
         x = left if anchor == "start" else WIDTH - 12
         label = f"{x_label} {columns[column]:,}" if anchor == "start" else f"{columns[column]:,}"
         parts.append(f'<text class="minor" x="{x:.1f}" y="{bottom}" text-anchor="{anchor}">{text(label)}</text>')
-    return _svg(title, bottom + 8, parts, "; ".join(alt_text))
+    return wrap_svg(title, bottom + 8, parts, "; ".join(alt_text))
 
 
 def contrast(
@@ -242,14 +249,14 @@ def contrast(
     >>> "0.9" in contrast("accuracy", {"together": 0.9, "alone": 0.7}, "together", str, full=1.0)
     True
     """
-    finite = [value for value in values.values() if _is_plottable(value)]
+    finite = [value for value in values.values() if is_plottable(value)]
     low, high = min([0.0, *finite]), max([0.0, full, *finite])
-    frame = _Frame(0, 0, WIDTH, 0, (low, high if high > low else low + 1), (0, 1))
+    frame = Frame(0, 0, WIDTH, 0, (low, high if high > low else low + 1), (0, 1))
     parts, alt_text = [], []
     for row, (name, value) in enumerate(values.items()):
         y = 42 + 50 * row
         highlighted = name == highlight
-        label = format_value(value) if _is_plottable(value) else "not finite"
+        label = format_value(value) if is_plottable(value) else "not finite"
         alt_text.append(f"{name}: {label}")
         weight = " strong" if highlighted else ""
         parts.append(
@@ -257,13 +264,13 @@ def contrast(
             f'<text class="large{weight}" x="{WIDTH}" y="{y}" text-anchor="end">{text(label)}</text>'
             f'<rect class="track" x="0" y="{y + 8}" width="{WIDTH}" height="14" rx="3"/>'
         )
-        if _is_plottable(value):
+        if is_plottable(value):
             start, end = sorted((frame.at(0, 0)[0], frame.at(value, 0)[0]))
             kind = "bar" if highlighted else "other"
             parts.append(
                 f'<rect class="{kind}" x="{start:.1f}" y="{y + 8}" width="{max(end - start, 2):.1f}" height="14" rx="3"/>'
             )
-    return _svg(title, 26 + 50 * len(values), parts, "; ".join(alt_text))
+    return wrap_svg(title, 26 + 50 * len(values), parts, "; ".join(alt_text))
 
 
 def ranges(
@@ -285,9 +292,9 @@ def ranges(
     >>> ranges("accuracy", {"together": (0.5, 0.9)}, "together", str, full=1.0).count("<circle")
     1
     """
-    finite = {name: ends for name, ends in values.items() if all(map(_is_plottable, ends))}
+    finite = {name: ends for name, ends in values.items() if all(map(is_plottable, ends))}
     high = max([0.0, full, *(end for ends in finite.values() for end in ends)])
-    frame = _Frame(0, 0, WIDTH, 0, (0.0, high or 1.0), (0, 1))
+    frame = Frame(0, 0, WIDTH, 0, (0.0, high or 1.0), (0, 1))
     parts, alt_text = [], []
     for row, (name, (far, marked)) in enumerate(finite.items()):
         y, kind, weight = 34 + 32 * row, "bar" if name == highlight else "other", " strong" if name == highlight else ""
@@ -301,7 +308,7 @@ def ranges(
             f'<rect class="{kind}" x="{start:.1f}" y="{y + 7}" width="{end - start:.1f}" height="6" rx="3"/>'
             f'<circle class="{kind}" cx="{frame.at(marked, 0)[0]:.1f}" cy="{y + 10}" r="5"/>'
         )
-    return _svg(title, 24 + 32 * len(finite), parts, "; ".join(alt_text))
+    return wrap_svg(title, 24 + 32 * len(finite), parts, "; ".join(alt_text))
 
 
 def histogram(title: str, values: Sequence[float], marked: Sequence[float], x_label: str, bins: int = 20) -> str:
@@ -314,9 +321,9 @@ def histogram(title: str, values: Sequence[float], marked: Sequence[float], x_la
         x_label: the x-axis label.
         bins: the number of bins.
     """
-    finite = [value for value in values if _is_plottable(value)]
+    finite = [value for value in values if is_plottable(value)]
     if not finite:
-        return _svg(title, 60, ['<text x="0" y="44" class="minor">no finite values to plot</text>'])
+        return wrap_svg(title, 60, ['<text x="0" y="44" class="minor">no finite values to plot</text>'])
     low, high = min(finite), max(finite)
     if not high > low:
         margin = max(abs(low) * 0.5, 0.5)
@@ -326,16 +333,16 @@ def histogram(title: str, values: Sequence[float], marked: Sequence[float], x_la
     def bin_counts(samples: Sequence[float]) -> list[int]:
         counts = [0] * bins
         for value in samples:
-            if _is_plottable(value):
+            if is_plottable(value):
                 counts[max(0, min(bins - 1, int((value - low) / width)))] += 1
         return counts
 
     all_counts, marked_counts = bin_counts(finite), bin_counts(marked)
     y_ticks = ticks(0, max(all_counts), 4, whole=True)
     names = [number(value, y_ticks) for value in y_ticks]
-    frame = _Frame(12 + _text_width(max(names, key=len)), 30, WIDTH - 12, HEIGHT - 40, (low, high), (0, y_ticks[-1]))
+    frame = Frame(12 + estimate_width(max(names, key=len)), 30, WIDTH - 12, HEIGHT - 40, (low, high), (0, y_ticks[-1]))
     x_ticks = [tick for tick in ticks(low, high, 6) if low <= tick <= high]
-    parts = [*_y_axis(frame, y_ticks, names), *_x_axis(frame, x_ticks, x_label)]
+    parts = [*draw_y_axis(frame, y_ticks, names), *draw_x_axis(frame, x_ticks, x_label)]
     for index, (count, marked_count) in enumerate(zip(all_counts, marked_counts, strict=True)):
         for kind, height in (("bar", count), ("marked", marked_count)):
             x, y = frame.at(low + index * width, height)
@@ -345,7 +352,7 @@ def histogram(title: str, values: Sequence[float], marked: Sequence[float], x_la
                     f'<rect class="{kind}" x="{x + 0.5:.1f}" y="{y:.1f}" width="{across - 1:.1f}" '
                     f'height="{frame.bottom - y:.1f}"/>'
                 )
-    return _svg(title, HEIGHT, parts)
+    return wrap_svg(title, HEIGHT, parts)
 
 
 def standalone(*charts: str) -> str:
@@ -440,16 +447,17 @@ def shorten(value: str, length: int) -> str:
     return value[: length - 1 - tail] + "…" + value[len(value) - tail :]
 
 
-def _is_plottable(value: float) -> bool:
+def is_plottable(value: float) -> bool:
+    """Return whether a value is finite and within :data:`MAX_MAGNITUDE`."""
     return -MAX_MAGNITUDE < value < MAX_MAGNITUDE
 
 
-def _text_width(value: str) -> float:
+def estimate_width(value: str) -> float:
     """Return the approximate width of text of 11 px, in the drawing's units."""
     return 6.3 * len(value)
 
 
-def _svg(title: str, height: int, parts: Sequence[str], alt_text: str = "") -> str:
+def wrap_svg(title: str, height: int, parts: Sequence[str], alt_text: str = "") -> str:
     """Wrap elements in an ``<svg>``; ``alt_text`` describes the chart for screen readers."""
     head = f'<text class="title" x="0" y="13">{text(shorten(title, 60))}</text>'
     return (
@@ -458,23 +466,29 @@ def _svg(title: str, height: int, parts: Sequence[str], alt_text: str = "") -> s
     )
 
 
-def _legend(names: Sequence[str]) -> tuple[str, float]:
+def list_styles(series: Sequence[Series]) -> list[int]:
+    """Return each series' style index."""
+    return [(index if curve.style is None else curve.style) % STYLES for index, curve in enumerate(series)]
+
+
+def draw_legend(series: Sequence[Series]) -> tuple[str, float]:
     """Return the legend and the y coordinate at which the plot area starts."""
     parts, x, y = [], 0.0, 30.0
-    for index, name in enumerate(names):
-        short = shorten(name, 40)
-        entry_width = 34 + _text_width(short)
+    for style, curve in zip(list_styles(series), series, strict=True):
+        short = shorten(curve.name, 40)
+        entry_width = 34 + estimate_width(short)
         if x > 0 and x + entry_width > WIDTH:
             x, y = 0.0, y + 16
         parts.append(
-            f'<line class="s{index % COLOURS}" x1="{x:.1f}" x2="{x + 22:.1f}" y1="{y - 4:.1f}" y2="{y - 4:.1f}"/>'
+            f'<line class="s{style}" x1="{x:.1f}" x2="{x + 22:.1f}" y1="{y - 4:.1f}" y2="{y - 4:.1f}"/>'
             f'<text x="{x + 27:.1f}" y="{y:.1f}">{text(short)}</text>'
         )
         x += entry_width + 8
     return "".join(parts), y + 4
 
 
-def _y_axis(frame: _Frame, values: Sequence[float], names: Sequence[str]) -> list[str]:
+def draw_y_axis(frame: Frame, values: Sequence[float], names: Sequence[str]) -> list[str]:
+    """Draw a labelled horizontal grid line at each value."""
     parts = []
     for value, name in zip(values, names, strict=True):
         y = frame.at(frame.x[0], value)[1]
@@ -485,7 +499,8 @@ def _y_axis(frame: _Frame, values: Sequence[float], names: Sequence[str]) -> lis
     return parts
 
 
-def _x_axis(frame: _Frame, values: Sequence[float], label: str) -> list[str]:
+def draw_x_axis(frame: Frame, values: Sequence[float], label: str) -> list[str]:
+    """Draw the x-axis with ticks at those of ``values`` that are in range."""
     parts = [
         f'<line class="axis" x1="{frame.left:.1f}" x2="{frame.right:.1f}" y1="{frame.bottom:.1f}" y2="{frame.bottom:.1f}"/>'
     ]
@@ -504,7 +519,8 @@ def _x_axis(frame: _Frame, values: Sequence[float], label: str) -> list[str]:
     return parts
 
 
-def _line(frame: _Frame, pieces: Sequence[Sequence[tuple[float, float]]], colour: int) -> list[str]:
+def draw_line(frame: Frame, pieces: Sequence[Sequence[tuple[float, float]]], colour: int) -> list[str]:
+    """Draw the segments of a line; one of a single point is a dot."""
     parts = []
     for piece in pieces:
         coordinates = [frame.at(x, y) for x, y in piece]
@@ -518,7 +534,7 @@ def _line(frame: _Frame, pieces: Sequence[Sequence[tuple[float, float]]], colour
     return parts
 
 
-def _split_segments(points: Sequence[tuple[float, float | None]]) -> list[Sequence[tuple[float, float]]]:
+def split_segments(points: Sequence[tuple[float, float | None]]) -> list[Sequence[tuple[float, float]]]:
     """Split a line into downsampled segments at its missing and non-finite points."""
     pieces: list[list[tuple[float, float]]] = [[]]
     for x, y in points:

@@ -7,11 +7,13 @@ from functools import partial
 from itertools import islice
 
 from hansa.artifacts import model_file, personal_models
+from hansa.artifacts.classification import measure_central, read_pooled, select_results
 from hansa.artifacts.model_artifact import is_self_contained
 from hansa.artifacts.records import MAX_MEMBERS
 from hansa.config.toml import tables_of
 from hansa.core.learner import get_full_model
 from hansa.core.params import Params
+from hansa.core.protocol import Progress
 from hansa.core.site import uses_site
 from hansa.data import FederatedData
 from hansa.data.signature.signature import Signature, describe
@@ -54,3 +56,12 @@ def write_models(folder: RunFolder, run: Run, data: FederatedData) -> None:
         elif fine_tunes and personal_models.find_server_state(run.states) and len(train := data.shard(index).train):
             tuned = get_full_model(plan.learner, run.personal(party, train), data.example)
             folder.write_model(tuned, plan.learner, party=party, metadata=with_learner)
+
+
+def write_classification(folder: RunFolder, run: Run, data: FederatedData, counted: Progress) -> None:
+    """Record a classifier's ROC curves and confusion matrix; ``counted`` is the last report with the parties' counts."""
+    metrics = run.history[-1].metrics if run.history else {}
+    central = None
+    if run.params is not None and "learner" in run.plan.protocol.uses and any(m.startswith("test_") for m in metrics):
+        central = measure_central(run.plan.learner, run.params, data.central_test)
+    folder.annotate(select_results(metrics, central, read_pooled(counted)))

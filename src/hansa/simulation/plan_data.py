@@ -43,13 +43,22 @@ def load_role_data(plan: Plan) -> FederatedData | Mapping[str, FederatedData]:
     """
     if plan.data is None or not plan.data.roles:
         return load_data(plan)
-    return {
+    loaded = {
         role: Columns(
             {party: read_source(plan, source, plan.data.options, read=load_one) for party, source in sources.items()}
         )
         for role, named in plan.data.roles.items()
         for sources in [{role: named} if isinstance(named, str) else named]
     }
+    for data in loaded.values():
+        data.spec = plan.data
+    return loaded
+
+
+def is_plan_data(plan: Plan, data: object) -> bool:
+    """Return whether ``data``, of one role or by role, was loaded from the plan's ``[data]`` table."""
+    parts = data.values() if isinstance(data, Mapping) else [data]
+    return all(getattr(part, "spec", None) == plan.data for part in parts)
 
 
 def load_data(plan: Plan, scratch: Path | None = None) -> FederatedData:
@@ -62,6 +71,12 @@ def load_data(plan: Plan, scratch: Path | None = None) -> FederatedData:
     Raises:
         ConfigError: the plan has no ``[data]`` table, the data is invalid, or it is specified per role.
     """
+    data = _read_data(plan, scratch)
+    data.spec = plan.data
+    return data
+
+
+def _read_data(plan: Plan, scratch: Path | None) -> FederatedData:
     spec = plan.data
     if spec is None:
         raise ConfigError("the plan has no [data] table")

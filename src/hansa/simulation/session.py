@@ -56,7 +56,7 @@ from hansa.simulation.engine.message_log import MessageLog
 from hansa.simulation.engine.network import Devices, FaultPlan, Network
 from hansa.simulation.engine.scheduler import Failure, Scheduler
 from hansa.simulation.fingerprint import STOPPING, fingerprint
-from hansa.simulation.model_files import defer_signature, write_models
+from hansa.simulation.model_files import defer_signature, write_classification, write_models
 from hansa.simulation.parties import Earlier, build_federation
 from hansa.simulation.provenance import Provenance, fingerprint_data
 from hansa.simulation.run import Run
@@ -96,6 +96,7 @@ class Session:
         amnesia: whether to restart every self-starting program from its state at each save.
         server_examples, public: the server's examples, and the public examples held by all parties.
         ancestors: the runs and files that the run derives from.
+        ignores_plan_data: whether the plan has a ``[data]`` table, but other data was passed.
     """
 
     plan: Plan
@@ -112,6 +113,7 @@ class Session:
     server_examples: Examples | None = None
     public: Examples | None = None
     ancestors: tuple[Ancestor, ...] = ()
+    ignores_plan_data: bool = False
 
     def __post_init__(self) -> None:
         self.history: list[RoundRecord] = []
@@ -121,6 +123,7 @@ class Session:
         self.log = MessageLog(self.settings.record, digest=self.settings.digest)
         self.scheduler: Scheduler | None = None
         self.origin = ""
+        self.counted = Progress(0, {})  # the latest report with the parties' pooled counts
         self.provenance = Provenance()
         if self.folder is not None:
             self.trackers = [self.folder, *self.trackers]
@@ -284,6 +287,7 @@ class Session:
             tracker.begin(info)
         if self.folder is not None:
             self.folder.write_features(self.data)
+            self.folder.annotate({"plan_data": False} if self.ignores_plan_data else {})
 
     def _settings_to_record(self) -> dict[str, Any]:
         """Return the simulation settings to store in the run folder."""
@@ -332,6 +336,7 @@ class Session:
         )  # fmt: skip
         if self.folder is not None:
             write_models(self.folder, run, self.data)
+            write_classification(self.folder, run, self.data, self.counted)
         if self.folder is not None and scheduler.states:
             party_states.write(self.folder.path, scheduler.states)
         if self.folder is not None:
@@ -355,6 +360,7 @@ class Session:
         record = build_round_record(message, time, now - self.last, pace)
         self.last, self.phases = now, {}
         self.history.append(record)
+        self.counted = message if message.counts else self.counted
         for tracker in self.trackers:
             try:
                 tracker.round(record)

@@ -9,19 +9,20 @@ from itertools import islice
 from pathlib import Path
 from typing import Any, Final, final
 
+import msgspec
 from msgspec import UNSET
 
-from hansa.artifacts.records import MAX_MEMBERS, RunEnd, RunInfo, Status, build_round_record
-from hansa.artifacts.round_timing import decode_timing
+from hansa.artifacts.records import MAX_MEMBERS, RunEnd, RunInfo, Status
 from hansa.core.message import decode
-from hansa.core.protocol import Progress
 from hansa.deployment.hub.authorization import Resource, may
+from hansa.deployment.hub.reports.facts import describe_deployment
 from hansa.deployment.identity.names import HUB
 from hansa.deployment.process.spool import Spool
 from hansa.deployment.store import Record, Seat
 from hansa.deployment.wire.api import Event, RolePlacement, RunView, Submit
 from hansa.deployment.wire.data_shape import DataShape
 from hansa.deployment.wire.results import ResultList, RoleResult
+from hansa.deployment.wire.timeline import Timeline
 from hansa.deployment.wire.worker_messages import Described, Result
 
 _STATUS: dict[str, Status] = {"completed": "completed", "stopped": "stopped", "failed": "failed"}
@@ -92,13 +93,14 @@ def write_run(
     Args:
         folder: the run's output folder.
         record, view: the run.
-        rounds: its "round" events, consumed lazily while writing.
+        rounds: its events, consumed lazily while writing.
         traffic: message count and bytes that passed through the hub, by tag. Omitted if the privacy accounting relies
             on secret cohorts, because the message count reveals the cohort size.
         spool: stores large models.
         shape: the parties' common data shape, if they have one.
     """
     # Imported lazily, or every hub and node would load the report code and all learners at startup.
+    from hansa.artifacts.classification import Classification, read_pooled, select_results
     from hansa.monitoring.run_folder import RunFolder
 
     shutil.rmtree(folder, ignore_errors=True)
@@ -128,26 +130,23 @@ def write_run(
             signature={} if shape is None else _describe_signature(plan, shape),
         )
     )
-    start_time = previous_time = record.started or record.created
-    for event in rounds:
-        if event.progress is None:
-            continue
-        progress = decode(event.progress, Progress)
-        files.round(
-            build_round_record(progress, event.time - start_time, event.time - previous_time, decode_timing(event.pace))
-        )
-        previous_time = event.time
+    timeline, last_metrics = Timeline(), dict[str, float]()
+    for round_record in filter(None, map(timeline.add, rounds)):
+        files.round(round_record)
+        last_metrics = dict(round_record.metrics)
+    central = msgspec.json.decode(result.classification, type=Classification) if result.classification else None
+    pooled = None if timeline.counted is None else read_pooled(timeline.counted)
+    files.annotate(describe_deployment(record, view, timeline) | select_results(last_metrics, central, pooled))
     if params is not None:
         files.write_model(params, unshared=result.get_unshared())
     if result.best is not None:
         files.write_model(result.best, best=True, unshared=result.get_unshared(best=True))
-    end_time = record.ended or previous_time
     if record.status in _STATUS:
         files.end(
             RunEnd(
                 _STATUS[record.status],
                 record.cause,
-                end_time - start_time,
+                timeline.measure_seconds(record.ended),
                 _traffic_by_class(plan, traffic),
                 remedy=record.remedy,
                 answer=result.answer or {},

@@ -211,10 +211,10 @@ class Service:
         return folder
 
     def _rounds(self, run: str, loop: asyncio.AbstractEventLoop) -> Iterator[api.Event]:
-        """Yield a run's round events to a worker thread, loading one page at a time on the event loop."""
+        """Yield a run's events to a worker thread, loading one page at a time on the event loop."""
 
         async def page(after: int) -> list[api.Event]:
-            return self._hub.runs.table.events(run, after, kind="round")
+            return self._hub.runs.table.events(run, after)
 
         after = 0
         while events := asyncio.run_coroutine_threadsafe(page(after), loop).result():

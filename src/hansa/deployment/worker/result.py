@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from base64 import b64encode
 
-from msgspec import UNSET, UnsetType
+from msgspec import UNSET, UnsetType, json
 from msgspec.structs import replace
 
+from hansa.artifacts.classification import measure_central
 from hansa.artifacts.model_file import collect_unshared
 from hansa.artifacts.result_table import Tabular, describe_answer, to_csv
+from hansa.core.examples import Examples
 from hansa.core.learner import Learner
 from hansa.core.message import Message, encode, wire_size
 from hansa.core.params import Params
@@ -73,3 +75,12 @@ def add_unshared(result: Result, learner: Learner | None, max_bytes: int) -> Res
         return result if wire_size(extended) > max_bytes > 0 else extended
     except (ConfigError, MalformedMessage):  # the trained tensors must not be lost with the optional ones
         return result
+
+
+def add_classification(
+    result: Result, learner: Learner | None, final: Params, test: Examples, max_bytes: int
+) -> Result:
+    """Return the result with a classifier's ROC curves and confusion matrix on the server's test set, if they fit."""
+    measured = None if learner is None else measure_central(learner, final, test)
+    extended = result if measured is None else replace(result, classification=json.encode(measured))
+    return result if wire_size(extended) > max_bytes > 0 else extended

@@ -27,6 +27,7 @@ from hansa.horizontal.engine.sampling import Uniform
 from hansa.learners.capabilities import split_count
 from hansa.learners.metric_distribution import distribution
 from hansa.learners.metrics import Metric, own_metrics, values
+from hansa.learners.pooled_roc import pool_counts
 
 MAX_FEATURE_SCALE: Final = 20.0
 """The mean absolute feature value above which a run warns. Standardized features have about 1, pixels at most 16."""
@@ -239,7 +240,7 @@ async def report(
     """
     metrics, rule, metric_defs = dict(metrics), settings.stop, own_metrics(learner)
     parties: dict[str, dict[str, float]] = {}
-    notes = dict(notes)
+    notes, counts = dict(notes), pool_counts(())
     if not round and settings.evaluation.compare is not None:
         settings.evaluation.compare.check(partial or has_local_statistics(learner, params))
     if not round:
@@ -266,6 +267,7 @@ async def report(
         scores = await _evaluate_parties(settings, me, task, trained, unseen, busy)
         metrics |= _summarize_scores(scores, unseen, metric_defs)
         parties = {name: values(client_scores) for name, client_scores in scores.items()}
+        counts = pool_counts(client_scores for name, client_scores in scores.items() if name not in unseen)
         new_best = rule.updated(best, round, metrics)
     if last or rule.reached(new_best):
         if new_best.value is not None:
@@ -276,7 +278,7 @@ async def report(
             )
     note = "; ".join(f"{party}: {text}" for party, text in notes.items())
     client_results = dict(verdicts or {}), _limit_invited(invited or {}), _hash_model(params), dict(credits or {})
-    await me.send(OBSERVER, Progress(round, metrics, parties, note, *client_results))
+    await me.send(OBSERVER, Progress(round, metrics, parties, note, *client_results, counts))
     return replace(new_best, model=None) if new_best.model is params else new_best
 
 

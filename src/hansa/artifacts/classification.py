@@ -1,0 +1,153 @@
+"""A classifier's confusion matrix and one-vs-rest ROC curves, as a run's status stores them.
+
+They come from test data that the run evaluated: the central test set, measured with the final model on the machine
+that holds it, or the parties' pooled counts if the plan has the metric ``pooled_roc_auc``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, Final, Literal
+
+import msgspec
+import numpy as np
+
+from hansa.artifacts import prediction
+from hansa.core.examples import Examples, LocalData
+from hansa.core.learner import SupportsOutputScale, SupportsPredict
+from hansa.core.params import Params
+from hansa.core.protocol import Progress
+from hansa.core.tensor import Array
+from hansa.learners.pooled_roc import list_tasks, split_counts, trace_roc
+
+MAX_CLASSES: Final = 40
+"""The maximum number of classes that are tabulated."""
+_MAX_POINTS: Final = 200
+_BATCH_SIZE: Final = 256
+
+
+class Curve(msgspec.Struct, frozen=True):
+    """The ROC curve of one class against the rest.
+
+    Args:
+        label: the index of the positive class.
+        fpr, tpr: the curve's corners, thinned out if there are many.
+        auc: the area under the whole curve.
+        error: a bound on the error of ``auc`` that binning the scores causes.
+    """
+
+    label: int
+    fpr: list[float]
+    tpr: list[float]
+    auc: float
+    error: float = 0.0
+
+
+class Classification(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A model's results on one test set.
+
+    Args:
+        source: the central test set, or the union of the parties' test sets.
+        confusion: the (weighted) number of examples, by true class and then by predicted class.
+        curves: one for two classes; else one for each class that has examples.
+        round: the round after which the model was evaluated; None for the final model.
+        obstacle: why the rest is empty, as a clause.
+    """
+
+    source: Literal["central", "parties"]
+    confusion: list[list[float]] = []
+    curves: list[Curve] = []
+    round: int | None = None
+    obstacle: str = ""
+
+    def __post_init__(self) -> None:
+        k = len(self.confusion)
+        if any(len(row) != k for row in self.confusion) or any(
+            len(curve.fpr) != len(curve.tpr) or not 0 <= curve.label < k for curve in self.curves
+        ):
+            raise ValueError("the confusion matrix and the curves do not fit together")
+
+
+def measure_central(learner: Any, params: Params, test: Examples) -> Classification | None:
+    """Evaluate a classifier on a central test set; return None if there is none, or the targets are not classes."""
+    if not len(test):
+        return None
+    if isinstance(test, LocalData):
+        return Classification("central", obstacle="only the learner's own code reads the central test set")
+    if not test.labelled or test.y.ndim != 1 or test.y.dtype.kind not in "iub":
+        return None
+    if not (isinstance(learner, SupportsPredict) and isinstance(learner, SupportsOutputScale)):
+        return Classification("central", obstacle=f"{type(learner).__name__} does not expose the model's class scores")
+    try:
+        return _measure(learner, params, test)
+    except Exception as error:  # a user's model may raise anything, and the trained model must not be lost for a plot
+        return Classification("central", obstacle=f"predicting the central test set raised {type(error).__name__}")
+
+
+def _measure(learner: Any, params: Params, test: Examples) -> Classification | None:
+    sample = test.subset(np.arange(min(len(test), 2))).x
+    scale = learner.scale(params, sample)
+    if scale == "numbers":
+        return None
+    k = max(2, int(np.asarray(learner.predict(params, sample))[0].size))
+    if k > MAX_CLASSES:
+        return Classification("central", obstacle=f"the model has more than {MAX_CLASSES} classes")
+    batches = (test.subset(np.arange(s, min(s + _BATCH_SIZE, len(test)))).x for s in range(0, len(test), _BATCH_SIZE))
+    output = np.concatenate([np.asarray(learner.predict(params, x)) for x in batches])
+    if not np.isfinite(output).all():
+        return Classification("central", obstacle="the model's outputs are not finite")
+    labels, predicted = test.y.astype(np.int64), prediction.predict_classes(learner, params, sample, output)
+    scores = output.reshape(len(output), -1)
+    if scale != "scores":
+        scores = prediction.probabilities(learner, params, sample, output)
+    weights = np.ones(len(labels)) if test.weights is None else test.weights.astype(np.float64)
+    curves = []
+    for label in list_tasks(k):
+        ranks = np.unique(scores[:, min(label, scores.shape[1] - 1)], return_inverse=True)[1]
+        curves += _trace(label, *(np.bincount(ranks, weights * rows) for rows in (labels != label, labels == label)))
+    return Classification("central", np.bincount(labels * k + predicted, weights, k * k).reshape(k, k).tolist(), curves)
+
+
+def read_pooled(progress: Progress) -> Classification | None:
+    """Return the results in a round's pooled counts; None if it has no valid ones."""
+    parts = split_counts(np.array(progress.counts or ()))
+    if parts is None:
+        return None
+    confusion, histograms = parts
+    tasks = zip(list_tasks(len(confusion)), histograms, strict=True)
+    curves = [curve for label, counts in tasks for curve in _trace(label, counts[0], counts[1], binned=True)]
+    return Classification("parties", confusion.tolist(), curves, progress.round)
+
+
+def _trace(label: int, negatives: Array, positives: Array, binned: bool = False) -> list[Curve]:
+    """Return the curve of counts by ascending score; nothing if a class is absent."""
+    rates = trace_roc(negatives, positives)
+    if rates is None:
+        return []
+    fpr, tpr = rates
+    # A pair in one bin counts as half, but is really ordered one way or the other.
+    error = float(np.diff(fpr) @ np.diff(tpr)) / 2 if binned else 0.0
+    # Keep the first point of each step of 2 / _MAX_POINTS along the curve, and the one before, so that corners stay.
+    firsts = np.unique(np.floor((fpr + tpr) * _MAX_POINTS / 4), return_index=True)[1]
+    kept = np.unique(np.concatenate([firsts, firsts[1:] - 1, [len(fpr) - 1]]))
+    return [
+        Curve(label, fpr[kept].round(5).tolist(), tpr[kept].round(5).tolist(), float(np.trapezoid(tpr, fpr)), error)
+    ]
+
+
+def select_results(metrics: Mapping[str, float], *results: Classification | None) -> dict[str, Any]:
+    """Return the status entry for a run's results; empty if there are none.
+
+    A result on the central test set counts only if the last round, whose ``metrics`` are given, evaluated that set.
+    """
+    evaluated = any(name.startswith("test_") for name in metrics)
+    kept: Sequence[Classification] = [r for r in results if r is not None and (evaluated or r.source != "central")]
+    return {"classification": msgspec.to_builtins(kept)} if kept else {}
+
+
+def read_results(status: Mapping[str, Any]) -> list[Classification]:
+    """Return the results in a run's status; nothing if they are missing or malformed."""
+    try:
+        return msgspec.convert(status.get("classification", []), list[Classification])
+    except (msgspec.ValidationError, UnicodeEncodeError):
+        return []

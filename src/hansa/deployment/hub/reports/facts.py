@@ -1,0 +1,41 @@
+"""The entries of a networked run's status that a simulation lacks: its hub's status, its machines and its datasets."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from hansa.artifacts.records import MAX_MEMBERS
+from hansa.deployment.hub.run_events import request_of
+from hansa.deployment.store import Record
+from hansa.deployment.wire.api import RunView
+from hansa.deployment.wire.timeline import Timeline
+from hansa.deployment.wire.waiting import describe_wait
+
+
+def list_datasets(record: Record) -> dict[str, str]:
+    """Return the name of the dataset that the nodes of each data-owning role were asked for."""
+    request = request_of(record)
+    return {
+        name: (request.roles[name].data if name in request.roles else "") or request.data
+        for name, role in record.described.roles.items()
+        if role.owns
+    }
+
+
+def describe_deployment(record: Record, view: RunView, timeline: Timeline) -> dict[str, Any]:
+    """Return the entries to merge into ``status.json``; :mod:`hansa.reporting.facts` reads them."""
+    plan, datasets = record.described, list_datasets(record)
+    # The roles of one party come first, so that the limit never cuts off a server.
+    seats = sorted(view.participants, key=lambda seat: plan.is_one_of_several(seat.party))[:MAX_MEMBERS]
+    roles = {seat.party: plan.role_of(seat.party) for seat in seats}
+    return {
+        "status": record.status,
+        "began": timeline.began or record.created,
+        "deployment": {
+            "started": timeline.began is not None or record.status == "running",
+            "waiting": describe_wait(view),
+            "hosts": {seat.party: seat.host for seat in seats},
+            "roles": roles,
+            "datasets": {party: datasets[role] for party, role in roles.items() if role in datasets},
+        },
+    }

@@ -1,0 +1,58 @@
+"""A run's round records and running time, derived from its events.
+
+Time in the queue, the wait for approvals and the pause before a resume belong to no round.
+"""
+
+from __future__ import annotations
+
+from typing import Final, final
+
+from hansa.artifacts.records import RoundRecord, build_round_record
+from hansa.artifacts.round_timing import decode_timing
+from hansa.core.message import decode
+from hansa.core.protocol import Progress
+from hansa.deployment.wire.api import Event
+
+# Status events have no type, and stored ones keep their text.
+_INVITING: Final = "inviting parties"
+_STARTING: Final = "runs with "
+
+
+@final
+class Timeline:
+    """Follows a run's events in order.
+
+    >>> timeline = Timeline()
+    >>> for time, text in ((0.0, "inviting parties"), (3600.0, "runs with 3 parties")):
+    ...     timeline.add(Event(1, time, "", "status", "", None, text))
+    >>> timeline.began, timeline.measure_seconds(3602.0)
+    (3600.0, 2.0)
+
+    Attributes:
+        began: when the run first started, in POSIX seconds; None if it has not.
+        counted: the latest report with the parties' pooled counts, if any.
+    """
+
+    def __init__(self) -> None:
+        self.began: float | None = None
+        self.counted: Progress | None = None
+        self._elapsed = 0.0
+        self._since: float | None = None  # the start of the current round; None between attempts
+
+    def add(self, event: Event) -> RoundRecord | None:
+        """Take the next event, and return its record if it reports a round."""
+        if event.kind == "status" and event.text.startswith(_STARTING):
+            self.began, self._since = self.began or event.time, event.time
+        elif event.kind == "status" and event.text == _INVITING:
+            self._since = None
+        if event.progress is None:
+            return None
+        progress = decode(event.progress, Progress)
+        seconds = 0.0 if self._since is None else max(0.0, event.time - self._since)
+        self.began, self._since, self._elapsed = self.began or event.time, event.time, self._elapsed + seconds
+        self.counted = progress if progress.counts else self.counted
+        return build_round_record(progress, self._elapsed, seconds, decode_timing(event.pace))
+
+    def measure_seconds(self, now: float | None) -> float:
+        """Return the time in completed rounds, plus that of the current one up to ``now``."""
+        return self._elapsed + (0.0 if self._since is None or now is None else max(0.0, now - self._since))

@@ -1,0 +1,313 @@
+"""The report of an analysis: its question in words, its answer as a table, and a plot that suits the query.
+
+The answer is read from the run's status as plain data, so no query's code is needed.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final
+from urllib.parse import quote
+
+import msgspec
+
+from hansa.artifacts import result_table
+from hansa.artifacts.saved_run import SavedRun
+from hansa.reporting import facts, svg_charts
+from hansa.reporting.html import figures, paragraph, table
+from hansa.reporting.svg_charts import Series, text
+from hansa.reporting.svg_plots import draw_columns, draw_heatmap, draw_intervals, draw_probabilities
+
+CSV: Final = "answer.csv"
+"""The name under which a browser downloads the answer."""
+MAX_ROWS: Final = 200
+"""The maximum number of rows in the answer's table."""
+_MAX_PLOTS: Final = 12
+_INTERCEPT: Final = "(intercept)"
+_MAX_INLINE_CSV: Final = 1 << 20
+
+QUESTIONS: Final[Mapping[str, str]] = {
+    "statistics": "What are the count, mean and standard deviation of {columns}?",
+    "histogram": "How is {column} distributed?",
+    "quantiles": "What are the quantiles {shares} of {columns}?",
+    "quantile_sketch": "What are the approximate quantiles {shares} of {columns}?",
+    "correlation": "How are {columns} correlated?",
+    "quality": "How many values of {columns} are missing or out of range?",
+    "contingency": "Are {rows} and {columns} independent?",
+    "comparison": "Does the mean of {column} differ by {by}?",
+    "drift": "Does the distribution of {column} differ between the parties?",
+    "regression": "How does {target} depend on {columns} in a {family} regression?",
+    "survival": "What is the survival curve over {time}, with the event {event}{grouping}?",
+    "cox": "How does the hazard of {event} over {time} depend on {columns}?",
+    "principal_components": "What are the principal components of {columns}?",
+    "kmeans": "Which {clusters} clusters does k-means find in {columns}?",
+    "gaussian_mixture": "Which mixture of {groups} Gaussians fits {columns}?",
+    "frequent_values": "Which values of {column} are the most frequent?",
+    "frequency_sketch": "Which values of {column} occur at least {least} times?",
+    "distinct_values": "How many distinct values of {columns} are there?",
+}
+"""Each built-in query as a question, with its settings as fields."""
+
+
+class Answer(msgspec.Struct, frozen=True):
+    """A query's answer as a run's status stores it; see :class:`hansa.analytics.Answer`. Null stands for NaN."""
+
+    rows: list[str]
+    names: list[str]
+    values: list[list[float | None]]
+    notes: dict[str, float | None] = {}
+    remarks: list[str] = []
+    texts: dict[str, list[str]] = {}
+
+    def __post_init__(self) -> None:
+        lengths = {len(column) for column in (self.rows, *self.values, *self.texts.values())}
+        if len(lengths) > 1 or len(self.names) != len(self.values):
+            raise ValueError("the columns differ in length")
+
+    def get_column(self, name: str) -> list[float]:
+        """Return a column, with NaN where it is suppressed or missing."""
+        values = self.values[self.names.index(name)] if name in self.names else [None] * len(self.rows)
+        return [math.nan if value is None else value for value in values]
+
+    def get_matrix(self, names: Sequence[str] | None = None) -> list[tuple[float, ...]]:
+        """Return the values of the named columns, or of all, by row."""
+        columns = [*map(self.get_column, self.names if names is None else names)]
+        return [tuple(column[row] for column in columns) for row in range(len(self.rows))]
+
+
+def get_query(run: SavedRun) -> tuple[str, Mapping[str, Any]]:
+    """Return the standard name and the settings of an analysis's query."""
+    query = facts.get_table(facts.get_table(facts.read_settings(run), "protocol"), "query")
+    return facts.look_up("queries", query.get("name"))[0], {key: query[key] for key in query if key != "name"}
+
+
+def describe_question(name: str, settings: Mapping[str, Any]) -> str:
+    """Return a query as a question; for a user's own query, its name.
+
+    >>> describe_question("correlation", {"columns": ["age", "chol", "bmi"]})
+    'How are age, chol and bmi correlated?'
+    """
+    fields = defaultdict(lambda: "…", {key: format_setting(value) for key, value in settings.items()})
+    fields["grouping"] = f", by {settings['by']}" if settings.get("by") else ""
+    return QUESTIONS[name].format_map(fields) if name in QUESTIONS else f"The query {name or 'of the plan'}."
+
+
+def format_setting(value: object) -> str:
+    """Format a query's setting for a sentence."""
+    if isinstance(value, Mapping):
+        return "; ".join(f"{key}: {format_setting(item)}" for key, item in value.items())
+    if isinstance(value, list | tuple):
+        items = [*map(format_setting, value[:12]), *([f"{len(value) - 12} more"] * (len(value) > 12))]
+        return " and ".join(filter(None, (", ".join(items[:-1]), *items[-1:])))
+    return f"{value:.12g}" if isinstance(value, float) else str(value)
+
+
+def render_answer(run: SavedRun, at: str) -> str:
+    """Render an analysis's question and, once it has one, its answer.
+
+    Args:
+        run: the run.
+        at: the URL prefix of its files; empty for a static page, which embeds the CSV file.
+    """
+    name, settings = get_query(run)
+    question = paragraph(describe_question(name, settings), "lead")
+    try:
+        answer = msgspec.json.decode(result_table.get_answer(run.status, "json"), type=Answer)
+    except (msgspec.MsgspecError, UnicodeError):
+        printed = result_table.get_answer(run.status, "text")
+        return question + (f"<pre>{text(printed)}</pre>" if printed else paragraph(_explain_absence(run)))
+    plots = PLOTS.get(name, _plot_columns)(answer, settings)[:_MAX_PLOTS] if answer.rows else []
+    notes = [(key.replace("_", " "), _format_cell(value), "") for key, value in answer.notes.items()]
+    csv = result_table.get_answer(run.status, "csv")
+    url = at + CSV if at else f"data:text/csv;charset=utf-8,{quote(csv, errors='replace')}"
+    link = f'<p class="above screen"><a href="{text(url)}" download="{CSV}">Download as CSV</a></p>'
+    return (
+        question
+        + figures(notes)
+        + "".join(paragraph(remark, "faint") for remark in answer.remarks)
+        + f'<div class="answer"><div class="charts">{"".join(f"<div>{plot}</div>" for plot in plots)}</div>'
+        + f"<div>{_render_table(answer)}{link * bool(at or len(csv) <= _MAX_INLINE_CSV)}</div></div>"
+    )
+
+
+def _explain_absence(run: SavedRun) -> str:
+    status = facts.get_status(run)
+    if status not in facts.ENDED:
+        return "There is no answer yet."
+    if status != "completed":
+        return "The run ended without an answer."
+    return "The answer is not among these files: it is on the server's machine, or you may not fetch it."
+
+
+def _render_table(answer: Answer) -> str:
+    columns = [
+        [label or _format_cell(value) for value, label in zip(values, answer.texts.get(name, [""] * len(values)), strict=True)]
+        for name, values in zip(answer.names, answer.values, strict=True)
+    ]  # fmt: skip
+    rows = [*zip(answer.rows, *columns, strict=True)]
+    notes = ["A dash marks a value that is suppressed as a small cell, or undefined."] * any("–" in row for row in rows)
+    notes += [f"The first {MAX_ROWS} of {len(rows):,} rows; the CSV file has all."] * (len(rows) > MAX_ROWS)
+    head = ["", *(name.replace("_", " ") for name in answer.names)]
+    return table(head, rows[:MAX_ROWS]) + paragraph(" ".join(notes), "faint")
+
+
+def _format_cell(value: float | None) -> str:
+    if value is None or math.isnan(value):
+        return "–"
+    return f"{value:,.0f}" if 1e4 <= abs(value) < 1e16 else f"{value:.5g}"
+
+
+def _plot_columns(answer: Answer, _: Mapping[str, Any]) -> list[str]:
+    """Plot each column as bars by row."""
+    return [_draw_bars(name.replace("_", " "), answer.rows, answer.get_column(name)) for name in answer.names]
+
+
+def _draw_bars(title: str, labels: Sequence[str], values: Sequence[float]) -> str:
+    known = [(label, value) for label, value in zip(labels, values, strict=True) if not math.isnan(value)]
+    first = f", first {svg_charts.MAX_BARS}" * (len(known) > svg_charts.MAX_BARS)
+    return svg_charts.bars(title + first, dict(known[: svg_charts.MAX_BARS]), format_value=_format_cell)
+
+
+def _plot_histogram(answer: Answer, settings: Mapping[str, Any]) -> list[str]:
+    column = str(settings.get("column", ""))
+    return [draw_columns(f"Histogram of {column}", answer.rows, answer.get_column("count"), column)]
+
+
+def _plot_statistics(answer: Answer, _: Mapping[str, Any]) -> list[str]:
+    """Plot each column on its own axis, since their units differ."""
+    bins = [name for name in answer.names if "/" in name]
+    if bins:
+        return [
+            draw_columns(f"Histogram of {row}", bins, counts, "bin, from low to high")
+            for row, counts in zip(answer.rows, answer.get_matrix(bins), strict=True)
+        ]
+    return [
+        draw_intervals(f"{row}: mean ± standard deviation", {row: (mean - std, mean, mean + std)}, _get_unit(answer, i))
+        for i, (row, (mean, std)) in enumerate(zip(answer.rows, answer.get_matrix(["mean", "deviation"]), strict=True))
+    ]
+
+
+def _get_unit(answer: Answer, row: int) -> str:
+    return "days since 1970" if any("-" in texts[row][1:] for texts in answer.texts.values()) else ""
+
+
+def _plot_quantiles(answer: Answer, _: Mapping[str, Any]) -> list[str]:
+    return [
+        draw_intervals(
+            f"Quantiles of {row}",
+            {name: (math.nan, value, math.nan) for name, value in zip(answer.names, values, strict=True)},
+            _get_unit(answer, index) or row,
+        )
+        for index, (row, values) in enumerate(zip(answer.rows, answer.get_matrix(), strict=True))
+    ]
+
+
+def _plot_correlation(answer: Answer, _: Mapping[str, Any]) -> list[str]:
+    return [
+        draw_heatmap("Pearson correlation", answer.rows, answer.names, answer.get_matrix(), "{:.2f}".format, full=1)
+    ]
+
+
+def _plot_contingency(answer: Answer, _: Mapping[str, Any]) -> list[str]:
+    return [draw_heatmap("Counts", answer.rows, answer.names, answer.get_matrix(), _format_cell)]
+
+
+def _plot_components(answer: Answer, _: Mapping[str, Any]) -> list[str]:
+    *loadings, ratios = answer.get_matrix()
+    names = [name.replace("component ", "PC") for name in answer.names]
+    return [
+        svg_charts.bars("Explained variance", dict(zip(names, ratios, strict=True)), format_value="{:.1%}".format),
+        draw_heatmap("Loadings", answer.rows[:-1], names, loadings, "{:.2f}".format, full=1),
+    ]
+
+
+def _plot_quality(answer: Answer, settings: Mapping[str, Any]) -> list[str]:
+    return [plot for name, plot in zip(answer.names, _plot_columns(answer, settings), strict=True) if name != "rows"]
+
+
+def _plot_comparison(answer: Answer, settings: Mapping[str, Any]) -> list[str]:
+    groups = zip(answer.rows, answer.get_matrix(["count", "mean", "deviation"]), strict=True)
+    rows = {
+        row: (mean - error, mean, mean + error)
+        for row, (n, mean, std) in groups
+        for error in [std / math.sqrt(n) if n > 0 else math.nan]
+    }
+    return [draw_intervals("Group means ± standard error", rows, str(settings.get("column", "")))]
+
+
+def _list_intervals(answer: Answer) -> dict[str, tuple[float, float, float]]:
+    """Return each coefficient with its confidence interval, without the intercept, whose scale would dwarf them."""
+    rows = zip(answer.rows, answer.get_matrix(["low", "coefficient", "high"]), strict=True)
+    return {row: (low, beta, high) for row, (low, beta, high) in rows if row != _INTERCEPT or len(answer.rows) == 1}
+
+
+def _plot_regression(answer: Answer, _: Mapping[str, Any]) -> list[str]:
+    return [draw_intervals("Coefficients with 95% confidence intervals", _list_intervals(answer), "coefficient", 0.0)]
+
+
+def _plot_hazards(answer: Answer, _: Mapping[str, Any]) -> list[str]:
+    title = "Hazard ratios with 95% confidence intervals"
+    return [draw_intervals(title, _list_intervals(answer), "hazard ratio, log scale", 0.0, log=True)]
+
+
+def _plot_survival(answer: Answer, settings: Mapping[str, Any]) -> list[str]:
+    try:
+        times = [float(row) for row in answer.rows]
+    except ValueError:
+        return []
+    groups = [name.removesuffix("survival") for name in answer.names if name.endswith("survival")]
+    series, bands = [], []
+    for group in groups[: svg_charts.STYLES]:
+        curve, low, high = (_make_steps(times, answer.get_column(group + name)) for name in ("survival", "low", "high"))
+        series.append(Series(group.strip(" :_") or "all rows", curve))
+        bands.append([*low, *reversed(high)])
+    title = "Kaplan-Meier estimate with 95% confidence band"
+    return [draw_probabilities(title, series, (str(settings.get("time", "time")), "survival probability"), bands)]
+
+
+def _make_steps(times: Sequence[float], values: Sequence[float]) -> list[tuple[float, float]]:
+    """Return the corners of a right-continuous step function that starts at 1 and ends at its last known value.
+
+    >>> _make_steps([2.0, 3.0], [0.5, math.nan])
+    [(0.0, 1.0), (2.0, 1.0), (2.0, 0.5)]
+    """
+    points = [(min(0.0, times[0]), 1.0)]
+    for time, value in zip(times, values, strict=True):
+        if not math.isnan(value):
+            points += [(time, points[-1][1]), (time, value)]
+    return points
+
+
+def _plot_counts(answer: Answer, settings: Mapping[str, Any]) -> list[str]:
+    return [_draw_bars(f"Rows by {settings.get('column', 'value')}", answer.rows, answer.get_column("count"))]
+
+
+def _plot_distinct(answer: Answer, _: Mapping[str, Any]) -> list[str]:
+    estimates = zip(answer.rows, answer.get_matrix(["distinct", "standard_error"]), strict=True)
+    rows = {row: (value - error, value, value + error) for row, (value, error) in estimates}
+    return [draw_intervals("Distinct values ± standard error", rows, "distinct values")]
+
+
+PLOTS: Final[Mapping[str, Callable[[Answer, Mapping[str, Any]], list[str]]]] = {
+    "statistics": _plot_statistics,
+    "histogram": _plot_histogram,
+    "drift": _plot_histogram,
+    "quantiles": _plot_quantiles,
+    "quantile_sketch": _plot_quantiles,
+    "correlation": _plot_correlation,
+    "quality": _plot_quality,
+    "contingency": _plot_contingency,
+    "comparison": _plot_comparison,
+    "regression": _plot_regression,
+    "survival": _plot_survival,
+    "cox": _plot_hazards,
+    "principal_components": _plot_components,
+    "kmeans": _plot_columns,
+    "gaussian_mixture": _plot_columns,
+    "frequent_values": _plot_counts,
+    "frequency_sketch": _plot_counts,
+    "distinct_values": _plot_distinct,
+}
+"""The plots of each built-in query. Any other query gets one bar chart per column."""

@@ -1,0 +1,115 @@
+"""The report's section on data flows: what each role received or can receive, and the privacy guarantee."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from typing import Final, Literal
+
+from hansa.artifacts.saved_run import SavedRun
+from hansa.core.protocol import OBSERVER
+from hansa.privacy.statement import Disclosure, Statement
+from hansa.reporting import facts
+from hansa.reporting.html import count, key_value_table, paragraph, size
+from hansa.reporting.svg_charts import text
+
+_HUB: Final = "hub"
+_MAX_MACHINES: Final = 6
+
+
+def render_disclosures(run: SavedRun) -> str:
+    """Render the protocol's declared disclosures, in the past tense only for messages that were counted."""
+    statement = run.statement
+    if statement is None:
+        return ""
+    started, ended = facts.has_started(run), facts.get_status(run) in facts.ENDED
+    if started is False and ended:
+        return paragraph("The run never started, so no party sent a message.")
+    sent = [disclosure for disclosure in statement.disclosures if _was_sent(run, disclosure)]
+    possible = [disclosure for disclosure in statement.disclosures if _was_sent(run, disclosure) is None]
+    if started is False:
+        lead, verb = "Nothing has been sent. If the run starts, only these messages can leave a party.", "would receive"
+    elif not ended:
+        lead, verb = "Only these messages can leave a party. They are counted when the run ends.", "can receive"
+    elif possible:
+        reason = "the hub cannot read messages between nodes" if run.traffic else "the run has no message counts"
+        lead, verb = f"Only these messages could leave a party. Not all are counted: {reason}.", "may have received"
+    else:
+        lead, verb = "Only these messages left a party." if sent else "No party sent a message.", ""
+    cards = _render_cards(run, sent, "received") + _render_cards(run, possible, verb)
+    effects = "".join(f"<li>{text(effect)}</li>" for _, effect in statement.protections)
+    return (
+        paragraph(f"{lead} Each is described by what its receiver learns." if cards else lead)
+        + (f'<div class="cards">{cards}</div>' if cards else "")
+        + (f'<h3>Aggregation pipeline</h3><ul class="effects">{effects}</ul>' if effects else "")
+        + _render_guarantee(statement, "Guarantee" if started else "Planned guarantee")
+    )
+
+
+def _was_sent(run: SavedRun, disclosure: Disclosure) -> bool | None:
+    """Return whether a message of this class was sent; None if the run cannot tell, or not yet."""
+    if facts.get_status(run) not in facts.ENDED:
+        return None
+    if disclosure.receiver == OBSERVER:
+        return bool(run.records)
+    if run.traffic.get(disclosure.message, {}).get("messages"):
+        return True
+    if not run.traffic:
+        return None
+    # A hub knows the class of only those messages that one of its own programs sends or receives.
+    at_hub = any(_list_machines(run, role) == [_HUB] for role in (disclosure.receiver, disclosure.senders))
+    return False if run.virtual or at_hub else None
+
+
+def _list_machines(run: SavedRun, role: str) -> list[str]:
+    hosts, members = facts.get_placement(run, "hosts"), run.table("members")
+    parties = [party for party, own in facts.get_placement(run, "roles").items() if own == role]
+    started = facts.has_started(run)
+    return [*dict.fromkeys(hosts.get(party, party) for party in parties if not (started and members.get(party)))]
+
+
+def _name_role(run: SavedRun, role: str) -> str:
+    """Return a role's name with its machines, if they are few."""
+    machines = _list_machines(run, role)
+    return f"{role} ({', '.join(machines)})" if 0 < len(machines) <= _MAX_MACHINES else role
+
+
+def _render_cards(run: SavedRun, disclosures: Sequence[Disclosure], verb: str) -> str:
+    receivers = Counter(disclosure.message for disclosure in disclosures)
+    cards = []
+    for receiver in dict.fromkeys(disclosure.receiver for disclosure in disclosures):
+        received = [disclosure for disclosure in disclosures if disclosure.receiver == receiver]
+        name = _name_role(run, receiver)
+        if receiver == OBSERVER:
+            owner = run.table("settings").get("owner")
+            name = f"run's owner ({owner})" if owner else "run's owner"
+        elif received[0].several:  # the counts do not show that every party of the role got every message
+            name = f"{receiver}s{name.removeprefix(receiver)}"
+        items = "".join(_render_item(run, item, receivers[item.message] > 1) for item in received)
+        cards.append(f"<div><h3>The {text(name)} {verb}</h3><ul>{items}</ul></div>")
+    return "".join(cards)
+
+
+def _render_item(run: SavedRun, disclosure: Disclosure, shared: bool) -> str:
+    sent = run.traffic.get(disclosure.message)
+    bytes_sent = size(sent["bytes"]).replace(" ", "\N{NO-BREAK SPACE}") if sent else ""
+    volume = f": {count(sent['messages'], 'message')}, {bytes_sent}{' to all roles' * shared}" if sent else ""
+    machines = _list_machines(run, disclosure.senders)
+    senders = f"{disclosure.senders} ({machines[0]})" if len(machines) == 1 else disclosure.senders
+    return f"<li>{text(disclosure.discloses)}<small>from {text(senders + volume)}</small></li>"
+
+
+def _rate_guarantee(statement: Statement) -> Literal["good", "open"]:
+    """Return the guarantee's CSS class, which is green only if differential privacy holds."""
+    void = any(guarantee.voided_by for guarantee in statement.model_guarantees)
+    has_dp = statement.dp or "no differential privacy" not in statement.guarantee  # 0.2.0 stored only the prose
+    return "good" if statement.protects and has_dp and not void else "open"
+
+
+def _render_guarantee(statement: Statement, label: str) -> str:
+    kind = _rate_guarantee(statement)
+    if not statement.dp:
+        warnings = "".join(f" {text(warning)}" for warning in statement.warnings)
+        return f'<p class="guarantee {kind}"><strong>{label}:</strong> {text(statement.guarantee)}.{warnings}</p>'
+    rows = key_value_table([(name.strip(), value) for name, value in statement.rows()])
+    return f'<div class="guarantee {kind}"><h3>{label}</h3>{rows}</div>'

@@ -1,0 +1,176 @@
+"""What a run has done so far, read from its folder. Reports, model cards and the console state these facts alike.
+
+A plan says what was asked for. Whether the run started, which data it read and who contributed is known only from the
+status and the round records, so nothing here infers an event from the plan.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import lru_cache
+from typing import Any, Final, Literal, NamedTuple
+
+from hansa.artifacts.saved_run import SavedRun
+from hansa.config import catalog, registry
+from hansa.config.toml import tables_of
+from hansa.errors import ConfigError
+
+ENDED: Final = frozenset({"completed", "stopped", "interrupted", "failed"})
+"""The statuses of a run that has ended."""
+STATUS_CLASSES: Final = {"completed": "good", "failed": "bad", "damaged": "bad"}
+"""The CSS class of a status; any other is "open"."""
+
+
+class Kind(NamedTuple):
+    """A kind of run: its heading, how its data is partitioned, and what it produces."""
+
+    title: str
+    layout: Literal["horizontal", "vertical", "decentralized"]
+    output: Literal["model", "answer", "other"]
+
+
+_TRAINING: Final = Kind("Federated training", "horizontal", "model")
+_BY_FAMILY: Final = {
+    "Vertical alignment and feature selection": Kind("Vertical feature analysis", "vertical", "other"),
+    "Vertical training": Kind("Vertical federated training", "vertical", "model"),
+    "Vertical inference": Kind("Vertical inference", "vertical", "other"),
+    "Decentralized": Kind("Decentralized training", "decentralized", "model"),
+    "Federated analytics": Kind("Federated analysis", "horizontal", "answer"),
+}
+_BY_PROTOCOL: Final = {
+    **dict.fromkeys(("psi", "unbalanced_psi"), Kind("Private set intersection", "vertical", "other")),
+    "cross_site": Kind("Cross-site evaluation", "horizontal", "other"),
+    "federaser": Kind("Federated unlearning", "horizontal", "model"),
+}
+_describe_group = lru_cache(catalog.describe)
+
+
+def get_table(parent: Mapping[str, Any], key: str) -> Mapping[str, Any]:
+    """Return a nested table; empty if it is missing or has another type."""
+    value = parent.get(key)
+    return value if isinstance(value, Mapping) else {}
+
+
+def read_settings(run: SavedRun) -> Mapping[str, Any]:
+    """Return the plan's settings, with their defaults if the folder records them, and without an unused ``[data]``."""
+    settings = get_table(run.table("statement"), "settings")
+    if not settings:
+        try:
+            settings = tables_of(run.plan)
+        except ConfigError:
+            return {}
+    return drop_unused_data(run, settings)
+
+
+def reads_plan_data(run: SavedRun) -> bool:
+    """Return whether the run read the plan's ``[data]``. Nodes never do, nor does a simulation that was passed data."""
+    return run.virtual and run.status.get("plan_data") is not False
+
+
+def drop_unused_data(run: SavedRun, settings: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return a plan's tables without ``[data]``, unless the run read it."""
+    return settings if reads_plan_data(run) else {key: value for key, value in settings.items() if key != "data"}
+
+
+def look_up(group: str, name: object) -> tuple[str, str, str]:
+    """Return a component's standard name, family and summary; the last two are empty unless it is built in.
+
+    >>> look_up("protocols", "align")[:2]
+    ('psi', 'Vertical alignment and feature selection')
+    """
+    standard = registry.standard_name(group, name) if isinstance(name, str) else ""
+    return standard, *_describe_group(group).get(standard, ("", ""))
+
+
+def get_kind(run: SavedRun) -> Kind:
+    """Return the kind of a run, from its protocol."""
+    settings = read_settings(run)
+    protocol = get_table(settings, "protocol")
+    name, family, _ = look_up("protocols", protocol.get("name"))
+    if family:
+        return _BY_PROTOCOL.get(name) or _BY_FAMILY.get(family, _TRAINING)
+    return (
+        _TRAINING if "learner" in settings or run.number("parameters") else Kind("Federated run", "horizontal", "other")
+    )
+
+
+def get_status(run: SavedRun) -> str:
+    """Return the run's status. One whose nodes have not all answered its offer is "waiting"."""
+    status = str(run.status.get("status") or "unknown")
+    return "waiting" if status == "joining" else status
+
+
+def has_started(run: SavedRun) -> bool | None:
+    """Return whether any program of the run was started; None if a hub of 0.2.0 left that open."""
+    if run.virtual or run.records or run.traffic or get_status(run) == "completed":
+        return True
+    started = run.table("deployment").get("started")
+    return started if isinstance(started, bool) else None
+
+
+def count_rounds(run: SavedRun) -> int:
+    """Return the last completed round."""
+    return max((record.round for record in run.records), default=0)
+
+
+def get_placement(run: SavedRun, key: Literal["hosts", "roles", "datasets"]) -> dict[str, str]:
+    """Return the machine, role or dataset name of each party of a networked run."""
+    return {str(party): str(value) for party, value in get_table(run.table("deployment"), key).items()}
+
+
+def name_party(run: SavedRun, party: str) -> str:
+    """Return a party's name with its machine, if that has another name: ``guest (cleveland)``."""
+    host = get_table(run.table("deployment"), "hosts").get(party, party)
+    return party if host == party else f"{party} ({host})"
+
+
+def list_datasets(run: SavedRun) -> dict[str, list[str]]:
+    """Return the names of the datasets that the run's nodes were asked for, or the sources that a simulation read.
+
+    Each has the machines or parties that hold it, unless it is the only one.
+    """
+    holders: dict[str, list[str]] = {}
+    if not run.virtual:
+        hosts = get_placement(run, "hosts")
+        for party, dataset in get_placement(run, "datasets").items():
+            holders.setdefault(dataset, []).append(hosts.get(party, party))
+    data = get_table(read_settings(run), "data")
+    for role, sources in get_table(data, "roles").items():
+        for party, source in (sources if isinstance(sources, Mapping) else {role: sources}).items():
+            holders.setdefault(str(source), []).append(str(party))
+    if data.get("source"):
+        holders[str(data["source"])] = []
+    return {name: [] for name in holders} if len(holders) == 1 else holders
+
+
+def describe_data(run: SavedRun) -> str:
+    """Describe the data of a run in one phrase."""
+    named = "; ".join(f"{name} at {', '.join(at)}" if at else name for name, at in list_datasets(run).items())
+    if not run.virtual:
+        return f"{named} (bound by each node)" if named else "the nodes' own; the hub did not record its name"
+    return named or ("passed in Python" if run.plan else "")
+
+
+def list_contributors(run: SavedRun, recent: int | None = None) -> list[str] | None:
+    """Return the parties with an update in some round's aggregate; None if the rounds do not record them.
+
+    Args:
+        run: the run.
+        recent: the number of latest rounds to scan; None for all.
+    """
+    rounds = [record for record in run.records[-(recent or 0) :] if record.round]
+    contributors: dict[str, None] = {}
+    for record in rounds:
+        if not record.invited:
+            return None
+        contributors.update((party, None) for party, reason in record.invited.items() if not reason)
+        if len(contributors) == run.number("parties"):
+            break
+    return [*contributors] if rounds else None
+
+
+def list_compression_stages(run: SavedRun) -> list[str]:
+    """Return the names of the plan's stages that compress an update."""
+    stages = read_settings(run).get("aggregation")
+    names = [stage.get("name") for stage in stages if isinstance(stage, Mapping)] if isinstance(stages, list) else []
+    return [standard for standard, family, _ in (look_up("stages", name) for name in names) if family == "Compression"]
