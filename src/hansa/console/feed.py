@@ -18,6 +18,7 @@ from hansa.artifacts.records import RoundRecord
 from hansa.artifacts.saved_run import SavedRun
 from hansa.artifacts.strict_json import dumps, finite
 from hansa.console.cached_value import CachedValue
+from hansa.console.run_rows import RunRow
 from hansa.errors import ConfigError
 from hansa.reporting import report
 from hansa.reporting.details import DETAILS, baseline_levels, curve_groups
@@ -68,12 +69,16 @@ class RunEvent:
 class Source(Protocol):
     """The runs that a console shows."""
 
-    def newest(self, first: int, most: int, words: str = "") -> tuple[list[SavedRun], int]:
-        """Return a page of runs with their latest results, newest first, and the number of older runs.
+    @property
+    def notice(self) -> str:
+        """What a reader of the latest :meth:`list_rows` must know, such as that they lack metrics; empty if nothing."""
+        ...
 
-        Args:
-            first, most: the page's offset and maximum size.
-            words: a case-insensitive substring of the run's name; empty for all.
+    def list_rows(self) -> list[RunRow]:
+        """Return all runs, as rows of the table.
+
+        Raises:
+            HansaError: their hub refuses, or is unreachable.
         """
         ...
 

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import os
+import threading
 from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO, final
 
 from hansa.artifacts.saved_run import IncrementalReader, SavedRun, read_tail
 from hansa.console.feed import RunEvent
+from hansa.console.run_rows import RunRow, make_row
 from hansa.errors import ConfigError
 from hansa.monitoring.run_folder import holds_run
+from hansa.reporting.facts import get_status
 
 
 @final
@@ -28,18 +31,45 @@ class Folders:
         if holds_run(folder):
             raise ConfigError(f"{folder} is a single run; pass its parent folder instead: {folder.resolve().parent}")
         self._folder = folder
+        self._rows: dict[str, tuple[object, RunRow]] = {}
+        self._readers: dict[str, IncrementalReader] = {}
+        self._lock = threading.Lock()
+        self.notice = ""
+
+    def list_rows(self) -> list[RunRow]:
+        """Return a row for each run, reading only the files that have changed. A corrupt run is listed as damaged."""
+        with self._lock:
+            rows, readers = {}, {}
+            for modified, name in self._scan():
+                stamp = [_stamp(os.path.join(self._folder, name, file)) for file in ("status.json", "metrics.jsonl")]
+                reader, cached = self._readers.get(name), self._rows.get(name)
+                if cached is None or cached[0] != stamp:
+                    reader = reader or IncrementalReader(self._folder / name)
+                    try:
+                        cached = stamp, make_row(reader.read(), modified)
+                    except ConfigError as error:
+                        cached = stamp, RunRow(name, name, "damaged", str(error), modified)
+                rows[name] = cached
+                if reader is not None and cached[1].status == "running":
+                    readers[name] = reader
+            self._rows, self._readers = rows, readers
+        return [row for _, row in rows.values()]
+
+    def _scan(self) -> list[tuple[float, str]]:
+        """Return each run's modification time and name, most recent first."""
+        candidates = []
+        with suppress(OSError), os.scandir(self._folder) as entries:
+            for entry in entries:
+                with suppress(OSError):
+                    candidates.append((os.stat(os.path.join(entry.path, "status.json")).st_mtime, entry.name))
+        return sorted(candidates, reverse=True)
 
     def newest(self, first: int, most: int, words: str = "") -> tuple[list[SavedRun], int]:
         """Return a page of runs with their last rounds, most recently updated first, and the number of older runs.
 
         ``words`` is matched against the directory name. A corrupt run is listed with the error as its cause.
         """
-        candidates = []
-        with suppress(OSError), os.scandir(self._folder) as entries:
-            for entry in entries:
-                with suppress(OSError):
-                    candidates.append((os.stat(os.path.join(entry.path, "status.json")).st_mtime, entry.name))
-        names = [name for _, name in sorted(candidates, reverse=True) if words.lower() in name.lower()]
+        names = [name for _, name in self._scan() if words.lower() in name.lower()]
         return [_read_summary(self._folder / name) for name in names[first : first + most]], max(
             0, len(names) - first - most
         )
@@ -61,16 +91,11 @@ class Folders:
             ConfigError: as :meth:`open`.
         """
         run = self.open(name).read()
-        began = run.number("began") if not run.virtual else None  # simulated rounds have only virtual time
-        events = [
-            RunEvent(None if began is None else began + record.time, "note", "", record.round, record.note)
-            for record in run.records
-            if record.note
-        ]
+        events = [RunEvent(None, "note", "", record.round, record.note) for record in run.records if record.note]
         events += [
             RunEvent(None, "trouble", party, None, str(reason)) for party, reason in run.table("failures").items()
         ]
-        status, cause = str(run.status.get("status") or "unknown"), str(run.status.get("cause") or "")
+        status, cause = get_status(run), str(run.status.get("cause") or "")
         return [*events, RunEvent(None, "status", "", None, f"{status}: {cause}" if cause else status)]
 
     def model(self, name: str, file: str) -> BinaryIO:
@@ -83,6 +108,14 @@ class Folders:
         if file not in run.models:
             raise ConfigError(f"the run has no file {file[:80]!r}")
         return (run.folder / file).open("rb")
+
+
+def _stamp(path: str) -> tuple[int, int, int] | None:
+    try:
+        status = os.stat(path)
+    except OSError:
+        return None
+    return status.st_mtime_ns, status.st_size, status.st_ino
 
 
 def _read_summary(folder: Path) -> SavedRun:

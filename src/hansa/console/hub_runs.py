@@ -14,22 +14,23 @@ from time import monotonic, sleep
 from typing import BinaryIO, Final, final
 
 from hansa.artifacts import model_file
-from hansa.artifacts.records import RoundRecord, build_round_record
-from hansa.artifacts.round_timing import decode_timing
+from hansa.artifacts.records import RoundRecord
 from hansa.artifacts.saved_run import SavedRun, read_run
 from hansa.console.feed import RunEvent
-from hansa.core.message import decode
-from hansa.core.protocol import Progress
+from hansa.console.run_rows import RunRow
+from hansa.console.runs.hub_rows import HubRows
 from hansa.deployment import client, fetching
 from hansa.deployment.identity.credentials import Credentials
 from hansa.deployment.store import TERMINAL
 from hansa.deployment.wire.api import Event, RunView
+from hansa.deployment.wire.timeline import Timeline
+from hansa.deployment.wire.waiting import describe_wait
 from hansa.errors import ConfigError, HansaError, NotAuthorized
 
 _RUN_ID_LENGTH: Final = 16
 """Length of a run ID."""
 POLL_INTERVAL: Final = 5.0
-"""Polling interval in seconds, for a member who may not stream a run's events and for checking that a finished run exists."""
+"""Polling interval in seconds, for a member who may not stream a run's events and for changes that cause no event."""
 
 
 @final
@@ -42,22 +43,20 @@ class HubRuns:
 
     def __init__(self, credentials: Callable[[], Credentials]) -> None:
         self._credentials = credentials
+        self._rows = HubRows(credentials)
 
-    def newest(self, first: int, most: int, words: str = "") -> tuple[list[SavedRun], int]:
-        """Return some runs, the newest first, and the number of older ones.
+    @property
+    def notice(self) -> str:
+        """Why the rows lack settings and metrics; empty if they have them."""
+        return self._rows.notice
+
+    def list_rows(self) -> list[RunRow]:
+        """Return the runs that the member may see.
 
         Raises:
             HansaError: the hub refuses, or cannot be reached.
         """
-        views, more = client.list_runs(self._credentials(), None if words else first + most)
-        matches = [
-            candidate
-            for candidate in views
-            if words.lower() in f"{candidate.name} {candidate.run} {candidate.owner}".lower()
-        ]
-        return [_summarize_run(view) for view in matches[first : first + most]], more + max(
-            0, len(matches) - first - most
-        )
+        return self._rows.refresh()
 
     def open(self, name: str) -> HubRun:
         """Open a run by its full ID.
@@ -67,8 +66,7 @@ class HubRuns:
         """
         if len(name) != _RUN_ID_LENGTH:
             raise ConfigError(f"no run is named {name[:80]!r}")
-        client.find_run(self._credentials(), name)
-        return HubRun(self._credentials, name)
+        return HubRun(self._credentials, name, client.find_run(self._credentials(), name))
 
     def events(self, name: str) -> list[RunEvent]:
         """Return the events that the hub shows this member.
@@ -106,10 +104,12 @@ class HubRun:
     Args:
         credentials: returns the member's credentials.
         run: the full run ID.
+        view: the run as the hub last listed it.
     """
 
-    def __init__(self, credentials: Callable[[], Credentials], run: str) -> None:
-        self._credentials, self._run = credentials, run
+    def __init__(self, credentials: Callable[[], Credentials], run: str, view: RunView | None = None) -> None:
+        self._credentials, self._run, self._view = credentials, run, view
+        self._timeline = Timeline()
         self._saved: SavedRun | None = None
         self._changed = threading.Event()
         self._changed.set()
@@ -127,20 +127,25 @@ class HubRun:
         Raises:
             HansaError: the hub refuses, or cannot be reached.
         """
+        if self._saved is not None and monotonic() - self._checked_at >= POLL_INTERVAL:
+            # No event says that a run was deleted, or that an invited node has disconnected.
+            view, self._checked_at = client.find_run(self._credentials(), self._run), monotonic()
+            if view.status != self._saved.status.get("status") or _list_answers(view) != _list_answers(
+                self._view or view
+            ):
+                self._changed.set()
+            self._view = view
         if self._changed.is_set():
             self._changed.clear()  # clear first: the status may change again during the fetch
             try:
                 with tempfile.TemporaryDirectory() as tmp_dir:
                     fetching.fetch(self._credentials(), self._run, Path(tmp_dir, self._run), model=False)
-                    saved = read_run(Path(tmp_dir, self._run))
+                    saved = _add_wait(read_run(Path(tmp_dir, self._run)), self._view)
                     has_model = saved.status.get("status") in TERMINAL and saved.number("parameters")
                     self._saved = replace(saved, models={model_file.FILE: 0} if has_model else {})
             except BaseException:
                 self._changed.set()
                 raise
-        elif self._has_ended() and monotonic() - self._checked_at >= POLL_INTERVAL:  # it may have been deleted
-            client.find_run(self._credentials(), self._run)
-            self._checked_at = monotonic()
         assert self._saved is not None
         if not self._has_ended() and not self._watcher.is_alive():
             self._watcher = threading.Thread(target=self._watch, daemon=True)
@@ -169,22 +174,19 @@ class HubRun:
 
     def _on_event(self, event: Event) -> None:
         self._last_event = event.number
-        if event.progress is None:
-            if event.kind == "status":
-                self._changed.set()
-            return
-        progress = decode(event.progress, Progress)
-        began = 0.0 if self._saved is None else self._saved.number("began") or 0.0
-        before = self._records[-1].time if self._records else 0.0
-        time = event.time - began
-        self._records.append(build_round_record(progress, time, time - before, decode_timing(event.pace)))
+        if (record := self._timeline.add(event)) is not None:
+            self._records.append(record)
+        elif event.kind == "status":
+            self._changed.set()
 
 
-def _summarize_run(view: RunView) -> SavedRun:
-    """Return the fields that the run list shows."""
-    status = {
-        "status": view.status, "cause": view.cause, "name": view.name, "rounds": view.rounds,
-        "began": view.started or view.created, "settings": {"run": view.run, "owner": view.owner},
-    }  # fmt: skip
-    last = [] if view.round is None else [RoundRecord(view.round, {}, {}, "", 0.0, 0.0)]
-    return SavedRun(Path(view.run), "", status, last, {}, {}, 0)
+def _list_answers(view: RunView) -> tuple[str, list[tuple[str, str]]]:
+    return describe_wait(view), [(seat.party, seat.answer) for seat in view.participants]
+
+
+def _add_wait(run: SavedRun, view: RunView | None) -> SavedRun:
+    """Return an unfinished run with its real status, if its hub is of 0.2.0, whose files call every such run "running"."""
+    if view is None or "deployment" in run.status or view.status in TERMINAL or run.status.get("status") in TERMINAL:
+        return run
+    deployment = {"started": view.status == "running", "waiting": describe_wait(view)}
+    return replace(run, status={**run.status, "status": view.status, "deployment": deployment})

@@ -4,24 +4,18 @@ from __future__ import annotations
 
 import threading
 import time
-from functools import lru_cache, partial
+from functools import lru_cache
 from typing import Final, final
 
-from hansa.artifacts.saved_run import SavedRun
 from hansa.console.cached_value import CachedValue
 from hansa.console.feed import Feed, Source
 from hansa.console.member import Member
+from hansa.console.run_rows import RunRow
 from hansa.console.sessions import Principal
 from hansa.errors import ConfigError
 
 _FEED_CACHE_SIZE: Final = 32
 """Maximum number of run feeds cached per user."""
-_LIST_CACHE_SIZE: Final = 16
-"""Maximum number of run list pages cached per user."""
-
-
-def _list(source: Source, offset: int, limit: int, query: str) -> CachedValue[tuple[list[SavedRun], int]]:
-    return CachedValue(lambda: source.newest(offset, limit, query), time.monotonic)
 
 
 @final
@@ -46,7 +40,7 @@ class MemberView:
         self.owner = Principal("", "", "link") if identity is None else Principal(identity.name, identity.kind, "link")
         self._feeds = lru_cache(_FEED_CACHE_SIZE)(lambda name: Feed(source.open(name), time.monotonic))
         self._feeds_lock = threading.Lock()
-        self._list = lru_cache(_LIST_CACHE_SIZE)(partial(_list, source))
+        self._list = CachedValue(source.list_rows, time.monotonic)
 
     def feed(self, name: str) -> Feed:
         """Return a run's feed. Even concurrent callers share one instance, since each feed follows its run separately.
@@ -57,19 +51,19 @@ class MemberView:
         with self._feeds_lock:
             return self._feeds(name)
 
-    def runs(self, offset: int, limit: int, query: str) -> tuple[list[SavedRun], int]:
-        """Return a possibly cached result of :meth:`~hansa.console.feed.Source.newest`.
+    def list_rows(self) -> list[RunRow]:
+        """Return a possibly cached result of :meth:`~hansa.console.feed.Source.list_rows`.
 
         Raises:
             HansaError: the hub refuses, or cannot be reached.
         """
-        return self._list(offset, limit, query).get()
+        return self._list.get()
 
     def invalidate(self) -> None:
         """Drop the cached runs, so that the next page shows the effect of the user's own action."""
         with self._feeds_lock:
             self._feeds.cache_clear()
-        self._list.cache_clear()
+        self._list = CachedValue(self.source.list_rows, time.monotonic)
 
     @property
     def member(self) -> Member:

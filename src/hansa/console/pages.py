@@ -5,28 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from http import HTTPStatus
 from typing import Final
-from urllib.parse import quote
 
-from hansa.artifacts.saved_run import SavedRun
-from hansa.console.feed import Cursor
 from hansa.console.sessions import Principal
-from hansa.reporting.details import DETAILS
 from hansa.reporting.html import paragraph
 from hansa.reporting.svg_charts import text
 
 CSRF_FIELD: Final = "csrf"
 """The name of the form field that holds the session's CSRF token."""
-
-_NAV_SECTIONS: Final = {
-    "result": "Result",
-    "asked": "Plan",
-    "members": "Parties",
-    "views": "Privacy",
-    "cost": "Cost",
-    "models": "Model",
-    "engineers": "Details",
-}
-"""The sections linked from the navigation bar of a run's page."""
 
 
 def frame(
@@ -161,56 +146,3 @@ def login(guests: bool, federation: str = "") -> str:
     return frame(
         "Login", [header({}, federation), f'<main class="narrow"><h1>Log in</h1>{status}</main>'], ["login.js"]
     )
-
-
-def display_name(run: SavedRun) -> str:
-    """Return a run's display name: the plan's name if a hub assigned the run an ID, else the folder's name."""
-    return run.name if "run" in run.table("settings") else run.folder.name
-
-
-def run_page(top: str, run: SavedRun, parts: Mapping[str, str], place: Cursor) -> str:
-    """Render a run's page. Its script replaces sections as they change.
-
-    Args:
-        top: the page header.
-        run: the run.
-        parts: the HTML of each section, by name.
-        place: the event stream cursor that matches ``parts``.
-    """
-    run_url = f"/runs/{quote(run.folder.name, safe='', errors='replace')}"
-    curves = '<section aria-label="Curves"><div id="curves" class="charts"></div></section>'
-    sections = [
-        f'<div data-part="{part}" id="{part}">{html}</div>{curves if part == "result" else ""}'
-        for part, html in parts.items()
-    ]
-    links = {name: f"#{part}" for part, name in _NAV_SECTIONS.items()} | {
-        "Events": f"{run_url}/log",
-        "Download report": f"{run_url}/report",
-    }
-    anchors = "".join(f'<a href="{link}">{name}</a>' for name, link in links.items())
-    return frame(
-        run.name,
-        [
-            top,
-            f'<nav class="parts" aria-label="Sections of this run">{anchors}</nav><p id="live" role="status"></p><main>',
-            *sections,
-            "</main>",
-        ],
-        ["uplot.js", "console.js"],
-        {"data-run": run_url, "data-place": str(place)},
-    )
-
-
-def detail(top: str, name: str, part: str, html: str) -> str:
-    """Render a collapsible section as its own page, which a browser opens directly or the script inlines.
-
-    Args:
-        top: the page header.
-        name: the run's name.
-        part: the section's name.
-        html: the section's content.
-    """
-    title = DETAILS[part].title
-    back = f'<p><a href="/runs/{quote(name, safe="", errors="replace")}">Back to the run</a></p>'
-    content = html or paragraph("No data yet.")
-    return frame(title, [top, f'<main><h1>{text(title)}</h1>{back}<div id="detail">{content}</div></main>'])

@@ -8,8 +8,8 @@ from typing import Final
 from urllib.parse import quote
 
 from hansa.console.feed import RunEvent
-from hansa.console.pages import frame
-from hansa.reporting.html import count, paragraph, table
+from hansa.console.pages import frame, panel, table
+from hansa.reporting.html import count, paragraph
 from hansa.reporting.svg_charts import text
 
 MAX_EVENTS: Final = 500
@@ -30,7 +30,13 @@ def render_log(header: str, name: str, events: Sequence[RunEvent], kind: str, qu
         item for item in events if kind in ("", item.kind) and query.lower() in f"{item.party} {item.text}".lower()
     ]
     rows = [
-        [_format_time(item.time), item.kind, "" if item.round is None else f"{item.round:,}", item.party, item.text]
+        [
+            _format_time(item.time) or "–",
+            item.kind,
+            "" if item.round is None else f"{item.round:,}",
+            item.party,
+            item.text,
+        ]
         for item in reversed(matches[-MAX_EVENTS:])
     ]
     kinds = ["", *sorted({item.kind for item in events})]
@@ -44,13 +50,17 @@ def render_log(header: str, name: str, events: Sequence[RunEvent], kind: str, qu
         f"Events of {name}",
         [
             header,
-            f'<main><h1>Events</h1><p><a href="{run_url}">Back to the run</a></p>',
-            f'<form action="{run_url}/log"><p><label>Kind <select name="kind">{choices}</select></label>',
-            f'<label>Text <input name="text" value="{text(query)}"></label> <button>Filter</button></p></form>',
+            f'<main><h1>Events of {text(name)}</h1><p><a href="{run_url}">Back to the run</a></p>',
+            f'<form action="{run_url}/log" class="toolbar"><label>Kind <select name="kind" aria-label="Kind">{choices}</select></label>',
+            f'<label>Text <input name="text" value="{text(query)}"></label> <button>Filter</button></form>',
             paragraph(f"{count(len(matches), 'event')} of {len(events):,}{truncation_note}.", "faint"),
-            table(["time, UTC", "kind", "round", "party", "message"], rows, kind="words log"),
+            panel(
+                "",
+                table(["time, UTC", "kind", "round", "party", "message"], ([*map(text, row)] for row in rows), "log"),
+            ),
             "</main>",
         ],
+        styles=["runs.css"],
     )
 
 

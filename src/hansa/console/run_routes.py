@@ -1,13 +1,14 @@
 """The routes of the run list, a run's page and the comparison.
 
 =============================  ===========================================================
-``GET /``                      the run list, 50 per page; ``?text=`` filters by name
+``GET /``                      the table of runs, sorted and filtered; 50 per page
 ``GET /runs/NAME``             one run; readable without JavaScript
 ``GET /runs/NAME/events``      its changes since a cursor, as server-sent events
 ``GET /runs/NAME/curves``      its metric curves, as JSON
 ``GET /runs/NAME/details/*``   a collapsible section of its page
 ``GET /runs/NAME/report``      the report as a single downloadable file
 ``GET /runs/NAME/log``         its events, filtered
+``GET /runs/NAME/answer.csv``  an analysis's answer
 ``GET /runs/NAME/FILE``        a model
 ``GET /compare?run=A&run=B``   a comparison
 =============================  ===========================================================
@@ -21,12 +22,16 @@ from typing import BinaryIO, Final
 from anyio import sleep, to_thread
 from starlette.responses import HTMLResponse, JSONResponse, Response, StreamingResponse
 
-from hansa.console import comparison, pages, run_list, run_log
+from hansa.artifacts.result_table import get_answer
+from hansa.console import comparison, run_list, run_log
 from hansa.console.cached_value import PERIOD
 from hansa.console.feed import Cursor, curves
+from hansa.console.operations.run_controls import render_run_controls
 from hansa.console.routing import PAGE_SIZE, Context, Router
+from hansa.console.runs import run_page
+from hansa.console.runs.selection import FACETS, Selection
 from hansa.errors import HansaError
-from hansa.reporting import report
+from hansa.reporting import answers, report
 
 _KEEPALIVE_INTERVAL: Final = 10.0
 """Seconds between keep-alive comments on an idle event stream, which detect dead connections."""
@@ -36,15 +41,20 @@ router: Final = Router()
 
 @router.get("/")
 def _list_runs(context: Context) -> str:
-    page, query = context.page_number, context.query("text")
-    runs, older = context.view.runs((page - 1) * PAGE_SIZE, PAGE_SIZE, query)
-    return run_list.render_run_list(context.top, runs, older, page, query)
+    facets = {name: value for name in FACETS if (value := context.query(name))}
+    columns = tuple(context.request.query_params.getlist("column"))
+    selection = Selection(context.query("text"), facets, context.query("sort") or Selection.sort, columns)
+    rows, notice = context.view.list_rows(), context.view.source.notice
+    return run_list.render_run_list(context.top, rows, notice, selection, context.page_number, PAGE_SIZE)
 
 
 @router.get("/runs/{name}")
 def _show_run(context: Context) -> str:
     snapshot = context.view.feed(context.path["name"]).refresh()
-    return pages.run_page(context.top, snapshot.run, snapshot.parts, snapshot.cursor)
+    run = snapshot.run
+    owner = str(run.table("settings").get("owner") or "")
+    controls = render_run_controls(context, run.folder.name, str(run.status.get("status")), owner)
+    return run_page.render_run(context.top, snapshot, controls)
 
 
 @router.get("/runs/{name}/events")
@@ -85,7 +95,7 @@ def _get_curves(context: Context) -> Response:
 @router.get("/runs/{name}/details/{part}")
 def _show_detail(context: Context) -> str:
     name, part = context.path["name"], context.path["part"]
-    return pages.detail(context.top, name, part, context.view.feed(name).detail(part))
+    return run_page.render_detail(context.top, name, part, context.view.feed(name).detail(part))
 
 
 @router.get("/runs/{name}/report")
@@ -103,6 +113,15 @@ def _show_log(context: Context) -> str:
     return run_log.render_log(context.top, name, events, context.query("kind"), context.query("text"))
 
 
+@router.get(f"/runs/{{name}}/{answers.CSV}")
+def _download_answer(context: Context) -> Response:
+    csv = get_answer(context.view.feed(context.path["name"]).refresh().run.status, "csv")
+    if not csv:
+        return context.error("the run has no answer that you may fetch", 404)
+    headers = {"content-disposition": f'attachment; filename="{answers.CSV}"'}
+    return Response(csv.encode(errors="replace"), headers=headers, media_type="text/csv")
+
+
 @router.get("/runs/{name}/{file}")
 def _download_model(context: Context) -> Response:
     file = context.path["file"]
@@ -113,9 +132,11 @@ def _download_model(context: Context) -> Response:
 
 @router.get("/compare")
 def _compare(context: Context) -> str | Response:
-    names = context.request.query_params.getlist("run")[:PAGE_SIZE]
+    names = [*dict.fromkeys(context.request.query_params.getlist("run"))]
     if not names:
         return context.error("no runs to compare: select some in the list", 400)
+    if len(names) > PAGE_SIZE:
+        return context.error(f"at most {PAGE_SIZE} runs can be compared, but {len(names)} are selected", 400)
     return comparison.render_comparison(context.top, [context.view.feed(name).refresh().run for name in names])
 
 

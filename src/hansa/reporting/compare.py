@@ -7,7 +7,7 @@ With several such experiments, a second table has one column for each.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from statistics import fmean, stdev
 from typing import Any, Final, final
@@ -23,6 +23,7 @@ from hansa.core.escaping import printable
 from hansa.errors import ConfigError, nearest
 from hansa.learners.metric_distribution import smaller_is_better
 from hansa.privacy.lineage import compose, deduplicate
+from hansa.reporting import facts
 from hansa.reporting.svg_charts import shorten
 
 MAX_COLUMN_WIDTH = 32
@@ -268,8 +269,10 @@ def compare(folders: Sequence[Path], target: tuple[str, float] | None = None) ->
     return compare_runs([saved_run.read_run(Path(folder)) for folder in folders], target)
 
 
-def compare_runs(runs: Sequence[SavedRun], target: tuple[str, float] | None = None) -> Comparison:
-    """Compare runs that were read, as :func:`compare` does.
+def compare_runs(
+    runs: Sequence[SavedRun], target: tuple[str, float] | None = None, *, names: Sequence[str] = ()
+) -> Comparison:
+    """Compare runs that were read, as :func:`compare` does; ``names`` replace their own.
 
     Raises:
         ConfigError: no run has the target's metric.
@@ -282,13 +285,22 @@ def compare_runs(runs: Sequence[SavedRun], target: tuple[str, float] | None = No
             hint = nearest(target[0], available) if available else "they have no recorded rounds"
             raise ConfigError(f"none of these runs has the metric {target[0]!r}; {hint}")
     canonical, standard = (_differences([_settings(run, spell) for run in runs]) for spell in (dict, to_standard))
-    rows = tuple(_summarize_run(run, target) for run in runs)
+    rows = tuple(summarize_run(run, target) for run in runs)
+    rows = tuple(replace(row, name=name) for row, name in zip(rows, names, strict=True)) if names else rows
+    # A plan that omits a setting ran with its default, which says more than a dash.
+    effective = [flat(to_standard(facts.read_settings(run))) for run in runs]
+    standard = {
+        key: tuple(own.get(key) if value is None else value for value, own in zip(values, effective, strict=True))
+        for key, values in standard.items()
+    }
     return Comparison(rows, target, canonical, display_settings=standard, privacy=_describe_privacy(runs, rows))
 
 
 def _describe_privacy(runs: Sequence[SavedRun], rows: Sequence[Row]) -> tuple[str, ...]:
     """Describe each run's DP guarantee, and their composition: a choice among the runs depends on all of them."""
-    named = [*zip(_headings(rows), runs, strict=True)]
+    named = [
+        (name, run) for name, run in zip(_headings(rows), runs, strict=True) if facts.has_started(run) is not False
+    ]
     lines = [f"{name}: {line}" for name, run in named if run.statement for line in run.statement.summarize()]
     lineages = [list_lineage(run, name) for name, run in named] if lines else []
     first = next((lineage[-1] for lineage in lineages if lineage[-1].claims), None)
@@ -310,7 +322,8 @@ def _final_spreads(runs: Sequence[Row]) -> dict[str, MeanStd]:
     return {metric: spread for metric, spread in spreads.items() if spread is not None}
 
 
-def _summarize_run(run: SavedRun, target: tuple[str, float] | None) -> Row:
+def summarize_run(run: SavedRun, target: tuple[str, float] | None) -> Row:
+    """Return a run's totals, and its final and best metrics."""
     records = run.records
     final: dict[str, float | None] = {}
     best: dict[str, float] = {}
@@ -324,7 +337,7 @@ def _summarize_run(run: SavedRun, target: tuple[str, float] | None) -> Row:
     return Row(
         folder=str(run.folder),
         name=run.name,
-        status=str(run.status.get("status") or "unknown"),
+        status=facts.get_status(run),
         rounds=max((record.round for record in records), default=0),
         time=max((record.time for record in records), default=0.0) if run.virtual else 0.0,
         seconds=sum(record.seconds for record in records) if seconds is None else seconds,
@@ -356,7 +369,8 @@ def _settings(run: SavedRun, spell: Callable[[Mapping[str, Any]], Mapping[str, A
         raise ConfigError(f"{run.folder / 'plan.toml'} is not TOML: {error}; the run folder is damaged") from None
     # The worker count affects only wall-clock time, and deployed runs have no simulation settings.
     simulation = {key: value for key, value in run.table("settings").items() if key != "workers" and run.virtual}
-    return {**flat(spell(plan)), **flat(simulation, "simulation.")}
+    datasets = {} if run.virtual else {"deployment.data": ", ".join(facts.list_datasets(run)) or None}
+    return {**flat(spell(facts.drop_unused_data(run, plan))), **flat(simulation, "simulation."), **datasets}
 
 
 def flat(table: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:

@@ -124,7 +124,7 @@ def _render_header(run: SavedRun, live: bool) -> str:
     is_snapshot = not (live or run.virtual or status in facts.ENDED)
     return (
         f'<p class="faint">{facts.get_kind(run).title}, {origin}{text(_format_date(began))}</p>\n<h1>{text(run.name)}</h1>\n'
-        f'<p class="status {facts.STATUS_CLASSES.get(status, "open")}">{text(line)}'
+        f'<p class="status {facts.STATUS_CLASSES.get(status, "open")}" data-status="{text(status)}">{text(line)}'
         + (f": <span>{text(cause)}</span></p>" if cause else ".</p>")
         + (_render_progress(run, done, _get_planned_rounds(run)) if in_progress else "")
         + paragraph(f"Hint: {remedy}" if remedy else "")

@@ -10,8 +10,16 @@ const toSeries = list => list.map(value => value === "" ? undefined : value)  //
 function replace({ name, html }) {
   const part = document.querySelector(`[data-part="${name}"]`)
   const open = new Set([...part.querySelectorAll("details[open] > summary")].map(summary => summary.textContent))
+  const status = () => part.querySelector(".status")?.dataset.status, before = status()
   part.innerHTML = html  // escaped by the server; the CSP also blocks inline scripts
   for (const summary of part.querySelectorAll("summary")) summary.parentElement.open = open.has(summary.textContent)
+  if (status() !== before) replaceBar()
+}
+
+async function replaceBar() {  // its buttons depend on the status and on the user, so the shared feed cannot carry them
+  const answer = await fetch(run)
+  if (!answer.ok) return
+  document.getElementById("bar").replaceWith(new DOMParser().parseFromString(await answer.text(), "text/html").getElementById("bar"))
 }
 
 async function fill(part) {  // load a collapsible section on opening, and reload it as the run progresses
@@ -28,11 +36,13 @@ function scheduleReload() {
   due ||= setTimeout(() => { due = 0; document.querySelectorAll("details[open]").forEach(fill) }, 2000)
 }
 
+const STEPS = [...Array(9).keys()].flatMap(power => [1, 2, 5].map(factor => factor * 10 ** power))  // whole rounds
+
 function options(title, lines) {
   const mean = lines.indexOf("over parties") + 1, worst = lines.indexOf("worst decile of parties") + 1
   const axis = { stroke: colour("--faint"), grid: { stroke: colour("--line"), width: 1 }, ticks: { stroke: colour("--line") } }
   return {
-    width: 320, height: 220, scales: { x: { time: false } }, axes: [axis, { ...axis, size: 60 }],
+    width: 320, height: 220, scales: { x: { time: false } }, axes: [{ ...axis, incrs: STEPS }, { ...axis, size: 60 }],
     bands: mean && worst ? [{ series: [mean, worst], fill: `${colour("--series-0")}22` }, { series: [worst, mean], fill: `${colour("--series-0")}22` }] : [],
     series: [{ label: "round" }, ...lines.map((label, number) => ({
       label, width: 2, stroke: colour(`--series-${number % 6}`), dash: [[], [7, 4], [2, 3], [9, 3, 2, 3], [12, 4], [4, 2, 1, 2]][number % 6],
@@ -69,7 +79,7 @@ async function load() {
   charts.forEach(figure => figure.plot?.destroy())
   charts = Object.entries(loaded.charts).map(([title, lines]) => {
     const figure = document.createElement("figure"), caption = document.createElement("figcaption")
-    caption.textContent = `${title} over rounds`
+    caption.textContent = `${title.replaceAll("_", " ")} over rounds`
     figure.append(caption, document.createElement("div"))
     figure.tabIndex = 0
     figure.setAttribute("role", "group")
@@ -87,7 +97,7 @@ function append(delta) {
   delta.rounds = delta.rounds.slice(first)
   for (const name in delta.values) delta.values[name] = delta.values[name].slice(first)
   const unknown = Object.keys(delta.values).some(name => !(name in values))
-  if (unknown || rounds.length < 2 || rounds.length > 6000) return load()
+  if (unknown || rounds.length < 3 || rounds.length > 6000) return load()
   const before = rounds.length
   rounds = rounds.concat(delta.rounds)
   for (const name in values) {

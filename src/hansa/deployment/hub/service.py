@@ -22,6 +22,7 @@ from hansa.deployment.hub.authorization import Resource, allow, may, refuse
 from hansa.deployment.hub.hub import Hub
 from hansa.deployment.hub.model_upload import ModelUpload
 from hansa.deployment.hub.pagination import page
+from hansa.deployment.hub.reports.summaries import Summaries
 from hansa.deployment.hub.run_events import shape_of
 from hansa.deployment.hub.run_files import Access, list_results, select_files, write_run
 from hansa.deployment.identity.certificates import Certificate
@@ -37,6 +38,7 @@ from hansa.deployment.transport.tunnel import FILES_PER_TUNNEL, serve_tunnel
 from hansa.deployment.wire import api, packets, versions
 from hansa.deployment.wire.catalogue import ListNodes
 from hansa.deployment.wire.results import ListResults
+from hansa.deployment.wire.summaries import SummarizeRuns
 from hansa.errors import ConfigError, HansaError, IdentityError, LinkError, MalformedMessage, NotAuthorized, StoreError
 
 MAX_ATTESTATIONS_PER_MINUTE: Final = 30
@@ -60,6 +62,7 @@ class Service:
         self._visitors = visitors
         self._certificate_cache: dict[bytes, Certificate] = {}
         self._writing = asyncio.Lock()
+        self._summaries = Summaries(hub.runs.table, hub.clock)
         self._complete: dict[str, float] = {}  # end time of each run whose folder is final
         limits = hub.settings.limits
         self._enrolments = Rates(limits.enrolments_per_minute, hub.clock)
@@ -283,6 +286,10 @@ class Service:
             record = self._run(who, request.run, "see")
             access = Access.of(kind, name, self._object(record, "model"))
             return list_results(record, hub.runs.table.seats(record.run), access)
+        if isinstance(request, SummarizeRuns):
+            return await self._summaries.answer(
+                request, lambda run: may(kind, name, "see", self._object(run, "metrics"))
+            )
         if isinstance(request, api.StopRun):
             hub.runs.stop(self._run(who, request.run, "stop").run, f"{kind} {name}")
             hub.record("stopped", who, run=request.run, through=through)

@@ -10,6 +10,7 @@ from hansa.core.message import Message
 from hansa.deployment.wire.catalogue import ListNodes, NodeList
 from hansa.deployment.wire.packets import Count, Name, RunName
 from hansa.deployment.wire.results import ListResults, ResultList
+from hansa.deployment.wire.summaries import RunSummaries, SummarizeRuns
 
 
 class RolePlacement(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -555,21 +556,13 @@ class Problem(Message, frozen=True):
 
 REQUESTS: Final[tuple[type[Message], ...]] = (
     Submit, ListRuns, StopRun, ReleaseParty, ResumeRun, ForgetRun, ReadEvents, Invite, Revoke, RecordBackup, ListMembers, Enrol, Renew, Greet,
-    Attest, ListNodes, ListCredentials, ListResults,
+    Attest, ListNodes, ListCredentials, ListResults, SummarizeRuns,
 )  # fmt: skip
 DELEGABLE: Final = (
-    Greet,
-    ListRuns,
-    ListResults,
-    ListMembers,
-    ListNodes,
-    ListCredentials,
-    StopRun,
-    ResumeRun,
-    Invite,
-    Revoke,
-)
+    Greet, ListRuns, ListResults, ListMembers, ListNodes, ListCredentials, StopRun, ResumeRun, Invite, Revoke, SummarizeRuns,
+)  # fmt: skip
 """Requests that an operator's console may make on a member's behalf. It may also watch runs and fetch their files."""
 ANSWERS: Final[tuple[type[Message], ...]] = (
     Submitted, RunList, Done, Event, FilePart, Invited, MemberList, Certified, Greeting, Evidence, Problem, NodeList, CredentialList, ResultList,
+    RunSummaries,
 )  # fmt: skip

@@ -1,0 +1,110 @@
+"""A run as one row of the table of runs."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any, final
+
+from hansa.artifacts import saved_run
+from hansa.artifacts.records import RoundRecord
+from hansa.artifacts.saved_run import SavedRun
+from hansa.artifacts.strict_json import finite
+from hansa.config.respell import to_standard
+from hansa.reporting import facts
+from hansa.reporting.compare import flat, summarize_run
+
+
+@final
+@dataclass(frozen=True)
+class RunRow:
+    """What the table shows of a run.
+
+    Args:
+        key: the run's ID, or its folder's name.
+        name: its display name.
+        status: as :func:`hansa.reporting.facts.get_status`.
+        note: whom it waits for, or why it ended.
+        began: when it was submitted or its simulation began, in POSIX seconds.
+        owner: the submitter; empty for a simulation.
+        round, rounds: the last completed round, and the plan's number of rounds.
+        data: the names of its datasets.
+        seconds: its running time; None if it has not started.
+        epsilon_bound: the epsilon of the whole plan, if the run has started.
+        final, best: each metric's last value (None if not finite), and the best of each quality metric.
+        primary: the name of its primary metric, if any.
+        settings: the plan's settings by dotted name, from :func:`flatten_settings`.
+    """
+
+    key: str
+    name: str
+    status: str
+    note: str = ""
+    began: float | None = None
+    owner: str = ""
+    round: int | None = None
+    rounds: float | None = None
+    data: str = ""
+    seconds: float | None = None
+    epsilon_bound: float | None = None
+    final: Mapping[str, float | None] = field(default_factory=dict)
+    best: Mapping[str, float] = field(default_factory=dict)
+    primary: str = ""
+    settings: Mapping[str, Any] = field(default_factory=dict)
+
+    @property
+    def protocol(self) -> str:
+        """The protocol's standard name."""
+        return str(self.settings.get("protocol.name") or "")
+
+    @property
+    def epsilon(self) -> float | None:
+        """The epsilon spent so far if the run accounts for it by round, else :attr:`epsilon_bound`."""
+        return self.final.get("epsilon", self.epsilon_bound)
+
+
+def display_name(run: SavedRun) -> str:
+    """Return a run's display name: the plan's name if a hub assigned the run an ID, else the folder's name."""
+    return run.name if "run" in run.table("settings") else run.folder.name
+
+
+def flatten_settings(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a plan's settings by dotted name, in the standard spelling, with its stages also as one pipeline.
+
+    >>> flatten_settings({"name": "a", "aggregation": [{"name": "clip", "bound": 1.0}, {"name": "mean"}]})["aggregation"]
+    'clip | mean'
+    """
+    flattened = flat(to_standard(settings))
+    stages = [key for key in flattened if key.startswith("aggregation[") and key.endswith("].name")]
+    pipeline = " | ".join(str(flattened.pop(key)) for key in stages)
+    flattened.pop("name", None)
+    return flattened | ({"aggregation": pipeline} if pipeline else {})
+
+
+def select_primary(final: Mapping[str, float | None], best: Mapping[str, float]) -> str:
+    """Return the primary metric, as the run's report selects it."""
+    return saved_run.select_primary_metric([RoundRecord(0, {m: best[m] for m in final if m in best}, {}, "", 0.0, 0.0)])
+
+
+def make_row(run: SavedRun, modified: float) -> RunRow:
+    """Return the row of a run folder; ``modified`` stands in for a start time that it does not record."""
+    summary, started = summarize_run(run, None), facts.has_started(run)
+    claims = run.table("statement").get("dp")
+    claim = claims[0] if started and isinstance(claims, list) and claims and isinstance(claims[0], Mapping) else {}
+    return RunRow(
+        run.folder.name,
+        display_name(run),
+        summary.status,
+        str(run.status.get("cause") or run.table("deployment").get("waiting") or ""),
+        run.number("began") or modified,
+        str(run.table("settings").get("owner") or ""),
+        summary.rounds if run.records else None,
+        run.number("rounds"),
+        ", ".join(facts.list_datasets(run)),
+        summary.seconds if started else None,
+        finite(claim.get("epsilon")),
+        summary.final,
+        summary.best,
+        select_primary(summary.final, summary.best),
+        flatten_settings(facts.read_settings(run)),
+    )
