@@ -60,7 +60,7 @@ def test_card_omits_party_names_under_client_level_dp(tmp_path: Path) -> None:
             hs.FedAvg(rounds=1, cohort=2), hs.learners.Softmax(), hs.clip(1.0) | hs.mean("uniform"), privacy=privacy
         )
         hs.simulate(plan, data, folder=tmp_path / "run", replace=True).raise_if_failed()
-        assert ("client-" in model_card(hs.read_run(tmp_path / "run"))) == named
+        assert bool(re.search(r"client-\d", model_card(hs.read_run(tmp_path / "run")))) == named
 
 
 def test_run_without_model_is_rejected(tmp_path: Path) -> None:

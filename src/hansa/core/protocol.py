@@ -15,7 +15,6 @@ from hashlib import blake2b
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, Literal, TypeAlias, TypeVar
 
 import msgspec
-from msgspec import UNSET, UnsetType
 
 from hansa.core.examples import Examples
 from hansa.core.learner import Learner
@@ -65,15 +64,12 @@ class Progress(Message, frozen=True):
 
     Args:
         round: the round number; 0 before the first round.
-        metrics: the means over the parties, or the metrics on a central test set.
-        parties: the metrics of each evaluated party.
+        metrics, parties: the means over the parties or the metrics on a central test set, and each evaluated party's own.
         note: a human-readable remark.
-        verdicts: the robust aggregator's verdict on each contributor.
+        verdicts, credits: each contributor's verdict by a robust aggregator, and its credit if the plan values contributions.
         invited: for each invited party, why its update is missing from the aggregate; empty if it is included.
         model: the hex SHA-256 of the parameters after the round; empty if the protocol has no model at that point.
-        credits: each contributor's credit, if the plan values contributions.
-        counts: the sum of the parties' confusion counts and score histograms, if the plan has the metric
-            ``pooled_roc_auc``; otherwise it is not encoded.
+        counts: the parties' summed confusion counts and score histograms; absent unless the plan has ``pooled_roc_auc``.
     """
 
     tag = "hansa.progress/1"
@@ -90,7 +86,7 @@ class Progress(Message, frozen=True):
     invited: dict[str, str] = {}
     model: str = ""
     credits: dict[str, Credit] = {}
-    counts: list[float] | UnsetType = UNSET
+    counts: list[float] | msgspec.UnsetType = msgspec.UNSET
 
 
 MAX_LISTED_PARTIES = 200

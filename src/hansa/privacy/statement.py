@@ -314,6 +314,8 @@ def _flag_toy_keys(result: Statement, plan: Plan) -> Statement:
 
 def disclosed(kind: type[Message], plan: Plan) -> str:
     """Return what the receiver learns from a message class under ``plan``."""
+    if plan.protocol.sums:  # its contributions carry neither an update nor a weight or metrics
+        return re.sub("model update(, its number of examples and its training metrics)?", "local sums", kind.discloses)
     return kind.discloses.replace("model update", plan.protocol.contributes)
 
 

@@ -53,7 +53,8 @@ def plain(value: Any) -> Any:
     if isinstance(value, bytes | memoryview):
         return {"hex": bytes(value).hex()}
     if isinstance(value, msgspec.Struct):
-        return {name: plain(getattr(value, name)) for name in value.__struct_fields__}
+        fields = msgspec.structs.asdict(value)
+        return {name: plain(field) for name, field in fields.items() if field is not msgspec.UNSET}
     if isinstance(value, dict):
         return {key: plain(item) for key, item in value.items()}
     return [plain(item) for item in value] if isinstance(value, list | tuple) else value

@@ -239,8 +239,7 @@ async def report(
         ConfigError: the stopping rule could never trigger.
     """
     metrics, rule, metric_defs = dict(metrics), settings.stop, own_metrics(learner)
-    parties: dict[str, dict[str, float]] = {}
-    notes, counts = dict(notes), pool_counts(())
+    notes, parties, counts = dict(notes), dict[str, dict[str, float]](), pool_counts(())
     if not round and settings.evaluation.compare is not None:
         settings.evaluation.compare.check(partial or has_local_statistics(learner, params))
     if not round:
