@@ -114,12 +114,9 @@ def test_runs_are_paginated_filtered_and_shown(browser: Browser, tmp_path: Path)
         write(tmp_path / f"run-{number}", CURVE, status={"rounds": 5, "name": INJECTION})
     _, _, first = browser.ask("/")
     assert (
-        first.count('type="checkbox"') == PAGE_SIZE
-        and "3 older runs" in first
-        and "1 of 5" in first
-        and "50.0%" in first
+        first.count('name="run"') == PAGE_SIZE and "1–50 of 53 runs" in first and "1 of 5" in first and "50.0%" in first
     )
-    assert browser.ask("/?page=2")[2].count('type="checkbox"') == 3
+    assert browser.ask("/?page=2")[2].count('name="run"') == 3
     status, _, page = browser.ask("/runs/run-1")
     assert status == 200 and "&lt;img src=x" in page and "<img" not in page
     _, _, result = browser.ask("/?text=N-1")
@@ -141,7 +138,7 @@ def test_detail_sections_match_static_report(browser: Browser, tmp_path: Path) -
     assert len(linked) == static_report.count("<details>")
     for at in linked:
         status, _, part = browser.ask(at)
-        content = part.partition('<div id="detail">')[2].removesuffix("</div></main>\n</body></html>\n")
+        content = part.partition('<div id="detail">')[2].removesuffix("</div></section></main>\n</body></html>\n")
         assert status == 200 and content and content in static_report, at
     assert browser.ask("/runs/run/details/nothing")[0] == 404
 
@@ -212,7 +209,7 @@ def test_corrupt_folder_does_not_hide_other_runs(browser: Browser, tmp_path: Pat
     (write(tmp_path / "cut", CURVE) / "status.json").write_text('{"status": "comp')
     write(Path(os.fsdecode(bytes(tmp_path) + b"/\xff")), CURVE)
     status, _, page = browser.ask("/")
-    assert status == 200 and "50.0%" in page and "is not valid JSON" in page and page.count('type="checkbox"') == 3
+    assert status == 200 and "50.0%" in page and "is not valid JSON" in page and page.count('name="run"') == 3
 
 
 def test_single_run_folder_is_rejected(tmp_path: Path) -> None:

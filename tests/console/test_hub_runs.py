@@ -46,10 +46,10 @@ def test_member_sees_only_authorized_runs(tmp_path: Path) -> None:
             ]
             assert fetched and not any(fetched)  # viewing a page does not fetch the model
             assert saved.records[-1].invited and saved.plan and saved.statement is not None
-            listed, older = await asyncio.to_thread(HubRuns(lambda: operator).newest, 0, 50)
-            assert [item.folder.name for item in listed] == [name] and older == 0
+            listed = await asyncio.to_thread(HubRuns(lambda: operator).list_rows)
+            assert [item.key for item in listed] == [name]
             others = HubRuns(lambda: replace(eve, addresses=(str(fed.address),)))
-            assert await asyncio.to_thread(others.newest, 0, 50) == ([], 0)
+            assert await asyncio.to_thread(others.list_rows) == []
             timed = saved.records[-1].pace
             assert {"wait for Contribution", "work of the server"} <= {*timed.phases}
             assert {*timed.answers} <= {*fed.names} and sum(timed.phases.values()) <= saved.records[-1].seconds + 0.1
@@ -72,7 +72,7 @@ async def check_member_logins(fed: Federation, operator: Credentials, eve: Crede
         return client.ask(replace(credentials, addresses=(str(fed.address),)), request, answer)
 
     as_eve = replace(operator, member=eve.certificate.pem.decode())
-    assert await asyncio.to_thread(HubRuns(lambda: as_eve).newest, 0, 50) == ([], 0)
+    assert await asyncio.to_thread(HubRuns(lambda: as_eve).list_rows) == []
     for credentials, request in (
         (as_eve, api.ListMembers()),  # which submitters may not see
         (as_eve, api.Submit(PLAN)),  # which an operator's console may not do for others

@@ -101,10 +101,8 @@ def _render_filters(
     columns: Sequence[str],
     selection: Selection,
 ) -> str:
-    controls = [
-        f'<label class="query">Search<input type="search" name="text" value="{text(selection.text)}"'
-        f' placeholder="{text(_SEARCH_HINT)}"></label>'
-    ]
+    search = f'<input type="search" name="text" value="{text(selection.text)}" placeholder="{text(_SEARCH_HINT)}">'
+    controls = [f'<label class="query">Search{search}</label>']
     for name in FACETS:
         chosen = selection.facets.get(name, "")
         values = sorted({*[*dict.fromkeys(getattr(row, name) for row in rows)][:_MAX_CHOICES], chosen} - {""})

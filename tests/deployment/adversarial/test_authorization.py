@@ -18,6 +18,7 @@ from hansa.deployment.transport.hub_client import Caller, calling
 from hansa.deployment.wire import api
 from hansa.deployment.wire.catalogue import ListNodes
 from hansa.deployment.wire.results import ListResults
+from hansa.deployment.wire.summaries import SummarizeRuns
 from hansa.errors import HansaError, NotAuthorized
 from tests.deployment.adversarial.helpers import FEDAVG_PLAN, assert_no_traceback, capture_logs, channel, issue_identity
 from tests.deployment.federation import Federation, drive, federation
@@ -39,6 +40,7 @@ REQUESTS: dict[type[Message], Callable[[str], Message]] = {
     api.RecordBackup: lambda _: api.RecordBackup(),
     api.ListMembers: lambda _: api.ListMembers(),
     ListNodes: lambda _: ListNodes(),
+    SummarizeRuns: lambda run: SummarizeRuns((run,)),
     api.ListCredentials: lambda _: api.ListCredentials(),
     api.Enrol: lambda _: api.Enrol(make_request("x", make_tls_key(), SealingKeys.make())),
     api.Renew: lambda _: api.Renew(b"no request"),

@@ -122,6 +122,7 @@ PLACES: dict[str, list[tuple[str, Fields]]] = {
         ("hansa.api.list-results/1", {"run": RUN}),
         ("hansa.api.attest/1", {"nonce": bytes(32), "run": RUN}),
         ("hansa.api.list-nodes/1", {"after": "hospital-a"}),
+        ("hansa.api.summarize-runs/1", {"runs": [RUN]}),
     ],
     "fetch": [("hansa.api.fetch/1", {"run": RUN, "model": True})],
     "answer": [
@@ -129,6 +130,9 @@ PLACES: dict[str, list[tuple[str, Fields]]] = {
         ("hansa.api.run-list/1", {"runs": [VIEW], "more": 7}),
         ("hansa.api.result-list/1", {"roles": [{"role": "guest", "hosts": ["bank"], "data": "loans", "holds": "model part",
                                                 "fetchable": False}]}),
+        ("hansa.api.run-summaries/1", {"runs": [{"run": RUN, "settings": b"{}", "datasets": ["hearts"],
+                                                 "metrics": {"loss": [0.5, 0.25, 1.0]}, "seconds": 2.5, "epsilon": None}],
+                                       "covered": 1}),
         ("hansa.api.done/1", {}),
         ("hansa.api.event/1", {"number": 9, "time": 1.75e9, "run": RUN, "kind": "round", "party": "server", "round": 2,
                                "text": "", "progress": b"HNSA", "pace": b"{}"}),

@@ -1,0 +1,152 @@
+"""The table of runs and the comparison: sorting and filters across pages, for folders and at a hub."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, cast
+from urllib.parse import urlencode
+
+import pytest
+from msgspec.structs import replace as replace_view
+
+from hansa.artifacts.saved_run import IncrementalReader, read_run
+from hansa.console.folders import Folders
+from hansa.console.run_rows import make_row
+from hansa.console.runs.hub_rows import HubRows
+from hansa.deployment import client, fetching
+from hansa.deployment.wire import api
+from hansa.deployment.wire.summaries import RunSummaries, SummarizeRuns
+from tests.console.test_app import INJECTION, Browser, browser, clock  # noqa: F401 - fixtures
+from tests.monitoring.folders import PLAN, record, write
+
+# ruff: noqa: F811
+
+
+def write_sweep(folder: Path, runs: int) -> None:
+    """Write runs whose final accuracy rises with their number, and whose best accuracy falls."""
+    for n in range(runs):
+        curve = [
+            record(r, {"test_accuracy": a, "test_loss": 1 - a}) for r, a in enumerate((0.0, 0.9 - n / 1e3, n / 1e3))
+        ]
+        status = {"status": "failed" if n % 10 == 0 else "completed", "began": 1.7e9 + n}
+        write(folder / f"run-{n}", curve, PLAN.replace("seed = 7", f"seed = {n % 3}"), status)
+
+
+def list_names(browser: Browser, **query: Any) -> list[str]:
+    status, _, page = browser.ask(f"/?{urlencode(query, doseq=True)}")
+    assert status == 200
+    return [name.removeprefix("run-") for name in re.findall('data-run="(.*?)"', page)]
+
+
+def test_sorting_and_filters_span_all_pages(browser: Browser, tmp_path: Path) -> None:
+    write_sweep(tmp_path, 60)
+    write(tmp_path / "empty", [], status={"began": 1.8e9})
+    assert list_names(browser)[:2] == ["empty", "59"]
+    assert list_names(browser, sort="final:test_accuracy")[:2] == ["0", "1"]
+    assert list_names(browser, sort="-best:test_accuracy")[:2] == ["0", "1"]
+    assert list_names(browser, sort="name")[10:12] == ["9", "10"]
+    for sort in ("final:test_loss", "-final:test_loss"):
+        assert list_names(browser, sort=sort, page=2)[-1] == "empty"
+    assert list_names(browser, status="failed", text="seed = 1") == ["40", "10"]
+    assert list_names(browser, text="test_accuracy>=5.8% and bound=10") == ["59", "58"]
+    assert list_names(browser, text="best.test_accuracy > 0.8985 RUN") == ["1", "0"]
+    assert "did you mean" in browser.ask("/?text=test_acuracy>1")[2]
+    page = browser.ask("/")[2]
+    assert "Sort by seed" in page and "Sort by aggregation" not in page and "best 84.1%" in page
+    assert "Sort by seed" not in browser.ask("/?text=seed=1")[2]
+    hostile = urlencode(dict.fromkeys(("text", "sort", "status", "column"), f"setting:{INJECTION}"))
+    assert "<img" not in browser.ask(f"/?{hostile}")[2]
+
+
+def test_unchanged_folders_are_not_read_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    write_sweep(tmp_path, 5)
+    folders, reads, read = Folders(tmp_path), list[object](), IncrementalReader.read
+    folders.list_rows()
+    monkeypatch.setattr(IncrementalReader, "read", lambda self: reads.append(self) or read(self))  # type: ignore[func-returns-value]
+    with (tmp_path / "run-3" / "metrics.jsonl").open("a") as log:
+        log.write(json.dumps(record(3, {"test_accuracy": 1.0})) + "\n")
+    assert {row.key: row.round for row in folders.list_rows()}["run-3"] == 3 and len(reads) == 1
+
+
+def test_comparison_has_curves_of_every_metric_and_no_lone_dots(browser: Browser, tmp_path: Path) -> None:
+    write(tmp_path / "a", [record(1, {"train_loss": 2.0}), record(2, {"train_loss": 1.0, "party_accuracy": 0.8})])
+    curve = [record(n, {"test_roc_auc": n / 4, "epsilon": n / 2}) for n in (1, 2, 3)]
+    status = {"virtual": False, "deployment": {"datasets": {"north": "hearts"}}}
+    write(tmp_path / "b", curve, PLAN.replace("seed = 7", "seed = 8") + '[data]\nsource = "unused"\n', status)
+    page = browser.ask("/compare?run=a&run=b")[2]
+    titles = re.findall('class="title".*?>(.*?)<', page)
+    assert {*titles} == {"train loss", "test roc auc", "epsilon", "party accuracy, evaluated once"}
+    assert page.count("<polyline") == 3 and "<circle" not in page
+    assert ">seed</th><td>7</td><td>8</td>" in page and "hearts" in page and "unused" not in page
+
+
+class FakeHub:
+    """Lists a thousand runs, and counts what it sends."""
+
+    def __init__(self, protocol: int) -> None:
+        ended = api.RunView("", "sweep", "ada", "completed", "", "", "", 3, 3, 0.0, 0.0, 1.0, "", ())
+        self.views = [replace_view(ended, run=f"{n:016x}") for n in range(1000)]
+        self.protocol, self.listed, self.summarized = protocol, 0, 0
+
+    def list_runs(self, _: object, most: int | None = None) -> tuple[list[api.RunView], int]:
+        views = self.views[:most]
+        self.listed += len(views)
+        return views, len(self.views) - len(views)
+
+    def ask(self, _: object, request: Any, answer: object) -> Any:
+        if isinstance(request, api.Greet):
+            return api.Greeting("trial", "0.2.0", self.protocol, 1, 0.0, "ada", "operator")
+        self.summarized += len(request.runs)
+        return RunSummaries((), len(request.runs))
+
+
+@pytest.mark.parametrize("protocol", [1, 2])
+def test_refresh_asks_the_hub_only_for_changes(monkeypatch: pytest.MonkeyPatch, protocol: int) -> None:
+    hub, rows = FakeHub(protocol), HubRows(lambda: cast(Any, None))
+    monkeypatch.setattr(client, "list_runs", hub.list_runs)
+    monkeypatch.setattr(client, "ask", hub.ask)
+
+    def check() -> None:
+        assert [(row.key, row.status) for row in rows.refresh()] == [(view.run, view.status) for view in hub.views]
+
+    check()
+    assert ("need 0.3.0" in rows.notice) == (protocol == 1)
+    hub.listed = hub.summarized = 0
+    hub.views.insert(0, replace_view(hub.views.pop(700), status="running"))  # resumed
+    check()
+    assert hub.listed < 50 and hub.summarized == protocol - 1
+    hub.views[0] = replace_view(hub.views[0], status="failed")
+    hub.views.insert(0, replace_view(hub.views.pop(500), run="f" * 16))  # one is deleted, and another submitted
+    check()
+
+
+@pytest.mark.slow
+def test_hub_rows_equal_those_of_the_fetched_folders(tmp_path: Path) -> None:
+    from tests.deployment.federation import drive
+    from tests.reporting.networked import hospitals, log_in, visit_states
+
+    async def scenario() -> None:
+        async with hospitals(tmp_path, "horizontal") as fed:
+            rows = HubRows(lambda: log_in(fed))
+            async for state, run in visit_states(fed, "horizontal"):
+                row = {row.key: row for row in await asyncio.to_thread(rows.refresh)}[run]
+                assert (row.data, row.protocol, row.owner) == ("iris", "fedavg", "operator")
+                assert (row.seconds is None) == (state in ("waiting", "withdrawn", "refused", "queued"))
+                if state == "waiting":
+                    assert (row.status, row.note) == ("waiting", "for approval by the owner of node-1")
+                    for name, expected in (("node-0", 1), ("node-1", 0)):  # a node sees nothing before it accepts
+                        node = fed.nodes[name].credentials
+                        answer = await asyncio.to_thread(client.ask, node, SummarizeRuns((run, "0" * 16)), RunSummaries)
+                        assert (len(answer.runs), answer.covered) == (expected, 2)
+                elif state != "running":
+                    await asyncio.to_thread(fetching.fetch, log_in(fed), run, tmp_path / run)
+                    fetched = make_row(read_run(tmp_path / run), 0.0)
+                    assert replace(fetched, began=row.began, note=row.note) == row
+            async with fed.person("bob", "submitter") as bob:
+                assert not (await bob.ask(SummarizeRuns((run,)), RunSummaries)).runs
+
+    drive(scenario())
