@@ -68,7 +68,7 @@ def read_account_and_nonce(transaction: bytes) -> tuple[str, int]:
     """
     if len(transaction) < 3 or transaction[:1] != _TYPE or transaction[1] < 0xF8:
         raise ValueError("not an EIP-1559 transaction")
-    rest, fields = transaction[2 + transaction[1] - 0xF7 :], []
+    rest, fields = transaction[2 + transaction[1] - 0xF7 :], list[bytes]()
     while rest and len(fields) < 6 and rest[0] <= 0x80 + 32:  # the first six fields are short strings
         start, end = (0, 1) if rest[0] < 0x80 else (1, 1 + rest[0] - 0x80)
         fields.append(rest[start:end])
