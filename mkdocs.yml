@@ -90,6 +90,7 @@ nav:
       - Python API and data catalogue: python-api.md
       - Node policy and approvals: policy.md
       - Firewalls, proxies and ingresses: network.md
+      - Waiting runs, failures and offline nodes: waiting.md
       - systemd, Docker, Kubernetes and monitoring: running.md
       - Audit log, witnesses and timestamping: audit.md
       - High availability: postgresql.md

@@ -72,3 +72,34 @@ groups:
         annotations:
           summary: "Runs on the data '{{ $labels.data }}' of {{ $labels.instance }} have used 90 % of their privacy budget"
           action: The node refuses runs beyond it. Its owner decides on [policy] max_epsilon.
+
+      - alert: HansaApprovalPending
+        expr: hansa_approvals_pending > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "A run at {{ $labels.instance }} has awaited approval for an hour"
+          action: "On a node: hansa pending. On the hub, hansa runs names the owner to remind."
+
+      - alert: HansaRunFinished
+        expr: hansa_run_finished_seconds > 0 and time() - hansa_run_finished_seconds < 900
+        labels: {severity: info}
+        annotations:
+          summary: "A run at {{ $labels.instance }} has {{ $labels.status }}"
+          action: "See which: hansa runs"
+
+      - alert: HansaCertificatesExpiring
+        expr: hansa_certificates_expiring > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "A certificate of kind {{ $labels.kind }} known to {{ $labels.instance }} expires soon"
+          action: "See whose: hansa members. Invite a person again; start a node, which then renews its own."
+
+      - alert: HansaWebhookFails
+        expr: hansa_notifications_queued > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has had undelivered notifications for 30 minutes"
+          action: Its log gives the reason. Check [notifications] url.

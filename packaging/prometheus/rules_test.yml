@@ -105,3 +105,44 @@ tests:
             exp_annotations:
               summary: Runs on the data 'hearts' of a have used 90 % of their privacy budget
               action: The node refuses runs beyond it. Its owner decides on [policy] max_epsilon.
+
+  - interval: 1m
+    input_series:
+      - {series: 'hansa_approvals_pending{instance="forgotten"}', values: "1x90"}
+      - {series: 'hansa_approvals_pending{instance="prompt"}', values: "1x30 0x60"}
+      - {series: 'hansa_run_finished_seconds{instance="a", status="completed"}', values: "0x59 3600x30"}
+      - {series: 'hansa_run_finished_seconds{instance="a", status="failed"}', values: "60x90"}
+      - {series: 'hansa_run_finished_seconds{instance="a", status="stopped"}', values: "0x90"}
+      - {series: 'hansa_certificates_expiring{instance="a", kind="person"}', values: "2x90"}
+      - {series: 'hansa_certificates_expiring{instance="a", kind="node"}', values: "0x90"}
+      - {series: 'hansa_notifications_queued{instance="stuck"}', values: "3x90"}
+      - {series: 'hansa_notifications_queued{instance="retried"}', values: "0x60 1x10 0x20"}
+    alert_rule_test:
+      - alertname: HansaApprovalPending
+        eval_time: 70m
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: forgotten}
+            exp_annotations:
+              summary: A run at forgotten has awaited approval for an hour
+              action: "On a node: hansa pending. On the hub, hansa runs names the owner to remind."
+      - alertname: HansaRunFinished
+        eval_time: 70m
+        exp_alerts:
+          - exp_labels: {severity: info, instance: a, status: completed}
+            exp_annotations:
+              summary: A run at a has completed
+              action: "See which: hansa runs"
+      - alertname: HansaCertificatesExpiring
+        eval_time: 70m
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: a, kind: person}
+            exp_annotations:
+              summary: A certificate of kind person known to a expires soon
+              action: "See whose: hansa members. Invite a person again; start a node, which then renews its own."
+      - alertname: HansaWebhookFails
+        eval_time: 70m
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: stuck}
+            exp_annotations:
+              summary: stuck has had undelivered notifications for 30 minutes
+              action: Its log gives the reason. Check [notifications] url.

@@ -46,6 +46,7 @@ from hansa.deployment.machine.settings import (
 from hansa.deployment.machine.upgrade import upgrade_home
 from hansa.deployment.node import owner_socket
 from hansa.deployment.node.node import Node
+from hansa.deployment.notifications.notifier import Notifier, sample_gauges
 from hansa.deployment.process.address import Address, parse_hub_address
 from hansa.deployment.process.cgroups import MemoryGroups
 from hansa.deployment.process.disk import reason
@@ -214,6 +215,7 @@ def run_hub(
             raise
         leading[:] = [hub]
         try:
+            notifier = Notifier(hub, home)
             await hub.start()
             port = await asyncio.to_thread(_choose_listen_address, home, settings.listen)
             async with _run_maintenance(hub), serving(hub, port) as address:
@@ -222,7 +224,7 @@ def run_hub(
                 if ready is not None:
                     _write(ready, str(address))
                 on_start(Started(hub.authority.federation, "hub", str(address), health))
-                await _first(reloader.watch(hub.reload), _raise_result(hub.disk_failure()))
+                await _first(reloader.watch(hub.reload), _raise_result(hub.disk_failure()), notifier.run())
         finally:
             leading.clear()
             await hub.close()
@@ -298,6 +300,7 @@ def run_node(home: Path, settings: NodeSettings, on_start: OnStart, ready: Path 
         node = Node(home, settings, workers, log, metrics, add_span=add_span)
         try:
             remove_tree(home / EXCHANGE_FOLDER)  # left by a power failure
+            notifier = Notifier(node, home)
             await node.start()
             workers.warm()
 
@@ -318,7 +321,11 @@ def run_node(home: Path, settings: NodeSettings, on_start: OnStart, ready: Path 
                     _health(settings.health, lambda: _node_unready(node), lambda: _scrape(node), log) as health,
                 ):
                     await _first(
-                        node.run(), _raise_result(node.disk_failure()), started(health), reloader.watch(reload)
+                        node.run(),
+                        _raise_result(node.disk_failure()),
+                        started(health),
+                        reloader.watch(reload),
+                        notifier.run(),
                     )
 
             return await run_until_signal(work, node.drain, within=SHUTDOWN_TIMEOUT, log=log)
@@ -443,6 +450,7 @@ async def _health(
 def _scrape(machine: Hub | Node) -> str:
     """Return a machine's metrics as text, after updating the gauges that are sampled at scrape time."""
     metrics = machine.metrics
+    sample_gauges(machine)
     metrics.workers.set(machine.supervisor.programs())
     metrics.waiting.set(machine.mailbox.count())
     metrics.spool_bytes.set(machine.mailbox.spooled())

@@ -119,3 +119,19 @@ def test_terminal_width_is_zero_without_terminal(monkeypatch: pytest.MonkeyPatch
     assert terminal() == 0
     monkeypatch.setenv("COLUMNS", "77")
     assert terminal() == 77
+
+
+@pytest.mark.parametrize("tested", [False, True])
+def test_dp_run_shows_epsilon_and_excludes_the_wait_for_approval(
+    tested: bool, capfd: pytest.CaptureFixture[str]
+) -> None:
+    view = RunView("1234", "hearts", "ada", "completed", "", "", "", 1, 1, 0.0, 30.0, 33.0, "", ())
+    display, quality = WatchView(view, json=False), {"test_loss": 0.5} if tested else {}
+    display.event(Event(1, 30.0, "1234", "status", "", None, "runs with 2 parties"))
+    for round, metrics in enumerate([{}, {"epsilon": 0.4321, "epsilon_limit": 1.0}]):
+        frame = encode(Progress(round, {**quality, **metrics}))
+        display.event(Event(2 + round, 31.0 + round, "1234", "round", "server", round, "", frame))
+    display.end(view)
+    lines = capfd.readouterr().err.splitlines()
+    assert lines[2].endswith(" 1.00 s") and "epsilon 0.432 of 1 " in lines[-2] and lines[-1] == "completed in 3.0 s"
+    assert any("bind a test set" in line for line in lines) != tested

@@ -24,6 +24,7 @@ from typing import final
 from msgspec.structs import replace
 
 from hansa.core.message import encode
+from hansa.deployment.hub.lifecycle.slots import awaits_approval
 from hansa.deployment.hub.model_upload import ModelUpload
 from hansa.deployment.hub.placement import place, require_enough
 from hansa.deployment.hub.round_records import RoundRecords
@@ -106,6 +107,8 @@ class Runs:
         self._submit_locks: dict[tuple[str, str], asyncio.Lock] = {}
         self._announced_waits: dict[str, str] = {}
         self.on_end: Callable[[str], None] | None = None
+        self.on_finish: Callable[[str], None] = lambda _: None  # not for an attempt that the hub resumes by itself
+        self.on_pending: Callable[[str, str], None] = lambda *_: None
 
     def reload(self, settings: HubSettings) -> None:
         """Use a reloaded code allowlist and test sets."""
@@ -336,6 +339,10 @@ class Runs:
         if isinstance(message, Answer):
             self.joining.receive(record, node, message)
             self._announce_wait(self.run_events.get(message.run))
+            if self.run_events.get(message.run).status == "joining" and any(
+                seat.host == node and awaits_approval(seat) for seat in self.table.seats(message.run)
+            ):
+                self.on_pending(message.run, node)
         elif self.running.seat_of(message.run, message.party):  # ignore excluded parties
             self.running.receive(record, message)
 
@@ -438,11 +445,12 @@ class Runs:
                 self.running.begin(record)
         self.do_without_revoked()
         for run, ending in restarts.items():
-            self._end(run, ending)
+            self._end(run, ending, final=False)
             try:
                 self.resume(run, "the hub")
             except ConfigError as error:
                 self.table.set(run, remedy=f"automatic resume failed: {error}")
+                self.on_finish(run)
         self._begin_next()
 
     def close(self) -> None:
@@ -470,7 +478,7 @@ class Runs:
         for status in (*ACTIVE, *TERMINAL, "queued"):
             self._metrics.runs.set(counts.get(status, 0), status)
 
-    def _end(self, run: str, ending: Ending) -> None:
+    def _end(self, run: str, ending: Ending, *, final: bool = True) -> None:
         """Move a run from any state to a terminal one."""
         record = self.run_events.get(run)
         self.run_events.unschedule(run)
@@ -498,6 +506,8 @@ class Runs:
         self.run_events.record(run, "status", ending.status + detail, ending.party)
         if ending.status == "failed":
             self._metrics.failures.add(ending.kind)
+        if final:
+            self.on_finish(run)
         self._mailbox.drop(run)
         if self.on_end is not None:
             self.on_end(run)

@@ -18,6 +18,7 @@ from hansa.config.units import in_bytes, in_seconds
 from hansa.deployment.audit_log.witness_quorum import AskedWitnesses
 from hansa.deployment.bundles.settings import BundleSettings
 from hansa.deployment.machine.gpus import check_gpus
+from hansa.deployment.machine.notification_settings import Notifications
 from hansa.deployment.machine.policy import ANY, HubPolicy, Policy
 from hansa.deployment.machine.policy.rules import NODE_WIDE
 from hansa.deployment.process.address import Address, Route, TunnelUrl
@@ -151,6 +152,7 @@ class NodeSettings:
         log: the log format, ``"text"`` or ``"json"``.
         traces: the OpenTelemetry collector to export spans to; empty disables tracing.
         programs: the training scripts that plans may name.
+        notifications: a webhook for pending approvals, finished runs and expiring certificates.
         bundles: whether and how the node runs code that comes with a plan.
         proxy: the URL of the HTTP proxy for outbound connections; empty follows the environment's ``https_proxy``.
         no_proxy: hosts, domains and networks that are reached without the proxy, besides the environment's.
@@ -171,6 +173,7 @@ class NodeSettings:
     proxy: str = field(default="", kw_only=True, repr=False)  # it may hold a password
     no_proxy: tuple[str, ...] = field(default=(), kw_only=True)
     ca_file: str = field(default="", kw_only=True)
+    notifications: Notifications = field(default_factory=Notifications, kw_only=True)
 
     def __post_init__(self) -> None:
         if self.listen is None and self.address is not None:
@@ -328,6 +331,7 @@ class HubSettings:
         policy: the code that submitted plans may make the hub import; only Hansa's built-in components by default.
         attestation: how the hub obtains attestation evidence for nodes that require it.
         witnesses: the witnesses that cosign its audit log checkpoints, in addition to the nodes.
+        notifications: a webhook, as for a node.
         tunnel: the WebSocket endpoint to which an ingress forwards the ``wss://`` address.
     """
 
@@ -345,6 +349,7 @@ class HubSettings:
     policy: HubPolicy = field(default_factory=HubPolicy)
     attestation: Attestation = field(default_factory=Attestation)
     witnesses: AskedWitnesses = field(default_factory=AskedWitnesses)
+    notifications: Notifications = field(default_factory=Notifications, kw_only=True)
     tunnel: Tunnel = field(default_factory=Tunnel, kw_only=True)
 
     def __post_init__(self) -> None:

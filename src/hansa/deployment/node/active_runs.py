@@ -97,6 +97,7 @@ class ActiveRuns:
         self._on_slot_freed = on_slot_freed
         self._clock = clock
         self._timeouts: dict[str, asyncio.TimerHandle] = {}
+        self.on_finish: Callable[[End], None] = lambda _: None
 
     def serialize_binding(self, offer: Offer, codebook: Mapping[str, Any]) -> dict[str, Any]:
         """Return a dataset's binding for a worker, with the programs and the secret that keys its split under DP.
@@ -193,7 +194,8 @@ class ActiveRuns:
         stopped = self._supervisor.end(run)
         # A failed or stopped run may be resumed, so its state stays until the node forgets the run.
         self._spawn(self._supervisor.discard_state(run, stopped) if end.status == "completed" else stopped)
-        self._active.pop(run, None)
+        if self._active.pop(run, None) is not None:
+            self.on_finish(end)
         self._sealed_channel.forget(run)
         self._egress.forget(run)
         timer = self._timeouts.pop(run, None)

@@ -112,6 +112,8 @@ class Node:
         StoreError: the home is in use or corrupt.
     """
 
+    _drained: asyncio.Event | None = None  # exists during a shutdown, and is set once the stream has ended
+
     def __init__(
         self,
         home: Path,
@@ -159,7 +161,6 @@ class Node:
         self.link = Link(HUB, self.database, self.mailbox, self.spool, self, packets.LARGEST, limits.spool, whole=True)
         self.attested_hub = AttestedHub(settings.policy.require_attestation, clock)
         self.connected = asyncio.Event()
-        self._draining, self._drained = False, asyncio.Event()
         self.dialled = ""  # the address of the hub that is connected, or was tried last
         self._hub = versions.Peer("", 0)  # until the first welcome
         metrics.link_connected.set(0)
@@ -290,7 +291,7 @@ class Node:
 
     async def drain(self, signal: str = "") -> None:
         """Tell the hub that this node is shutting down, so that rounds do not wait for it."""
-        self._draining = True
+        self._drained = asyncio.Event()
         if self.link.connected.is_set():
             self.link.send(Farewell("the node is shutting down"))
             with contextlib.suppress(TimeoutError):
@@ -312,7 +313,7 @@ class Node:
 
     async def _connect(self, address: str) -> None:
         """Open a stream to the hub, and serve it until it ends or another hub takes over."""
-        if self._draining:
+        if self._drained is not None:
             self._drained.set()
             await asyncio.get_running_loop().create_future()  # until the shutdown cancels this task
         self.dialled = address

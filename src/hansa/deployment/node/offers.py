@@ -142,6 +142,7 @@ class Offers:
         self._clock = clock
         self._spawn = spawn
         self._hub_version = hub_version
+        self.on_pending: Callable[[str], None] = lambda _: None
         budgets.record_earlier_runs(runs, name)
 
     def add(self, offer: Offer) -> None:
@@ -420,6 +421,8 @@ class Offers:
         if verdict == "accepted":
             admission.record_baseline(self._runs.bundles, offer, self._clock())
         self._runs.set_state(offer.run, verdict, reason)
+        if verdict == "pending":
+            self.on_pending(offer.run)
         self._log.info("answered", run=offer.run, verdict=verdict, reason=reason or None)
         address = self._address()
         advertised = "" if address is None else str(address)

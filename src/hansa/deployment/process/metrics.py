@@ -42,6 +42,8 @@ FAILURES: Final = ("joining", "away", "state-lost", "revoked", "power-lost", "ti
 lost power; the run timed out; a program raised an error outside :data:`ERRORS`; or it raised one of those.
 """
 
+CERTIFICATE_KINDS: Final = ("authority", "hub", "node", "person")
+
 _VALUE: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_./-]{0,63}", re.ASCII)
 
 
@@ -185,6 +187,18 @@ class Metrics:
         self.certificate_end = Gauge(
             "hansa_certificate_end_seconds", "Expiry of this machine's certificate, in Unix time."
         )
+        self.certificates_expiring = Gauge(
+            "hansa_certificates_expiring",
+            "Certificates that expire soon and were not renewed.",
+            {"kind": CERTIFICATE_KINDS},
+        )
+        self.approvals_pending = Gauge("hansa_approvals_pending", "Runs that await a data owner's approval.")
+        self.run_finished = Gauge(
+            "hansa_run_finished_seconds",
+            "End of the latest run with each status, in Unix time; 0 if none since the start.",
+            {"status": ("completed", "failed", "stopped")},
+        )
+        self.notifications_queued = Gauge("hansa_notifications_queued", "Webhook notifications not yet delivered.")
         self.rounds = Counter("hansa_rounds_total", "Rounds finished.")
         self.messages = Counter("hansa_messages_total", "Messages by direction and class.", message_labels)
         self.bytes = Counter("hansa_bytes_total", "Message bytes by direction.", byte_labels)

@@ -29,6 +29,7 @@ _CLEARED_TABLES: Final = (
     "lanes",
     "lane_floors",
     "outbox",
+    "notifications",
     "sequences",
     "programs",
     "states",

@@ -30,11 +30,16 @@ def is_held(seat: Seat) -> bool:
     return seat.answer == "accepted" and not seat.reason
 
 
+def awaits_approval(seat: Seat) -> bool:
+    """Return whether the seat's node has asked its owner."""
+    return seat.answer == "pending" and not seat.reason.startswith(BUSY)
+
+
 def needs_person(seat: Seat, connected: Callable[[str], bool]) -> bool:
     """Return whether a seat awaits its owner's approval, or its node went offline before its final answer."""
     if seat.answer in ("", "refused") or is_held(seat):
         return False
-    return not connected(seat.host) or (seat.answer == "pending" and not seat.reason.startswith(BUSY))
+    return not connected(seat.host) or awaits_approval(seat)
 
 
 def find_busy(seats: Sequence[Seat]) -> set[str]:

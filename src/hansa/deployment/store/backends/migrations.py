@@ -124,6 +124,10 @@ MIGRATIONS: Final[Sequence[str]] = (
     CREATE TABLE bundle_baselines (
         submitter TEXT NOT NULL, data TEXT NOT NULL, digest TEXT NOT NULL, time REAL NOT NULL, PRIMARY KEY (submitter, data));
     """,
+    """
+    CREATE TABLE notifications (
+        id TEXT PRIMARY KEY, body BLOB, created REAL NOT NULL, attempts INTEGER NOT NULL, due REAL NOT NULL);
+    """,
 )
 """``MIGRATIONS[i]`` upgrades the schema from version i to version i + 1."""
 

@@ -1,0 +1,68 @@
+"""The ``[notifications]`` table of ``hub.toml`` and ``node.toml``."""
+
+from __future__ import annotations
+
+import base64
+import os
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final, Literal, final, get_args
+
+from hansa.deployment.process.http_client import check_url
+from hansa.errors import ConfigError
+
+EventType = Literal["approval.pending", "run.finished", "certificate.expiring"]
+MIN_SECRET_BYTES: Final = 24
+_HINT: Final = 'create one with: echo "whsec_$(openssl rand -base64 32)"'
+
+
+@final
+@dataclass(frozen=True)
+class Notifications:
+    """A webhook for a machine's events.
+
+    Args:
+        url: the endpoint; empty for none.
+        secret_file, secret_variable: the file or the environment variable that holds the signing secret.
+        events: the types of event to send.
+    """
+
+    url: str = field(default="", repr=False)  # the URL of a chat tool's webhook is a credential
+    secret_file: str = ""
+    secret_variable: str = ""
+    events: tuple[EventType, ...] = get_args(EventType)
+
+    def __post_init__(self) -> None:
+        if not self.url:
+            return
+        try:
+            check_url(self.url)
+        except ConfigError as error:
+            raise ConfigError(f"url is an {error}") from None
+        if bool(self.secret_file) == bool(self.secret_variable):
+            raise ConfigError(f"url needs either secret_file or secret_variable, to sign its requests; {_HINT}")
+
+    def read_secrets(self, home: Path) -> list[bytes]:
+        """Return the signing keys. During a rotation there are several, separated by white space.
+
+        Raises:
+            ConfigError: there is none, or one is malformed. The message does not quote it.
+        """
+        if self.secret_file:
+            source = f"[notifications] secret_file: {home / self.secret_file}"
+            try:
+                text = (home / self.secret_file).read_text(encoding="utf-8", errors="replace")
+            except OSError as error:
+                raise ConfigError(f"{source} cannot be read: {error.strerror}; {_HINT}") from None
+        else:
+            source, text = (
+                f"[notifications] secret_variable: {self.secret_variable}",
+                os.environ.get(self.secret_variable, ""),
+            )
+        try:
+            keys = [base64.b64decode(secret.removeprefix("whsec_"), validate=True) for secret in text.split()]
+        except ValueError:
+            keys = []
+        if not keys or min(map(len, keys)) < MIN_SECRET_BYTES:
+            raise ConfigError(f"{source} must hold whsec_ and at least {MIN_SECRET_BYTES} bytes in base64; {_HINT}")
+        return keys

@@ -1,0 +1,1 @@
+"""Notifications of a hub or node about pending approvals, finished runs and expiring certificates."""
