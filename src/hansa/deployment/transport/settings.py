@@ -80,11 +80,12 @@ def read_node_network(home: Path) -> tuple[tuple[str, ...], Route]:
         return (), Route()
     try:
         text = read_toml_text(file)
+    except ConfigError as error:
+        raise ConfigError(f"{file}: {error}") from None
+    try:
         table = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
         raise ConfigError(f"{file}: {describe_error(text, error)}") from None
-    except ConfigError as error:
-        raise ConfigError(f"{file}: {error}") from None
     errors: list[str] = []
     known = {name: table[name] for name in _NodeNetwork.__dataclass_fields__ if name in table}
     network = schema.build(_NodeNetwork, known, "", lambda place, message: errors.append(f"{file}: {place}: {message}"))
