@@ -19,7 +19,7 @@ ROOT = Path(__file__).resolve().parents[3]
 PATIENCE = 300.0
 POLICY = {
     **{key: ["*"] for key in ("protocols", "learners", "submitters", "data", "servers")},
-    "code": ["tests.horizontal.lora_model:*", "torch.nn:*"],
+    "code": ["tests.horizontal.lora_model:*", "tests.generated.protocols.batch_norm_model:*"],
     "approval": "manual", "min_parties": 1, "min_key_level": "toy", "max_deadline": 3600.0,
 }  # fmt: skip
 

@@ -24,7 +24,7 @@ SGD = {"name": "sgd", "learning_rate": 0.1}
 SOFTMAX = {"name": "softmax", "batch_size": 8, "optimizer": SGD}
 MLP = SOFTMAX | {"name": "mlp", "hidden": [4]}
 LORA = {"name": "torch", "model": "tests.horizontal.lora_model:Adapted", "batch_size": 8, "optimizer": SGD}
-BATCH_NORM = LORA | {"model": "torch.nn:LazyBatchNorm1d", "drop_last": True}
+BATCH_NORM = LORA | {"model": "tests.generated.protocols.batch_norm_model:make_model", "drop_last": True}
 TREES = {"rounds": 3, "depth": 3, "bins": 8, "least_rows": 2}
 REQUESTS = [PredictionRequest(1, [["p10"]]), PredictionRequest(2, [["p11"], ["p12"]])]
 """What the guest's owner asks a prediction service."""
