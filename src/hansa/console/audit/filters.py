@@ -58,6 +58,8 @@ def render_integrity(log: LogView) -> str:
 
 
 def _render_choice(label: str, name: str, chosen: str, choices: dict[str, str]) -> str:
+    if not choices and not chosen:
+        return ""
     options = "".join(
         f'<option value="{text(value)}"{" selected" * (value == chosen)}>{text(title)}</option>'
         for value, title in {"": "all", **choices, **({} if chosen in ("", *choices) else {chosen: chosen})}.items()

@@ -20,7 +20,7 @@ from hansa.errors import ConfigError, IdentityError, StoreError
 _TIMESTAMP_RESOLUTION: Final = 1.0
 """Tolerance for certificate timestamps, which have a resolution of one second."""
 _VISIT_RESOLUTION: Final = 60.0
-"""Seconds between updates of a user's "last seen", so that a polling client does not cause a write per request."""
+"""The resolution of a user's "last seen" in seconds, so that a polling client does not cause a write per request."""
 
 
 def list_credentials(members: MemberTable, authority_pem: bytes, now: float) -> api.CredentialList:
@@ -34,7 +34,7 @@ def list_credentials(members: MemberTable, authority_pem: bytes, now: float) -> 
 def record_visit(members: MemberTable, who: Certificate, now: float) -> None:
     """Update a user's "last seen". That of a node is the time of its link."""
     member = None if who.identity.kind in ("node", "invited") else members.get(who.identity.name)
-    if member is not None and (member.seen is None or abs(now - member.seen) >= _VISIT_RESOLUTION):
+    if member is not None and (member.seen is None or now // _VISIT_RESOLUTION != member.seen // _VISIT_RESOLUTION):
         members.set_seen(member.name, now)
 
 

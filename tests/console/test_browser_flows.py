@@ -1,0 +1,168 @@
+"""The privacy officer's and the operator's flows in Chromium, against a hub and two nodes."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import time
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+from queue import Queue
+from threading import Thread
+from typing import TYPE_CHECKING
+
+import pytest
+
+pytest.importorskip("grpc")
+
+from hansa.console import Server
+from hansa.console.hub_runs import HubRuns
+from hansa.console.member import Member
+from hansa.console.member_logins import MemberLogins
+from hansa.deployment import client
+from hansa.deployment.identity.credentials import Credentials
+from hansa.deployment.identity.invitation import read_invitation
+from hansa.deployment.identity.login_tokens import create_login_token
+from hansa.deployment.node import owner_socket
+from hansa.deployment.process.address import Address
+from hansa.deployment.process.logs import Log
+from hansa.deployment.wire import api
+from tests.console.test_browser import CHROMIUM, require_accessible
+from tests.deployment.federation import ANYTHING, DATA, PATIENCE, PLAN, TWO, certify, drive, federation
+
+if TYPE_CHECKING:
+    from playwright.sync_api import Page
+
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(CHROMIUM is None, reason="needs Chromium")]
+
+FEDAVG = PLAN.format(name="fedavg").replace("cohort = 4", "cohort = 2")
+
+
+@contextlib.contextmanager
+def serving(home: Path, credentials: Credentials) -> Iterator[str]:
+    """Serve a home's console, and yield its owner's login link."""
+    links: Queue[str] = Queue()
+    logins = MemberLogins(home, lambda: credentials) if credentials.identity.kind == "operator" else None
+    member, source = Member(home, lambda: credentials), HubRuns(lambda: credentials)
+    server = Server(source, Address("127.0.0.1", 0), links.put, member, guests=logins)
+    thread = Thread(target=server.run)
+    thread.start()
+    try:
+        yield links.get(timeout=PATIENCE)
+    finally:
+        server.stop()
+        thread.join(PATIENCE)
+
+
+def submit(home: Path, credentials: Credentials, plan: str) -> str:
+    """Submit a plan, and wait until the node in ``home`` asks its owner."""
+    run = client.ask(credentials, api.Submit(plan, data=DATA), api.Submitted).run
+    while not owner_socket.list_pending(home).runs:
+        time.sleep(0.1)
+    return run
+
+
+def finish(credentials: Credentials, run: str) -> api.RunView:
+    client.watch(credentials, run, lambda _: None)
+    return client.find_run(credentials, run)
+
+
+def check_officer(page: Page, link: str, home: Path, olga: Credentials) -> None:
+    from playwright.sync_api import expect
+
+    first = submit(home, olga, FEDAVG)
+    page.goto(link)
+    page.get_by_role("link", name="Requests").click()
+    expect(page.locator("article h3")).to_have_text(
+        ["Who asks", "Which data", "What leaves this site", "Who sees it", "The guarantee", "Cost and remaining budget",
+         "Changes", "Plan", "Your decision"]
+    )  # fmt: skip
+    expect(page.locator(".decision")).to_contain_text(client.find_run(olga, first).digest)
+    assert page.locator(".good").count() == 0
+    page.get_by_role("button", name="Approve").click()
+    expect(page.get_by_text("No runs await your approval")).to_be_visible()
+    assert finish(olga, first).status == "completed"
+
+    second = submit(home, olga, FEDAVG.replace("rounds = 3", "rounds = 9"))
+    page.reload()
+    expect(page.locator(".diff ins")).to_have_text("+rounds = 9")
+    require_accessible(page)
+    page.get_by_label("Reason").fill("The ethics board meets in März")
+    page.get_by_role("button", name="Refuse").click()
+    assert "The ethics board meets in März" in finish(olga, second).cause
+
+    page.get_by_role("link", name="Sent").click()
+    page.get_by_label("Receiver").select_option("hub")
+    page.get_by_role("button", name="Filter").click()
+    expect(page.get_by_text("submitted by olga")).to_have_count(1)
+    require_accessible(page)
+    page.get_by_role("link", name="contribution").click()
+    expect(page.locator("#live")).to_contain_text("has verified the inclusion proofs")
+    expect(page.locator("[data-record]")).to_contain_text(["to hub (server): one party's model update"] * 3)
+
+
+def check_operator(page: Page, link: str, home: Path, olga: Credentials) -> None:
+    from playwright.sync_api import expect
+
+    origin = link.partition("/login")[0]
+    run = submit(home, olga, FEDAVG)
+    page.goto(f"{origin}/login#{create_login_token(olga, origin, time.time())}")
+    expect(page.get_by_role("banner")).to_contain_text("olga")
+    page.goto(f"{origin}/runs/{run}")
+    page.get_by_role("link", name="Stop", exact=True).click()
+    assert client.find_run(olga, run).status == "joining"
+    page.get_by_role("button", name="Stop the run").click()
+    page.get_by_role("button", name="Resume").click()
+    expect(page.get_by_role("link", name="Stop", exact=True)).to_be_visible()
+
+    page.get_by_role("link", name="Members").click()
+    page.get_by_label("Name").fill("west")
+    page.get_by_role("button", name="Invite").click()
+    assert read_invitation(page.get_by_label("Invitation token").input_value()).certificate.identity.name == "west"
+    page.get_by_role("link", name="Back to the members").click()
+    require_accessible(page)
+    page.get_by_role("link", name="Revoke node-1").click()
+    page.get_by_role("button", name="Revoke node-1").click()
+    expect(page.get_by_role("row", name="node-1")).to_contain_text("revoked")
+    page.get_by_role("link", name="Audit log").click()
+    for sentence in ("operator olga stopped the run", "olga invited the node west", "olga revoked node-1"):
+        expect(page.get_by_text(f"{sentence}, through the console of operator operator")).to_be_visible()
+
+
+def browse(folder: Path, node: Credentials, operator: Credentials, olga: Credentials) -> None:
+    from playwright.sync_api import expect, sync_playwright
+
+    expect.set_options(timeout=1000 * PATIENCE)
+    errors: list[str] = []
+    with (
+        serving(folder / "node-0", node) as node_link,
+        serving(folder / "hub", operator) as hub_link,
+        sync_playwright() as playwright,
+    ):
+        browser = playwright.chromium.launch(executable_path=CHROMIUM, args=["--no-sandbox"] * (os.getuid() == 0))
+        page = browser.new_page()
+        page.set_default_timeout(1000 * PATIENCE)
+        page.on("console", lambda message: errors.append(message.text))
+        page.on("pageerror", lambda error: errors.append(str(error)))
+        check_officer(page, node_link, folder / "node-0", olga)
+        check_operator(page, hub_link, folder / "node-0", olga)
+        browser.close()
+    assert errors == []
+
+
+def test_officer_and_operator_flows(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with federation(tmp_path, TWO, start=("node-1",)) as fed:
+            manual = fed.settings("node-0", replace(ANYTHING, approval="manual"))
+            node, hub = await fed.start_node("node-0", manual), fed.folder / "hub"
+            olga = certify(hub, fed.hub.members, tmp_path / "olga", "olga", "operator")
+            fed.hub.database.commit()
+            people = (node.credentials, Credentials.load(hub / "operator", fed.clock()), olga)
+            async with owner_socket.listening(fed.folder / "node-0", node, Log("node")):
+                await asyncio.to_thread(
+                    browse, fed.folder, *(replace(p, addresses=(str(fed.address),)) for p in people)
+                )
+
+    drive(scenario(), 900.0)
