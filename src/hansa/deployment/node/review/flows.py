@@ -27,6 +27,12 @@ _MECHANICS: Final = re.compile(
     r"|the step and attempt of the sender's checkpoints; blinded digests that reveal nothing else|masked shares"
 )
 """Disclosures that carry only counts, and those that carry only keys and signals. Any other text is shown prominently."""
+_OVERLAP: Final = re.compile(
+    r"the positions of the intersection in a shuffled list; to the list's owner, the intersection itself"
+    r"|which of the guest's ids the host has, and how many ids it has; the rest is pseudorandom"
+    r"|to a host, how many ids the guest has; to the guest, which of its ids the host has"
+)
+"""The alternative PSI protocols' ways to disclose the intersection."""
 _TEST_METRICS: Final = re.compile(r"one (party|peer)'s metrics and counts on its own test examples.*")
 _REPORT: Final = "a report on each round: metrics, also those of single sites, who took part, and a hash of the model"
 
@@ -147,15 +153,16 @@ def _is_elsewhere(role: str, facts: RunFacts) -> bool:
 
 
 def _is_prominent(disclosure: str) -> bool:
-    return not (_SIZES.fullmatch(disclosure) or _MECHANICS.fullmatch(disclosure))
+    return not any(pattern.fullmatch(disclosure) for pattern in (_SIZES, _MECHANICS, _OVERLAP))
 
 
 def _group(label: str, disclosures: Iterable[str]) -> list[Item]:
-    """List what a receiver learns about the data, sum up the other messages in one point, and keep those as a detail."""
+    """List what a receiver learns about the data, sum up the other messages briefly, and keep those as a detail."""
     texts = list(dict.fromkeys(disclosures))
     minor = [text for text in texts if not _is_prominent(text)]
     kinds = ["counts of rows, IDs or columns"] if any(map(_SIZES.fullmatch, minor)) else []
     kinds += ["keys and control signals"] if any(map(_MECHANICS.fullmatch, minor)) else []
-    summary = [f"protocol messages with {', '.join(kinds)}"] if minor else []
+    summary = ["which records (IDs) the sites have in common"] if any(map(_OVERLAP.fullmatch, minor)) else []
+    summary += [f"protocol messages with {', '.join(kinds)}"] if kinds else []
     items = [Item(label, points=(*filter(_is_prominent, texts), *summary))]
     return [*items, Item(f"{label}: protocol messages", points=tuple(minor), is_detail=True)] if minor else items

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Iterator
 from typing import Final
 
@@ -22,7 +23,7 @@ _CHANGES: Final = {
     ("label", "replace-one"): "Changing one record's label",
 }
 _UNITS: Final = {"example": "each record", "client": "each site as a whole", "label": "each record's label only"}
-_SEMI_HONEST: Final = "Semi-honest parties follow the protocol, but may study everything that they receive."
+_SEMI_HONEST: Final = "Semi-honest means following the protocol, but studying everything received."
 
 
 def describe_guarantee(statement: Statement, facts: RunFacts | None) -> Section:
@@ -42,8 +43,8 @@ def describe_guarantee(statement: Statement, facts: RunFacts | None) -> Section:
         lead, tone = f"{lead} It does not cover the earlier runs that this one builds on.", "open"
     if statement.threats:
         model, *more = statement.threats
-        gloss = f" ({_SEMI_HONEST})" if "semi-honest" in model.lower() else ""
-        items.append(Item("Threat model", model + gloss))
+        gloss = _SEMI_HONEST if "semi-honest" in model.lower() else ""
+        items.append(Item("Threat model", gloss, tuple(re.split(r"(?<=\.) (?=[A-Z])", model))))
         items += [Item("Further threat models", points=tuple(more), is_detail=True)] if more else []
     items += [
         Item(label.strip().capitalize(), text, is_detail=True)
@@ -65,9 +66,7 @@ def _summarize(statement: Statement) -> tuple[str, Tone]:
         return f"Differential privacy: {claims}.", "good" if strong else "open"
     if "no differential privacy holds" not in statement.guarantee:  # a protocol's own promise, or a node of 0.2.0
         return as_sentence(statement.own_guarantee.removeprefix("that of the threat model, and ")), ""
-    no_dp = (
-        "No noise is added, so no differential privacy holds: the result can reveal information about single records."
-    )
+    no_dp = "This run has no differential privacy: the result can reveal information about single records."
     if not statement.protects or "sees every update" in statement.visibility:
         return f"None. {no_dp} The receivers see this site's messages unprotected, and must be trusted.", "bad"
     return f"{no_dp} Only the protocol limits what the receivers learn.", "open"
