@@ -45,6 +45,19 @@ def build_error(view: RunView) -> RunError:
     return RunError(what, party=printable(view.party), round=view.round, remedy=remedy)
 
 
+class SimulationOnly(RunError, AttributeError):
+    """An attribute that only a simulated run has. Debuggers and tab completion skip an ``AttributeError``."""
+
+
+def _simulation_only(name: str, location: str) -> Any:
+    """Return a property that raises :class:`SimulationOnly`."""
+
+    def reject(_: object) -> NoReturn:
+        raise SimulationOnly(f"a networked run has no {name}", remedy=location)
+
+    return property(reject, doc=f"A networked run has no {name}; reading this raises ``RunError``.")
+
+
 @final
 class _Results(dict[str, Any]):
     """The fetched results by party. Asking for another party's raises an error that says where it is."""
@@ -217,20 +230,17 @@ class RemoteRun(Run):
             raise ConfigError(f"{target} cannot be written: {error.strerror or error}") from None
         return target
 
-    def _reject(self, name: str, location: str) -> NoReturn:
-        raise SimulationOnly(f"a networked run has no {name}", remedy=location)
-
-    states = property(lambda self: self._reject("states", _STATES))  # type: ignore[assignment]
-    journals = property(lambda self: self._reject("journals", _STATES))  # type: ignore[assignment]
-    log = property(lambda self: self._reject("message log", _MESSAGES))  # type: ignore[assignment]
-    stale = property(lambda self: self._reject("count of stale messages", _MESSAGES))  # type: ignore[assignment]
-    refused = property(lambda self: self._reject("count of refused messages", _MESSAGES))  # type: ignore[assignment]
-    answers = property(lambda self: self._reject("answers to owners", "ask on the guest's node: hansa predict --id"))  # type: ignore[assignment]
-    failures = property(lambda self: self._reject("tracebacks", "they are in each node's log; see Job.events()"))  # type: ignore[assignment]
+    states = _simulation_only("states", _STATES)
+    journals = _simulation_only("journals", _STATES)
+    log = _simulation_only("message log", _MESSAGES)
+    stale = _simulation_only("count of stale messages", _MESSAGES)
+    refused = _simulation_only("count of refused messages", _MESSAGES)
+    answers = _simulation_only("answers to owners", "ask on the guest's node: hansa predict --id")
+    failures = _simulation_only("tracebacks", "they are in each node's log; see Job.events()")
 
     def view(self, party: str) -> View:
         """Raise ``RunError``: only a simulation records a party's view."""
-        self._reject("party views", _MESSAGES)
+        raise SimulationOnly("a networked run has no party views", remedy=_MESSAGES)
 
     def summary(self) -> str:
         """Return a short summary of the run's status, metrics, answer and guarantee. It imports none of the plan's code."""
@@ -250,10 +260,6 @@ class RemoteRun(Run):
             return f"<pre>{text(self.summary())}</pre>"
         notes = "".join(f"<p>{text(sentence)}</p>" for sentence in self._elsewhere)
         return render_summary(replace(self.saved, status={**self.saved.status, "name": self._view.name})) + notes
-
-
-class SimulationOnly(RunError, AttributeError):
-    """An attribute that only a simulated run has. Debuggers and tab completion skip an ``AttributeError``."""
 
 
 def _is_headline(metric: str) -> bool:
