@@ -14,7 +14,6 @@ import pytest
 import hansa as hs
 from hansa.analytics import Analysis, Histogram, Statistics
 from hansa.cli.app import main
-from hansa.console.operations.data_page import render_data
 from hansa.deployment.machine.settings import NodeSettings
 from hansa.deployment.wire.catalogue import ColumnEntry, DatasetEntry, NodeEntry
 from hansa.deployment.worker import binding
@@ -198,6 +197,8 @@ def test_commands_list_check_and_track(tmp_path: Path, monkeypatch: pytest.Monke
 
 
 def test_names_from_nodes_are_escaped() -> None:
+    from hansa.console.operations.data_page import render_data  # needs the console extra
+
     hostile = "<script>\x1b[2J\n"
     dataset = DatasetEntry(hostile, hostile, (ColumnEntry(hostile, "string", "target"),), (hostile,))
     nodes = Nodes([NodeEntry("a", True, (dataset,))])
