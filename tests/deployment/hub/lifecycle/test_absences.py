@@ -65,9 +65,8 @@ async def get_rounds(fed, run):
     ("name", "server", "after"),
     [
         ("fedavg", "hub", 0),
-        ("fedavg", "node-3", 0),
-        ("secagg", "hub", 2),
-        *(pytest.param("secagg", "hub", phase, marks=slow) for phase in (0, 1, 3, 4)),
+        pytest.param("fedavg", "node-3", 0, marks=slow),
+        *(pytest.param("secagg", "hub", phase, marks=slow) for phase in range(5)),
         pytest.param("secagg", "node-3", 1, marks=slow),
         *(pytest.param(name, "hub", 0, marks=slow) for name in PLANS if name not in ("fedavg", "secagg")),
     ],
@@ -85,6 +84,7 @@ def test_run_completes_without_an_offline_node(name, server, after, tmp_path, mo
     drive(scenario(), PATIENCE)
 
 
+@slow
 def test_result_equals_simulation_with_that_party_cut_off(tmp_path, monkeypatch):
     async def scenario():
         async with federation(tmp_path, hub=SHORT_GRACE) as fed:
@@ -101,6 +101,7 @@ def test_result_equals_simulation_with_that_party_cut_off(tmp_path, monkeypatch)
     np.testing.assert_allclose(drive(scenario(), PATIENCE).flat, expected.flat, atol=1e-6)
 
 
+@slow
 @pytest.mark.parametrize(
     ("plan", "hub", "parties"),
     [
@@ -125,7 +126,8 @@ def test_round_waits_for_a_node_that_returns(plan, hub, parties, tmp_path, monke
     drive(scenario(), PATIENCE)
 
 
-@pytest.mark.parametrize("plan", [FEDAVG, pytest.param(SECAGG, marks=slow)], ids=["fedavg", "secagg"])
+@slow
+@pytest.mark.parametrize("plan", [FEDAVG, SECAGG], ids=["fedavg", "secagg"])
 def test_node_that_shut_down_is_skipped_at_once_and_rejoins_without_a_backlog(plan, tmp_path):
     async def scenario():
         async with federation(tmp_path, hub=HubSettings(limits=HubLimits(offline=3600.0))) as fed:

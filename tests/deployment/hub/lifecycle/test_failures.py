@@ -1,6 +1,7 @@
 """A failed role that a run cannot do without ends the run under its own name and cause, long before any deadline."""
 
 import contextlib
+import os
 from dataclasses import replace
 
 import numpy as np
@@ -37,7 +38,9 @@ CASES = {  # the plan, the nodes of its roles, the party that fails, and its nod
     "dealer": ('[protocol]\nname = "mpc_regression"', {**VERTICAL, "dealer": ("node-3",)}, "dealer", "node-3"),
     "arbiter": ('[protocol]\nname = "vertical_regression"\nlevel = "toy"', {**VERTICAL, "coordinator": ("node-3",)}, "coordinator", "node-3"),
 }  # fmt: skip
-FAST = {("guest", "raises"), ("host", "raises"), ("client", "raises"), ("client", "is killed"), ("host", "is revoked")}
+FAST = {("guest", "raises"), ("client", "raises")}
+WAYS = ("raises", "is killed", "is revoked")
+EXHAUSTIVE = os.environ.get("HANSA_TEST_EXHAUSTIVE") == "1"
 
 
 @contextlib.asynccontextmanager
@@ -80,8 +83,9 @@ def sabotage(monkeypatch, party, how):
     ("case", "how"),
     [
         pytest.param(case, how, marks=() if (case, how) in FAST else slow)
-        for case in CASES
-        for how in ("raises", "is killed", "is revoked")
+        for number, case in enumerate(CASES)
+        for how in WAYS
+        if EXHAUSTIVE or how in ("raises", WAYS[1 + number % 2])
     ],
 )
 def test_failed_role_ends_the_run_with_its_own_cause(case, how, tmp_path, monkeypatch):

@@ -1,6 +1,7 @@
 """A run that waits for a person reserves nothing, and runs that compete for nodes never deadlock."""
 
 import asyncio
+import os
 import random
 from dataclasses import replace
 
@@ -14,6 +15,7 @@ from tests.deployment.federation import ANYTHING, DATA, drive, federation, iris
 from tests.deployment.hub.test_runs import FEDAVG, LONG, get_record, wait_for_round
 from tests.deployment.node.test_privacy_ledger import PLAN as BUDGETED
 
+slow = pytest.mark.slow
 ONE_SLOT, MANUAL = NodeLimits(runs_at_once=1), replace(ANYTHING, approval="manual")
 ONE_ROUND = FEDAVG.replace("rounds = 3", "rounds = 1")
 OTHERS = ("node-0", "node-1")
@@ -30,7 +32,7 @@ async def ask_owner_of_third(fed, policy=MANUAL):
     return await fed.start_node("node-2", fed.settings("node-2", policy))
 
 
-@pytest.mark.parametrize("restart", ["", "hub", "node"])
+@pytest.mark.parametrize("restart", ["", pytest.param("hub", marks=slow), pytest.param("node", marks=slow)])
 def test_unapproved_run_blocks_neither_nodes_nor_hub(restart, tmp_path):
     hub = HubSettings(limits=HubLimits(runs_at_once=1))
 
@@ -64,6 +66,7 @@ def test_unapproved_run_blocks_neither_nodes_nor_hub(restart, tmp_path):
     drive(scenario())
 
 
+@slow
 def test_approved_run_waits_for_the_hubs_slot(tmp_path):
     async def scenario():
         async with federation(
@@ -84,7 +87,8 @@ def test_approved_run_waits_for_the_hubs_slot(tmp_path):
     drive(scenario())
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 8))])
+@slow
+@pytest.mark.parametrize("seed", range(20 if os.environ.get("HANSA_TEST_EXHAUSTIVE") == "1" else 2))
 def test_runs_approved_in_any_order_all_complete_one_at_a_time(seed, tmp_path):
     rng = random.Random(seed)
 
@@ -111,6 +115,7 @@ def test_runs_approved_in_any_order_all_complete_one_at_a_time(seed, tmp_path):
     drive(scenario())
 
 
+@slow
 @pytest.mark.parametrize("sampling", ["", 'sampling = { name = "poisson" }\n'])
 def test_waiting_run_reserves_no_privacy_budget(sampling, tmp_path):
     """With Poisson sampling the cohorts are secret, so a run that has started costs its epsilon without any answer."""
