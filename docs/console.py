@@ -1,4 +1,4 @@
-"""Takes the guide's console screenshots: a run with unreliable parties, and a hub's audit log.
+"""Takes the guide's console screenshots: a table of runs, and a hub's audit log.
 
 ``python docs/console.py`` needs Chromium, and writes ``docs/console.png`` and ``docs/audit-log.png``.
 """
@@ -9,6 +9,7 @@ import os
 import shutil
 import tempfile
 import time
+from dataclasses import replace
 from pathlib import Path
 from queue import Queue
 from threading import Thread
@@ -22,18 +23,18 @@ from hansa.deployment.hub.bootstrap import create
 from hansa.deployment.identity import Credentials
 from hansa.deployment.machine.settings import HubSettings
 from hansa.deployment.process.address import Address
-from hansa.simulation import Device, Devices, FaultPlan
+from hansa.plan import DataSpec
 
 DOCS: Final = Path(__file__).parent
 
 
 def simulate(folder: Path) -> None:
-    """Simulate the run: parties drop messages, and a third of them are slow."""
-    data = hs.data.load("sklearn:digits").partition(hs.data.Dirichlet(alpha=0.5), parties=12, seed=0)
-    protocol = hs.FedAvg(rounds=40, cohort=8, quorum=0.5, deadline=5.0)
-    plan = hs.Plan(protocol, hs.learners.MLP(batch_size=10), name="digits")
-    devices = Devices(kinds=((2.0, Device(latency=0.1)), (1.0, Device(latency=0.9))))
-    hs.simulate(plan, data, faults=FaultPlan(drop=0.04), devices=devices, folder=folder, baselines=True)
+    """Simulate a small sweep over the protocol, the cohort and the batch size."""
+    spec = DataSpec("sklearn:digits", hs.data.Dirichlet(alpha=0.5), parties=12)
+    for protocol in (hs.FedAvg, hs.Scaffold):
+        for cohort, batch_size in ((4, 10), (8, 10), (8, 50)):
+            plan = hs.Plan(protocol(rounds=20, cohort=cohort), hs.learners.MLP(batch_size=batch_size), name="digits")
+            hs.simulate(replace(plan, data=spec), folder=folder / "digits-*", progress=False)
 
 
 def create_federation(home: Path) -> Member:
@@ -55,7 +56,7 @@ def main() -> None:
 
     urls: Queue[str] = Queue()
     with tempfile.TemporaryDirectory() as folder:
-        simulate(Path(folder, "runs", "digits-1"))
+        simulate(Path(folder, "runs"))
         server = Server(
             Folders(Path(folder, "runs")), Address("127.0.0.1", 0), urls.put, create_federation(Path(folder, "hub"))
         )
@@ -65,17 +66,12 @@ def main() -> None:
             browser = playwright.chromium.launch(
                 executable_path=shutil.which("chromium"), args=["--no-sandbox"] if os.getuid() == 0 else []
             )
-            page = browser.new_page(viewport={"width": 960, "height": 1500})
+            page = browser.new_page(viewport={"width": 1440, "height": 500})
             page.goto(urls.get(timeout=30))
-            page.get_by_role("link", name="digits-1").click()
-            page.locator("figure canvas").first.wait_for()
-            page.get_by_text("Participation by round").click()
-            page.get_by_text("Timing and stragglers").click()
-            expect(page.locator("details[open] table")).to_have_count(3)
-            # The parts between the curves and the participation are in the report too.
-            for part in ("asked", "members", "views", "cost", "models"):
-                page.locator(f'[data-part="{part}"]').evaluate("part => part.hidden = true")
-            page.locator("details:not([open])").evaluate_all("parts => parts.forEach(part => part.hidden = true)")
+            page.get_by_role("link", name="Sort by test accuracy").click()
+            expect(page.locator("[aria-sort]")).to_contain_text("test accuracy")
+            for name in ("digits-2", "digits-5"):
+                page.get_by_label(f"compare {name}").check()
             page.screenshot(path=DOCS / "console.png", full_page=True)
             page.set_viewport_size({"width": 960, "height": 400})
             page.get_by_role("link", name="Audit log").click()

@@ -148,7 +148,9 @@ def _lineage(run: SavedRun, params: Params) -> list[str]:
         "tensors": len(params.layout.names),
         "rounds": max((record.round for record in run.records), default=None),
         "run": run.table("settings").get("run"),
-        "software": ", ".join(f"{name} {value}" for name, value in dict(run.environment.get("packages") or {}).items()),
+        "software" if run.virtual else "software at the hub": ", ".join(
+            f"{name} {value}" for name, value in dict(run.environment.get("packages") or {}).items()
+        ),
     }
     ancestors = () if run.statement is None else run.statement.ancestors
     return [

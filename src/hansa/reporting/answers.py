@@ -156,7 +156,7 @@ def _render_table(answer: Answer) -> str:
 def _format_cell(value: float | None) -> str:
     if value is None or math.isnan(value):
         return "–"
-    return f"{value:,.0f}" if 1e4 <= abs(value) < 1e16 else f"{value:.5g}"
+    return f"{value:,.0f}" if 1e5 <= abs(value) < 1e16 else f"{value:.6g}"
 
 
 def _plot_columns(answer: Answer, _: Mapping[str, Any]) -> list[str]:

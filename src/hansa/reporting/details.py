@@ -330,6 +330,11 @@ def _render_plan(run: SavedRun) -> str:
     return plan + paragraph(f"Digest: {digest}" if digest else "", "faint")
 
 
+def _render_environment(run: SavedRun) -> str:
+    rows = key_value_table(flat(run.environment).items())
+    return rows and paragraph("" if run.virtual else "This is the hub's; the nodes' may differ.", "faint") + rows
+
+
 def _threats(run: SavedRun) -> str:
     return "".join(map(paragraph, () if run.statement is None else run.statement.threats))
 
@@ -366,8 +371,6 @@ DETAILS: Final[Mapping[str, Detail]] = {
         lambda run: run.table("settings"),
         lambda run: key_value_table(flat(run.table("settings")).items()),
     ),
-    "environment": Detail(
-        "Environment", lambda run: run.environment, lambda run: key_value_table(flat(run.environment).items())
-    ),
+    "environment": Detail("Environment", lambda run: run.environment, _render_environment),
 }
 """The collapsible sections by name, in display order."""

@@ -32,7 +32,7 @@ def render_disclosures(run: SavedRun) -> str:
     elif not ended:
         lead, verb = "Only these messages can leave a party. They are counted when the run ends.", "can receive"
     elif possible:
-        reason = "the hub cannot read messages between nodes" if run.traffic else "the run has no message counts"
+        reason = "nodes can exchange messages directly, or sealed" if run.traffic else "the run has no message counts"
         lead, verb = f"Only these messages could leave a party. Not all are counted: {reason}.", "may have received"
     else:
         lead, verb = "Only these messages left a party." if sent else "No party sent a message.", ""

@@ -147,7 +147,7 @@ def describe_data(run: SavedRun) -> str:
     """Describe the data of a run in one phrase."""
     named = "; ".join(f"{name} at {', '.join(at)}" if at else name for name, at in list_datasets(run).items())
     if not run.virtual:
-        return f"{named} (bound by each node)" if named else "the nodes' own; the hub did not record its name"
+        return f"{named} (as requested from the nodes)" if named else "the nodes' own; the hub did not record its name"
     return named or ("passed in Python" if run.plan else "")
 
 

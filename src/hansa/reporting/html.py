@@ -50,7 +50,7 @@ dl.asked dt { color: var(--faint); } dl.asked dd { margin: 0; }
 ul.names { display: flex; flex-wrap: wrap; gap: 0.4rem; list-style: none; padding: 0; margin: 0.8rem 0; }
 ul.names li { background: var(--shade); border-radius: 0.4rem; padding: 0.15rem 0.6rem; }
 .charts { display: grid; grid-template-columns: repeat(auto-fill, minmax(min(100%, 21rem), 1fr)); gap: 1.4rem 1.8rem; }
-.charts:not(:empty) + *, .answer { margin-top: 0.8rem; } .charts > div { min-width: 0; max-width: 34rem; }
+.charts + p, .answer { margin-top: 0.8rem; } .charts > div { min-width: 0; max-width: 34rem; }
 .report { display: grid; grid-template-columns: repeat(2, minmax(0, 1fr)); gap: 0 3rem; }
 .report > * { grid-column: 1 / -1; min-width: 0; } .report > :empty { display: none; }
 @media screen and (min-width: 64rem) { .report > :is(#asked, #members, #cost, #models) { grid-column: auto; }

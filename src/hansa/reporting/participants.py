@@ -71,7 +71,7 @@ def _render_placement(run: SavedRun, members: dict[str, str], contributors: list
 
     def describe_state(party: str) -> str:
         if party not in members:
-            return "no training data"
+            return ""
         if status == "queued":
             return "not asked yet"
         if reason := members[party]:

@@ -254,7 +254,7 @@ def _render_configuration(run: SavedRun) -> str:
     sampling = protocol.get("sampling")
     on_average = " on average" * ((sampling.get("name") if isinstance(sampling, Mapping) else sampling) == "poisson")
     rows = {
-        "Method": [method],
+        "Method": [not query and method],
         "Model": [
             model,
             str(learner.get("model") or learner.get("estimator") or "").rpartition(":")[2],
