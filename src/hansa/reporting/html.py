@@ -135,7 +135,7 @@ def table(head: Sequence[str], rows: Sequence[Sequence[str]], foot: Sequence[str
     """Return a table; the first cell of each row is its heading."""
     if not rows:
         return ""
-    names = "".join(f'<th scope="col">{text(cell)}</th>' for cell in head)
+    names = "".join(f'<th scope="col">{text(cell)}</th>' if cell else "<td></td>" for cell in head)
     top = f"<thead><tr>{names}</tr></thead>" if any(head) else ""
     end = f"<tfoot>{_row(foot)}</tfoot>" if foot else ""
     return f'<div class="wide" tabindex="0"><table class="{kind}">{top}<tbody>{"".join(map(_row, rows))}</tbody>{end}</table></div>'
