@@ -1,0 +1,59 @@
+"""A run's page: the sections of its report, which ``console.js`` replaces as they change, and its live curves."""
+
+from __future__ import annotations
+
+from typing import Final
+from urllib.parse import quote
+
+from hansa.console.feed import Snapshot
+from hansa.console.pages import frame, panel
+from hansa.reporting.details import DETAILS
+from hansa.reporting.html import paragraph
+from hansa.reporting.report import wrap_section
+from hansa.reporting.svg_charts import text
+
+_SECTIONS: Final = {
+    "result": "Result", "asked": "Plan", "members": "Parties", "views": "Privacy", "cost": "Cost", "models": "Model",
+    "engineers": "Details",
+}  # fmt: skip
+"""The sections linked from the page's navigation bar."""
+
+
+def make_url(name: str) -> str:
+    """Return the path of a run's page."""
+    return f"/runs/{quote(name, safe='', errors='replace')}"
+
+
+def render_run(top: str, snapshot: Snapshot, controls: str) -> str:
+    """Render a run's page; ``controls`` is the HTML of the actions that the user may take."""
+    url, parts = make_url(snapshot.run.folder.name), snapshot.parts
+    anchors = "".join(f'<a href="#{part}">{label}</a>' for part, label in _SECTIONS.items() if parts.get(part))
+    bar = (
+        f'<div id="bar"><nav class="parts" aria-label="Sections of this run">{anchors}<a href="{url}/log">Events</a></nav>'
+        f'<div class="controls">{controls}<a class="button" href="{url}/report">Download report</a></div></div>'
+    )
+    after = {
+        "head": f'{bar}<p id="live" role="status"></p>',
+        "result": '<section aria-label="Curves" id="curves" class="charts"></section>',
+    }
+    return frame(
+        snapshot.run.name,
+        [top, '<main class="report">', *(wrap_section(p, html) + after.get(p, "") for p, html in parts.items()), "</main>"],
+        ["uplot.js", "console.js"],
+        {"data-run": url, "data-place": str(snapshot.cursor)},
+        styles=["runs.css"],
+    )
+
+
+def render_detail(top: str, name: str, part: str, html: str) -> str:
+    """Render a collapsible section as its own page, which a browser opens directly or the script inlines.
+
+    Args:
+        top: the page header.
+        name: the run's name.
+        part, html: the section's name and content.
+    """
+    title, content = DETAILS[part].title, html or paragraph("No data yet.")
+    back = f'<p><a href="{make_url(name)}">Back to the run</a></p>'
+    body = panel("", f'<div id="detail">{content}</div>')
+    return frame(title, [top, f"<main><h1>{text(title)}</h1>{back}{body}</main>"], styles=["runs.css"])

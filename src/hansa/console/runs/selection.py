@@ -1,0 +1,143 @@
+"""Filtering and sorting of the table of runs, and the choice of its columns.
+
+A column's key is one of :data:`FIELDS`, or ``final:METRIC``, ``best:METRIC`` or ``setting:NAME``.
+"""
+
+from __future__ import annotations
+
+import operator
+import re
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Final, final
+
+from hansa.artifacts.strict_json import finite
+from hansa.console.run_rows import RunRow
+from hansa.errors import ConfigError, nearest
+
+FIELDS: Final = {
+    "name": "run", "status": "status", "began": "created", "owner": "submitter", "data": "data", "protocol": "protocol",
+    "round": "rounds", "seconds": "duration", "epsilon": "epsilon",
+}  # fmt: skip
+"""The label of each fixed column, by attribute of :class:`~hansa.console.run_rows.RunRow`."""
+FACETS: Final = ("status", "owner", "data", "protocol")
+"""The columns that have a drop-down filter."""
+MAX_METRICS: Final = 3
+MAX_SETTINGS: Final = 3
+"""The numbers of metric and setting columns that are shown unless the user chooses."""
+
+_OPERATORS: Final[Mapping[str, Callable[[Any, Any], bool]]] = {
+    "<=": operator.le, ">=": operator.ge, "!=": operator.ne, "=": operator.eq, "<": operator.lt, ">": operator.gt,
+}  # fmt: skip
+_CONDITION: Final = re.compile(rf"(?<!\S)([\w.:\[\]]+)\s*({'|'.join(_OPERATORS)})=?\s*(\S+)")
+_MAX_QUERY_CHARS: Final = 500
+_SHOWN_ELSEWHERE: Final = frozenset({"protocol.rounds", "data.source"})
+
+
+@final
+@dataclass(frozen=True)
+class Selection:
+    """The user's view of the table.
+
+    Args:
+        text: words that a run's name, ID or note must contain, and conditions such as ``test_accuracy > 0.8``.
+        facets: the required value of some of :data:`FACETS`.
+        sort: a column's key, after ``-`` for descending order.
+        columns: the keys of the metric and setting columns; empty for :func:`choose_columns`.
+    """
+
+    text: str = ""
+    facets: Mapping[str, str] = field(default_factory=dict)
+    sort: str = "-began"
+    columns: Sequence[str] = ()
+
+
+def get_value(row: RunRow, key: str) -> Any:
+    """Return a row's value in a column; None if it has none."""
+    kind, _, name = key.partition(":")
+    if name:
+        return {"final": row.final, "best": row.best, "setting": row.settings}.get(kind, {}).get(name)
+    value = getattr(row, key) if key in FIELDS else None
+    return None if value == "" else value
+
+
+def select_rows(rows: Sequence[RunRow], selection: Selection) -> list[RunRow]:
+    """Return the matching rows in order. Those without a value in the sort column come last in either direction.
+
+    Raises:
+        ConfigError: a condition names no column, or several.
+    """
+    text = selection.text[:_MAX_QUERY_CHARS]
+    conditions = [(_resolve(rows, name), _OPERATORS[sign], value) for name, sign, value in _CONDITION.findall(text)]
+    words = [word for word in _CONDITION.sub(" ", text).casefold().split() if not (conditions and word == "and")]
+    matches = [
+        row
+        for row in rows
+        if all(getattr(row, name) == value for name, value in selection.facets.items())
+        and all(word in f"{row.name} {row.key} {row.note} {row.owner} {row.data} {row.protocol}".casefold() for word in words)
+        and all(_holds(get_value(row, key), compare, value) for key, compare, value in conditions)
+    ]
+    key = selection.sort.removeprefix("-")
+    matches.sort(key=lambda row: -(row.began or 0.0))
+    valued = [row for row in matches if get_value(row, key) is not None]
+    valued.sort(key=lambda row: _make_sort_key(get_value(row, key)), reverse=selection.sort.startswith("-"))
+    return valued + [row for row in matches if get_value(row, key) is None]
+
+
+def _make_sort_key(value: Any) -> tuple[bool, float, list[str]]:
+    """Order numbers before texts, and texts so that ``run-9`` precedes ``run-10``."""
+    if (number := finite(value)) is not None:
+        return False, number, []
+    return True, 0.0, [part.zfill(20) if part.isdecimal() else part for part in re.split(r"(\d+)", str(value).casefold())]
+
+
+def _resolve(rows: Sequence[RunRow], name: str) -> str:
+    """Return the key of the column that a condition names. A setting may be named by its last parts."""
+    metrics = {metric for row in rows for metric in row.final}
+    settings = {setting for row in rows for setting in row.settings}
+    keys = {f"best.{metric}": f"best:{metric}" for metric in metrics} | {metric: f"final:{metric}" for metric in metrics}
+    keys |= {setting: f"setting:{setting}" for setting in settings} | {label: key for key, label in FIELDS.items()}
+    endings = sorted(setting for setting in settings if setting.endswith(f".{name}"))
+    if name not in keys and len(endings) > 1:
+        raise ConfigError(f"{name!r} is ambiguous; write {' or '.join(endings[:5])}")
+    if name not in keys and not endings:
+        raise ConfigError(f"no run has a metric or setting {name!r}; {nearest(name, keys)}")
+    return keys.get(name) or f"setting:{endings[0]}"
+
+
+def _holds(value: Any, compare: Callable[[Any, Any], bool], wanted: str) -> bool:
+    if value is None:
+        return False
+    if (number := finite(value)) is None:
+        return compare(str(value).casefold(), wanted.strip("'\"").casefold())
+    try:
+        return compare(number, float(wanted[:-1]) / 100 if wanted.endswith("%") else float(wanted))
+    except ValueError:
+        return compare is operator.ne
+
+
+def list_varying_settings(rows: Sequence[RunRow]) -> list[str]:
+    """Return the settings that have different values among the rows, those that most rows have first.
+
+    A protocol's own settings are compared only among its runs, since protocols differ in their defaults.
+    """
+    firsts: dict[tuple[str, str], Any] = {}
+    counts, varying = Counter[str](), set[str]()
+    for row in rows:
+        counts.update(row.settings.keys())
+        protocol = row.protocol
+        for name, value in row.settings.items():
+            if firsts.setdefault((name, protocol if name.startswith("protocol.") else ""), value) != value:
+                varying.add(name)
+    return [name for name, _ in counts.most_common() if name in varying]
+
+
+def choose_columns(rows: Sequence[RunRow], varying: Sequence[str]) -> list[str]:
+    """Return the most common primary metrics, and the first settings that differ."""
+    metrics = [name for name, _ in Counter(row.primary for row in rows if row.primary).most_common(MAX_METRICS)]
+    if len(metrics) == 1:
+        loss = f"{metrics[0].partition('_')[0]}_loss"
+        metrics += [loss] * (loss != metrics[0] and any(loss in row.final for row in rows))
+    settings = [name for name in varying if name not in _SHOWN_ELSEWHERE][:MAX_SETTINGS]
+    return [*(f"final:{name}" for name in metrics), *(f"setting:{name}" for name in settings)]
