@@ -240,7 +240,7 @@ def _check_policy(settings: NodeSettings) -> Iterator[Finding]:
         )
         if variant.approvers:
             approval_text = f"each run waits for {' and '.join(variant.approvers)}: hansa approve"
-        datasets = f" on {', '.join(variant.data)}" if policy.rules else ""
+        datasets = f" {', '.join(variant.protocols)} on {', '.join(variant.data)}" if policy.rules else ""
         yield Finding("ok", "policy", f"{', '.join(variant.submitters)} may submit{datasets}; {approval_text}")
     for name in dict.fromkeys(name for variant in policy.variants for name in variant.learners):
         try:

@@ -65,6 +65,15 @@ def test_rules_allow_exactly_their_grants():
     assert list_allowed(load(HEAD + flat + RULES)) == granted | {("bob", "hearts", "fedavg")}
 
 
+def test_protocol_selects_among_the_rules_for_one_submitter_and_dataset():
+    automatic = (
+        '[[policy.rules]]\nsubmitters = ["ada"]\ndata = ["hearts"]\nprotocols = ["fedprox"]\napproval = "automatic"\n'
+    )
+    policy = load(HEAD + RULES + automatic)
+    assert {("ada", "hearts", "fedavg"), ("ada", "hearts", "fedprox")} <= list_allowed(policy)
+    assert [policy.select("hearts", "ada", name).approval for name in PLANS] == ["manual", "automatic"]
+
+
 def test_refusal_cites_the_line_that_applies_and_names_no_other_submitter():
     policy = load(HEAD + RULES)
     assert refusal(policy, "bob", "lungs", "fedavg").startswith('node.toml line 14: [policy] protocols = ["fedprox"]')
@@ -83,13 +92,13 @@ def test_every_setting_of_a_rule_overrides_the_policy_and_keeps_the_budgets():
     }  # fmt: skip
     assert set(values) == {item.name for item in fields(Rule)}
     policy = Policy(max_epsilon={"hearts": 2.0}, published_only=True, rules=(Rule(**values),))
-    assert policy.select("hearts", "ada") == Policy(max_epsilon={"hearts": 2.0}, **values)
+    assert policy.select("hearts", "ada", "psi") == Policy(max_epsilon={"hearts": 2.0}, **values)
 
 
 @pytest.mark.parametrize(
     ("rule", "error"),
     [
-        ('submitters = ["ada"]\ndata = ["lungs"]', r"line 15: .*rules\[2\] never applies"),
+        ('submitters = ["ada"]\ndata = ["lungs"]\nprotocols = ["fedprox"]', r"line 15: .*rules\[2\] never applies"),
         ('submitters = ["bob"]\ndata = []', "line 17: .*data must list the names"),
         ('submitters = ["bob"]', "needs the setting 'data'"),
         ('submitters = ["Bob"]\ndata = ["*"]', "line 16: .*'Bob', which is not a valid name"),

@@ -116,9 +116,9 @@ class Review:
 
 
 def find_pending_bundle(
-    settings: BundleSettings, runs: NodeRunTable, run: str, list_code: Callable[[str, str], Collection[str]]
+    settings: BundleSettings, runs: NodeRunTable, run: str, list_code: Callable[[str, str, str], Collection[str]]
 ) -> PendingBundle:
-    """Answer :class:`ShowBundle`; ``list_code`` returns ``[policy] code`` for a dataset and a submitter.
+    """Answer :class:`ShowBundle`; ``list_code`` returns ``[policy] code`` for a dataset, submitter and protocol.
 
     Raises:
         ConfigError: the run is not pending.
@@ -128,7 +128,9 @@ def find_pending_bundle(
     offer, plan = runs.offer(run), runs.described(run)
     if not isinstance(offer, OfferWithBundle) or plan is None:
         return PendingBundle()
-    reason = explain_review(settings, runs.bundles, offer, plan, code=list_code(offer.data, offer.submitter))
+    reason = explain_review(
+        settings, runs.bundles, offer, plan, code=list_code(offer.data, offer.submitter, plan.summary.protocol)
+    )
     launcher = () if settings.launcher is None else settings.launcher.command
     return PendingBundle(offer.bundle, reason, launcher, *runs.bundles.find_baseline(offer.submitter, offer.data))
 

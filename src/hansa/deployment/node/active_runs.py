@@ -23,6 +23,7 @@ from hansa.deployment.node.offer_checks import (
     require_as_offered,
     require_bundle_allowed,
     require_listed_peers,
+    select_policy,
 )
 from hansa.deployment.node.privacy_ledger import DataBudgets
 from hansa.deployment.node.sealed_channel import SealedChannel
@@ -149,7 +150,7 @@ class ActiveRuns:
             frozenset(name for name, role in described.roles.items() if role.starts),
             {party: host for party, host in offer.hosts.items() if party in parties},
             self.serialize_binding(offer, described.codebook), start.shape, described.vouched,
-            self._inputs(offer), importable(settings.policy.select(offer.data, offer.submitter)),
+            self._inputs(offer), importable(select_policy(settings, offer, described)),
             Withdraw.tag in described.classes, self._name if self._budgets.counts(run) else "",
             described.summary.secret,
         )  # fmt: skip

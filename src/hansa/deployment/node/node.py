@@ -36,6 +36,7 @@ from hansa.deployment.node.approvals import Approvals
 from hansa.deployment.node.direct_links import DirectLinks
 from hansa.deployment.node.egress import ActiveRun, NodeEgress
 from hansa.deployment.node.hub_attestation import AttestedHub
+from hansa.deployment.node.offer_checks import select_policy
 from hansa.deployment.node.offers import Offers
 from hansa.deployment.node.owner_requests import OwnerRequests
 from hansa.deployment.node.privacy_ledger import DataBudgets
@@ -207,7 +208,7 @@ class Node:
         return self.settings.data[data].target if data in self.settings.data else ""
 
     def _get_approvers(self, offer: Offer) -> Mapping[str, str]:
-        return self.settings.policy.select(offer.data, offer.submitter).approvers
+        return select_policy(self.settings, offer, self.runs.described(offer.run)).approvers
 
     def reload(self, reload: Reload[NodeSettings]) -> None:
         """Put reloaded settings in force, also for the runs that wait or are in progress."""

@@ -127,6 +127,11 @@ def require_as_offered(start: Start, offer: Offer, me: str) -> None:
         raise MessageRefused("invalid start: it has addresses or epochs of unknown machines")
 
 
+def select_policy(settings: NodeSettings, offer: Offer, plan: Described | None) -> Policy:
+    """Return the policy that applies to an offer; ``plan`` is None if it could not be parsed, and so will be refused."""
+    return settings.policy.select(offer.data, offer.submitter, "" if plan is None else plan.summary.protocol)
+
+
 def require_allowed(policy: Policy, offer: Offer, plan: Described, roster: Offer | Start) -> None:
     """Check that the policy allows a run with the data owners listed in ``roster``, an ``Offer`` or a ``Start``.
 
@@ -144,7 +149,7 @@ def require_allowed(policy: Policy, offer: Offer, plan: Described, roster: Offer
 
 def require_bundle_allowed(settings: NodeSettings, offer: Offer, plan: Described) -> None:
     """Check an offer's code bundle; see :func:`hansa.deployment.bundles.admission.require_acceptable`."""
-    policy = settings.policy.select(offer.data, offer.submitter)
+    policy = select_policy(settings, offer, plan)
     require_acceptable(settings.bundles, offer, plan, code=policy.code, min_batch_size=policy.min_batch_size)
 
 

@@ -31,6 +31,7 @@ from hansa.deployment.node.offer_checks import (
     require_consistent,
     require_listed_peers,
     require_new,
+    select_policy,
 )
 from hansa.deployment.node.privacy_ledger import DataBudgets
 from hansa.deployment.node.run_facts import RunFacts, collect_facts
@@ -244,7 +245,7 @@ class Offers:
         self.consider_next()
 
     def _policy_for(self, offer: Offer) -> Policy:
-        return self._settings().policy.select(offer.data, offer.submitter)
+        return select_policy(self._settings(), offer, self._runs.described(offer.run))
 
     def reconsider(self, previous: NodeSettings) -> None:
         """Examine the waiting offers again if a reload changed their terms; an approval under other terms is void."""
@@ -320,7 +321,11 @@ class Offers:
         Raises:
             HansaError: the reason for refusing the run.
         """
-        described = await self._workers.describe(offer.plan, importable(self._policy_for(offer)))
+        # The protocol, which selects among the grants, is known only after parsing.
+        grants = self._settings().policy.list_grants(offer.data, offer.submitter)
+        described = await self._workers.describe(
+            offer.plan, tuple({name for grant in grants for name in importable(grant)})
+        )
         if not self._is_current(offer):
             return
         described = replace(described, cast={party: role for role, names in offer.roles.items() for party in names})
@@ -432,6 +437,8 @@ class Offers:
 
 def _select_terms(settings: NodeSettings, offer: Offer) -> tuple[object, ...]:
     """Return the settings that decide on an offer."""
-    policy = dataclasses.replace(settings.policy.select(offer.data, offer.submitter), rules=())
+    grants = [
+        dataclasses.replace(grant, rules=()) for grant in settings.policy.list_grants(offer.data, offer.submitter)
+    ]
     bundles = settings.bundles if isinstance(offer, packets.OfferWithBundle) else None
-    return policy, settings.data.get(offer.data), settings.programs, bundles
+    return grants, settings.data.get(offer.data), settings.programs, bundles

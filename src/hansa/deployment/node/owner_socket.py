@@ -252,7 +252,7 @@ async def _answer(node: Node, frame: bytes) -> Message:
         if isinstance(request, ShowBundle):
             policy = node.settings.policy
             return find_pending_bundle(
-                node.settings.bundles, node.runs, request.run, lambda data, who: policy.select(data, who).code
+                node.settings.bundles, node.runs, request.run, lambda *run: policy.select(*run).code
             )
         if isinstance(request, AskProgram):
             return ProgramAnswer(await node.owner_requests.ask(request.run, request.kind, request.frame))

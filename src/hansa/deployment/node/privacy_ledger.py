@@ -131,7 +131,7 @@ class DataBudgets:
     def _require_query_allowed(self, offer: Offer, roster: Offer | Start, plan: PlanSummary) -> None:
         answered = self._questions.about(offer.data)
         check_question(
-            self._policy().select(offer.data, offer.submitter),
+            self._policy().select(offer.data, offer.submitter, plan.protocol),
             plan,
             offer.data,
             offer.run,

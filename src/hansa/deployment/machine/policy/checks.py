@@ -72,8 +72,8 @@ def check(policy: Policy, plan: Plan | PlanSummary, request: RunRequest) -> None
         _refuse(
             policy, "rules", f"do not let {abbreviate(request.submitter)} use the dataset {abbreviate(request.data)}"
         )
-    policy = policy.select(request.data, request.submitter)
     protocol = registry.standard_name("protocols", plan.protocol)
+    policy = policy.select(request.data, request.submitter, protocol)
     _require_listed(policy, "protocols", _standard_names("protocols", policy.protocols), protocol, show_list=True)
     for learner in filter(None, (plan.learner, *plan.own_learners)):
         _require_listed(policy, "learners", policy.learners, learner, show_list=True)

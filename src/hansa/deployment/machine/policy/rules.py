@@ -82,11 +82,6 @@ class Rule:
         """Return whether the rule applies to a submitter's run on a dataset."""
         return is_listed(data, self.data) and is_listed(submitter, self.submitters)
 
-    def is_shadowed(self, earlier: Sequence[Rule]) -> bool:
-        """Return whether earlier rules match every run that this one does."""
-        runs = [(data, submitter) for data in self.data for submitter in self.submitters]
-        return all(any(rule.matches(*run) for rule in earlier) for run in runs)
-
 
 def is_listed(name: str, allowlist: Sequence[str]) -> bool:
     """Return whether an allowlist has the name or ``"*"``."""

@@ -10,6 +10,7 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field, replace
+from itertools import product
 from math import isfinite
 from typing import Annotated, Final, Literal, final
 
@@ -92,8 +93,8 @@ class Policy:
             fingerprint. The hub then cannot invent parties.
         trust_hub: whether ``max_epsilon`` credits noise that the hub could remove or omit. If false, distributed noise
             needs ``peers``, and central noise needs a server among them and cohorts that are not secret.
-        rules: grants of datasets to submitters, with settings of their own. The first rule that matches a run applies;
-            without one, ``submitters`` and ``data`` decide.
+        rules: grants of datasets to submitters, with settings of their own. Among the rules for a run's submitter and
+            dataset, the first that lists its protocol applies. Only without such rules do the other settings decide alone.
     """
 
     protocols: tuple[str, ...] = ()
@@ -169,13 +170,21 @@ class Policy:
             raise ConfigError("\n".join(errors))
 
     def _validate_rules(self) -> Iterator[str]:
-        for index, rule in enumerate(self.rules):
-            if rule.is_shadowed(self.rules[:index]):
-                yield f"rules[{index}] never applies, because earlier rules match all of its runs; move it before them"
+        earlier: list[Policy] = []
+        for index in range(len(self.rules)):
             try:
-                self._apply(index)
+                variant = self._apply(index)
             except ConfigError as error:
                 yield from (f"rules[{index}].{line}" for line in str(error).splitlines())
+                continue
+            runs = list(product(variant.data, variant.submitters, variant.protocols))
+            if runs and all(any(other._covers(*run) for other in earlier) for run in runs):
+                yield f"rules[{index}] never applies, because earlier rules match all of its runs; move it before them"
+            earlier.append(variant)
+
+    def _covers(self, data: str, submitter: str, protocol: str) -> bool:
+        protocol, *protocols = (registry.standard_name("protocols", name) for name in (protocol, *self.protocols))
+        return is_listed(data, self.data) and is_listed(submitter, self.submitters) and is_listed(protocol, protocols)
 
     def _apply(self, index: int) -> Policy:
         """Return the policy with a rule's settings, and with their lines, so that a refusal cites the rule."""
@@ -183,18 +192,23 @@ class Policy:
         numbers = {f"policy.{name}": self.lines.find(f"policy.rules[{index}].{name}") for name in overrides}
         return replace(self, **overrides, rules=(), lines=Lines(self.lines.source, {**self.lines.numbers, **numbers}))
 
-    def select(self, data: str, submitter: str) -> Policy:
-        """Return the policy for a submitter's run on a dataset: that of the first matching rule, or else this one.
+    def list_grants(self, data: str, submitter: str) -> list[Policy]:
+        """Return the policies of the rules for a submitter and a dataset; without such a rule, only this policy."""
+        return [self._apply(i) for i, rule in enumerate(self.rules) if rule.matches(data, submitter)] or [self]
+
+    def select(self, data: str, submitter: str, protocol: str) -> Policy:
+        """Return the policy for a run: the first grant that lists its protocol, or else the first, which refuses it.
 
         >>> policy = Policy(rules=(Rule(submitters=("ada",), data=("hearts",), min_parties=4),))
-        >>> policy.select("hearts", "ada").min_parties, policy.select("lungs", "ada").min_parties
+        >>> policy.select("hearts", "ada", "fedavg").min_parties, policy.select("lungs", "ada", "fedavg").min_parties
         (4, 2)
         """
-        return next((self._apply(i) for i, rule in enumerate(self.rules) if rule.matches(data, submitter)), self)
+        grants = self.list_grants(data, submitter)
+        return next((grant for grant in grants if grant._covers(data, submitter, protocol)), grants[0])
 
     def grants(self, data: str, submitter: str) -> bool:
         """Return whether a submitter may use a dataset at all."""
-        policy = self.select(data, submitter)
+        policy = self.list_grants(data, submitter)[0]
         return is_listed(data, policy.data) and is_listed(submitter, policy.submitters)
 
     @property
