@@ -141,7 +141,7 @@ def submit(credentials: Credentials, request: api.Submit, files: Mapping[str, Pa
 
 
 def find_run(credentials: Credentials, prefix: str) -> api.RunView:
-    """Return the run whose ID starts with ``prefix``.
+    """Return the run whose ID starts with ``prefix``, or else the one with that name.
 
     Raises:
         ConfigError: no run matches, or several do.
@@ -150,9 +150,12 @@ def find_run(credentials: Credentials, prefix: str) -> api.RunView:
     matches = api.RunList(())
     if 0 < len(prefix) <= _RUN_ID_LENGTH:
         matches = ask(credentials, api.ListRuns(most=5, begins=prefix), api.RunList)
+    if prefix and not matches.runs:
+        named = [view for view in list_runs(credentials)[0] if view.name == prefix]
+        matches = api.RunList(tuple(named[:5]), len(named[5:]))
     if not matches.runs:
         raise ConfigError(
-            f"no run that you may see has the ID prefix {prefix[: 2 * _RUN_ID_LENGTH]!r}; see: hansa runs --all"
+            f"no run that you may see has the name or ID prefix {prefix[: 2 * _RUN_ID_LENGTH]!r}; see: hansa runs --all"
         )
     if len(matches.runs) > 1:
         run_ids = ", ".join(view.run for view in matches.runs)

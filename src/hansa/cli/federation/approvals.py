@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 import subprocess
+import sys
 import textwrap
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
@@ -52,10 +53,7 @@ def pending(
         if json:
             emit(msgspec.to_builtins(request) | review_code(home_dir, request.run, save_code, quiet=True))
             return
-        _print_review(request, details)
-        if save_code or (request.facts and request.facts.bundle):
-            review_code(home_dir, request.run, save_code)
-        _print_plan(request)
+        _review(home_dir, request, details, save_code)
         return
     if json:
         emit(msgspec.to_builtins(waiting))
@@ -79,6 +77,13 @@ def pending(
     show(table(rows, headers))
     how = "hansa approve RUN --key FILE" if signed else "hansa approve RUN"
     show(f"see its plan: hansa pending RUN{same_home(home)}; then {how}, or hansa refuse RUN")
+
+
+def _review(home_dir: Path, request: Waiting, details: bool, save_code: Path | None) -> None:
+    _print_review(request, details)
+    if save_code or (request.facts and request.facts.bundle):
+        review_code(home_dir, request.run, save_code)
+    _print_plan(request)
 
 
 def _print_review(request: Waiting, details: bool) -> None:
@@ -117,7 +122,9 @@ def _wrap(text: str, prefix: str, width: int, indent: str = "") -> list[str]:
 
 
 def approve(
-    run: Run,
+    run: Annotated[
+        str, typer.Argument(metavar="RUN", help="A run ID, or a unique prefix. Without it, review each run and decide.")
+    ] = "",
     key: Annotated[
         Path | None,
         typer.Option(metavar="FILE", help="Sign the approval with this SSH key, if the policy names approvers."),
@@ -131,9 +138,41 @@ def approve(
 ) -> None:
     """Approve your node's participation in a pending run."""
     home_dir = home_of(home, "hansa approve")
+    if run:
+        _approve(home_dir, _select_by_prefix(_list_pending(home_dir), run), key, signature, json)
+        return
+    if json or signature or not sys.stdin.isatty():
+        raise ConfigError("name the run to approve, or review the runs in a terminal; see: hansa pending")
+    _decide_interactively(home_dir, key)
+
+
+def _decide_interactively(home_dir: Path, key: Path | None) -> None:
+    """Show each pending run and ask. The list is read anew each time, as an approval changes the remaining budget."""
+    shown: set[str] = set()
+    while request := next((request for request in _list_pending(home_dir) if request.run not in shown), None):
+        shown.add(request.run)
+        _review(home_dir, request, details=False, save_code=None)
+        hint(f"approve run {request.run}? Type yes, no to refuse it, or nothing to decide later")
+        answer = sys.stdin.readline().strip().lower()
+        if answer in ("y", "yes"):
+            _require_unchanged(home_dir, request)
+            _approve(home_dir, request, key, None, json=False)
+        elif answer in ("n", "no"):
+            refuse(request.run, home=home_dir)
+    if not shown:
+        show("no run awaits your approval")
+
+
+def _require_unchanged(home_dir: Path, reviewed: Waiting) -> None:
+    """Check that the run still has the terms that were shown; a reload may have changed the data meanwhile."""
+    current = _select_by_prefix(_list_pending(home_dir), reviewed.run)
+    if (current.facts, current.text) != (reviewed.facts, reviewed.text):
+        raise ConfigError(f"run {reviewed.run} has changed since it was shown; review it again: hansa approve")
+
+
+def _approve(home_dir: Path, request: Waiting, key: Path | None, signature: Path | None, json: bool) -> None:
     from hansa.deployment.node import owner_socket
 
-    request = _select_by_prefix(_list_pending(home_dir), run)
     signed = ""
     if (key or signature) and not request.text:
         raise ConfigError("this node has no [policy] approvers, so no approval is signed; omit --key and --signature")

@@ -26,7 +26,7 @@ _RESULT_FILES = {
     "part-*": "this party's part of the model",
     "result-*": "result",
 }
-Run = Annotated[str, typer.Argument(metavar="RUN", help="A run ID, or a unique prefix of it.")]
+Run = Annotated[str, typer.Argument(metavar="RUN", help="A run ID, a unique prefix of it, or a unique name.")]
 
 
 def list_runs(

@@ -46,6 +46,7 @@ def submit(
     code: CodeFolder = None,
     tracker: Trackers = None,
     check: Annotated[bool, typer.Option(help="Check the plan against the datasets that the nodes publish.")] = True,
+    fetch: Annotated[bool, typer.Option("--fetch", help="Follow the run, then download its result.")] = False,
 ) -> None:
     """Submit a plan to the federation.
 
@@ -55,6 +56,7 @@ def submit(
     from hansa.deployment import client
     from hansa.remote import plan_source, submission, tracking
 
+    watch = watch or fetch
     if tracker and not watch:
         raise ConfigError("--tracker needs --watch; or track the run later: hansa watch RUN --tracker NAME")
     tracking.check_names(tracker or [])
@@ -68,7 +70,7 @@ def submit(
     if watch:
         if not json:
             show(f"run {run}")
-        follow(credentials, client.find_run(credentials, run), json, home, trackers=tracker or [])
+        follow(credentials, client.find_run(credentials, run), json, home, trackers=tracker or [], download=fetch)
     elif json:
         emit({"run": run})
     else:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from hansa.artifacts.strict_json import dumps
-from hansa.cli.federation.runs import Run, show_next_steps
+from hansa.cli.federation.runs import Run, fetch, show_next_steps
 from hansa.cli.federation.watch_view import WatchView, event_to_json, format_event
 from hansa.cli.home import Home, date, hint, home_of, same_home
 from hansa.cli.output import Json, emit, show
@@ -41,7 +41,13 @@ def watch(run: Run, home: Home = None, json: Json = False, *, tracker: Trackers 
 
 
 def follow(
-    credentials: Credentials, view: RunView, json: bool, home: Path | None, *, trackers: Sequence[str] = ()
+    credentials: Credentials,
+    view: RunView,
+    json: bool,
+    home: Path | None,
+    *,
+    trackers: Sequence[str] = (),
+    download: bool = False,
 ) -> None:
     """Display a run until it ends, then exit with its exit code.
 
@@ -51,6 +57,7 @@ def follow(
         json: whether to print JSON lines.
         home: the value of ``--home``.
         trackers: the values of ``--tracker``.
+        download: whether to fetch the run once it has completed.
     """
     try:
         view, _ = watch_until_end(credentials, view, json, trackers=trackers)
@@ -62,9 +69,11 @@ def follow(
         raise
     if json:
         _emit_end_event(view)
-    elif view.status == "completed":
+    if view.status == "completed" and download:
+        fetch(view.run, home=home, json=json)
+    elif view.status == "completed" and not json:
         show_next_steps(credentials, view.run, home)
-    elif view.remedy:
+    elif view.remedy and not json:
         hint(f"hint: {printable(view.remedy, 4000)}")
     raise typer.Exit(0 if view.status == "completed" else 1)
 
