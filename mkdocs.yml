@@ -87,6 +87,7 @@ nav:
       - Tested attacks on the deployment: security.md
   - Operations:
       - Deploying a federation: operate.md
+      - Members and runs: federation.md
       - Python API and data catalogue: python-api.md
       - Node policy and approvals: policy.md
       - Firewalls, proxies and ingresses: network.md

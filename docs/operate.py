@@ -1,48 +1,91 @@
-"""Replays the commands of docs/operate.md on one machine, and writes their output into the page.
+"""Replays docs/operate.md on one computer, and writes the commands' output into the page.
 
-A ``console`` block holds commands after a ``machine$`` prompt, each followed by its output. Other blocks either name a
-machine's file in their first line or are settings templates, which this script also refreshes in docs/settings.md. Each
-of the four machines is a separate home directory, and the hub listens on loopback.
+Each machine is a home directory, and the hub listens on loopback. The page's blocks are executed in order:
 
-After a change, run ``python docs/operate.py`` and review the diff; ``tests/docs/test_operate.py`` compares the output.
+- a ``console`` block holds commands after a ``machine$`` prompt, each followed by its output, in which a line ``...``
+  stands for any lines;
+- a block whose first line is ``# machine, machine: ~/FILE`` is written to those machines;
+- the shell block that makes the machines' folders runs as it is, on the UCI files or on generated ones of their format.
+
+After a change, run ``python docs/operate.py [UCI FOLDER]`` and review the diff; ``tests/docs/test_operate.py`` compares
+the output. It also refreshes the settings templates in docs/settings.md.
 """
 
 from __future__ import annotations
 
 import contextlib
 import os
+import pty
 import re
-import selectors
-import shlex
+import shutil
 import signal
 import socket
 import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
+
+import numpy as np
 
 from hansa.deployment.machine.settings import template_hub, template_node
 
 PAGE: Final = Path(__file__).resolve().parent / "operate.md"
 SETTINGS: Final = PAGE.with_name("settings.md")
-HUB: Final = {"hub.example.org:7400": "127.0.0.1", "0.0.0.0:7400": "0.0.0.0"}  # noqa: S104 - the address in the page
+MACHINES: Final = ("hub", "ada", "cleveland", "hungary", "switzerland", "long-beach")
+HUB: Final = {"hub.example.org:7400": "127.0.0.1", "0.0.0.0:7400": "127.0.0.1"}
 """The page's addresses, each with the local host that replaces it."""
-TIMEOUT: Final = 60.0
+TIMEOUT: Final = 300.0
 """The timeout of one command, in seconds."""
+OMITTED: Final = "..."
 
+_NAME: Final = "|".join(MACHINES)
 _BLOCK: Final = re.compile(r"^```(\w+)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
-_PROMPT: Final = re.compile(r"(hub|hospital-a|hospital-b|ada)\$ (.*)")
-_FILE: Final = re.compile(r"# (hub|hospital-a|hospital-b|ada): (the end of )?~/(\S+)")
-_DAEMONS: Final = ("hansa hub", "hansa node")
+_PROMPT: Final = re.compile(rf"({_NAME})\$ (.*)")
+_FILE: Final = re.compile(rf"# ((?:(?:{_NAME}),? ?)+): (the end of )?~/(\S+)\n")
+_LOG: Final = re.compile(r"\d{4}-\d\d-\d\dT\S+ (debug|info|warning|error) ")
+_READY: Final = {"hansa hub": "invite a party", "hansa node": "runs require"}
+"""The last line that each daemon prints at its start."""
+_VOLATILE: Final = (
+    (r"\d{4}-\d\d-\d\d( \d\d:\d\d(:\d\d)?)?", "DATE"),
+    (r"\b(?:[0-9a-f]{4} ){7}[0-9a-f]{4}\b", "FINGERPRINT"),
+    (r"\b[0-9a-f]{64}\b|\b[0-9a-f]{16}\b|\b(?=[a-f]*\d)[0-9a-f]{6}\b|(?<=(?:watch|fetch|prove) )[0-9a-f]{6}\b", "ID"),
+    (r"-?\d[\d,]*(\.\d+)?(e-?\d+)?", "N"),
+    (r"(?<=,)(>|<=) N$", "CLASS"),  # DP noise
+    (r" +", " "),
+)
+
+
+@dataclass
+class Command:
+    """A started command, whose output goes to a file."""
+
+    text: str
+    process: subprocess.Popen[bytes]
+    log: Path
+
+    def read(self) -> list[str]:
+        """Return the output so far."""
+        return self.log.read_text(encoding="utf-8").splitlines()
+
+    def wait_for(self, text: str) -> None:
+        """Wait until the output contains ``text``."""
+        _wait(lambda: any(text in line for line in self.read()) or self.process.poll() is not None)
+        if self.process.poll():
+            raise RuntimeError("\n".join([f"{self.text} failed:", *self.read()]))
+
+    def finish(self) -> None:
+        """Wait for the command to succeed."""
+        if self.process.wait(TIMEOUT):
+            raise RuntimeError("\n".join([f"{self.text} failed:", *self.read()]))
 
 
 @dataclass
 class Machines:
-    """Four home directories and their long-running processes.
+    """The machines' home directories and processes.
 
     Args:
         root: the parent of the home directories.
@@ -51,137 +94,145 @@ class Machines:
 
     root: Path
     port: int
-    daemons: dict[str, subprocess.Popen[str]] = field(default_factory=dict)
-    tokens: dict[str, str] = field(default_factory=dict)
-    runs: dict[str, str] = field(default_factory=dict)
+    commands: list[Command] = field(default_factory=list)
+    daemons: dict[str, Command] = field(default_factory=dict)
 
-    def run(self, machine: str, command: str, expected: list[str]) -> list[str]:
-        """Run a command and return its output. A daemon keeps running once it has printed the expected lines."""
-        if command == "^C":
-            return self._end(machine)
-        command = self.named(command)
-        for address, host in HUB.items():
-            command = command.replace(address, f"{host}:{self.port}")
-        process = self._start(machine, command)
-        output: str | list[str]
-        if command.startswith(_DAEMONS):
-            self.daemons[machine] = process
-            output = self._lines(process, len(expected))
-        else:
-            token = self.tokens.get(machine, "") if command == "hansa join -" else ""
-            output = process.communicate(token, timeout=TIMEOUT)[0].splitlines()
-            # A node checks the plan and its data before it asks for approval, so poll.
-            began = time.monotonic()
-            while command == "hansa pending" and output[0].startswith("no run") and time.monotonic() < began + TIMEOUT:
-                output = self._start(machine, command).communicate(timeout=TIMEOUT)[0].splitlines()
-        if command.startswith("hansa invite"):
-            self.tokens[shlex.split(command)[2]] = output[0] + "\n"
-        lines = [self.plain(line) for line in output]
-        if command.startswith("hansa submit"):
-            documented, real = (next((m[0] for m in map(_RUN.search, text) if m), "") for text in (expected, lines))
-            self.runs[documented or real] = real
-        pasted = [f"{self.tokens[machine][:60]}..."] if command == "hansa join -" else []
-        return [line if len(line) < 500 else line[:60] + "..." for line in (*pasted, *lines)]
+    def run(self, block: list[tuple[str, str, list[str]]]) -> list[list[str]]:
+        """Run a block's commands, and return their outputs. A submission that needs approval waits in the background."""
+        started: list[Command] = []
+        needs_approval = any(text == "hansa approve" for _, text, _ in block)
+        for machine, text, _ in block:
+            if text == "hansa approve":
+                started[0].wait_for(f"{machine} asks its owner")
+            started.append(command := self._start(machine, text))
+            if ready := _READY.get(" ".join(text.split()[:2])):
+                command.wait_for(ready)
+                self.daemons[machine] = command
+            elif not (needs_approval and text.startswith("hansa submit")):
+                command.finish()
+        for command in started:
+            if command not in self.daemons.values():
+                command.finish()
+        for file in (self.root / "hub").glob("*.invitation"):  # the private channel
+            file.rename(self.root / file.stem / file.name)
+        return [[self._display(line) for line in command.read() if not _LOG.match(line)] for command in started]
 
-    def write(self, machine: str, name: str, text: str, more: bool) -> None:
-        """Write a file of a machine; ``more`` appends."""
-        path = self.root / machine / name
-        with path.open("a" if more else "w", encoding="utf-8") as file:
+    def write(self, machine: str, name: str, text: str, append: bool) -> None:
+        """Write a machine's file, and wait until a running node has applied it."""
+        daemon = self.daemons[machine] if name.endswith("node.toml") else None
+        seen = len(daemon.read()) if daemon else 0
+        with (self.root / machine / name).open("a" if append else "w", encoding="utf-8") as file:
             file.write(text)
-
-    def named(self, command: str) -> str:
-        """Return a command with the page's run IDs replaced by the current ones."""
-        for documented, real in self.runs.items():
-            command = re.sub(rf"\b{documented[:6]}(?:{documented[6:]})?\b", real[:6], command)
-        return command
-
-    def plain(self, line: str) -> str:
-        """Return an output line as it would appear on four real machines."""
-        for machine in ("hub", "hospital-a", "hospital-b", "ada"):
-            line = line.replace(str(self.root / machine), "/home/me")
-        for address, host in HUB.items():
-            line = line.replace(f"{host}:{self.port}", address)
-        return line.rstrip()
+        if daemon is not None:
+            _wait(lambda: any("reloaded" in line for line in daemon.read()[seen:]))
 
     def close(self) -> None:
-        """Stop all daemons."""
-        for machine in list(self.daemons):
-            self._end(machine)
+        """Stop all processes."""
+        for command in self.commands:
+            command.process.send_signal(signal.SIGINT)
+        for command in self.commands:
+            command.process.wait(TIMEOUT)
 
-    def _start(self, machine: str, command: str) -> subprocess.Popen[str]:
-        home = self.root / machine
-        home.mkdir(mode=0o700, exist_ok=True)
+    def _display(self, line: str) -> str:
+        """Return an output line as it would appear on separate machines."""
+        for machine in MACHINES:
+            line = line.replace(str(self.root / machine), "/home/me")
+        address = "0.0.0.0:7400" if "listens" in line else "hub.example.org:7400"
+        return line.replace(f"127.0.0.1:{self.port}", address).rstrip()
+
+    def _start(self, machine: str, text: str) -> Command:
+        home, log = self.root / machine, self.root / f"{len(self.commands)}.log"
+        local = text
+        for address, host in HUB.items():
+            local = local.replace(address, f"{host}:{self.port}")
         inherited = {name: os.environ[name] for name in ("LANG", "OMP_NUM_THREADS") if name in os.environ}
-        return subprocess.Popen(  # noqa: S603 - the commands of our own page
-            ["/bin/sh", "-c", f"exec {command}"], cwd=home, text=True,
-            env={"HOME": str(home), "PATH": f"{Path(sys.executable).parent}:/usr/bin:/bin", "COLUMNS": "120", **inherited},
-            stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, start_new_session=True,
-        )  # fmt: skip
-
-    def _end(self, machine: str) -> list[str]:
-        process = self.daemons.pop(machine)
-        process.send_signal(signal.SIGINT)
-        process.communicate(timeout=TIMEOUT)
-        return []
-
-    @staticmethod
-    def _lines(process: subprocess.Popen[str], count: int) -> list[str]:
-        """Return the first ``count`` output lines, skipping log records."""
-        assert process.stdout is not None
-        entries: list[str] = []
-        deadline = time.monotonic() + TIMEOUT
-        with selectors.DefaultSelector() as ready:
-            ready.register(process.stdout, selectors.EVENT_READ)
-            while len(entries) < count and time.monotonic() < deadline:
-                ready.select(1.0)
-                line = process.stdout.readline()
-                if not line:
-                    break
-                if not _LOG.match(line):
-                    entries.append(line)
-        return entries
+        keyboard, terminal = pty.openpty()
+        os.write(keyboard, b"yes\n")
+        with log.open("wb") as output:
+            process = subprocess.Popen(  # noqa: S603 - the commands of our own page
+                ["/bin/sh", "-c", f"exec {local}"], cwd=home, stdin=terminal, stdout=output, stderr=output,
+                env={"HOME": str(home), "PATH": f"{Path(sys.executable).parent}:/usr/bin:/bin", "COLUMNS": "120", **inherited},
+                start_new_session=True, pass_fds=(keyboard,),
+            )  # fmt: skip
+        os.close(keyboard)
+        os.close(terminal)
+        self.commands.append(Command(text, process, log))
+        return self.commands[-1]
 
 
-_RUN: Final = re.compile(r"\b[0-9a-f]{16}\b")
-_LOG: Final = re.compile(r"\d{4}-\d\d-\d\dT\S+ (debug|info|warning|error) ")
+def _wait(condition: Callable[[], bool]) -> None:
+    deadline = time.monotonic() + TIMEOUT
+    while not condition():
+        if time.monotonic() > deadline:
+            raise TimeoutError
+        time.sleep(0.05)
 
 
-def parts(text: str) -> list[tuple[str, str, list[str]]]:
-    """Return the commands of a block of kind ``console``: machine, command and output."""
+def parse_commands(text: str) -> list[tuple[str, str, list[str]]]:
+    """Return the commands of a ``console`` block: machine, command and output."""
     entries: list[tuple[str, str, list[str]]] = []
     for line in text.splitlines():
-        prompt = _PROMPT.fullmatch(line)
-        if prompt:
+        if prompt := _PROMPT.fullmatch(line):
             entries.append((prompt[1], prompt[2], []))
         else:
             entries[-1][2].append(line)
     return entries
 
 
-def replay(text: str, machines: Machines) -> str:
-    """Return the page with its commands' current output."""
+def matches(documented: list[str], output: list[str]) -> bool:
+    """Return whether the output is the documented one, up to omitted lines, numbers, IDs and dates."""
 
-    def block(match: re.Match[str]) -> str:
+    def normalize(line: str) -> str:
+        for pattern, name in _VOLATILE:
+            line = re.sub(pattern, name, line)
+        return line
+
+    pattern = "".join("(?:.*\n)*" if line == OMITTED else re.escape(normalize(line)) + "\n" for line in documented)
+    return re.fullmatch(pattern, "".join(normalize(line) + "\n" for line in output)) is not None
+
+
+def replay(text: str, machines: Machines) -> str:
+    """Return the page, with the whole current output of each command whose documented output no longer matches."""
+
+    def run_block(match: re.Match[str]) -> str:
         kind, body = match[1], match[2]
-        file = _FILE.match(body)
         if kind == "console":
-            output: list[str] = []
-            for machine, command, expected in parts(body):
-                output += [f"{machine}$ {machines.named(command)}", *machines.run(machine, command, expected)]
-            return f"```{kind}\n" + "\n".join(output) + "\n```"
-        for template in (template_hub(), template_node()):
-            if body.partition("\n")[0] == template.partition("\n")[0]:
-                return f"```{kind}\n{template}```"
-        if file:
-            machines.write(file[1], file[3], body, bool(file[2]))
+            block, lines = parse_commands(body), []
+            for (machine, command, documented), output in zip(block, machines.run(block), strict=True):
+                lines += [f"{machine}$ {command}", *(documented if matches(documented, output) else output)]
+            return "\n".join(["```console", *lines, "```"])
+        if body.startswith("# one folder per machine"):
+            subprocess.run(["/bin/sh", "-ec", body], cwd=machines.root, check=True)  # noqa: S603 - our own page
+        elif file := _FILE.match(body):
+            for machine in file[1].split(", "):
+                machines.write(machine, file[3], body[file.end() :], bool(file[2]))
         return match[0]
 
-    return _BLOCK.sub(block, text)
+    return _BLOCK.sub(run_block, text)
+
+
+def _generate_tables(folder: Path) -> None:
+    """Write random tables in the format of the UCI files, with missing values."""
+    rng = np.random.default_rng(0)
+    for name, rows in {"cleveland": 303, "hungarian": 294, "switzerland": 123, "va": 200}.items():
+        sick = rng.integers(0, 2, rows)
+        columns = [
+            rng.integers(35, 65, rows) + 8 * sick, rng.integers(0, 2, rows), np.where(sick, 4, rng.integers(1, 4, rows)),
+            rng.integers(100, 170, rows), rng.integers(150, 320, rows), rng.integers(0, 2, rows), rng.integers(0, 3, rows),
+            rng.integers(130, 190, rows) - 35 * sick, sick * rng.integers(0, 2, rows), sick * rng.integers(0, 4, rows),
+        ]  # fmt: skip
+        lines = [",".join(map(str, row)) + f",?,?,?,{label}\n" for *row, label in zip(*columns, sick, strict=True)]
+        (folder / f"processed.{name}.data").write_text("".join(lines), encoding="ascii")
 
 
 @contextlib.contextmanager
-def start_machines(root: Path) -> Iterator[Machines]:
-    """Yield four machines under ``root``, and stop them on exit."""
+def start_machines(root: Path, data: Path | None = None) -> Iterator[Machines]:
+    """Yield the machines under ``root``, and stop them on exit. ``data`` holds the UCI files; None generates tables."""
+    (root / "uci").mkdir()
+    if data is None:
+        _generate_tables(root / "uci")
+    for file in data.glob("processed.*.data") if data else ():
+        shutil.copyfile(file, root / "uci" / file.name)
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         port = int(free.getsockname()[1])
@@ -192,11 +243,18 @@ def start_machines(root: Path) -> Iterator[Machines]:
         machines.close()
 
 
+def refresh_templates(text: str) -> str:
+    """Return the settings page with the current templates."""
+    templates = {template.partition("\n")[0]: template for template in (template_hub(), template_node())}
+    return _BLOCK.sub(lambda match: f"```{match[1]}\n{templates.get(match[2].splitlines()[0], match[2])}```", text)
+
+
 def main() -> None:
     """Regenerate the pages."""
-    with tempfile.TemporaryDirectory(prefix="hansa-operate-") as folder, start_machines(Path(folder)) as machines:
-        for page in (PAGE, SETTINGS):
-            page.write_text(replay(page.read_text(encoding="utf-8"), machines), encoding="utf-8")
+    SETTINGS.write_text(refresh_templates(SETTINGS.read_text(encoding="utf-8")), encoding="utf-8")
+    data = Path(sys.argv[1]) if len(sys.argv) > 1 else None
+    with tempfile.TemporaryDirectory(prefix="hansa-operate-") as folder, start_machines(Path(folder), data) as machines:
+        PAGE.write_text(replay(PAGE.read_text(encoding="utf-8"), machines), encoding="utf-8")
 
 
 if __name__ == "__main__":

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import csv
 import re
 from pathlib import Path
 from typing import get_type_hints
@@ -11,72 +12,60 @@ import pytest
 pytest.importorskip("grpc", reason="needs the extra 'net'")
 pytest.importorskip("sklearn", reason="needs the extra 'sklearn'")
 
-from docs.operate import PAGE, SETTINGS, parts, replay, start_machines
+from sklearn.metrics import roc_auc_score
+
+from docs.operate import PAGE, SETTINGS, matches, parse_commands, replay, start_machines
 from hansa.deployment.identity.certificates import HUB_TLS_NAME, tls_name
 from hansa.deployment.machine.settings import HubSettings, NodeSettings, template_hub, template_node
 from hansa.deployment.node import owner_socket
 from hansa.deployment.process.address import Address
+from tests.conftest import DATA
 
 TEXT = PAGE.read_text(encoding="utf-8")
 CONSOLES = re.findall(r"^```console\n(.*?)^```$", TEXT, re.MULTILINE | re.DOTALL)
-VOLATILE = (
-    (r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d", "DATE"),
-    (r"hansa1-[\w.-]+", "TOKEN"),
-    (r"\b[0-9a-f]{64}\b", "HASH"),
-    (r"\b(?:[0-9a-f]{4} ){7}[0-9a-f]{4}\b", "KEYS"),
-    (r"\b[0-9a-f]{16}\b|(?<=(?:watch|fetch|prove|octor) )[0-9a-f]{6}\b", "RUN"),
-    (r"\d+\.\d+ s\b", "SECONDS"),
-    (r"\d+\.\d+ [kMGT]B are free", "SIZE are free"),
-    (r"(Python|grpcio|cryptography) [\d.]+", r"\1 VERSION"),
-    (r"\b\d+\.\d{4}\b", "NUMBER"),
-    (r"hospital-[ab]", "HOSPITAL"),  # the first rejection ends the run, possibly before the other node has decided
-    (r"\b\d+(?= records,|:HASH)", "COUNT"),
-    (r" +", " "),
-)
-
-
-def normalize(line: str) -> str:
-    """Replace the parts of a line that change between runs."""
-    for pattern, name in VOLATILE:
-        line = re.sub(pattern, name, line)
-    return line
-
-
-def commands(text: str) -> list[tuple[str, str, list[str]]]:
-    """Return every command with its output lines, sorted because two machines' replies may interleave."""
-    entries = [
-        part
-        for block in re.findall(r"^```console\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
-        for part in parts(block)
-    ]
-    return [
-        (machine, re.sub(r"\b[0-9a-f]{6}\b", "RUN", command), sorted(map(normalize, output)))
-        for machine, command, output in entries
-    ]
 
 
 @pytest.mark.slow
-def test_commands_print_documented_output(tmp_path: Path) -> None:
-    with start_machines(tmp_path) as machines:
-        replayed = replay(TEXT, machines)
-    assert commands(replayed) == commands(TEXT), (
-        "if the change is intended, run `python docs/operate.py` and review the diff"
-    )
+def test_tutorial_runs_as_written(tmp_path: Path) -> None:
+    onnxruntime = pytest.importorskip("onnxruntime")
+    hospitals = DATA / "heart-disease-4-hospitals"
+    with start_machines(tmp_path, hospitals if hospitals.is_dir() else None) as machines:
+        assert replay(TEXT, machines) == TEXT, (
+            "if the change is intended, run `python docs/operate.py` and review the diff"
+        )
+    assert onnxruntime.InferenceSession(tmp_path / "ada" / "hearts.onnx").get_inputs()
+    with (tmp_path / "cleveland" / "runs" / "referrals-prediction-1" / "result-guest.csv").open() as file:
+        risks = {row[1]: float(row[-1]) for row in list(csv.reader(file))[1:]}
+    with (tmp_path / "cleveland" / "referrals.csv").open() as file:
+        sick = {row["patient"]: row["num"] != "0" for row in csv.DictReader(file)}
+    assert risks.keys() == sick.keys()
+    assert roc_auc_score([*sick.values()], [risks[patient] for patient in sick]) > 0.8
+    assert not list((tmp_path / "ada").rglob("result-guest.csv"))
+
+
+def test_tutorial_has_the_stated_number_of_commands() -> None:
+    count = sum(len(parse_commands(block)) for block in CONSOLES)
+    assert count <= 19 and f"In {count} commands" in TEXT
+
+
+def test_comparison_of_outputs_ignores_only_what_varies() -> None:
+    assert matches(["run 340baff4454d3cd0", "...", "done in 1.5 s"], ["run 5261d9dd1baefdcb", "a", "b", "done in 20 s"])
+    assert not matches(["...", "completed"], ["failed"]) and not matches(["completed"], ["completed", "warning"])
 
 
 def test_documented_commands_exist() -> None:
     from hansa.cli.app import PANELS
 
     known = {name for panel in PANELS.values() for name in panel}
-    named = {command.split()[1] for block in CONSOLES for _, command, _ in parts(block) if command != "^C"}
-    pages = (PAGE, *map(PAGE.with_name, ("policy.md", "audit.md", "running.md", "troubleshooting.md")))
+    named = {command.split()[1] for block in CONSOLES for _, command, _ in parse_commands(block)}
+    pages = (PAGE, *map(PAGE.with_name, ("federation.md", "policy.md", "audit.md", "running.md", "troubleshooting.md")))
     prose = {name for page in pages for name in re.findall(r"`hansa ([a-z]+)", page.read_text(encoding="utf-8"))}
-    assert {"hub", "invite", "join", "node", "submit", "watch", "approve", "revoke"} <= named
+    assert {"hub", "invite", "join", "node", "submit", "approve", "predict", "fetch"} <= named
     assert named | prose <= known, named | prose
 
 
 def test_page_has_no_placeholders_or_local_paths() -> None:
-    assert all("-" not in output for block in CONSOLES for _, _, output in parts(block))
+    assert all(output and "-" not in output for block in CONSOLES for _, _, output in parse_commands(block))
     assert "/tmp" not in TEXT and not any("127.0.0.1:7" in block for block in CONSOLES)
 
 
@@ -109,4 +98,4 @@ def test_every_policy_setting_and_member_kind_is_documented() -> None:
     for name in (setting.name for setting in settings(Policy)):
         assert f"`{name}`" in policy, name
     for kind in get_args(MemberKind):
-        assert f"| `{kind}` |" in TEXT
+        assert f"| `{kind}` |" in PAGE.with_name("federation.md").read_text(encoding="utf-8")
