@@ -34,7 +34,7 @@ def test_runs_from_command_line(plan: Path, capfd: pytest.CaptureFixture[str]) -
             main([command, str(plan), *(["--out", str(plan.parent / "run")] if command == "simulate" else [])])
         assert exit_info.value.code == 0
     output = capfd.readouterr().out
-    assert "guarantee: that of the threat model" in output and "the model each" not in output
+    assert "guarantee: each role sees only the messages listed" in output and "the model each" not in output
     assert "common" in output and "2.0000" in output
     rows = [sorted((plan.parent / "run" / f"result-{party}.csv").read_text().split()) for party in ("guest", "telecom")]
     assert rows == [["0", "2", "row"], ["0", "1", "row"]]

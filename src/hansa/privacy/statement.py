@@ -421,12 +421,13 @@ def _describe_guarantee(plan: Plan, terms: Terms, parts: Sequence[Any], populati
     secure = bool(parts) and plan.aggregation.hides
     releases = [stage.guarantee() for stage in parts if isinstance(stage, Mechanism)]
     if "learner" not in plan.protocol.uses and not releases:
+        view = "each role sees only the messages listed for it, and can infer what the threat model describes"
         if label := next((claim for claim in plan.protocol.dp_claims if claim.unit == "label"), None):
             return (
-                f"that of the threat model, and label differential privacy by {label.mechanism}: epsilon"
+                f"{view}; label differential privacy by {label.mechanism}: epsilon"
                 f" {label.epsilon:g} at delta {label.delta:g}, when one label is replaced; {label.note}"
             )
-        return "that of the threat model. No noise is added, so no differential privacy holds"
+        return f"{view}. No noise is added, so no differential privacy holds"
     if not secure and not releases and not examples:
         trusted = "the aggregating party is trusted" if parts else "every receiver sees its messages unprotected"
         return f"none. No noise is added, so no differential privacy holds; no secure aggregation, so {trusted}"
