@@ -237,6 +237,25 @@ def test_refusal_fails_run_and_names_party(federation: Federation) -> None:
 
 
 @pytest.mark.slow
+def test_owner_decides_interactively_and_a_run_is_found_by_name(federation: Federation, monkeypatch, capfd) -> None:
+    run = federation.ask("submit", "plan.toml", "--set", 'name="unique"', "--data", "digits").strip()
+    watching = Process(
+        federation.place / "watch.log", "watch", "unique", "--json", "--home", str(federation.home("hub"))
+    )
+    watching.until("hansa approve")
+    assert "in a terminal" in federation.ask("approve", home="hospital-b", stdin="yes\n", code=2)
+    for answer, pending in (("\n", True), ("maybe\n", True), ("no\n", False)):
+        keyboard = io.StringIO(answer)
+        keyboard.isatty = lambda: True
+        monkeypatch.setattr(sys, "stdin", keyboard)
+        with pytest.raises(SystemExit):
+            main(["approve", "--home", str(federation.home("hospital-b"))])
+        assert "WHAT LEAVES THIS SITE" in capfd.readouterr().err
+        assert (run in federation.ask("pending", home="hospital-b")) == pending
+    assert json.loads(watching.until('"event":"end"'))["status"] == "failed" and watching.ended() == 1
+
+
+@pytest.mark.slow
 def test_stop_ends_run(federation: Federation) -> None:
     run = federation.ask("submit", "plan.toml").strip()
     federation.ask("stop", run[:10])
