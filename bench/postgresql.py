@@ -26,23 +26,28 @@ _TIMEOUT: Final = 30.0
 class Cluster:
     """A running server; see :func:`cluster`."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, primary: Cluster | None = None) -> None:
         self.folder = folder
         # The server refuses to run as root.
         self._user: Mapping[str, Any] = {}
         if os.getuid() == 0:
             self._user = {"user": _NOBODY, "group": _NOBODY, "extra_groups": ()}
             os.chown(folder, _NOBODY, _NOBODY)
-        options = ("--auth=trust", "--no-sync", "--encoding=UTF8", "--locale=C", "--username=hansa")
+        program, options = "initdb", ["--auth=trust", "--encoding=UTF8", "--locale=C"]
+        if primary is not None:
+            program, options = (
+                "pg_basebackup",
+                [f"--host={primary.folder}", "--write-recovery-conf", "--checkpoint=fast"],
+            )
         initdb = subprocess.run(
-            [_program("initdb"), "--pgdata", str(folder / "data"), *options],
+            [_program(program), "--pgdata", str(folder / "data"), "--no-sync", "--username=hansa", *options],
             check=False,
             capture_output=True,
             cwd="/",
             **self._user,
         )
         if initdb.returncode:
-            raise Unavailable(f"PostgreSQL's initdb failed: {initdb.stderr.decode(errors='replace').strip()}")
+            raise Unavailable(f"PostgreSQL's {program} failed: {initdb.stderr.decode(errors='replace').strip()}")
         self._names = itertools.count()
         self.start()
 
@@ -85,8 +90,8 @@ class Cluster:
 
 
 @contextlib.contextmanager
-def cluster() -> Iterator[Cluster]:
-    """Yield a running server.
+def cluster(primary: Cluster | None = None) -> Iterator[Cluster]:
+    """Yield a running server, which is a streaming standby if ``primary`` is given.
 
     Raises:
         Unavailable: the system has none, or psycopg is not installed.
@@ -94,7 +99,7 @@ def cluster() -> Iterator[Cluster]:
     require_installed()
     folder = Path(tempfile.mkdtemp(prefix="hansa-postgresql-"))
     try:
-        server = Cluster(folder)
+        server = Cluster(folder, primary)
         try:
             yield server
         finally:

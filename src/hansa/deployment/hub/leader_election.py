@@ -119,7 +119,8 @@ def _create_lease(settings: HubSettings, authority_pem: bytes) -> Lease:
         from hansa.deployment.store.backends.pg_lease import Lease
     except ModuleNotFoundError:
         raise MissingExtra("a hub's database in PostgreSQL", "postgresql") from None
-    return Lease(Server(settings.store.url), hashlib.sha256(authority_pem).hexdigest() if authority_pem else "")
+    server = Server(settings.store.url, assume_durable=settings.store.assume_durable)
+    return Lease(server, hashlib.sha256(authority_pem).hexdigest() if authority_pem else "")
 
 
 def _open_postgresql(lease: Lease, home: Path) -> Database:

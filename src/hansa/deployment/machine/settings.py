@@ -287,10 +287,12 @@ class Store:
         url: a PostgreSQL database, ``postgresql://user@host:5432/name``; empty uses an SQLite file in the hub's home.
         objects: object storage for replicas of large messages and results, ``s3://bucket/folder``; empty if all hubs
             share the home folder.
+        assume_durable: accept a server with ``fsync`` or ``full_page_writes`` off, whose storage layer is durable.
     """
 
     url: str = field(default="", repr=False)  # it may hold a password
     objects: str = ""
+    assume_durable: bool = field(default=False, kw_only=True)
 
     def __post_init__(self) -> None:
         if self.objects and not self.url:

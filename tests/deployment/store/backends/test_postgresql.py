@@ -9,19 +9,21 @@ from pathlib import Path
 
 import pytest
 
-from bench.postgresql import Cluster
+from bench.postgresql import Cluster, cluster
 from hansa.errors import ConfigError, StoreError, Unavailable
 
 psycopg = pytest.importorskip("psycopg", reason="the extra 'postgresql' is not installed")
 
+from hansa.deployment.hub import leader_election  # noqa: E402
+from hansa.deployment.machine.settings import load_hub  # noqa: E402
 from hansa.deployment.process.spool import Spool  # noqa: E402
 from hansa.deployment.store import Database, Mailbox, MemberTable, RunTable  # noqa: E402
 from hansa.deployment.store.backends import migrations  # noqa: E402
 from hansa.deployment.store.backends.pg_connection import Server  # noqa: E402
 from hansa.deployment.store.backends.pg_lease import Lease  # noqa: E402
-from hansa.deployment.store.backends.postgresql import PostgreSQL, snapshot  # noqa: E402
+from hansa.deployment.store.backends.postgresql import snapshot, translate  # noqa: E402
 from hansa.deployment.store.snapshot import require_ours  # noqa: E402
-from tests.deployment.postgresql import open_database, read_committed  # noqa: E402
+from tests.deployment.postgresql import assert_cache_matches, open_database, read_committed  # noqa: E402
 
 pytestmark = pytest.mark.slow
 
@@ -127,21 +129,87 @@ def test_read_only_database_is_transient_error(url: str) -> None:
     database.close()
 
 
-def test_idle_transaction_timeout_is_transient_error(url: str, tmp_path: Path) -> None:
-    database = open_database(url)
-    assert isinstance(database.engine, PostgreSQL)
-    database.engine._connection.execute("SET idle_in_transaction_session_timeout = '1ms'")
-    runs = RunTable(database, Mailbox(database, Spool(tmp_path / "spool")))
-    runs.add_event(1.5, "r", "status", "lost")
-    with psycopg.connect(url, autocommit=True) as server, pytest.raises(Unavailable):
-        runs.events("r")  # opens the transaction on the server
-        while server.execute("SELECT COUNT(*) FROM pg_stat_activity WHERE state LIKE 'idle in%'").fetchone() != (0,):
-            pass
+def begin_on_server(database: Database, folder: Path) -> RunTable:
+    """Write to a cached and an uncached table, and read the latter, which opens the transaction on the server."""
+    runs = RunTable(database, Mailbox(database, Spool(folder / "spool")))
+    database.commit()
+    database.write("INSERT INTO founders VALUES ('ada', '')")
+    runs.add_event(1.5, "r", "status", "first")
+    assert len(runs.events("r")) == 1
+    return runs
+
+
+def wait_for_idle_timeout(url: str) -> None:
+    with psycopg.connect(url, autocommit=True) as server:
+        while server.execute("SELECT 1 FROM pg_stat_activity WHERE state LIKE 'idle in%'").fetchone():
+            time.sleep(0.05)
+
+
+@pytest.mark.parametrize("reads_again", [False, True])
+def test_turn_that_outlasts_the_idle_timeout_commits_once(url: str, tmp_path: Path, reads_again: bool) -> None:
+    with contextlib.closing(open_database(url)) as database:
+        runs = begin_on_server(database, tmp_path)
+        wait_for_idle_timeout(url)
+        runs.add_event(2.5, "r", "status", "second")
+        if reads_again:
+            assert len(runs.events("r")) == 2
         database.commit()
-    database.close()
+        assert read_committed(database.engine, "SELECT text FROM events ORDER BY number") == [("first",), ("second",)]
+        assert_cache_matches(database.engine)
 
 
-def test_non_durable_or_non_utf8_database_is_rejected(postgresql: Cluster, url: str) -> None:
+def test_replaced_leader_loses_its_locks_and_does_not_replay(url: str, tmp_path: Path) -> None:
+    with contextlib.closing(open_database(url)) as first:
+        begin_on_server(first, tmp_path)
+        with psycopg.connect(url) as other:
+            other.execute("UPDATE hub SET fence = fence + 1, until = clock_timestamp()")
+        with contextlib.closing(open_database(url)) as second:
+            second.write("INSERT INTO founders VALUES ('ada', '')")
+            second.commit()  # waits for the first hub's lock on this key
+            with pytest.raises(Unavailable, match="another hub has taken over"):
+                first.commit()
+            assert read_committed(second.engine, "SELECT text FROM events") == []
+
+
+def test_primary_is_found_behind_a_standby_and_after_a_failover(tmp_path: Path, postgresql: Cluster, url: str) -> None:
+    open_database(url).close()
+    with cluster(postgresql) as standby:
+        alone = url.replace(str(postgresql.folder), str(standby.folder))
+        both = f"{alone},{postgresql.folder}"
+        with pytest.raises(Unavailable, match="it is a standby"):
+            open_database(alone)
+        snapshot(Server(alone), tmp_path / "copy.db")
+        with contextlib.closing(open_database(both)) as database, psycopg.connect(alone, autocommit=True) as replica:
+            begin_on_server(database, tmp_path)
+            replica.execute("SELECT pg_promote()")
+            wait_for_idle_timeout(url)
+            with pytest.raises(Unavailable, match="failed over"):  # the new primary may lack earlier commits
+                database.commit()
+        with contextlib.closing(open_database(both)) as database, database.transaction():
+            database.write("INSERT INTO founders VALUES ('promoted', '')")
+        with psycopg.connect(alone) as promoted:
+            assert promoted.execute("SELECT name FROM founders").fetchall() == [("promoted",)]
+
+
+@pytest.mark.parametrize("level", ["repeatable read", "serializable"])
+def test_database_defaults_do_not_affect_the_hub(url: str, tmp_path: Path, level: str) -> None:
+    with psycopg.connect(url, autocommit=True) as server:
+        for setting in (f"default_transaction_isolation = '{level}'", "extra_float_digits = 0"):
+            server.execute(f"ALTER DATABASE {server.info.dbname} SET {setting}")
+    with pytest.MonkeyPatch.context() as patch:  # the lease is renewed during the migration
+        patch.setattr(migrations, "MIGRATIONS", migrations.MIGRATIONS[:1])
+        patch.setattr(
+            "hansa.deployment.store.backends.postgresql.translate",
+            lambda sql: f"{translate(sql)}; SELECT pg_sleep(1.5)",
+        )
+        open_database(url).close()
+    with contextlib.closing(open_database(url)) as database:
+        runs = RunTable(database, Mailbox(database, Spool(tmp_path / "spool")))
+        runs.add_event(1_700_000_000.1234567, "r", "status", "begins")
+        assert runs.events("r")[0].time == 1_700_000_000.1234567
+
+
+def test_non_durable_or_non_utf8_database_is_rejected(postgresql: Cluster, url: str, tmp_path: Path) -> None:
     with psycopg.connect(url, autocommit=True) as server:
 
         def change(command: str, value: str) -> None:
@@ -152,8 +220,11 @@ def test_non_durable_or_non_utf8_database_is_rejected(postgresql: Cluster, url: 
 
         change("SET full_page_writes = off", "off")
         try:
-            with pytest.raises(StoreError, match=r"not durable.*full_page_writes"):
+            with pytest.raises(StoreError, match=r"not durable.*full_page_writes.*assume_durable"):
                 Server(url).connect()
+            (tmp_path / "hub.toml").write_text(f'[store]\nurl = "{url}"\nassume_durable = true\n')
+            leader_election.open_database(tmp_path, load_hub(tmp_path / "hub.toml"), b"CA").close()
+            snapshot(Server(url), tmp_path / "copy.db")
         finally:
             change("RESET full_page_writes", "on")
         server.execute("CREATE DATABASE narrow ENCODING 'SQL_ASCII' TEMPLATE template0")

@@ -18,13 +18,21 @@ _CONNECTION_DEFAULTS: Final = {
     "tcp_user_timeout": "5000",
     "keepalives_idle": "5",
     "application_name": "hansa hub",
+    "target_session_attrs": "read-write",
 }
 """Connection defaults, which the URL can override. Short timeouts keep an unreachable server from stalling the hub."""
-_SESSION: Final = """
-    SET synchronous_commit = on; SET lock_timeout = '10s'; SET idle_in_transaction_session_timeout = '3s';
-    SET standard_conforming_strings = on
+IDLE_SECONDS: Final = 3
+"""The server ends a session that idles this long in a transaction, so a paused hub holds no lock against its successor."""
+_SESSION: Final = f"""
+    SET synchronous_commit = on; SET lock_timeout = '10s'; SET idle_in_transaction_session_timeout = '{IDLE_SECONDS}s';
+    SET standard_conforming_strings = on; SET extra_float_digits = 1; SET default_transaction_isolation = 'read committed';
+    SELECT set_config(name, '0', false) FROM pg_settings WHERE name IN ('idle_session_timeout', 'transaction_timeout')
+"""  # noqa: S608 - constant SQL
+"""Session settings, which override the database's defaults.
+
+Under a stricter isolation level, the fencing check would conflict with the lease's renewals. The last two timeouts
+exist only in newer servers.
 """
-"""Session settings. The timeouts stop a hub that is paused mid-transaction from holding locks against its successor."""
 
 _REPLACED: Final = errors.DivisionByZero
 """Raised by the fencing check, :data:`~hansa.deployment.store.backends.pg_lease.CHECK`; no other statement divides."""
@@ -42,13 +50,14 @@ class Server:
 
     Args:
         url: ``postgresql://user@host:5432/name``, with optional libpq parameters. The password can be in the URL, in the
-            file named by ``passfile``, or in PGPASSWORD.
+            file named by ``passfile``, or in PGPASSWORD. Of several hosts, the first that accepts writes is used.
+        assume_durable: whether to accept a server with ``fsync`` or ``full_page_writes`` off.
 
     Raises:
         ConfigError: the URL is invalid.
     """
 
-    def __init__(self, url: str) -> None:
+    def __init__(self, url: str, *, assume_durable: bool = False) -> None:
         url_settings = _parse_url(url)
         if url_settings is None:
             raise ConfigError(
@@ -56,6 +65,7 @@ class Server:
                 "in the password"
             )
         self._settings: dict[str, Any] = {**_CONNECTION_DEFAULTS, **url_settings}
+        self._assume_durable = assume_durable
         where = f" at {url_settings['host']}" if url_settings.get("host") else ""
         self._text = f"PostgreSQL database '{url_settings.get('dbname') or url_settings.get('user') or ''}'{where}"
 
@@ -64,28 +74,36 @@ class Server:
 
     __repr__ = __str__
 
-    def connect(self) -> psycopg.Connection[tuple[Any, ...]]:
+    def connect(self, *, read_only: bool = False) -> psycopg.Connection[tuple[Any, ...]]:
         """Open a connection in autocommit mode.
+
+        Args:
+            read_only: the caller only reads, so the server need not be durable, nor writable if it is the only host.
 
         Raises:
             Unavailable: the server is unreachable.
             StoreError: the server is too old, does not use UTF-8, or has durability turned off.
         """
+        settings = self._settings
+        if read_only and "," not in str(settings.get("host", "")):
+            settings = {**settings, "target_session_attrs": "any"}
         with self.failures():
-            connection = psycopg.connect(**self._settings, autocommit=True, cursor_factory=psycopg.RawCursor)
+            connection = psycopg.connect(**settings, autocommit=True, cursor_factory=psycopg.RawCursor)
             try:
                 for kind in (int, bool, str):
                     connection.adapters.register_dumper(kind, _UntypedDumper)
                 connection.adapters.register_loader("numeric", _NumericLoader)
                 connection.prepare_threshold, connection.prepared_max = 1, 500
                 connection.execute(_SESSION)
-                self._require_sound(connection)
+                self._require_supported(connection)
+                if not (read_only or self._assume_durable):
+                    self._require_durable(connection)
             except BaseException:
                 connection.close()
                 raise
         return connection
 
-    def _require_sound(self, connection: psycopg.Connection[tuple[Any, ...]]) -> None:
+    def _require_supported(self, connection: psycopg.Connection[tuple[Any, ...]]) -> None:
         if connection.info.server_version < _MIN_SERVER_VERSION * 10_000:
             raise StoreError(
                 f"{self} is version {connection.info.server_version // 10_000}; Hansa needs {_MIN_SERVER_VERSION} or newer"
@@ -96,11 +114,16 @@ class Server:
                 f"{self} has the encoding {encoding}; create a UTF-8 database with: createdb --encoding UTF8 "
                 "--template template0"
             )
+
+    def _require_durable(self, connection: psycopg.Connection[tuple[Any, ...]]) -> None:
         (durability,) = connection.execute(
             "SELECT current_setting('fsync'), current_setting('full_page_writes')"
         ).fetchall()
         if "off" in durability:
-            raise StoreError(f"{self} is not durable; turn on fsync and full_page_writes on the server")
+            raise StoreError(
+                f"{self} is not durable; turn on fsync and full_page_writes on the server, or, if its storage layer "
+                "makes commits durable, set assume_durable = true under [store] in hub.toml"
+            )
 
     @contextlib.contextmanager
     def failures(self) -> Iterator[None]:
@@ -115,8 +138,10 @@ class Server:
         """Return what an error means for the hub, in one line."""
         if isinstance(error, _REPLACED):
             return "another hub has taken over; this hub's last transaction was rolled back"
-        if isinstance(error, _READ_ONLY):
-            return "it is read-only: its disk may be full, or it may have failed over to another server"
+        if isinstance(error, _READ_ONLY) or "session is read-only" in str(
+            error
+        ):  # the latter is libpq's, on connecting
+            return "it is read-only: it is a standby and no host in the url is a reachable primary, or its disk is full"
         if isinstance(error, errors.DiskFull):
             return "its disk is full; free up space on the server (no committed data is lost)"
         return " ".join(str(error).split())[:300] or type(error).__name__

@@ -6,6 +6,9 @@ the commit are pipelined to PostgreSQL in one round trip.
 
 The cache cannot go stale: only the lease holder writes (:mod:`hansa.deployment.store.backends.pg_lease`), and it loads
 the cache after it takes the lease.
+
+Reading an uncached table sends the writes so far, which opens the transaction on the server. If the turn then outlasts
+the idle-in-transaction timeout, the server rolls it back, and it is replayed on a new connection.
 """
 
 from __future__ import annotations
@@ -14,6 +17,7 @@ import contextlib
 import itertools
 import re
 import sqlite3
+import time
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -22,11 +26,11 @@ from typing import Any, Final, final
 import psycopg
 
 from hansa.deployment.store.backends import migrations
-from hansa.deployment.store.backends.pg_connection import Server
+from hansa.deployment.store.backends.pg_connection import IDLE_SECONDS, Server
 from hansa.deployment.store.backends.pg_lease import CHECK, Lease
 from hansa.deployment.store.backends.pg_pipeline import Batch
 from hansa.deployment.store.backends.sqlite import SQLite, migrate
-from hansa.errors import StoreError
+from hansa.errors import StoreError, Unavailable
 
 _UNCACHED_TABLES: Final = frozenset({"runs", "seats", "events", "traffic", "bundles"})
 """Tables that grow with every run, and are therefore read from PostgreSQL without caching."""
@@ -40,6 +44,7 @@ _DIALECT_MAP: Final = (
     ("lower(hex(randomblob(16)))", "replace(gen_random_uuid()::text, '-', '')"),
 )
 """(SQLite, PostgreSQL) substitutions for translating migrations."""
+_SERVER_START: Final = "SELECT extract(epoch FROM pg_postmaster_start_time())::text"
 _CREATE_TABLE: Final = re.compile(r"CREATE TABLE (\w+) \(\s*(number INTEGER PRIMARY KEY AUTOINCREMENT)?")
 
 
@@ -82,6 +87,8 @@ class PostgreSQL:
         # The fencing token forms the high bits, so IDs are unique and increase across lease holders.
         self._numbers = itertools.count((lease.fence << 32) + 1)
         self._changes: list[tuple[str, Sequence[Any]]] = []
+        self._sent = 0  # how many of the changes the server's open transaction has
+        self._sent_at = 0.0
         created = [match for script in migrations.MIGRATIONS for match in _CREATE_TABLE.findall(script)]
         self._tables = frozenset(name for name, _ in created)
         self._counted = frozenset(name for name, number in created if number)
@@ -90,6 +97,7 @@ class PostgreSQL:
             self._connection = stack.enter_context(contextlib.closing(lease.server.connect()))
             self._batch = Batch(self._connection)
             with self._failures():
+                self._server_start = self._connection.execute(_SERVER_START).fetchall()
                 self._migrate()
                 if before is not None and before.exists():
                     self._import_sqlite(before)
@@ -130,11 +138,12 @@ class PostgreSQL:
         self._changes += [(CHECK, (self._lease.fence,)), ("COMMIT", ())]
         with self._failures():
             self._send()
+        self._changes, self._sent = [], 0
         self._copy.execute("COMMIT")
 
     def rollback(self) -> None:
         """Discard the transaction."""
-        self._changes = []
+        self._changes, self._sent = [], 0
         with contextlib.suppress(psycopg.Error):
             self._connection.execute("ROLLBACK")
         with contextlib.suppress(sqlite3.Error):
@@ -152,9 +161,33 @@ class PostgreSQL:
 
     def _send(self) -> None:
         """Flush the buffered writes in one round trip."""
-        changes, self._changes = self._changes, []
+        if self._sent and time.monotonic() - self._sent_at > IDLE_SECONDS / 3:
+            # Probe first: if a batch with COMMIT fails, it is unknown whether it took effect.
+            try:
+                self._connection.execute("SELECT 1")
+            except psycopg.Error:
+                if not self._connection.broken:
+                    raise
+                self._reconnect()
+        changes, self._sent, self._sent_at = self._changes[self._sent :], len(self._changes), time.monotonic()
         if changes:
             self._batch.run(changes)
+
+    def _reconnect(self) -> None:
+        """Replace a connection that was lost in an uncommitted transaction, whose changes must then be sent again.
+
+        The replay has the same effect, since nobody else writes under this fencing token, which the commit checks.
+        """
+        self._connection.close()
+        self._connection = self._lease.server.connect()
+        with contextlib.ExitStack() as stack:
+            stack.callback(self._connection.close)
+            # A promoted replica may lack commits that the cache has.
+            if self._connection.execute(_SERVER_START).fetchall() != self._server_start:
+                raise Unavailable(f"{self.name}: the server restarted or failed over during a transaction")
+            self._connection.execute(CHECK, (self._lease.fence,))  # a replaced hub must not take its locks again
+            stack.pop_all()
+        self._batch, self._sent = Batch(self._connection), 0
 
     def _translate_cached(self, statement: str) -> _Statement:
         translated = self._statements.get(statement)
@@ -235,7 +268,7 @@ def snapshot(server: Server, target: Path) -> None:
     """
     with (
         server.failures(),
-        contextlib.closing(server.connect()) as connection,
+        contextlib.closing(server.connect(read_only=True)) as connection,
         contextlib.closing(sqlite3.connect(target, isolation_level=None)) as copy,
     ):
         connection.execute("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY")
