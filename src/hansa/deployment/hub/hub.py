@@ -176,12 +176,14 @@ class Hub:
     async def start(self) -> None:
         """Recover the persisted state and resume all work in progress."""
         self.operator_renewal.renew()
+        files = None
         if self.spool.copies is not None:  # the previous leader may have run on another machine
             in_flight = [blob for _, blob in self.power_loss.under_way()]
             await asyncio.to_thread(self.spool.match, self.mailbox.blobs(), in_flight)
+            files = await asyncio.to_thread(self.spool.files)
         with self.database.transaction():
             doubtful = self.power_loss.doubtful()
-            self.mailbox.sweep()
+            self.mailbox.sweep(files=files)
             self.runs.recover(doubtful)
         self.retention.sweep()
 

@@ -85,6 +85,7 @@ class Retention:
             *([] if folder is None else [folder]),
         ]
         self._timer: asyncio.TimerHandle | None = None
+        self._purges: dict[str, asyncio.Task[None]] = {}  # by run
         self._backup_in_progress = False  # another process is copying the database, so its WAL cannot be scrubbed yet
 
     def forget(self, run: str, entry: Mapping[str, str]) -> None:
@@ -114,23 +115,47 @@ class Retention:
         self._schedule_sweep(wait)
 
     def close(self) -> None:
-        """Stop the daily sweeps."""
+        """Stop the daily sweeps. The next start finishes the deletions that are under way."""
+        for task in self._purges.values():
+            task.cancel()
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
 
     def _schedule_sweep(self, wait: float) -> None:
-        self.close()
+        if self._timer is not None:
+            self._timer.cancel()
         self._timer = asyncio.get_running_loop().call_later(wait, self.sweep)
 
     def _finish(self, run: str, entry: Mapping[str, str]) -> None:
         """Delete the files of a run that is gone from the database, log the deletion and remove the tombstone."""
+        if self._spool.copies is not None:
+            if run not in self._purges:
+                self._purges[run] = asyncio.get_running_loop().create_task(self._finish_with_replicas(run, entry))
+        elif self._delete_files(run):
+            self._record(run, entry)
+
+    async def _finish_with_replicas(self, run: str, entry: Mapping[str, str]) -> None:
+        """Wait for the replica store in a thread, since it may stall."""
+        try:
+            if await asyncio.to_thread(self._delete_files, run):
+                with contextlib.suppress(StoreError):  # as in sweep()
+                    self._record(run, entry)
+                if self._backup_in_progress:
+                    self._schedule_sweep(RETRY_DELAY)
+        finally:
+            del self._purges[run]
+
+    def _delete_files(self, run: str) -> bool:
         try:
             self._remove(run)
             self._spool.purge()
         except OSError as error:
             self._log.warning("cannot delete a forgotten run's files; will retry", run=run, reason=str(error))
-            return
+            return False
+        return True
+
+    def _record(self, run: str, entry: Mapping[str, str]) -> None:
         if not self._db.scrub():
             self._backup_in_progress = True
             return

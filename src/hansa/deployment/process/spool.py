@@ -8,7 +8,8 @@ Machines that share a folder do not share a page cache, so after one crashes the
 frames. In a shared folder, frame names therefore end with a checksum.
 
 Machines without a shared folder can replicate frames to :class:`Copies`; each local folder then caches the frames that
-its machine uses.
+its machine uses. The store may stall, so an event loop calls :meth:`Spool.match`, :meth:`Spool.fetch`,
+:meth:`Spool.files` and :meth:`Spool.purge` in a thread, and maps only frames that were written, matched or fetched here.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ import re
 import secrets
 import threading
 import zlib
+from collections import Counter
 from collections.abc import Collection, Container, Iterable
 from pathlib import Path
 from typing import Final, Protocol, final
@@ -82,7 +84,7 @@ class Spool:
         StoreError: the folder cannot be created.
     """
 
-    __slots__ = ("_cleanup_thread", "_lock", "_removed", "_replicated", "copies", "folder", "shared", "spare")
+    __slots__ = ("_cleanup_thread", "_lock", "_lost", "_removed", "_replicated", "copies", "folder", "shared", "spare")
 
     def __init__(
         self, folder: Path | str, spare: int = 1 << 31, shared: bool = False, copies: Copies | None = None
@@ -90,7 +92,8 @@ class Spool:
         self.folder = Path(folder)
         self.copies = copies
         self._replicated: set[str] = set()
-        self._removed: set[str] = set()
+        self._removed: Counter[str] = Counter()  # pending deletions; an upload in flight adds a second one
+        self._lost: set[str] = set()  # neither here nor in the replica store, which is not asked again
         self._lock = threading.Lock()
         self._cleanup_thread: threading.Thread | None = None
         try:
@@ -174,7 +177,7 @@ class Spool:
 
         Args:
             kept: the frames that must have replicas.
-            needed: the frames that must also be in the folder, unless their replica is gone.
+            needed: the frames that must also be intact in the folder, unless their replica is gone.
 
         Raises:
             Unavailable: the replica store is unreachable.
@@ -186,7 +189,14 @@ class Spool:
             if name not in self._replicated and self.path(name).exists():
                 self.copies.put(name, self.path(name))
                 self._replicated.add(name)
-        self.fetch(needed)
+        for name in needed:
+            try:
+                self.verify(name)
+                self.map(name).close()  # a name without a checksum is not verified
+            except Unavailable:
+                raise
+            except StoreError:
+                self._lost.add(name)
 
     def fetch(self, names: Iterable[str]) -> None:
         """Download the frames that are missing from the folder and have a replica.
@@ -210,7 +220,7 @@ class Spool:
             StoreError: the spool has no such frame.
         """
         path = self.path(name)
-        if self.copies is not None and not path.exists():
+        if self.copies is not None and name not in self._lost and not path.exists():
             self.copies.get(name, path)
         try:
             descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW)
@@ -271,11 +281,15 @@ class Spool:
             pass
         except OSError as error:
             raise StoreError(f"the spool's frame {name} cannot be removed: {error.strerror}") from None
-        if self.copies is not None:  # after the file, whose absence tells an in-flight upload to delete its replica
-            self._replicated.discard(name)
+        self._remove_replicas([name])  # after the file, whose absence tells an in-flight upload to delete its replica
+
+    def _remove_replicas(self, names: Collection[str]) -> None:
+        """Delete replicas in the background, so that callers never block on the store."""
+        if self.copies is not None:
+            self._replicated.difference_update(names)
             with self._lock:
-                self._removed.add(name)
-                if self._cleanup_thread is None:  # in the background, so that callers never block on the store
+                self._removed.update(names)
+                if self._removed and self._cleanup_thread is None:
                     self._cleanup_thread = threading.Thread(target=self._delete_replicas, name="copies", daemon=True)
                     self._cleanup_thread.start()
 
@@ -287,12 +301,13 @@ class Spool:
         """
         for _, path in self._recyclable_files():
             Path(path).unlink(missing_ok=True)
-        clearing = self._cleanup_thread
-        if clearing is not None:
-            clearing.join()
-        self._delete_replicas()
-        if self._removed:
-            raise OSError("their replicas cannot be deleted right now")
+        with self._lock:
+            names = list(self._removed)
+        if self.copies is not None and names:
+            try:
+                self.copies.remove(names)  # the background thread repeats this, which is harmless
+            except StoreError:
+                raise OSError("their replicas cannot be deleted right now") from None
 
     def files(self) -> list[str]:
         """Return the names of all files, those of half-written and of removed frames too."""
@@ -304,27 +319,29 @@ class Spool:
         unwanted = [name for name in files if name not in keep]
         for name in unwanted:
             (self.folder / name).unlink(missing_ok=True)
-        if self.copies is not None and unwanted:
-            self.copies.remove(unwanted)
+        self._remove_replicas(unwanted)
         return len(unwanted)
 
     def _delete_replicas(self) -> None:
         """Delete removed frames' replicas in batches. Failures are retried with the next batch, or swept at startup."""
         while True:
             with self._lock:
-                names, self._removed = self._removed, set()
+                names = self._removed.copy()  # they stay listed until they are gone, for purge()
                 if self.copies is None or not names:
                     self._cleanup_thread = None
                     return
             try:
-                self.copies.remove(names)
+                self.copies.remove(list(names))
             except StoreError:
                 with self._lock:
-                    self._removed |= names
                     self._cleanup_thread = None
                 return
+            with self._lock:
+                self._removed -= names
 
     def _checksum_matches(self, name: str) -> bool:
+        if self.path(name).is_file() and not self.path(name).stat().st_size:  # an empty file cannot be mapped
+            return False
         with memoryview(self.map(name)) as data:
             return f"{zlib.crc32(data):08x}" == name[_PLAIN_NAME_LENGTH:]
 

@@ -9,11 +9,15 @@ import time
 from collections.abc import Callable, Collection, Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from hansa.deployment.identity.keys import SealingKeys
+from hansa.deployment.machine.retention import Retention
+from hansa.deployment.process.logs import Log
 from hansa.deployment.process.spool import Spool
+from hansa.deployment.store import Database
 from hansa.deployment.store.backends.blob_replicas import open_replicas
 from hansa.errors import ConfigError, StoreError, Unavailable
 from tests.deployment.s3 import KEY, SECRET, Bucket, bucket
@@ -106,6 +110,7 @@ def test_remove_and_sweep_delete_replicas(place: SharedStorage) -> None:
     first.purge()
     assert not place.replica_path(removed).exists()
     assert second.sweep({referenced}, second.files()) == 1
+    second.purge()
     assert place.replica_path(referenced).exists() and not place.replica_path(orphan).exists()
     with pytest.raises(StoreError, match=r"has no frame|not found"):
         place.machine("third").map(orphan)
@@ -148,6 +153,53 @@ def test_cancelled_upload_leaves_no_replica(tmp_path: Path) -> None:
     asyncio.run(scenario())  # returns once the upload has finished
     spool.purge()
     assert spool.files() == []
+
+
+def test_matched_frames_are_read_without_the_store(tmp_path: Path) -> None:
+    """A new leader matches in a thread, so that its event loop finds each frame intact or known to be lost."""
+    first = Spool(tmp_path, shared=True)
+    damaged, missing, lost = (first.write([content]) for content in (b"a", b"b", b"c"))
+    replicas = {damaged: b"a", missing: b"b"}
+    first.path(damaged).write_bytes(b"")
+    first.path(missing).unlink()
+    first.path(lost).unlink()
+
+    def get(name: str, path: Path) -> None:
+        if name not in replicas:
+            raise StoreError("not found")
+        path.write_bytes(replicas[name])
+
+    copies = Mock(get=get, names=lambda: [*replicas])
+    spool = Spool(tmp_path, copies=copies)
+    spool.match([], [damaged, missing, lost])
+    copies.get = lambda *_: pytest.fail("the store was asked")
+    spool.verify(damaged)
+    assert [bytes(spool.map(name)) for name in replicas] == [b"a", b"b"]
+    with pytest.raises(StoreError, match="has no frame"):
+        spool.verify(lost)
+
+
+def test_stalled_store_delays_only_the_record_of_a_deletion(tmp_path: Path) -> None:
+    released, audit = threading.Event(), Mock()
+    spool = Spool(tmp_path / "spool", copies=Mock(remove=lambda _: released.wait(30)))
+    name, orphan = spool.write([b"the update of hospital-a"]), spool.write([b"left by a crash"])
+
+    async def scenario() -> None:
+        with contextlib.closing(Database(tmp_path / "hub.db")) as database:
+            retention = Retention(
+                database, spool, audit, Log("hub"), 0, Mock(), lambda _: spool.remove(name), Mock(), time.time
+            )
+            spool.sweep((), [orphan])
+            retention.forget("0" * 16, {})
+            await asyncio.sleep(0.01)
+            assert not audit.append.called and database.read("SELECT run FROM removals")
+            released.set()
+            async with asyncio.timeout(30):
+                while database.read("SELECT run FROM removals"):  # noqa: ASYNC110
+                    await asyncio.sleep(0.001)
+            audit.append.assert_called_once_with("forgot", run="0" * 16)
+
+    asyncio.run(scenario())
 
 
 @contextlib.contextmanager
@@ -249,6 +301,7 @@ def test_corrupt_local_file_and_lost_replica_are_repaired(
     assert place.replica_path(name).exists()
     restored = place.machine("restored", epoch="another")
     restored.sweep((), restored.files())
+    restored.purge()
     assert place.replica_path(name).exists()
 
 

@@ -359,16 +359,19 @@ class Mailbox:
         """Return the names of the referenced blobs."""
         return [name for (name,) in self._db.read("SELECT name FROM blobs WHERE refs > 0")]
 
-    def sweep(self) -> None:
+    def sweep(self, *, files: list[str] | None = None) -> None:
         """Garbage-collect the unreferenced blobs that a crashed process left, once the current transaction commits.
 
         A paused hub may have been replaced. Its commit then fails, so it cannot delete blobs that its successor accepted.
+
+        Args:
+            files: the spool's files, if the caller has listed them already.
         """
-        files = self._spool.files()
+        listed = self._spool.files() if files is None else files
         self._db.write("DELETE FROM blobs WHERE refs <= 0")  # a turn without changes has no commit
 
         def remove() -> None:
-            self._spool.sweep({name for (name,) in self._db.read("SELECT name FROM blobs")}, files)
+            self._spool.sweep({name for (name,) in self._db.read("SELECT name FROM blobs")}, listed)
 
         self._db.after_commit(remove)
 
