@@ -177,3 +177,8 @@ def test_systemd_unit_uses_state_directory_as_home(role: str) -> None:
 def test_stop_timeout_matches_between_unit_and_container(role: str) -> None:
     assert int(unit(role)["TimeoutStopSec"]) >= 30
     assert {service["stop_grace_period"] for service in services().values()} == {f"{unit(role)['TimeoutStopSec']}s"}
+
+
+def test_memory_drop_in_makes_the_delegated_cgroup_writable() -> None:
+    lines = (PACKAGING / "memory.conf").read_text(encoding="utf-8").splitlines()
+    assert {"[Service]", "Delegate=memory", "ProtectControlGroups=no"} <= {*lines}

@@ -48,7 +48,7 @@ from hansa.deployment.node import owner_socket
 from hansa.deployment.node.node import Node
 from hansa.deployment.notifications.notifier import Notifier, sample_gauges
 from hansa.deployment.process.address import Address, parse_hub_address
-from hansa.deployment.process.cgroups import MemoryGroups
+from hansa.deployment.process.cgroups import set_up_memory_groups
 from hansa.deployment.process.disk import reason
 from hansa.deployment.process.http_server import HttpServer
 from hansa.deployment.process.logs import Log, write_logs
@@ -192,6 +192,7 @@ def run_hub(
     reloader = SettingsReloader(home / HUB_FILE, settings, log)
     if settings.console and find_spec("uvicorn") is None:
         raise MissingExtra("the hub's console", "console")
+    groups = set_up_memory_groups(home, settings.limits.memory, log)
 
     async def lead_once(health: str) -> None:
         """Lead the federation until the database fails."""
@@ -200,7 +201,7 @@ def run_hub(
             raise ConfigError(f"{home} belongs to federation '{credentials.identity.federation}', not '{federation}'")
         if upgrade_home(home, time.time()):
             log.info("home upgraded from Hansa 0.1.0")
-        workers = Workers(groups=_create_memory_groups(settings.limits.memory), inherit=list_inherited(settings))
+        workers = Workers(groups=groups, inherit=list_inherited(settings))
         if settings.store.url:
             workers.warm()  # a standby that takes over has runs to resume
         try:
@@ -295,7 +296,7 @@ def run_node(home: Path, settings: NodeSettings, on_start: OnStart, ready: Path 
         if gpus.warning:
             log.warning("check the GPU settings", reason=gpus.warning)
         workers = Workers(modules=_modules_to_preload(settings), environment=gpus.environment,
-                          groups=_create_memory_groups(settings.limits.memory), inherit=list_inherited(settings))  # fmt: skip
+                          groups=set_up_memory_groups(home, settings.limits.memory, log), inherit=list_inherited(settings))  # fmt: skip
         _warn(settings, log)
         node = Node(home, settings, workers, log, metrics, add_span=add_span)
         try:
@@ -350,11 +351,6 @@ def _traces(address: str, service: str) -> Iterator[AddSpan | None]:
         yield exporter.add
     finally:
         exporter.close()
-
-
-def _create_memory_groups(memory: int) -> MemoryGroups | None:
-    """Return cgroups that limit the workers' memory, if a limit is set and the system supports them."""
-    return MemoryGroups.create() if memory else None
 
 
 def _warn(settings: NodeSettings, log: Log) -> None:

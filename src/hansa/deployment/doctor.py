@@ -35,6 +35,7 @@ from hansa.deployment.machine.settings import HubLimits, HubSettings, NodeLimits
 from hansa.deployment.machine.upgrade import needs_upgrade
 from hansa.deployment.node.privacy_ledger import compute_balance
 from hansa.deployment.node.witness import OTHER, explain_restores
+from hansa.deployment.process import cgroups
 from hansa.deployment.process.address import Address, TunnelUrl
 from hansa.deployment.store.tables.privacy_spend import count_stored_unbudgeted, stored_expenses
 from hansa.deployment.transport import hub_client
@@ -181,6 +182,7 @@ def _check_node(home: Path) -> Iterator[Finding]:
         return
     yield Finding("ok", "settings", f"{home / 'node.toml'}")
     yield from _check_spool(home, settings.limits.spool, NodeLimits().spool)
+    yield from _check_memory_limit(home, settings.limits.memory)
     yield _check_gpus(settings.limits.gpus)
     yield from _check_policy(settings)
     code = dict.fromkeys(reference for variant in settings.policy.variants for reference in variant.code)
@@ -197,6 +199,20 @@ def _check_node(home: Path) -> Iterator[Finding]:
         {name: bound.plain() for name, bound in settings.data.items()}, True, settings.limits.reading
     )
     yield from _check_budgets(home, settings)
+
+
+def _check_memory_limit(home: Path, memory: int) -> Iterator[Finding]:
+    if not memory or sys.platform != "linux":
+        return
+    limit, reason = f"{memory / 1e9:,.3g} GB per worker", cgroups.read_fallback_reason(home)
+    if reason:
+        text = f"{limit} limited address space (RLIMIT_AS) at the last start, because {reason}. {cgroups.REMEDY}"
+        yield Finding("warning", "memory", text)
+    else:
+        how = (
+            "; the next start shows whether cgroups enforce it" if reason is None else ", by cgroups at the last start"
+        )
+        yield Finding("ok", "memory", limit + how)
 
 
 def _check_gpus(gpus: Sequence[int | str]) -> Finding:
@@ -320,6 +336,7 @@ def _check_local_hub(home: Path) -> Iterator[Finding]:
         return
     yield Finding("ok", "settings", f"{home / 'hub.toml'}")
     yield from _check_spool(home, settings.limits.spool, HubLimits().spool)
+    yield from _check_memory_limit(home, settings.limits.memory)
     if not credentials.certificate.not_before <= time.time() <= credentials.certificate.not_after:
         text = f"not valid at {date(time.time())}; if the clock is right, the hub reissues it at startup"
         yield Finding("warning", "hub certificate", text)

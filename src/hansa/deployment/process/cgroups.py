@@ -1,8 +1,8 @@
 """Memory limits for child processes with cgroup v2.
 
 An address-space limit also counts memory that is mapped but never used, which is a lot with a GPU. A cgroup counts
-actual usage, including that of descendants. The process must be allowed to create child cgroups; under systemd, set
-``Delegate=memory``.
+actual usage, including that of descendants. The process must be allowed to create child cgroups; under systemd,
+``packaging/memory.conf`` allows that.
 
 References: Linux, Documentation/admin-guide/cgroup-v2.rst; systemd, docs/CGROUP_DELEGATION.md.
 """
@@ -11,10 +11,18 @@ from __future__ import annotations
 
 import contextlib
 import os
+import sys
 from pathlib import Path
-from typing import final
+from typing import Final, final
+
+from hansa.deployment.process.logs import Log
 
 ROOT, PROC_CGROUP = Path("/sys/fs/cgroup"), Path("/proc/self/cgroup")
+STATUS_FILE: Final = "cgroups"
+"""The file in a home that says why the last start could not use cgroups; empty if it could."""
+REMEDY: Final = (
+    "GPU libraries reserve far more address space than they use; under systemd, add the drop-in packaging/memory.conf"
+)
 
 
 @final
@@ -32,22 +40,8 @@ class MemoryGroups:
             root: the cgroup mount point.
             proc_cgroup: the file that names this process's cgroup.
         """
-        try:
-            cgroup_path = next(
-                line[4:] for line in proc_cgroup.read_text(encoding="ascii").splitlines() if line.startswith("0::/")
-            )
-            folder = root / cgroup_path
-            if "memory" not in (folder / "cgroup.controllers").read_text(encoding="ascii").split():
-                return None
-            # A cgroup with member processes cannot enable controllers, so move this one (and no other) to a leaf.
-            if (folder / "cgroup.procs").read_text(encoding="ascii").split() != [str(os.getpid())]:
-                return None
-            (folder / "owner").mkdir(exist_ok=True)
-            (folder / "owner" / "cgroup.procs").write_text(str(os.getpid()), encoding="ascii")
-            (folder / "cgroup.subtree_control").write_text("+memory", encoding="ascii")
-        except (OSError, StopIteration):
-            return None
-        return MemoryGroups(folder)
+        folder = _enable_controller(root, proc_cgroup)
+        return MemoryGroups(folder) if isinstance(folder, Path) else None
 
     def limit(self, pid: int, memory: int) -> bool:
         """Limit a process and its future children to ``memory`` bytes, and return whether that succeeded."""
@@ -57,7 +51,8 @@ class MemoryGroups:
             (group / "memory.max").write_text(str(memory), encoding="ascii")
             (group / "memory.oom.group").write_text("1", encoding="ascii")
             (group / "cgroup.procs").write_text(str(pid), encoding="ascii")
-        except OSError:
+        except OSError as error:
+            Log("worker").warning("limiting address space instead of memory", reason=_describe(error))
             self.forget(pid)
             return False
         return True
@@ -69,3 +64,52 @@ class MemoryGroups:
 
     def _group(self, pid: int) -> Path:
         return self._folder / f"worker-{pid}"
+
+
+def set_up_memory_groups(home: Path, memory: int, log: Log) -> MemoryGroups | None:
+    """Return the workers' cgroups if ``memory`` is limited, and log and record a fallback to ``RLIMIT_AS``.
+
+    Call this once, before any child process starts.
+    """
+    if not memory or sys.platform != "linux":
+        return None
+    outcome = _enable_controller(ROOT, PROC_CGROUP)
+    with contextlib.suppress(OSError):  # only hansa doctor reads it, from another cgroup
+        (home / STATUS_FILE).write_text("" if isinstance(outcome, Path) else outcome, "utf-8", "replace")
+    if isinstance(outcome, Path):
+        log.info("limiting the workers' memory with cgroups", folder=outcome)
+        return MemoryGroups(outcome)
+    log.warning("limiting address space instead of memory", reason=outcome, remedy=REMEDY)
+    return None
+
+
+def read_fallback_reason(home: Path) -> str | None:
+    """Return why the last start with a memory limit used ``RLIMIT_AS``; "" if it used cgroups, None if there was none."""
+    try:
+        return (home / STATUS_FILE).read_text("utf-8", "replace")
+    except OSError:
+        return None
+
+
+def _enable_controller(root: Path, proc_cgroup: Path) -> Path | str:
+    """Enable the memory controller below this process's cgroup; return its folder, or the reason for the failure."""
+    try:
+        lines = os.fsdecode(proc_cgroup.read_bytes()).splitlines()
+        folder = next((root / line[4:] for line in lines if line.startswith("0::/")), None)
+        if folder is None or not (folder / "cgroup.controllers").exists():
+            return f"{root} is not a cgroup v2 hierarchy that contains this process"
+        if "memory" not in (folder / "cgroup.controllers").read_text(encoding="ascii").split():
+            return f"the memory controller is not delegated to {folder}"
+        # A cgroup with member processes cannot enable controllers, so move this one (and no other) to a leaf.
+        if (folder / "cgroup.procs").read_text(encoding="ascii").split() != [str(os.getpid())]:
+            return f"other processes share the cgroup {folder}"
+        (folder / "owner").mkdir(exist_ok=True)
+        (folder / "owner" / "cgroup.procs").write_text(str(os.getpid()), encoding="ascii")
+        (folder / "cgroup.subtree_control").write_text("+memory", encoding="ascii")
+    except OSError as error:
+        return _describe(error)
+    return folder
+
+
+def _describe(error: OSError) -> str:
+    return f"{error.filename or 'the cgroup'}: {error.strerror}"
