@@ -266,5 +266,8 @@ class Gpu:
             b"\x11\xe0\x01\xff" + nonce + b"\x00" + b"\x11\x60\x00\x00\x02" + len(blocks).to_bytes(3, "little") + blocks
         )
         body += bytes(32) + len(opaque).to_bytes(2, "little") + opaque
+        return self.sign(body)
+
+    def sign(self, body: bytes) -> bytes:
         numbers = decode_dss_signature(self.key.sign(body, ec.ECDSA(hashes.SHA384())))
         return body + b"".join(number.to_bytes(48, "big") for number in numbers)

@@ -13,12 +13,14 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Final, final
 
 from cryptography import x509
+from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.asymmetric.utils import encode_dss_signature
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat, load_der_public_key
@@ -150,6 +152,16 @@ def read_collateral(text: str) -> Collateral:
         raise TrustError("the collateral cannot be read") from None
 
 
+@contextmanager
+def reading_collateral() -> Iterator[None]:
+    """Turn a missing or mistyped field of a signed document, as in a format that Intel has changed, into a TrustError."""
+    try:
+        yield
+    except (LookupError, TypeError, ValueError, AttributeError, OverflowError, RecursionError):
+        raise TrustError("the collateral or the PCK certificate is signed, but has an unsupported format") from None
+
+
+@reading_collateral()
 def verify_quote(
     quote: bytes, layout: Layout, collateral: Collateral, at: datetime, roots: Mapping[str, str]
 ) -> VerifiedQuote:
@@ -185,6 +197,7 @@ def verify_quote(
     return VerifiedQuote(parts.signed[layout.start :], versions, tcb, _check_qe_identity(parts.enclave, identity))
 
 
+@reading_collateral()
 def require_statuses(
     quote: VerifiedQuote, accepted: Sequence[str], meets_level: Callable[[Mapping[str, Any]], bool] = lambda _: True
 ) -> None:
@@ -272,7 +285,7 @@ def _require_unrevoked(certificate: Certificate, issuer: Certificate, crl_der: b
         crl = x509.load_der_x509_crl(crl_der)
         key = load_der_public_key(issuer.key)
         authentic = isinstance(key, ec.EllipticCurvePublicKey) and crl.is_signature_valid(key)
-    except (ValueError, x509.InvalidVersion):
+    except (ValueError, UnsupportedAlgorithm, x509.InvalidVersion):
         raise TrustError("a CRL in the collateral cannot be read") from None
     if not authentic:
         raise TrustError("a CRL in the collateral is not signed by its issuer")

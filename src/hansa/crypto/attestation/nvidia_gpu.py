@@ -106,7 +106,8 @@ def verify_gpu(
 
 def _parse_tlv(data: bytes) -> Iterator[tuple[int, bytes]]:
     """Yield the (type, value) pairs of a TLV sequence whose type and length are two bytes each."""
-    while data:
-        tag, length = int.from_bytes(data[:2], "little"), int.from_bytes(data[2:4], "little")
-        yield tag, data[4 : 4 + length]
-        data = data[4 + length :]
+    offset = 0
+    while offset < len(data):
+        tag, length = (int.from_bytes(data[start : start + 2], "little") for start in (offset, offset + 2))
+        yield tag, data[offset + 4 : offset + 4 + length]
+        offset += 4 + length

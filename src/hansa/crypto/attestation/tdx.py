@@ -28,6 +28,7 @@ from hansa.crypto.attestation.dcap import (
     Layout,
     apply_mask,
     level_status,
+    reading_collateral,
     require_status,
     require_statuses,
     verify_quote,
@@ -132,6 +133,7 @@ def verify_tdx(
     return report
 
 
+@reading_collateral()
 def _module_status(report: TdxReport, tcb: Mapping[str, Any]) -> str:
     """Return the TDX module's TCB status; its major version is the second byte of the SVNs."""
     version, major = report.versions[:2]

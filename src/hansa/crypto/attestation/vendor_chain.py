@@ -14,6 +14,7 @@ import hashlib
 import re
 from base64 import b64decode
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from itertools import pairwise
@@ -30,6 +31,7 @@ MAX_CERTIFICATE: Final = 1 << 14
 """The maximum size of a certificate in bytes; real ones have up to 2,000."""
 MAX_CHAIN: Final = 8
 """The maximum chain length, which bounds the work that untrusted input can cause; real chains have up to 5."""
+_MAX_OID_BYTES: Final = 64  # decoding an arc takes quadratic time
 _PSS: Final = "1.2.840.113549.1.1.10"
 _ECDSA: Final[Mapping[str, hashes.HashAlgorithm]] = {
     "1.2.840.10045.4.3.2": hashes.SHA256(),
@@ -77,9 +79,14 @@ def parse_der(data: bytes) -> list[Element]:
 def decode_oid(content: bytes) -> str:
     """Decode an object identifier (OID) to dotted notation.
 
+    Raises:
+        TrustError: it is empty, truncated or too long.
+
     >>> decode_oid(bytes.fromhex("2b060104019c78010301"))
     '1.3.6.1.4.1.3704.1.3.1'
     """
+    if not 0 < len(content) <= _MAX_OID_BYTES or content[-1] >= 0x80:
+        raise TrustError("malformed object identifier in the evidence")
     arcs, arc = [], 0
     for byte in content:
         arc = arc << 7 | byte & 0x7F
@@ -124,10 +131,10 @@ def read_certificate(data: bytes) -> Certificate:
     Raises:
         TrustError: it is malformed.
     """
-    try:
-        return _parse_certificate(data[:MAX_CERTIFICATE])
-    except (ValueError, IndexError, KeyError, TrustError):
-        raise TrustError("the evidence holds a certificate that cannot be read") from None
+    if len(data) <= MAX_CERTIFICATE:
+        with suppress(ValueError, IndexError, KeyError, TrustError):
+            return _parse_certificate(data)
+    raise TrustError("the evidence holds a certificate that cannot be read")
 
 
 def _parse_certificate(data: bytes) -> Certificate:

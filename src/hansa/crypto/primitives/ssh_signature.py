@@ -110,11 +110,11 @@ def _encode_string(data: bytes) -> bytes:
 
 def _decode_strings(data: bytes) -> list[bytes]:
     """Decode consecutive SSH strings; raise ValueError if the last is truncated."""
-    strings = []
-    while data:
-        length = int.from_bytes(data[:4], "big")
-        if len(data) < 4 + length:
+    strings, end = [], 0
+    while end < len(data):
+        start = end + 4
+        end = start + int.from_bytes(data[end:start], "big")
+        if end > len(data):
             raise ValueError("truncated SSH string")
-        strings.append(data[4 : 4 + length])
-        data = data[4 + length :]
+        strings.append(data[start:end])
     return strings

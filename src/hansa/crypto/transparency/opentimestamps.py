@@ -26,7 +26,9 @@ _SHA256, _APPEND, _PREPEND = 0x08, 0xF0, 0xF1
 _ATTESTATION, _FORK = 0x00, 0xFF
 _PENDING: Final = bytes.fromhex("83dfe30d2ef90c8e")
 _BITCOIN: Final = bytes.fromhex("0588960d73d71901")
-_MAX_STEPS: Final = 256
+MAX_STEPS: Final = 256
+"""The maximum number of operations in a branch; a confirmed one has about 80."""
+_MAX_BRANCHES: Final = 64  # each holds its whole path, so their size is not bounded by the proof's
 
 Step: TypeAlias = tuple[int, bytes]
 """An opcode and its operand, which is empty for SHA-256."""
@@ -129,14 +131,14 @@ def read_timestamp(text: bytes, file: bytes) -> list[Branch]:
 
 def _parse_tree(data: bytes, offset: int, steps: tuple[Step, ...], branches: list[Branch]) -> int:
     """Append the branches that start at ``offset`` to ``branches``, and return the end offset."""
-    if len(steps) > _MAX_STEPS:
+    if len(steps) > MAX_STEPS:
         raise IndexError
     more = True
     while more:
         more = data[offset] == _FORK
         offset += more
         opcode, offset = data[offset], offset + 1
-        if opcode == _ATTESTATION:
+        if opcode == _ATTESTATION and len(branches) < _MAX_BRANCHES:
             notary, (payload, end) = data[offset : offset + 8], _read_varbytes(data, offset + 8)
             branches.append(Branch(steps, notary, payload))
             offset = end

@@ -36,7 +36,7 @@ MAX_NOTE: Final = 1 << 16
 _NOTE, _COSIGNATURE = b"\x01", b"\x04"  # C2SP signature type bytes
 _SIZE: Final = re.compile(r"0|[1-9][0-9]{0,18}")
 _SIGNATURE: Final = re.compile(r"— (\S+) ([A-Za-z0-9+/]+={0,2})")
-_KEY: Final = re.compile(r"([^\s+]{1,255})\+([0-9a-f]{8})\+([A-Za-z0-9+/]+={0,2})")
+_KEY: Final = re.compile(r"([^\s+\ud800-\udfff]{1,255})\+([0-9a-f]{8})\+([A-Za-z0-9+/]+={0,2})")
 _MAX_TIMESTAMP: Final = (1 << 63) - 1
 
 
@@ -221,7 +221,7 @@ def _format_signature(name: str, key: Ed25519PrivateKey, kind: bytes, signature:
 
 
 def _require_name(name: str) -> None:
-    if not re.fullmatch(r"[^\s+]+", name):
+    if not re.fullmatch(r"[^\s+\ud800-\udfff]+", name):
         raise AuditError(f"invalid key name {name!a}: it must be non-empty, without whitespace or plus signs")
 
 
@@ -250,7 +250,7 @@ def _parse_note(note: str) -> tuple[str, list[tuple[str, bytes]]]:
         len(note) > MAX_NOTE
         or not separator
         or not signature_block.endswith("\n")
-        or re.search(r"[\x00-\x09\x0b-\x1f]", note)
+        or re.search(r"[\x00-\x09\x0b-\x1f\ud800-\udfff]", note)  # a lone surrogate has no UTF-8 encoding
     ):
         raise AuditError("malformed signed note: expected text, an empty line and signatures")
     signatures = []

@@ -134,13 +134,15 @@ class TiledLog:
     def _read_bundle(self, index: int) -> list[bytes]:
         width = min(TILE_WIDTH, self.head.size - index * TILE_WIDTH)
         path = f"tile/entries/{tile_path(index, width)}"
-        remaining, entries = self._fetch(path, _MAX_BUNDLE), list[bytes]()
-        while remaining:
-            end = 2 + int.from_bytes(remaining[:2], "big")
-            if end > len(remaining):
+        bundle, entries, end = self._fetch(path, _MAX_BUNDLE), list[bytes](), 0
+        while end < len(bundle):
+            if len(entries) == width:
+                raise AuditError(f"{path} has more than {width} entries")
+            start = end + 2
+            end = start + int.from_bytes(bundle[end:start], "big")
+            if end > len(bundle):
                 raise AuditError(f"{path} is truncated inside an entry")
-            entries.append(remaining[2:end])
-            remaining = remaining[end:]
+            entries.append(bundle[start:end])
         if len(entries) != width:
             raise AuditError(f"{path} has {len(entries)} entries, not {width}")
         return entries

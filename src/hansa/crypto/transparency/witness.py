@@ -142,7 +142,10 @@ class LogWitness:
                 _require_consistency(previous, head, proof)
             except AuditError as error:
                 return Answer(HTTPStatus.UNPROCESSABLE_ENTITY, f"{error}\n")
-            line = cosign(note, self._name, self._key, int(self._clock()))
+            try:
+                line = cosign(note, self._name, self._key, int(self._clock()))
+            except AuditError as error:
+                return Answer(HTTPStatus.BAD_REQUEST, f"{error}\n")
             self._store(origin, note + line)
         return Answer(HTTPStatus.OK, line)
 

@@ -44,6 +44,8 @@ UNLOCATED: Final = -1
 _SEARCHED_BLOCKS: Final = 256
 _CLOCK_SKEW: Final = 120
 _Number = Annotated[str, msgspec.Meta(pattern=r"\A0x[0-9a-f]{1,64}\Z")]
+_Time = Annotated[str, msgspec.Meta(pattern=r"\A0x[0-9a-f]{1,9}\Z")]  # until the year 4147
+_JSON_ERRORS: Final = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 
 
 class Anchored(NamedTuple):
@@ -134,7 +136,7 @@ def _read_block_number(file: Path) -> int | None:
         return msgspec.json.decode(_block_file(file).read_bytes(), type=_BlockRecord).number
     except FileNotFoundError:
         return None
-    except (OSError, msgspec.DecodeError):
+    except (OSError, *_JSON_ERRORS):
         raise AuditError(f'{_block_file(file)} cannot be read; expected {{"number": N}}') from None
 
 
@@ -202,7 +204,7 @@ class _Response(msgspec.Struct):
 
 
 class _Block(msgspec.Struct):
-    timestamp: _Number
+    timestamp: _Time
     transactions: list[str]
     hash: _Number | None = None
 
@@ -265,7 +267,8 @@ class Node:
                     write_private(
                         _block_file(file), msgspec.json.encode(_BlockRecord(number, block.hash)), replace=True
                     )
-                confirmations = self.number("eth_blockNumber") - number + 1
+                # Behind a load balancer, the next answer may come from a node that lags.
+                confirmations = max(self.number("eth_blockNumber") - number + 1, 1)
                 return pending._replace(time=int(block.timestamp, 16), blocks=confirmations)
         return None if indexed is None else pending
 
@@ -341,6 +344,7 @@ class Node:
             reply = msgspec.json.decode(response.body, type=_Response)
             if reply.error is None:
                 return msgspec.convert(reply.result, kind)
-        except msgspec.DecodeError:
+            message = str(reply.error.get("message"))
+        except _JSON_ERRORS:
             raise Unreachable(f"the Ethereum node returned a malformed response to {method}") from None
-        raise LinkError(f"the Ethereum node rejected {method}: {str(reply.error.get('message'))[:200]!a}")
+        raise LinkError(f"the Ethereum node rejected {method}: {message[:200]!a}")

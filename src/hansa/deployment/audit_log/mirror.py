@@ -88,10 +88,10 @@ def resolve_run_prefix(lines: Sequence[bytes], prefix: str) -> str:
     """Expand the prefix ``prefix`` to the ID of a run with rounds in the log; return it unchanged if none matches.
 
     Raises:
+        AuditError: an entry is not an audit log record.
         ConfigError: the prefix is ambiguous.
     """
-    records = (msgspec.json.decode(line, type=Record) for line in lines)
-    runs = {str(record.fields.get("run")) for record in records if record.kind == "round"}
+    runs = {record.run for _, record in _read_rounds(lines)}
     matches = [run for run in sorted(runs) if run.startswith(prefix)]
     if len(matches) > 1:
         raise ConfigError(f"ambiguous run ID: {prefix!r} matches {len(matches)} runs: {', '.join(matches[:5])}")
@@ -115,12 +115,31 @@ def find_commitments(lines: Sequence[bytes], run: str, node_log: Path, key: Ed25
         party: UpdateLog(run, party, key, party_entries)
         for (_, party), party_entries in entries(node_log, {run}).items()
     }
-    for number, line in enumerate(lines, 1):
-        record = msgspec.json.decode(line, type=Record)
-        if record.kind != "round" or record.fields.get("run") != run:
-            continue
+    for number, record in _read_rounds(lines):
         for party, log in logs.items():
-            if party in record.fields["parties"]:
-                covers = log.covered(record.fields["parties"][party]["sent"])
+            if record.run == run and party in record.parties:
+                covers = log.covered(record.parties[party].sent)
                 head = log.head(covers) if covers else ""
-                yield RoundEntry(number, record.fields["round"], party, covers, len(log.entries), head)
+                yield RoundEntry(number, record.round, party, covers, len(log.entries), head)
+
+
+class _PartyFields(msgspec.Struct):
+    sent: str
+
+
+class _RoundFields(msgspec.Struct):
+    run: str
+    round: int
+    parties: dict[str, _PartyFields]
+
+
+def _read_rounds(lines: Sequence[bytes]) -> Iterator[tuple[int, _RoundFields]]:
+    """Yield the round records with their 1-based numbers. The hub's signature does not make them well-formed."""
+    for number, line in enumerate(lines, 1):
+        try:
+            record = msgspec.json.decode(line, type=Record)
+            fields = msgspec.convert(record.fields, _RoundFields) if record.kind == "round" else None
+        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+            raise AuditError(f"entry {number} of the log is not a valid audit log record") from None
+        if fields is not None:
+            yield number, fields

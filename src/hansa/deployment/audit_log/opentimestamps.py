@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from hansa.crypto.transparency.opentimestamps import (
+    MAX_STEPS,
     MAX_TIMESTAMP,
     Branch,
     read_branches,
@@ -69,7 +70,7 @@ def store_checkpoint(note: str, folder: Path) -> Path:
     file = private_folder(folder) / f"{size}.head"
     if not file.exists():
         write_private(file, note.encode())
-    elif read_checkpoint(read_private(file).decode()) != read_checkpoint(note):
+    elif read_checkpoint(read_private(file).decode(errors="replace")) != read_checkpoint(note):
         raise AuditError(
             f"{file} is a different checkpoint of {size} records: the log was rewritten, or is another log"
         )
@@ -135,7 +136,8 @@ def _upgrade_branch(branch: Branch, digest: bytes) -> list[Branch]:
         extensions = read_branches(_request(f"{branch.calendar}/timestamp/{digest.hex()}"))
     except (LinkError, AuditError):  # still pending, or the calendar is unavailable
         return [branch]
-    return [branch.followed_by(extension) for extension in extensions if extension.block][:1] or [branch]
+    upgraded = (branch.followed_by(extension) for extension in extensions if extension.block)
+    return [next((later for later in upgraded if len(later.steps) <= MAX_STEPS), branch)]  # it must stay readable
 
 
 def _request(address: str, body: bytes | None = None) -> bytes:
