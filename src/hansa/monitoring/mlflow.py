@@ -5,14 +5,17 @@ from __future__ import annotations
 import os
 import re
 import time
-from collections.abc import Callable, Mapping
+import traceback
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from hashlib import sha256
 from pathlib import Path
 from typing import Any, Final, final
+from urllib.parse import quote, unquote
 
 from hansa.artifacts.records import RoundRecord, RunEnd, RunInfo
 from hansa.config.toml import tables_of
-from hansa.errors import ConfigError, MissingExtra
+from hansa.errors import ConfigError, LinkError, MissingExtra
 from hansa.reporting.compare import flat
 
 _STATUS: Final = {"completed": "FINISHED", "stopped": "FINISHED", "interrupted": "KILLED", "failed": "FAILED"}
@@ -50,6 +53,7 @@ class MLflow:
         uri = uri or os.environ.get("MLFLOW_TRACKING_URI") or Path("mlruns").absolute().as_uri()
         if uri.startswith("file:") or "://" not in uri:
             os.environ.setdefault(_FILE_STORE, "true")
+        self._secrets = _list_secrets(uri)
         self._metric: Any = Metric
         self._param: Any = Param
         self._tag: Any = RunTag
@@ -64,11 +68,32 @@ class MLflow:
             existing = self._client.get_experiment_by_name(experiment)
             self._experiment = existing.experiment_id if existing else self._client.create_experiment(experiment)
         except Exception as error:  # MLflow raises whatever its stores raise
-            reason = str(error).split("\n", 1)[0]
-            raise ConfigError(f"MLflow cannot track the experiment {experiment!r} at {uri}: {reason}") from error
+            message = f"MLflow cannot track the experiment {experiment!r} at {self._mask(f'{uri}: {error}')}"
+            raise ConfigError(message) from (None if self._secrets else error)
+
+    def _mask(self, text: str) -> str:
+        """Return the first line of a text, without the secrets of the tracking URI."""
+        for secret in self._secrets:
+            text = text.replace(secret, "***")
+        return text.split("\n", 1)[0]
+
+    @contextmanager
+    def _masking_errors(self) -> Iterator[None]:
+        """Replace an error that quotes a secret, or whose cause does."""
+        try:
+            yield
+        except Exception as error:
+            shown = "".join(traceback.format_exception(error))
+            if any(secret in shown for secret in self._secrets):
+                raise LinkError(f"MLflow failed: {self._mask(str(error))}") from None
+            raise
 
     def begin(self, info: RunInfo) -> None:
         """Start a run in MLflow, and log the plan."""
+        with self._masking_errors():
+            self._begin(info)
+
+    def _begin(self, info: RunInfo) -> None:
         self._is_remote, self._logged, self._has_traffic = bool(info.run_id), -1, False
         if info.run_id and self._reopen(info.run_id):
             return
@@ -112,10 +137,11 @@ class MLflow:
             self._log({f"traffic/{kind}/{unit}": float(count) for unit, count in counts.items()}, self._last)
         for name, metrics in end.baselines.items():
             self._log({f"baseline/{name}/{metric}": value for metric, value in metrics.items()}, self._last)
-        self._client.set_tag(self._run, "hansa.status", end.status)
-        if end.cause or self._logged >= 0:  # a resumed run no longer has its earlier cause
-            self._client.set_tag(self._run, "hansa.cause", end.cause[:_MAX_VALUE_LENGTH])
-        self._client.set_terminated(self._run, _STATUS[end.status])
+        with self._masking_errors():
+            self._client.set_tag(self._run, "hansa.status", end.status)
+            if end.cause or self._logged >= 0:  # a resumed run no longer has its earlier cause
+                self._client.set_tag(self._run, "hansa.cause", end.cause[:_MAX_VALUE_LENGTH])
+            self._client.set_terminated(self._run, _STATUS[end.status])
 
     def _assign_key(self, name: str) -> str:
         """Return the key of a metric or parameter, with a digest appended if another name has the same one."""
@@ -127,8 +153,26 @@ class MLflow:
     def _log(self, values: Mapping[str, float], step: int) -> None:
         now = int(self._clock() * 1000)
         metrics = [self._metric(self._assign_key(name), float(value), now, step) for name, value in values.items()]
-        for start in range(0, len(metrics), _BATCH):
-            self._client.log_batch(self._run, metrics=metrics[start : start + _BATCH])
+        with self._masking_errors():
+            for start in range(0, len(metrics), _BATCH):
+                self._client.log_batch(self._run, metrics=metrics[start : start + _BATCH])
+
+
+def _list_secrets(uri: str) -> list[str]:
+    """Return a URI's password, or token in place of the user, and its query, as libraries may spell them; longest first.
+
+    >>> _list_secrets("https://ann:a%2Fb@host/?key=abcdefgh"), _list_secrets("file:///runs@work")
+    (['key=abcdefgh', 'abcdefgh', 'a%2Fb', 'a/b'], [])
+    """
+    if "://" not in uri or uri.startswith(("file:", "sqlite:")):
+        return []
+    rest = uri.partition("://")[2]
+    user, colon, password = rest.rpartition("@")[0].partition(":")
+    query = rest.partition("?")[2]
+    values = [value for pair in query.split("&") if len(value := pair.partition("=")[2]) >= 8]  # not ssl=1
+    parts = [password if colon else user if uri.startswith("http") else "", query, *values]
+    spellings = {form for part in parts for form in (part, unquote(part), quote(unquote(part), safe="=&")) if form}
+    return sorted(spellings, key=lambda form: (-len(form), form))
 
 
 def _sanitize_key(name: str) -> str:
