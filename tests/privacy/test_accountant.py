@@ -23,7 +23,7 @@ from hansa.core.privacy.events import (
 from hansa.core.terms import Terms
 from hansa.errors import ConfigError
 from hansa.privacy import account, noise_multiplier
-from hansa.privacy.accountant import _equivalent_gaussian_multiplier
+from hansa.privacy.accountant import _equivalent_gaussian_multiplier, account_replacement
 
 # Noise multiplier, sampling rate, rounds, delta, PLD epsilon, RDP epsilon. The first two rows have a closed form (Balle
 # and Wang, ICML 2018).
@@ -57,6 +57,18 @@ def test_subsampled_gaussian_epsilon(
     result = account(event, delta)
     assert result.epsilon == pytest.approx(epsilon, abs=1e-3) and result.relation == "add or remove"
     assert account(event, delta, "rdp").epsilon == pytest.approx(renyi, abs=1e-3)
+
+
+def test_delta_below_the_truncated_tail_has_a_finite_epsilon() -> None:
+    event = SelfComposed(PoissonSampled(Gaussian(2.0), 0.1), 10)
+    assert account(event, 1e-10).epsilon < account(event, 1e-16).epsilon == account(event, 1e-16, "rdp").epsilon
+    assert account(event, 1e-16).epsilon < account_replacement(event, 1e-16).epsilon < np.inf
+    assert account(SelfComposed(Local(Pure(0.1)), 30), 1e-16).epsilon <= 3.0 + 1e-9
+
+
+def test_laplace_without_replacement_is_bounded_without_amplification() -> None:
+    """Replacing a party doubles the sensitivity, so the multiplier 1 is 2-DP."""
+    assert account(SampledWithoutReplacement(Laplace(1.0), 10, 100)).epsilon == pytest.approx(2.0, abs=0.01)
 
 
 def test_rdp_rejects_unsupported_event() -> None:

@@ -37,6 +37,8 @@ from hansa.errors import ConfigError, MissingExtra
 
 _MAX_PLD_EPSILON: Final = 25.0
 """The RDP epsilon from which the PLD accountant is skipped."""
+_MIN_PLD_DELTA: Final = 1e-12
+"""Below this delta, the tail mass that the PLD truncates loosens its bound, up to infinity, so RDP is tried too."""
 _MIN_INTERVAL, _MAX_INTERVAL = 1e-4, 1e-3
 """The range of the PLD discretization interval."""
 INTEGER_ORDERS: Final = (*range(2, 65), 80, 96, 128, 192, 256, 512)
@@ -105,8 +107,14 @@ def account(event: Event, delta: float = 1e-5, method: Literal["pld", "rdp"] = "
         return Guarantee(_compute_skellam_epsilon(event, delta), delta, "add or remove")
     if _samples_without_replacement(event):
         accountant = rdp.RdpAccountant(neighboring_relation=dp.NeighboringRelation.REPLACE_ONE)
-        return Guarantee(_compute_epsilon(accountant, _to_dp_event(event, dp, 0.5), delta), delta, "replace")
-    epsilon = _compute_tightest_epsilon(event, _to_dp_event(event, dp, 0.5 if local else 1.0), delta, method)
+        return Guarantee(
+            _compute_epsilon(accountant, _to_rdp_event(event, accountant, dp, 0.5), delta), delta, "replace"
+        )
+    factor = 0.5 if local else 1.0
+    epsilon = _compute_tightest_epsilon(event, _to_dp_event(event, dp, factor), delta, method)
+    if delta < _MIN_PLD_DELTA:
+        accountant = rdp.RdpAccountant()
+        epsilon = min(epsilon, _compute_epsilon(accountant, _to_rdp_event(event, accountant, dp, factor), delta))
     unit: Literal["party", "example"] = "example" if isinstance(release, NoisySteps) else "party"
     return Guarantee(epsilon, delta, "replace" if local else "add or remove", unit)
 
@@ -128,18 +136,22 @@ def account_replacement(event: Event, delta: float = 1e-5) -> Guarantee:
     if guarantee.relation == "replace":
         return guarantee
     import dp_accounting as dp
-    from dp_accounting import pld
+    from dp_accounting import pld, rdp
 
     if isinstance(noise := _unwrap_mechanism(event), Skellam) and noise.rdp_only:
         doubled = replace(noise, multiplier=noise.multiplier / 2, steps=2 * noise.steps)
         return replace(account(SelfComposed(doubled, _count_releases(event)), delta), relation="replace")
     release = event.event if isinstance(event, SelfComposed) else event
     sampled = isinstance(release, PoissonSampled) and isinstance(release.event, Gaussian)
+    dp_event = _to_dp_event(remove_sampling(event), dp, 0.5)
     if sampled and guarantee.epsilon < _MAX_PLD_EPSILON:
         accountant = pld.PLDAccountant(dp.NeighboringRelation.REPLACE_ONE, _choose_interval(event))
-        return Guarantee(_compute_epsilon(accountant, _to_dp_event(event, dp, 1.0), delta), delta, "replace")
-    dp_event = _to_dp_event(remove_sampling(event), dp, 0.5)
-    return Guarantee(_compute_tightest_epsilon(event, dp_event, delta, "pld"), delta, "replace")
+        epsilon = _compute_epsilon(accountant, _to_dp_event(event, dp, 1.0), delta)
+    else:
+        epsilon = _compute_tightest_epsilon(event, dp_event, delta, "pld")
+    if delta < _MIN_PLD_DELTA:
+        epsilon = min(epsilon, _compute_epsilon(rdp.RdpAccountant(), dp_event, delta))
+    return Guarantee(epsilon, delta, "replace")
 
 
 def reduce_to_gaussian(event: Event) -> GaussianReleases | None:
@@ -223,7 +235,7 @@ def divergences(event: Event, orders: Sequence[int]) -> tuple[float, ...]:
     local, without_replacement = isinstance(release, Local), _samples_without_replacement(event)
     relation = dp.NeighboringRelation.REPLACE_ONE if without_replacement else dp.NeighboringRelation.ADD_OR_REMOVE_ONE
     accountant = rdp.RdpAccountant(orders, relation)
-    accountant.compose(_to_dp_event(event, dp, 0.5 if local or without_replacement else 1.0))
+    accountant.compose(_to_rdp_event(event, accountant, dp, 0.5 if local or without_replacement else 1.0))
     return tuple(float(divergence) for divergence in accountant.rdp)
 
 
@@ -284,7 +296,7 @@ def _compose_pure(epsilon: float, times: int, delta: float) -> float:
 
     parameters = common.DifferentialPrivacyParameters(epsilon, 0)
     pld = privacy_loss_distribution.from_privacy_parameters(parameters, value_discretization_interval=epsilon)
-    return float(pld.self_compose(times).get_epsilon_for_delta(delta))
+    return min(float(pld.self_compose(times).get_epsilon_for_delta(delta)), times * epsilon)
 
 
 def _choose_interval(event: Event) -> float:
@@ -313,6 +325,12 @@ def _unwrap_mechanism(event: Event) -> Event:
         if isinstance(event, SelfComposed | PoissonSampled | SampledWithoutReplacement)
         else event
     )
+
+
+def _to_rdp_event(event: Event, accountant: Any, dp: Any, factor: float) -> Any:
+    """Convert ``event`` for an RDP accountant, giving up amplification by sampling where it has no bound, as for Laplace."""
+    dp_event = _to_dp_event(event, dp, factor)
+    return dp_event if accountant.supports(dp_event) else _to_dp_event(remove_sampling(event), dp, factor)
 
 
 def _to_dp_event(event: Event, dp: Any, factor: float) -> Any:
