@@ -302,6 +302,20 @@ def test_sklearn_toy_datasets(name: str) -> None:
         assert d.load("sklearn:digits?shape=1,8,8").x.shape == (1797, 1, 8, 8)
 
 
+def test_hugging_face_parquet_folder_keeps_float64(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    datasets = pytest.importorskip("datasets")
+    monkeypatch.setattr(datasets.config, "HF_DATASETS_CACHE", tmp_path / "cache")
+    monkeypatch.setattr(datasets.config, "HF_HUB_OFFLINE", True)
+    times = [1.7e9 + second for second in range(40)]
+    (tmp_path / "set" / "data").mkdir(parents=True)
+    table = datasets.Dataset.from_dict({"time": times, "site": times, "label": [0, 1] * 20})
+    table.to_parquet(tmp_path / "set" / "data" / "train-00000-of-00001.parquet")
+    data = d.load(f"hf:{tmp_path}/set?x=time&party=site")
+    expected = d.arrays(np.array(times), np.array([0, 1] * 20))
+    assert data.x.dtype == expected.x.dtype and data.x.tolist() == expected.x.tolist()
+    assert len({*data.columns["site"].tolist()}) == 40
+
+
 def test_hugging_face_folder(tmp_path: Path) -> None:
     datasets = pytest.importorskip("datasets")
     features = datasets.Features(

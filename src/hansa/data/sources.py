@@ -292,7 +292,8 @@ def _load_splits(rest: str, config: str, split: str) -> dict[str, Any]:
     except ImportError as error:
         raise MissingExtra(f"source {name}", "hf") from error
     try:
-        dataset = datasets.load_from_disk(rest) if Path(rest).is_dir() else datasets.load_dataset(rest, config or None)
+        is_saved = any(Path(rest, name).is_file() for name in ("state.json", "dataset_dict.json"))  # by save_to_disk
+        dataset = datasets.load_from_disk(rest) if is_saved else datasets.load_dataset(rest, config or None)
     except (OSError, ValueError, datasets.exceptions.DatasetsError) as error:
         raise DataError(f"{name} cannot be loaded: {str(error).splitlines()[0]}") from error
     return dict(dataset) if isinstance(dataset, dict) else {split: dataset}

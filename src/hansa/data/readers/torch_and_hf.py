@@ -164,16 +164,21 @@ def from_splits(
         for key in [*inputs, target, *extra_columns]:
             if key not in table.column_names:
                 raise DataError(f"{name} has no column '{key}': {nearest(key, table.column_names)}")
-        parts.append((_combine_columns(table, inputs, bool(x), name), np.asarray(table[target][:])))
+        parts.append((_combine_columns(table, inputs, bool(x), name), np.asarray(_read_column(table, target))))
         if not columns and not names:
             names = list(getattr(table.features[target], "names", None) or [])
-            columns = {key: np.asarray(table[key][:]) for key in extra_columns}
+            columns = {key: np.asarray(_read_column(table, key)) for key in extra_columns}
     return arrays(*parts[0], test=parts[1] if test else None, classes=names, columns=columns, name=name, **options)
+
+
+def _read_column(table: Any, key: str) -> Any:
+    """Return a column of a table in NumPy format, which by default would round float64 to float32."""
+    return (table.with_format("numpy", dtype=None) if "float64" in repr(table.features[key]) else table)[key][:]
 
 
 def _combine_columns(table: Any, inputs: Sequence[str], explicit: bool, name: str) -> Array:
     """Combine the feature columns into one array."""
-    stacked = [_stack_column(table[key][:], key, name) for key in inputs]
+    stacked = [_stack_column(_read_column(table, key), key, name) for key in inputs]
     if len(stacked) == 1:
         return stacked[0]
     non_numeric = [key for key, column in zip(inputs, stacked, strict=True) if column.dtype.kind not in "fiub"]
