@@ -130,3 +130,11 @@ def test_model_with_local_heads_is_rejected(tmp_path: Path) -> None:
     for use in (lambda: export(run, tmp_path / "model.onnx"), lambda: run.predict(tmp_path / "table.csv")):
         with pytest.raises(ConfigError, match=r"layers.1.bias, layers.1.weight stay with the parties"):
             use()
+
+
+def test_model_above_the_protobuf_limit_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
+    learner = hs.learners.Softmax()
+    params = learner.init(Key.root(0), Examples(np.zeros((2, 4), np.float32), np.arange(2)))
+    monkeypatch.setattr("hansa.export.onnx_model._MAX_BYTES", 8)
+    with pytest.raises(ConfigError, match=r"at most 2 GiB; export a \.safetensors"):
+        to_onnx(learner, params, (4,))

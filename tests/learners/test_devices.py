@@ -236,3 +236,17 @@ def test_hugging_face_trains_on_the_device_that_its_trainer_selects(kind, monkey
     assert fake.operations
     np.testing.assert_allclose(actual.params.flat, expected.params.flat, atol=1e-6)
     assert actual.metrics["party_loss"] == pytest.approx(expected.metrics["party_loss"], abs=1e-5)
+
+
+def test_engine_trials_run_without_tf32(monkeypatch):
+    from hansa.learners.torch.engines import equivalence_check
+
+    seen, compare = [], equivalence_check._relative_error
+    monkeypatch.setattr(
+        equivalence_check,
+        "_relative_error",
+        lambda *args: seen.append(torch.backends.cudnn.allow_tf32) or compare(*args),
+    )
+    learner = Torch(model=dense, engine="low_rank")
+    learner.fit_many(learner.init(Key.root(77), DATA), [DATA] * 2, [LocalWork()] * 2, [Key.root(1)] * 2)
+    assert seen == [False] and torch.backends.cudnn.allow_tf32

@@ -24,6 +24,8 @@ from hansa.learners.boosting.external_trees import GrowsTrees
 from hansa.learners.numpy import MLP, Linear, Softmax
 
 _OPSET: Final = 18
+_MAX_BYTES: Final = 2**31 - 2**24
+"""An ONNX file is one protobuf message of at most 2 GiB; the rest is room for the graph."""
 _TRACED_LENGTH: Final = 8
 """The sequence length at which a transformer is traced if the run records none."""
 _PARITY_SAMPLES: Final = 16
@@ -67,7 +69,8 @@ def to_onnx(
 
     Raises:
         MissingExtra: the ``export`` extra is not installed.
-        ConfigError: the learner cannot be converted to ONNX, or the graph's predictions differ from the learner's.
+        ConfigError: the learner cannot be converted to ONNX, the model exceeds 2 GiB, or the graph's predictions differ
+            from the learner's.
     """
     try:
         import onnx
@@ -87,6 +90,7 @@ def _build_checked_graph(learner: Learner, params: Params, shape: tuple[int, ...
     restored = learner.restored(params) if isinstance(learner, SupportsNativeModel) else None
     torch, sklearn = sys.modules.get("torch"), sys.modules.get("sklearn.base")
     if torch is not None and isinstance(restored, torch.nn.Module):
+        _require_size(sum(tensor.nbytes for tensor in (*restored.parameters(), *restored.buffers())))
         return _build_torch_graph(learner, params, restored, shape, are_integers)
     if not isinstance(learner, SupportsPredict):
         raise ConfigError(f"{type(learner).__name__} does not support prediction, so it cannot be exported")
@@ -94,6 +98,7 @@ def _build_checked_graph(learner: Learner, params: Params, shape: tuple[int, ...
         formats = ".json, .txt or .safetensors" if isinstance(learner, GrowsTrees) else ".safetensors"
         raise ConfigError(f"{type(learner).__name__} cannot be converted to ONNX; export a {formats} file instead")
     _require_shape(shape)
+    _require_size(4 * params.size)
     model = (
         _convert_dense(learner, params)
         if isinstance(learner, Linear | Softmax | MLP)
@@ -126,6 +131,13 @@ def _build_torch_graph(
         else:
             _check_parity(model, inputs, torch_onnx.run(module, inputs))
     return model
+
+
+def _require_size(size: int) -> None:
+    if size > _MAX_BYTES:
+        raise ConfigError(
+            f"the model has {size / 1e9:.1f} GB, and an ONNX file at most 2 GiB; export a .safetensors file instead"
+        )
 
 
 def _require_shape(shape: tuple[int, ...]) -> None:

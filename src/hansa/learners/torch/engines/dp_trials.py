@@ -29,6 +29,7 @@ from hansa.learners.torch.engines.per_sample_gradients import (
 from hansa.learners.torch.global_rng import forked
 from hansa.learners.torch.losses.named import Loss
 from hansa.learners.torch.losses.per_example import make_example_loss
+from hansa.learners.torch.model.device import disable_tf32
 from hansa.learners.torch.model.fx_graph import find_batch_mixing, trace
 from hansa.learners.torch.model.loading import name_of
 from hansa.learners.torch.model.module import CachedModule
@@ -47,6 +48,7 @@ def check_model(cached: CachedModule, weights: torch.Tensor, example: Examples) 
     cached.steps.get(("private model", example.shape), lambda: _check_model(cached, weights, example))
 
 
+@disable_tf32()
 def _check_model(cached: CachedModule, weights: torch.Tensor, example: Examples) -> None:
     if cached.loss_dtype != cached.dtype:
         raise ConfigError(f"Torch.private needs a float32 or float64 model, not {str(cached.dtype)[6:]}")
@@ -97,6 +99,7 @@ def select_method(loss: Loss, cached: CachedModule, weights: torch.Tensor, examp
         ConfigError: the model or the loss fails on a single example, or keeps state outside the module.
     """
 
+    @disable_tf32()
     def select() -> Method:
         output_shape = cached.output_shape(example.shape)
         cached.restore(weights, training=True)

@@ -30,6 +30,7 @@ from hansa.learners.torch.engines.dense_chain import Chain, find_chain
 from hansa.learners.torch.engines.selection import GPU_SIZE, SMALL_MODEL_SIZE, EngineName, ModelAnalysis, ModelTraits
 from hansa.learners.torch.engines.vectorized import has_compiler
 from hansa.learners.torch.global_rng import forked
+from hansa.learners.torch.model.device import disable_tf32
 from hansa.learners.torch.model.fx_graph import find_batch_mixing, trace
 from hansa.learners.torch.model.loading import build, find_hook
 from hansa.learners.torch.model.module import CachedModule, LRUCache
@@ -140,6 +141,7 @@ def find_mismatch(
     return analysis.trial_results[trial_engine]
 
 
+@disable_tf32()
 def _run_trial(
     engine: EngineName, config: TrainConfig, cached: CachedModule, analysis: ModelAnalysis, example: Examples
 ) -> str:
@@ -193,6 +195,7 @@ def mixes_rows(cached: CachedModule, data: Examples) -> bool:
     return cached.mixes_rows_cache[data.shape]
 
 
+@disable_tf32()
 def _mixes_rows(cached: CachedModule, data: Examples) -> bool:
     if find_hook(cached.module):
         return True

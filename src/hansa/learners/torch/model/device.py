@@ -95,3 +95,20 @@ def allow_rnn_backward(module: nn.Module, device: torch.device) -> Iterator[None
         yield
     finally:
         torch.backends.cudnn.enabled = enabled
+
+
+@contextmanager
+def disable_tf32() -> Iterator[None]:
+    """Disable cuDNN's default TF32, whose relative error of 1e-3 exceeds the tolerance of trials that compare engines."""
+    try:
+        allowed = torch.backends.cudnn.allow_tf32
+    except RuntimeError:  # the user has set fp32_precision per operator, which this flag would overwrite
+        allowed = False
+    if not allowed:
+        yield
+        return
+    torch.backends.cudnn.allow_tf32 = False
+    try:
+        yield
+    finally:
+        torch.backends.cudnn.allow_tf32 = True
