@@ -187,8 +187,7 @@ def run_hub(
     Raises:
         HansaError: the hub cannot start, or its storage failed.
     """
-    log = Log("hub")
-    leading: list[Hub] = []
+    log, leading = Log("hub"), list[Hub]()
     reloader = SettingsReloader(home / HUB_FILE, settings, log)
     if settings.console and find_spec("uvicorn") is None:
         raise MissingExtra("the hub's console", "console")
