@@ -125,7 +125,10 @@ def build_signed_attestation_targets() -> dict[str, Target]:
         return attestation.verify_nitro(machine.sign(payload[:60_000]), policy, nonce, fake.NOW, machine.roots)
 
     def verify_transcript(data: bytes) -> object:
-        policy, report = attestation.GpuPolicy({2: ("02" * 48,)}), gpu.sign(data)
+        policy, report = (
+            attestation.GpuPolicy({2: ("02" * 48,)}),
+            type(data)(gpu.sign(data)),
+        )  # keeps a metered input metered
         return attestation.verify_gpu(report, gpu.chain, policy, nonce[:32], fake.NOW, gpu.roots)
 
     return {
