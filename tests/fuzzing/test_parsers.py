@@ -54,6 +54,7 @@ def parse_within_budget(name: str, data: bytes) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings("ignore::cryptography.utils.CryptographyDeprecationWarning")  # as for a negative serial
 @pytest.mark.parametrize("name", TARGETS)
 def test_mutated_sample(name: str) -> None:
     sample, parse, mutate = TARGETS[name]
@@ -96,7 +97,7 @@ REGRESSIONS: list[tuple[str, str, Callable[[bytes], bytes]]] = [
     ("mirrored record", "not a record", lambda _: b"record 1"),
     ("mirrored record", "deep nesting", replacing(b'"00"', DEEP)),
     ("OpenTimestamps file", "many deep branches", lambda file: file[:65] + b"\x08" * 250 + (b"\xff\x08" + BITCOIN) * 2000 + BITCOIN),
-    ("calendar response", "too long when appended", lambda _: b"\x08" * 200 + BITCOIN),
+    ("calendar response", "too long when appended", lambda _: b"\x08" * 256 + BITCOIN),
     ("Ethereum responses", "timestamp out of range", replacing(b"0x65000000", b"0x" + b"f" * 64)),
     ("Ethereum responses", "deep nesting", replacing(b'"0x9"', DEEP)),
     ("Ethereum responses", "invalid UTF-8", replacing(b'"0x9"', b'"\xff"')),

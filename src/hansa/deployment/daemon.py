@@ -191,7 +191,6 @@ def run_hub(
     reloader = SettingsReloader(home / HUB_FILE, settings, log)
     if settings.console and find_spec("uvicorn") is None:
         raise MissingExtra("the hub's console", "console")
-    groups = set_up_memory_groups(home, settings.limits.memory, log)
 
     async def lead_once(health: str) -> None:
         """Lead the federation until the database fails."""
@@ -250,6 +249,7 @@ def run_hub(
 
     _remove(ready)
     with write_logs(settings.log), _traces(settings.traces, "hansa-hub") as add_span:
+        groups = set_up_memory_groups(home, settings.limits.memory, log)
         use_single_arena()
         return asyncio.run(run_until_signal(work, drain, within=SHUTDOWN_TIMEOUT, log=log))
 
