@@ -40,7 +40,7 @@ _RIGHTS: Final = (
     "Each row is a right at the hub, which denies all others. The caller's certificate holds its identity, and the hub's store the owner of the"
     " object. A denial has the same words for another's object and for an absent one. Owners approve runs at the node itself."
     " With `represent`, a console sends a member's certificate in the metadata `hansa-member-bin`, to list, watch, fetch, stop, resume, invite or revoke"
-    " with that member's rights; the audit record then names both."
+    " with that member's rights; the audit record then names both. For a single sign-on user it sends `hansa-user-bin` instead: JSON with `issuer`, `subject`, `name`, `role` and optionally `submitter`, which must agree with the hub's `[oidc]`."
 )
 _NAMES: Final = {
     str: "text",

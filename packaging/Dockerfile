@@ -10,7 +10,7 @@ COPY constraints.txt pyproject.toml README.md LICENSE ./
 COPY src ./src
 ARG EXTRAS=""
 RUN /opt/hansa/bin/python -m pip install --constraint constraints.txt \
-    ".[net,privacy,vertical,analytics,sklearn,console,otel,postgresql,s3${EXTRAS:+,$EXTRAS}]"
+    ".[net,privacy,vertical,analytics,sklearn,console,oidc,otel,postgresql,s3${EXTRAS:+,$EXTRAS}]"
 
 FROM python:3.12-slim-bookworm
 

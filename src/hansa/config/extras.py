@@ -44,6 +44,7 @@ MODULES: Final[Mapping[str, tuple[str, ...]]] = {
     "search": ("optuna",),
     "export": ("onnx", "onnxscript", "skl2onnx", "skops"),
     "console": ("starlette", "uvicorn"),
+    "oidc": ("authlib", "joserfc"),
     "testing": ("hypothesis",),
 }
 """The top-level modules that each extra installs. Of several extras with one module, the first is suggested."""

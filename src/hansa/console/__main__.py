@@ -9,6 +9,7 @@ from pathlib import Path
 from hansa.console.hub_runs import HubRuns
 from hansa.console.member import Member
 from hansa.console.member_logins import MemberLogins
+from hansa.console.oidc.logins import load_oidc_logins
 from hansa.console.server import serve_behind
 from hansa.deployment.client import credentials_at
 from hansa.deployment.process.signals import die_with
@@ -24,6 +25,7 @@ def main(home: str, url: str, descriptor: str, hub: str) -> None:
         int(descriptor),
         Member(Path(home), load_credentials),
         MemberLogins(Path(home), load_credentials),
+        oidc=load_oidc_logins(Path(home), load_credentials),
     )
 
 

@@ -2,11 +2,12 @@
 
 =============================  ===========================================================
 ``GET /login``, ``POST``       exchanges a login link's secret for a session
+``GET /login/oidc...``         single sign-on; see :mod:`hansa.console.oidc.routes`
 ``POST /logout``               ends the session
 ``GET /static/NAME``           a file of ``static/``
 =============================  ===========================================================
 
-*Guarantees*: only the login page and static files are served without a session. The Host header is checked against an
+*Guarantees*: only the login pages and static files are served without a session. The Host header is checked against an
 allowlist, which prevents DNS rebinding. A state-changing request needs a matching Origin and the session's CSRF token.
 The Content Security Policy allows only the console's own scripts and styles, whatever a run or party is named.
 
@@ -23,7 +24,7 @@ from importlib import resources
 from inspect import iscoroutinefunction
 from pathlib import PurePath
 from typing import TYPE_CHECKING, Final, cast, final
-from urllib.parse import parse_qsl
+from urllib.parse import parse_qsl, urlsplit
 
 from anyio import to_thread
 from starlette.applications import Starlette
@@ -59,6 +60,7 @@ from hansa.reporting import html as blocks
 
 if TYPE_CHECKING:
     from hansa.console.member_logins import MemberLogins
+    from hansa.console.oidc.logins import OidcLogins
 
 ROUTERS: Final = (
     members_page.router,
@@ -114,6 +116,7 @@ class Console:
         member: the member whose federation pages are also shown, if any.
         secure: whether browsers connect over TLS, which sets the cookie's Secure flag.
         guests: the other members, who can log in with their certificates; None to admit only the owner.
+        oidc: single sign-on, if it is configured.
     """
 
     def __init__(
@@ -126,17 +129,24 @@ class Console:
         member: Member | None = None,
         secure: bool = False,
         guests: MemberLogins | None = None,
+        *,
+        oidc: OidcLogins | None = None,
     ) -> None:
         self._sessions, self._secure, self._guests = sessions, secure, guests
         self._show_link, self._owner_view = show_link, MemberView(source, member)
-        self._member_views = lru_cache(_VIEW_CACHE_SIZE)(
-            lambda guest: self._owner_view if guests is None else MemberView(*guests.open_view(guest))
-        )
+        self._oidc, self._exclusive = oidc, oidc is not None and oidc.settings.exclusive
+        self._views = lru_cache(_VIEW_CACHE_SIZE)(self._open_view)
+        oidc_routes: list[Route] = []
+        if oidc is not None:
+            from hansa.console.oidc.routes import OidcRoutes
+
+            oidc_routes = OidcRoutes(oidc, self._owner_view.federation, secure, self._start_oidc_session).routes
         endpoints = [Endpoint("POST", "/logout", self._logout, scriptable=True)]
         endpoints += [endpoint for router in ROUTERS for endpoint in router.endpoints]
         app = Starlette(
             routes=[
                 Route("/login", self._login, methods=["GET", "POST"]),
+                *oidc_routes,
                 Route("/static/{name}", _serve_static),
                 *(Route(each.path, partial(self._dispatch, each), methods=[each.method]) for each in endpoints),
             ],
@@ -169,6 +179,13 @@ class Console:
         result = cast(str | Response, await to_thread.run_sync(endpoint.handler, context))
         return HTMLResponse(result) if isinstance(result, str) else result
 
+    def _open_view(self, principal: Principal) -> MemberView:
+        if principal.user is not None and self._oidc is not None:
+            return MemberView(*self._oidc.open_view(principal.user))
+        if principal.certificate and self._guests is not None:
+            return MemberView(*self._guests.open_view(principal.certificate))
+        raise TrustError(f"this console does not accept logins by {principal.method}")
+
     def _authenticate(self, request: Request) -> Context:
         """Return the context of a request.
 
@@ -178,7 +195,7 @@ class Console:
         token = _session_token(request)
         session = self._require_member(token)
         certificate = "" if session.principal is None else session.principal.certificate
-        view = self._member_views(certificate) if certificate else self._owner_view
+        view = self._owner_view if session.principal is None else self._views(session.principal)
 
         def is_cached() -> bool:
             self._sessions.require(token)
@@ -190,7 +207,7 @@ class Console:
     def _require_member(self, token: str) -> Session:
         """Return a valid session, and end it if the hub has revoked its member."""
         session = self._sessions.require(token)
-        if session.principal is not None and self._guests is not None:
+        if session.principal is not None and session.principal.certificate and self._guests is not None:
             try:
                 self._guests.kind(session.principal.certificate)
             except (IdentityError, NotAuthorized):
@@ -201,7 +218,11 @@ class Console:
     async def _login(self, request: Request) -> Response:
         if request.method == "GET":
             self._offer_link()
-            return HTMLResponse(pages.login(self._guests is not None, self._owner_view.federation))
+            provider = "" if self._oidc is None else urlsplit(self._oidc.settings.issuer).netloc
+            guests, federation = self._guests is not None, self._owner_view.federation
+            return HTMLResponse(pages.login(guests, federation, provider=provider, exclusive=self._exclusive))
+        if self._exclusive:
+            return PlainTextResponse("this console accepts only single sign-on", 403)
         text = (await _read_body(request)).decode("ascii", "replace")
         if self._guests is not None and len(text) > _MAX_SECRET_CHARS:
             try:
@@ -218,19 +239,19 @@ class Console:
 
     def _start_session(self, request: Request, session: str) -> Response:
         response = PlainTextResponse("open")
-        response.set_cookie(
-            _cookie_name(request),
-            session,
-            max_age=int(SESSION_TTL),
-            httponly=True,
-            samesite="strict",
-            secure=self._secure,
-        )
+        self._set_cookie(request, response, session, SESSION_TTL)
         return response
+
+    def _start_oidc_session(self, request: Request, response: Response, principal: Principal, ttl: float) -> None:
+        self._set_cookie(request, response, self._sessions.begin(principal, ttl=ttl), ttl)
+
+    def _set_cookie(self, request: Request, response: Response, session: str, ttl: float) -> None:
+        name = _cookie_name(request)
+        response.set_cookie(name, session, max_age=int(ttl), httponly=True, samesite="strict", secure=self._secure)
 
     def _offer_link(self) -> None:
         """Show a new login link unless one is pending, so that unauthenticated requests cannot invalidate the owner's link."""
-        if not self._sessions.has_link:
+        if not self._exclusive and not self._sessions.has_link:
             self._show_link(self._sessions.link())
 
     def _logout(self, context: Context) -> Response:
@@ -253,7 +274,10 @@ class Console:
         except TrustError:
             return pages.header({"Log in": "/login"}, view.federation)
         principal: Principal = session.principal or view.owner
-        links = view.links if session.principal is None else view.member.list_links(principal.role, owner=False)
+        is_at_node = principal.user is not None and view.owner.role == "node"
+        links = view.links
+        if session.principal is not None and not is_at_node:
+            links = view.member.list_links(principal.role, owner=False)
         return pages.header(links, view.federation, principal, session.csrf_token)
 
 

@@ -39,10 +39,11 @@ class HubRuns:
 
     Args:
         credentials: returns the member's credentials. It is a callable because certificates get renewed.
+        models: whether the user may download the models that the member may fetch.
     """
 
-    def __init__(self, credentials: Callable[[], Credentials]) -> None:
-        self._credentials = credentials
+    def __init__(self, credentials: Callable[[], Credentials], *, models: bool = True) -> None:
+        self._credentials, self._models = credentials, models
         self._rows = HubRows(credentials)
 
     @property
@@ -90,6 +91,8 @@ class HubRuns:
         Raises:
             HansaError: the hub refuses, has no such file, or cannot be reached.
         """
+        if not self._models:
+            raise NotAuthorized("only the node's owner may download models")
         with tempfile.TemporaryDirectory() as tmp_dir:
             files = {path.name: path for path in fetching.fetch(self._credentials(), name, Path(tmp_dir, "run"))}
             if file not in files or not file.endswith(".safetensors"):

@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from hansa.console.audit_files import AuditFiles
     from hansa.deployment.bundles.review import PendingBundle
     from hansa.deployment.identity.credentials import Credentials
+    from hansa.deployment.identity.oidc_users import OidcUser
     from hansa.deployment.node.owner_socket import AskedList
 
 M = TypeVar("M", bound=Message)
@@ -26,15 +27,21 @@ class Member:
         home: the console owner's home, which holds its identity.
         credentials: returns the credentials for hub requests. It is a callable because certificates get renewed.
         guest: returns the kind of a member logged in at an operator's console; None for the owner.
+        officer: the single sign-on user at a node's console, who sees the owner's pages; None for the owner.
     """
 
     def __init__(
-        self, home: Path, credentials: Callable[[], Credentials], guest: Callable[[], str] | None = None
+        self,
+        home: Path,
+        credentials: Callable[[], Credentials],
+        guest: Callable[[], str] | None = None,
+        *,
+        officer: OidcUser | None = None,
     ) -> None:
         from hansa.console.audit_files import AuditFiles
 
         self._home, self._credentials, self._guest = home, credentials, guest
-        self._files = AuditFiles(home)
+        self._files, self._officer = AuditFiles(home), officer
 
     @property
     def credentials(self) -> Credentials:
@@ -50,6 +57,11 @@ class Member:
     def links(self) -> Mapping[str, str]:
         """The pages available to this member besides the runs."""
         return self.list_links(self.kind, owner=self._guest is None)
+
+    @property
+    def may_decide(self) -> bool:
+        """Whether the user may approve and refuse runs."""
+        return self._guest is None and (self._officer is None or self._officer.role == "approver")
 
     def list_links(self, kind: str, *, owner: bool) -> Mapping[str, str]:
         """Return the URLs by label of the pages that a kind of member may open, as the console's owner or as a guest."""
@@ -114,6 +126,8 @@ class Member:
         from hansa.deployment.identity.certificates import read_undated
 
         credentials = self._credentials()
+        if credentials.user is not None:
+            return credentials.user.hub_name
         if not credentials.member:
             return credentials.identity.name
         return read_undated(credentials.member.encode(), credentials.authority_pem).identity.name
@@ -146,12 +160,16 @@ class Member:
         from hansa.deployment.wire import api
 
         self._require_owner()
-        if answer == "approve":
-            owner_socket.ask(self._home, owner_socket.Approve(run), owner_socket.Approved)
-        elif answer == "refuse":
-            owner_socket.ask(self._home, owner_socket.Refuse(run, reason), api.Done)
-        else:
+        if not self.may_decide:
+            raise NotAuthorized("an auditor may read requests, but not approve or refuse them")
+        if answer not in ("approve", "refuse"):
             raise ConfigError("the answer must be 'approve' or 'refuse'")
+        if self._officer is not None:
+            owner_socket.ask(self._home, owner_socket.Decide(run, self._officer, answer == "approve", reason), api.Done)
+        elif answer == "approve":
+            owner_socket.ask(self._home, owner_socket.Approve(run), owner_socket.Approved)
+        else:
+            owner_socket.ask(self._home, owner_socket.Refuse(run, reason), api.Done)
 
     def _require_owner(self) -> None:
         if self._guest is not None:

@@ -12,6 +12,8 @@ from hansa.reporting.svg_charts import text
 
 CSRF_FIELD: Final = "csrf"
 """The name of the form field that holds the session's CSRF token."""
+OIDC_PATH: Final = "/login/oidc"
+"""Where single sign-on starts."""
 
 
 def frame(
@@ -130,19 +132,35 @@ def render_error(top: str, message: str, status: int) -> str:
     return frame(title, [top, f'<main class="narrow"><h1>{title}</h1>', panel("", paragraph(message)), "</main>"])
 
 
-def login(guests: bool, federation: str = "") -> str:
+def render_oidc_buttons(label: str) -> str:
+    """Render the links that start single sign-on, with the provider's current session or without it."""
+    return (
+        f'<div class="actions"><a class="button primary" href="{OIDC_PATH}">{text(label)}</a>'
+        f'<a class="button" href="{OIDC_PATH}?again=1">Use another account</a></div>'
+    )
+
+
+def login(guests: bool, federation: str = "", *, provider: str = "", exclusive: bool = False) -> str:
     """Render the login page. It reads the secret from the URL fragment, which never appears in server logs.
 
     Args:
         guests: whether members can log in with their certificates.
         federation: the federation's name, if any.
+        provider: the host of the OpenID provider; empty without single sign-on.
+        exclusive: whether single sign-on is the only way to log in.
     """
     message = (
         "Open the login link printed in the console's terminal. Links are single-use; an unused one is shown there."
     )
     if guests:
         message = "To get a login link, run: hansa console --home HOME --login URL, where URL is this page's address."
-    status = panel("", f'<p id="live" role="status">{text(message)}</p>')
+    if exclusive:
+        message = "This console accepts only single sign-on."
+    status = f'<p id="live" role="status">{text(message)}</p>'
+    content = panel("", status)
+    if provider:
+        sso = paragraph(f"Log in with your account at {provider}.") + render_oidc_buttons("Log in with single sign-on")
+        content = panel("", status, sso) if exclusive else panel("", sso) + panel("Without single sign-on", status)
     return frame(
-        "Login", [header({}, federation), f'<main class="narrow"><h1>Log in</h1>{status}</main>'], ["login.js"]
+        "Login", [header({}, federation), f'<main class="narrow"><h1>Log in</h1>{content}</main>'], ["login.js"]
     )

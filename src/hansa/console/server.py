@@ -20,6 +20,7 @@ from hansa.errors import ConfigError
 
 if TYPE_CHECKING:
     from hansa.console.member_logins import MemberLogins
+    from hansa.console.oidc.logins import OidcLogins
 
 _SETTINGS: Final[dict[str, Any]] = {
     "log_level": "error", "access_log": False, "server_header": False, "lifespan": "off", "ws": "none",
@@ -66,6 +67,7 @@ class Server:
         member: the member whose federation pages are also shown, if any.
         certificate: the TLS certificate; None for plain HTTP.
         guests: on an operator's console, the members who can log in with their certificates.
+        oidc: single sign-on, if it is configured.
 
     Raises:
         ConfigError: the address is in use, a non-loopback address has no certificate, or the certificate is unusable.
@@ -79,6 +81,8 @@ class Server:
         member: Member | None = None,
         certificate: Certificate | None = None,
         guests: MemberLogins | None = None,
+        *,
+        oidc: OidcLogins | None = None,
     ) -> None:
         if certificate is None and not address.loopback:
             port = address.port or 8080
@@ -98,9 +102,9 @@ class Server:
         self._sessions = Sessions(time.monotonic)
 
         def show_secret(secret: str) -> None:
-            show_link(f"{scheme}://{hosts[0]}/login#{secret}")
+            show_link(f"{scheme}://{hosts[0]}/login#{secret}".removesuffix("#"))
 
-        self._show_link = show_secret
+        self._show_link, self._exclusive = show_secret, oidc is not None and oidc.settings.exclusive
         console = Console(
             source,
             self._sessions,
@@ -110,6 +114,7 @@ class Server:
             member,
             secure=certificate is not None,
             guests=guests,
+            oidc=oidc,
         )
         config = uvicorn.Config(
             console.app,
@@ -128,7 +133,7 @@ class Server:
         """Serve until :meth:`stop`, or until a signal asks the process to end."""
         with self._listening:
             self._listening.listen()
-            self._show_link(self._sessions.link())
+            self._show_link("" if self._exclusive else self._sessions.link())
             self._server.run(sockets=[self._listening])
 
     def stop(self) -> None:
@@ -136,15 +141,18 @@ class Server:
         self._server.should_exit = True
 
 
-def serve_behind(source: Source, url: str, descriptor: int, member: Member, guests: MemberLogins) -> None:
-    """Serve behind a reverse proxy until a signal ends the process. Only members can log in, with their certificates.
+def serve_behind(
+    source: Source, url: str, descriptor: int, member: Member, guests: MemberLogins, *, oidc: OidcLogins | None = None
+) -> None:
+    """Serve behind a reverse proxy until a signal ends the process. It has no owner's login link.
 
     Args:
         source: the runs.
         url: the proxy's public URL.
         descriptor: the file descriptor of the socket to which the proxy forwards connections.
         member: the operator.
-        guests: the members.
+        guests: the members, who log in with their certificates.
+        oidc: single sign-on, if it is configured.
     """
     from hansa.deployment.identity.login_tokens import split_origin
 
@@ -158,6 +166,7 @@ def serve_behind(source: Source, url: str, descriptor: int, member: Member, gues
         member,
         secure=scheme == "https",
         guests=guests,
+        oidc=oidc,
     )
     server = uvicorn.Server(uvicorn.Config(console.app, fd=descriptor, **_SETTINGS))
     server.run()

@@ -13,9 +13,12 @@ import secrets
 from collections.abc import Callable
 from dataclasses import dataclass
 from hashlib import sha256
-from typing import Final, final
+from typing import TYPE_CHECKING, Final, final
 
 from hansa.errors import TrustError
+
+if TYPE_CHECKING:
+    from hansa.deployment.identity.oidc_users import OidcUser
 
 LINK_TTL: Final = 600.0
 """Lifetime of a login link, in seconds."""
@@ -34,16 +37,18 @@ class Principal:
 
     Args:
         name: the user's name; empty for the owner of a console that shows no federation.
-        role: the member kind whose permissions the user has; empty without a federation.
-        method: how the user logged in: ``link`` (from the console's terminal) or ``certificate``.
-        certificate: the PEM certificate of the member as whom the hub authorizes the user's requests; empty for the
-            console's owner, whose requests use the home's own identity.
+        role: the member kind whose permissions the user has, or ``approver`` or ``auditor`` at a node; empty without a federation.
+        method: how the user logged in: ``link`` (from the console's terminal), ``certificate`` or ``oidc``.
+        certificate: the PEM certificate of the member as whom the hub authorizes the user's requests; empty unless
+            the method is ``certificate``.
+        user: the single sign-on user; None unless the method is ``oidc``.
     """
 
     name: str
     role: str
     method: str
     certificate: str = ""
+    user: OidcUser | None = None
 
 
 @final
@@ -55,12 +60,14 @@ class Session:
         principal: the user; None for the console's owner, whose identity is that of the console's home.
         csrf_token: the secret that the session's forms must send back.
         created_at, last_used: times on the store's clock.
+        ttl: the absolute timeout, in seconds.
     """
 
     principal: Principal | None
     csrf_token: str
     created_at: float
     last_used: float
+    ttl: float = SESSION_TTL
 
 
 @final
@@ -103,14 +110,14 @@ class Sessions:
         self._link = b""
         return self.begin(None)
 
-    def begin(self, principal: Principal | None) -> str:
+    def begin(self, principal: Principal | None, *, ttl: float = SESSION_TTL) -> str:
         """Create a session and return its token. ``principal`` is None for the console's owner."""
         token, now = secrets.token_urlsafe(32), self._now()
         self._sessions = {digest: session for digest, session in self._sessions.items() if self._is_valid(session)}
         user_sessions = [digest for digest, session in self._sessions.items() if session.principal == principal]
         for digest in user_sessions[: max(0, len(user_sessions) + 1 - MAX_SESSIONS_PER_USER)]:
             del self._sessions[digest]
-        self._sessions[_hash(token)] = Session(principal, secrets.token_urlsafe(32), now, now)
+        self._sessions[_hash(token)] = Session(principal, secrets.token_urlsafe(32), now, now, ttl)
         return token
 
     def require(self, name: str) -> Session:
@@ -131,7 +138,7 @@ class Sessions:
 
     def _is_valid(self, session: Session) -> bool:
         now = self._now()
-        return now - session.created_at < SESSION_TTL and now - session.last_used < IDLE_TIMEOUT
+        return now - session.created_at < session.ttl and now - session.last_used < IDLE_TIMEOUT
 
 
 def _hash(text: str) -> bytes:

@@ -110,7 +110,12 @@ def ask(credentials: Credentials, request: Message, answer: type[M]) -> M:
 async def _renew_if_due(credentials: Credentials, hub: hub_client.Caller) -> None:
     """Renew an operator's certificate opportunistically: if the last operator's expired, nobody could reinvite it."""
     now = time.time()
-    if credentials.identity.kind != "operator" or credentials.member or not credentials.renew_due(now):
+    if (
+        credentials.identity.kind != "operator"
+        or credentials.member
+        or credentials.user
+        or not credentials.renew_due(now)
+    ):
         return
     with contextlib.suppress(HansaError):  # the next command tries again
         key = make_tls_key()

@@ -12,13 +12,16 @@ import os
 import sys
 from asyncio.subprocess import DEVNULL
 from collections.abc import AsyncIterator, Sequence
+from importlib.util import find_spec
 from pathlib import Path
 from socket import gethostname
 from typing import Final
 
+from hansa.deployment.machine.settings import HubSettings
 from hansa.deployment.process.address import Address
 from hansa.deployment.process.listeners import local_socket
 from hansa.deployment.process.logs import Log
+from hansa.errors import MissingExtra
 
 INITIAL_BACKOFF: Final = 5.0
 """Initial restart backoff in seconds, doubled after each consecutive crash. Also the grace period for termination."""
@@ -26,6 +29,19 @@ MAX_BACKOFF: Final = 300.0
 """Maximum restart backoff, in seconds."""
 STABLE_AFTER: Final = 300.0
 """Seconds of uptime after which the backoff is reset."""
+
+
+def require_console(home: Path, settings: HubSettings) -> None:
+    """Check that the console is off or can start, so that the hub fails at once instead of restarting it forever.
+
+    Raises:
+        HansaError: an extra or the client secret for single sign-on is missing.
+    """
+    if not settings.console:
+        return
+    if find_spec("uvicorn") is None:
+        raise MissingExtra("the hub's console", "console")
+    settings.oidc.require_usable(home)
 
 
 def get_socket_path(home: Path, health: Address | None) -> Path:

@@ -21,7 +21,7 @@ from typing import Any, Final, final
 from hansa.core.platforms import remove_tree
 from hansa.core.site import EXCHANGE_FOLDER
 from hansa.deployment.client import ADDRESS, is_free, listens_at
-from hansa.deployment.console_process import get_socket_path, supervise_console
+from hansa.deployment.console_process import get_socket_path, require_console, supervise_console
 from hansa.deployment.hub.bootstrap import create, lock_bootstrap
 from hansa.deployment.hub.cosigning import PUBLISH_INTERVAL
 from hansa.deployment.hub.external_witnesses import WitnessClient
@@ -59,7 +59,7 @@ from hansa.deployment.process.tcp_proxy import Relay
 from hansa.deployment.transport.settings import make_proxy_environment
 from hansa.deployment.worker.binding import missing_files
 from hansa.deployment.worker.process import Workers
-from hansa.errors import ConfigError, HansaError, IdentityError, MissingExtra, StoreError, Unavailable
+from hansa.errors import ConfigError, HansaError, IdentityError, StoreError, Unavailable
 from hansa.monitoring.app import PATHS, App
 from hansa.monitoring.spans import AddSpan, SpanExporter
 
@@ -189,8 +189,7 @@ def run_hub(
     """
     log, leading = Log("hub"), list[Hub]()
     reloader = SettingsReloader(home / HUB_FILE, settings, log)
-    if settings.console and find_spec("uvicorn") is None:
-        raise MissingExtra("the hub's console", "console")
+    require_console(home, settings)
 
     async def lead_once(health: str) -> None:
         """Lead the federation until the database fails."""

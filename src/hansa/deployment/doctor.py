@@ -35,8 +35,9 @@ from hansa.deployment.machine.settings import HubLimits, HubSettings, NodeLimits
 from hansa.deployment.machine.upgrade import needs_upgrade
 from hansa.deployment.node.privacy_ledger import compute_balance
 from hansa.deployment.node.witness import OTHER, explain_restores
+from hansa.deployment.oidc.settings import CALLBACK_PATH, OidcSettings
 from hansa.deployment.process import cgroups
-from hansa.deployment.process.address import Address, TunnelUrl
+from hansa.deployment.process.address import DEFAULT_ROUTE, Address, Route, TunnelUrl
 from hansa.deployment.store.tables.privacy_spend import count_stored_unbudgeted, stored_expenses
 from hansa.deployment.transport import hub_client
 from hansa.deployment.transport.dialer import Dialer
@@ -185,6 +186,7 @@ def _check_node(home: Path) -> Iterator[Finding]:
     yield from _check_memory_limit(home, settings.limits.memory)
     yield _check_gpus(settings.limits.gpus)
     yield from _check_policy(settings)
+    yield from _check_oidc(settings.oidc, home, settings.route)
     code = dict.fromkeys(reference for variant in settings.policy.variants for reference in variant.code)
     yield from check_code([reference for reference in code if not reference.endswith("*")], "[policy] code")
     if (home / OTHER).exists():
@@ -213,6 +215,27 @@ def _check_memory_limit(home: Path, memory: int) -> Iterator[Finding]:
             "; the next start shows whether cgroups enforce it" if reason is None else ", by cgroups at the last start"
         )
         yield Finding("ok", "memory", limit + how)
+
+
+def _check_oidc(
+    settings: OidcSettings, home: Path, route: Route = DEFAULT_ROUTE, console: str = ""
+) -> Iterator[Finding]:
+    """Check the provider's metadata and keys, and the client's credentials. ``console`` is its URL, if known."""
+    if not settings.issuer:
+        return
+    redirect_uri = (console.rstrip("/") or "http://127.0.0.1:8080") + CALLBACK_PATH
+    try:
+        settings.require_usable(home)
+        from hansa.deployment.oidc.provider import Provider
+
+        provider = Provider(settings, home, route)
+        provider.fetch_keys()
+        provider.check_client(redirect_uri)
+    except HansaError as error:
+        yield Finding("problem", "single sign-on", str(error))
+        return
+    target = redirect_uri if console else f"{CALLBACK_PATH} at the console's address"
+    yield Finding("ok", "single sign-on", f"{settings.issuer} answers; the redirect URI to register there is {target}")
 
 
 def _check_gpus(gpus: Sequence[int | str]) -> Finding:
@@ -337,6 +360,7 @@ def _check_local_hub(home: Path) -> Iterator[Finding]:
     yield Finding("ok", "settings", f"{home / 'hub.toml'}")
     yield from _check_spool(home, settings.limits.spool, HubLimits().spool)
     yield from _check_memory_limit(home, settings.limits.memory)
+    yield from _check_oidc(settings.oidc, home, console=settings.console)
     if not credentials.certificate.not_before <= time.time() <= credentials.certificate.not_after:
         text = f"not valid at {date(time.time())}; if the clock is right, the hub reissues it at startup"
         yield Finding("warning", "hub certificate", text)

@@ -20,6 +20,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
+from hansa.deployment.process.address import Route
 from hansa.deployment.process.http_client import ResponseTooLarge, check_url, request
 from hansa.errors import ConfigError, Unreachable
 
@@ -181,6 +182,15 @@ def test_errors_name_the_proxy_and_its_answer(serve, monkeypatch, closed_port):
     assert request("GET", f"http://{proxy}").status_text == "HTTP 502 Bad Gateway"
 
 
+def test_route_selects_the_proxy(serve):
+    (proxy, seen), (host, _) = serve(reply(403)), serve(reply())
+    with pytest.raises(Unreachable, match=f"the proxy http://{proxy} refused"):
+        request("GET", f"https://{host}", route=Route(f"http://{proxy}"))
+    with pytest.raises(Unreachable, match=f"^https://{host} does not answer"):  # it does not speak TLS
+        request("GET", f"https://{host}", timeout=1.0, route=Route(f"http://{proxy}", ("127.0.0.0/8",)))
+    assert [command for command, *_ in seen] == ["CONNECT"]
+
+
 @pytest.mark.parametrize("variable", ["SSL_CERT_FILE", "REQUESTS_CA_BUNDLE"])
 def test_https_needs_a_trusted_ca_and_is_never_downgraded(serve, monkeypatch, tmp_path, variable):
     key, name = ec.generate_private_key(ec.SECP256R1()), x509.Name.from_rfc4514_string("CN=test")
@@ -200,6 +210,7 @@ def test_https_needs_a_trusted_ca_and_is_never_downgraded(serve, monkeypatch, tm
     plain, seen = serve(reply())
     host, _ = serve(reply(302, location=f"http://{plain}/"), context)
     assert "is not trusted: self-signed certificate" in failure(host, "https")
+    assert request("GET", f"https://{host}", route=Route(ca_file=str(file))).status == 302
     monkeypatch.setenv(variable, str(file))
     assert request("GET", f"https://{host}").status == 302 and not seen
 

@@ -61,6 +61,7 @@ def console(
         return
     from hansa.console.hub_runs import HubRuns
     from hansa.console.member import Member
+    from hansa.console.oidc.logins import load_oidc_logins
     from hansa.deployment.client import credentials_at
 
     load_credentials = partial(credentials_at, home)
@@ -69,7 +70,8 @@ def console(
         from hansa.console.member_logins import MemberLogins
 
         logins = MemberLogins(home, load_credentials)
-    Server(HubRuns(load_credentials), Address.of(listen), show_link, Member(home, load_credentials), tls, logins).run()
+    member, oidc = Member(home, load_credentials), load_oidc_logins(home, load_credentials)
+    Server(HubRuns(load_credentials), Address.of(listen), show_link, member, tls, logins, oidc=oidc).run()
 
 
 def _print_login_link(url: str, home: Path) -> None:

@@ -33,7 +33,9 @@ def _show_requests(context: Context) -> str:
     code = {
         each.run: render_code(member.read_bundle(each.run)) for each in pending.runs if each.facts and each.facts.bundle
     }
-    return render_requests(context.top, pending, context.csrf_token, outcome, code=code)
+    return render_requests(
+        context.top, pending, context.csrf_token, outcome, code=code, read_only=not member.may_decide
+    )
 
 
 @router.post("/requests/{run}", scriptable=True)
@@ -47,7 +49,13 @@ def _answer(context: Context) -> Response:
 
 
 def render_requests(
-    top: str, pending: AskedList, csrf_token: str = "", outcome: str = "", *, code: Mapping[str, str] = {}
+    top: str,
+    pending: AskedList,
+    csrf_token: str = "",
+    outcome: str = "",
+    *,
+    code: Mapping[str, str] = {},
+    read_only: bool = False,
 ) -> str:
     """Render the review of each pending run, and the node's privacy budgets.
 
@@ -57,6 +65,7 @@ def render_requests(
         csrf_token: the session's token.
         outcome: a sentence on the user's last decision.
         code: the rendered code bundle of each run that has one.
+        read_only: whether the user may not decide.
     """
     overview = "" if pending.runs else pages.panel("", paragraph("No runs await your approval."))
     if len(pending.runs) > 1:
@@ -71,14 +80,14 @@ def render_requests(
         '<main class="requests"><h1>Requests</h1>',
         paragraph(outcome, "notice"),
         overview,
-        *(_render_request(request, csrf_token, code.get(request.run, "")) for request in pending.runs),
+        *(_render_request(request, csrf_token, code.get(request.run, ""), read_only) for request in pending.runs),
         _render_budgets(pending.spent),
         "</main>",
     ]
     return pages.frame("Requests", content, styles=["approval.css"])
 
 
-def _render_request(request: Waiting, csrf_token: str, code: str) -> str:
+def _render_request(request: Waiting, csrf_token: str, code: str, read_only: bool) -> str:
     from hansa.deployment.node.review.sections import compare_plans, review_run
 
     sections, (comparison, diff) = review_run(request), compare_plans(request)
@@ -90,7 +99,7 @@ def _render_request(request: Waiting, csrf_token: str, code: str) -> str:
     ]
     return (
         f'<article id="run-{text(request.run)}"><h2>{text(unmistakable(request.name))} <small>run {text(request.run)}</small></h2>'
-        f'<div class="review"><div>{"".join(panels)}</div>{_render_decision(request, sections, csrf_token)}</div></article>'
+        f'<div class="review"><div>{"".join(panels)}</div>{_render_decision(request, sections, csrf_token, read_only)}</div></article>'
     )
 
 
@@ -148,13 +157,16 @@ def _render_plan(request: Waiting) -> str:
     return "<pre>" + "\n".join(lines) + "</pre>"
 
 
-def _render_decision(request: Waiting, sections: Sequence[Section], csrf_token: str) -> str:
+def _render_decision(request: Waiting, sections: Sequence[Section], csrf_token: str, read_only: bool) -> str:
     """Render the buttons in two forms, so that Enter in the reason field cannot approve."""
     action = f"/requests/{quote(request.run, safe='')}"
     recap = "".join(
         paragraph(section.lead, f"notice {section.tone}".strip()) for section in sections if section.key in ("guarantee", "cost")
     )  # fmt: skip
     digest = f"<p><small>Plan digest</small><code>{text(request.facts.digest)}</code></p>" if request.facts else ""
+    if read_only:
+        note = paragraph("An approver decides. As an auditor, you can only read this request.")
+        return pages.panel("Decision", recap, digest, note, kind="decision", level=3)
     approve = pages.form(action, csrf_token, '<button class="primary" name="answer" value="approve">Approve</button>')
     if request.text:
         approve = (

@@ -29,6 +29,7 @@ from hansa.deployment.identity.csr import read_request, require_renewable
 from hansa.deployment.identity.invitation import make_invitation
 from hansa.deployment.identity.keys import make_tls_key
 from hansa.deployment.identity.names import HUB, member_kind, party_name
+from hansa.deployment.identity.oidc_users import Actor, describe_actor
 from hansa.deployment.machine.reloading import Reload
 from hansa.deployment.machine.retention import Retention
 from hansa.deployment.machine.settings import HubSettings
@@ -225,14 +226,14 @@ class Hub:
             self.log.info("certificate renewed", until=self.credentials.certificate.not_after)
         self.metrics.certificate_end.set(self.credentials.certificate.not_after)
 
-    def record(self, kind: str, who: Certificate, **fields: object) -> None:
+    def record(self, kind: str, who: Actor, **fields: object) -> None:
         """Append a user's action to the audit log. An action that cannot be recorded is rolled back.
 
         Raises:
             StoreError: the disk is full. All changes of this event loop turn are discarded, and the process must exit.
         """
         with self._recording():
-            self.audit.append(kind, by=f"{who.identity.kind} {who.identity.name}", **fields)
+            self.audit.append(kind, by=describe_actor(who), **fields)
 
     @contextlib.contextmanager
     def _recording(self) -> Iterator[None]:
@@ -283,7 +284,7 @@ class Hub:
             membership.adopt(self.members, self.audit, certificate, self.authority.certificate_pem)
 
     @contextlib.contextmanager
-    def streaming(self, who: Certificate, close: Callable[[str], None]) -> Iterator[None]:
+    def streaming(self, who: Actor, close: Callable[[str], None]) -> Iterator[None]:
         """Track a streaming response, and call ``close`` if the caller's certificate expires or is revoked meanwhile.
 
         Raises:

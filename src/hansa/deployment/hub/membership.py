@@ -6,16 +6,20 @@ import contextlib
 from pathlib import Path
 from typing import Final
 
+import msgspec
+
 from hansa.deployment.audit_log.writer import AuditLog
 from hansa.deployment.hub.leader_election import DATABASE, open_database
 from hansa.deployment.identity.certificates import BACKDATE, Certificate, date, read_undated
 from hansa.deployment.identity.credentials import Credentials, find_renewal_time
+from hansa.deployment.identity.oidc_users import Delegate, OidcUser
 from hansa.deployment.machine.settings import HubSettings, load_hub
 from hansa.deployment.machine.upgrade import upgrade_home
+from hansa.deployment.oidc.settings import OidcSettings
 from hansa.deployment.process.spool import Spool
 from hansa.deployment.store import Mailbox, MemberTable
 from hansa.deployment.wire import api, packets
-from hansa.errors import ConfigError, IdentityError, StoreError
+from hansa.errors import ConfigError, IdentityError, NotAuthorized, StoreError
 
 _TIMESTAMP_RESOLUTION: Final = 1.0
 """Tolerance for certificate timestamps, which have a resolution of one second."""
@@ -36,6 +40,29 @@ def record_visit(members: MemberTable, who: Certificate, now: float) -> None:
     member = None if who.identity.kind in ("node", "invited") else members.get(who.identity.name)
     if member is not None and (member.seen is None or now // _VISIT_RESOLUTION != member.seen // _VISIT_RESOLUTION):
         members.set_seen(member.name, now)
+
+
+def admit_user(members: MemberTable, settings: OidcSettings, console: Certificate, statement: bytes) -> Delegate:
+    """Return the single sign-on user for whom an operator's console calls.
+
+    The hub takes the console's word for the login. That grants nothing new: no role exceeds the operator's own rights.
+
+    Raises:
+        IdentityError: the statement is malformed, or ``[oidc]`` does not provide for this user.
+        NotAuthorized: the user is mapped to a name that is not a current submitter's.
+    """
+    try:
+        user = msgspec.json.decode(statement, type=OidcUser)
+    except (msgspec.DecodeError, UnicodeError):
+        raise IdentityError("the console's statement of its user is malformed") from None
+    mapped = not user.submitter or (user.role == "submitter" and user.submitter in settings.submitters.values())
+    if not (settings.issuer and user.issuer == settings.issuer and settings.roles.get(user.role) and mapped):
+        raise IdentityError("the hub's [oidc] does not provide for this user; after editing it, restart the hub")
+    if user.submitter:
+        member = members.get(user.submitter)
+        if member is None or member.kind != "submitter" or member.revoked is not None:
+            raise NotAuthorized(f"[oidc] submitters maps you to '{user.submitter}', who is not a current submitter")
+    return Delegate(user, console)
 
 
 def revoke(

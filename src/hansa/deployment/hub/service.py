@@ -26,6 +26,7 @@ from hansa.deployment.hub.reports.summaries import Summaries
 from hansa.deployment.hub.run_events import shape_of
 from hansa.deployment.hub.run_files import Access, list_results, select_files, write_run
 from hansa.deployment.identity.certificates import Certificate
+from hansa.deployment.identity.oidc_users import Actor, describe_actor
 from hansa.deployment.machine.attestation import evidence_from
 from hansa.deployment.process.address import Address
 from hansa.deployment.process.listeners import require_free
@@ -95,7 +96,7 @@ class Service:
             reader = self._reader(who, context)
             if reader is not who and not isinstance(request, api.DELEGABLE):
                 refuse(who.identity.kind, who.identity.name, "represent", "member")
-            answer = await self._answer(reader, request, self._visitors.address_of(context), _name_console(who, reader))
+            answer = await self._answer(who, reader, request, self._visitors.address_of(context))
             # Make the effect durable before acknowledging it.
             self._hub.database.commit()
         except HansaError as error:
@@ -256,8 +257,8 @@ class Service:
                         raise  # the node disconnected
                     raise LinkError(closed) from None
 
-    async def _answer(self, who: Certificate, request: Message, address: str, through: str | None) -> Message:
-        hub, identity = self._hub, who.identity
+    async def _answer(self, caller: Certificate, who: Actor, request: Message, address: str) -> Message:
+        hub, identity, by, through = self._hub, who.identity, describe_actor(who), _name_console(caller, who)
         kind, name, owner = identity.kind, identity.name, (identity.kind, identity.name)
         if isinstance(request, api.Greet):
             return api.Greeting(
@@ -273,13 +274,13 @@ class Service:
         if isinstance(request, api.Enrol):
             self._enrolments.count(address, "enrolments")
             allow(kind, name, "enrol", Resource("invitation", owner))
-            return hub.enrol(who, request)
+            return hub.enrol(caller, request)
         if isinstance(request, api.Renew):
             allow(kind, name, "renew", Resource("member", owner))
             self._renewals.count(name, "renewals")
-            return hub.renew_member(who, request)
+            return hub.renew_member(caller, request)
         if isinstance(request, api.Submit):
-            return await self._submit_run(who, request)
+            return await self._submit_run(caller, request)
         if isinstance(request, api.ListRuns):
             return page(hub.runs, kind, name, request)
         if isinstance(request, ListResults):
@@ -291,7 +292,7 @@ class Service:
                 request, lambda run: may(kind, name, "see", self._object(run, "metrics"))
             )
         if isinstance(request, api.StopRun):
-            hub.runs.stop(self._run(who, request.run, "stop").run, f"{kind} {name}")
+            hub.runs.stop(self._run(who, request.run, "stop").run, by)
             hub.record("stopped", who, run=request.run, through=through)
             return api.Done()
         if isinstance(request, api.ReleaseParty):
@@ -299,7 +300,7 @@ class Service:
             hub.record("released", who, run=request.run, name=request.party)
             return api.Done()
         if isinstance(request, api.ResumeRun):
-            resumed_run = hub.runs.resume(self._run(who, request.run, "resume").run, f"{kind} {name}")
+            resumed_run = hub.runs.resume(self._run(who, request.run, "resume").run, by)
             hub.record("resumed", who, run=request.run, going=resumed_run, through=through)
             return api.Submitted(resumed_run)
         if isinstance(request, api.ForgetRun):
@@ -307,10 +308,10 @@ class Service:
             return api.Done()
         if isinstance(request, api.Invite):
             allow(kind, name, "invite", Resource("invitation"))
-            return hub.invite(request, name, through=through)
+            return hub.invite(request, describe_actor(who, with_kind=False), through=through)
         if isinstance(request, api.Revoke):
             allow(kind, name, "revoke", Resource("member"))
-            await hub.revoke(request.name, name, through=through)
+            await hub.revoke(request.name, describe_actor(who, with_kind=False), through=through)
             return api.Done()
         if isinstance(request, api.RecordBackup):
             allow(kind, name, "record", Resource("audit"))
@@ -327,7 +328,7 @@ class Service:
             return membership.list_credentials(hub.members, hub.authority.certificate_pem, hub.clock())
         raise ConfigError(f"{type(request).__name__} is not a unary request")
 
-    def _run(self, who: Certificate, run: str, verb: str, thing: str = "run") -> Record:
+    def _run(self, who: Actor, run: str, verb: str, thing: str = "run") -> Record:
         """Return a run if the caller is authorized. A missing run raises the same error as a forbidden one.
 
         Raises:
@@ -366,23 +367,28 @@ class Service:
         certificate.require_valid(self._hub.clock())
         return certificate
 
-    def _reader(self, caller: Certificate, context: Context) -> Certificate:
-        """Return the certificate of the member on whose behalf an operator's console acts, or else the caller's own.
+    def _reader(self, caller: Certificate, context: Context) -> Actor:
+        """Return the member or single sign-on user on whose behalf an operator's console acts, or else the caller.
 
         Raises:
             NotAuthorized: the caller may not represent other members.
             IdentityError: the member's certificate is revoked, expired or malformed.
         """
-        pem = next((value for key, value in context.invocation_metadata() or () if key == rpc.MEMBER), None)
-        who = caller
-        if pem is not None:
+        stated = {
+            key: value.encode() if isinstance(value, str) else value
+            for key, value in context.invocation_metadata() or ()
+            if key in (rpc.MEMBER, rpc.USER)
+        }
+        if stated:
             allow(caller.identity.kind, caller.identity.name, "represent", Resource("member"))
-            who = self._hub.verified(pem.encode() if isinstance(pem, str) else pem)
+        if rpc.USER in stated:
+            return membership.admit_user(self._hub.members, self._hub.settings.oidc, caller, stated[rpc.USER])
+        who = self._hub.verified(stated[rpc.MEMBER]) if stated else caller
         membership.record_visit(self._hub.members, who, self._hub.clock())
         return who
 
     @contextlib.asynccontextmanager
-    async def _reading(self, context: Context) -> AsyncIterator[tuple[Certificate, Certificate]]:
+    async def _reading(self, context: Context) -> AsyncIterator[tuple[Certificate, Actor]]:
         """Yield the caller of a streaming RPC and the member it reads for. Abort if either certificate becomes invalid."""
         caller = await self._caller(context)
         async with contextlib.AsyncExitStack() as stack:
@@ -416,7 +422,7 @@ class Service:
             await context.abort(grpc.StatusCode.ABORTED, f"LinkError: {_INTERNAL_ERROR}")
 
     @contextlib.asynccontextmanager
-    async def _while_valid(self, who: Certificate) -> AsyncIterator[None]:
+    async def _while_valid(self, who: Actor) -> AsyncIterator[None]:
         """Cancel the block when the caller's certificate expires or is revoked.
 
         Raises:
@@ -478,7 +484,7 @@ def _naming_first_release(frame: bytes) -> Iterator[None]:
         raise
 
 
-def _name_console(caller: Certificate, who: Certificate) -> str | None:
+def _name_console(caller: Certificate, who: Actor) -> str | None:
     """Return the operator whose console acts for ``who``, for the audit record; None if ``who`` called directly."""
     return None if who is caller else f"{caller.identity.kind} {caller.identity.name}"
 

@@ -30,6 +30,7 @@ from hansa.deployment.identity.files import private_folder, read_private, write_
 from hansa.deployment.identity.key_pinning import Pins
 from hansa.deployment.identity.keys import SealingKeys, pem_blocks, private_pem, public_der, tls_key_from_pem
 from hansa.deployment.identity.names import Identity
+from hansa.deployment.identity.oidc_users import OidcUser
 from hansa.deployment.process.address import DEFAULT_ROUTE, Route
 from hansa.deployment.process.disk import sync
 from hansa.deployment.process.formats import MARKER_FILE, require_folder_format
@@ -66,6 +67,7 @@ class Credentials:
         invitation: hex serial number of the invitation that the party last enrolled with; empty if it used none.
         member: PEM certificate of the member on whose behalf an operator's console acts, with only that member's
             permissions; empty when the party acts for itself.
+        user: likewise, the single sign-on user on whose behalf it acts.
         route: the proxy and CA settings with which the party reaches hubs and peers. They are not stored here.
     """
 
@@ -78,6 +80,7 @@ class Credentials:
     invitation: str = ""
     member: str = ""
     route: Route = field(default=DEFAULT_ROUTE, kw_only=True)
+    user: OidcUser | None = field(default=None, kw_only=True)
 
     def __post_init__(self) -> None:
         _require_matching_keys(self.certificate, self.tls_key_pem, self.sealing)

@@ -21,6 +21,7 @@ from hansa.deployment.machine.gpus import check_gpus
 from hansa.deployment.machine.notification_settings import Notifications
 from hansa.deployment.machine.policy import ANY, HubPolicy, Policy
 from hansa.deployment.machine.policy.rules import NODE_WIDE
+from hansa.deployment.oidc.settings import HUB_ROLES, NODE_ROLES, OidcSettings
 from hansa.deployment.process.address import Address, Route, TunnelUrl
 from hansa.deployment.transport.proxies import parse_proxy
 from hansa.deployment.transport.settings import HubAddress, OptionalHubAddress, Tunnel, resolve_ca_file
@@ -157,6 +158,7 @@ class NodeSettings:
         proxy: the URL of the HTTP proxy for outbound connections; empty follows the environment's ``https_proxy``.
         no_proxy: hosts, domains and networks that are reached without the proxy, besides the environment's.
         ca_file: a PEM file of CAs to trust for an ingress or an inspecting proxy, besides the system's.
+        oidc: single sign-on for the node's console.
     """
 
     data: Mapping[str, Binding] = field(default_factory=dict)
@@ -174,11 +176,16 @@ class NodeSettings:
     no_proxy: tuple[str, ...] = field(default=(), kw_only=True)
     ca_file: str = field(default="", kw_only=True)
     notifications: Notifications = field(default_factory=Notifications, kw_only=True)
+    oidc: OidcSettings = field(default_factory=OidcSettings, kw_only=True)
 
     def __post_init__(self) -> None:
         if self.listen is None and self.address is not None:
             raise ConfigError("address is set, but the node does not listen; set listen too")
-        _require(_check_advertised(self.listen, self.address), _check_dialable("hubs", self.hubs))
+        _require(
+            _check_advertised(self.listen, self.address),
+            _check_dialable("hubs", self.hubs),
+            self.oidc.check_roles(NODE_ROLES),
+        )
         if sum(binding.publish for binding in self.data.values()) > MAX_DATASETS:
             raise ConfigError(f"data has more than {MAX_DATASETS} datasets with publish = true")
         if self.proxy:
@@ -335,6 +342,7 @@ class HubSettings:
         witnesses: the witnesses that cosign its audit log checkpoints, in addition to the nodes.
         notifications: a webhook, as for a node.
         tunnel: the WebSocket endpoint to which an ingress forwards the ``wss://`` address.
+        oidc: single sign-on for the hub's console.
     """
 
     listen: AddressSetting = field(default=Address("127.0.0.1", 7400))
@@ -353,6 +361,7 @@ class HubSettings:
     witnesses: AskedWitnesses = field(default_factory=AskedWitnesses)
     notifications: Notifications = field(default_factory=Notifications, kw_only=True)
     tunnel: Tunnel = field(default_factory=Tunnel, kw_only=True)
+    oidc: OidcSettings = field(default_factory=OidcSettings, kw_only=True)
 
     def __post_init__(self) -> None:
         _require(
@@ -364,6 +373,7 @@ class HubSettings:
             _check_console(self.console, self.health),
             [f"data.{name}.publish is for nodes; remove it" for name, binding in self.data.items() if binding.publish],
             self._check_tunnel(),
+            self.oidc.check_roles(HUB_ROLES),
         )
 
     def _check_tunnel(self) -> Iterator[str]:

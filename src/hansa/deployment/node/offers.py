@@ -198,12 +198,13 @@ class Offers:
             if limit is not None
         ]
 
-    def approve(self, run: str, signature: str = "") -> tuple[str, ...]:
+    def approve(self, run: str, signature: str = "", *, by: str = "owner") -> tuple[str, ...]:
         """Record an approval, and return the approvers still missing. The run is accepted once there are none.
 
         Args:
             run: the run's ID.
             signature: an approver's signature, required if the policy names approvers.
+            by: whom the audit record names, unless a signature names an approver.
 
         Raises:
             ConfigError: the run is not pending, or the signature is invalid.
@@ -211,7 +212,7 @@ class Offers:
         self._require_pending(run)
         offer = self._runs.offer(run)
         if not self._policy_for(offer).approvers:
-            self._audit.append("approved", run=run, by="owner")
+            self._audit.append("approved", run=run, by=by)
             self._accept(run)
             return ()
         approval = self._approvals.add(offer, signature)
@@ -223,15 +224,15 @@ class Offers:
             self._accept(run)
         return missing
 
-    def refuse(self, run: str, reason: str) -> None:
-        """Refuse a run on the owner's behalf.
+    def refuse(self, run: str, reason: str, *, by: str = "owner") -> None:
+        """Refuse a run on the owner's behalf. The audit record names ``by``.
 
         Raises:
             ConfigError: the run is not pending.
         """
         self._require_pending(run)
         reason = reason or "refused by its owner"
-        self._audit.append("refused", run=run, by="owner", reason=reason)
+        self._audit.append("refused", run=run, by=by, reason=reason)
         self._answer(self._runs.offer(run), "refused", reason)
 
     def _require_pending(self, run: str) -> None:

@@ -23,6 +23,7 @@ import msgspec
 
 from hansa.core.message import Message, decode, encode
 from hansa.deployment.bundles.review import PendingBundle, ShowBundle, find_pending_bundle
+from hansa.deployment.identity.oidc_users import OidcUser
 from hansa.deployment.machine.policy import importable
 from hansa.deployment.node.approvals import Approval
 from hansa.deployment.node.node import Node
@@ -133,6 +134,18 @@ class Refuse(Message, frozen=True):
     reason: str = ""
 
 
+class Decide(Message, frozen=True):
+    """Request to approve or refuse a run in the name of a user who logged in to the node's console by single sign-on."""
+
+    tag = "hansa.control.decide/1"
+    discloses = "the identity of the console's user, to this node's audit log"
+
+    run: str
+    user: OidcUser
+    approve: bool
+    reason: str = ""
+
+
 class ShowKept(Message, frozen=True):
     """Request for the results of the node's programs in a run, and its party's last saved state."""
 
@@ -198,7 +211,7 @@ class ProgramAnswer(Message, frozen=True):
     frame: bytes
 
 
-_REQUESTS: Final = (ListAsked, Approve, Refuse, ShowKept, RecordBackup, AskProgram, ShowBundle)
+_REQUESTS: Final = (ListAsked, Approve, Refuse, Decide, ShowKept, RecordBackup, AskProgram, ShowBundle)
 
 
 @contextlib.asynccontextmanager
@@ -262,6 +275,10 @@ async def _answer(node: Node, frame: bytes) -> Message:
             answer = Approved(node.offers.approve(request.run, request.signature))
         elif isinstance(request, Refuse):
             node.offers.refuse(request.run, request.reason)
+        elif isinstance(request, Decide) and request.approve:
+            node.offers.approve(request.run, by=request.user.label)
+        elif isinstance(request, Decide):
+            node.offers.refuse(request.run, request.reason, by=request.user.label)
         # Make the effect durable before acknowledging it.
         node.database.commit()
     except HansaError as error:

@@ -25,6 +25,7 @@ from http.client import HTTPException, RemoteDisconnected
 from typing import Any, Final, final
 from urllib.parse import unquote_to_bytes, urljoin, urlsplit
 
+from hansa.deployment.process.address import DEFAULT_ROUTE, Route
 from hansa.errors import ConfigError, MissingExtra, Unreachable
 
 MAX_REDIRECTS: Final = 5
@@ -118,6 +119,7 @@ def request(
     headers: Mapping[str, str] | None = None,
     timeout: float = 30.0,
     max_bytes: int = 1 << 20,
+    route: Route = DEFAULT_ROUTE,
 ) -> Response:
     """Send a request and return the response, whatever its status. This blocks, so call it in a thread from asyncio.
 
@@ -128,6 +130,7 @@ def request(
         headers: additional request headers.
         timeout: seconds for everything, from name resolution to the last byte after the last redirect.
         max_bytes: the limit on the body after decompression. The body of a response other than 2xx is cut there.
+        route: a proxy for HTTPS and a CA file that replace the environment's, and further hosts to reach directly.
 
     Raises:
         ConfigError: the URL is invalid.
@@ -136,7 +139,7 @@ def request(
         Unreachable: the connection failed or timed out, or the proxy refused it.
     """
     check_url(url)
-    exchange = _Exchange(timeout, max_bytes, url)
+    exchange = _Exchange(timeout, max_bytes, url, route)
     outcome: list[Response | Exception] = []
 
     def run() -> None:
@@ -167,14 +170,14 @@ class _Exchange:
     It uses the transport adapter of ``requests`` directly: a ``Session`` reads a redirect's body without a limit.
     """
 
-    def __init__(self, timeout: float, max_bytes: int, url: str) -> None:
+    def __init__(self, timeout: float, max_bytes: int, url: str, settings: Route) -> None:
         try:
             import requests
             import urllib3
         except ImportError:
             raise MissingExtra("an HTTP request", "net") from None
         self._requests, self._failures = requests, (OSError, ValueError, HTTPException, urllib3.exceptions.HTTPError)
-        self._timeout, self._max_bytes = timeout, max_bytes
+        self._timeout, self._max_bytes, self._settings = timeout, max_bytes, settings
         self._lock, self._closed = threading.Lock(), False
         self._sockets: list[socket.socket] = []
         self.route = check_url(url)
@@ -208,6 +211,10 @@ class _Exchange:
     def _send(self, method: str, url: str, body: bytes | None, headers: dict[str, str], auth: Any) -> Response:
         requests, origin, proxy = self._requests, check_url(url), ""
         proxies = requests.utils.get_environ_proxies(url)
+        if self._settings.proxy and not requests.utils.should_bypass_proxies(url, None):
+            proxies["https"] = self._settings.proxy
+        if self._settings.no_proxy and requests.utils.should_bypass_proxies(url, ",".join(self._settings.no_proxy)):
+            proxies = {}
         if proxy_url := requests.utils.select_proxy(url, proxies):
             try:
                 proxy = check_url(proxy_url if "://" in proxy_url else f"http://{proxy_url}")
@@ -215,7 +222,7 @@ class _Exchange:
                 raise Unreachable(f"{origin} cannot be reached: the proxy variable has an {_INVALID_URL}") from None
         self.route = f"{origin} (through the proxy {proxy})" if proxy else origin
         headers = {"User-Agent": "hansa", "Accept-Encoding": "gzip", **headers}
-        verify = os.environ.get("REQUESTS_CA_BUNDLE") or True
+        verify = self._settings.ca_file or os.environ.get("REQUESTS_CA_BUNDLE") or True
         try:
             prepared = requests.Request(method, url, headers, data=body, auth=auth).prepare()
             with (
@@ -291,7 +298,7 @@ class _Exchange:
             elif isinstance(cause, OSError) and isinstance(cause.errno, int) and cause.strerror:
                 reason = cause.strerror
             elif str(cause).startswith("Could not find a suitable TLS CA"):
-                reason = "the file in REQUESTS_CA_BUNDLE does not exist"
+                reason = f"the file in {'ca_file' if self._settings.ca_file else 'REQUESTS_CA_BUNDLE'} does not exist"
         if proxy and names & {"NewConnectionError", "NameResolutionError", "ConnectTimeoutError"}:
             return f"the proxy {proxy} for {origin} does not answer: {reason}"
         return f"{self.route} does not answer: {reason}"

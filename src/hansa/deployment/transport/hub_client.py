@@ -10,6 +10,7 @@ from typing import Final, TypeVar, final
 
 import grpc
 import grpc.aio
+import msgspec
 
 from hansa.config.bundles.format import UPLOAD
 from hansa.core.message import Message, decode, encode
@@ -18,6 +19,7 @@ from hansa.deployment.identity.credentials import Credentials
 from hansa.deployment.identity.enrolment import Enrolment, joined
 from hansa.deployment.identity.invitation import Invitation
 from hansa.deployment.identity.names import HUB
+from hansa.deployment.identity.oidc_users import OidcUser
 from hansa.deployment.transport import rpc
 from hansa.deployment.transport.leader_discovery import find_leader
 from hansa.deployment.transport.reachability import diagnose_connection, diagnose_member, shown_certificate
@@ -49,11 +51,16 @@ class Caller:
     Args:
         channel, address: the gRPC channel to the hub, and the hub's address.
         member: PEM certificate of the member on whose behalf an operator's console calls; empty to call as itself.
+        user: likewise, a single sign-on user.
     """
 
-    def __init__(self, channel: grpc.aio.Channel, address: str, member: str = "") -> None:
+    def __init__(
+        self, channel: grpc.aio.Channel, address: str, member: str = "", *, user: OidcUser | None = None
+    ) -> None:
         self._channel = channel
         self._metadata = ((rpc.MEMBER, member.encode()),) if member else None
+        if user is not None:
+            self._metadata = ((rpc.USER, msgspec.json.encode(user)),)
         self.address = address
 
     async def ask(self, request: Message, answer: type[M], seconds: float = REQUEST_TIMEOUT) -> M:
@@ -203,11 +210,11 @@ async def calling(credentials: Credentials) -> AsyncIterator[Caller]:
         addresses = sorted(addresses, key=lambda address: address != leader)
     for address in addresses:
         async with rpc.channel_of(credentials, address) as channel:
-            caller = Caller(channel, address, credentials.member)
+            caller = Caller(channel, address, credentials.member, user=credentials.user)
             try:
                 greeting = await caller.ask(api.Greet(version("hansa"), packets.PROTOCOL), api.Greeting, 10.0)
                 versions.require_hub_protocol(greeting.software, greeting.protocol, greeting.oldest)
-                if credentials.member:
+                if credentials.member or credentials.user:
                     _require_delegation(greeting, credentials)
             except VersionMismatch:
                 raise
@@ -245,6 +252,12 @@ def _require_delegation(greeting: api.Greeting, credentials: Credentials) -> Non
     Raises:
         VersionMismatch: the hub is too old.
     """
+    if user := credentials.user:
+        if (greeting.kind, greeting.name) != (user.role, user.hub_name):
+            raise VersionMismatch(
+                f"this hub (Hansa {greeting.software[:40]}) has no single sign-on; upgrade it to 0.3.0"
+            )
+        return
     member = read_undated(credentials.member.encode(), credentials.authority_pem).identity
     if (greeting.kind, greeting.name) != (member.kind, member.name):
         raise VersionMismatch(

@@ -38,6 +38,8 @@ CALL, SUBMIT, WATCH, FETCH, LINK = (f"/{SERVICE}/{name}" for name in ("Call", "S
 
 MEMBER: Final = "hansa-member-bin"
 """Metadata key for the certificate of the member on whose behalf a console calls. A name could be reused after revocation."""
+USER: Final = "hansa-user-bin"
+"""Metadata key for the single sign-on user on whose behalf a console calls, as JSON."""
 
 ERRORS: Final[dict[str, type[HansaError]]] = {
     kind.__name__: kind

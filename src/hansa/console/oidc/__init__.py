@@ -1,0 +1,1 @@
+"""Single sign-on at the console: the login flow and its pages."""
