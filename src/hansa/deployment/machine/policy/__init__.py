@@ -1,29 +1,20 @@
 """Node and hub policies: the ``[policy]`` table, its rules per dataset and submitter, and the checks of a run."""
 
-from hansa.deployment.machine.policy.checks import (
-    RunRequest,
-    check,
-    check_lazy_batches,
-    check_local_data,
-    check_peers,
-    check_privacy,
-    check_question,
-)
-from hansa.deployment.machine.policy.rules import Required, Rule
-from hansa.deployment.machine.policy.table import (
-    ANY,
-    HUB,
-    PARTY,
-    HubPolicy,
-    Policy,
-    describe_unbound,
-    find_empty_allowlists,
-    importable,
-    submitter_name,
-)
-
-__all__ = [
-    "ANY", "HUB", "PARTY", "HubPolicy", "Policy", "Required", "Rule", "RunRequest", "check", "check_lazy_batches",
-    "check_local_data", "check_peers", "check_privacy", "check_question", "describe_unbound",
-    "find_empty_allowlists", "importable", "submitter_name",
-]  # fmt: skip
+from hansa.deployment.machine.policy.checks import RunRequest as RunRequest
+from hansa.deployment.machine.policy.checks import check as check
+from hansa.deployment.machine.policy.checks import check_lazy_batches as check_lazy_batches
+from hansa.deployment.machine.policy.checks import check_local_data as check_local_data
+from hansa.deployment.machine.policy.checks import check_peers as check_peers
+from hansa.deployment.machine.policy.checks import check_privacy as check_privacy
+from hansa.deployment.machine.policy.checks import check_question as check_question
+from hansa.deployment.machine.policy.rules import Required as Required
+from hansa.deployment.machine.policy.rules import Rule as Rule
+from hansa.deployment.machine.policy.table import ANY as ANY
+from hansa.deployment.machine.policy.table import HUB as HUB
+from hansa.deployment.machine.policy.table import PARTY as PARTY
+from hansa.deployment.machine.policy.table import HubPolicy as HubPolicy
+from hansa.deployment.machine.policy.table import Policy as Policy
+from hansa.deployment.machine.policy.table import describe_unbound as describe_unbound
+from hansa.deployment.machine.policy.table import find_empty_allowlists as find_empty_allowlists
+from hansa.deployment.machine.policy.table import importable as importable
+from hansa.deployment.machine.policy.table import submitter_name as submitter_name
