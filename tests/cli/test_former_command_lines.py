@@ -128,6 +128,6 @@ def test_submit_flags_override_the_deployment_table(flags, tmp_path, monkeypatch
     )
     monkeypatch.setattr(client, "credentials_at", lambda _: None)
     monkeypatch.setattr(client, "submit", lambda _, request, files: requests.append(request) or "0" * 16)
-    code, output = run(capfd, "submit", str(plan), *flags.split())
+    code, output = run(capfd, "submit", str(plan), "--no-check", *flags.split())
     assert code == 0, output
     assert [(request.least, request.seconds) for request in requests] == [(2, 9.0)]

@@ -133,5 +133,8 @@ def request_initial_model(plan: Plan, settings: Simulation, data: FederatedData 
     assert isinstance(plan.learner, SupportsGivenLayout)
     with open_sites(plan, settings, None, resume=False) as sites:
         if data is None:
-            return plan.learner.request_initial_model(LocalData.empty().at(sites and sites.make_site("submitter")))
+            empty = LocalData.empty()
+            return plan.learner.request_initial_model(
+                empty if sites is None else empty.at(sites.make_site("submitter"))
+            )
         return plan.learner.request_initial_model((data if sites is None else SitedData(data, sites)).shard(0).train)

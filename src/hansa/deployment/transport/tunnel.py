@@ -64,7 +64,8 @@ class _Endpoint:
             return False
         protocol = ServerProtocol(subprotocols=[SUBPROTOCOL], max_size=FRAME_BYTES, logger=WEBSOCKET_LOGGER)
         protocol.receive_data(head)
-        request, *early = protocol.events_received() or [None]
+        events = protocol.events_received()
+        request, early = next(iter(events), None), events[1:]
         peer = writer.get_extra_info("peername")
         if not isinstance(request, Request) or not peer:
             return False
