@@ -104,8 +104,10 @@ def _measure(learner: Any, params: Params, test: Examples) -> Classification | N
     curves = []
     for label in list_tasks(k):
         ranks = np.unique(scores[:, min(label, scores.shape[1] - 1)], return_inverse=True)[1]
-        curves += _trace(label, *(np.bincount(ranks, weights * rows) for rows in (labels != label, labels == label)))
-    return Classification("central", np.bincount(labels * k + predicted, weights, k * k).reshape(k, k).tolist(), curves)
+        negatives, positives = (np.bincount(ranks, weights * rows) for rows in (labels != label, labels == label))
+        curves += _trace(label, negatives, positives)
+    matrix = np.bincount(labels * k + predicted, weights, k * k).astype(np.float64).reshape(k, k)
+    return Classification("central", matrix.tolist(), curves)
 
 
 def read_pooled(progress: Progress) -> Classification | None:

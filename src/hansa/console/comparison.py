@@ -67,7 +67,9 @@ def _render_charts(runs: Sequence[SavedRun], names: Sequence[str], total: int) -
     """Render a chart of each metric: the quality metrics and epsilon in view, the rest folded."""
     primary = [*filter(None, (saved_run.select_primary_metric(run.records) for run in runs))]
     metrics = dict.fromkeys([*primary, *(name for run in runs for name in saved_run.names(run.records))])
-    curves, finals, others = [], [], []
+    curves: list[str] = []
+    finals: list[str] = []
+    others: list[str] = []
     for metric in metrics:
         series = [
             Series(name, [(record.round, value) for record, value in points], style)

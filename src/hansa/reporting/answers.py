@@ -62,7 +62,7 @@ class Answer(msgspec.Struct, frozen=True):
     texts: dict[str, list[str]] = {}
 
     def __post_init__(self) -> None:
-        lengths = {len(column) for column in (self.rows, *self.values, *self.texts.values())}
+        lengths = {len(self.rows), *map(len, self.values), *map(len, self.texts.values())}
         if len(lengths) > 1 or len(self.names) != len(self.values):
             raise ValueError("the columns differ in length")
 

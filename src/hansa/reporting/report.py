@@ -253,7 +253,7 @@ def _render_configuration(run: SavedRun) -> str:
         cohort = min(cohort, run.number("parties") or cohort)
     sampling = protocol.get("sampling")
     on_average = " on average" * ((sampling.get("name") if isinstance(sampling, Mapping) else sampling) == "poisson")
-    rows = {
+    rows: dict[str, list[object]] = {
         "Method": [not query and method],
         "Model": [
             model,

@@ -60,7 +60,8 @@ def invite(
     elif len(records) > 1:
         hint(f"single-use tokens, {valid}; a node runs: hansa node --join FILE, and a user: hansa join FILE")
     else:
-        next_step = f"hansa join {file.name}" if file else "hansa join - (then paste the token)"
+        ((name, member_kind),) = members.items()
+        next_step = f"hansa join {files[name].name}" if files else "hansa join - (then paste the token)"
         hint(f"single-use token for {member_kind} '{name}', {valid}; the invitee runs: {next_step}")
 
 

@@ -36,7 +36,7 @@ def make_url(path: str, wanted: Filter, **changes: object) -> str:
 
 def render_filter(path: str, wanted: Filter, log: LogView, kinds: Iterable[str]) -> str:
     """Render the form that filters by run, receiver, kind and date."""
-    runs = {run: f"{printable(label.name, 40)} {run[:8]}".strip() for run, label in reversed(log.runs.items())}
+    runs = {run: f"{printable(label.name, 40)} {run[:8]}".strip() for run, label in reversed([*log.runs.items()])}
     fields = [
         _render_choice("Run", "run", wanted.run, runs),
         _render_choice("Receiver", "receiver", wanted.receiver, {name: name for name in log.receivers}),

@@ -34,7 +34,7 @@ def _show_outflow(context: Context) -> str | Response:
     by_run: dict[str, list[Transfer]] = {}
     for transfer in log.transfers:
         by_run.setdefault(transfer.run, []).append(transfer)
-    runs = [run for run in reversed(log.runs) if run in by_run]
+    runs = [run for run in reversed([*log.runs]) if run in by_run]
     machines = sorted({log.runs[run].locate(transfer.receiver) for run in runs for transfer in by_run[run]})
     totals = [
         ("runs", f"{len(runs):,}", ""),

@@ -94,7 +94,7 @@ class RunEvents:
             message = decode(frame, (*packets.OFFERS, Start), packets.MAX_PACKET)
             return isinstance(message, Offer | Start) and message.run == run
 
-        self._mailbox.withdraw(machine, [kind.tag for kind in (*packets.OFFERS, Start)], stale)
+        self._mailbox.withdraw(machine, [*(kind.tag for kind in packets.OFFERS), Start.tag], stale)
 
     def forget(self, run: str) -> None:
         """Delete a finished run, and wake its readers."""

@@ -8,6 +8,7 @@ the current settings in force.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import hashlib
 from collections.abc import Callable
 from dataclasses import dataclass, fields, replace
@@ -58,10 +59,9 @@ class SettingsReloader(Generic[S]):
         self.settings: S = settings
         self._path, self._log = path, log
         self._seen = self._applied = self._stat()
-        try:
-            self._at_start: S = self._read()[0]  # without the command line's overrides
-        except HansaError:
-            self._at_start = settings
+        self._at_start: S = settings
+        with contextlib.suppress(HansaError):
+            self._at_start = self._read()[0]  # without the command line's overrides
 
     async def watch(self, apply: Callable[[Reload[S]], None]) -> None:
         """Call ``apply`` after each valid change, until cancelled."""
@@ -95,7 +95,8 @@ class SettingsReloader(Generic[S]):
 
     def _merge(self, loaded: S) -> tuple[S, list[str]]:
         """Return the settings with the reloadable tables of ``loaded``, and the names of its other changes."""
-        start, names = self._at_start, [item.name for item in fields(loaded)]
+        start: S = self._at_start
+        names = [item.name for item in fields(loaded)]
         tables = {name: getattr(loaded, name) for name in names if name in RELOADED}
         deferred = [name for name in names if name not in tables and getattr(loaded, name) != getattr(start, name)]
         if isinstance(loaded, NodeSettings):

@@ -174,7 +174,7 @@ class Offers:
             offer = self._runs.offer(run.run)
             described = self._runs.described(run.run)
             cost = "" if described is None else self._budgets.cost(offer, described.summary, described.statement)
-            facts = described and collect_facts(self._name, run, self._runs, self._settings(), self._budgets)
+            facts = collect_facts(self._name, run, self._runs, self._settings(), self._budgets) if described else None
             pending_offer = PendingOffer(
                 run.run, offer.name, offer.submitter, offer.data, run.state, run.reason, offer.plan, privacy=cost,
                 before=self._runs.offer(facts.related.run).plan if facts and facts.related else "",

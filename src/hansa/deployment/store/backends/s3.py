@@ -72,7 +72,7 @@ class S3Replicas:
                 match[1],
                 prefix=f"{match[2].strip('/')}/{epoch}".lstrip("/"),
                 config=config,
-                credential_provider=self._provider,
+                credential_provider=self._provider,  # type: ignore[arg-type]
                 client_options=options,
                 retry_config=_RETRY_CONFIG,  # type: ignore[arg-type]
             )
