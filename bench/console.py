@@ -30,7 +30,7 @@ def measure_page(size: Size) -> Iterator[Figure]:
     """Measure the CPU time and size of a long run's first page."""
     from hansa.artifacts.saved_run import IncrementalReader
     from hansa.console.feed import Feed
-    from hansa.console.pages import run_page
+    from hansa.console.runs.run_page import render_run
 
     rounds, parties = size.of(10_000, 50), size.of(1_000, 10)
     with tempfile.TemporaryDirectory() as directory:
@@ -42,7 +42,7 @@ def measure_page(size: Size) -> Iterator[Figure]:
             msgspec.json.decode(line)
         bare, start = time.process_time() - start, time.process_time()
         snapshot = Feed(IncrementalReader(folder), time.monotonic).refresh()
-        content = run_page("", snapshot.run, snapshot.parts, snapshot.cursor).encode()
+        content = render_run("", snapshot, "").encode()
         seconds = time.process_time() - start
     yield Figure("console/page", seconds, "s", "parsing the records", bare)
     yield Figure("console/page/size", len(content) / 1e3, "kB", "target", 300.0)

@@ -98,7 +98,8 @@ def test_fedrep_with_inert_head_is_fedavg() -> None:
 
     learner = hs.learners.Torch(model=Network, loss="cross_entropy", optimizer=hs.SGD(0.1, momentum=0.5), batch_size=8)
     shared = run(hs.FedRep(head=("idle",), **SETTINGS), learner)
-    np.testing.assert_array_equal(shared.params.flat, run(hs.FedAvg(**SETTINGS), learner).params.flat)
+    # The updates differ in length, so some CPUs round their sums differently.
+    np.testing.assert_allclose(shared.params.flat, run(hs.FedAvg(**SETTINGS), learner).params.flat, rtol=0, atol=2e-7)
 
 
 def test_fedrep_trains_head_then_body() -> None:

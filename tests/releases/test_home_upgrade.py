@@ -271,12 +271,18 @@ def test_uncommitted_upgrade_does_not_overwrite_later_work_of_0_1_0(hub):
     assert next(row[-1] for row in rows(hub)["members"] if row[0] == "south") == 5
 
 
+def read_summary(home):
+    """Return the keys of ``hansa audit --json`` that the first release had."""
+    keys = ("run", "receiver", "tag", "discloses", "messages", "bytes")
+    return [{key: row[key] for key in keys} for row in asked("audit", "--home", home)]
+
+
 def test_audit_commands_answer_the_same_before_and_after(node, expected):
     log, old = expected["logs"]["north"], (node / "audit.log").read_bytes()
     earlier = f"2:{reader.line_hash(old.splitlines()[1])}"
     assert asked("audit", "head", "--home", node)["head"] == log["head"]
     for _ in ("before", "after"):
-        assert asked("audit", "--home", node) == log["summary"]
+        assert read_summary(node) == log["summary"]
         for head in (earlier, log["head"], asked("audit", "head", "--home", node)["head"]):
             hansa("audit", "verify", "--head", head, "--home", node)
         for head in (f"2:{'0' * 64}", f"999:{'0' * 64}"):
@@ -293,7 +299,7 @@ def test_torn_old_log_is_kept_as_it_is(node, expected):
     upgrade_home(node, NOW)
     assert (node / "audit.v1.log").read_bytes() == torn
     hansa("audit", "verify", "--head", expected["logs"]["north"]["head"], "--home", node)
-    assert asked("audit", "--home", node) == expected["logs"]["north"]["summary"]
+    assert read_summary(node) == expected["logs"]["north"]["summary"]
 
 
 @pytest.mark.parametrize("change", ["altered", "missing", "signs a later log"])

@@ -1,4 +1,4 @@
-"""The console's ASGI application: logins, security checks, static files and the routes of :data:`ROUTERS`.
+"""The console's ASGI application: logins, security checks, static files and the pages of :data:`ROUTES`.
 
 =============================  ===========================================================
 ``GET /login``, ``POST``       exchanges a login link's secret for a session
@@ -36,14 +36,14 @@ from starlette.responses import HTMLResponse, PlainTextResponse, Response
 from starlette.routing import Route
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from hansa.console import pages, run_routes
+from hansa.console import pages, routing, run_routes
 from hansa.console.approval import page as approval_page
 from hansa.console.audit import log_page, outflow_page
 from hansa.console.feed import Source
 from hansa.console.member import Member
 from hansa.console.member_view import MemberView
 from hansa.console.operations import data_page, members_page, run_controls
-from hansa.console.routing import Context, Endpoint, redirect
+from hansa.console.routing import Context, redirect
 from hansa.console.sessions import SESSION_TTL, Principal, Session, Sessions
 from hansa.errors import (
     AuditError,
@@ -62,14 +62,14 @@ if TYPE_CHECKING:
     from hansa.console.member_logins import MemberLogins
     from hansa.console.oidc.logins import OidcLogins
 
-ROUTERS: Final = (
-    members_page.router,
-    data_page.router,
-    run_controls.router,
-    approval_page.router,
-    outflow_page.router,
-    log_page.router,
-    run_routes.router,
+ROUTES: Final = (
+    *members_page.ROUTES,
+    *data_page.ROUTES,
+    *run_controls.ROUTES,
+    *approval_page.ROUTES,
+    *outflow_page.ROUTES,
+    *log_page.ROUTES,
+    *run_routes.ROUTES,
 )
 """The console's pages. The first matching route wins."""
 COOKIE: Final = "hansa-console"
@@ -141,14 +141,13 @@ class Console:
             from hansa.console.oidc.routes import OidcRoutes
 
             oidc_routes = OidcRoutes(oidc, self._owner_view.federation, secure, self._start_oidc_session).routes
-        endpoints = [Endpoint("POST", "/logout", self._logout, scriptable=True)]
-        endpoints += [endpoint for router in ROUTERS for endpoint in router.endpoints]
+        protected = [routing.Route("/logout", self._logout, methods=["POST"], scriptable=True), *ROUTES]
         app = Starlette(
             routes=[
                 Route("/login", self._login, methods=["GET", "POST"]),
                 *oidc_routes,
                 Route("/static/{name}", _serve_static),
-                *(Route(each.path, partial(self._dispatch, each), methods=[each.method]) for each in endpoints),
+                *(Route(each.path, partial(self._dispatch, each), methods=list(each.methods)) for each in protected),
             ],
             middleware=[
                 Middleware(_SecurityMiddleware, hosts=hosts, scheme="https" if secure else "http"),
@@ -159,7 +158,7 @@ class Console:
         app.state.closing = closing
         self.app: ASGIApp = app
 
-    async def _dispatch(self, endpoint: Endpoint, request: Request) -> Response:
+    async def _dispatch(self, route: routing.Route, request: Request) -> Response:
         try:
             self._sessions.require(_session_token(request))
         except TrustError:
@@ -167,16 +166,16 @@ class Console:
                 return redirect("/login")
             raise
         context = await to_thread.run_sync(self._authenticate, request)
-        if endpoint.method == "POST":
+        if request.method == "POST":
             context = replace(context, form=dict(parse_qsl((await _read_body(request)).decode("ascii", "replace"))))
             # Only a browser can be made to send a forged request, and a page cannot remove its fetch metadata.
-            exempt = endpoint.scriptable and "sec-fetch-site" not in request.headers
+            exempt = route.scriptable and "sec-fetch-site" not in request.headers
             token = context.form.get(pages.CSRF_FIELD, "").encode()
             if not exempt and not secrets.compare_digest(token, context.csrf_token.encode()):
                 return context.error("missing or invalid CSRF token: reload the page and try again", 403)
-        if iscoroutinefunction(endpoint.handler):
-            return await cast(Awaitable[Response], endpoint.handler(context))
-        result = cast(str | Response, await to_thread.run_sync(endpoint.handler, context))
+        if iscoroutinefunction(route.handler):
+            return await cast(Awaitable[Response], route.handler(context))
+        result = cast(str | Response, await to_thread.run_sync(route.handler, context))
         return HTMLResponse(result) if isinstance(result, str) else result
 
     def _open_view(self, principal: Principal) -> MemberView:

@@ -1,4 +1,4 @@
-"""Route registration. A module of pages defines a :class:`Router`, and ``app.ROUTERS`` lists it.
+"""Routes. A module of pages defines ``ROUTES``, and ``app.ROUTES`` includes them.
 
 A handler takes a :class:`Context` and returns HTML or a Starlette response. It is called only for a logged-in user, in
 a worker thread unless it is a coroutine function, and for a POST only after the CSRF token has been verified. A
@@ -7,9 +7,9 @@ a worker thread unless it is a coroutine function, and for a POST only after the
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Final, TypeVar, final
+from typing import Final, final
 
 from starlette.requests import Request
 from starlette.responses import HTMLResponse, RedirectResponse, Response
@@ -73,55 +73,24 @@ class Context:
 
 
 Handler = Callable[[Context], str | Response | Awaitable[Response]]
-_H = TypeVar("_H", bound=Handler)
 
 
 @final
 @dataclass(frozen=True)
-class Endpoint:
-    """A registered handler.
+class Route:
+    """A handler and the requests that it serves. Routes are matched in order.
 
     Args:
-        method, path: the route, with Starlette's ``{name}`` parameters.
+        path: the path, with Starlette's ``{name}`` parameters.
         handler: the handler.
+        methods: ``GET`` for a handler that changes nothing, or ``POST`` for that of a form.
         scriptable: whether a client that is not a browser may omit the CSRF token. The Origin check always applies.
     """
 
-    method: str
     path: str
     handler: Handler
+    methods: Sequence[str] = ("GET",)
     scriptable: bool = False
-
-
-@final
-class Router:
-    """The routes of one module, matched in the order of registration.
-
-    >>> router = Router()
-    >>> @router.get("/hello")
-    ... def show_greeting(context):
-    ...     return pages.frame("Hello", [context.top, "<main><h1>Hello</h1></main>"])
-    >>> [endpoint.path for endpoint in router.endpoints]
-    ['/hello']
-    """
-
-    def __init__(self) -> None:
-        self.endpoints: list[Endpoint] = []
-
-    def get(self, path: str) -> Callable[[_H], _H]:
-        """Register a handler that changes nothing."""
-        return self._register("GET", path, scriptable=False)
-
-    def post(self, path: str, *, scriptable: bool = False) -> Callable[[_H], _H]:
-        """Register a handler of a form."""
-        return self._register("POST", path, scriptable)
-
-    def _register(self, method: str, path: str, scriptable: bool) -> Callable[[_H], _H]:
-        def register(handler: _H) -> _H:
-            self.endpoints.append(Endpoint(method, path, handler, scriptable))
-            return handler
-
-        return register
 
 
 def redirect(url: str) -> Response:

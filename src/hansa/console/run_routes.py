@@ -27,7 +27,7 @@ from hansa.console import comparison, run_list, run_log
 from hansa.console.cached_value import PERIOD
 from hansa.console.feed import Cursor, curves
 from hansa.console.operations.run_controls import render_run_controls
-from hansa.console.routing import PAGE_SIZE, Context, Router
+from hansa.console.routing import PAGE_SIZE, Context, Route
 from hansa.console.runs import run_page
 from hansa.console.runs.selection import FACETS, Selection
 from hansa.errors import HansaError
@@ -36,10 +36,7 @@ from hansa.reporting import answers, report
 _KEEPALIVE_INTERVAL: Final = 10.0
 """Seconds between keep-alive comments on an idle event stream, which detect dead connections."""
 
-router: Final = Router()
 
-
-@router.get("/")
 def _list_runs(context: Context) -> str:
     facets = {name: value for name in FACETS if (value := context.query(name))}
     columns = tuple(context.request.query_params.getlist("column"))
@@ -48,7 +45,6 @@ def _list_runs(context: Context) -> str:
     return run_list.render_run_list(context.top, rows, notice, selection, context.page_number, PAGE_SIZE)
 
 
-@router.get("/runs/{name}")
 def _show_run(context: Context) -> str:
     snapshot = context.view.feed(context.path["name"]).refresh()
     run = snapshot.run
@@ -57,7 +53,6 @@ def _show_run(context: Context) -> str:
     return run_page.render_run(context.top, snapshot, controls)
 
 
-@router.get("/runs/{name}/events")
 async def _stream_events(context: Context) -> Response:
     feed = await to_thread.run_sync(context.view.feed, context.path["name"])
 
@@ -87,18 +82,15 @@ async def _stream_events(context: Context) -> Response:
     return StreamingResponse(changes(), media_type="text/event-stream")
 
 
-@router.get("/runs/{name}/curves")
 def _get_curves(context: Context) -> Response:
     return JSONResponse(curves(context.view.feed(context.path["name"]).refresh().run))
 
 
-@router.get("/runs/{name}/details/{part}")
 def _show_detail(context: Context) -> str:
     name, part = context.path["name"], context.path["part"]
     return run_page.render_detail(context.top, name, part, context.view.feed(name).detail(part))
 
 
-@router.get("/runs/{name}/report")
 def _download_report(context: Context) -> Response:
     run = context.view.feed(context.path["name"]).refresh().run
     return HTMLResponse(
@@ -106,14 +98,12 @@ def _download_report(context: Context) -> Response:
     )
 
 
-@router.get("/runs/{name}/log")
 def _show_log(context: Context) -> str:
     name = context.path["name"]
     events = context.view.source.events(name)
     return run_log.render_log(context.top, name, events, context.query("kind"), context.query("text"))
 
 
-@router.get(f"/runs/{{name}}/{answers.CSV}")
 def _download_answer(context: Context) -> Response:
     csv = get_answer(context.view.feed(context.path["name"]).refresh().run.status, "csv")
     if not csv:
@@ -122,7 +112,6 @@ def _download_answer(context: Context) -> Response:
     return Response(csv.encode(errors="replace"), headers=headers, media_type="text/csv")
 
 
-@router.get("/runs/{name}/{file}")
 def _download_model(context: Context) -> Response:
     file = context.path["file"]
     model = context.view.source.model(context.path["name"], file)
@@ -130,7 +119,6 @@ def _download_model(context: Context) -> Response:
     return StreamingResponse(_iter_chunks(model), headers=headers, media_type="application/octet-stream")
 
 
-@router.get("/compare")
 def _compare(context: Context) -> str | Response:
     names = [*dict.fromkeys(context.request.query_params.getlist("run"))]
     if not names:
@@ -144,3 +132,17 @@ def _iter_chunks(file: BinaryIO) -> Iterator[bytes]:
     with file:
         while chunk := file.read(1 << 20):
             yield chunk
+
+
+ROUTES: Final = (
+    Route("/", _list_runs),
+    Route("/runs/{name}", _show_run),
+    Route("/runs/{name}/events", _stream_events),
+    Route("/runs/{name}/curves", _get_curves),
+    Route("/runs/{name}/details/{part}", _show_detail),
+    Route("/runs/{name}/report", _download_report),
+    Route("/runs/{name}/log", _show_log),
+    Route(f"/runs/{{name}}/{answers.CSV}", _download_answer),
+    Route("/runs/{name}/{file}", _download_model),
+    Route("/compare", _compare),
+)

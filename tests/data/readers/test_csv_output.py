@@ -41,4 +41,5 @@ def test_ids_and_names_round_trip(tmp_path):
 def test_no_other_module_writes_csv():
     pattern = re.compile(r"csv\.(?:writer|DictWriter)|from csv import|\.(?:to|write)_csv\(|savetxt|text/csv")
     files = [path for suffix in ("py", "js") for path in Path(hs.__file__).parent.rglob(f"*.{suffix}")]
-    assert [path.name for path in files if pattern.search(path.read_text("utf-8"))] == ["csv_output.py"]
+    downloads = ["answers.py", "run_routes.py"]  # they serve the text of result_table, which uses format_csv
+    assert {path.name for path in files if pattern.search(path.read_text("utf-8"))} == {"csv_output.py", *downloads}

@@ -10,7 +10,7 @@ from starlette.responses import Response
 
 from hansa.console import pages
 from hansa.console.approval.code_review import render_code
-from hansa.console.routing import Context, Router, redirect
+from hansa.console.routing import Context, Route, redirect
 from hansa.core.escaping import unmistakable
 from hansa.reporting.html import count, paragraph, progress
 from hansa.reporting.svg_charts import text
@@ -22,10 +22,7 @@ if TYPE_CHECKING:
 MAX_REASON_CHARS: Final = 500
 _OUTCOMES: Final = {"approve": "You approved the run.", "refuse": "You refused the run."}
 
-router: Final = Router()
 
-
-@router.get("/requests")
 def _show_requests(context: Context) -> str:
     outcome = _OUTCOMES.get(context.query("done"), "")
     member = context.view.member
@@ -38,7 +35,6 @@ def _show_requests(context: Context) -> str:
     )
 
 
-@router.post("/requests/{run}", scriptable=True)
 def _answer(context: Context) -> Response:
     answer = context.form.get("answer", "")
     if answer not in _OUTCOMES:
@@ -196,3 +192,9 @@ def _render_budgets(budgets: Sequence[Spent]) -> str:
     return pages.panel(
         "Privacy budgets", pages.table(("dataset", "ε of runs with a budget", "remaining", "scope"), rows)
     )
+
+
+ROUTES: Final = (
+    Route("/requests", _show_requests),
+    Route("/requests/{run}", _answer, methods=["POST"], scriptable=True),
+)

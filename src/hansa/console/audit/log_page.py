@@ -17,7 +17,7 @@ from starlette.responses import Response
 
 from hansa.console import pages
 from hansa.console.audit.filters import make_url, read_filter, render_filter, render_integrity
-from hansa.console.routing import PAGE_SIZE, Context, Router
+from hansa.console.routing import PAGE_SIZE, Context, Route
 from hansa.core.escaping import printable
 from hansa.errors import ConfigError
 from hansa.reporting.html import count, paragraph
@@ -27,10 +27,7 @@ if TYPE_CHECKING:
     from hansa.console.audit_files import LogView
     from hansa.deployment.audit_log.activity import Filter
 
-router: Final = Router()
 
-
-@router.get("/audit")
 def _show_log(context: Context) -> str | Response:
     files, page = context.view.member.audit(), context.page_number
     try:
@@ -68,7 +65,6 @@ def _show_log(context: Context) -> str | Response:
     return pages.frame("Audit log", content, ["audit.js"], styles=["audit.css"])
 
 
-@router.get("/audit/tile/{path:path}")
 def _get_tile(context: Context) -> Response:
     return Response(context.view.member.audit().tile(context.path["path"]), media_type="application/octet-stream")
 
@@ -89,3 +85,9 @@ def _render_record(number: int, line: bytes, log: LogView, wanted: Filter) -> st
     )
     cells = (text(record.time[:19].replace("T", " ")), link, event, "not checked")
     return f'<tr data-record="{number}"><th scope="row">{number:,}</th>{"".join(f"<td>{cell}</td>" for cell in cells)}</tr>'
+
+
+ROUTES: Final = (
+    Route("/audit", _show_log),
+    Route("/audit/tile/{path:path}", _get_tile),
+)

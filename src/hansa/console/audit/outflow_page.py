@@ -9,7 +9,7 @@ from starlette.responses import Response
 
 from hansa.console import pages
 from hansa.console.audit.filters import make_url, read_filter, render_filter, render_integrity
-from hansa.console.routing import Context, Router
+from hansa.console.routing import Context, Route
 from hansa.core.escaping import printable
 from hansa.errors import ConfigError
 from hansa.reporting.html import count, figures, paragraph, size
@@ -20,10 +20,7 @@ if TYPE_CHECKING:
 
 RUNS_PER_PAGE: Final = 20
 
-router: Final = Router()
 
-
-@router.get("/sent")
 def _show_outflow(context: Context) -> str | Response:
     files, page = context.view.member.audit(), context.page_number
     try:
@@ -93,3 +90,6 @@ def _render_run(run: str, label: RunLabel, transfers: Sequence[Transfer], wanted
         paragraph(" · ".join(filter(None, facts)), "faint"),
         pages.table(("receiver", "kind", "what the receiver learns", "messages", "size"), rows, "transfers"),
     )
+
+
+ROUTES: Final = (Route("/sent", _show_outflow),)

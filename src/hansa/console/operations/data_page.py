@@ -6,14 +6,13 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
 from hansa.console.pages import frame, panel
-from hansa.console.routing import Context, Router
+from hansa.console.routing import Context, Route
 from hansa.core.escaping import printable
 from hansa.reporting.html import paragraph, table
 
 if TYPE_CHECKING:
     from hansa.deployment.wire.catalogue import NodeEntry
 
-router: Final = Router()
 
 _EXPLANATION: Final = (
     "A node's owner publishes a dataset with publish = true in node.toml. The catalogue holds names and column types,"
@@ -21,7 +20,6 @@ _EXPLANATION: Final = (
 )
 
 
-@router.get("/data")
 def _show_data(context: Context) -> str:
     from hansa.deployment import client
 
@@ -39,3 +37,6 @@ def render_data(top: str, nodes: Sequence[NodeEntry]) -> str:
     ]
     content = [top, "<main><h1>Data</h1>", paragraph(_EXPLANATION), panel("Nodes", overview), *datasets, "</main>"]
     return frame("Data", content)
+
+
+ROUTES: Final = (Route("/data", _show_data),)

@@ -17,7 +17,7 @@ from urllib.parse import quote
 from starlette.responses import Response
 
 from hansa.console import pages
-from hansa.console.routing import Context, Router, redirect
+from hansa.console.routing import Context, Route, redirect
 from hansa.errors import ConfigError, IdentityError, MessageError, NotAuthorized, VersionMismatch
 from hansa.reporting.html import count, paragraph
 from hansa.reporting.svg_charts import text
@@ -40,10 +40,7 @@ _REMEDIES: Final = {
     "operator": "renewal due: any command of this operator renews it",
 }
 
-router: Final = Router()
 
-
-@router.get("/members")
 def _show_members(context: Context) -> str:
     from hansa.deployment.wire import api
 
@@ -136,7 +133,6 @@ def _render_invitations(credentials: CredentialList) -> str:
     return pages.panel("Open invitations", pages.table(("name", "kind", "expires (UTC)", "actions"), rows))
 
 
-@router.post("/members/invite")
 def _invite(context: Context) -> str | Response:
     from hansa.deployment.wire import api
 
@@ -156,7 +152,6 @@ def _invite(context: Context) -> str | Response:
     return pages.frame(title, [context.top, f'<main class="narrow"><h1>{text(title)}</h1>', content, "</main>"])
 
 
-@router.get("/members/{name}/revoke")
 def _confirm_revocation(context: Context) -> str:
     name = context.path["name"]
     if not context.view.member.may("revoke", "member"):
@@ -176,7 +171,6 @@ def _confirm_revocation(context: Context) -> str:
     )
 
 
-@router.post("/members/{name}/revoke")
 def _revoke(context: Context) -> Response:
     from hansa.deployment.wire import api
 
@@ -194,3 +188,11 @@ def _make_revoke_url(name: str) -> str:
 
 def _format_time(seconds: float) -> str:
     return f'<span class="when">{time.strftime("%Y-%m-%d %H:%M", time.gmtime(seconds))}</span>'
+
+
+ROUTES: Final = (
+    Route("/members", _show_members),
+    Route("/members/invite", _invite, methods=["POST"]),
+    Route("/members/{name}/revoke", _confirm_revocation),
+    Route("/members/{name}/revoke", _revoke, methods=["POST"]),
+)

@@ -15,10 +15,8 @@ from urllib.parse import quote
 from starlette.responses import Response
 
 from hansa.console import pages
-from hansa.console.routing import Context, Router, redirect
+from hansa.console.routing import Context, Route, redirect
 from hansa.errors import ConfigError
-
-router: Final = Router()
 
 
 def render_run_controls(context: Context, run: str, status: str, owner: str) -> str:
@@ -37,7 +35,6 @@ def render_run_controls(context: Context, run: str, status: str, owner: str) -> 
     return pages.form(f"{_make_url(run)}/resume", context.csrf_token, '<button class="primary">Resume</button>')
 
 
-@router.get("/runs/{run}/stop")
 def _confirm_stop(context: Context) -> str:
     from hansa.deployment import client
 
@@ -55,7 +52,6 @@ def _confirm_stop(context: Context) -> str:
     )
 
 
-@router.post("/runs/{run}/stop")
 def _stop(context: Context) -> Response:
     from hansa.deployment.wire import api
 
@@ -68,7 +64,6 @@ def _stop(context: Context) -> Response:
     return redirect(_make_url(run))
 
 
-@router.post("/runs/{run}/resume")
 def _resume(context: Context) -> Response:
     from hansa.deployment.wire import api
 
@@ -83,3 +78,10 @@ def _resume(context: Context) -> Response:
 
 def _make_url(run: str) -> str:
     return f"/runs/{quote(run, safe='', errors='replace')}"
+
+
+ROUTES: Final = (
+    Route("/runs/{run}/stop", _confirm_stop),
+    Route("/runs/{run}/stop", _stop, methods=["POST"]),
+    Route("/runs/{run}/resume", _resume, methods=["POST"]),
+)
