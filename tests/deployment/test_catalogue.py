@@ -1,5 +1,6 @@
 """The data catalogue: what a node publishes, who sees it, and when it is withdrawn."""
 
+import asyncio
 import json
 from dataclasses import replace
 from pathlib import Path
@@ -10,6 +11,7 @@ import pytest
 from hansa.core.message import encode
 from hansa.deployment.catalogue import directory
 from hansa.deployment.machine.policy import Rule
+from hansa.deployment.machine.reloading import Reload
 from hansa.deployment.machine.settings import HubSettings, NodeSettings, parse
 from hansa.deployment.transport.hub_client import Caller
 from hansa.deployment.wire import api
@@ -157,5 +159,19 @@ def test_catalogue_and_listing_are_bounded(tmp_path: Path, monkeypatch: pytest.M
                 (["node-0"], True),
                 (["node-1"], False),
             ]
+
+    drive(scenario())
+
+
+def test_names_are_current_while_a_new_dataset_is_still_being_read(tmp_path: Path, monkeypatch) -> None:
+    hearts = bind(tmp_path, **OPTIONS)
+
+    async def scenario() -> None:
+        async with federation(tmp_path / "homes", TWO, start=[]) as fed:
+            node = await fed.start_node("node-0", NodeSettings({"hearts": hearts, "old": hearts}, ANYTHING))
+            await wait_for(fed, {"hearts": 7, "old": 7})
+            monkeypatch.setattr(type(fed.workers["node-0"]), "measure", lambda *_: asyncio.Event().wait())
+            node.reload(Reload(NodeSettings({"hearts": hearts, "new": hearts}, ANYTHING), ("data",), ""))
+            await wait_for(fed, {"hearts": 7, "new": 0})
 
     drive(scenario())

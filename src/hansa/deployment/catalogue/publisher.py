@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import json
 import math
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from hashlib import sha256
 from typing import Final, NamedTuple, final
 
@@ -98,12 +98,30 @@ class Publisher:
         settings = self._settings()
         published = {name: binding for name, binding in sorted(settings.data.items()) if binding.publish}
         self._described = {name: cached for name, cached in self._described.items() if name in published}
-        publications = [
-            Publication(await self._describe(name, binding), _list_submitters(settings.policy, name))
-            for name, binding in published.items()
-        ]
         is_complete = bool(published) and len(published) == len(settings.data)
-        return self._shrink(Catalogue(tuple(publications), is_complete)), await self._hub_version()
+
+        def assemble(entries: Iterable[DatasetEntry]) -> Catalogue:
+            publications = (Publication(entry, _list_submitters(settings.policy, entry.name)) for entry in entries)
+            return self._shrink(Catalogue(tuple(publications), is_complete))
+
+        # Reading can take long. Until it ends, the old catalogue would deny a new dataset and show a withdrawn one.
+        if (stored := self._table.get("")) is not None:
+            known = {
+                item.dataset.name: item.dataset
+                for item in decode(stored.frame, Catalogue).publications
+                if item.submitters == _list_submitters(settings.policy, item.dataset.name)
+            }
+            entries = [self._get_unread(name, binding, known.get(name)) for name, binding in published.items()]
+            self._send(assemble(entries), await self._hub_version())
+        entries = [await self._describe(name, binding) for name, binding in published.items()]
+        return assemble(entries), await self._hub_version()
+
+    def _get_unread(self, name: str, binding: Binding, stored: DatasetEntry | None) -> DatasetEntry:
+        """Return a dataset's entry without reading it: the last one, or none with columns if its binding has changed."""
+        bare, cached = DatasetEntry(name, binding.description), self._described.get(name)
+        if cached is None:
+            return stored or bare
+        return cached.entry if cached.binding == binding else bare
 
     async def _describe(self, name: str, binding: Binding) -> DatasetEntry:
         """Return a dataset's entry, reading it again only if its binding or files changed."""

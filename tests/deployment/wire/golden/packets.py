@@ -236,7 +236,8 @@ def bad() -> list[Fields]:
             add(f"{tag}: bytes after it", place, frame(tag, body + b"\xc0"))
             if names:
                 add(f"{tag}: without {names[-1]}", place, frame(tag, pack({n: fields[n] for n in names[:-1]})))
-                add(f"{tag}: {names[0]} of another type", place, frame(tag, pack({**fields, names[0]: {"a": 1}})))
+                other = 1 if tag == "hansa.api.credential-list/1" else {"a": 1}  # its first field is such a map
+                add(f"{tag}: {names[0]} of another type", place, frame(tag, pack({**fields, names[0]: other})))
                 add(f"{tag}: {names[0]} twice", place, frame(tag, _twice(fields)))
             if len(names) > 1:
                 add(f"{tag}: another order", place, frame(tag, pack({n: fields[n] for n in reversed(names)})))
