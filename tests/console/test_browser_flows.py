@@ -96,7 +96,7 @@ def check_officer(page: Page, link: str, home: Path, olga: Credentials) -> None:
     page.get_by_role("link", name="Sent").click()
     page.get_by_label("Receiver").select_option("hub")
     page.get_by_role("button", name="Filter").click()
-    expect(page.get_by_text("submitted by olga")).to_have_count(1)
+    expect(page.get_by_text("submitted by operator/olga")).to_have_count(1)
     require_accessible(page)
     page.get_by_role("link", name="contribution").click()
     expect(page.locator("#live")).to_contain_text("has verified the inclusion proofs")

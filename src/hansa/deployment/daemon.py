@@ -297,6 +297,7 @@ def run_node(home: Path, settings: NodeSettings, on_start: OnStart, ready: Path 
                           groups=set_up_memory_groups(home, settings.limits.memory, log), inherit=list_inherited(settings))  # fmt: skip
         _warn(settings, log)
         node = Node(home, settings, workers, log, metrics, add_span=add_span)
+        node.offers.settle_settings = reloader.settle
         try:
             remove_tree(home / EXCHANGE_FOLDER)  # left by a power failure
             notifier = Notifier(node, home)

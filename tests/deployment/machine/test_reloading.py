@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import replace
 
 import pytest
@@ -40,6 +41,19 @@ def test_settled_change_applies_once(file):
     reload = save(reloader, file, '[data.iris]\nsource = "sklearn:iris"\n[policy]\nsubmitters = ["bob"]\n')
     assert reload.changed == ("data", "policy") and reload.settings == load_node(file)
     assert reloader.poll() is None
+
+
+def test_offer_waits_for_a_file_that_has_just_been_saved(file):
+    reloader = SettingsReloader(file, load_node(file), Log("node"))
+
+    async def scenario():
+        watching = asyncio.ensure_future(reloader.watch(lambda _: None))
+        file.write_text('[policy]\nsubmitters = ["bob"]\n')
+        await reloader.settle()
+        watching.cancel()
+        return reloader.settings.policy.submitters
+
+    assert drive(scenario()) == ("bob",)
 
 
 @pytest.mark.parametrize("text", ["", "[policy", '[policy]\nprotocols = ["fedavgg"]', None])

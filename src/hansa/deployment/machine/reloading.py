@@ -70,6 +70,13 @@ class SettingsReloader(Generic[S]):
             if (reload := self.poll()) is not None:
                 apply(reload)
 
+    async def settle(self) -> None:
+        """Wait until a change that has just been saved is in force, unless the file keeps changing."""
+        for _ in range(8):
+            if self._stat() == self._applied:
+                return
+            await asyncio.sleep(POLL_INTERVAL)
+
     def poll(self) -> Reload[S] | None:
         """Check the file once, and return the reload if a change has settled and is valid."""
         previous, self._seen = self._seen, self._stat()

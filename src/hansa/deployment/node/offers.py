@@ -144,6 +144,7 @@ class Offers:
         self._spawn = spawn
         self._hub_version = hub_version
         self.on_pending: Callable[[str], None] = lambda _: None
+        self.settle_settings: Callable[[], Awaitable[None]] | None = None
         budgets.record_earlier_runs(runs, name)
 
     def add(self, offer: Offer) -> None:
@@ -284,7 +285,10 @@ class Offers:
                 self._egress.send_to_hub(Answer(run.run, self._runs.attempt(run.run), "pending", reason))
 
     async def _consider(self, run: str) -> None:
-        offer, settings, reason = self._runs.offer(run), self._settings(), ""
+        offer, reason = self._runs.offer(run), ""
+        if self.settle_settings is not None:
+            await self.settle_settings()
+        settings = self._settings()
         try:
             await self._examine(offer)
         except DataError as error:

@@ -370,7 +370,9 @@ def _replay_program(scheduler: Scheduler, program_state: Standing, messages: _Me
         raise
     except Exception as error:
         raise divergence_error(party.name, f"it raised {type(error).__name__}: {error}") from error
-    if not is_waiting or program_state.waits not in ("", party.describe_wait()):
+    # The peers of 0.2.0 did not wait for a Withdraw.
+    waits = ("", party.describe_wait(), party.describe_wait().replace(" or Withdraw", "")) if is_waiting else ()
+    if program_state.waits not in waits:
         now = f"waits for {party.describe_wait()}" if is_waiting else "has saved or ended"
         raise divergence_error(party.name, f"it waited for {program_state.waits}, but now {now}")
     journal.resent.clear()
