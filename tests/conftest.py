@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import gc
+import hashlib
 import importlib
+import math
 import os
 import re
 import shutil
@@ -53,7 +55,7 @@ init_grpc_aio()
 providers._get_local_constants = lambda: providers._local_constants
 
 # Derandomized for reproducibility, and without deadlines because a busy machine is not a failure. A plain run uses
-# "few" examples per property, `make slow` uses "many", and "explore" draws new ones each time.
+# "few" examples per property, CI uses "ci", `make slow` "many", and "explore" draws new ones each time.
 settings.register_profile(
     "few",
     derandomize=True,
@@ -62,6 +64,7 @@ settings.register_profile(
     max_examples=25,
     suppress_health_check=[HealthCheck.too_slow],
 )
+settings.register_profile("ci", settings.get_profile("few"), max_examples=60)
 settings.register_profile("many", settings.get_profile("few"), max_examples=150)
 settings.register_profile("explore", settings.get_profile("few"), derandomize=False, max_examples=2000)
 settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "few"))
@@ -88,6 +91,25 @@ class DoctestFilter:
 def pytest_configure(config: pytest.Config) -> None:
     # A registered plugin also applies to src/ and docs/, unlike the hooks of this conftest.
     config.pluginmanager.register(DoctestFilter())
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """With ``HANSA_TEST_SAMPLE``, keep a quarter of each long parametrization, but at least six cases.
+
+    Cases are ranked by hash, so the sample is the same in every run, and a new case displaces at most one other.
+    """
+    if not os.environ.get("HANSA_TEST_SAMPLE"):
+        return
+    groups: dict[str, list[pytest.Item]] = {}
+    for item in items:
+        groups.setdefault(item.nodeid.partition("[")[0], []).append(item)
+    dropped = set()
+    for cases in groups.values():
+        cases.sort(key=lambda item: hashlib.sha256(item.nodeid.encode()).digest())
+        dropped.update(cases[max(6, math.ceil(len(cases) / 4)) :])
+    config.hook.pytest_deselected(items=list(dropped))
+    items[:] = [item for item in items if item not in dropped]
 
 
 def pytest_collection_finish() -> None:

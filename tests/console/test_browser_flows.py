@@ -164,5 +164,7 @@ def test_officer_and_operator_flows(tmp_path: Path) -> None:
                 await asyncio.to_thread(
                     browse, fed.folder, *(replace(p, addresses=(str(fed.address),)) for p in people)
                 )
+            await fed.until(lambda: "node-1" in fed.ended, "node-1 ends")
+            assert "revoked" in str(fed.ended.pop("node-1"))
 
     drive(scenario(), 900.0)
