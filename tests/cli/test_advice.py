@@ -20,7 +20,7 @@ INVOCATION = re.compile(r"(?:^|(?<=[:'`] )|(?<=['`])|(?<=with )|(?<=run ))hansa 
 FOREIGN = ("_compat/", "reporting/", "console/")
 """Strings for old releases, and style sheets, whose variables look like options."""
 OTHER_PROGRAMS = re.compile(
-    r"\b(pip|uv|git|ssh-keygen|torchrun|openssl|systemctl|flwr|docker|pg_\w+|ots|chmod|python|createdb|tensorboard|Ray)\b"
+    r"\b(pip|uv|git|ssh-keygen|torchrun|openssl|systemctl|flwr|docker|pg_\w+|ots|age|chmod|python|createdb|tensorboard|Ray)\b"
 )
 
 

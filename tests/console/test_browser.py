@@ -135,8 +135,13 @@ def test_run_page_updates_live(tmp_path: Path, link: str) -> None:
         expect(page.get_by_text("no answer in time, 4 times")).to_be_visible()  # the section stayed open
         assert page.evaluate("() => { const before = stream; follow(); return before.readyState }") == 2  # closed
         figure.focus()
-        page.keyboard.press("ArrowLeft")
-        expect(figure.locator(".u-legend")).to_contain_text("0.3")
+        for _ in range(150):  # a redraw that is still under way resets the cursor
+            page.keyboard.press("ArrowRight")
+            if "0.3" in figure.locator(".u-legend").inner_text():
+                break
+            page.wait_for_timeout(200)
+        else:
+            pytest.fail("the legend does not show the last round")
         (run / "status.json").write_text(json.dumps({**status, "status": "failed", "cause": "the quorum was missed"}))
         expect(page.locator(".status")).to_contain_text("the quorum was missed")
         require_accessible(page)

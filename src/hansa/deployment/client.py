@@ -155,7 +155,7 @@ def find_run(credentials: Credentials, prefix: str) -> api.RunView:
     matches = api.RunList(())
     if 0 < len(prefix) <= _RUN_ID_LENGTH:
         matches = ask(credentials, api.ListRuns(most=5, begins=prefix), api.RunList)
-    if prefix and not matches.runs:
+    if not matches.runs and prefix.strip("0123456789abcdef"):  # a mistyped ID is not worth listing all runs
         named = [view for view in list_runs(credentials)[0] if view.name == prefix]
         matches = api.RunList(tuple(named[:5]), len(named[5:]))
     if not matches.runs:
