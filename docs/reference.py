@@ -21,7 +21,7 @@ SECTIONS = {
         "learners.keras", "learners.boosting", "learners.script", "learners.flower",
         "horizontal", "vertical", "decentralized", "distillation", "analytics", "aggregation", "aggregation.robust",
         "privacy", "auditing", "attacks", "attacks.poisoning", "incentives", "simulation", "search", "unlearning",
-        "monitoring", "export", "export.protection", "deployment",
+        "monitoring", "export", "export.protection", "deployment", "remote",
     ),
     "For extension authors": (
         "core.protocol", "core.party", "core.message", "core.patterns.phase", "core.terms", "core.pipeline", "core.update",

@@ -7,6 +7,7 @@ An aborted upload leaves nothing behind.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from hashlib import sha256
@@ -20,10 +21,12 @@ from hansa.deployment.store import Mailbox
 from hansa.deployment.transport import rpc
 from hansa.deployment.wire import api, packets
 from hansa.deployment.wire.worker_messages import Body
-from hansa.errors import ConfigError, LinkError
+from hansa.errors import ConfigError, HansaError, LinkError
 
 CHUNK_TIMEOUT: Final = 60.0
 """Timeout for each chunk of a file, in seconds."""
+DRAIN_TIMEOUT: Final = 5.0
+"""Seconds for which the rest of a rejected upload is read."""
 
 
 @final
@@ -60,15 +63,24 @@ class ModelUpload:
             LinkError: the RPC ends early, a chunk times out, or the spool is full.
         """
         await self.request_files()
-        bundle = await self._receive_bundle(code) if code else b""
         files: dict[str, Body] = {}
         try:
+            bundle = await self._receive_bundle(code) if code else b""
             for name, digest in sorted(digests.items()):
                 files[name] = await self._receive_file(name, digest)
-        except BaseException:
+        except BaseException as error:
             self.release(files)
+            if isinstance(error, ConfigError):
+                await self._drain()
             raise
         return bundle, files
+
+    async def _drain(self) -> None:
+        """Discard the rest of the upload. gRPC hides the status of an RPC that ends while the client is writing."""
+        with contextlib.suppress(TimeoutError, HansaError):
+            async with asyncio.timeout(DRAIN_TIMEOUT):
+                while await self.read() is not None:
+                    pass
 
     def read_lineage(self, files: Mapping[str, Body]) -> dict[str, str]:
         """Return the lineage that each received file records, by input name."""
