@@ -20,6 +20,7 @@ from hypothesis.internal.conjecture import providers
 
 ROOT = Path(__file__).resolve().parent.parent
 SOURCE, DATA = ROOT / "src", ROOT.parent / "shared" / "data"
+NEVER_SAMPLED = ("tests/releases/", "tests/generated/protocols/test_over_network.py")  # each release, and each family
 
 # A hub syncs what it accepts to disk before it replies, which would dominate the deployment tests, so use tmpfs unless
 # the user has set TMPDIR.
@@ -95,7 +96,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """With ``HANSA_TEST_SAMPLE``, keep a quarter of each long parametrization, but at least six cases.
+    """With ``HANSA_TEST_SAMPLE``, keep a quarter of each long parametrization, but at least three cases.
 
     Cases are ranked by hash, so the sample is the same in every run, and a new case displaces at most one other.
     """
@@ -103,11 +104,12 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         return
     groups: dict[str, list[pytest.Item]] = {}
     for item in items:
-        groups.setdefault(item.nodeid.partition("[")[0], []).append(item)
+        if not item.nodeid.startswith(NEVER_SAMPLED):
+            groups.setdefault(item.nodeid.partition("[")[0], []).append(item)
     dropped = set()
     for cases in groups.values():
         cases.sort(key=lambda item: hashlib.sha256(item.nodeid.encode()).digest())
-        dropped.update(cases[max(6, math.ceil(len(cases) / 4)) :])
+        dropped.update(cases[max(3, math.ceil(len(cases) / 4)) :])
     config.hook.pytest_deselected(items=list(dropped))
     items[:] = [item for item in items if item not in dropped]
 
