@@ -76,6 +76,7 @@ def test_windows_imports_every_module_outside_the_federation(tmp_path):
     import importlib, pathlib
     root = pathlib.Path(sys.modules["hansa"].__file__).parent
     federation = ("deployment", "_compat", "testing.loopback", "console.__main__", "console.audit_files", "console.hub_runs", "console.member")
+    federation += ("remote.", "console.oidc", "console.runs.hub_rows")
     heavy = ("learners.torch", "learners.sklearn", "learners.xgboost", "learners.lightgbm", "simulation.workers.ray")
     for path in root.rglob("*.py"):
         name = ".".join(path.relative_to(root).with_suffix("").parts).removesuffix("__init__").rstrip(".")
