@@ -40,7 +40,7 @@ APPLIED_BY_SOURCE = """
 """Options that determine the examples before any component sees them. ``ids`` also keeps a column out of them."""
 CHECKED_AS = {"exposure": "weight", "x_test": "test", "y_test": "test"}
 APPLIED_BY_RUNTIME = {
-    hs.Plan: "protocol seed name data privacy files published_only code",
+    hs.Plan: "protocol seed name data privacy files published_only code bundle",
     DataSpec: "source seed options roles folder sites",
     Simulation: "workers on gpus threads faults devices baselines on_failure checkpoint_every keep_checkpoints record"
     " digest attacks programs",
