@@ -181,7 +181,7 @@ class Plan:
         files: the local paths of the model files, by input name. They are not part of the agreed configuration.
         published_only: change default settings to select published constructions, and reject the plan if it can still
             use one of Hansa's own.
-        code: a folder with the learner's source files, which travel with the plan as a bundle. It is read at once,
+        code: a folder with the learner's source files, which are sent with the plan as a bundle. It is read at once,
             and replaced by the bundle's digest, ``"sha256:..."``.
         bundle: the files behind ``code``; None in a plan that was received from someone else.
 

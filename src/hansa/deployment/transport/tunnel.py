@@ -1,7 +1,7 @@
 """The hub's WebSocket endpoint, which carries members' mutual TLS through an ingress that terminates TLS.
 
 Each WebSocket is spliced to a new connection to the hub's own gRPC listener; nothing in a request selects the
-destination. The endpoint authenticates nobody, so a tunnel gives a stranger what a TCP connection to that listener
+destination. The endpoint authenticates nobody, so a tunnel gives any client what a TCP connection to that listener
 gives, under the same handshake timeout, connection limit and eviction.
 
 *Threat model*: the ingress and any inspecting proxy may be malicious. They see the sizes and times of TLS records, and
