@@ -1,0 +1,79 @@
+"""Costs that are counted, not timed, so that a budget holds on every machine and under any load."""
+
+import gc
+import sys
+import tempfile
+from dataclasses import astuple, dataclass
+from pathlib import Path
+
+import pytest
+
+memray = pytest.importorskip("memray")
+
+BUFFER_BYTES = 16 << 10
+DEALLOCATORS = {memray.AllocatorType.FREE, memray.AllocatorType.PYMALLOC_FREE, memray.AllocatorType.MUNMAP}
+
+
+@dataclass(frozen=True)
+class Cost:
+    """What a call cost.
+
+    Attributes:
+        calls: of Python and C functions in the calling thread, including each resumption of a coroutine.
+        allocations: by Python and by native code, in all threads, whether or not they were freed again.
+        copied: the bytes of those allocations that have at least ``BUFFER_BYTES``, such as arrays and ``bytes``.
+    """
+
+    calls: float
+    allocations: float
+    copied: float
+
+
+def count_calls(function):
+    calls = 0
+
+    def count(frame, event, argument):
+        nonlocal calls
+        calls += event in ("call", "c_call")
+
+    sys.setprofile(count)
+    try:
+        function()
+    finally:
+        sys.setprofile(None)
+    return calls
+
+
+def list_allocations(function):
+    """Return the size of each allocation during ``function()``."""
+    with tempfile.TemporaryDirectory() as folder:
+        path = Path(folder) / "allocations.bin"
+        with memray.Tracker(path, trace_python_allocators=True):
+            function()
+        with memray.FileReader(path) as reader:
+            return [record.size for record in reader.get_allocation_records() if record.allocator not in DEALLOCATORS]
+
+
+def measure(function):
+    """Return the cost of ``function()``, which is called twice because both counters need the profiler's hook."""
+    collecting = gc.isenabled()
+    gc.disable()  # finalizers of earlier tests' garbage would count
+    try:
+        calls, sizes = count_calls(function), list_allocations(function)
+    finally:
+        if collecting:
+            gc.enable()
+    return Cost(calls, len(sizes), sum(size for size in sizes if size >= BUFFER_BYTES))
+
+
+def measure_per_unit(function, few, many):
+    """Return the marginal cost of one unit in ``function(units)``, without imports, caches and other fixed costs."""
+    function(few)
+    small, large = measure(lambda: function(few)), measure(lambda: function(many))
+    return Cost(*((b - a) / (many - few) for a, b in zip(astuple(small), astuple(large), strict=True)))
+
+
+def check_budget(value, budget):
+    """Assert that a cost is within its budget, and that the budget is tight enough to notice a regression."""
+    assert value <= budget, f"the cost is {value:.4g}, above its budget of {budget}: profile the change"
+    assert value >= 0.7 * budget, f"the cost fell to {value:.4g}: lower its budget of {budget}"

@@ -1,0 +1,45 @@
+import numpy as np
+import pytest
+
+from tests.costs.meter import check_budget, measure_per_unit
+
+
+def identity(value):
+    return value
+
+
+def test_calls_are_counted_without_fixed_costs():
+    def run(count):
+        sorted(range(1000), key=identity)
+        for index in range(count):
+            identity(identity(index))
+
+    assert measure_per_unit(run, 10, 30).calls == 2
+
+
+def test_allocations_are_counted_even_if_freed():
+    def run(count, allocate):
+        for _ in range(count):
+            identity(bytearray(5000) if allocate else None)
+
+    with_buffer, without = (measure_per_unit(lambda n, a=a: run(n, a), 1000, 1100).allocations for a in (True, False))
+    assert with_buffer - without == pytest.approx(2, abs=0.1)  # the object and its buffer
+
+
+def test_copies_are_counted_and_views_are_not():
+    array = np.zeros(1 << 20, np.uint8)
+
+    def run(count):
+        for _ in range(count):
+            identity(array[1:])
+            identity(array.copy())
+            identity(array.tobytes())
+
+    assert measure_per_unit(run, 1, 3).copied == pytest.approx(2 * array.nbytes, rel=0.01)
+
+
+@pytest.mark.parametrize(("value", "message"), [(101, "above its budget"), (60, "lower its budget")])
+def test_budget_fails_on_both_sides(value, message):
+    check_budget(90, 100)
+    with pytest.raises(AssertionError, match=message):
+        check_budget(value, 100)
