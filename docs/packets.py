@@ -16,7 +16,7 @@ from typing import Annotated, Any, Final, get_args, get_origin
 import msgspec
 
 from hansa.core.message import Message
-from hansa.core.protocol import Progress
+from hansa.core.patterns.progress import REPORTS
 from hansa.deployment.hub.authorization import ALL, OWN, PERMISSIONS
 from hansa.deployment.wire import api, packets
 
@@ -32,7 +32,7 @@ LISTS: Final[tuple[tuple[str, str, Sequence[type[Message]]], ...]] = (
     ("Requests", "What a caller asks; `fetch` goes to Fetch, `read-events` to Watch, the others to Call.",
      (*(kind for kind in api.REQUESTS if kind is not api.ReadEvents), api.ReadEvents, api.Fetch)),
     ("Answers", "The hub's answers to these requests.", api.ANSWERS),
-    ("Progress", "The report of a program to the observer; inside `hansa.control.report/1` and `hansa.api.event/1`.", (Progress,)),
+    ("Progress", "The report of a program to the observer; inside `hansa.control.report/1` and `hansa.api.event/1`.", REPORTS),
 )  # fmt: skip
 """Every message class except the protocols' own, in the order of the page."""
 
@@ -100,9 +100,13 @@ def about(kind: type[Any]) -> str:
 
 
 def meanings(kind: type[Any]) -> dict[str, str]:
-    """Return each field's description from the ``Args`` section; fields listed together share one."""
+    """Return each field's description from the ``Args`` section; fields listed together share one.
+
+    A subclass inherits the descriptions of its parent's fields.
+    """
     _, _, section = (inspect.getdoc(kind) or "").partition("Args:\n")
-    result: dict[str, str] = {}
+    parent = kind.__mro__[1]
+    result = meanings(parent) if getattr(parent, "__struct_fields__", ()) else {}
     for match in re.finditer(r"^    (\w[\w, ]*): (.*(?:\n {5,}.*)*)", section, re.MULTILINE):
         result |= dict.fromkeys(match[1].split(", "), _plain(" ".join(match[2].split())))
     return result

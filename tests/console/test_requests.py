@@ -17,7 +17,7 @@ from hansa.console.folders import Folders
 from hansa.console.member import Member
 from hansa.console.sessions import Sessions
 from hansa.deployment.node import owner_socket
-from hansa.deployment.node.owner_socket import AskedList, Waiting
+from hansa.deployment.node.owner_socket import PendingList, PendingRun
 from tests.console.test_app import HOST, Browser
 from tests.deployment.node.test_owner_socket import running
 
@@ -60,16 +60,16 @@ def test_owner_approves_and_refuses(tmp_path: Path) -> None:
 
 def test_homoglyphs_are_escaped() -> None:
     page = render_requests(
-        "", AskedList((Waiting(RUN, "tri\u0430l", "\u0430da", "he\u0430rts", 'name = "fed\u0430vg"\n'),))
+        "", PendingList((PendingRun(RUN, "tri\u0430l", "\u0430da", "he\u0430rts", 'name = "fed\u0430vg"\n'),))
     )
     assert page.count("\u0430") == page.count("CYRILLIC") >= 4
 
 
 def test_request_shows_plan_diff_and_privacy_spend() -> None:
     plans = ("rounds = 3\nseed = 1\n", "rounds = 9\nseed = 1\n")
-    waiting = [Waiting(RUN, "trial", "ada", "hearts", plans[1], before=before) for before in ("", *plans)]
+    waiting = [PendingRun(RUN, "trial", "ada", "hearts", plans[1], before=before) for before in ("", *plans)]
     spent = (owner_socket.Spent("hearts", 1.5, 6.0),)
-    first, changed, same = (render_requests("", AskedList((request,), spent)) for request in waiting)
+    first, changed, same = (render_requests("", PendingList((request,), spent)) for request in waiting)
     assert "no related plan" in first and "25%" in first
     assert "<del>-rounds = 3\n</del><ins>+rounds = 9" in changed and "seed = 1" in changed
     assert "identical to the last one" in same

@@ -21,7 +21,7 @@ from hansa.core.escaping import printable, printable_lines, unmistakable
 from hansa.core.message import encode
 from hansa.core.protocol import Progress
 from hansa.deployment.doctor import Finding, post_mortem
-from hansa.deployment.node.owner_socket import Waiting
+from hansa.deployment.node.owner_socket import PendingRun
 from hansa.deployment.wire.api import Event, Participant, RunView
 from hansa.monitoring import run_folder
 from hansa.monitoring.progress import Lines, Live
@@ -95,7 +95,7 @@ def test_errors_hints_and_progress_bar_escape_control_sequences(text: str, capfd
 
 
 def test_approval_flags_homoglyphs(monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]) -> None:
-    forged = Waiting(
+    forged = PendingRun(
         "0" * 16, "he\u0430rts\x1b[8m", "\u0430da", "scans", 'name = "x"\nlearner = "s\u043eftmax"\x1b[1A\n'
     )
     monkeypatch.setattr(approvals, "_list_pending", lambda _: [forged])

@@ -16,6 +16,7 @@ from hansa.artifacts.classification import Classification, measure_central, read
 from hansa.artifacts.prediction import probabilities
 from hansa.core.examples import Examples
 from hansa.core.message import encode
+from hansa.core.patterns.progress import PooledProgress
 from hansa.core.protocol import Progress
 from hansa.errors import PlanError
 from hansa.learners.pooled_roc import count_scores
@@ -75,13 +76,13 @@ def test_binned_auc_is_close_for_weak_rare_and_saturated_scores(offset: float, s
     rng = np.random.default_rng(0)
     y = rng.integers(2, size=4000)
     score = 1 / (1 + np.exp(-(offset + spread * (rng.normal(size=4000) + y - 0.5))))
-    result = read_pooled(Progress(1, {}, counts=count_scores(y, score).tolist()))
+    result = read_pooled(PooledProgress(1, {}, counts=count_scores(y, score).tolist()))
     assert result is not None and result.curves[0].auc == pytest.approx(metrics.roc_auc_score(y, score), abs=0.005)
 
 
 @pytest.mark.parametrize("counts", [[1.0], [-1.0] * 260, [float("nan")] * 260, [float("inf")] * 260])
 def test_malformed_counts_are_ignored(counts: list[float]) -> None:
-    assert read_pooled(Progress(1, {}, counts=counts)) is None
+    assert read_pooled(PooledProgress(1, {}, counts=counts)) is None
 
 
 def test_counts_leave_a_party_only_when_declared_and_never_under_dp() -> None:

@@ -16,7 +16,7 @@ from hansa.artifacts import prediction
 from hansa.core.examples import Examples, LocalData
 from hansa.core.learner import SupportsOutputScale, SupportsPredict
 from hansa.core.params import Params
-from hansa.core.protocol import Progress
+from hansa.core.patterns.progress import PooledProgress
 from hansa.core.tensor import Array
 from hansa.learners.pooled_roc import list_tasks, split_counts, trace_roc
 
@@ -110,9 +110,9 @@ def _measure(learner: Any, params: Params, test: Examples) -> Classification | N
     return Classification("central", matrix.tolist(), curves)
 
 
-def read_pooled(progress: Progress) -> Classification | None:
+def read_pooled(progress: PooledProgress) -> Classification | None:
     """Return the results in a round's pooled counts; None if it has no valid ones."""
-    parts = split_counts(np.array(progress.counts or ()))
+    parts = split_counts(np.array(progress.counts))
     if parts is None:
         return None
     confusion, histograms = parts

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from hansa.deployment.bundles.review import PendingBundle
     from hansa.deployment.identity.credentials import Credentials
     from hansa.deployment.identity.oidc_users import OidcUser
-    from hansa.deployment.node.owner_socket import AskedList
+    from hansa.deployment.node.owner_socket import PendingList
 
 M = TypeVar("M", bound=Message)
 
@@ -132,7 +132,7 @@ class Member:
             return credentials.identity.name
         return read_undated(credentials.member.encode(), credentials.authority_pem).identity.name
 
-    def list_requests(self) -> AskedList:
+    def list_requests(self) -> PendingList:
         """Return the runs that await the owner's approval, and the node's privacy budgets.
 
         Raises:

@@ -69,7 +69,6 @@ class Progress(Message, frozen=True):
         verdicts, credits: each contributor's verdict by a robust aggregator, and its credit if the plan values contributions.
         invited: for each invited party, why its update is missing from the aggregate; empty if it is included.
         model: the hex SHA-256 of the parameters after the round; empty if the protocol has no model at that point.
-        counts: the parties' summed confusion counts and score histograms; absent unless the plan has ``pooled_roc_auc``.
     """
 
     tag = "hansa.progress/1"
@@ -86,7 +85,6 @@ class Progress(Message, frozen=True):
     invited: dict[str, str] = {}
     model: str = ""
     credits: dict[str, Credit] = {}
-    counts: list[float] | msgspec.UnsetType = msgspec.UNSET
 
 
 MAX_LISTED_PARTIES = 200

@@ -32,7 +32,7 @@ from hansa.errors import ConfigError, DeadlineExpired, MessageError, NonFinite
 from hansa.learners.capabilities import require_work, split_count
 from hansa.learners.metric_distribution import add_total_weight, distribution
 from hansa.learners.metrics import own_metrics, values
-from hansa.learners.pooled_roc import pool_counts
+from hansa.learners.pooled_roc import attach_counts, pool_counts
 
 
 class PeerScores(Message, frozen=True):
@@ -405,7 +405,7 @@ async def _report(protocol: Gossip, learner: Learner, me: Party, state: S, metri
         }
     per_party = {name: values(result) for name, result in parties.items()}
     metrics |= distribution(parties, own_metrics(learner))
-    await me.send(OBSERVER, Progress(round, metrics, per_party, note, counts=pool_counts(parties.values())))
+    await me.send(OBSERVER, attach_counts(Progress(round, metrics, per_party, note), pool_counts(parties.values())))
     return state
 
 

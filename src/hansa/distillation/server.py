@@ -56,7 +56,7 @@ from hansa.distillation.training import Distillation, compute_logits, distil, ha
 from hansa.errors import ConfigError, MessageError, NonFinite, RunError
 from hansa.learners.metric_distribution import distribution
 from hansa.learners.metrics import own_metrics, values
-from hansa.learners.pooled_roc import pool_counts
+from hansa.learners.pooled_roc import attach_counts, pool_counts
 
 THREAT_MODEL: Final = ThreatModel(
     "Semi-honest parties. The server sees as much of each client's logits as the plan's aggregation reveals; with the"
@@ -330,7 +330,7 @@ class _Server:
         model = sha256(state.params.tensor.stored.data.cast("B")).hexdigest() if method.server_distils else ""
         per_client = {name: values(raw) for name, raw in client_metrics.items()}
         progress = Progress(state.round, metrics, per_client, note, dict(collected.verdicts), invited, model)
-        await me.send(OBSERVER, replaced(progress, counts=pool_counts(client_metrics.values())))
+        await me.send(OBSERVER, attach_counts(progress, pool_counts(client_metrics.values())))
 
     async def _collect_metrics(self, task: Lesson) -> dict[str, dict[str, float]]:
         """Send the final task, and collect each client's test metrics."""

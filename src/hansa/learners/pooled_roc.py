@@ -18,8 +18,10 @@ from collections.abc import Iterable, Mapping
 from typing import Final
 
 import numpy as np
-from msgspec import UNSET, UnsetType
+from msgspec.structs import astuple
 
+from hansa.core.patterns.progress import PooledProgress
+from hansa.core.protocol import Progress
 from hansa.core.tensor import Array
 from hansa.errors import DataError
 from hansa.learners.metrics import Metric, decided
@@ -83,14 +85,19 @@ _pooled_roc_auc.__name__ = "pooled_roc_auc"
 pooled_roc_auc: Final = Metric(_pooled_roc_auc, "larger", "probabilities", count_scores)
 
 
-def pool_counts(parties: Iterable[Mapping[str, float]]) -> list[float] | UnsetType:
-    """Return the sum of the counts in the parties' reported metrics; unset unless all have valid ones of one shape."""
+def pool_counts(parties: Iterable[Mapping[str, float]]) -> list[float]:
+    """Return the sum of the counts in the parties' reported metrics; empty unless all have valid ones of one shape."""
     rows = []
     for scores in parties:
         row: list[float] = []
         while (key := f"pooled_roc_auc:{len(row)}") in scores:
             row.append(scores[key])
         if split_counts(np.array(row)) is None:
-            return UNSET
+            return []
         rows.append(row)
-    return np.sum(rows, axis=0).tolist() if len({len(row) for row in rows}) == 1 else UNSET
+    return np.sum(rows, axis=0).tolist() if len({len(row) for row in rows}) == 1 else []
+
+
+def attach_counts(progress: Progress, counts: list[float]) -> Progress:
+    """Return the report with the result of :func:`pool_counts`, if there is one."""
+    return PooledProgress(*astuple(progress), counts) if counts else progress

@@ -18,6 +18,7 @@ from hansa.config.maturity import find_key_level
 from hansa.core.learner import example_release, uses_dp_sgd
 from hansa.core.message import Message
 from hansa.core.params import Params
+from hansa.core.patterns.progress import REPORTS
 from hansa.core.pipeline import Projection, Stage, stages
 from hansa.core.pipeline_typing import list_accuracy_warnings
 from hansa.core.privacy.allowance import Allowance
@@ -392,7 +393,8 @@ def _list_disclosures(plan: Plan) -> tuple[Disclosure, ...]:
         for kind, senders in role.receives.items()
     ]
     reporters = " or ".join(name for name, role in roles.items() if role.starts)
-    return (*disclosures, Disclosure(OBSERVER, reporters, Progress.__name__, Progress.discloses, 0, tag=Progress.tag))
+    reports = REPORTS if plan.sends_histograms else (Progress,)
+    return (*disclosures, *(Disclosure(OBSERVER, reporters, r.__name__, r.discloses, 0, tag=r.tag) for r in reports))
 
 
 def _format_settings(stage: Any) -> dict[str, Any]:

@@ -15,8 +15,7 @@ from typing import Final, final
 from hansa.artifacts.records import RunEnd, RunInfo, Tracker, build_round_record
 from hansa.artifacts.saved_run import read_run
 from hansa.core.escaping import printable, printable_lines
-from hansa.core.message import decode
-from hansa.core.protocol import Progress
+from hansa.core.patterns.progress import decode_progress
 from hansa.deployment import client, joint_prediction
 from hansa.deployment.catalogue.listing import render_table
 from hansa.deployment.identity.credentials import Credentials
@@ -260,7 +259,7 @@ class _Display:
         started = self._job.view.started or self._job.view.created
         duration, self._previous_time = max(0.0, event.time - max(started, self._previous_time)), event.time
         for bar in self._bars:
-            bar.round(build_round_record(decode(event.progress, Progress), event.time - started, duration))
+            bar.round(build_round_record(decode_progress(event.progress), event.time - started, duration))
 
     def end(self) -> None:
         view = self._job.view

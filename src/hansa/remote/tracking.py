@@ -11,8 +11,7 @@ from hansa.artifacts.records import RunEnd, RunInfo, Status, Tracker, build_roun
 from hansa.artifacts.round_timing import decode_timing
 from hansa.artifacts.saved_run import SavedRun, read_tail
 from hansa.config.extras import Need, require
-from hansa.core.message import decode
-from hansa.core.protocol import Progress
+from hansa.core.patterns.progress import decode_progress
 from hansa.deployment import client, fetching
 from hansa.deployment.identity.credentials import Credentials
 from hansa.deployment.wire.api import Event, RunView
@@ -79,7 +78,7 @@ class TrackerFeed:
         if self._waiting:
             self._begin(self._read_state())
             self._start_time = self._previous_time = min(self._start_time or event.time, event.time)
-        progress = decode(event.progress, Progress)
+        progress = decode_progress(event.progress)
         if progress.round < self._round or (progress.round == self._round and self._reported >= {*progress.metrics}):
             return
         self._reported = {*progress.metrics} | (self._reported if progress.round == self._round else set())

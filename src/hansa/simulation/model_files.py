@@ -13,7 +13,7 @@ from hansa.artifacts.records import MAX_MEMBERS
 from hansa.config.toml import tables_of
 from hansa.core.learner import get_full_model
 from hansa.core.params import Params
-from hansa.core.protocol import Progress
+from hansa.core.patterns.progress import PooledProgress
 from hansa.core.site import uses_site
 from hansa.data import FederatedData
 from hansa.data.signature.signature import Signature, describe
@@ -58,7 +58,7 @@ def write_models(folder: RunFolder, run: Run, data: FederatedData) -> None:
             folder.write_model(tuned, plan.learner, party=party, metadata=with_learner)
 
 
-def write_classification(folder: RunFolder, run: Run, data: FederatedData, counted: Progress) -> None:
+def write_classification(folder: RunFolder, run: Run, data: FederatedData, counted: PooledProgress) -> None:
     """Record a classifier's ROC curves and confusion matrix; ``counted`` is the last report with the parties' counts."""
     metrics = run.history[-1].metrics if run.history else {}
     central = None

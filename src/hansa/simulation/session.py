@@ -30,6 +30,7 @@ from hansa.core.initial_model import files_of
 from hansa.core.learner import BatchLearner, check_device
 from hansa.core.message import Message
 from hansa.core.params import Params
+from hansa.core.patterns.progress import PooledProgress
 from hansa.core.pipeline import needs_secret_cohorts
 from hansa.core.protocol import Progress, Role
 from hansa.core.rng import Key
@@ -123,7 +124,7 @@ class Session:
         self.log = MessageLog(self.settings.record, digest=self.settings.digest)
         self.scheduler: Scheduler | None = None
         self.origin = ""
-        self.counted = Progress(0, {})  # the latest report with the parties' pooled counts
+        self.counted = PooledProgress(0, {})  # the latest report with the parties' pooled counts
         self.provenance = Provenance()
         if self.folder is not None:
             self.trackers = [self.folder, *self.trackers]
@@ -360,7 +361,7 @@ class Session:
         record = build_round_record(message, time, now - self.last, pace)
         self.last, self.phases = now, {}
         self.history.append(record)
-        self.counted = message if message.counts else self.counted
+        self.counted = message if isinstance(message, PooledProgress) else self.counted
         for tracker in self.trackers:
             try:
                 tracker.round(record)

@@ -33,8 +33,9 @@ import numpy as np
 from hansa.artifacts.records import RoundRecord, RunEnd, RunInfo
 from hansa.artifacts.round_timing import RoundTiming
 from hansa.core.message import Message
+from hansa.core.patterns.progress import REPORTS
 from hansa.core.platforms import require_posix
-from hansa.core.protocol import OBSERVER, Progress
+from hansa.core.protocol import OBSERVER
 from hansa.core.tensor import Array
 from hansa.core.update import Update
 from hansa.data import FederatedData
@@ -217,11 +218,10 @@ def discloses_only(
         OBSERVER: OBSERVER
     }
     sent = [effect for effect in timeline.effects if effect.kind == "sent"]
+    reports = {kind.__name__ for kind in REPORTS}
     for role in dict.fromkeys(role_of.values()):
         observed = {type(effect.value).__name__ for effect in sent if role_of[effect.other] == role}
-        declared = (
-            {kind.__name__ for kind in received.get(role, ())} if role != OBSERVER else observed & {Progress.__name__}
-        )
+        declared = {kind.__name__ for kind in received.get(role, ())} if role != OBSERVER else observed & reports
         _require(observed == declared, f"{role} received {sorted(observed)}, but declares {sorted(declared)}")
     owners = _index_example_values(data)
     updates = [

@@ -18,7 +18,7 @@ pytest.importorskip("grpc", reason="needs the extra 'net'")
 
 from docs.packets import LISTS, PAGE, about, meanings, structs, with_table
 from hansa.core.message import Message, decode, encode
-from hansa.core.protocol import Progress
+from hansa.core.patterns.progress import REPORTS
 from hansa.deployment.transport import rpc
 from hansa.deployment.transport.handshake import read_hello
 from hansa.deployment.wire import api, packets
@@ -44,7 +44,7 @@ ACCEPTED: dict[str, Sequence[type[Message]]] = {
     "call": api.REQUESTS,
     "fetch": (api.Fetch,),
     "answer": api.ANSWERS,
-    "progress": (Progress,),
+    "progress": REPORTS,
 }
 RUN = "00000000000000ff"
 

@@ -19,7 +19,7 @@ from hansa.core.escaping import unmistakable
 from hansa.errors import ConfigError, Unreachable
 
 if TYPE_CHECKING:
-    from hansa.deployment.node.owner_socket import Waiting
+    from hansa.deployment.node.owner_socket import PendingRun
 
 _REVIEW_WIDTH: Final = 120
 
@@ -79,14 +79,14 @@ def pending(
     show(f"see its plan: hansa pending RUN{same_home(home)}; then {how}, or hansa refuse RUN")
 
 
-def _review(home_dir: Path, request: Waiting, details: bool, save_code: Path | None) -> None:
+def _review(home_dir: Path, request: PendingRun, details: bool, save_code: Path | None) -> None:
     _print_review(request, details)
     if save_code or (request.facts and request.facts.bundle):
         review_code(home_dir, request.run, save_code)
     _print_plan(request)
 
 
-def _print_review(request: Waiting, details: bool) -> None:
+def _print_review(request: PendingRun, details: bool) -> None:
     """Print the sections of the console's approval page on standard error."""
     from hansa.deployment.node.review.sections import compare_plans, review_run
 
@@ -106,7 +106,7 @@ def _print_review(request: Waiting, details: bool) -> None:
     hint("\n".join(lines))
 
 
-def _print_plan(request: Waiting) -> None:
+def _print_plan(request: PendingRun) -> None:
     """Print the plan's text alone on standard output, so that it can be redirected to a file."""
     from hansa.deployment.node.review.sections import list_plan_lines
 
@@ -163,14 +163,14 @@ def _decide_interactively(home_dir: Path, key: Path | None) -> None:
         show("no run awaits your approval")
 
 
-def _require_unchanged(home_dir: Path, reviewed: Waiting) -> None:
+def _require_unchanged(home_dir: Path, reviewed: PendingRun) -> None:
     """Check that the run still has the terms that were shown; a reload may have changed the data meanwhile."""
     current = _select_by_prefix(_list_pending(home_dir), reviewed.run)
     if (current.facts, current.text) != (reviewed.facts, reviewed.text):
         raise ConfigError(f"run {reviewed.run} has changed since it was shown; review it again: hansa approve")
 
 
-def _approve(home_dir: Path, request: Waiting, key: Path | None, signature: Path | None, json: bool) -> None:
+def _approve(home_dir: Path, request: PendingRun, key: Path | None, signature: Path | None, json: bool) -> None:
     from hansa.deployment.node import owner_socket
 
     signed = ""
@@ -226,7 +226,7 @@ def refuse(
         show(f"refused {request.run} ('{unmistakable(request.name)}' of {unmistakable(request.submitter)})")
 
 
-def _list_pending(home_dir: Path) -> list[Waiting]:
+def _list_pending(home_dir: Path) -> list[PendingRun]:
     from hansa.deployment.node import owner_socket
 
     try:
@@ -250,7 +250,7 @@ def _require_node(home_dir: Path) -> None:
         )
 
 
-def _select_by_prefix(waiting: list[Waiting], prefix: str) -> Waiting:
+def _select_by_prefix(waiting: list[PendingRun], prefix: str) -> PendingRun:
     matching = [request for request in waiting if prefix and request.run.startswith(prefix)]
     if len(matching) != 1:
         problem = f"{len(matching)} pending run IDs start" if matching else "no pending run ID starts"

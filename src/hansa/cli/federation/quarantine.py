@@ -9,7 +9,7 @@ from hansa.aggregation.robust.preaggregation.quarantine import parse_quarantine_
 from hansa.cli.home import table
 from hansa.cli.output import emit, show
 from hansa.core.escaping import unmistakable
-from hansa.core.message import decode
+from hansa.core.patterns.progress import decode_progress
 from hansa.core.protocol import Progress
 from hansa.errors import ConfigError
 
@@ -37,7 +37,7 @@ def show_quarantine(home: Path, run: str, json: bool, release: str = "") -> None
     name = client.find_run(credentials, run).run
     events: list[api.Event] = []
     client.watch(credentials, name, events.append, follow=False)
-    quarantined = find_quarantined(decode(event.progress, Progress) for event in events if event.progress is not None)
+    quarantined = find_quarantined(decode_progress(event.progress) for event in events if event.progress is not None)
     if release:
         if release not in quarantined:
             raise ConfigError(

@@ -14,8 +14,7 @@ from hansa.cli.federation.watch_view import WatchView, event_to_json, format_eve
 from hansa.cli.home import Home, date, hint, home_of, same_home
 from hansa.cli.output import Json, emit, show
 from hansa.core.escaping import printable
-from hansa.core.message import decode
-from hansa.core.protocol import Progress
+from hansa.core.patterns.progress import decode_progress
 from hansa.errors import Unreachable
 
 if TYPE_CHECKING:
@@ -139,7 +138,7 @@ def logs(
     credentials = client.credentials_at(home_dir)
     history: list[Event] = []
     client.watch(credentials, client.find_run(credentials, run).run, history.append, follow=False)
-    events = [(event, None if event.progress is None else decode(event.progress, Progress)) for event in history]
+    events = [(event, None if event.progress is None else decode_progress(event.progress)) for event in history]
     if json:
         emit([event_to_json(event, progress) for event, progress in events])
         return

@@ -11,7 +11,7 @@ from rich.console import Console
 from hansa.artifacts.records import RunEnd, RunInfo, Status, Tracker, build_round_record
 from hansa.artifacts.strict_json import dumps
 from hansa.core.escaping import printable
-from hansa.core.message import decode
+from hansa.core.patterns.progress import decode_progress
 from hansa.core.protocol import Progress
 from hansa.monitoring.progress import Lines, Live
 
@@ -55,7 +55,7 @@ class WatchView:
             self._start_time = self._last_round_time = event.time
         if event.kind == "status" and event.text.startswith("runs with "):
             self._start_time = self._last_round_time = event.time
-        progress = None if event.progress is None else decode(event.progress, Progress)
+        progress = None if event.progress is None else decode_progress(event.progress)
         is_first_epsilon = progress is not None and "epsilon" in progress.metrics.keys() - self.metrics.keys()
         if progress is not None:
             self.metrics.update(progress.metrics)

@@ -16,7 +16,7 @@ from hansa.reporting.html import count, paragraph, progress
 from hansa.reporting.svg_charts import text
 
 if TYPE_CHECKING:
-    from hansa.deployment.node.owner_socket import AskedList, Spent, Waiting
+    from hansa.deployment.node.owner_socket import PendingList, PendingRun, Spent
     from hansa.deployment.node.review.model import Item, Section
 
 MAX_REASON_CHARS: Final = 500
@@ -46,7 +46,7 @@ def _answer(context: Context) -> Response:
 
 def render_requests(
     top: str,
-    pending: AskedList,
+    pending: PendingList,
     csrf_token: str = "",
     outcome: str = "",
     *,
@@ -83,7 +83,7 @@ def render_requests(
     return pages.frame("Requests", content, styles=["approval.css"])
 
 
-def _render_request(request: Waiting, csrf_token: str, code: str, read_only: bool) -> str:
+def _render_request(request: PendingRun, csrf_token: str, code: str, read_only: bool) -> str:
     from hansa.deployment.node.review.sections import compare_plans, review_run
 
     sections, (comparison, diff) = review_run(request), compare_plans(request)
@@ -99,7 +99,7 @@ def _render_request(request: Waiting, csrf_token: str, code: str, read_only: boo
     )
 
 
-def _render_section(section: Section, request: Waiting) -> str:
+def _render_section(section: Section, request: PendingRun) -> str:
     details = _render_items(item for item in section.items if item.is_detail)
     return pages.panel(
         section.title,
@@ -123,7 +123,7 @@ def _render_items(items: Iterable[Item]) -> str:
     return f'<dl class="facts">{"".join(rows)}</dl>' if rows else ""
 
 
-def _render_budget_bar(request: Waiting) -> str:
+def _render_budget_bar(request: PendingRun) -> str:
     budget = request.facts.budget if request.facts else None
     if budget is None or budget.cost is None or not budget.limit:
         return ""
@@ -143,7 +143,7 @@ def render_diff(lines: Sequence[str]) -> str:
     return body and f'<pre class="diff">{body}</pre>'
 
 
-def _render_plan(request: Waiting) -> str:
+def _render_plan(request: PendingRun) -> str:
     from hansa.deployment.node.review.sections import UNUSED_NOTE, list_plan_lines
 
     lines = [
@@ -153,7 +153,7 @@ def _render_plan(request: Waiting) -> str:
     return "<pre>" + "\n".join(lines) + "</pre>"
 
 
-def _render_decision(request: Waiting, sections: Sequence[Section], csrf_token: str, read_only: bool) -> str:
+def _render_decision(request: PendingRun, sections: Sequence[Section], csrf_token: str, read_only: bool) -> str:
     """Render the buttons in two forms, so that Enter in the reason field cannot approve."""
     action = f"/requests/{quote(request.run, safe='')}"
     recap = "".join(

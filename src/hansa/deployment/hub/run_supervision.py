@@ -16,8 +16,9 @@ from typing import Final, final
 import msgspec
 
 from hansa.artifacts.round_timing import RoundClock
-from hansa.core.message import decode, encode
-from hansa.core.protocol import OWNER, Progress, Release, Withdraw
+from hansa.core.message import encode
+from hansa.core.patterns.progress import decode_progress
+from hansa.core.protocol import OWNER, Release, Withdraw
 from hansa.deployment.hub.lifecycle import causes
 from hansa.deployment.hub.lifecycle.absences import Absentees
 from hansa.deployment.hub.lifecycle.failures import Failures
@@ -439,7 +440,7 @@ class Running:
         Raises:
             MessageError: the report is malformed, or invalid for this run.
         """
-        progress = decode(frame, Progress, MAX_PROGRESS)
+        progress = decode_progress(frame, MAX_PROGRESS)
         if not 0 <= progress.round < 1 << 53:
             raise MessageRefused(f"the run has no round {progress.round}")
         unknown_parties = progress.parties.keys() - self._seats.get(run, {}).keys()

@@ -9,6 +9,7 @@ from typing import Final, final
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from msgspec.structs import replace
 
+from hansa.core.patterns.progress import PooledProgress
 from hansa.core.protocol import Progress
 from hansa.crypto.transparency.update_log import UpdateLog
 from hansa.deployment.audit_log.reader import entries
@@ -160,9 +161,8 @@ class NodeEgress:
             reason = f"progress report dropped: {len(frame)} bytes exceed the limit of {MAX_PROGRESS}"
             self.trouble(spec, party, Failed("OversizedMessage", reason, "", 0.0), fatal=False)
             return
-        self._audit.sent(
-            run=spec.run, receiver="observer", tag=body.tag, discloses=Progress.discloses, bytes=len(frame)
-        )
+        kind = PooledProgress if body.tag == PooledProgress.tag else Progress
+        self._audit.sent(run=spec.run, receiver="observer", tag=body.tag, discloses=kind.discloses, bytes=len(frame))
         self.send_to_hub(Report(spec.run, party, frame))
 
     def finished(self, spec: RunSpec, party: str, result: Body) -> None:

@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 
 import msgspec
+from msgspec.structs import astuple
 
 from hansa.core.message import Message, decode, encode
 from hansa.deployment.bundles.review import PendingBundle, ShowBundle, find_pending_bundle
@@ -70,7 +71,7 @@ class ListAsked(Message, frozen=True, omit_defaults=True):
 
 
 class Waiting(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A run awaiting the owner's decision; see :class:`hansa.deployment.node.offers.PendingOffer`."""
+    """A run awaiting the owner's decision, as the commands of 0.2.0 know it."""
 
     run: str
     name: str
@@ -83,7 +84,12 @@ class Waiting(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     missing: tuple[str, ...] = ()
     before: str = ""
     statement: Statement | None = None
-    facts: RunFacts | msgspec.UnsetType = msgspec.UNSET
+
+
+class PendingRun(Waiting, frozen=True):
+    """A run awaiting the owner's decision; see :class:`hansa.deployment.node.offers.PendingOffer`."""
+
+    facts: RunFacts | None = None
 
 
 class Spent(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -96,12 +102,22 @@ class Spent(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
 
 
 class AskedList(Message, frozen=True):
-    """The pending runs, oldest first, and the privacy budgets of the node's datasets."""
+    """The form of :class:`PendingList` that answers :class:`ListAsked` without ``details``."""
 
     tag = "hansa.control.asked-list/1"
     discloses = "this party's pending runs and its datasets' privacy spend, to its owner"
 
     runs: tuple[Waiting, ...]
+    spent: tuple[Spent, ...] = ()
+
+
+class PendingList(Message, frozen=True):
+    """The pending runs, oldest first, and the privacy budgets of the node's datasets."""
+
+    tag = "hansa.control.asked-list/2"
+    discloses = AskedList.discloses
+
+    runs: tuple[PendingRun, ...]
     spent: tuple[Spent, ...] = ()
 
 
@@ -254,9 +270,7 @@ async def _answer(node: Node, frame: bytes) -> Message:
     try:
         request = decode(frame, _REQUESTS, MAX_FRAME_BYTES)
         if isinstance(request, ListAsked):
-            # The commands of 0.2.0 cannot decode the scope.
-            spent = tuple(Spent(*entry) if request.details else Spent(*entry[:3]) for entry in node.offers.spent())
-            return AskedList(tuple(_to_waiting(entry, request.details) for entry in node.offers.pending()), spent)
+            return _list_offers(node, request.details)
         if isinstance(request, ShowKept):
             stored = _collect_results(node, request.run)
             if stored.results or stored.state:
@@ -300,11 +314,20 @@ def _collect_results(node: Node, run: str) -> KeptList:
     )  # fmt: skip
 
 
-def _to_waiting(offer: PendingOffer, details: bool) -> Waiting:
-    statement = offer.statement if details or offer.statement is None else offer.statement.without_details()
+def _list_offers(node: Node, details: bool) -> PendingList | AskedList:
+    offers, spent = node.offers.pending(), node.offers.spent()
+    if details:
+        runs = tuple(PendingRun(*astuple(_to_waiting(offer, offer.statement)), offer.facts) for offer in offers)
+        return PendingList(runs, tuple(Spent(*entry) for entry in spent))
+    # The commands of 0.2.0 can decode neither the statement's details nor the budget's scope.
+    waiting = tuple(_to_waiting(offer, offer.statement and offer.statement.without_details()) for offer in offers)
+    return AskedList(waiting, tuple(Spent(*entry[:3]) for entry in spent))
+
+
+def _to_waiting(offer: PendingOffer, statement: Statement | None) -> Waiting:
     return Waiting(
         offer.run, offer.name, offer.submitter, offer.data, offer.plan, offer.text, offer.privacy, offer.approvals, offer.missing,
-        offer.before, statement, offer.facts if details and offer.facts else msgspec.UNSET,
+        offer.before, statement,
     )  # fmt: skip
 
 
@@ -358,12 +381,13 @@ def ask(home: Path, request: Message, answer: type[M]) -> M:
     return response
 
 
-def list_pending(home: Path) -> AskedList:
+def list_pending(home: Path) -> PendingList:
     """Return the pending runs and the privacy budgets of the node running in ``home``. Raises as :func:`ask` does."""
     try:
-        return ask(home, ListAsked(details=True), AskedList)
+        return ask(home, ListAsked(details=True), PendingList)
     except VersionMismatch:  # a node of 0.2.0 that has not been restarted since the upgrade
-        return ask(home, ListAsked(), AskedList)
+        old = ask(home, ListAsked(), AskedList)
+        return PendingList(tuple(PendingRun(*astuple(run)) for run in old.runs), old.spent)
 
 
 def read_pending_bundle(home: Path, run: str) -> PendingBundle:

@@ -9,8 +9,7 @@ from typing import Final, final
 
 from hansa.artifacts.records import RoundRecord, build_round_record
 from hansa.artifacts.round_timing import decode_timing
-from hansa.core.message import decode
-from hansa.core.protocol import Progress
+from hansa.core.patterns.progress import PooledProgress, decode_progress
 from hansa.deployment.wire.api import Event
 
 # Status events have no type, and stored ones keep their text.
@@ -35,7 +34,7 @@ class Timeline:
 
     def __init__(self) -> None:
         self.began: float | None = None
-        self.counted: Progress | None = None
+        self.counted: PooledProgress | None = None
         self._elapsed = 0.0
         self._since: float | None = None  # the start of the current round; None between attempts
 
@@ -47,10 +46,10 @@ class Timeline:
             self._since = None
         if event.progress is None:
             return None
-        progress = decode(event.progress, Progress)
+        progress = decode_progress(event.progress)
         seconds = 0.0 if self._since is None else max(0.0, event.time - self._since)
         self.began, self._since, self._elapsed = self.began or event.time, event.time, self._elapsed + seconds
-        self.counted = progress if progress.counts else self.counted
+        self.counted = progress if isinstance(progress, PooledProgress) else self.counted
         return build_round_record(progress, self._elapsed, seconds, decode_timing(event.pace))
 
     def measure_seconds(self, now: float | None) -> float:

@@ -27,7 +27,7 @@ from hansa.horizontal.engine.sampling import Uniform
 from hansa.learners.capabilities import split_count
 from hansa.learners.metric_distribution import distribution
 from hansa.learners.metrics import Metric, own_metrics, values
-from hansa.learners.pooled_roc import pool_counts
+from hansa.learners.pooled_roc import attach_counts, pool_counts
 
 MAX_FEATURE_SCALE: Final = 20.0
 """The mean absolute feature value above which a run warns. Standardized features have about 1, pixels at most 16."""
@@ -277,7 +277,7 @@ async def report(
             )
     note = "; ".join(f"{party}: {text}" for party, text in notes.items())
     client_results = dict(verdicts or {}), _limit_invited(invited or {}), _hash_model(params), dict(credits or {})
-    await me.send(OBSERVER, Progress(round, metrics, parties, note, *client_results, counts))
+    await me.send(OBSERVER, attach_counts(Progress(round, metrics, parties, note, *client_results), counts))
     return replace(new_best, model=None) if new_best.model is params else new_best
 
 

@@ -88,7 +88,7 @@ class MessageLog:
         sent = {
             kind.__name__: Traffic(messages, nbytes)
             for kind, (messages, nbytes) in self.counts.items()
-            if kind is not Progress
+            if not issubclass(kind, Progress)
         }
         names = dict.fromkeys([*self.before, *sent])
         return {name: total([t[name] for t in (self.before, sent) if name in t]) for name in names}

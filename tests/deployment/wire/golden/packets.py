@@ -150,7 +150,7 @@ PLACES: dict[str, list[tuple[str, Fields]]] = {
         ("hansa.api.node-list/1", {"nodes": [{"name": "hospital-a", "connected": True, "datasets": [DATASET], "complete": True,
                                               "published": 1.75e9}], "more": False}),
     ],
-    "progress": [PROGRESS],
+    "progress": [PROGRESS, ("hansa.pooled-progress/1", PROGRESS[1] | {"counts": [2.0, 0.0, 1.0, 3.0]})],
 }  # fmt: skip
 """One message of each class, grouped by where in the protocol it is accepted."""
 

@@ -8,7 +8,7 @@ from difflib import unified_diff
 from typing import Any, Final
 
 from hansa.core.escaping import unmistakable
-from hansa.deployment.node.owner_socket import Waiting
+from hansa.deployment.node.owner_socket import PendingRun
 from hansa.deployment.node.review import flows, guarantee
 from hansa.deployment.node.review.model import Item, Section, as_sentence
 from hansa.deployment.node.run_facts import RunFacts
@@ -32,9 +32,9 @@ _OPTIONS: Final = {
 }
 
 
-def review_run(request: Waiting) -> list[Section]:
+def review_run(request: PendingRun) -> list[Section]:
     """Return the review of a pending run: who asks, which data, what leaves, who sees it, the guarantee and the cost."""
-    statement, facts = request.statement, request.facts or None
+    statement, facts = request.statement, request.facts
     sections = [_describe_submission(request, statement, facts)]
     if statement is None or facts is None:
         return [*sections, *_describe_without_facts(request, statement)]
@@ -47,7 +47,7 @@ def review_run(request: Waiting) -> list[Section]:
     return sections if facts.budget is None else [*sections, guarantee.describe_cost(facts.budget, request.data)]
 
 
-def _describe_submission(request: Waiting, statement: Statement | None, facts: RunFacts | None) -> Section:
+def _describe_submission(request: PendingRun, statement: Statement | None, facts: RunFacts | None) -> Section:
     items = []
     if statement is not None:
         query = statement.settings.get("protocol", {}).get("query")
@@ -72,7 +72,7 @@ def _describe_submission(request: Waiting, statement: Statement | None, facts: R
     return Section("who", "Who asks", lead, tuple(items))
 
 
-def _describe_data(request: Waiting, statement: Statement, facts: RunFacts) -> Section:
+def _describe_data(request: PendingRun, statement: Statement, facts: RunFacts) -> Section:
     title, data = "Which data", facts.data
     if data is None:
         return Section("data", title, "None. This node only runs a role that has no data of its own.")
@@ -91,7 +91,7 @@ def _describe_data(request: Waiting, statement: Statement, facts: RunFacts) -> S
     return Section("data", title, f"This node's dataset '{unmistakable(request.data)}'{rows}.", tuple(items))
 
 
-def _describe_without_facts(request: Waiting, statement: Statement | None) -> list[Section]:
+def _describe_without_facts(request: PendingRun, statement: Statement | None) -> list[Section]:
     """Describe a request of a node that still runs 0.2.0, and so knows only the plan's roles."""
     restart = Item(
         "Incomplete", "Restart the node to see the columns, the receivers by name and the digest.", tone="open"
@@ -109,7 +109,7 @@ def _describe_without_facts(request: Waiting, statement: Statement | None) -> li
     return sections
 
 
-def compare_plans(request: Waiting) -> tuple[str, list[str]]:
+def compare_plans(request: PendingRun) -> tuple[str, list[str]]:
     """Return a sentence on the last related approved plan, and the lines of a unified diff against it."""
     related = request.facts.related if request.facts else None
     if not request.before:
@@ -141,7 +141,7 @@ def _keep_changes(lines: list[str]) -> list[str]:
     return kept
 
 
-def list_plan_lines(request: Waiting) -> list[tuple[str, bool]]:
+def list_plan_lines(request: PendingRun) -> list[tuple[str, bool]]:
     """Return the plan's escaped lines, each with whether it is in the unused ``[data]`` table.
 
     Only canonical text is marked: elsewhere, a line that looks like a header may be inside a string.
