@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import random
 import stat
 from pathlib import Path
 
@@ -180,3 +181,9 @@ def test_shared_spool_detects_corruption(harm: str, tmp_path: Path) -> None:
     spool.verify(good)
     assert spool.sweep({good}, spool.files()) == (harm != "gone")
     assert bytes(spool.map(good)) == b"frame"
+
+
+@pytest.mark.parametrize("size", [1, 4 << 20, (8 << 20) + 3])
+def test_scan_yields_the_frame(size: int, tmp_path: Path) -> None:
+    spool, frame = Spool(tmp_path), random.Random(size).randbytes(size)
+    assert b"".join(map(bytes, spool.scan(spool.write([frame])))) == frame

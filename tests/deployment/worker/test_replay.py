@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from hashlib import sha256
+from hashlib import blake2b, sha256
 from pathlib import Path
 
 import numpy as np
 import pytest
 
-from hansa.core.message import Message, decode
+from hansa.core.message import Message, decode, encode
 from hansa.core.party import Party
 from hansa.core.tensor import Array, Tensor
 from hansa.deployment.identity.keys import SealingKeys
@@ -171,3 +171,26 @@ def test_signature_is_bound_to_run_and_party(run: str, party: str) -> None:
     with pytest.raises(IdentityError):
         verify_statement(KEYS.public.sign, "run", "me", "roster", b"data", signature)
     verify_statement(KEYS.public.sign, run, party, "roster", b"data", signature)
+
+
+@pytest.mark.parametrize("from_release_0_2", [False, True])
+@pytest.mark.parametrize("changed", [False, True])
+@pytest.mark.parametrize("size", [SMALL, LARGE])
+def test_replay_detects_a_changed_message(size: int, changed: bool, from_release_0_2: bool, tmp_path: Path) -> None:
+    values = np.ones(size)
+
+    async def program(me: Party) -> None:
+        await me.send("you", Part(1, Tensor(values.copy())))
+        await me.recv(Ask, within=1.0)
+
+    first = Harness(tmp_path, program)
+    asyncio.run(first.until(Sent))
+    if from_release_0_2:
+        digest = blake2b(encode(Part(1, Tensor(values.copy()))), digest_size=16).digest()
+        first.journal.trail = blake2b(b"you\0" + digest, digest_size=16).digest()
+    if changed:
+        values[size // 2] = np.nextafter(1.0, 2.0)
+    recovered = Harness(tmp_path, program, journal=first.journal)
+    recovered.give(Ask())
+    asyncio.run(recovered.until(Unusable if changed else Ended))
+    assert recovered.kinds == ("unusable" if changed else "ready took ended")

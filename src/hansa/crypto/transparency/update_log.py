@@ -11,7 +11,7 @@ import hashlib
 import hmac
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import Final, final
+from typing import Final, TypeAlias, final
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 
@@ -21,6 +21,9 @@ from hansa.errors import AuditError
 
 SALT_BYTES: Final = 32
 """The size of a salt in bytes."""
+
+Content: TypeAlias = bytes | Iterable[bytes | memoryview]
+"""A message, whole or in consecutive chunks."""
 
 
 @final
@@ -38,7 +41,7 @@ class Commitment:
     path: tuple[bytes, ...]
     head: str
 
-    def verify(self, message: bytes, run: str, party: str, key: Ed25519PublicKey) -> None:
+    def verify(self, message: Content, run: str, party: str, key: Ed25519PublicKey) -> None:
         """Verify that the party committed to this message in this run.
 
         Raises:
@@ -72,7 +75,7 @@ class UpdateLog:
         self.entries = list(entries)
         self._tree = MerkleTree(self.entries)
 
-    def append(self, message: bytes) -> Commitment:
+    def append(self, message: Content) -> Commitment:
         """Append a message that the party is about to send, and return the commitment for its receiver."""
         index = len(self.entries)
         salt = self.salt(index)
@@ -105,7 +108,8 @@ def hash_checkpoint(head: str) -> str:
     return hashlib.sha256(head.encode()).hexdigest()
 
 
-def _commit(salt: bytes, message: bytes) -> bytes:
+def _commit(salt: bytes, message: Content) -> bytes:
     hasher = hashlib.sha256(salt)
-    hasher.update(message)
+    for chunk in (message,) if isinstance(message, bytes | bytearray | memoryview) else message:
+        hasher.update(chunk)
     return hasher.digest()

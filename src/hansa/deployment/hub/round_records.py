@@ -69,7 +69,7 @@ class RoundRecords:
         if key is None:
             raise AuditError(f"no verification key for party {party!a}")
         commitment = Commitment(committed.salt, tuple(committed.path), committed.head)
-        commitment.verify(self._mailbox.frame(body), run, party, Ed25519PublicKey.from_public_bytes(key))
+        commitment.verify(self._mailbox.scan(body), run, party, Ed25519PublicKey.from_public_bytes(key))
         self._table.keep(run, party, committed.head)
 
     def write(self, record: Record, parties: Sequence[str], progress: Progress, by: str) -> None:

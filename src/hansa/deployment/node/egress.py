@@ -133,7 +133,7 @@ class NodeEgress:
         run, updates = spec.run, self._updates.get((spec.run, party))
         if updates is None:
             updates = self._updates[run, party] = UpdateLog(run, party, self._key, self._recover_entries(spec, party))
-        commitment = updates.append(self._mailbox.frame(body))
+        commitment = updates.append(self._mailbox.scan(body))
         self._mailbox.put(
             HUB, run, party, "", packets.control(Committed(commitment.salt, list(commitment.path), commitment.head))
         )

@@ -23,7 +23,7 @@ import secrets
 import threading
 import zlib
 from collections import Counter
-from collections.abc import Collection, Container, Iterable
+from collections.abc import Collection, Container, Iterable, Iterator
 from pathlib import Path
 from typing import Final, Protocol, final
 
@@ -42,6 +42,8 @@ _MIN_RECYCLE_BYTES: Final = 1 << 20
 """Minimum size for recycling, in bytes; a smaller file is as fast to create as to reuse."""
 _MAX_WRITE_BYTES: Final = 1 << 24
 """Maximum bytes per write call, which bounds the latency of signal handling."""
+_SCAN_BYTES: Final = 1 << 22
+"""Bytes of a frame that are resident at a time during a sequential read; a multiple of every page size."""
 
 
 class Copies(Protocol):
@@ -235,6 +237,18 @@ class Spool:
         except (OSError, ValueError) as error:
             raise StoreError(f"the spool {self.folder} has no frame {name}: {error}") from None
 
+    def scan(self, name: str) -> Iterator[memoryview]:
+        """Yield a frame in consecutive zero-copy chunks, of which only the current one is valid and resident.
+
+        Raises:
+            StoreError: the spool has no such frame.
+        """
+        with self.map(name) as pages, memoryview(pages) as frame:
+            for start in range(0, len(frame), _SCAN_BYTES):
+                with frame[start : start + _SCAN_BYTES] as chunk:
+                    yield chunk
+                pages.madvise(mmap.MADV_DONTNEED, start, _SCAN_BYTES)
+
     def verify(self, name: str) -> None:
         """Verify a frame's checksum, if its name has one.
 
@@ -342,8 +356,10 @@ class Spool:
     def _checksum_matches(self, name: str) -> bool:
         if self.path(name).is_file() and not self.path(name).stat().st_size:  # an empty file cannot be mapped
             return False
-        with memoryview(self.map(name)) as data:
-            return f"{zlib.crc32(data):08x}" == name[_PLAIN_NAME_LENGTH:]
+        checksum = 0
+        for chunk in self.scan(name):
+            checksum = zlib.crc32(chunk, checksum)
+        return f"{checksum:08x}" == name[_PLAIN_NAME_LENGTH:]
 
     def _recyclable_files(self) -> list[tuple[int, str]]:
         files = []

@@ -11,7 +11,7 @@ restored from a backup has stale counters, so it gets a new epoch and its peers 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final, final
 
@@ -288,6 +288,10 @@ class Mailbox:
     def frame(self, body: Body) -> bytes:
         """Return the frame of a body, inline or spooled."""
         return body.inline if body.inline is not None else bytes(self._spool.map(body.blob))
+
+    def scan(self, body: Body) -> Iterable[bytes | memoryview]:
+        """Return the frame of a body in chunks, without copying it; see :meth:`Spool.scan`."""
+        return (body.inline,) if body.inline is not None else self._spool.scan(body.blob)
 
     def pin(self, blob: str) -> None:
         """Protect a blob from deletion while this process uses it, regardless of its reference count."""
