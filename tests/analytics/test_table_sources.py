@@ -8,7 +8,6 @@ import pytest
 
 import hansa as hs
 from hansa.analytics import Analysis, FrequentValues, Histogram, RowNoise, Statistics
-from hansa.analytics.table import Table
 from hansa.data.memory_mapped import write
 from hansa.deployment.wire.plan_summary import _resolve_columns
 from hansa.deployment.worker import binding, setup
@@ -151,15 +150,3 @@ def test_fingerprint_covers_the_queried_cells():
         return fingerprint(plan, select_form(plan, data), hs.Simulation())
 
     assert digest(FRAME) == digest(FRAME.assign(time=0)) != digest(FRAME.assign(age=FRAME.age + 1))
-
-
-@pytest.mark.parametrize("names", [("a", "b", "c"), ("c", "a"), ("b", "b"), ("a", "target"), ()])
-@pytest.mark.parametrize("test", [0.0, 0.4])
-def test_features_read_together_equal_those_read_singly(names, test):
-    x = np.random.default_rng(0).normal(size=(20, 3)).astype(np.float32)
-    data = hs.data.arrays(x, np.arange(20) % 2, features=["a", "b", "c"]).partition(hs.data.IID(), parties=2, test=test)
-    table = Table(data.shard(1))
-    together = table.columns(names)
-    assert together.shape == (len(table), len(names))
-    for name, values in zip(names, together.T, strict=True):
-        np.testing.assert_array_equal(values, table.read_column(name).to_float64())

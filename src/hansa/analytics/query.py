@@ -308,7 +308,7 @@ def get_weighted(total: Sums, cell: str = "count", name: str = "weight") -> Arra
 
 def flag_dates(table: Table, names: Sequence[str]) -> dict[str, Array]:
     """Return the optional sum ``dates``, which is 1 for each date column."""
-    flags = np.array([table.is_date(name) for name in names], np.float64)
+    flags = np.array([table.read_column(name).kind == "date" for name in names], np.float64)
     return {"dates": flags} if flags.any() else {}
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from datetime import UTC, datetime
-from functools import lru_cache
 from typing import Final, final
 
 import numpy as np
@@ -36,13 +35,6 @@ def _parse_numbers(strings: Sequence[str]) -> Array | None:
     except ValueError:
         return None
     return values if values.size and np.isfinite(values).all() else None
-
-
-@lru_cache(maxsize=16)
-def _index_features(features: tuple[str, ...], names: tuple[str, ...]) -> Array | None:
-    """Return the positions of ``names``, which all simulated parties share; None unless all are features."""
-    positions = {name: index for index, name in reversed([*enumerate(features)])}
-    return np.array([positions[name] for name in names], np.intp) if positions.keys() >= {*names} else None
 
 
 @final
@@ -240,28 +232,10 @@ class Table:
         Raises:
             DataError: the party has no column of that name, or it holds strings.
         """
-        if (block := self._read_features(names)) is not None:
-            return block
         values = np.empty((len(self), len(names)))
         for index, name in enumerate(names):
             values[:, index] = self._to_numbers(name, self.read_column(name))
         return values
-
-    def _read_features(self, names: Sequence[str]) -> Array | None:
-        """Return float32 features in one step; None if any column needs :meth:`read_column`, for its type or an error."""
-        shard = self._shard
-        indices = _index_features(tuple(shard.features), tuple(names)) if self._table is None else None
-        if indices is None or 4 * len(indices) < len(shard.features):  # a few columns do not justify copying whole rows
-            return None
-        parts = [part for part in (shard.train, shard.test) if len(part)] or [shard.train]
-        x = np.concatenate([part.read_by(lambda x, _: x).x[:, indices] for part in parts])
-        if x.dtype != np.float32 or x.ndim != 2 or (np.abs(x) > 2**24).any():
-            return None
-        return x.astype(np.float64, order="C")
-
-    def is_date(self, name: str) -> bool:
-        """Return whether a column holds dates, which only a tabular source can have."""
-        return self._table is not None and self.read_column(name).kind == "date"
 
     def _to_numbers(self, name: str, column: Column) -> Array:
         if column.kind != "string" or not column.categories:
