@@ -53,7 +53,13 @@ from hansa.horizontal.gbdt.client import RowScores, run_histogram_client, run_tr
 from hansa.horizontal.gbdt.dp_histograms import HistogramNoise, require_histograms_only, require_unweighted
 from hansa.horizontal.gbdt.setup import SETUP_KEYS, TIME_BINS, BinSearch, Setup
 from hansa.horizontal.gbdt.tasks import BinTask, LeafTask, MedianTask, RiskTask, SumTask, make_exact_sum
-from hansa.learners.boosting.boosted_trees import BoostedTrees, encode_trees, encode_without_covers, make_column_sampler
+from hansa.learners.boosting.boosted_trees import (
+    BoostedTrees,
+    append_trees,
+    encode_trees,
+    encode_without_covers,
+    make_column_sampler,
+)
 from hansa.learners.boosting.covers import estimate_cover
 from hansa.learners.boosting.external_trees import GrowsTrees
 from hansa.learners.boosting.gradient_boosting import Trees
@@ -383,7 +389,7 @@ class _Server:
                 round=state.round + 1,
             )
         state = replaced(state, sums=task.round, parties=parties)
-        return (encode_trees(replace(model, trees=[*model.trees, *trees])) if trees else None), state
+        return (append_trees(state.params, model, trees) if trees else None), state
 
     async def _grow_round(self, state: GroveState) -> tuple[Params | None, GroveState]:
         """Run a boosting round; return the new model and state. The model is None if a dropout forces a restart."""
@@ -431,7 +437,7 @@ class _Server:
             growing = [frontier.tree(learner.learning_rate / learner.forest) for frontier in frontiers]
         if model.loss == "absolute_error":
             return await self._refit_medians(state, model, growing)
-        return encode_trees(replace(model, trees=[*model.trees, *growing])), state
+        return append_trees(state.params, model, growing), state
 
     async def _compute_hazards(self, state: GroveState, grown: Params) -> tuple[Tensor | None, GroveState]:
         """Return the ``hazards`` of a :class:`LeafTask` (None after a dropout), and the new state."""
@@ -464,7 +470,7 @@ class _Server:
         values = (search.found * is_filled)[:, 0] * setup.spread * self.learner.learning_rate / self.learner.forest
         for (index, node), value in zip(leaves.tolist(), values.tolist(), strict=True):
             trees[index].value[node] = value
-        return encode_trees(replace(model, trees=[*model.trees, *trees])), state
+        return append_trees(state.params, model, trees), state
 
     def _histogram_size(self, model: Trees) -> int:
         """Return the number of histogram entries per leaf."""

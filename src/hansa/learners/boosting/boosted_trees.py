@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from itertools import pairwise
 from typing import ClassVar, Final, final
 
 import numpy as np
@@ -24,8 +23,11 @@ from hansa.learners.boosting.binning import Bins
 from hansa.learners.boosting.gradient_boosting import Trees
 from hansa.learners.boosting.grower import Growth, Limits, Tree, grow_tree, quantize, refit_medians
 from hansa.learners.boosting.losses import LOSS_NAMES, LOSSES, LossName, check_numeric_targets, get_max_step
+from hansa.learners.boosting.packed_trees import PackedTrees, ScoreCache
 from hansa.learners.boosting.weighted_metrics import measure_weighted, require_weighted
 from hansa.learners.loss_checks import infer_class_count
+
+_SCORES: Final = ScoreCache()
 
 
 @final
@@ -152,7 +154,8 @@ class BoostedTrees:
         """Return the mean ``loss``, and the metrics: by default ``accuracy``, ``mse`` and ``mae``, or ``c_index``."""
         trees, weights = self.trees(params), get_weights(data)
         y = self.targets(len(trees.start), data)
-        scores, loss = trees.scores(data.x), LOSSES[trees.loss]
+        packed, loss = PackedTrees(params, trees.bins.count), LOSSES[trees.loss]
+        scores = _SCORES.score(packed, trees.start, trees.bins.codes(data.x))
         if data.weights is None:
             metrics = measures.measure(self._resolve_metrics(), y, loss.inverse_link(scores), numbers=self.numbers)
         elif weights.any():
@@ -273,6 +276,14 @@ def encode_trees(trees: Trees) -> Params:
     return Params.of(tensors, dtype="float64")
 
 
+def append_trees(params: Params, model: Trees, trees: Sequence[Tree]) -> Params:
+    """Return the encoded ensemble ``params``, which decodes to ``model``, with more trees."""
+    added = encode_trees(replace(model, trees=trees))
+    tensors = {name: np.concatenate([params[name], added[name]]) for name in params.layout.names[2:]}
+    tensors["ends"][len(model.trees) :] += len(params["column"])
+    return Params.of({"edges": params["edges"], "start": params["start"], **tensors}, dtype="float64")
+
+
 def encode_without_covers(model: Trees, trees: Sequence[Tree]) -> Params:
     """Encode some of a model's trees for another party, without the row counts and Hessian sums of their nodes."""
     return encode_trees(replace(model, trees=[replace(tree, cover=None) for tree in trees]))
@@ -297,24 +308,8 @@ def decode_trees(params: Params, loss: LossName) -> Trees:
     edges, start = params["edges"], params["start"]
     has_covers = "cover" in params.layout.names
     bins = Bins(edges.shape[1] + 2, tuple(edges), float32=not has_covers)
-    cover = params["cover"] if has_covers else np.zeros((0, 2))
-    column, child = (params[name].astype(np.int32) for name in ("column", "child"))
-    left = np.unpackbits(params["left"].astype(np.uint8), axis=1, count=bins.count).astype(np.bool_)
-    ends = params["ends"].astype(np.int64).tolist()
-    trees = [
-        Tree(
-            column[first:last],
-            left[first:last],
-            child[first:last],
-            params["value"][first:last],
-            params["gain"][first:last],
-            cover[first:last] if cover[first:last].any() else None,
-        )
-        for first, last in pairwise([0, *ends])
-    ]
-    if sum(len(tree.column) for tree in trees) != len(column) or not all(
-        _is_well_formed(tree, len(edges)) for tree in trees
-    ):
+    trees = PackedTrees(params, bins.count)
+    if not trees.is_well_formed(len(edges)):
         raise ConfigError(_INVALID_PARAMS)
     name = loss if loss != "log_loss" else "logistic" if len(start) == 1 else "softmax"
     return Trees(name, bins, start, trees)
@@ -332,10 +327,3 @@ def _has_valid_layout(layout: Layout) -> bool:
         return False
     (columns, edges), (outputs,), _, *nodes, (_, width) = shapes
     return bool(columns and outputs) and len({shape[0] for shape in nodes}) == 1 and width == -(-(edges + 2) // 8)
-
-
-def _is_well_formed(tree: Tree, columns: int) -> bool:
-    """Return whether every path reaches a leaf: each split tests an existing feature and points to later nodes."""
-    count, inner = len(tree.column), tree.column >= 0
-    valid = (tree.child > np.arange(count)) & (tree.child < count - 1) & (tree.column < columns)
-    return count > 0 and bool(valid[inner].all())

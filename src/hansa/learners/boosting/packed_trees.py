@@ -1,0 +1,89 @@
+"""The trees of an encoded ensemble, unpacked on demand, so that a boosting round does not pay for all earlier ones."""
+
+from __future__ import annotations
+
+import threading
+from collections import OrderedDict
+from collections.abc import Sequence
+from hashlib import sha256
+from typing import Final, final, overload
+
+import numpy as np
+
+from hansa.core.params import Params
+from hansa.core.tensor import Array
+from hansa.learners.boosting.grower import Tree
+
+_CACHE_BYTES: Final = 64 << 20
+_CACHE_ENTRIES: Final = 1024
+
+
+@final
+class PackedTrees(Sequence[Tree]):
+    """A view of the trees in the result of :func:`~hansa.learners.boosting.boosted_trees.encode_trees`."""
+
+    def __init__(self, params: Params, bins: int) -> None:
+        self._bins, self._offsets = bins, np.append(0, params["ends"].astype(np.int64))
+        self._column, self._child = (params[name].astype(np.int32) for name in ("column", "child"))
+        self._left, self._value, self._gain = params["left"], params["value"], params["gain"]
+        self._cover = params["cover"] if "cover" in params.layout.names else np.zeros((0, 2))
+
+    def __len__(self) -> int:
+        return len(self._offsets) - 1
+
+    @overload
+    def __getitem__(self, index: int) -> Tree: ...
+    @overload
+    def __getitem__(self, index: slice) -> list[Tree]: ...
+    def __getitem__(self, index: int | slice) -> Tree | list[Tree]:
+        if isinstance(index, slice):
+            return [self[number] for number in range(len(self))[index]]
+        number = range(len(self))[index]
+        nodes = slice(*self._offsets[number : number + 2])
+        left = np.unpackbits(self._left[nodes].astype(np.uint8), axis=1, count=self._bins).view(np.bool_)
+        cover = self._cover[nodes] if self._cover[nodes].any() else None
+        return Tree(self._column[nodes], left, self._child[nodes], self._value[nodes], self._gain[nodes], cover)
+
+    def is_well_formed(self, columns: int) -> bool:
+        """Return whether every path reaches a leaf: each split tests an existing feature and points to later nodes."""
+        sizes = np.diff(self._offsets)
+        if self._offsets[-1] != len(self._column) or ((sizes <= 0) | (sizes > len(self._column))).any():
+            return False
+        node = np.arange(len(self._column)) - np.repeat(self._offsets[:-1], sizes)
+        valid = (self._child > node) & (self._child < np.repeat(sizes, sizes) - 1) & (self._column < columns)
+        return bool(valid[self._column >= 0].all())
+
+    def digest(self, count: int) -> bytes:
+        """Return a hash of all that determines the predictions of the first ``count`` trees."""
+        end, digest = self._offsets[count], sha256(self._offsets[: count + 1].tobytes())
+        for array in (self._column[:end], self._child[:end], self._value[:end], self._left[:end].astype(np.uint8)):
+            digest.update(array.tobytes())
+        return digest.digest()
+
+
+@final
+class ScoreCache:
+    """The raw scores of recently evaluated rows, to which the next evaluation adds only the new trees.
+
+    Rows and trees are recognized by their content, and trees are added in order, so a hit changes no bit of the result.
+    """
+
+    def __init__(self) -> None:
+        self._entries = OrderedDict[bytes, tuple[int, bytes, Array]]()
+        self._lock = threading.Lock()
+
+    def score(self, trees: PackedTrees, start: Array, codes: Array) -> Array:
+        """Return the raw scores, shape (rows, outputs), from base scores and bin indices of shape (columns, rows)."""
+        key = sha256(repr((start.tolist(), codes.shape, codes.dtype.str)).encode() + codes.tobytes()).digest()
+        with self._lock:
+            count, digest, scores = self._entries.pop(key, (0, b"", start))
+        if count > len(trees) or digest != trees.digest(count):
+            count, scores = 0, np.tile(start, (codes.shape[1], 1))
+        for index, tree in enumerate(trees[count:], count):
+            scores[:, index % len(start)] += tree.value[tree.leaves(codes)]
+        with self._lock:
+            self._entries[key] = len(trees), trees.digest(len(trees)), scores.copy()
+            held = sum(entry[2].nbytes for entry in self._entries.values())
+            while len(self._entries) > _CACHE_ENTRIES or (held > _CACHE_BYTES and len(self._entries) > 1):
+                held -= self._entries.popitem(last=False)[1][2].nbytes
+        return scores
