@@ -1,7 +1,8 @@
 """simulation/scheduler: the simulator's overhead per sampled client, with a no-op learner.
 
-Everything but training is real: invitation, coroutine, data, compute effect, contribution, norm, mean and server step.
-The baseline is the bare sum. The second row counts live objects, to show that finished clients leak none.
+Everything but training is real: sampling, invitation, data, key, contribution, log, validation, mean and server step.
+The baseline is the bare sum. The first row is the default, a vectorized round. The second runs one coroutine per client,
+as faults, client state or secure aggregation require. The third counts live objects, to show that clients leak none.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from statistics import median
 from time import process_time
+from typing import Any
 
 import numpy as np
 
@@ -67,7 +69,14 @@ _SCALARS = {"loss": 0.0, "steps": 2.0}
 def measure(size: Size) -> Figures:
     """Measure the overhead per client, in microseconds."""
     use_one_thread()
-    cohort, block, warm = size.of(COHORT, 4), size.of(50, 2), size.of(50, 1)
+    vectorized, held = _measure_case("simulation/scheduler", size.of(50, 2), size)
+    # Recording one client's view turns vectorization off.
+    coroutines, _ = _measure_case("simulation/scheduler/coroutines", size.of(10, 2), size, record=["client-0"])
+    return [vectorized, coroutines, held]
+
+
+def _measure_case(name: str, block: int, size: Size, **settings: Any) -> Figures:
+    cohort, warm = size.of(COHORT, 4), size.of(50, 1)
     data, model = digits(size.of(1000, 20)), np.zeros(SIZE, np.float32)
     seconds: list[float] = []
     object_counts: list[int] = []
@@ -86,13 +95,11 @@ def measure(size: Size) -> Figures:
     timer = BlockTimer(block, warm, loop)
     rounds = warm + block * size.of(15, 2)
     protocol = hs.FedAvg(rounds=rounds, cohort=cohort, evaluation=NO_EVALUATION)
-    run_simulation(hs.Plan(protocol=protocol, learner=Idle(), aggregation=hs.mean()), data, timer)
+    run_simulation(hs.Plan(protocol=protocol, learner=Idle(), aggregation=hs.mean()), data, timer, **settings)
     micro = 1e6 / cohort
     reference = "bare sum loop"
     return [
-        Figure(
-            "simulation/scheduler", timer.seconds_per_round * micro, "µs/client", reference, median(seconds) * micro
-        ),
+        Figure(name, timer.seconds_per_round * micro, "µs/client", reference, median(seconds) * micro),
         Figure(
             "simulation/scheduler/held",
             object_counts[-1],

@@ -119,6 +119,14 @@ def pytest_collection_finish() -> None:
     gc.enable()
 
 
+@pytest.fixture(scope="session", autouse=True)
+def offload_every_batch() -> Generator[None]:
+    """Send every batch to the workers, if a run has any. The tests' batches are so small that none would go otherwise."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("hansa.simulation.engine.placement.Placement.should_offload", lambda *_, **__: True)
+        yield
+
+
 @pytest.fixture(scope="session")
 def real_data() -> Callable[[str], Path]:
     """Return a function that finds a real data set's folder by name, and skips the test if it is missing."""

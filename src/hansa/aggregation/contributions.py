@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
+from itertools import chain
 from typing import Any, Final, Literal, Protocol, TypeAlias
 
 import numpy as np
 
-from hansa.core.message import check_scalar_count
+from hansa.core.message import MAX_SCALAR_NAME_LENGTH, MAX_SCALARS, check_scalar_count
+from hansa.core.params import Layout
 from hansa.core.party import Party
 from hansa.core.patterns.phase import Arrived, at_least, gather
 from hansa.core.protocol import CollectRequest, Numbered, RoundContext
@@ -65,14 +67,18 @@ async def send_contribution(
     """Send a client's update: the client's side of :func:`collect_contributions`."""
     if isinstance(value, Encoded):
         await me.send(to, Coded(occasion.round, dict(value.parts), value.weight, value.scalars))
-        return
+    else:
+        await me.send(to, make_contribution(occasion.round, occasion.params.layout, value))
+
+
+def make_contribution(round: int, layout: Layout, value: Update | Bounded | Randomized) -> Contribution:
+    """Return the message that carries an unencoded update, in the model's wire dtype."""
     update = value if isinstance(value, Update) else value.update
-    half = HALF_DTYPES.get(occasion.params.layout.dtype)
+    half = HALF_DTYPES.get(layout.dtype)
     delta = update.delta if half is None else update.delta.cast(half)
     if half is not None and isinstance(value, Bounded) and delta.rows is None:  # a lazy row is checked unrounded
-        layout = occasion.params.layout
         delta = _shrink_to_bound(delta, value.bound, delta.shape[0] - (layout.size - layout.trained))
-    await me.send(to, Contribution(occasion.round, delta, update.weight, update.scalars))
+    return Contribution(round, delta, update.weight, update.scalars)
 
 
 def _shrink_to_bound(delta: Tensor, bound: float, trained: int) -> Tensor:
@@ -99,21 +105,28 @@ class ContributionSink(Protocol):
 
 
 async def collect_contributions(
-    me: Party, gathering: CollectRequest, weights: Weights, sink: ContributionSink
+    me: Party,
+    gathering: CollectRequest,
+    weights: Weights,
+    sink: ContributionSink,
+    *,
+    add_rows: Callable[[Sequence[Contribution], Sequence[float]], None] | None = None,
 ) -> Arrived:
     """Add each valid contribution to ``sink`` as it arrives; return the contributors and the rejection reasons.
+
+    ``add_rows``, if given, replaces the calls to ``sink`` for valid rows of one simulator batch, with their weights.
 
     Raises:
         QuorumNotReached: fewer clients than the quorum contributed by the deadline.
     """
     rounds, codec = dict(gathering.invited), gathering.read
-    validator = _UpdateValidator(gathering)
+    validator, required = _UpdateValidator(gathering), () if gathering.occasion is None else gathering.occasion.scalars
 
     def take(sender: str, message: Contribution | Coded) -> str | None:
         try:
             if codec is not None or isinstance(message, Coded):
                 message = _decode(message, gathering)
-            _check_scalars(message, () if gathering.occasion is None else gathering.occasion.scalars)
+            _check_scalars(message, required)
             if message.is_model:
                 validator.check_model(message.delta)
             else:
@@ -127,9 +140,22 @@ async def collect_contributions(
             gathering.seen[sender,] = (message.delta.array, weight)
         return None
 
+    def take_all(senders: Sequence[str], messages: Sequence[Contribution]) -> bool:
+        if add_rows is None or codec is not None or gathering.factor is not None or gathering.seen is not None:
+            return False
+        reported = [message.weight for message in messages]
+        if not (isinstance(weights, str) or all(sender in weights for sender in senders)):
+            return False
+        if not _are_valid_reports(messages, reported, required) or not validator.are_valid_rows(messages):
+            return False
+        if weights != "examples":
+            reported = [get_weight(weights, sender, 0.0) for sender in senders]
+        add_rows(messages, reported)
+        return True
+
     kind: Any = Contribution if codec is None else Coded
     arrived = await gather(me, kind, rounds, round=rounds, until=gathering.deadline, take=take, enough=gathering.enough,
-                           after=sink.settled, has_quorum=at_least(gathering.quorum))  # fmt: skip
+                           after=sink.settled, has_quorum=at_least(gathering.quorum), take_all=take_all)  # fmt: skip
     if len(arrived.parties) < max(gathering.quorum, 0 if gathering.fixed else 1):  # an empty mean is undefined
         waiting = {party: rounds[party] for party in arrived.silent}
         raise make_quorum_error(me, gathering, list(arrived.parties), waiting, arrived.refused)
@@ -182,6 +208,20 @@ def _check_scalars(message: Contribution, required: Sequence[str]) -> None:
             raise MessageError(f"a value of {message.scalars[name]} for '{name}'")
 
 
+def _are_valid_reports(messages: Sequence[Contribution], weights: Sequence[float], required: Sequence[str]) -> bool:
+    """Return True only if :func:`_check_scalars` accepts every message. Near a limit it may return False regardless."""
+    tables = [message.scalars for message in messages]
+    names = set(chain.from_iterable(tables))
+    if len(names) > MAX_SCALARS or max(map(len, names), default=0) > MAX_SCALAR_NAME_LENGTH:
+        return False
+    # An L2 norm bounds every magnitude and, unlike max, propagates NaN.
+    if not (math.hypot(*weights) <= MAX_WEIGHT / 2 and min(weights) > 0):
+        return False
+    if not math.hypot(*[value for table in tables for value in table.values()]) <= _MAX_SCALAR / 2:
+        return False
+    return not any(table.get(name, 0.0) < 0 for name in required if name != "loss" for table in tables)
+
+
 class _UpdateValidator:
     """Validates the updates of one round, computing the norms of each simulator batch only once."""
 
@@ -219,6 +259,22 @@ class _UpdateValidator:
         if not math.isfinite(norm):
             raise MessageError(_describe_invalid(delta))
         raise MessageError(f"an update of norm {norm:.6g}, above the bound {self.bound:g} of the plan")
+
+    def are_valid_rows(self, messages: Sequence[Contribution]) -> bool:
+        """Return whether the messages hold updates that are rows of one batch and that :meth:`check` accepts."""
+        rows = messages[0].delta.rows
+        if rows is None:
+            return False
+        try:
+            self.check(messages[0].delta)
+        except MessageError:
+            return False
+        norms, limit = self.norms, self.max_norm
+        for message in messages:
+            delta = message.delta
+            if message.is_model or delta.rows is not rows or not -limit <= delta.scale * norms[delta.index] <= limit:
+                return False
+        return True
 
     def check_model(self, model: Tensor) -> None:
         """Validate a trained model. It is never summed, so its norm is not limited.

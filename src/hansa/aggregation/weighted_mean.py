@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from itertools import chain
 from typing import Any, ClassVar, Final, TypeVar, final
 
 import numpy as np
@@ -104,7 +105,7 @@ class Averaging(Stage, Aggregation[U, Mean[U]]):
     async def collect(self, me: Party, gathering: CollectRequest, memory: StageState) -> Collected[Mean[U]]:
         client_weight = 1.0 / gathering.cohort if gathering.fixed and self.uniform else None
         summation = Summation(gathering.invited)
-        arrived = await collect_contributions(me, gathering, self.weights, summation)
+        arrived = await collect_contributions(me, gathering, self.weights, summation, add_rows=summation.add_rows)
         if summation.model is not None:
             return Collected(summation.model, list(arrived.parties), arrived.refused)
         if not arrived.parties:  # an empty sum is zero, and the DP noise hides that it is empty
@@ -171,7 +172,6 @@ class Summation:
         # Each contribution's weight and scalars, in summation order.
         self._reports: list[tuple[float, Mapping[str, float]]] = []
         self._batches: dict[int, _Batch] = {}
-        self._batch: _Batch | None = None
         # Partial sums in flight in other processes, in summation order.
         self._pending: deque[Callable[[], Array]] = deque()
         # The unscaled sum of the arrays so far, while all have the same factor.
@@ -193,17 +193,28 @@ class Summation:
             self._buffered[sender] = (message, weight, factor)
             return
         self._reports.append((weight, message.scalars))
-        batch = self._batch
-        if batch is None or batch.rows is not rows:
-            batch = self._batches.get(id(rows))
-            if batch is None:
-                batch = self._batches[id(rows)] = _Batch(rows)
-            self._batch = batch
+        batch = self._batches.get(id(rows)) or self._open_batch(rows)
         batch.coefficients[delta.index] += weight * factor * delta.scale
         batch.remaining -= 1
         if not batch.remaining:
-            self._batch = None
             self._sum_batch(id(rows))
+
+    def add_rows(self, messages: Sequence[Contribution], weights: Sequence[float]) -> None:
+        """Add contributions that are distinct rows of one batch, as :meth:`add` does with a factor of 1."""
+        rows = messages[0].delta.rows
+        assert rows is not None
+        batch = self._batches.get(id(rows)) or self._open_batch(rows)
+        coefficients = batch.coefficients
+        for message, weight in zip(messages, weights, strict=True):
+            coefficients[message.delta.index] += weight * message.delta.scale
+        self._reports += zip(weights, [message.scalars for message in messages], strict=True)
+        batch.remaining -= len(messages)
+        if not batch.remaining:
+            self._sum_batch(id(rows))
+
+    def _open_batch(self, rows: Rows) -> _Batch:
+        batch = self._batches[id(rows)] = _Batch(rows)
+        return batch
 
     def settled(self, sender: str, used: bool) -> None:
         """Add the buffered arrays that are next in order, skipping a client whose response was rejected."""
@@ -218,9 +229,8 @@ class Summation:
         Raises:
             NonFinite: the sum overflowed.
         """
-        self._order = deque(name for name in self._order if name in self._buffered)
+        self._order = deque([name for name in self._order if name in self._buffered])
         self._advance()
-        self._batch = None
         for key in list(self._batches):
             self._sum_batch(key)
         self._flush_unscaled()
@@ -251,6 +261,7 @@ class Summation:
             self._pending.append(rows.begin_sum(coefficients))
             self._drain(_MAX_IN_FLIGHT)
         else:
+            self._drain(0)  # the order of the sum must not depend on where each batch ran
             self._add(rows.weighted_sum(coefficients))
 
     def _drain(self, max_pending: int) -> None:
@@ -315,12 +326,10 @@ def average_scalars(reports: Sequence[tuple[float, Mapping[str, float]]]) -> tup
     """
     # Not `sum`: it uses compensated summation only in some Python versions, so results would differ between them.
     total = 0.0
-    names: dict[str, float] = {}
-    for weight, scalars in reports:
+    for weight, _ in reports:
         total += weight
-        names.update(scalars)
     means = {}
-    for name in names:
+    for name in dict.fromkeys(chain.from_iterable([scalars for _, scalars in reports])):
         weighted_sum = weights = 0.0
         for weight, scalars in reports:
             if name in scalars:

@@ -145,6 +145,17 @@ def wire_size(message: Message) -> int:
     return -(-head // _ALIGN) * _ALIGN + tensors
 
 
+def list_wire_sizes(messages: Iterable[Message]) -> list[int]:
+    """Return the :func:`wire_size` of each message."""
+    sizer, sizes = _Sizer(), []
+    encode_body = sizer.encoder.encode
+    for message in messages:
+        sizer.tensors = 0
+        head = _HEADER_SIZE + len(message.tag) + len(encode_body(message))
+        sizes.append(-(-head // _ALIGN) * _ALIGN + sizer.tensors)
+    return sizes
+
+
 @overload
 def decode(frame: Frame, kinds: type[M], max_bytes: int = MAX_FRAME, own: bool = False) -> M: ...
 @overload

@@ -55,6 +55,18 @@ def format_senders(senders: Senders) -> str:
     return f" from {senders if isinstance(senders, str) else ' or '.join(sorted(senders))}"
 
 
+class BatchReceiver(Protocol):
+    """The body of a receive loop, in a form that can consume several messages in one call."""
+
+    def awaits_all(self, senders: Sequence[str]) -> bool:
+        """Return whether the program only consumes messages, with no other effect, until each sender has sent one."""
+        ...
+
+    def take_many(self, senders: Sequence[str], messages: Sequence[Message]) -> bool:
+        """Consume the messages as the loop would, if it would then receive again; else return False and change nothing."""
+        ...
+
+
 class Party(ABC):
     """One member of a federation, as seen by its own program.
 
@@ -89,6 +101,11 @@ class Party(ABC):
     @abstractmethod
     def send(self, to: str, message: Message) -> Awaitable[None]:
         """Send one message to the party named ``to``."""
+
+    async def send_many(self, parties: Iterable[str], message: Message) -> None:
+        """Send the same message to each of ``parties``, in order."""
+        for party in parties:
+            await self.send(party, message)
 
     @overload
     def recv(
@@ -128,6 +145,12 @@ class Party(ABC):
         Raises:
             DeadlineExpired: no matching message arrived before the timeout.
         """
+
+    def recv_batched(
+        self, kind: tuple[type[M], type[N]], *, within: float, receiver: BatchReceiver
+    ) -> Awaitable[tuple[str, M | N]]:
+        """Receive like :meth:`recv`. While it waits, a simulator may pass earlier messages to ``receiver`` in batches."""
+        return self.recv(kind, within=within)
 
     @abstractmethod
     def compute(self, function: Callable[..., R], *arguments: object) -> Awaitable[R]:
@@ -301,8 +324,7 @@ def fit_key(me: Party, learner: Learner, round: int) -> Key:
 
 async def broadcast(me: Party, parties: Iterable[str], message: Message) -> None:
     """Send the same message to each of ``parties``."""
-    for party in parties:
-        await me.send(party, message)
+    await me.send_many(parties, message)
 
 
 @final

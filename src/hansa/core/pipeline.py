@@ -16,6 +16,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 from itertools import accumulate
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, TypeVar, final, overload
 
@@ -25,7 +26,7 @@ from msgspec import structs
 from hansa.core.message import Message
 from hansa.core.params import Layout
 from hansa.core.party import Party
-from hansa.core.privacy.events import Local, Mechanism, PoissonSampled, SampledWithoutReplacement
+from hansa.core.privacy.events import Local, PoissonSampled, SampledWithoutReplacement, is_mechanism
 from hansa.core.protocol import (
     NOTHING,
     OWNER,
@@ -50,7 +51,6 @@ D = TypeVar("D")
 E = TypeVar("E")
 V = TypeVar("V", Update, Bounded)
 W = TypeVar("W", Update, Bounded, Randomized)
-
 
 _MAX_BYTES_PER_ELEMENT: Final = 16
 """The maximum size of an encoded update, in bytes per element."""
@@ -312,12 +312,12 @@ class Pipeline(Aggregation[Any, Any]):
     def __post_init__(self) -> None:
         assert sum(isinstance(part, Aggregation) for part in self.parts) == 1
 
-    @property
+    @cached_property
     def place(self) -> int:
         """The index of the aggregation."""
         return next(index for index, part in enumerate(self.parts) if isinstance(part, Aggregation))
 
-    @property
+    @cached_property
     def core(self) -> Aggregation[Any, Any]:
         """The aggregation itself."""
         return self.parts[self.place]
@@ -428,11 +428,11 @@ class Pipeline(Aggregation[Any, Any]):
         self._check_quorum(me, occasion)
         occasion = self._with_cohort(me, me.name, occasion)
         state, statistics = dict[str, Tensor](), occasion.params.layout.size - occasion.params.layout.trained
-        if any(isinstance(stage, Mechanism) for stage in self.parts):
+        if any(map(is_mechanism, self.parts)):
             value = sanitize_update(value, occasion.scalars)
         for index, stage in enumerate(self.parts[: self.place]):
             context = _make_context(me, occasion, index, self.core.count_honest(occasion))
-            if isinstance(value, Bounded) and isinstance(stage, Mechanism):
+            if isinstance(value, Bounded) and is_mechanism(stage):
                 value = reclip_half(value, statistics)
             value, substate = stage.on_client(value, context, get_stage_state(memory, index))
             state |= prefix_stage_state(index, substate)
@@ -586,7 +586,7 @@ def stages(pipeline: Any) -> list[Any]:
 
 def adds_aggregate_noise(aggregation: Aggregation[Any, Any]) -> bool:
     """Return whether a stage adds central or distributed DP noise, as opposed to local noise or none."""
-    releases = [stage.guarantee() for stage in stages(aggregation) if isinstance(stage, Mechanism)]
+    releases = [stage.guarantee() for stage in stages(aggregation) if is_mechanism(stage)]
     return any(not isinstance(release, Local) for release in releases)
 
 
@@ -595,6 +595,6 @@ def needs_secret_cohorts(terms: Terms, aggregation: Aggregation[Any, Any], popul
     if aggregation.hides:  # the participants of secure aggregation know each other
         return False
     round_terms = structs.replace(terms, rounds=None)
-    mechanisms = [stage for stage in stages(aggregation) if isinstance(stage, Mechanism)]
+    mechanisms = [stage for stage in stages(aggregation) if is_mechanism(stage)]
     events = [round_terms.event(stage.guarantee(), population) for stage in mechanisms]
     return any(isinstance(event, PoissonSampled | SampledWithoutReplacement) for event in events)

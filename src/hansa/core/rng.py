@@ -7,7 +7,7 @@ depend on earlier draws. Secret randomness (masks, cryptographic keys, DP noise)
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from hashlib import blake2b
 from typing import Any, final
 
@@ -72,6 +72,20 @@ class Key(msgspec.Struct, frozen=True, gc=False):
         """Derive the child key for ``label`` and ``indices``."""
         text = f"{label}\0{indices}" if indices else label
         return Key(blake2b(text.encode(), digest_size=len(self.digest), key=self.digest).digest())
+
+    def derive_children(self, prefixes: Iterable[str], label: str, *indices: int) -> list[Key]:
+        """Return ``child(prefix + label, *indices)`` for each prefix.
+
+        >>> Key.root(7).derive_children(["a", "b"], "/fit", 3)[1] == Key.root(7).child("b/fit", 3)
+        True
+        """
+        suffix = f"{label}\0{indices}" if indices else label
+        keyed, children = blake2b(digest_size=len(self.digest), key=self.digest), []
+        for prefix in prefixes:
+            hasher = keyed.copy()
+            hasher.update((prefix + suffix).encode())
+            children.append(Key(hasher.digest()))
+        return children
 
     def generator(self) -> np.random.Generator:
         """Return a NumPy generator (Philox) that starts at this key."""

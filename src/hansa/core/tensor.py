@@ -121,7 +121,9 @@ class Dense(Rows):
 
     def finite(self) -> npt.NDArray[np.bool_]:
         if self._finite is None:
-            if self.size > _BLOCK_SIZE and self.size not in self._norms:
+            if self.size not in self._norms and self.matrix.flags.c_contiguous and _is_far_below_limit(self.matrix):
+                self._finite = np.ones(self.count, np.bool_)
+            elif self.size > _BLOCK_SIZE and self.size not in self._norms:
                 self._finite = np.array([_is_finite(row) for row in self.matrix])
             else:
                 self._finite = self.norms() <= MAX_NORM
@@ -318,6 +320,13 @@ def all_finite(array: Array) -> bool:
         if math.isfinite(np.dot(flat, flat)):
             return True
     return all(np.isfinite(flat[start : start + _BLOCK_SIZE]).all() for start in range(0, flat.size, _BLOCK_SIZE))
+
+
+def _is_far_below_limit(matrix: Array) -> bool:
+    """Return whether the Frobenius norm is so far below :data:`MAX_NORM` that, despite rounding, no row exceeds it."""
+    flat = matrix.ravel()
+    with np.errstate(over="ignore", invalid="ignore"):
+        return flat.dtype.kind == "f" and float(np.dot(flat, flat)) <= MAX_NORM
 
 
 def _is_finite(flat: Array) -> bool:

@@ -112,6 +112,10 @@ class FederatedData(ABC):
     def shard(self, party: int) -> Shard:
         """Return the data of one party; the examples' ``ref`` is (party, 0) for training and (party, 1) for test."""
 
+    def list_train(self, parties: Sequence[int]) -> list[Examples]:
+        """Return the training examples of several parties."""
+        return [self.shard(party).train for party in parties]
+
     @property
     @abstractmethod
     def sizes(self) -> npt.NDArray[np.int64]:
@@ -223,6 +227,15 @@ class Packed(FederatedData):
             classes=self.classes,
             mixed_by=self.mixed_by,
         )
+
+    def list_train(self, parties: Sequence[int]) -> list[Examples]:
+        if not parties or min(parties) < 0 or max(parties) >= len(self.train):
+            return super().list_train(parties)
+        indices = np.array(parties)
+        starts = self.offsets[indices]
+        x, y, rows, weights = self.x, self.y, self.rows, self.weights
+        bounds = zip(parties, starts.tolist(), (starts + self.train[indices]).tolist(), strict=True)
+        return [Examples(x, y, rows[start:end], (party, TRAIN), None, weights) for party, start, end in bounds]
 
     @cached_property
     def sizes(self) -> npt.NDArray[np.int64]:

@@ -70,6 +70,10 @@ class Federation:
         shard = self.data[role].shard(index) if role in self.data else self.central
         return shard if self.public is None else replace(shard, public=self.public)
 
+    def list_train(self, role: str, indices: Sequence[int]) -> Sequence[Examples]:
+        """Return the training examples of the parties at ``indices`` in a role's roster."""
+        return self.data[role].list_train(indices) if role in self.data else [self.central.train] * len(indices)
+
 
 def build_federation(
     plan: Plan,

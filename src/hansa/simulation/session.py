@@ -55,6 +55,7 @@ from hansa.simulation.engine import checkpoint
 from hansa.simulation.engine.batching import Batching
 from hansa.simulation.engine.message_log import MessageLog
 from hansa.simulation.engine.network import Devices, FaultPlan, Network
+from hansa.simulation.engine.placement import Placement
 from hansa.simulation.engine.scheduler import Failure, Scheduler
 from hansa.simulation.fingerprint import STOPPING, fingerprint
 from hansa.simulation.model_files import defer_signature, write_classification, write_models
@@ -128,6 +129,7 @@ class Session:
         self.provenance = Provenance()
         if self.folder is not None:
             self.trackers = [self.folder, *self.trackers]
+        self.batch_trackers = [tracker for tracker in self.trackers if isinstance(tracker, BatchTracker)]
 
     def run(self, resume: bool) -> Run:
         if not self.settings.on and "learner" in self.plan.protocol.uses:  # Ray's driver needs no GPU
@@ -167,7 +169,11 @@ class Session:
             warnings.warn(_NO_FORK.format(reason), RuntimeWarning, stacklevel=1)
         try:
             with limit_threads(threads):
-                batching = Batching(learner, pool, detach=detach, on_batch=self._on_batch if self.trackers else None)
+                # Ray's driver may lack the workers' GPUs and memory, so it never trains in their place.
+                placement = None if pool is None or settings.on else Placement()
+                batching = Batching(
+                    learner, pool, detach, self._on_batch if self.trackers else None, placement=placement
+                )
                 scheduler = self.scheduler = self._build_scheduler(roles, role_data, batching, network)
                 first_round = self._restore(scheduler) if resume else self._queue_owner_requests(scheduler)
                 self._begin(first_round)
@@ -208,6 +214,7 @@ class Session:
             amnesia=self.amnesia,
             snapshots=self.folder is not None and settings.checkpoint_every > 0,
             record=settings.record,
+            load_train=parties.list_train,
         )
 
     def _queue_owner_requests(self, scheduler: Scheduler) -> int:
@@ -375,9 +382,8 @@ class Session:
 
     def _on_batch(self, name: str, parties: int, start: int, end: int) -> None:
         self.phases[name] = self.phases.get(name, 0.0) + (end - start) / 1e9
-        for tracker in self.trackers:
-            if isinstance(tracker, BatchTracker):
-                tracker.batch(name, parties, start, end)
+        for tracker in self.batch_trackers:
+            tracker.batch(name, parties, start, end)
 
     def _on_save(self, party: str) -> None:
         every = self.settings.checkpoint_every

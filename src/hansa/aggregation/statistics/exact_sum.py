@@ -21,7 +21,7 @@ from hansa.core.params import Params
 from hansa.core.party import Party
 from hansa.core.pipeline import ClientStage, Pipeline, stages
 from hansa.core.pipeline_typing import is_verified
-from hansa.core.privacy.events import Mechanism
+from hansa.core.privacy.events import Mechanism, is_mechanism
 from hansa.core.protocol import NOTHING, Aggregation, CollectRequest, RoundContext, StageState
 from hansa.core.tensor import Array, Tensor
 from hansa.core.update import Mean, Noised, Update
@@ -30,7 +30,7 @@ from hansa.errors import ConfigError, DataError
 
 def is_noisy(aggregation: Aggregation[Any, Any]) -> bool:
     """Return whether the pipeline contains a DP mechanism."""
-    return any(isinstance(stage, Mechanism) for stage in stages(aggregation))
+    return any(map(is_mechanism, stages(aggregation)))
 
 
 def require_linear(name: str, aggregation: Aggregation[Any, Any]) -> None:

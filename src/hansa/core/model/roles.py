@@ -158,7 +158,7 @@ def make_layout(specs: Iterable[TensorSpec], frozen: bytes = b"") -> Layout:
 def has_local_tensors(learner: object) -> bool:
     """Return whether the learner's ``roles`` setting makes any tensor local."""
     patterns = getattr(learner, "roles", None)
-    return isinstance(patterns, Mapping) and "local" in patterns.values()
+    return patterns is not None and isinstance(patterns, Mapping) and "local" in patterns.values()
 
 
 def list_local(learner: object, layout: Layout) -> frozenset[str]:

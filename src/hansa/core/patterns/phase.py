@@ -5,8 +5,9 @@ from __future__ import annotations
 import math
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar, cast, final
 
+from hansa.core.message import Message
 from hansa.core.party import Party
 from hansa.core.protocol import Numbered, Withdraw
 from hansa.errors import DeadlineExpired
@@ -32,6 +33,36 @@ class Arrived:
     silent: tuple[str, ...]
 
 
+@final
+@dataclass(frozen=True, slots=True)
+class _Replies:
+    """The :class:`~hansa.core.party.BatchReceiver` of :func:`gather`, which shares that function's local state."""
+
+    kind: type[Numbered]
+    pending: dict[str, int]
+    parties: list[str]
+    offline: set[str]
+    limit: float
+    take_all: Callable[[Sequence[str], Sequence[Any]], bool]
+
+    def awaits_all(self, senders: Sequence[str]) -> bool:
+        distinct = set(senders)
+        fits = len(distinct) == len(senders) <= self.limit - len(self.parties)
+        return fits and not self.offline and self.pending.keys() >= distinct
+
+    def take_many(self, senders: Sequence[str], messages: Sequence[Message]) -> bool:
+        pending, replies = self.pending, cast(Sequence[Numbered], messages)
+        continues = len(senders) < min(len(pending), self.limit - len(self.parties))
+        if not continues or not self.awaits_all(senders) or {*map(type, messages)} != {self.kind}:
+            return False
+        if [reply.round for reply in replies] != [*map(pending.get, senders)] or not self.take_all(senders, replies):
+            return False
+        for sender in senders:
+            del pending[sender]
+        self.parties.extend(senders)
+        return True
+
+
 def at_least(count: int) -> Callable[[Sequence[str]], bool]:
     """Return the ``has_quorum`` argument of :func:`gather` for a quorum of ``count`` parties."""
     return lambda parties: len(parties) >= count
@@ -49,6 +80,7 @@ async def gather(
     after: Callable[[str, bool], None] | None = None,
     late: Callable[[str, int], Awaitable[None]] | None = None,
     has_quorum: Callable[[Sequence[str]], bool] | None = None,
+    take_all: Callable[[Sequence[str], Sequence[P]], bool] | None = None,
 ) -> Arrived:
     """Receive one reply from each party in ``waiting``.
 
@@ -67,20 +99,27 @@ async def gather(
         late: called with the sender and the round of each reply to an earlier round than the sender's pending one.
         has_quorum: whether valid replies from these parties suffice. Once they do, and all other parties are reported
             :data:`OFFLINE`, the phase ends and lists those as refused. Until then, an offline party may return and reply.
+        take_all: does the work of ``take`` and ``after`` for several replies if all are valid; otherwise it returns False
+            and changes nothing. It lets a simulator vectorize the round.
     """
-    pending = {party: round if isinstance(round, int) else round[party] for party in waiting}
+    pending = dict.fromkeys(waiting, round) if isinstance(round, int) else {party: round[party] for party in waiting}
     kinds = (kind, Withdraw)
     parties: list[str] = []
     refused: dict[str, str] = {}
     offline = set[str]()
 
-    def lacks_only_offline() -> bool:
-        return has_quorum is not None and len(offline) == len(pending) and has_quorum(parties)
-
     is_done, limit = (enough, math.inf) if callable(enough) else (None, math.inf if enough is None else enough)
-    while pending and len(parties) < limit and (is_done is None or not is_done()) and not lacks_only_offline():
+    receiver = None
+    if take_all is not None and is_done is None and late is None:
+        receiver = _Replies(kind, pending, parties, offline, limit, take_all)
+    while pending and len(parties) < limit and (is_done is None or not is_done()):
+        if offline and len(offline) == len(pending) and has_quorum is not None and has_quorum(parties):
+            break
         try:
-            sender, message = await me.recv(kinds, within=until - me.now())
+            if receiver is None:
+                sender, message = await me.recv(kinds, within=until - me.now())
+            else:
+                sender, message = await me.recv_batched(kinds, within=until - me.now(), receiver=receiver)
         except DeadlineExpired:
             break
         if pending.get(sender) != message.round:

@@ -14,7 +14,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Protocol, TypeAlias, final, runtime_checkable
+from typing import Protocol, TypeAlias, TypeGuard, final, runtime_checkable
 
 import numpy as np
 import numpy.typing as npt
@@ -233,3 +233,8 @@ class Mechanism(Protocol):
     def guarantee(self) -> Event:
         """Return the event of one release, before any sampling."""
         ...
+
+
+def is_mechanism(stage: object) -> TypeGuard[Mechanism]:
+    """Return ``isinstance(stage, Mechanism)``, which on a runtime protocol is too slow to call for every client."""
+    return getattr(stage, "guarantee", None) is not None

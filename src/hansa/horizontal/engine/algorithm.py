@@ -160,6 +160,17 @@ class Algorithm:
         """Whether clients have personalized models for some layout."""
         return self.personal is not None or self.layers is not _no_layers
 
+    @property
+    def trains_plainly(self) -> bool:
+        """Whether a client sends the result of one call to the learner's ``fit``, and has no state or personal layers."""
+        has_hooks = self.passes is not None or self.fit is not None or self.judges is not None
+        return not has_hooks and self.report is _default_report and self.layers is _no_layers
+
+    @property
+    def has_default_work(self) -> bool:
+        """Whether the local work depends on the round number alone."""
+        return self.work is _default_work
+
     def personalizes(self, layout: Layout) -> bool:
         """Return whether each client has a personalized model."""
         return self.personal is not None or bool(self.layers(layout))

@@ -5,23 +5,32 @@
 
 from __future__ import annotations
 
-from collections.abc import Coroutine, Mapping
-from typing import Any, Final
+from collections.abc import Coroutine, Mapping, Sequence
+from dataclasses import dataclass
+from functools import cached_property, partial
+from itertools import takewhile
+from typing import Any, Final, final
 
 import numpy as np
 from msgspec.structs import replace as replaced
 
 from hansa.aggregation.buffers import needs_bounded_buffers, require_constant_buffers, zero_buffers
+from hansa.aggregation.clipping import Clip, clip_update
 from hansa.aggregation.compression.downlink import Change, apply_changes
+from hansa.aggregation.contributions import Contribution, make_contribution
 from hansa.aggregation.dp.failures import conceal_failure
+from hansa.aggregation.robust.rule import Rule
 from hansa.aggregation.statistics.exact_sum import is_noisy
+from hansa.aggregation.weighted_mean import Averaging
 from hansa.core.examples import Examples
 from hansa.core.learner import Learner, has_local_statistics, uses_dp_sgd
 from hansa.core.message import Message
+from hansa.core.model.roles import has_local_tensors
 from hansa.core.params import Params
 from hansa.core.party import Party
+from hansa.core.patterns.cohort import Cohort, CohortProgram, CohortStep
 from hansa.core.patterns.reduced_round import get_whole_model
-from hansa.core.pipeline import Codec
+from hansa.core.pipeline import Codec, stages
 from hansa.core.privacy.allowance import Allowance
 from hansa.core.protocol import (
     Aggregation,
@@ -31,14 +40,21 @@ from hansa.core.protocol import (
     sent_by,
 )
 from hansa.core.rng import Key
-from hansa.core.tensor import Tensor
-from hansa.core.update import Update
+from hansa.core.tensor import HALF_DTYPES, Tensor
+from hansa.core.update import Update, sanitize_update
 from hansa.errors import MessageRefused, PlanError
 from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Slots
 from hansa.horizontal.engine.evaluation import EvaluateTask, Scores
 from hansa.horizontal.engine.local_baselines import Comparison, evaluate_baselines
 from hansa.horizontal.engine.local_tensors import omit_local_tensors, reduce_update
-from hansa.horizontal.engine.local_training import assemble_model, fine_tune, make_client_round, personalize, train
+from hansa.horizontal.engine.local_training import (
+    assemble_model,
+    fine_tune,
+    list_cohort_works,
+    make_client_round,
+    personalize,
+    train,
+)
 from hansa.horizontal.engine.model_consistency import Origin
 from hansa.horizontal.engine.single_client import can_send_model, is_model_requested, send_model
 from hansa.learners.capabilities import require_work, split_count
@@ -135,9 +151,6 @@ def make_client_role(
     if allowance is None:
         invitations += (EvaluateTask,)
 
-    def client(me: Party) -> Coroutine[Any, Any, None]:
-        return _run_client(algorithm, learner, aggregation, allowance, broadcast, comparison, origin, me)
-
     def personal(server_state: Any, state: Any) -> Params | None:
         if server_state is None:
             return None
@@ -153,7 +166,7 @@ def make_client_role(
         )
 
     return Role(
-        client,
+        _Client(algorithm, learner, aggregation, allowance, broadcast, comparison, origin),
         sent_by("server", kinds=(*invitations, *aggregation.answers)),
         invitations=invitations,
         several=True,
@@ -199,13 +212,17 @@ def make_round_context(
     hints = task.told
     if task.shared:
         hints = {**hints, **{f"{_SHARED_PREFIX}{name}": tensor for name, tensor in task.shared.items()}}
-    scalars = (*algorithm.scalars, *(() if uses_dp_sgd(learner) else ("loss",)))
+    scalars = _list_scalars(algorithm, learner)
     still, layout = _keeps_statistics(algorithm, learner, task.params), task.params.layout
     if layout.buffers and not still and aggregation is not None and needs_bounded_buffers(aggregation):
         require_constant_buffers(me, learner, task.params, algorithm.layers(layout))
         still = True
     context = RoundContext(task.round, me.agreement, task.params, task.seconds, task.quorum, scalars, hints, still)
     return omit_local_tensors(context, learner)
+
+
+def _list_scalars(algorithm: Algorithm, learner: Learner) -> tuple[str, ...]:
+    return (*algorithm.scalars, *(() if uses_dp_sgd(learner) else ("loss",)))
 
 
 def _keeps_statistics(algorithm: Algorithm, learner: Learner, params: Params) -> bool:
@@ -238,32 +255,115 @@ def answers_once(learner: Learner, aggregation: Aggregation[Any, Any]) -> bool:
     return aggregation.hides or is_noisy(aggregation) or uses_dp_sgd(learner)
 
 
-async def _run_client(
-    algorithm: Algorithm,
-    learner: Learner,
-    aggregation: Aggregation[Any, Any],
-    allowance: Allowance | None,
-    broadcast: Codec[Any, Any] | None,
-    comparison: Comparison | None,
-    origin: Origin | None,
-    me: Party,
-) -> None:
+@final
+@dataclass(frozen=True, eq=False)
+class _Client(CohortProgram):
+    """The client's program, with what is constant for a run. See :func:`make_client_role` for the arguments.
+
+    The vectorized form covers one plain training pass without client state, whose update is at most clipped.
+    """
+
+    algorithm: Algorithm
+    learner: Learner
+    aggregation: Aggregation[Any, Any]
+    allowance: Allowance | None
+    broadcast: Codec[Any, Any] | None
+    comparison: Comparison | None
+    origin: Origin | None
+
+    def __call__(self, me: Party) -> Coroutine[Any, Any, None]:
+        return _run_client(self, me)
+
+    @cached_property
+    def once(self) -> bool:
+        """See :func:`answers_once`."""
+        return answers_once(self.learner, self.aggregation)
+
+    @cached_property
+    def confirmed(self) -> bool:
+        """Whether new state is committed only if the server aggregated the contribution."""
+        return self.algorithm.confirmed or self.aggregation.remembers
+
+    @cached_property
+    def bounds_buffers(self) -> bool:
+        """See :func:`needs_bounded_buffers`."""
+        return needs_bounded_buffers(self.aggregation)
+
+    @cached_property
+    def _clips(self) -> list[Clip]:
+        return list(takewhile(lambda stage: type(stage) is Clip, stages(self.aggregation)))
+
+    @cached_property
+    def _is_plain(self) -> bool:
+        core = stages(self.aggregation)[len(self._clips)]
+        return (
+            getattr(type(core), "contribute", None) in (Averaging.contribute, Rule.contribute)
+            and len(self._clips) <= 1
+            and self.algorithm.trains_plainly
+            and not (self.confirmed or self.aggregation.hides or uses_dp_sgd(self.learner))
+            and not has_local_tensors(self.learner)
+            and self.broadcast is None
+            and self.origin is None
+        )
+
+    def can_vectorize(self, invitation: Message) -> bool:
+        if not (self._is_plain and isinstance(invitation, TrainTask)) or is_model_requested(invitation.told):
+            return False
+        params = invitation.params
+        return not (has_local_statistics(self.learner, params) or (params.layout.buffers and self.bounds_buffers))
+
+    def vectorize(self, invitation: Message, cohort: Cohort) -> CohortStep | None:
+        assert isinstance(invitation, TrainTask)
+        task, algorithm, allowance = invitation, self.algorithm, self.allowance
+        if allowance is not None or any(cohort.saved):
+            for state in cohort.saved:
+                saved = state if isinstance(state, PartyState) else _EMPTY_STATE
+                if saved.round >= task.round or saved.slots or saved.memory:
+                    return None
+                if allowance is not None:
+                    _check_budget(saved, task.round, allowance)
+        works = list_cohort_works(algorithm, cohort, task.round, task.params, _to_arrays(task.shared))
+        if works is None:
+            return None
+        make_state = None
+        if self.once or allowance is not None:
+            attempt = _make_attempt(cohort.agreement) if self.once else {}
+            make_state = partial(PartyState, task.round, {}, memory_before=attempt)
+        keys = cohort.derive_keys("fit", task.round)
+        return CohortStep(self.learner, task.params, works, keys, partial(self._make_replies, task), make_state)
+
+    def _make_replies(self, task: TrainTask, updates: Sequence[Update]) -> list[Contribution]:
+        """Return the messages that the aggregation's ``contribute`` would send."""
+        round, layout = task.round, task.params.layout
+        if is_noisy(self.aggregation):
+            scalars = _list_scalars(self.algorithm, self.learner)
+            updates = [sanitize_update(update, scalars) for update in updates]
+        if self._clips:
+            (clip,), statistics = self._clips, layout.size - layout.trained
+            return [make_contribution(round, layout, clip_update(update, clip.bound, statistics)) for update in updates]
+        if layout.dtype in HALF_DTYPES:
+            return [make_contribution(round, layout, update) for update in updates]
+        return [Contribution(round, update.delta, update.weight, update.scalars) for update in updates]
+
+
+async def _run_client(client: _Client, me: Party) -> None:
+    algorithm, learner, aggregation = client.algorithm, client.learner, client.aggregation
+    allowance, broadcast, origin = client.allowance, client.broadcast, client.origin
     server, received = await me.recv((TrainTask, ChangeTask, EvaluateTask), within=None)
     if isinstance(received, EvaluateTask):
-        await evaluate(algorithm, learner, comparison, me, server, received)
+        await evaluate(algorithm, learner, client.comparison, me, server, received)
         return
     saved = me.saved if isinstance(me.saved, PartyState) else _load_initial_state(me)
     task = received.task if isinstance(received, ChangeTask) else received
     # Stale task: the server has already invited this client to a later round.
     if task.round < saved.round:
         return
-    once = answers_once(learner, aggregation)
-    attempt = {_ATTEMPT: Tensor(np.frombuffer(me.agreement, np.uint8))} if once else {}
+    once, confirmed = client.once, client.confirmed
+    attempt = _make_attempt(me.agreement) if once else {}
     is_repeated = once and task.round == saved.round and saved.memory_before.get(_ATTEMPT) == attempt[_ATTEMPT]
     if is_repeated and allowance is None:
         return  # under a budget, _check_budget rejects the repetition
     slots, memory = saved.slots, saved.memory
-    confirmed = algorithm.confirmed or aggregation.remembers
     if confirmed and task.counted < saved.round:
         slots, memory = saved.before, {name: value for name, value in saved.memory_before.items() if name != _ATTEMPT}
     state = PartyState(task.round, {}, memory_before=attempt)
@@ -284,8 +384,9 @@ async def _run_client(
         if is_model_requested(task.told) and can_send_model(algorithm, learner, aggregation, task.params):
             await send_model(algorithm, learner, me, server, local)
             return
-        update, new_slots = await _train_or_zero(algorithm, learner, aggregation, me, local)
-        if context.still and needs_bounded_buffers(aggregation):
+        training = _train_or_zero(client, me, local) if once else train(algorithm, learner, me, local)
+        update, new_slots = await training
+        if context.still and client.bounds_buffers:
             update = zero_buffers(update, task.params.layout, aggregation)
         if new_slots:
             state = replaced(state, slots={name: Tensor(value) for name, value in new_slots.items()})
@@ -300,14 +401,16 @@ async def _run_client(
         raise
 
 
-async def _train_or_zero(
-    algorithm: Algorithm, learner: Learner, aggregation: Aggregation[Any, Any], me: Party, local: ClientRound
-) -> tuple[Update, Slots]:
+def _make_attempt(agreement: bytes) -> dict[str, Tensor]:
+    return {_ATTEMPT: Tensor(np.frombuffer(agreement, np.uint8))}
+
+
+async def _train_or_zero(client: _Client, me: Party, local: ClientRound) -> tuple[Update, Slots]:
     """Train; if that fails under client-level DP, return a zero update and the client's unchanged state."""
-    with conceal_failure(aggregation, me):
-        return await train(algorithm, learner, me, local)
+    with conceal_failure(client.aggregation, me):
+        return await train(client.algorithm, client.learner, me, local)
     layout = local.params.layout
-    zeros = np.zeros(layout.trained * (algorithm.width - 1) + layout.size, local.params.flat.dtype)
+    zeros = np.zeros(layout.trained * (client.algorithm.width - 1) + layout.size, local.params.flat.dtype)
     return Update(Tensor(zeros), 1.0, {}), local.own
 
 

@@ -33,6 +33,8 @@ def omit_local_tensors(context: RoundContext, learner: Learner) -> RoundContext:
     """
     model, layout = context.params, context.params.layout
     local = list_local(learner, layout)
+    if not local:
+        return context
     is_local = make_personal_mask(layout, local, statistics=False)
     if is_local is None or is_local[: layout.trained].all():  # the stages need a trainable tensor
         return context

@@ -14,6 +14,7 @@ from hansa.core.learner import Learner, LocalWork, SupportsPartialTraining, has_
 from hansa.core.model.roles import has_local_tensors, list_local
 from hansa.core.params import Params
 from hansa.core.party import Party, fit_key
+from hansa.core.patterns.cohort import Cohort
 from hansa.core.rng import Key
 from hansa.core.tensor import Array, Tensor
 from hansa.core.update import Update
@@ -57,7 +58,7 @@ def _insert_local(algorithm: Algorithm, learner: Learner, local: ClientRound) ->
     """
     params, layout = local.params, local.params.layout
     names = list_local(learner, layout)
-    if not names or PERSONAL_KEY not in local.own:
+    if not names:
         return local
     mask = make_personal_mask(layout, algorithm.layers(layout), has_local_statistics(learner, params))
     assert mask is not None, "the algorithm's layers include the local tensors"
@@ -80,7 +81,8 @@ async def train(
         late: whether the client trains only to personalize. The round number is then dropped, because a per-round
             schedule may have decayed the learning rate to 0.
     """
-    local = _insert_local(algorithm, learner, local)
+    if PERSONAL_KEY in local.own:
+        local = _insert_local(algorithm, learner, local)
     params, key = local.params, fit_key(me, learner, local.round)
     if algorithm.judges is not None:
         local = await _add_losses(algorithm.judges, learner, me, local)
@@ -126,6 +128,25 @@ async def train(
     assert sent is not None, "one pass sends"
     sent, state = algorithm.report(replace(local, changes=changes) if changes else local, sent)
     return sent, {**state, **personal}
+
+
+def list_cohort_works(
+    algorithm: Algorithm, cohort: Cohort, round: int, params: Params, shared: Slots
+) -> list[LocalWork] | None:
+    """Return the work that :func:`train` passes to ``fit`` for each client, or None if it would do more than that.
+
+    Requires :attr:`Algorithm.trains_plainly`, and clients without state or local running statistics.
+    """
+    if algorithm.has_default_work:
+        return [algorithm.work(ClientRound(round, params, shared, {}))] * len(cohort.names)
+    works = []
+    for name, data in zip(cohort.names, cohort.train, strict=True):
+        draw = partial(cohort.derive_key, name, "algorithm", round)
+        work = algorithm.work(ClientRound(round, params, shared, {}, data=data, draw=draw, party=name))
+        if work.reports_gradient or work.statistics or work.start is not None:
+            return None
+        works.append(work)
+    return works
 
 
 def _split_gradient(update: Update, size: int, personal: Array | None) -> tuple[Update, Array]:

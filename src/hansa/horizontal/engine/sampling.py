@@ -57,7 +57,7 @@ class Uniform(Sampling):
         if rng.secret:
             smallest = np.argpartition(_draw_secret_words(rng, len(population)), cohort)[:cohort]
             return [population[int(i)] for i in np.sort(smallest)]
-        return [population[int(i)] for i in rng.generator().choice(len(population), cohort, replace=False)]
+        return [population[i] for i in rng.generator().choice(len(population), cohort, replace=False).tolist()]
 
 
 @final

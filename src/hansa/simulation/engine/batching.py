@@ -9,7 +9,9 @@ of workers.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Sequence
+from operator import is_not
 from time import perf_counter, time_ns
 from types import FunctionType
 from typing import Any, Final, Protocol, TypeAlias, final
@@ -19,14 +21,14 @@ import numpy as np
 from hansa.core.examples import Examples
 from hansa.core.learner import BatchLearner, Learner, LocalWork, SupportsBatchFit
 from hansa.core.params import Params
+from hansa.core.rng import Key
 from hansa.core.tensor import Dense, Tensor
 from hansa.core.update import Update
+from hansa.errors import WorkerLost
+from hansa.simulation.engine.placement import MIN_OFFLOAD_SECONDS, Placement
 
 MAX_BATCH_SIZE: Final = 512
 """The maximum number of calls per batch, chosen so that a worker's response always fits in a pipe buffer."""
-
-MIN_OFFLOAD_SECONDS: Final = 2e-3
-"""The minimum run time, in seconds, at which offloading a pure function to a worker outweighs the transport cost."""
 
 BatchCallback: TypeAlias = Callable[[str, int, int, int], None]
 
@@ -58,13 +60,28 @@ class Batch:
         capacity: the number of calls at which the batch is full.
 
     Attributes:
-        jobs: the calls, in submission order.
+        jobs: the parties' calls, in submission order; empty for a batch of a vectorized round.
+        calls: once it is closed, each call's arguments after the parameters.
+        outcomes: once it has run, each call's result or exception, unless ``jobs`` hold them.
+        seconds: the time that it took in a worker.
         closed: whether the batch accepts no more calls.
         done: whether it has run.
         ticket: its id in the worker pool, if it was submitted there.
     """
 
-    __slots__ = ("capacity", "closed", "done", "jobs", "learner", "name", "params", "ticket")
+    __slots__ = (
+        "calls",
+        "capacity",
+        "closed",
+        "done",
+        "jobs",
+        "learner",
+        "name",
+        "outcomes",
+        "params",
+        "seconds",
+        "ticket",
+    )
 
     def __init__(self, learner: SupportsBatchFit, name: str, params: Params, capacity: int) -> None:
         self.learner = learner
@@ -72,6 +89,9 @@ class Batch:
         self.params = params
         self.capacity = capacity
         self.jobs: list[Job] = []
+        self.calls: list[tuple[Any, ...]] = []
+        self.outcomes: list[Any] = []
+        self.seconds = 0.0
         self.closed = False
         self.done = False
         self.ticket: int | None = None
@@ -109,16 +129,24 @@ class Batching:
             can fall between computing and summing updates, because the two forms round differently when summed.
         on_batch: called after each batch or unbatched call, like :meth:`hansa.artifacts.records.BatchTracker.batch`; None
             disables timing.
+        placement: decides which batches go to the pool; None sends all.
     """
 
     def __init__(
-        self, learner: Learner, pool: Pool | None = None, detach: bool = False, on_batch: BatchCallback | None = None
+        self,
+        learner: Learner,
+        pool: Pool | None = None,
+        detach: bool = False,
+        on_batch: BatchCallback | None = None,
+        *,
+        placement: Placement | None = None,
     ) -> None:
         self.learner = learner
         self.batched = learner if isinstance(learner, BatchLearner) else None
         self.pool = pool
         self.detach = detach
         self.on_batch = on_batch
+        self.placement = placement
         # Open batches, keyed by learner, method and model.
         self.open_batches: dict[tuple[int, str, int], Batch] = {}
         # Whether each class implements SupportsBatchFit.
@@ -142,7 +170,7 @@ class Batching:
         params = arguments[0]
         batch = self.open_batches.get((id(learner), function.__name__, id(params)))
         if batch is None:
-            batch = Batch(learner, function.__name__, params, min(MAX_BATCH_SIZE, max(1, learner.chunk(params))))
+            batch = Batch(learner, function.__name__, params, _get_capacity(learner, params))
             self.open_batches[batch.key] = batch
         job = Job(function, arguments, batch)
         full = self._full
@@ -151,9 +179,33 @@ class Batching:
         batch.jobs.append(job)
         # Dispatch a full batch immediately, so that workers start before the whole cohort has been invited.
         if len(batch.jobs) >= batch.capacity:
-            self._close_batch(batch)
+            self._close_batch(batch, is_alone=False)
             self._full = batch
         return job
+
+    def submit_cohort(
+        self, params: Params, examples: Sequence[Examples], works: Sequence[LocalWork], keys: Sequence[Key]
+    ) -> deque[Batch]:
+        """Start the batches that :meth:`submit` would form of these calls to the learner's ``fit``."""
+        assert self.batched is not None
+        calls: list[tuple[Any, ...]] = [*zip(examples, works, keys, strict=True)]
+        capacity, batches = _get_capacity(self.batched, params), deque[Batch]()
+        for start in range(0, len(calls), capacity):
+            batch = Batch(self.batched, "fit", params, capacity)
+            batch.calls, batch.closed = calls[start : start + capacity], True
+            self._dispatch(batch, is_alone=len(calls) <= capacity)
+            batches.append(batch)
+        return batches
+
+    def take_outcomes(self, batch: Batch) -> list[Any]:
+        """Run a batch of :meth:`submit_cohort`, and return what :meth:`result` would return or raise for each call."""
+        try:
+            self.run(batch)
+        except WorkerLost:
+            raise
+        except Exception as error:
+            return [error, *batch.outcomes[1:]] if batch.done else [error] * len(batch.calls)
+        return batch.outcomes
 
     def _find_batch_learner(self, function: Callable[..., Any]) -> SupportsBatchFit | None:
         """Return the learner or trainer that can batch ``function``, or None if it cannot be batched."""
@@ -199,19 +251,26 @@ class Batching:
         if batch.done:
             return
         if not batch.closed:
-            self._close_batch(batch)
-        start = 0 if self.on_batch is None else time_ns()
+            self._close_batch(batch, is_alone=not batch.jobs[0].deferred)
+        start, count = time_ns(), len(batch.calls)
         if batch.ticket is not None and self.pool is not None:
             outcomes = self.pool.finish(batch)
         else:
-            outcomes = run_batch(batch.learner, batch.name, batch.params, [job.arguments[1:] for job in batch.jobs])
-        for job, outcome in zip(batch.jobs, outcomes, strict=True):
-            job.outcome = _detach_update(outcome) if self.detach and isinstance(outcome, Update) else outcome
-        batch.done = True
-        if self.on_batch is not None:
-            self.on_batch(batch.name, len(batch.jobs), start, time_ns())
+            outcomes = run_batch(batch.learner, batch.name, batch.params, batch.calls)
+            batch.seconds = (time_ns() - start) / 1e9
+        if len(outcomes) != count:
+            raise ValueError(f"{batch.name}_many returned {len(outcomes)} results for {count} parties")
+        if self.placement is not None and batch.learner is self.batched:
+            self.placement.record(batch.name, count, batch.seconds)
+        if self.detach:
+            outcomes = [_detach_update(outcome) if isinstance(outcome, Update) else outcome for outcome in outcomes]
+        for job, outcome in zip(batch.jobs, outcomes, strict=False):
+            job.outcome = outcome
+        batch.outcomes = [] if batch.jobs else outcomes
         # Break the job-batch reference cycle, which would keep the model alive until the next garbage collection.
-        batch.jobs = []
+        batch.jobs, batch.calls, batch.done = [], [], True
+        if self.on_batch is not None:
+            self.on_batch(batch.name, count, start, time_ns())
 
     def _offload(self, job: Job, pool: Pool) -> None:
         """Offload a call to a slow function; defer a call to an untimed function until its first call has been timed."""
@@ -243,11 +302,20 @@ class Batching:
         finally:
             on_batch(getattr(job.function, "func", job.function).__name__, 1, start, time_ns())
 
-    def _close_batch(self, batch: Batch) -> None:
-        batch.closed = True
+    def _close_batch(self, batch: Batch, is_alone: bool) -> None:
+        batch.calls, batch.closed = [job.arguments[1:] for job in batch.jobs], True
         del self.open_batches[batch.key]
-        if self.pool is not None and batch.learner is self.batched:  # workers hold only the plan's learner
+        self._dispatch(batch, is_alone)
+
+    def _dispatch(self, batch: Batch, is_alone: bool) -> None:
+        if self.pool is None or batch.learner is not self.batched:  # workers hold only the plan's learner
+            return
+        if self.placement is None or self.placement.should_offload(batch.name, len(batch.calls), is_alone):
             self.pool.submit(batch)
+
+
+def _get_capacity(learner: SupportsBatchFit, params: Params) -> int:
+    return min(MAX_BATCH_SIZE, max(1, learner.chunk(params)))
 
 
 def run_batch(learner: SupportsBatchFit, name: str, params: Params, calls: list[tuple[Any, ...]]) -> list[Any]:
@@ -276,6 +344,8 @@ def _detach_update(update: Update) -> Update:
 
 def _intern_works(works: list[LocalWork]) -> list[LocalWork]:
     """Intern equal :class:`LocalWork` values, so that the learner plans each distinct one only once."""
+    if not any(map(is_not, works, works[1:])):
+        return works
     interned: dict[LocalWork, LocalWork] = {}
     return [interned.setdefault(work, work) if work.plain else work for work in works]
 
@@ -285,7 +355,7 @@ def _stack_updates(updates: Sequence[Update]) -> list[Update]:
     rows = updates[0].delta.rows if updates else None
     deltas = [update.delta for update in updates]
     same_count = rows is not None and rows.count == len(updates)
-    if same_count and all(d.rows is rows and d.index == index and d.scale == 1.0 for index, d in enumerate(deltas)):
+    if same_count and [d.index for d in deltas if d.rows is rows and d.scale == 1.0] == [*range(len(deltas))]:
         return list(updates)
     if not updates:
         return []

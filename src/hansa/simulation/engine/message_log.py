@@ -6,7 +6,7 @@ records the full views of selected parties and a digest of every byte sent.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from hashlib import blake2b
 from typing import Final, NamedTuple, final
@@ -67,6 +67,23 @@ class MessageLog:
         count[1] += nbytes
         if self._writes:
             self._write(Entry(time, sender, to, kind.__name__, nbytes), message)
+
+    def note_many(
+        self,
+        time: float,
+        senders: Sequence[str],
+        receivers: Sequence[str],
+        messages: Sequence[Message],
+        sizes: Sequence[int],
+    ) -> None:
+        """Count one or more messages of the same class, as :meth:`note` does for each."""
+        if self._writes:
+            for sender, to, message, nbytes in zip(senders, receivers, messages, sizes, strict=True):
+                self.note(time, sender, to, message, nbytes)
+            return
+        count = self.counts.setdefault(type(messages[0]), [0, 0])
+        count[0] += len(messages)
+        count[1] += sum(sizes)
 
     def _write(self, entry: Entry, message: Message) -> None:
         if len(self.entries) < self.keep:

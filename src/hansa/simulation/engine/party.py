@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterable, Iterator, Mapping
 from hashlib import blake2b
 from operator import itemgetter
 from types import coroutine
@@ -13,7 +13,7 @@ import numpy as np
 
 from hansa.core.examples import Examples, Shard
 from hansa.core.message import Message, decode, encode, wire_size
-from hansa.core.party import Party, Senders, accepts, format_senders, is_due
+from hansa.core.party import BatchReceiver, Party, Senders, accepts, format_senders, is_due
 from hansa.core.protocol import OBSERVER, OWNER
 from hansa.core.replay import Kind
 from hansa.core.rng import Key
@@ -27,6 +27,8 @@ R = TypeVar("R")
 
 RESTART_PROGRAM: Final = object()
 """Sentinel that a program yields after a save to have the scheduler restart it from the saved state."""
+PRECOMPUTED: Final = Job(int, ())
+"""The job of a program whose next compute call has already run; the scheduler resumes it with the outcome."""
 _NO_INPUTS: Final[Mapping[str, Message]] = {}
 _EMPTY: Final = Examples(np.zeros((0, 1)), np.zeros(0))
 _NO_DATA: Final = Shard(_EMPTY, _EMPTY)
@@ -129,8 +131,8 @@ class SimulatedParty(Party):
 
     __slots__ = (
         "accepting", "agreement", "coroutine", "data", "deadline", "inbox", "inputs", "invitation", "job", "journal",
-        "kind", "last_sent", "name", "number", "order", "role", "roster", "runtime", "saved", "seat", "sender", "size",
-        "timer", "until",
+        "kind", "last_sent", "name", "number", "order", "receiver", "role", "roster", "runtime", "saved", "seat",
+        "sender", "size", "timer", "until",
     )  # fmt: skip
 
     # The pending receive, if any: message classes, sender, latest round, deadline and the deadline's tie-breaker.
@@ -139,6 +141,8 @@ class SimulatedParty(Party):
     until: int | None
     deadline: float | None
     order: int
+    # Consumes messages in batches during the pending receive.
+    receiver: BatchReceiver | None
     # The wire size of the last message sent, and the roles that accept it.
     size: int
     accepting: frozenset[str]
@@ -166,7 +170,7 @@ class SimulatedParty(Party):
         # The invitation is stored separately so that most programs never allocate an inbox.
         self.invitation = invitation
         self.inbox: Inbox | None = None
-        self.kind = None
+        self.kind = self.receiver = None
         # The (deadline, order) of the timer in the heap, which may belong to a receive that has completed.
         self.timer: tuple[float, int] | None = None
         self.job: Job | None = None
@@ -188,7 +192,7 @@ class SimulatedParty(Party):
             self.accepting = runtime.accepting(self.seat[1], type(message))
         if self.journal is not None and self.journal.swallow(to, message, self.size):
             return _SENT
-        runtime.note(runtime.clock, self.name, to, message, self.size)
+        runtime.log.note(runtime.clock, self.name, to, message, self.size)
         if seat[1] not in self.accepting:
             if to == OBSERVER:
                 runtime.observe(self.name, message)
@@ -211,6 +215,38 @@ class SimulatedParty(Party):
             elif to in clocks and arrivals:
                 clocks[to].answered(self.name, arrivals[0], "")
         return _SENT
+
+    async def send_many(self, parties: Iterable[str], message: Message) -> None:
+        runtime, names = self.runtime, [*parties]
+        seats = self._find_common_route(names, message)
+        if not seats:
+            await super().send_many(names, message)
+            return
+        count, incoming = len(names), (self.name, message)
+        runtime.log.note_many(
+            runtime.clock, [self.name] * count, names, [message] * count, [wire_size(message)] * count
+        )
+        # The scheduler recognizes a broadcast by the identity of `incoming`.
+        runtime.ready.extend([(DELIVER, seat, incoming) for seat in seats])
+
+    def _find_common_route(self, names: list[str], message: Message) -> list[Seat]:
+        """Return the parties' seats if all have one role, which accepts the message at once; else an empty list."""
+        runtime = self.runtime
+        if runtime.network is not None or self.journal is not None:
+            return []
+        cached = runtime.seats
+        try:
+            seats = [cached[name] if name in cached else runtime.find(name) for name in names]
+        except RunError:
+            return []
+        roles = {seat[1] for seat in seats}
+        return seats if len(roles) == 1 and roles <= runtime.accepting(self.seat[1], type(message)) else []
+
+    def recv_batched(self, kind: Any, *, within: float, receiver: BatchReceiver) -> Awaitable[Any]:
+        effect = self.recv(kind, within=within)
+        if effect is _PENDING:
+            self.receiver = receiver
+        return effect
 
     def recv(
         self, kind: Any, *, within: float | None, sender: Senders = None, until: int | None = None
@@ -254,6 +290,8 @@ class SimulatedParty(Party):
             if step.value is RECOMPUTE:
                 return _done(function(*arguments))
             return _failed(step.value) if isinstance(step.value, Exception) else _done(step.value)
+        if self.job is PRECOMPUTED:
+            return _PENDING
         runtime = self.runtime
         job = self.job = runtime.batching.submit(function, arguments)
         seconds = 0.0 if runtime.network is None else runtime.network.compute_seconds(self.name, arguments)
@@ -336,7 +374,7 @@ class SimulatedParty(Party):
     def expire(self) -> DeadlineExpired:
         """Time out the pending receive and return the error to raise in the program."""
         error = self._timeout_error(self.kind, self.sender)
-        self.kind = None
+        self.kind = self.receiver = None
         if self.journal is not None:
             self.journal.steps.append(Step(self.runtime.clock, "expired"))
         return error
@@ -369,7 +407,7 @@ class SimulatedParty(Party):
         self.coroutine = self.job = self.kind = self.saved = self.last_sent = self.journal = self.invitation = (
             self.inbox
         ) = None
-        self.data = _NO_DATA
+        self.data, self.receiver = _NO_DATA, None
 
     def _find_receiver(self, to: str, message: Message) -> Seat:
         try:

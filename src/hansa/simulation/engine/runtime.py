@@ -69,7 +69,7 @@ class Runtime:
 
     __slots__ = (
         "_accepting", "agreement", "amnesia", "answers", "batching", "clock", "former_secure_sums", "heap", "inputs",
-        "journals", "key", "multi_party_rosters", "network", "note", "observe", "on_save", "order", "ready", "recorded",
+        "journals", "key", "log", "multi_party_rosters", "network", "observe", "on_save", "order", "ready", "recorded",
         "refused", "results", "roles", "rosters", "seats", "sequence", "stale_timers", "states",
     )  # fmt: skip
 
@@ -94,7 +94,7 @@ class Runtime:
         self.key = key
         self.batching = batching
         self.network = network
-        self.note = log.note
+        self.log = log
         self.observe = observe
         self.agreement = agreement
         self.inputs = inputs

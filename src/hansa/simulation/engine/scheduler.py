@@ -15,17 +15,18 @@ from dataclasses import dataclass
 from heapq import heappop
 from typing import Any, Final, final
 
-from hansa.core.examples import Shard
+from hansa.core.examples import Examples, Shard
 from hansa.core.message import Message
 from hansa.core.party import accepts, is_due
 from hansa.core.protocol import OWNER, Role
 from hansa.core.rng import Key
 from hansa.errors import Deadlock, HansaError, PartyFailed, WorkerLost
 from hansa.simulation.engine.batching import Batching, Job
+from hansa.simulation.engine.cohorts import CohortRound, plan_round, send_replies
 from hansa.simulation.engine.journal import Journal, Step
 from hansa.simulation.engine.message_log import MessageLog
 from hansa.simulation.engine.network import Network
-from hansa.simulation.engine.party import RESTART_PROGRAM, SimulatedParty
+from hansa.simulation.engine.party import PRECOMPUTED, RESTART_PROGRAM, SimulatedParty
 from hansa.simulation.engine.runtime import (
     COMPUTED,
     CRASH,
@@ -71,6 +72,8 @@ class Scheduler:
         amnesia: whether to restart every self-starting program from its state at each save.
         snapshots: whether a snapshot may be taken at any save, which requires programs to keep journals.
         record: the parties whose journals are retained for :func:`hansa.simulation.replay`.
+        load_train: returns the training examples of several parties, given their role and roster indices. With it,
+            rounds are vectorized where :mod:`hansa.simulation.engine.cohorts` applies.
     """
 
     def __init__(
@@ -90,6 +93,8 @@ class Scheduler:
         amnesia: bool = False,
         snapshots: bool = True,
         record: Sequence[str] = (),
+        *,
+        load_train: Callable[[str, Sequence[int]], Sequence[Examples]] | None = None,
     ) -> None:
         # A sole self-starting party needs no journal, because snapshots are taken exactly when it saves.
         several_starters = sum(len(rosters[role]) for role, r in roles.items() if r.starts) > 1
@@ -110,6 +115,7 @@ class Scheduler:
         self.unfinished = {name for role, r in roles.items() if _ends_run(r) for name in rosters[role]}
         # Whether delivery must check for crashed receivers or record views.
         self._inspects_deliveries = network is not None or bool(log.received)
+        self._load_train = None if self._inspects_deliveries else load_train
         # The number of program instances started; each instance's id keys its secrets.
         self.programs_started = 0
         # The number of messages that arrived after their program stopped waiting for them.
@@ -213,10 +219,11 @@ class Scheduler:
                 self.log.delivered(name, incoming)
         party = self.parties.get(name)
         if party is None:
-            if type(incoming[1]) in self.roles[seat[1]].invitations:
-                self._start(self.create(seat, invitation=incoming))
-            else:
+            ready = self.runtime.ready
+            if type(incoming[1]) not in self.roles[seat[1]].invitations:
                 self.stale += 1
+            elif not (ready and ready[-1][2] is incoming and self._run_cohort(seat, incoming)):
+                self._start(self.create(seat, invitation=incoming))
             return
         kind = party.kind
         if (
@@ -227,10 +234,65 @@ class Scheduler:
         ):
             party.put(incoming)
             return
-        party.kind = None
+        party.kind = party.receiver = None
         if party.journal is not None:
             party.journal.steps.append(Step(self.runtime.clock, "took", incoming))
         self._resume(party, incoming)
+
+    def _run_cohort(self, first: Seat, invitation: Incoming) -> bool:
+        """Run the vectorized round for the broadcast that fills the ready queue; return False if it does not apply."""
+        if self._load_train is None:
+            return False
+        round = plan_round(self.runtime, self.parties, self._load_train, first, invitation)
+        if round is None:
+            return False
+        self.runtime.ready.clear()
+        started, start = self.programs_started, 0
+        self.programs_started += len(round.seats)
+        batches = self.batching.submit_cohort(round.step.params, round.cohort.train, round.step.works, round.step.keys)
+        while batches:
+            outcomes = self.batching.take_outcomes(batches.popleft())
+            end = start + len(outcomes)
+            senders = round.cohort.names[start:end]
+            replies = send_replies(self.runtime, round, senders, outcomes)
+            if not replies:
+                for index in range(start, end):
+                    party = self.create(round.seats[index], started + index + 1, invitation)
+                    self._finish_precomputed(party, outcomes[index - start])
+            elif self._take_many(round, senders[:-1], replies[:-1]):
+                self.runtime.ready.append((DELIVER, round.inviter.seat, (senders[-1], replies[-1])))
+            else:
+                self.runtime.ready.extend(
+                    (DELIVER, round.inviter.seat, pair) for pair in zip(senders, replies, strict=True)
+                )
+            start = end
+            del outcomes, replies  # memory holds one batch of updates at a time
+            while batches and self.runtime.ready:  # the main loop delivers the last batch, which ends the round
+                self._deliver(*self.runtime.ready.popleft()[1:])
+        return True
+
+    def _finish_precomputed(self, party: SimulatedParty, outcome: object) -> None:
+        """Run a program whose only compute call has the result or exception ``outcome``."""
+        party.job = PRECOMPUTED
+        self._start(party)
+        party.job = None
+        if isinstance(outcome, Exception):
+            self._resume(party, None, outcome)
+        else:
+            self._resume(party, outcome)
+
+    def _take_many(self, round: CohortRound, senders: Sequence[str], replies: Sequence[Message]) -> bool:
+        """Pass replies to the waiting inviter in one call; return False if it must receive them one by one."""
+        try:
+            if not replies or not round.receiver.take_many(senders, replies):
+                return False
+        except WorkerLost:
+            raise
+        except Exception as error:
+            self._on_failed(round.inviter, error)
+        # Each receive would have drawn a tie-breaker, which checkpoints store.
+        round.inviter.order = self.runtime.order = self.runtime.order + len(replies)
+        return True
 
     def create(self, seat: Seat, number: int | None = None, invitation: Incoming | None = None) -> SimulatedParty:
         """Create a party without starting its program.

@@ -82,14 +82,14 @@ class WorkerPool:
 
     def submit(self, batch: Batch) -> bool:
         """Start a batch; return False if workers cannot reference its examples or model, so that it must run locally."""
-        refs = [job.arguments[1].ref for job in batch.jobs]
+        refs = [call[0].ref for call in batch.calls]
         if any(ref is None for ref in refs) or batch.params is None or batch.params.layout != self.layout:
             return False
         works, keys = [], []
         if batch.name == "fit":
-            works = serialize_works([job.arguments[2] for job in batch.jobs])
-            keys = [job.arguments[3].digest for job in batch.jobs]
-        sites = [(str(site.folder), site.round) for job in batch.jobs if (site := job.arguments[1].site)]
+            works = serialize_works([call[1] for call in batch.calls])
+            keys = [call[2].digest for call in batch.calls]
+        sites = [(str(site.folder), site.round) for call in batch.calls if (site := call[0].site)]
         submitted = _SubmittedBatch(self._next_ticket, batch.name, batch.params, refs, works, keys, sites)
         batch.ticket = self._next_ticket
         self._next_ticket += 1
@@ -103,6 +103,7 @@ class WorkerPool:
         assert batch.ticket is not None
         submitted = self._batches[batch.ticket]
         response = self._wait_for_batch(submitted)
+        batch.seconds = response.seconds or 0.0
         rows = _RemoteRows(self, response, self.dtype) if batch.name == "fit" and response.size else None
         if rows is None:
             del self._batches[batch.ticket]
@@ -377,18 +378,16 @@ class _RemoteRows(Rows):
 
 def _unpack_outcomes(rows: Rows | None, batch: Batch, response: Ran) -> list[Any]:
     failed = {failure.place: _rebuild_error(failure) for failure in response.failed}
-    table, present = response.scalars.array, response.present.array
+    table, present, weights = (part.array.tolist() for part in (response.scalars, response.present, response.weights))
     outcomes: list[Any] = []
     row = 0
-    for job in range(len(batch.jobs)):
+    for job in range(len(batch.calls)):
         if job in failed:
             outcomes.append(failed[job])
             continue
         columns = zip(response.names, table[row], present[row], strict=True)
         scalars = {name: float(value) for name, value, is_present in columns if is_present}
-        outcomes.append(
-            scalars if rows is None else Update(Tensor(None, rows, row), float(response.weights.array[row]), scalars)
-        )
+        outcomes.append(scalars if rows is None else Update(Tensor(None, rows, row), float(weights[row]), scalars))
         row += 1
     return outcomes
 

@@ -6,6 +6,7 @@ import traceback
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
+from time import perf_counter
 from typing import Any, Final, Protocol, final
 
 import msgspec
@@ -134,7 +135,8 @@ class Failed(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class Ran(Message, frozen=True):
     """The results of a batch, without the update vectors.
 
-    ``scalars`` has one row per result and one column per name; ``present`` masks the entries that exist.
+    ``scalars`` has one row per result and one column per name; ``present`` masks the entries that exist. ``seconds`` is
+    the learner's run time.
     """
 
     tag = "hansa.pool.ran/1"
@@ -148,6 +150,7 @@ class Ran(Message, frozen=True):
     finite: Tensor
     size: int
     failed: list[Failed]
+    seconds: float | msgspec.UnsetType = msgspec.UNSET
 
 
 class Measured(Message, frozen=True):
@@ -259,7 +262,9 @@ def _run(
         calls = [(e, w, Key(k)) for e, w, k in zip(examples, works, request.keys, strict=True)]
     else:
         calls = [(e,) for e in examples]
+    start = perf_counter()
     outcomes = run_batch(learner, request.name, params, calls)
+    seconds = perf_counter() - start
     failed = [
         Failed(index, type(o).__name__, str(o), "".join(traceback.format_exception(o)))
         for index, o in enumerate(outcomes)
@@ -277,7 +282,9 @@ def _run(
         rows_by_ticket[request.ticket] = rows
         weights = np.array([update.weight for update in results])
         finite, size = rows.finite(), rows.size
-    return Ran(request.ticket, names, Tensor(scalars), Tensor(present), Tensor(weights), Tensor(finite), size, failed)
+    return Ran(
+        request.ticket, names, Tensor(scalars), Tensor(present), Tensor(weights), Tensor(finite), size, failed, seconds
+    )
 
 
 def _call(request: Call) -> Called:

@@ -1,0 +1,94 @@
+"""Budgets for one simulated client, including its share of a round of 100."""
+
+from dataclasses import dataclass
+from functools import partial
+
+import numpy as np
+import pytest
+
+import hansa as hs
+from hansa.core.params import Params
+from hansa.core.tensor import Dense, Tensor
+from hansa.core.update import Update
+from hansa.simulation import session
+from hansa.simulation.engine import scheduler
+from hansa.simulation.engine.message_log import MessageLog
+from tests.costs.meter import check_budget, measure_per_unit
+
+COHORT = 100
+X = np.random.default_rng(0).normal(size=(18 * COHORT, 64)).astype(np.float32)
+DATA = hs.data.arrays(X, np.arange(len(X)) % 10).partition(hs.data.IID(examples=18), parties=COHORT, test=0.0)
+
+
+@dataclass(frozen=True)
+class NoOp:
+    """A learner that allocates one zero update per client, and nothing else."""
+
+    size: int = 650
+
+    def init(self, rng, example):
+        return Params.of({"weight": np.zeros(self.size, np.float32)})
+
+    def fit(self, params, data, work, rng):
+        return self.fit_many(params, [data], [work], [rng])[0]
+
+    def evaluate(self, params, data):
+        return {"loss": 0.0}
+
+    def fit_many(self, params, datas, works, rngs):
+        rows = Dense(np.zeros((len(datas), self.size), np.float32))
+        return [Update(Tensor(None, rows, index), 18.0, {"loss": 0.0, "steps": 2.0}) for index in range(len(datas))]
+
+    def evaluate_many(self, params, datas):
+        return [{"loss": 0.0} for _ in datas]
+
+    def chunk(self, params):
+        return COHORT
+
+
+@pytest.fixture(autouse=True)
+def fill_log(monkeypatch):
+    """Count messages without storing entries, as in all but the first rounds of a run."""
+    monkeypatch.setattr(session, "MessageLog", partial(MessageLog, keep=0))
+
+
+def measure_client(learner, aggregation, **settings):
+    def run(clients):
+        protocol = hs.FedAvg(rounds=clients // COHORT, cohort=COHORT, evaluation=hs.Evaluation(every=0, parties=0))
+        hs.simulate(hs.Plan(protocol, learner, aggregation), DATA, progress=False, **settings).raise_if_failed()
+
+    cost = measure_per_unit(run, 2 * COHORT, 6 * COHORT)
+    print("COST", cost)
+    return cost
+
+
+def test_a_client_of_a_vectorized_round():
+    cost = measure_client(NoOp(), hs.mean())
+    check_budget(cost.calls, 1)
+    check_budget(cost.allocations, 1)
+
+
+def test_a_client_under_central_dp():
+    cost = measure_client(NoOp(), hs.clip(1.0) | hs.mean("uniform") | hs.aggregation.gaussian(1.0))
+    check_budget(cost.calls, 2)
+    check_budget(cost.allocations, 2)
+
+
+def test_a_client_with_its_own_coroutine(monkeypatch):
+    monkeypatch.setattr(scheduler, "plan_round", lambda *_: None)
+    cost = measure_client(NoOp(), hs.mean())
+    check_budget(cost.calls, 3)
+    check_budget(cost.allocations, 3)
+
+
+def test_a_client_of_the_pytorch_logistic_model():
+    torch = pytest.importorskip("torch")
+    learner = hs.learners.Torch(model=lambda: torch.nn.Linear(64, 10), optimizer=hs.SGD(0.05), batch_size=10, epochs=1)
+    cost = measure_client(learner, hs.mean())
+    check_budget(cost.calls, 4)
+    check_budget(cost.allocations, 4)
+
+
+def test_the_simulator_copies_no_update():
+    size = 20_000
+    check_budget(measure_client(NoOp(size), hs.mean()).copied / (4 * size), 5)  # 1 is the learner's own allocation

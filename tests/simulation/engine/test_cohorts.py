@@ -1,0 +1,226 @@
+"""The vectorized round against its oracle, one coroutine per client: logs, models and checkpoints are identical."""
+
+import shutil
+from dataclasses import dataclass, replace
+from functools import partial
+
+import numpy as np
+import pytest
+
+import hansa as hs
+from hansa.aggregation import gaussian, quantize
+from hansa.aggregation.robust import median
+from hansa.core.learner import LocalWork
+from hansa.core.message import encode
+from hansa.core.params import Params
+from hansa.core.tensor import Tensor
+from hansa.core.update import Update
+from hansa.horizontal import FedProx, Scaffold
+from hansa.privacy import Privacy
+from hansa.simulation import session
+from hansa.simulation.engine import checkpoint, scheduler
+from hansa.simulation.engine.message_log import MessageLog
+from hansa.simulation.engine.network import FaultPlan
+from hansa.testing import LeastSquares, regression
+
+DATA = regression(range(4, 16))
+MARKED = (6, 11, 15)  # the sizes of the clients that misbehave
+FEDAVG = hs.FedAvg(rounds=3, cohort=8, quorum=0.1)
+
+
+def fail(update):
+    raise ValueError("planted")
+
+
+def with_scalars(scalars):
+    return lambda update: Update(update.delta, update.weight, scalars)
+
+
+def with_weight(weight):
+    return lambda update: Update(update.delta, weight, update.scalars)
+
+
+def with_delta(value):
+    return lambda update: Update(Tensor(np.full(3, value, update.delta.dtype)), update.weight, update.scalars)
+
+
+DEFECTS = {
+    "exception": fail,
+    "nan delta": with_delta(np.nan),
+    "huge delta": with_delta(1e25),
+    "zero weight": with_weight(0.0),
+    "nan weight": with_weight(np.nan),
+    "huge weight": with_weight(2.0**54),
+    "nan loss": with_scalars({"loss": np.nan}),
+    "huge loss": with_scalars({"loss": -1e290}),
+    "other scalars": with_scalars({"a rather long name for a scalar": 1}),
+    "long name": with_scalars({"x" * 101: 1.0}),
+    "many scalars": with_scalars(dict.fromkeys(map(str, range(101)), 1.0)),
+    "unencodable": with_scalars({"loss": object()}),
+}
+
+
+@dataclass(frozen=True)
+class Batched:
+    """Least squares in batches of ``capacity``, with a defect at the marked clients."""
+
+    capacity: int = 3
+    defect: str = ""
+    dtype: str = "float64"
+
+    def init(self, rng, example):
+        return Params.of({"w": np.ones(3, np.float32)}, dtype=self.dtype)
+
+    def fit(self, params, data, work, rng):
+        update = LeastSquares().fit(params, data, work, rng)
+        update = Update(Tensor(update.delta.array.astype(params.flat.dtype)), update.weight, update.scalars)
+        return DEFECTS[self.defect](update) if self.defect and len(data) in MARKED else update
+
+    def evaluate(self, params, data):
+        return LeastSquares().evaluate(params, data)
+
+    def fit_many(self, params, datas, works, rngs):
+        return [*map(partial(self.fit, params), datas, works, rngs)]
+
+    def evaluate_many(self, params, datas):
+        return [self.evaluate(params, data) for data in datas]
+
+    def chunk(self, params):
+        return self.capacity
+
+
+@dataclass(frozen=True, kw_only=True)
+class RandomSteps(hs.FedAvg):
+    """FedAvg whose local work depends on the client's key, data and name."""
+
+    def algorithm(self, learner):
+        def work(local):
+            steps = int(local.rng.generator().integers(1, len(local.data))) + len(local.party)
+            return LocalWork(round=local.round, steps=steps)
+
+        return replace(super().algorithm(learner), work=work)
+
+
+def observe(plan, data, vectorize, **settings):
+    """Return all that a run shows, with a snapshot at each save, and the number of its vectorized rounds."""
+    rounds, snapshots, batches, plan_round = [], [], [], scheduler.plan_round
+
+    def spy(*arguments):
+        rounds.append(plan_round(*arguments) if vectorize else None)
+        return rounds[-1]
+
+    def on_save(self, party):
+        if not self.scheduler.parties.keys() - {party}:
+            snapshots.append(b"".join(checkpoint.take(self.scheduler, party, "")))
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(scheduler, "plan_round", spy)
+        patch.setattr(session.Session, "_on_save", on_save)
+        patch.setattr(session, "Batching", partial(make_batching, session.Batching, batches))
+        run = hs.simulate(plan, data, **settings)
+    view = {
+        "end": (run.status, run.cause, run.time, run.stale, dict(run.refused), run.traffic),
+        "log": (run.log.entries, run.log.digest() if settings.get("digest") else ""),
+        "model": run.params and run.params.flat.tobytes(),
+        "history": [(record.metrics, record.note) for record in run.history],
+        "failures": [(failure.party, repr(failure.error)) for failure in run.failures],
+        "states": [(name, encode(state)) for name, state in run.states.items()],
+        "snapshots": snapshots,
+        "batches": batches,
+    }
+    return view, sum(round is not None for round in rounds)
+
+
+def make_batching(kind, batches, learner, pool, detach, on_batch, **options):
+    return kind(learner, pool, detach, lambda name, parties, *_: batches.append((name, parties)), **options)
+
+
+def compare(plan, data=DATA, **settings):
+    """Assert that both forms agree, and return the number of vectorized rounds."""
+    expected, _ = observe(plan, data, False, **settings)
+    actual, rounds = observe(plan, data, True, **settings)
+    assert actual == expected
+    return rounds
+
+
+PLANS = {
+    "mean": (FEDAVG, hs.mean()),
+    "uniform": (FEDAVG, hs.mean("uniform")),
+    "named weights": (FEDAVG, hs.mean({name: index + 0.5 for index, name in enumerate(DATA.names)})),
+    "clip": (FEDAVG, hs.clip(0.3) | hs.mean()),
+    "central DP": (FEDAVG, hs.clip(0.3) | hs.mean("uniform") | gaussian(1.0)),
+    "median": (replace(FEDAVG, quorum=0.5), median()),
+    "FedProx": (FedProx(rounds=3, cohort=7, mu=0.1), hs.mean()),
+    "own work": (RandomSteps(rounds=3, cohort=12), hs.mean()),
+}
+
+
+@pytest.mark.parametrize("capacity", [1, 3, 8, 100])
+@pytest.mark.parametrize("name", PLANS)
+def test_vectorized_rounds_equal_coroutines(name, capacity):
+    protocol, aggregation = PLANS[name]
+    assert compare(hs.Plan(protocol, Batched(capacity), aggregation), digest=True) == 3
+
+
+@pytest.mark.parametrize("capacity", [3, 100])
+@pytest.mark.parametrize("name", ["mean", "clip", "central DP"])
+@pytest.mark.parametrize("defect", DEFECTS)
+def test_failures_and_invalid_updates_equal_coroutines(defect, name, capacity):
+    protocol, aggregation = PLANS[name]
+    assert compare(hs.Plan(protocol, Batched(capacity, defect), aggregation), digest=True) == 3
+
+
+@pytest.mark.parametrize("name", ["mean", "clip"])
+@pytest.mark.parametrize("dtype", ["float32", "float16", "bfloat16"])
+def test_every_dtype_equals_coroutines(dtype, name):
+    protocol, aggregation = PLANS[name]
+    assert compare(hs.Plan(protocol, Batched(dtype=dtype), aggregation), digest=True) == 3
+
+
+@pytest.mark.parametrize("settings", [{"on_failure": "stop"}, {"amnesia": True}])
+def test_a_failure_under_other_settings_equals_coroutines(settings):
+    assert compare(hs.Plan(FEDAVG, Batched(defect="exception")), **settings)
+
+
+@pytest.mark.parametrize("missed_quorum", ["stop", "skip"])
+def test_a_missed_quorum_equals_coroutines(missed_quorum):
+    assert compare(hs.Plan(replace(FEDAVG, quorum=1.0, missed_quorum=missed_quorum), Batched(defect="nan delta")))
+
+
+def test_a_privacy_budget_equals_coroutines():
+    assert compare(hs.Plan(FEDAVG, Batched(), hs.clip(1.0) | hs.mean("uniform"), privacy=Privacy(8.0)), digest=True)
+
+
+def test_packed_data_and_traffic_beyond_the_entry_limit_equal_coroutines(monkeypatch):
+    monkeypatch.setattr(session, "MessageLog", partial(MessageLog, keep=13))
+    x = np.random.default_rng(0).normal(size=(101, 3))
+    data = hs.data.arrays(x, (x[:, 0] > 0).astype(int)).partition(hs.data.IID(), parties=9)
+    assert compare(hs.Plan(FEDAVG, hs.learners.Softmax(batch_size=4)), data) == 3
+
+
+@pytest.mark.parametrize(
+    ("protocol", "aggregation", "settings"),
+    [
+        (replace(FEDAVG, over_selection=1.5), hs.mean(), {}),
+        (replace(FEDAVG, init_seed=1), hs.mean(), {}),
+        (Scaffold(rounds=3, cohort=8), hs.mean(), {}),
+        (FEDAVG, quantize(8) | hs.mean(), {}),
+        (FEDAVG, hs.mean(), {"record": ["client-1"]}),
+        (FEDAVG, hs.mean(), {"faults": FaultPlan(drop=0.1)}),
+    ],
+)
+def test_other_rounds_run_as_coroutines(protocol, aggregation, settings):
+    learner = hs.learners.Linear(batch_size=4)
+    assert observe(hs.Plan(protocol, learner, aggregation), DATA, True, **settings)[1] == 0
+
+
+@pytest.mark.parametrize("name", ["mean", "central DP"])
+def test_a_resumed_run_equals_coroutines(name, tmp_path):
+    protocol, aggregation = PLANS[name]
+    plan = hs.Plan(protocol, hs.learners.Linear(batch_size=4), aggregation)
+    hs.simulate(replace(plan, protocol=replace(protocol, rounds=1)), DATA, folder=tmp_path / "a", checkpoint_every=1)
+    shutil.copytree(tmp_path / "a", tmp_path / "b")
+    expected, _ = observe(plan, DATA, False, folder=tmp_path / "a", resume=True, checkpoint_every=1)
+    actual, rounds = observe(plan, DATA, True, folder=tmp_path / "b", resume=True, checkpoint_every=1)
+    assert actual == expected
+    assert rounds
