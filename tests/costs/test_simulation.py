@@ -57,38 +57,36 @@ def measure_client(learner, aggregation, **settings):
         protocol = hs.FedAvg(rounds=clients // COHORT, cohort=COHORT, evaluation=hs.Evaluation(every=0, parties=0))
         hs.simulate(hs.Plan(protocol, learner, aggregation), DATA, progress=False, **settings).raise_if_failed()
 
-    cost = measure_per_unit(run, 2 * COHORT, 6 * COHORT)
-    print("COST", cost)
-    return cost
+    return measure_per_unit(run, 2 * COHORT, 6 * COHORT)
 
 
 def test_a_client_of_a_vectorized_round():
     cost = measure_client(NoOp(), hs.mean())
-    check_budget(cost.calls, 1)
-    check_budget(cost.allocations, 1)
+    check_budget(cost.calls, 26)
+    check_budget(cost.allocations, 75)
 
 
 def test_a_client_under_central_dp():
     cost = measure_client(NoOp(), hs.clip(1.0) | hs.mean("uniform") | hs.aggregation.gaussian(1.0))
-    check_budget(cost.calls, 2)
-    check_budget(cost.allocations, 2)
+    check_budget(cost.calls, 49)
+    check_budget(cost.allocations, 108)
 
 
 def test_a_client_with_its_own_coroutine(monkeypatch):
     monkeypatch.setattr(scheduler, "plan_round", lambda *_: None)
     cost = measure_client(NoOp(), hs.mean())
-    check_budget(cost.calls, 3)
-    check_budget(cost.allocations, 3)
+    check_budget(cost.calls, 172)
+    check_budget(cost.allocations, 270)
 
 
 def test_a_client_of_the_pytorch_logistic_model():
     torch = pytest.importorskip("torch")
     learner = hs.learners.Torch(model=lambda: torch.nn.Linear(64, 10), optimizer=hs.SGD(0.05), batch_size=10, epochs=1)
     cost = measure_client(learner, hs.mean())
-    check_budget(cost.calls, 4)
-    check_budget(cost.allocations, 4)
+    check_budget(cost.calls, 61)
+    check_budget(cost.allocations, 110)
 
 
 def test_the_simulator_copies_no_update():
     size = 20_000
-    check_budget(measure_client(NoOp(size), hs.mean()).copied / (4 * size), 5)  # 1 is the learner's own allocation
+    check_budget(measure_client(NoOp(size), hs.mean()).copied / (4 * size), 1.1)  # 1 is the learner's own allocation
