@@ -1,0 +1,68 @@
+"""deployment/secure_memory: the copies of a 500 MB model that a hub and a node hold in a round of ``clip | secure_sum``.
+
+A hub and three nodes run one round of FedAvg over the loopback, with the no-op learner, whose update is clipped. A figure
+is the peak anonymous memory (``RssAnon``) of a machine's owner process and worker, sampled every 20 ms, minus that of
+the same run with a model of 1 kB. A node's figure includes the learner's update, which is one copy. Spool files are
+memory-mapped and not counted, because the kernel can evict their pages without swapping.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import tempfile
+from pathlib import Path
+
+from bench.federation import DATA, Federation, federation
+from bench.figure import Figure, Figures, Size, Unavailable
+from bench.memory import PeakMemory, children, require_proc
+from hansa.deployment.transport import hub_client
+from hansa.deployment.wire import api
+
+NODES, PARAMETERS, FEW_PARAMETERS = 3, 125_000_000, 250
+_MB = 1e6
+_PLAN = """
+name = "bench"
+seed = 1
+protocol = {{ name = "fedavg", rounds = 1, cohort = {nodes}, evaluation = {{ every = 0, parties = 0 }} }}
+learner = {{ name = "resting", parameters = {parameters} }}
+aggregation = [{{ name = "clip", bound = 0.01 }}, {{ name = "secure_sum" }}]
+"""
+
+
+def measure(size: Size, parameters: int = PARAMETERS) -> Figures:
+    """Measure the hub, and the node with the highest peak."""
+    require_proc()
+    parameters = size.of(parameters, 25_000)
+
+    async def run() -> list[float]:
+        with tempfile.TemporaryDirectory(prefix="hansa-bench-", ignore_cleanup_errors=True) as folder:
+            async with federation(Path(folder)) as deployed:
+                await deployed.start_nodes(NODES)
+                small, large = [await _sample_round(deployed, count) for count in (FEW_PARAMETERS, parameters)]
+        return [(peak - base) / _MB for base, peak in zip(small, large, strict=True)]
+
+    hub, *nodes = asyncio.run(run())
+    name, model = "deployment/secure_memory", 4 * parameters / _MB
+    return [Figure(name, hub, "MB", "model size", model), Figure(f"{name}/node", max(nodes), "MB", "model size", model)]
+
+
+async def _sample_round(deployed: Federation, parameters: int) -> list[int]:
+    """Run one round, and return the peak anonymous memory of each machine in bytes, the hub's first.
+
+    Raises:
+        Unavailable: the run failed.
+    """
+    plan = _PLAN.format(nodes=NODES, parameters=parameters)
+    # A machine's newest child is its spare process, which becomes the run's worker.
+    machines = [[process.pid, max(children(process.pid))] for process in deployed.processes]
+    async with hub_client.calling(deployed.credentials) as operator:
+        with contextlib.ExitStack() as stack:
+            peaks = [stack.enter_context(PeakMemory(pids)) for pids in machines]
+            run = (await operator.ask(api.Submit(plan, data=DATA, seconds=60.0), api.Submitted)).run
+            async for _ in operator.events(run):
+                pass
+        (view,) = [view for view in (await operator.ask(api.ListRuns(), api.RunList)).runs if view.run == run]
+    if view.status != "completed":
+        raise Unavailable(f"the run {view.status}: {view.cause}")
+    return [peak.anonymous for peak in peaks]
