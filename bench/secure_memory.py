@@ -1,7 +1,7 @@
 """deployment/secure_memory: the copies of a 500 MB model that a hub and a node hold in a round of ``clip | secure_sum``.
 
 A hub and three nodes run one round of FedAvg over the loopback, with the no-op learner, whose update is clipped. A figure
-is the peak anonymous memory (``RssAnon``) of a machine's owner process and worker, sampled every 20 ms, minus that of
+is the peak anonymous memory (``RssAnon``) of a machine's owner process and worker, sampled every 10 ms, minus that of
 the same run with a model of 1 kB. A node's figure includes the learner's update, which is one copy. Spool files are
 memory-mapped and not counted, because the kernel can evict their pages without swapping.
 """
@@ -15,12 +15,12 @@ from pathlib import Path
 
 from bench.federation import DATA, Federation, federation
 from bench.figure import Figure, Figures, Size, Unavailable
-from bench.memory import PeakMemory, children, require_proc
+from bench.memory import children, read_memory, require_proc
 from hansa.deployment.transport import hub_client
 from hansa.deployment.wire import api
 
 NODES, PARAMETERS, FEW_PARAMETERS = 3, 125_000_000, 250
-_MB = 1e6
+_MB, _SAMPLE_SECONDS = 1e6, 0.01
 _PLAN = """
 name = "bench"
 seed = 1
@@ -54,15 +54,27 @@ async def _sample_round(deployed: Federation, parameters: int) -> list[int]:
         Unavailable: the run failed.
     """
     plan = _PLAN.format(nodes=NODES, parameters=parameters)
-    # A machine's newest child is its spare process, which becomes the run's worker.
-    machines = [[process.pid, max(children(process.pid))] for process in deployed.processes]
-    async with hub_client.calling(deployed.credentials) as operator:
-        with contextlib.ExitStack() as stack:
-            peaks = [stack.enter_context(PeakMemory(pids)) for pids in machines]
-            run = (await operator.ask(api.Submit(plan, data=DATA, seconds=60.0), api.Submitted)).run
-            async for _ in operator.events(run):
-                pass
+    peaks = [0] * len(deployed.processes)
+
+    async def sample() -> None:
+        while True:
+            peaks[:] = map(max, peaks, (_read_machine_memory(process.pid) for process in deployed.processes))
+            await asyncio.sleep(_SAMPLE_SECONDS)
+
+    async with hub_client.calling(deployed.credentials) as operator, asyncio.TaskGroup() as tasks:
+        sampling = tasks.create_task(sample())
+        run = (await operator.ask(api.Submit(plan, data=DATA, seconds=60.0), api.Submitted)).run
+        async for _ in operator.events(run):
+            pass
+        sampling.cancel()
         (view,) = [view for view in (await operator.ask(api.ListRuns(), api.RunList)).runs if view.run == run]
     if view.status != "completed":
         raise Unavailable(f"the run {view.status}: {view.cause}")
-    return [peak.anonymous for peak in peaks]
+    return peaks
+
+
+def _read_machine_memory(owner: int) -> int:
+    """Return the anonymous memory of an owner process and its largest child: the worker, as the others are spares."""
+    with contextlib.suppress(OSError):  # a thread may exit while its children are listed
+        return read_memory(owner)[0] + max((read_memory(child)[0] for child in children(owner)), default=0)
+    return 0
