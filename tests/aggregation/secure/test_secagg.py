@@ -129,7 +129,7 @@ def test_large_cohorts_are_split_into_several_sums(monkeypatch: pytest.MonkeyPat
 
 def test_no_message_leaks_update(monkeypatch: pytest.MonkeyPatch) -> None:
     laws.discloses_only(plan(), DATA, RECEIVED)
-    monkeypatch.setattr("hansa.crypto.secagg.pairwise_masks.add_keystream", lambda arrays, key, subtract=False: None)
+    monkeypatch.setattr("hansa.crypto.secagg.pairwise_masks.add_keystreams", lambda arrays, keys: None)
     with pytest.raises(AssertionError, match="the Masked of client-0 for server holds the update of client-0"):
         laws.discloses_only(plan(), DATA, RECEIVED)
 

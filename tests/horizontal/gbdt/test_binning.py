@@ -8,8 +8,9 @@ import pytest
 import hansa as hs
 from hansa.core.examples import Examples
 from hansa.core.rng import Key
-from hansa.horizontal.gbdt.setup import BinSearch, count_for_binning
+from hansa.horizontal.gbdt.setup import BinSearch, count_for_binning, count_up_to
 from hansa.horizontal.gbdt.tasks import BinTask
+from hansa.horizontal.gbdt.value_grid import make_first_thresholds
 from hansa.learners import BoostedTrees, GradientBoosting
 from hansa.learners.boosting.binning import Bins
 from hansa.learners.boosting.boosted_trees import encode_trees
@@ -152,3 +153,17 @@ def test_vertical_protocols_separate_values_that_float32_merges():
     scoring = hs.Plan(hs.vertical.JointPrediction(), inputs={"model": "run:model"})
     joint = hs.simulate(scoring, data, inputs={"model": model}).raise_if_failed()
     assert model.metrics["test_accuracy"] == joint.metrics["test_accuracy"] == 1
+
+
+@pytest.mark.parametrize("dtype", ["float32", "float64", "int64"])
+def test_counts_up_to_thresholds_equal_direct_comparisons(dtype: str) -> None:
+    rng = np.random.default_rng(0)
+    special = [] if dtype == "int64" else [np.nan, np.inf, -np.inf, -0.0, np.nan]
+    column = rng.permutation(np.append(rng.normal(0, 3, 50).round(1), special)).astype(dtype)
+    thresholds, weights = np.union1d(make_first_thresholds(), [0.1, 0.3, 3.0]), rng.integers(1, 9, len(column)) * 1.0
+    before = column.copy()
+    below = np.nan_to_num(column.astype(np.float64), nan=np.nan) <= thresholds[:, None]
+    expected = np.stack([below.sum(axis=1), below @ weights], axis=1)
+    np.testing.assert_array_equal(count_up_to(column, thresholds, weights), expected)
+    np.testing.assert_array_equal(count_up_to(column, thresholds, None), expected[:, :1])
+    np.testing.assert_array_equal(column, before)

@@ -10,16 +10,17 @@ section 2 (quantization with stochastic rounding, and the bit width of a sum).
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final, final
 
 import numpy as np
 
 from hansa.core.tensor import Array
-from hansa.crypto.primitives.prg import keystream
+from hansa.crypto.primitives.prg import iterate_words
 
-_BLOCK: Final = 131_072
-"""Elements rounded per block, so that intermediate values stay in the CPU cache."""
+BLOCK: Final = 32_768
+"""Elements encoded or decoded per block, so that intermediate values stay in the CPU cache."""
 
 
 @final
@@ -54,20 +55,30 @@ class FixedPoint:
             values: shape (size,).
             seed: a secret 32-byte seed, used for this vector only.
         """
-        codes = np.empty(values.size, np.uint32)
-        uniforms = np.frombuffer(keystream(seed, 4 * values.size), "<u4")
-        for start in range(0, values.size, _BLOCK):
-            block = slice(start, start + _BLOCK)
-            scaled = np.clip(values[block].astype(np.float64), -1.0, 1.0) * self.steps
-            scaled += uniforms[block] * 2.0**-32
-            codes[block] = np.floor(scaled, out=scaled).astype(np.int64).astype(np.uint32)
-        return codes
+        blocks = (values[start : start + BLOCK] for start in range(0, values.size, BLOCK))
+        return self.encode_blocks(blocks, values.size, seed)
 
-    def decode(self, total: Array) -> Array:
-        """Decode a sum of encodings modulo ``2**bits`` to ``float64``."""
-        unused = np.uint32(32 - self.bits)
-        signed: Array = (total << unused).view(np.int32) >> np.int32(unused)
-        return signed / np.float64(self.steps)
+    def encode_blocks(self, blocks: Iterable[Array], size: int, seed: bytes) -> Array:
+        """Return :meth:`encode` of ``size`` values that arrive :data:`BLOCK` at a time."""
+        codes, buffers = np.empty(size, np.int32), np.empty((2, min(size, BLOCK)))
+        for start, block, words in zip(
+            range(0, size, BLOCK), blocks, iterate_words(seed, min(size, BLOCK)), strict=False
+        ):
+            scaled, uniforms = buffers[:, : block.size]
+            scaled[:], uniforms[:] = block, words[: block.size]
+            np.clip(scaled, -1.0, 1.0, out=scaled)
+            scaled *= self.steps
+            uniforms *= 2.0**-32
+            scaled += uniforms
+            codes[start : start + BLOCK] = np.floor(scaled, out=scaled)
+        return codes.view(np.uint32)
+
+    def decode(self, total: Array, *, out: Array | None = None) -> Array:
+        """Decode a sum of encodings modulo ``2**bits`` to ``float64``, in ``out`` if given."""
+        unused, values = 32 - self.bits, np.empty(total.shape) if out is None else out
+        values[...] = (total << np.uint32(unused)).view(np.int32) >> unused if unused else total.view(np.int32)
+        values /= self.steps
+        return values
 
 
 def bound_rounded_norm(norm: float, size: int, tail: float) -> float:
@@ -113,6 +124,23 @@ def unpack(packed: Array, bits: int, width: int = 4) -> Array:
     codes = np.zeros((packed.size * 8 // bits, width), np.uint8)
     codes[:, : bits // 8] = packed.reshape(-1, bits // 8)
     return codes.view(f"<u{width}").ravel()
+
+
+def pack_in_place(codes: Array, bits: int) -> Array:
+    """Return :func:`pack` of contiguous codes in their own buffer, which is overwritten."""
+    if bits == 8 * codes.itemsize:
+        return codes
+    width, packed = bits // 8, codes.view(np.uint8)[: codes.size * bits // 8]
+    for start in range(0, codes.size, BLOCK):
+        packed[start * width : (start + BLOCK) * width] = pack(codes[start : start + BLOCK], bits)
+    return packed
+
+
+def add_packed(total: Array, packed: Array, bits: int) -> None:
+    """Add the result of :func:`pack` to ``total`` in place, without unpacking more than a block."""
+    width = bits // 8 // packed.itemsize
+    for start in range(0, total.size, BLOCK):
+        total[start : start + BLOCK] += unpack(packed[start * width : (start + BLOCK) * width], bits, total.itemsize)
 
 
 def pack_slots(codes: Array, bits: int) -> Array:

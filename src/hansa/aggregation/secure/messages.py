@@ -52,7 +52,7 @@ class Delivery(Numbered, frozen=True):
 
 
 class Masked(Numbered, frozen=True):
-    """A client's masked update and masked metadata words."""
+    """A client's masked update, or its masked integers in an exact sum, and its masked metadata words."""
 
     tag = "hansa.secure-sum.masked/2"
     discloses = "a masked vector, pseudorandom as long as the collusion threshold holds"

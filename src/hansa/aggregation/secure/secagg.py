@@ -29,8 +29,9 @@ from typing import Any, ClassVar, Final, Literal, NamedTuple, TypeAlias, final
 
 import numpy as np
 
-from hansa.aggregation.secure.fixed_point import pack, unpack
+from hansa.aggregation.secure.fixed_point import add_packed, pack, pack_in_place
 from hansa.aggregation.secure.groups import per_group, split_role, split_roster
+from hansa.aggregation.secure.integer_sum import WORD_BITS, Integers, decode_integers, encode_integers
 from hansa.aggregation.secure.messages import (
     Delivery,
     KeyRoster,
@@ -153,7 +154,7 @@ class SecureSum(SecureSumBase[S]):
         return min(cohort, MAX_GROUP_SIZE)
 
     async def take_part(
-        self, me: Party, answers: ClientInbox, occasion: RoundContext, value: Bounded | Discretized
+        self, me: Party, answers: ClientInbox, occasion: RoundContext, value: Bounded | Discretized | Integers
     ) -> None:
         """Run a client's side of one round."""
         groups = _count_groups(occasion.cohort)
@@ -174,7 +175,7 @@ class SecureSum(SecureSumBase[S]):
         me: Party,
         answers: ClientInbox,
         occasion: RoundContext,
-        value: Bounded | Discretized,
+        value: Bounded | Discretized | Integers,
         least: int,
         group: Collection[str] | None = None,
     ) -> None:
@@ -232,7 +233,10 @@ class SecureSum(SecureSumBase[S]):
         groups = _count_groups(steps.occasion.cohort)
         sums = await self.sums(steps, partial(split_roster, steps.me, groups), groups=groups)
         names = [name for group in sums for name in group.names]
-        mean = self.mean(steps, [(group.numbers, group.max_summands) for group in sums], len(names))
+        if steps.gathering.dtype == "int64":
+            mean = decode_integers([group.numbers for group in sums], len(names))
+        else:
+            mean = self.mean(steps, [(group.numbers, group.max_summands) for group in sums], len(names))
         return Collected(mean, names, steps.refused, notes=steps.notes)
 
     async def sums(self, steps: ServerRound, divide: Partition, least: int = 0, *, groups: int = 1) -> list[GroupSum]:
@@ -264,15 +268,18 @@ class SecureSum(SecureSumBase[S]):
         me: str,
         secrets: Secrets,
         dealers: Sequence[str],
-        value: Bounded | Discretized,
+        value: Bounded | Discretized | Integers,
         scalars: Sequence[str],
         rounding: bytes,
         layout: Layout | None,
     ) -> tuple[Tensor, bytes]:
         """Encode and mask a client's weighted update and its metadata words (count, weight and side values)."""
-        words, codes = self.numbers(value, len(circle.names), scalars, rounding, layout)
+        if isinstance(value, Integers):
+            (words, codes), bits = encode_integers(value), WORD_BITS
+        else:
+            (words, codes), bits = self.numbers(value, len(circle.names), scalars, rounding, layout), self.bits
         mask(circle, me, secrets, dealers, [words, codes])
-        return Tensor(pack(codes, self.bits)), words.tobytes()
+        return Tensor(pack_in_place(codes, bits)), words.tobytes()
 
 
 def _count_groups(cohort: int) -> int:
@@ -320,7 +327,7 @@ def secure_sum(
     Args:
         corrupt: the fraction of the plan's cohort that may collude with the server; at least one client, unless 0.
         dropped: the dropout rate to tolerate in rounds of more than 100 clients.
-        bits: the bits sent per coordinate: 16, 24 or 32.
+        bits: the bits sent per coordinate of an update: 16, 24 or 32. Boosting's histograms always take 64.
         weights: ``"uniform"`` or ``"examples"``.
         most_examples: with ``"examples"``, the cap on a client's example count.
         complete_graph: mask with all other clients even above 100, as in the paper, instead of using Hansa's own
@@ -336,11 +343,11 @@ def secure_sum(
 class _GroupState:
     """The server's state for one SecAgg instance."""
 
-    def __init__(self, circle: MaskingGroup, size: int, n_words: int) -> None:
+    def __init__(self, circle: MaskingGroup, size: int, bits: int, n_words: int) -> None:
         self.circle = circle
         self.dealt: dict[str, DealtShares] = {}
         self.survivors: list[str] = []
-        self.codes: Array = np.zeros(size, np.uint32)
+        self.codes: Array = np.zeros(size, np.uint64 if bits == WORD_BITS else np.uint32)
         self.words: Array = np.zeros(n_words, np.uint64)
         self.signatures: dict[str, bytes] = {}
         self.openings = RevealedShares(circle, {}, ())
@@ -370,7 +377,7 @@ class _Server:
         self, stage: SecureSum[Any], steps: ServerRound, partition: Partition, min_size: int, n_groups: int
     ) -> None:
         self.stage, self.steps, self.me, self.partition, self.min_size = stage, steps, steps.me, partition, min_size
-        self.n_groups = n_groups
+        self.n_groups, self.bits = n_groups, WORD_BITS if steps.gathering.dtype == "int64" else stage.bits
         self.groups: dict[str, _GroupState] = {}
 
     async def run(self) -> list[GroupSum]:
@@ -483,7 +490,7 @@ class _Server:
                 [advert.signature for advert in adverts],
             )
             circle = self.stage.circle(occasion, roster)
-            group = _GroupState(circle, steps.gathering.size, steps.n_words)
+            group = _GroupState(circle, steps.gathering.size, self.bits, steps.n_words)
             self.groups |= dict.fromkeys(members, group)
             if await self._check_group_size(group, members):
                 await broadcast(self.me, members, roster)
@@ -498,12 +505,12 @@ class _Server:
 
     def _accept_masked(self, sender: str, message: Masked) -> str | None:
         group, vector, numbers = self.groups[sender], message.vector, message.numbers
-        empty = pack(group.codes[:0], self.stage.bits)
-        if vector.dtype != empty.dtype or vector.shape != (group.codes.size * self.stage.bits // 8 // empty.itemsize,):
+        empty = pack(group.codes[:0], self.bits)
+        if vector.dtype != empty.dtype or vector.shape != (group.codes.size * self.bits // 8 // empty.itemsize,):
             return f"a masked vector of dtype {vector.dtype} and shape {vector.shape}"
         if len(numbers) != group.words.nbytes:
             return f"masked metadata of {len(numbers)} bytes"
-        group.codes += unpack(vector.array, self.stage.bits)
+        add_packed(group.codes, vector.array, self.bits)
         group.words += np.frombuffer(numbers, "<u8")
         return None
 

@@ -30,6 +30,7 @@ from hansa.aggregation.secure.side_values import (
     get_summed_layout,
     locate_statistics,
 )
+from hansa.aggregation.secure.update_encoding import decode_sums, encode_update
 from hansa.core.message import Message
 from hansa.core.params import Layout
 from hansa.core.party import Party, broadcast
@@ -50,7 +51,7 @@ from hansa.core.terms import Terms
 from hansa.core.update import Bounded, Discretized, Mean
 from hansa.crypto.primitives.key_agreement import check_public_key
 from hansa.crypto.secagg.thresholds import MIN_CLIENTS, count_honest, min_summands
-from hansa.errors import ConfigError, IdentityError, NonFinite, QuorumNotReached, RunError, SealError
+from hansa.errors import ConfigError, IdentityError, QuorumNotReached, RunError, SealError
 
 M = TypeVar("M", bound=Numbered)
 S = TypeVar("S", Bounded, Discretized)
@@ -73,7 +74,7 @@ class EncodedInput(NamedTuple):
 
     Args:
         words: the client count, the weight and the side values, ``uint64``.
-        codes: the weighted update in fixed point, ``uint32``.
+        codes: the weighted update in fixed point, ``uint32``; or ``uint64`` in an exact sum of integers.
     """
 
     words: Array
@@ -240,7 +241,7 @@ class SecureSumBase(Stage, Aggregation[S, Mean[S]]):
             ConfigError: the round's updates cannot be aggregated securely.
         """
         occasion = gathering.occasion
-        if occasion is None or gathering.bound is None:
+        if occasion is None or (gathering.bound is None and gathering.dtype != "int64"):
             raise ConfigError(f"{self.called}: needs synchronous rounds and clipped updates")
         if gathering.statistics and not occasion.still and not self.sums_statistics:
             raise ConfigError(f"{self.called}: clipping does not bound the model's running statistics; keep them local")
@@ -275,16 +276,12 @@ class SecureSumBase(Stage, Aggregation[S, Mean[S]]):
         if isinstance(value, Discretized):
             words = np.array([1, encode_weight(1.0, parties)], "<u8")
             return EncodedInput(words, value.codes.array.astype(np.int32).view(np.uint32))
-        update, delta = value.update, value.update.delta.array
+        update, statistics = value.update, 0 if layout is None else layout.size - layout.trained
         weight = 1.0 if self.most_examples is None else min(update.weight / self.most_examples, 1.0)
-        if not (np.isfinite(delta).all() and math.isfinite(weight)):
-            raise NonFinite("the update contains NaN or infinity", remedy="lower the learning rate or check the data")
+        codes = encode_update(update.delta, weight / value.bound, statistics, FixedPoint(self.bits, parties), rounding)
         side = encode_side_values(update, weight, scalars, layout, parties, rounding)
-        scaled = delta * (weight / value.bound)
-        if layout is not None:
-            scaled[layout.trained - layout.size :] = 0
         header = np.array([1, encode_weight(weight, parties)], np.int64).astype("<u8")
-        return EncodedInput(np.concatenate([header, side]), FixedPoint(self.bits, parties).encode(scaled, rounding))
+        return EncodedInput(np.concatenate([header, side]), codes)
 
     def mean(self, steps: ServerRound, sums: Iterable[tuple[EncodedInput, int]], count: int) -> Mean[S]:
         """Decode the sums of one or more groups into their overall mean, and note in ``steps`` if it is too coarse.
@@ -294,17 +291,17 @@ class SecureSumBase(Stage, Aggregation[S, Mean[S]]):
             sums: each sum with the maximum number of summands that :meth:`numbers` was given.
             count: the total number of clients in the sums.
         """
-        gathering, total, weight = steps.gathering, np.zeros(steps.gathering.size), 0.0
+        gathering, vectors, weight = steps.gathering, list[tuple[Array, FixedPoint | None]](), 0.0
         assert gathering.bound is not None
         norm_inflation, step, sides = 1.0, 0.0, list[Array]()
         for (words, codes), parties in sums:
             weight += float(words[1].astype(np.int64)) / word_scale(parties)
             sides.append(words[2:])
             if gathering.read is not None:
-                total += gathering.read({"sum": Tensor(codes.view(np.int32))}, steps.round).array
+                vectors.append((gathering.read({"sum": Tensor(codes.view(np.int32))}, steps.round).array, None))
             else:
                 encoding = FixedPoint(self.bits, parties)
-                total += encoding.decode(codes)
+                vectors.append((codes, encoding))
                 step = max(step, gathering.bound / encoding.steps)
                 # Stochastic rounding can increase an update's norm, and with it the sensitivity of the sum.
                 norm_inflation = max(
@@ -314,7 +311,9 @@ class SecureSumBase(Stage, Aggregation[S, Mean[S]]):
             raise steps.abort("the clients' weights do not add up to a positive number")
         divisor = float(gathering.cohort) if gathering.fixed else weight
         # 16-bit models are held in float32, as their plain mean is.
-        delta = (total * (gathering.bound / divisor)).astype("float64" if gathering.dtype == "float64" else "float32")
+        delta = decode_sums(
+            vectors, gathering.bound / divisor, "float64" if gathering.dtype == "float64" else "float32"
+        )
         if not gathering.fixed:  # DP noise follows, and would not cover a note about the exact mean
             std, trained = math.sqrt(count) * step / (2 * weight), delta[: delta.size - gathering.statistics]
             model = steps.occasion.params.flat[: steps.occasion.params.layout.trained]

@@ -15,10 +15,11 @@ from typing import Final
 
 import numpy as np
 
+from hansa.aggregation.clipping import read_slice
 from hansa.aggregation.secure.wide_encoding import LIMBS, MAX_MAGNITUDE, decode_wide, encode_wide
 from hansa.core.params import Layout
 from hansa.core.protocol import RoundContext
-from hansa.core.tensor import Array
+from hansa.core.tensor import Array, is_half
 from hansa.core.update import Update
 from hansa.crypto.primitives.prg import keystream, subkey
 from hansa.errors import ConfigError, NonFinite
@@ -62,14 +63,19 @@ def encode_side_values(
         ConfigError: training changed a buffer that is too large to be summed.
         NonFinite: a value is not finite, or one that the training depends on is out of range.
     """
-    delta, absent = update.delta.array, np.zeros(1, np.uint64)
+    buffers, absent = np.zeros(0), np.zeros(1, np.uint64)
     if layout is not None:
-        _require_constant_tables(delta, layout)
+        count = layout.size - layout.trained  # compression and algorithms change only the part before the buffers
+        dtype = np.float32 if is_half(update.delta.dtype) else update.delta.dtype
+        buffers = read_slice(update.delta, update.delta.shape[0] - count, np.empty(count, dtype))
+        _require_constant_tables(buffers, layout)
     values = dict(update.scalars)
     loss = values.get("loss", MAX_MAGNITUDE)
     if "loss" in scalars and MAX_MAGNITUDE <= abs(loss) < np.inf:  # the loss is only reported, so it may be left out
         values["loss"], absent = 0.0, np.frombuffer(keystream(subkey(seed, "absent"), 8), "<u8")
-    side = np.concatenate([np.array([values[name] for name in scalars], np.float64), delta[locate_statistics(layout)]])
+    side = np.concatenate(
+        [np.array([values[name] for name in scalars], np.float64), buffers[locate_statistics(layout)]]
+    )
     if not side.size:
         return absent[:0]
     if not (in_range := np.abs(side) < MAX_MAGNITUDE).all():
@@ -95,10 +101,9 @@ def _is_table(shape: tuple[int, ...]) -> bool:
     return len(shape) > 1 and int(np.prod(shape)) > MAX_TABLE_SIZE
 
 
-def _require_constant_tables(delta: Array, layout: Layout) -> None:
-    shift = delta.size - layout.size  # compression and algorithms change only the part before the buffers
+def _require_constant_tables(buffers: Array, layout: Layout) -> None:
     for name, shape, start, end in zip(layout.names, layout.shapes, layout.offsets, layout.offsets[1:], strict=False):
-        if name in layout.buffers and _is_table(shape) and delta[shift + start : shift + end].any():
+        if name in layout.buffers and _is_table(shape) and buffers[start - layout.trained : end - layout.trained].any():
             raise ConfigError(
                 f"training changes the buffer {name!r} of shape {shape}, but secure aggregation averages only buffers"
                 f" of one dimension or at most {MAX_TABLE_SIZE} elements; flatten it, or set the learner's"

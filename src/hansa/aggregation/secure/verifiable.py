@@ -44,7 +44,7 @@ from hansa.core.protocol import Aggregation, Collected, Excused, Numbered, Round
 from hansa.core.tensor import Tensor
 from hansa.core.terms import Terms
 from hansa.core.update import Bounded, Discretized, Mean
-from hansa.crypto.primitives.key_agreement import agreed_key, public_key
+from hansa.crypto.primitives.key_agreement import PrivateKey, public_key
 from hansa.crypto.primitives.prg import add_keystream
 from hansa.crypto.primitives.secret_record import Secret
 from hansa.crypto.zk.committed_sum import CommittedSum
@@ -196,7 +196,8 @@ class Session:
     ) -> dict[str, bytes]:
         """Derive a client's pairwise key with each other client."""
         peers = [(name, key) for name, key in zip(self.roster.names, public, strict=True) if name != me]
-        return {name: agreed_key(secret, key, binding, f"{label}/{sorted((me, name))}") for name, key in peers}
+        private_key = PrivateKey(secret)
+        return {name: private_key.agree(key, binding, f"{label}/{sorted((me, name))}") for name, key in peers}
 
 
 @final

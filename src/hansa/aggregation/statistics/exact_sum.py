@@ -1,14 +1,15 @@
 """Exact sums of the parties' vectors, computed through an aggregation pipeline designed for means of updates.
 
 A pipeline returns a mean, and secure aggregation quantizes its inputs. :class:`ExactSum` rescales the mean to a sum, and
-avoids the quantization error with :mod:`hansa.aggregation.statistics.limb_encoding`.
+avoids the quantization error with :mod:`hansa.aggregation.statistics.limb_encoding`. SecAgg sums integers directly
+(:mod:`hansa.aggregation.secure.integer_sum`), in one 64-bit word each instead of several limbs.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any, final
 
@@ -16,8 +17,8 @@ import numpy as np
 
 from hansa.aggregation.clipping import Clip
 from hansa.aggregation.robust.rule import Rule
-from hansa.aggregation.statistics.limb_encoding import PRECISION_BITS, LimbEncoding
-from hansa.core.params import Params
+from hansa.aggregation.statistics.limb_encoding import PRECISION_BITS, LimbEncoding, check_magnitudes
+from hansa.core.params import Layout, Params
 from hansa.core.party import Party
 from hansa.core.pipeline import ClientStage, Pipeline, stages
 from hansa.core.pipeline_typing import is_verified
@@ -77,6 +78,7 @@ class ExactSum:
         told: the public state that the sum is bound to, including that of the pipeline's stages. A server that sent
             different values to different parties cannot unmask their secure sum.
         precision: the number of bits below ``largest`` that a secure sum keeps.
+        integers: whether all values are whole numbers.
     """
 
     aggregation: Aggregation[Any, Any]
@@ -88,6 +90,7 @@ class ExactSum:
     largest: float
     told: StageState
     precision: int = field(default=PRECISION_BITS, kw_only=True)
+    integers: bool = field(default=False, kw_only=True)
 
     async def contribute(self, me: Party, to: str, vector: Array) -> None:
         """Contribute this party's vector, float64 of shape (size,).
@@ -95,6 +98,12 @@ class ExactSum:
         Raises:
             DataError: a value is too large, or the vector exceeds the clip norm of a plan without DP noise.
         """
+        if self._integer_pipeline is not None:
+            from hansa.aggregation.secure.integer_sum import Integers  # it imports cryptography
+
+            check_magnitudes(vector, self.largest)
+            await self._integer_pipeline.contribute(me, to, self._make_context(me), Integers(vector), NOTHING)
+            return
         if self._encoding is not None:
             vector = self._encoding.encode(vector) * self._clip_norm
         if not is_noisy(self.aggregation):  # under DP the pipeline clips: an error would reveal the exact norm
@@ -106,24 +115,45 @@ class ExactSum:
         self, me: Party, parties: Sequence[str], memory: StageState
     ) -> tuple[Array, list[str], StageState]:
         """Return the sum, its contributors, and the pipeline's state for the next round."""
-        context = self._make_context(me)
+        dtype = "float64" if self._integer_pipeline is None else "int64"
         request = CollectRequest(
             invited=dict.fromkeys(parties, self.round), deadline=me.now() + self.seconds, quorum=self.quorum,
-            enough=len(parties), size=context.params.size, dtype="float64", occasion=context, cohort=len(parties),
+            enough=len(parties), size=self._length, dtype=dtype, occasion=self._make_context(me), cohort=len(parties),
         )  # fmt: skip
-        collected = await self.aggregation.collect(me, request, memory)
+        collected = await (self._integer_pipeline or self.aggregation).collect(me, request, memory)
         contributors = set(collected.contributors)
         return self._recover_sum(collected.value), [name for name in parties if name in contributors], collected.memory
 
     @cached_property
+    def _integer_pipeline(self) -> Pipeline | None:
+        """The plan's pipeline without its clipping, if that leaves a SecAgg that can sum the values as ``int64``."""
+        pipeline = self.aggregation
+        if not (self.integers and isinstance(pipeline, Pipeline) and pipeline.hides):
+            return None
+        from hansa.aggregation.secure.secagg import SecureSum  # it imports cryptography
+
+        if self.parties * self.largest > 2.0**63 or not all(isinstance(s, Clip | SecureSum) for s in pipeline.parts):
+            return None
+        return replace(pipeline, parts=(pipeline.core,))
+
+    @cached_property
     def _encoding(self) -> LimbEncoding | None:
-        """The limb encoding that makes a secure sum exact; None without secure aggregation, or with DP noise."""
-        if not self.aggregation.hides or is_noisy(self.aggregation):
+        """The limb encoding that makes a secure sum exact; None for plaintext, integer and noisy sums."""
+        if not self._is_exact_and_secure or self._integer_pipeline is not None:
             return None
         from hansa.aggregation.secure.secure_sum_base import SecureSumBase  # it imports cryptography
 
         bits = next((stage.bits for stage in stages(self.aggregation) if isinstance(stage, SecureSumBase)), 32)
         return LimbEncoding(self.size, self.parties, bits, self.largest, precision=self.precision)
+
+    @cached_property
+    def _is_exact_and_secure(self) -> bool:
+        return self.aggregation.hides and not is_noisy(self.aggregation)
+
+    @property
+    def _length(self) -> int:
+        """The length of the vector that the pipeline sums."""
+        return self.size if self._encoding is None else self._encoding.length
 
     @property
     def _weight(self) -> float:
@@ -137,12 +167,16 @@ class ExactSum:
         return math.inf if bound is None else bound
 
     def _make_context(self, me: Party) -> RoundContext:
-        length = self.size if self._encoding is None else self._encoding.length
-        sums = Params.of({"sums": np.zeros(length)}, dtype="float64")
+        if self._is_exact_and_secure:  # every party hashes the context's model, and no stage needs its shape
+            sums = Params.of({"length": np.array([self._length])}, dtype="float64")
+        else:
+            sums = Params(np.zeros(self._length), Layout(("sums",), ((self._length,),), "float64"))
         return RoundContext(self.round, me.agreement, sums, self.seconds, self.quorum, (), self.told)
 
     def _recover_sum(self, value: Mean[Any] | Noised) -> Array:
         mean = value.mean if isinstance(value, Noised) else value
+        if self._integer_pipeline is not None:
+            return mean.delta
         total = mean.delta / mean.share if mean.share else mean.delta * (mean.weight / self._weight)
         return total if self._encoding is None else self._encoding.decode(total / self._clip_norm)
 

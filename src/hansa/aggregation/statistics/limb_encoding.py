@@ -20,6 +20,19 @@ PRECISION_BITS: Final = 96
 """The default precision in bits, excluding the sign. It keeps all 53 bits of a float64 whose leading bit is among the first 43."""
 
 
+def check_magnitudes(values: Array, largest: float) -> None:
+    """Check that a party's values are below ``largest`` in magnitude.
+
+    Raises:
+        DataError: a value is too large, or not finite.
+    """
+    if not (-largest < values.min(initial=0) and values.max(initial=0) < largest):
+        raise DataError(
+            f"one of this party's sums is {np.abs(values).max():.3g}, but the plan allows less than"
+            f" {largest:g}; raise 'largest' of its protocol"
+        )
+
+
 @final
 @dataclass(frozen=True)
 class LimbEncoding:
@@ -74,11 +87,7 @@ class LimbEncoding:
         Raises:
             DataError: a value is too large, or not finite.
         """
-        if not (np.abs(values) < self.largest).all():
-            raise DataError(
-                f"one of this party's sums is {np.abs(values).max():.3g}, but the plan allows less than"
-                f" {self.largest:g}; raise 'largest' of its protocol"
-            )
+        check_magnitudes(values, self.largest)
         count, bits = self._layout
         remainder, limbs = values / self.largest, np.empty((count, self.size))
         for limb in limbs:
@@ -86,7 +95,8 @@ class LimbEncoding:
             remainder *= 2.0 ** (bits - 1)
             np.rint(remainder, out=limb)
             remainder -= limb
-        return limbs.ravel() * self._scale
+        limbs *= self._scale
+        return limbs.ravel()
 
     def decode(self, total: Array) -> Array:
         """Recover the sums of the values from a secure sum of encodings, removing its quantization error."""

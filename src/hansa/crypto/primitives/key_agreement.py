@@ -5,7 +5,8 @@ References: X25519 (RFC 7748), HKDF with SHA-256 (RFC 5869), ChaCha20-Poly1305 (
 
 from __future__ import annotations
 
-from typing import Final
+from functools import cache
+from typing import final
 
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives import hashes
@@ -15,8 +16,29 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from hansa.errors import SealError
 
-_PROBE_KEY: Final = bytes([1] * 32)
-"""A fixed, non-secret private key for validating public keys: the exchange fails only for invalid ones."""
+
+@final
+class PrivateKey:
+    """An X25519 private key for several agreements: loading a key costs a scalar multiplication, as an agreement does."""
+
+    __slots__ = ("_key",)
+
+    def __init__(self, secret: bytes) -> None:
+        self._key = X25519PrivateKey.from_private_bytes(secret)
+
+    def agree(self, public: bytes, binding: bytes, label: str) -> bytes:
+        """Return :func:`agreed_key` for this private key."""
+        try:
+            shared = self._key.exchange(X25519PublicKey.from_public_bytes(public))
+        except ValueError:
+            raise SealError("invalid X25519 public key") from None
+        return HKDF(hashes.SHA256(), 32, binding, label.encode()).derive(shared)
+
+
+@cache
+def _load_probe_key() -> PrivateKey:
+    """Return a fixed, non-secret private key for validating public keys: the exchange fails only for invalid ones."""
+    return PrivateKey(bytes([1] * 32))
 
 
 def public_key(secret: bytes) -> bytes:
@@ -30,7 +52,7 @@ def check_public_key(public: bytes) -> None:
     Raises:
         SealError: the key has the wrong length or small order.
     """
-    agreed_key(_PROBE_KEY, public, b"", "check")
+    _load_probe_key().agree(public, b"", "check")
 
 
 def agreed_key(secret: bytes, public: bytes, binding: bytes, label: str) -> bytes:
@@ -53,10 +75,10 @@ def agreed_key(secret: bytes, public: bytes, binding: bytes, label: str) -> byte
         SealError: ``public`` has the wrong length or small order.
     """
     try:
-        shared = X25519PrivateKey.from_private_bytes(secret).exchange(X25519PublicKey.from_public_bytes(public))
+        key = PrivateKey(secret)
     except ValueError:
-        raise SealError("invalid X25519 public key") from None
-    return HKDF(hashes.SHA256(), 32, binding, label.encode()).derive(shared)
+        raise SealError("invalid X25519 private key") from None
+    return key.agree(public, binding, label)
 
 
 def seal(key: bytes, plain: bytes, context: bytes) -> bytes:

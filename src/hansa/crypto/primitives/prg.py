@@ -5,7 +5,7 @@ Reference: NIST SP 800-38A, section 6.5 (counter mode).
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from hashlib import blake2b
 from typing import Final
 
@@ -14,9 +14,9 @@ from cryptography.hazmat.primitives.ciphers import Cipher, CipherContext, algori
 
 from hansa.core.tensor import Array
 
-_CHUNK: Final = 262_144
+_CHUNK: Final = 131_072
 """The bytes generated at a time, chosen so that they are still in the CPU cache when used."""
-_ZEROS: Final = bytes(_CHUNK)
+_ZEROS: Final = memoryview(bytes(_CHUNK))
 _SLACK: Final = 15
 """The extra buffer space that ``update_into`` requires."""
 
@@ -28,6 +28,16 @@ def keystream(key: bytes, size: int) -> bytes:
     'dc95c078'
     """
     return _aes_ctr(key).update(bytes(size))
+
+
+def iterate_words(key: bytes, count: int) -> Iterator[Array]:
+    """Yield the keystream of a key endlessly, as ``count`` words of ``uint32`` at a time in one reused buffer."""
+    stream, buffer = _aes_ctr(key), memoryview(bytearray(4 * count + _SLACK))
+    words = np.frombuffer(buffer, "<u4", count)
+    while True:
+        for start in range(0, words.nbytes, _CHUNK):
+            stream.update_into(_ZEROS[: words.nbytes - start], buffer[start:])
+        yield words
 
 
 def subkey(key: bytes, label: str, number: int = 0) -> bytes:
@@ -46,14 +56,21 @@ def add_keystream(arrays: Sequence[Array], key: bytes, *, subtract: bool = False
         key: 32 bytes.
         subtract: whether to subtract the keystream instead of adding it.
     """
-    stream, buffer = _aes_ctr(key), bytearray(_CHUNK + _SLACK)
-    operation = np.subtract if subtract else np.add
+    add_keystreams(arrays, [(key, subtract)])
+
+
+def add_keystreams(arrays: Sequence[Array], keys: Iterable[tuple[bytes, bool]]) -> None:
+    """Apply :func:`add_keystream` for each (key, subtract), in a single pass over the arrays."""
+    streams = [(_aes_ctr(key), np.subtract if subtract else np.add) for key, subtract in keys]
+    buffer = bytearray(min(_CHUNK, sum(array.nbytes for array in arrays)) + _SLACK)
     for array in arrays:
         step = _CHUNK // array.itemsize
         for start in range(0, array.size, step):
             chunk = array[start : start + step]
-            stream.update_into(_ZEROS[: chunk.nbytes], buffer)
-            operation(chunk, np.frombuffer(buffer, array.dtype, chunk.size), out=chunk)
+            zeros, mask = _ZEROS[: chunk.nbytes], np.frombuffer(buffer, array.dtype, chunk.size)
+            for stream, operation in streams:
+                stream.update_into(zeros, buffer)
+                operation(chunk, mask, out=chunk)
 
 
 def _aes_ctr(key: bytes) -> CipherContext:

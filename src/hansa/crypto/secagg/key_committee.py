@@ -22,7 +22,7 @@ import numpy as np
 
 from hansa.core.tensor import Array
 from hansa.crypto.mpc.shamir_vectors import PRIME, reconstruct_vector, share_vector
-from hansa.crypto.primitives.key_agreement import agreed_key, seal, unseal
+from hansa.crypto.primitives.key_agreement import PrivateKey, seal, unseal
 from hansa.crypto.secagg.thresholds import count_corrupt
 from hansa.errors import SealError
 
@@ -85,9 +85,9 @@ class KeyHolders:
             key: small integers, int64 of shape (size,).
             coins: 32 secret random bytes, never reused for another sharing.
         """
-        shares = share_vector(key, self.threshold, self.count, coins)
+        shares, private_key = share_vector(key, self.threshold, self.count, coins), PrivateKey(sealing)
         return {
-            name: seal(self._derive_share_key(sealing, name, me, name), share.astype("<u4").tobytes(), self.binding)
+            name: seal(self._derive_share_key(private_key, name, me, name), share.astype("<u4").tobytes(), self.binding)
             for name, share in zip(self.names, shares, strict=True)
         }
 
@@ -97,10 +97,10 @@ class KeyHolders:
         Raises:
             SealError: a share fails to decrypt or has the wrong length; the message names its dealer.
         """
-        total = np.zeros(size, np.uint64)
+        total, private_key = np.zeros(size, np.uint64), PrivateKey(sealing)
         for name, ciphertext in sealed.items():
             try:
-                share = unseal(self._derive_share_key(sealing, name, name, me), ciphertext, self.binding)
+                share = unseal(self._derive_share_key(private_key, name, name, me), ciphertext, self.binding)
             except SealError:
                 raise SealError(f"the key share of '{name}' cannot be opened") from None
             if len(share) != 4 * size:
@@ -113,5 +113,5 @@ class KeyHolders:
         points = [(x, sums[name]) for x, name in enumerate(self.names, 1) if name in sums]
         return reconstruct_vector(dict(points[: self.threshold]))
 
-    def _derive_share_key(self, secret: bytes, peer: str, dealer: str, holder: str) -> bytes:
-        return agreed_key(secret, self.sealing[self._indices[peer]], self.binding, f"share/{dealer}/{holder}")
+    def _derive_share_key(self, private_key: PrivateKey, peer: str, dealer: str, holder: str) -> bytes:
+        return private_key.agree(self.sealing[self._indices[peer]], self.binding, f"share/{dealer}/{holder}")

@@ -30,8 +30,8 @@ from typing import Final, NamedTuple, final
 
 from hansa.core.tensor import Array
 from hansa.crypto.mpc.shamir import SHARE_BYTES, join, split
-from hansa.crypto.primitives.key_agreement import agreed_key, public_key, seal, unseal
-from hansa.crypto.primitives.prg import add_keystream
+from hansa.crypto.primitives.key_agreement import PrivateKey, public_key, seal, unseal
+from hansa.crypto.primitives.prg import add_keystreams
 from hansa.crypto.primitives.secret_record import Secret
 from hansa.crypto.secagg.masking_graph import GraphParams, choose_graph_params, permute_ring, ring_neighbours
 from hansa.crypto.secagg.thresholds import count_corrupt, survivor_threshold
@@ -198,11 +198,9 @@ def deal_shares(circle: MaskingGroup, me: str, secrets: Secrets) -> DealtShares:
         split(secret, circle.threshold, len(holders), secrets.coins + kind)
         for secret, kind in ((secrets.masking, b"masking"), (secrets.self_seed, b"own"))
     )
-    sealed, digests = {}, {}
+    sealed, digests, private_key = {}, {}, PrivateKey(secrets.sealing)
     for name, key_share, seed_share in zip(holders, key_shares, seed_shares, strict=True):
-        channel_key = agreed_key(
-            secrets.sealing, circle.sealing[circle.indices[name]], circle.binding, f"share/{me}/{name}"
-        )
+        channel_key = private_key.agree(circle.sealing[circle.indices[name]], circle.binding, f"share/{me}/{name}")
         sealed[name] = seal(channel_key, key_share + seed_share, circle.binding)
         digests[name] = _digest(key_share) + _digest(seed_share)
     return DealtShares(sealed, digests, _digest(secrets.self_seed))
@@ -212,12 +210,12 @@ def decrypt_shares(
     circle: MaskingGroup, me: str, sealing: bytes, sealed: Mapping[str, bytes], digests: Mapping[str, bytes]
 ) -> dict[str, bytes]:
     """Decrypt the shares addressed to ``me``, by dealer; skip any that fails to decrypt or to match its digest."""
-    by_dealer = {}
+    by_dealer, private_key = {}, PrivateKey(sealing)
     for name, ciphertext in sealed.items():
         if name not in circle.indices:
             continue
         try:
-            key = agreed_key(sealing, circle.sealing[circle.indices[name]], circle.binding, f"share/{name}/{me}")
+            key = private_key.agree(circle.sealing[circle.indices[name]], circle.binding, f"share/{name}/{me}")
             shares = unseal(key, ciphertext, circle.binding)
         except SealError:
             continue
@@ -228,9 +226,7 @@ def decrypt_shares(
 
 def mask(circle: MaskingGroup, me: str, secrets: Secrets, dealers: Iterable[str], arrays: Sequence[Array]) -> None:
     """Add the self mask, and the pairwise masks with ``dealers``, to unsigned integer arrays in place."""
-    add_keystream(arrays, secrets.self_seed)
-    for peer in circle.neighbours(me, dealers):
-        _add_pairwise_mask(circle, secrets.masking, me, peer, arrays)
+    add_keystreams(arrays, [(secrets.self_seed, False), *_derive_pairwise_seeds(circle, secrets.masking, me, dealers)])
 
 
 def reveal_shares(shares: Mapping[str, bytes], survivors: Iterable[str]) -> dict[str, bytes]:
@@ -302,8 +298,7 @@ def unmask(
         SealError: a reconstructed secret does not match its dealer's public key or commitment; the message names the
             dealer.
     """
-    total = [array.copy() for array in arrays]
-    alive = frozenset(survivors)
+    alive, seeds = frozenset(survivors), list[tuple[bytes, bool]]()
     for name, by_holder in shares.items():
         dropped = name not in alive
         # Take holders in a fixed order, so that many secrets share one cached set of Lagrange coefficients.
@@ -312,19 +307,21 @@ def unmask(
         expected = circle.masking[circle.indices[name]] if dropped else commitments[name]
         if not compare_digest(public_key(secret) if dropped else _digest(secret), expected):
             raise SealError(f"'{name}' dealt inconsistent shares: the reconstructed secret does not match its keys")
-        if not dropped:
-            add_keystream(total, secret, subtract=True)
-            continue
-        for peer in circle.neighbours(name, survivors):
-            _add_pairwise_mask(circle, secret, name, peer, total)
+        seeds += _derive_pairwise_seeds(circle, secret, name, survivors) if dropped else [(secret, True)]
+    total = [array.copy() for array in arrays]
+    add_keystreams(total, seeds)
     return total
 
 
-def _add_pairwise_mask(circle: MaskingGroup, secret: bytes, me: str, peer: str, arrays: Sequence[Array]) -> None:
-    """Apply the pairwise mask of two clients as ``me`` does: the lower roster index adds it, the higher subtracts."""
-    u, v = circle.indices[me], circle.indices[peer]
-    key = agreed_key(secret, circle.masking[v], circle.binding, f"mask/{min(u, v)}/{max(u, v)}")
-    add_keystream(arrays, key, subtract=u > v)
+def _derive_pairwise_seeds(
+    circle: MaskingGroup, secret: bytes, me: str, among: Iterable[str]
+) -> list[tuple[bytes, bool]]:
+    """Return s_uv for each neighbour in ``among``, and whether ``me`` subtracts its mask, as the higher index does."""
+    private_key, u = PrivateKey(secret), circle.indices[me]
+    return [
+        (private_key.agree(circle.masking[v], circle.binding, f"mask/{min(u, v)}/{max(u, v)}"), u > v)
+        for v in (circle.indices[peer] for peer in circle.neighbours(me, among))
+    ]
 
 
 def _digest(secret: bytes) -> bytes:

@@ -31,6 +31,7 @@ from hansa.learners.boosting.losses import LOSSES, compute_log_mean
 TIME_BINS: Final = 256
 """The number of bins of survival times. Times in one bin count as tied."""
 SETUP_KEYS: Final = ("setup/scalars", "setup/times", "setup/bin rows")
+_MAX: Final = float(np.finfo(np.float64).max)
 _SUM_BITS: Final = 40
 """The fixed-point size of a sum over all rows at the start of training; it may grow to 52 bits."""
 _MAX_ROUNDS: Final = 40
@@ -83,17 +84,28 @@ def count_for_binning(learner: BoostedTrees, data: Examples, task: BinTask) -> A
         columns.append(np.abs(y) if learner.loss == "cox" else y)
     if len(columns) != len(task.ends.array):
         raise MessageError(f"a search in {len(task.ends.array)} columns, and this party has {len(columns)}")
-    counts = list[Array]()
-    for column, thresholds in zip(columns, np.split(task.thresholds.array, task.ends.array[:-1]), strict=True):
-        if not len(thresholds):
-            continue
-        present = ~np.isnan(column)
-        cells = np.searchsorted(thresholds, np.nan_to_num(column[present].astype(np.float64)))
-        terms = [None, np.rint(weights[present] / task.weight_step)] if task.weight_step else [None]
-        sums = np.stack([np.bincount(cells, term, len(thresholds) + 1) for term in terms], axis=1)
-        counts.append(sums.cumsum(axis=0)[:-1])
+    units = np.rint(weights / task.weight_step) if task.weight_step else None
+    counts = [
+        count_up_to(column, thresholds, units)
+        for column, thresholds in zip(columns, np.split(task.thresholds.array, task.ends.array[:-1]), strict=True)
+        if len(thresholds)
+    ]
     parts = [np.array([len(y), (weights != 1).sum()]), sum_to_limbs(weights), *targets, *counts]
     return np.concatenate([part.ravel() for part in parts]).astype(np.float64)
+
+
+def count_up_to(column: Array, thresholds: Array, weights: Array | None) -> Array:
+    """Return the number of values up to each threshold and, if given, their integer weight; shape (thresholds, 1 or 2).
+
+    NaN is never counted, and infinities count as the extreme finite values.
+    """
+    # Sorting the column is several times faster than a binary search for each of its values.
+    order = None if weights is None else np.argsort(column)
+    values = (np.sort(column) if order is None else column[order]).astype(np.float64, copy=False)
+    ranks = np.searchsorted(np.clip(values, -_MAX, _MAX, out=values), thresholds, side="right")
+    if weights is None:
+        return ranks[:, None]
+    return np.stack([ranks, np.append(0.0, weights[order].cumsum())[ranks]], axis=1)
 
 
 @final
@@ -170,7 +182,7 @@ class BinSearch:
             rows[-1] = self._rows - rows.sum()
         start, step, hessian_step = self._choose_start_and_steps()
         spread = float(self._targets[1] / self._weight) if self._learner.numbers else 0.0
-        times = np.append(grids[-1].choose_edges(TIME_BINS), np.finfo(np.float64).max) if loss == "cox" else np.zeros(0)
+        times = np.append(grids[-1].choose_edges(TIME_BINS), _MAX) if loss == "cox" else np.zeros(0)
         setup = Setup(hessian_step, self._weight, spread or 1.0, Tensor(times), Tensor(bin_rows))
         return replace(self._model, bins=Bins(count, tuple(edges)), start=start), step, setup
 

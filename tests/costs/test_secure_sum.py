@@ -1,0 +1,40 @@
+"""The bytes that all parties together copy under ``secure_sum``, per byte of one client's input."""
+
+import numpy as np
+import pytest
+
+import hansa as hs
+from bench.noop_learner import Resting
+from tests.costs.meter import check_budget, measure_per_unit
+
+PARTIES = 3
+QUIET = hs.Evaluation(every=0, parties=0)
+
+
+@pytest.mark.parametrize("bound", [0.01, 1000.0], ids=["clipped", "unclipped"])
+def test_copies_of_an_update(bound):
+    """A client allocates its masked vector; the server the masked sum, the unmasked sum, the mean and the model."""
+    data = hs.data.arrays(np.ones((6, 2)), np.zeros(6, np.int64)).partition(hs.data.IID(), parties=PARTIES, test=0.0)
+    parameters, aggregation = 1 << 21, hs.clip(bound) | hs.secure_sum()
+
+    def run(rounds):
+        plan = hs.Plan(hs.FedAvg(rounds=rounds, cohort=PARTIES, evaluation=QUIET), Resting(parameters), aggregation)
+        hs.simulate(plan, data, progress=False).raise_if_failed()
+
+    check_budget(measure_per_unit(run, 1, 2).copied / (4 * parameters * PARTIES), 3.8)
+
+
+def test_copies_of_a_gradient_histogram():
+    """Counted beyond plaintext sums, so that the budget does not depend on how trees are grown."""
+    x = np.random.default_rng(0).integers(2, size=(60, 8)).astype(np.float32)
+    data = hs.data.arrays(x, x[:, 0].astype(np.int64)).partition(hs.data.IID(), parties=PARTIES, test=0.0)
+    trees = hs.learners.BoostedTrees(depth=1, bins=256, min_samples_leaf=1)
+
+    def count_copies(aggregation):
+        def run(rounds):
+            plan = hs.Plan(hs.Boosting(rounds=rounds, shown=True, evaluation=QUIET), trees, aggregation)
+            hs.simulate(plan, data, progress=False).raise_if_failed()
+
+        return measure_per_unit(run, 1, 2).copied / (8 * 256 * 3 * 8)
+
+    check_budget((count_copies(hs.clip(1.0) | hs.secure_sum()) - count_copies(hs.mean())) / PARTIES, 2.5)
