@@ -49,7 +49,7 @@ def measure(size: Size) -> Figures:
         Disagreement: their models differ.
     """
     aggregations: tuple[Aggregation[Any, Any], ...] = (hs.mean(), hs.clip(1.0) | hs.secure_sum())
-    plain, secure = zip(*([time_run(each, size) for each in aggregations] for _ in range(size.of(3, 1))), strict=True)
+    plain, secure = zip(*([time_run(each, size) for each in aggregations] for _ in range(size.of(5, 1))), strict=True)
     if not secure[0].model.equals(plain[0].model):
         raise Disagreement("the trees from secure sums differ from those from plaintext sums")
     name, baseline = "horizontal/boosting", ("one tree with plaintext sums", median(run.tree for run in plain))
