@@ -369,13 +369,13 @@ class Torch:
         """
         if not datas:
             return []
-        if any(isinstance(data, LocalData) for data in datas):
+        if any(issubclass(kind, LocalData) for kind in {*map(type, datas)}):
             return fit_sequentially(self.fit, params, datas, works, rngs)
         params, works = apply_start_values(params, works)
         works = apply_unfreezing(works, get_initial_values(params)[0].layout, self.rates, self.unfreezes)
         if len({work.trains for work in works}) > 1:  # an engine needs one trainable set for all parties
             return self._fit_by_trainable_set(params, datas, works, rngs)
-        counts = [len(data) for data in datas]
+        counts = [*map(len, datas)]
         model, start = get_initial_values(params)
         make_frozen_mask(model.layout, works[0].trains)
         if not any(counts):
@@ -398,7 +398,7 @@ class Torch:
         dispatcher = Dispatcher(config, cached, self.engine, self.expected_fits, example)
         results = dispatcher.train(origin, datas, counts, works, rngs, self._minibatches)
         updates = [make_zero_update(exchanged, is_private=False) if update is None else update for update in results]
-        if config.loss.normalizing_weights or any(data.weights is not None for data in datas):
+        if config.loss.normalizing_weights or [data for data in datas if data.weights is not None]:
             weights = [aggregation_weight(config.loss, data) for data in datas]
             updates = [Update(u.delta, weight, u.scalars) for u, weight in zip(updates, weights, strict=True)]
         return pad_updates(updates, exchanged, model)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import partial
+from functools import cache, cached_property, partial
 from typing import cast
 
 import numpy as np
@@ -74,10 +74,11 @@ class ClientBatch:
         if engine == "sequential":
             self._store_updates(members, *self._fit_sequential(members), results)
             return
+        _keep_freed_memory()
         analysis, x_shape = self.analysis, self.datas[members[0]].shape
         assert analysis is not None
         groups = self._make_groups(engine, members, analysis.traits)
-        if self.allow_fallback and engine != "low_rank" and not self._has_equal_schedules():
+        if self.allow_fallback and engine != "low_rank" and not self._has_equal_schedules:
             leftover = [party for group in groups if len(group) < MIN_VECTORIZED_PARTIES for party in group]
             groups = [group for group in groups if len(group) >= MIN_VECTORIZED_PARTIES]
             if leftover:
@@ -91,7 +92,7 @@ class ClientBatch:
             start = self._start(members)
             for group in groups:
                 works = [self.works[party] for party in group]
-                data = self._pad_batches(group)
+                data = self._pad_batches(group, trim=True)
                 self._store_updates(group, *fit_low_rank(chain, self.config.loss, sgd, start, works, data), results)
             return
         stacks: list[list[torch.Tensor]] = []
@@ -149,7 +150,7 @@ class ClientBatch:
 
     def _make_groups(self, engine: EngineName, members: list[int], traits: ModelTraits) -> list[list[int]]:
         """Group ``members`` by similar step count, to limit padding."""
-        if self._has_equal_schedules():
+        if self._has_equal_schedules:
             schedule = self._get_schedule(members[0])
             max_size = self._max_group_size(engine, traits, schedule.steps * schedule.batch)
             return [members[first : first + max_size] for first in range(0, len(members), max_size)]
@@ -180,27 +181,24 @@ class ClientBatch:
             size = max(_STACK_BYTES // (self.start.itemsize * self.start.shape[-1]), _COMPILED_GROUP_SIZE)
         return max(1, min(size, _MAX_GROUP_SIZE))
 
-    def _pad_batches(self, group: Sequence[int], width: int | None = None) -> PaddedBatches:
-        schedules = [self.schedules[party] for party in group]
-        distinct = [
-            schedule for schedule in {id(schedule): schedule for schedule in schedules}.values() if schedule is not None
-        ]
+    def _pad_batches(self, group: Sequence[int], width: int | None = None, trim: bool = False) -> PaddedBatches:
+        schedules = cast(list[Minibatches], [self.schedules[party] for party in group])
         return PaddedBatches(
             self.cached,
             self.config.loss,
             self.config.optimizer,
             [self.datas[party] for party in group],
             [self.works[party] for party in group],
-            cast(list[Minibatches], schedules),
+            schedules,
             [self.rngs[party] for party in group],
-            width or max(schedule.batch for schedule in distinct),
+            width or max([schedule.batch for schedule in schedules]),
             # With unequal parties, per-step widths would each trigger a recompilation.
-            trim=self._has_equal_schedules(),
+            trim=trim or self._has_equal_schedules,
         )
 
+    @cached_property
     def _has_equal_schedules(self) -> bool:
-        """Return whether all parties have equal minibatches."""
-        return all(schedule is self.schedules[0] for schedule in self.schedules)
+        return self.schedules.count(self.schedules[0]) == len(self.schedules)
 
     def _get_schedule(self, party: int) -> Minibatches:
         schedule = self.schedules[party]
@@ -208,15 +206,18 @@ class ClientBatch:
         return schedule
 
     def _store_updates(self, group: list[int], rows: Rows, losses: list[float], results: list[Update | None]) -> None:
-        cache: dict[int, tuple[float, float]] = {}
-        schedules = self.schedules
+        schedule, examples, steps = None, 0.0, 0.0
         for index, party in enumerate(group):
-            schedule = schedules[party]
-            counts = cache.get(id(schedule))
-            if counts is None:
-                counts = cache[id(schedule)] = (
-                    float(self._get_schedule(party).examples),
-                    float(self._get_schedule(party).steps),
-                )
-            scalars = {"loss": losses[index], "steps": counts[1]}
-            results[party] = Update(Tensor(None, rows, index), counts[0], scalars)
+            if self.schedules[party] is not schedule:
+                schedule = self._get_schedule(party)
+                examples, steps = float(schedule.examples), float(schedule.steps)
+            results[party] = Update(Tensor(None, rows, index), examples, {"loss": losses[index], "steps": steps})
+
+
+@cache
+def _keep_freed_memory() -> None:
+    """Make glibc retain freed memory, so that the next step avoids a page fault per page.
+
+    Freeing a block below 32 MiB raises glibc's dynamic thresholds to that block's size.
+    """
+    torch.empty(31 << 20, dtype=torch.uint8)

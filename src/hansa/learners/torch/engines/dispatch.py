@@ -103,7 +103,7 @@ def _assign_engines(
     works: Sequence[LocalWork],
 ) -> tuple[list[Minibatches | None], dict[EngineName, list[int]]]:
     """Return each party's minibatch schedule and the parties assigned to each engine; equal schedules are shared."""
-    if counts.count(counts[0]) == len(counts) and all(work is works[0] for work in works):
+    if counts.count(counts[0]) == len(counts) and len({*map(id, works)}) == 1:
         schedule, engine = decide(counts[0], works[0])
         return [schedule] * len(counts), {engine: [*range(len(counts))]}
     cache: dict[tuple[int, int], tuple[Minibatches, EngineName]] = {}

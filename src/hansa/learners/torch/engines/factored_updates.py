@@ -7,8 +7,9 @@ matrix product per layer.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import Any, final
+import math
+from collections.abc import Sequence
+from typing import Any, NamedTuple, final
 
 import numpy as np
 import numpy.typing as npt
@@ -33,11 +34,12 @@ def _find_onednn() -> Any:
 
 _ONEDNN = _find_onednn()
 _ONEDNN_MIN_OPS = 2**24
+_NARROW = 16
+"""MKL multiplies up to three times faster with a dimension below this as the result's rows than as its columns."""
 
 
-@dataclass(frozen=True)
-class Factors:
-    """One layer's part of a batch of updates: party ``p`` has the change ``errors[p].T @ inputs[p]``.
+class Factors(NamedTuple):
+    """One layer's part of a batch of updates: party ``p`` has the change ``output_grads[p].T @ inputs[p]``.
 
     Args:
         layer: the layer's location in the flat buffer.
@@ -56,39 +58,44 @@ class FactoredUpdates(Rows):
 
     Args:
         start: the model from which training started, shape (size,).
-        shrink: its coefficient in each update, shape (parties,); zero without weight decay.
-        layers: every layer's factors.
+        shrink: its coefficient in each update of the factored layers, shape (parties,); zero without weight decay.
+        layers: the factors of dense layers.
+        stacked: all other parameters, each as its offset and its deltas, shape (parties, elements).
     """
 
-    def __init__(self, start: torch.Tensor, shrink: npt.NDArray[np.float64], layers: tuple[Factors, ...]) -> None:
-        self.count, self.size = len(shrink), len(start)
-        self.dtype = np.dtype(str(start.dtype)[6:])
-        self._start, self._start_coefficients, self._layers = start, shrink, layers
+    def __init__(
+        self,
+        start: torch.Tensor,
+        shrink: npt.NDArray[np.float64],
+        layers: Sequence[Factors],
+        stacked: Sequence[tuple[int, torch.Tensor]] = (),
+    ) -> None:
+        self.count, self.size = len(shrink), start.shape[0]
+        self.dtype = np.dtype(np.float64 if start.dtype == torch.float64 else np.float32)
+        self._start, self._start_coefficients, self._layers, self._stacked = start, shrink, layers, stacked
         self._gram: npt.NDArray[np.float64] | None = None
         self._norms: npt.NDArray[np.float64] | None = None
         self._finite: npt.NDArray[np.bool_] | None = None
 
     def weighted_sum(self, coefficients: npt.NDArray[np.float64]) -> Array:
         used = np.flatnonzero(coefficients)
-        factor = torch.as_tensor(coefficients[used], dtype=self._start.dtype, device=self._start.device)
-        if len(used) == self.count:
-            pick: slice | torch.Tensor = slice(None)
-        elif len(used) == 1:
-            pick = slice(int(used[0]), int(used[0]) + 1)
-        else:
-            pick = torch.as_tensor(used, device=self._start.device)
-        total = (
-            self._start * float(coefficients @ self._start_coefficients)
-            if self._start_coefficients.any()
-            else torch.zeros_like(self._start)
-        )
-        for part in self._layers:
-            layer = part.layer
-            errors = (part.output_grads[pick] * factor[:, None, None]).reshape(-1, layer.outputs)
-            inputs = part.inputs[pick].reshape(-1, layer.inputs)
-            _view(total, layer).add_(_outer(errors, inputs))
+        factor = torch.from_numpy(coefficients[used].astype(self.dtype)).to(self._start.device)
+        pick = None if len(used) == self.count else torch.from_numpy(used).to(self._start.device)
+
+        def select(rows: torch.Tensor) -> torch.Tensor:
+            return rows if pick is None else rows.index_select(0, pick)
+
+        total = torch.empty_like(self._start)
+        for layer, inputs, output_grads in self._layers:
+            grads = (select(output_grads) * factor.view(-1, 1, 1)).flatten(0, 1)
+            _write_outer(grads, select(inputs).flatten(0, 1), _view(total, layer))
             if layer.bias is not None:
-                total[layer.bias : layer.bias + layer.outputs].add_(errors.sum(0))
+                torch.mv(grads.T, grads.new_ones(grads.shape[0]), out=total[layer.bias : layer.bias + layer.outputs])
+        if shrink := float(coefficients @ self._start_coefficients):
+            for span in self._list_factored_spans():
+                total[span].add_(self._start[span], alpha=shrink)
+        for offset, deltas in self._stacked:
+            total[offset : offset + deltas.shape[1]] = factor @ select(deltas)
         return total.cpu().numpy()
 
     def norms(self, size: int | None = None) -> npt.NDArray[np.float64]:
@@ -102,6 +109,8 @@ class FactoredUpdates(Rows):
                     kernel += 1.0
                 kernel *= torch.bmm(part.output_grads, part.output_grads.transpose(1, 2))
                 squares += _sum_rows(kernel)
+            for _, deltas in self._stacked:
+                squares += _sum_rows(move_for_float64(deltas).double().square())
             overlap = self._overlap()
             if overlap is not None:
                 squares += 2.0 * self._start_coefficients * overlap + self._start_coefficients**2 * self._start_square()
@@ -110,8 +119,19 @@ class FactoredUpdates(Rows):
 
     def finite(self) -> npt.NDArray[np.bool_]:
         if self._finite is None:
-            self._finite = self.norms() <= MAX_NORM
+            is_small = self._bound_norms() <= MAX_NORM**0.5  # the margin keeps the products in norms() from overflowing
+            self._finite = np.ones(self.count, np.bool_) if is_small else self.norms() <= MAX_NORM
         return self._finite
+
+    def _bound_norms(self) -> float:
+        """Return an upper bound on all parties' norms, by ``|D^T A| <= |D| |A|``; NaN or infinity if a value is."""
+        bound = sum(_compute_norm(deltas) for _, deltas in self._stacked)
+        for _, inputs, output_grads in self._layers:
+            bias_inputs = inputs.shape[1] ** 0.5
+            bound += (_compute_norm(inputs) + bias_inputs) * (_compute_norm(output_grads) + 1.0)
+        if self._start_coefficients.any():
+            bound += np.abs(self._start_coefficients).max() * _compute_norm(self._start)
+        return float(bound)
 
     def gram(self) -> npt.NDArray[np.float64]:
         if self._gram is None:
@@ -119,6 +139,8 @@ class FactoredUpdates(Rows):
             for part in self._layers:
                 for first in range(self.count):
                     products[first] += self._products(part, first)
+            for _, deltas in self._stacked:
+                products += Matrix(deltas.cpu().numpy()).gram()
             overlap = self._overlap()
             if overlap is not None:
                 cross = np.outer(self._start_coefficients, overlap)
@@ -151,17 +173,30 @@ class FactoredUpdates(Rows):
         return overlap
 
     def _start_square(self) -> float:
-        return float(move_for_float64(self._start).double().square().sum())
+        start = move_for_float64(self._start)
+        return sum(float(start[span].double().square().sum()) for span in self._list_factored_spans())
+
+    def _list_factored_spans(self) -> list[slice]:
+        specs = [part.layer for part in self._layers]
+        weights = [slice(spec.weight, spec.weight + spec.outputs * spec.inputs) for spec in specs]
+        return weights + [slice(spec.bias, spec.bias + spec.outputs) for spec in specs if spec.bias is not None]
 
 
 def _view(flat: torch.Tensor, layer: Dense) -> torch.Tensor:
     return flat[layer.weight : layer.weight + layer.outputs * layer.inputs].view(layer.outputs, layer.inputs)
 
 
-def _outer(errors: torch.Tensor, inputs: torch.Tensor) -> torch.Tensor:
-    if len(errors) * errors.shape[1] * inputs.shape[1] < 2**24:
-        return errors.T @ inputs
-    return times_transposed(errors.T.contiguous(), inputs.T.contiguous())
+def _write_outer(grads: torch.Tensor, inputs: torch.Tensor, out: torch.Tensor) -> None:
+    """Write ``grads.T @ inputs`` to ``out``."""
+    if _prefers_onednn(grads, inputs.shape[1]):
+        out.copy_(_ONEDNN(grads.T.contiguous(), inputs.T, None, "none", [], ""))
+    else:
+        torch.mm(grads.T, inputs, out=out)
+
+
+def _compute_norm(tensor: torch.Tensor) -> float:
+    flat = tensor.reshape(-1)
+    return math.sqrt(torch.dot(flat, flat))
 
 
 def _sum_rows(tensor: torch.Tensor) -> npt.NDArray[np.float64]:
@@ -169,9 +204,17 @@ def _sum_rows(tensor: torch.Tensor) -> npt.NDArray[np.float64]:
     return move_for_float64(tensor).sum([*range(1, tensor.ndim)], dtype=torch.float64).cpu().numpy()
 
 
-def times_transposed(x: torch.Tensor, weight: torch.Tensor) -> torch.Tensor:
-    """Return ``x @ weight.T`` for x of shape (m, k) and weight of shape (n, k)."""
-    large = x.shape[0] * x.shape[1] * weight.shape[0] >= _ONEDNN_MIN_OPS
-    if large and _ONEDNN is not None and x.device.type == "cpu" and x.dtype == torch.float32:
-        return _ONEDNN(x, weight, None, "none", [], "")
-    return x @ weight.T
+def times_transposed(x: torch.Tensor, weight: torch.Tensor, bias: torch.Tensor | None = None) -> torch.Tensor:
+    """Return ``x @ weight.T + bias`` for x of shape (..., k) and weight of shape (n, k)."""
+    flat, outputs = x.flatten(0, -2), weight.shape[0]
+    if _prefers_onednn(flat, outputs):
+        product: torch.Tensor = _ONEDNN(flat, weight, bias, "none", [], "")
+    elif outputs < _NARROW:
+        product = (torch.mm(weight, flat.T) if bias is None else torch.addmm(bias[:, None], weight, flat.T)).T
+    else:
+        product = torch.nn.functional.linear(flat, weight, bias)
+    return product.view(*x.shape[:-1], outputs)
+
+
+def _prefers_onednn(x: torch.Tensor, outputs: int) -> bool:
+    return x.numel() * outputs >= _ONEDNN_MIN_OPS and _ONEDNN is not None and x.is_cpu and x.dtype == torch.float32

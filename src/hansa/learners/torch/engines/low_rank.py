@@ -13,8 +13,8 @@ overhead dominates.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
-from typing import TypeAlias
+from itertools import accumulate
+from typing import NamedTuple, TypeAlias, final
 
 import numpy as np
 import numpy.typing as npt
@@ -26,7 +26,6 @@ from hansa.learners.torch.engines.dense_chain import Activation, Chain, Dense
 from hansa.learners.torch.engines.factored_updates import FactoredUpdates, Factors, times_transposed
 from hansa.learners.torch.engines.minibatches import PaddedBatches
 from hansa.learners.torch.losses.named import Loss
-from hansa.learners.torch.model.device import move_for_float64, select_float64_device
 
 Tape: TypeAlias = list[tuple[Activation, torch.Tensor, torch.Tensor]]
 
@@ -36,186 +35,189 @@ def fit_low_rank(
 ) -> tuple[FactoredUpdates, list[float]]:
     """Train each party from ``start``; return their deltas as factors, and their mean training losses."""
     x, y = data.batch()
-    parties, steps, width = data.parties, data.steps, data.width
-    rows = steps * width
-    inputs = [x.reshape(parties, rows, -1), *(start.new_empty((parties, rows, n.inputs)) for n in chain.layers[1:])]
-    layers = [_Layer.create(spec, start, factors) for spec, factors in zip(chain.layers, inputs, strict=True)]
-    layers[0].base = _base_output(layers[0], layers[0].inputs)
-    loss_sums = torch.zeros(parties, dtype=torch.float64, device=select_float64_device(start.device))
-    coefficients = _Coefficients(sgd, works, data.rates)
-    with torch.no_grad():
-        for step in range(steps):
-            past, current = slice(0, step * width), slice(step * width, (step + 1) * width)
-            factor, shrink = coefficients.tensors(step, width, start)
-            saved, output = _forward(layers, past, current, factor, shrink)
-            losses, grad = _loss_and_grad(loss, output, y[:, step], data.example_weights[:, step])
-            loss_sums += move_for_float64(losses * data.loss_weights[:, step]).sum(1, dtype=torch.float64)
-            _backward(layers, saved, grad, past, current, factor, shrink)
-            coefficients.advance(step)
-    final, shrunk = coefficients.final(width, start)
-    parts = tuple(Factors(layer.spec, layer.inputs, layer.output_grads.mul_(final)) for layer in layers)
-    examples_seen = np.maximum(data.examples_seen, 1)
-    return FactoredUpdates(start, shrunk, parts), (loss_sums.cpu().numpy() / examples_seen).tolist()
+    x = x.reshape(*x.shape[:2], -1)
+    coefficients = Coefficients(sgd, works, data, start)
+    first = FactoredLayer(chain.layers[0], start, x, preloaded=True)
+    layers = [first, *(FactoredLayer(n, start, start.new_empty((*x.shape[:2], n.inputs))) for n in chain.layers[1:])]
+    losses = []
+    for index in range(data.steps):
+        step = coefficients.advance(index)
+        value, tapes = x[:, step.rows], []
+        for layer in layers:
+            value, tape = _activate(layer.spec.activations, layer.forward(value, step))
+            tapes.append(tape)
+        step_losses, grad = compute_loss_and_grad(loss, value, y[:, step.rows], step.example_weights)
+        losses.append(step_losses)
+        for layer in reversed(layers):
+            grad = _backpropagate(tapes.pop(), grad)
+            layer.output_grads[:, step.rows] = grad
+            if layer is not first:
+                grad = layer.backward(grad, step)
+    return coefficients.make_updates(layers), data.average_losses(losses)
 
 
-@dataclass
-class _Layer:
-    """A layer's shared weights, and all parties' factors so far."""
+class Step(NamedTuple):
+    """One SGD step of all parties.
 
-    spec: Dense
-    weight: torch.Tensor
-    bias: torch.Tensor | None
-    inputs: torch.Tensor
-    output_grads: torch.Tensor
-    base: torch.Tensor | None = None
+    Args:
+        rows: its examples' place among those of all steps.
+        example_weights: each example's factor in the gradient, shape (parties, examples).
+        factor: the coefficients of the earlier examples' gradients, shape (parties, 1, rows.start); None means 1.
+        shrink: the coefficient of ``W_0``, shape (parties, 1, 1); None means 1.
+    """
 
-    @staticmethod
-    def create(spec: Dense, start: torch.Tensor, inputs: torch.Tensor) -> _Layer:
-        weight = start[spec.weight : spec.weight + spec.outputs * spec.inputs].view(spec.outputs, spec.inputs)
-        bias = None if spec.bias is None else start[spec.bias : spec.bias + spec.outputs]
-        return _Layer(spec, weight, bias, inputs, start.new_empty((*inputs.shape[:2], spec.outputs)))
+    rows: slice
+    example_weights: torch.Tensor
+    factor: torch.Tensor | None = None
+    shrink: torch.Tensor | None = None
 
 
-def _base_output(layer: _Layer, x: torch.Tensor) -> torch.Tensor:
-    """Return ``x W_0^T + b_0`` for x of shape (parties, rows, inputs): one product for all parties."""
-    flat = x.reshape(-1, layer.spec.inputs)
-    if layer.bias is not None and flat.shape[0] * layer.weight.numel() < 2**24:
-        product = torch.addmm(layer.bias, flat, layer.weight.T)
-    else:
-        product = times_transposed(flat, layer.weight)
-        if layer.bias is not None:
-            product += layer.bias
-    return product.view(*x.shape[:2], layer.spec.outputs)
+@final
+class FactoredLayer:
+    """A dense layer's shared weights, and all parties' factors so far.
 
+    Args:
+        spec: the layer's location in ``start``.
+        start: the received model.
+        inputs: the storage for the inputs of all steps, shape (parties, examples, spec.inputs).
+        preloaded: whether it already holds them, so that one product with ``W_0`` serves all steps.
+    """
 
-def _forward(
-    layers: list[_Layer],
-    past: slice,
-    current: slice,
-    factor: torch.Tensor | None,
-    shrink: torch.Tensor | None,
-) -> tuple[list[Tape], torch.Tensor]:
-    """Return the parties' outputs at ``step``, and the values that each activation needs for its backward pass."""
-    saved: list[Tape] = []
-    value = layers[0].inputs[:, current]
-    for layer in layers:
-        if layer.base is not None:
-            output = layer.base[:, current]
+    def __init__(self, spec: Dense, start: torch.Tensor, inputs: torch.Tensor, preloaded: bool = False) -> None:
+        self.spec, self.inputs = spec, inputs
+        self.output_grads = start.new_empty((*inputs.shape[:2], spec.outputs))
+        self._weight = start[spec.weight : spec.weight + spec.outputs * spec.inputs].view(spec.outputs, spec.inputs)
+        self._bias = None if spec.bias is None else start[spec.bias : spec.bias + spec.outputs]
+        self._base = times_transposed(inputs, self._weight, self._bias) if preloaded else None
+
+    def forward(self, x: torch.Tensor, step: Step) -> torch.Tensor:
+        """Return each party's outputs for ``x``, shape (parties, examples, spec.inputs)."""
+        if self._base is None:
+            self.inputs[:, step.rows] = x
+            output = times_transposed(x, self._weight, self._bias)
         else:
-            layer.inputs[:, current] = value
-            output = _base_output(layer, value)
-        if shrink is not None:
-            output = output * shrink
-        if factor is not None:
-            kernel = torch.bmm(value, layer.inputs[:, past].transpose(1, 2))
-            if layer.bias is not None:
-                kernel += 1.0
-            output = torch.baddbmm(output, kernel.mul_(factor), layer.output_grads[:, past])
-        tape: Tape = []
-        for activation in layer.spec.activations:
-            if activation is torch.relu:
-                after = torch.relu(output)
-                tape.append((activation, after, after))
-            else:
-                before = output.detach().requires_grad_()
-                with torch.enable_grad():
-                    after = activation(before)
-                tape.append((activation, before, after))
-            output = after.detach()
-        saved.append(tape)
-        value = output
-    return saved, value
+            output = self._base[:, step.rows]
+        return _correct(output, x, self.inputs, self.output_grads, step, self._bias is not None)
+
+    def backward(self, grad: torch.Tensor, step: Step) -> torch.Tensor:
+        """Return the gradient at the input, given that at the output."""
+        return _correct(times_transposed(grad, self._weight.T), grad, self.output_grads, self.inputs, step, False)
 
 
-def _backward(
-    layers: list[_Layer],
-    saved: list[Tape],
-    grad: torch.Tensor,
-    past: slice,
-    current: slice,
-    factor: torch.Tensor | None,
-    shrink: torch.Tensor | None,
-) -> None:
-    """Backpropagate and store each layer's output gradients for this step."""
-    for index in range(len(layers) - 1, -1, -1):
-        layer = layers[index]
-        for activation, before, after in reversed(saved[index]):
-            if activation is torch.relu:
-                grad = grad * (after > 0)
-            else:
-                (grad,) = torch.autograd.grad(after, before, grad)
-        layer.output_grads[:, current] = grad
-        if index == 0:
-            return
-        flat = grad.reshape(-1, layer.spec.outputs)
-        grad_input = times_transposed(flat, layer.weight.T).view(*grad.shape[:2], layer.spec.inputs)
-        if shrink is not None:
-            grad_input = grad_input * shrink
-        if factor is not None:
-            kernel = torch.bmm(grad, layer.output_grads[:, past].transpose(1, 2)).mul_(factor)
-            grad_input = torch.baddbmm(grad_input, kernel, layer.inputs[:, past])
-        grad = grad_input
+def _correct(
+    base: torch.Tensor, x: torch.Tensor, left: torch.Tensor, right: torch.Tensor, step: Step, has_bias: bool
+) -> torch.Tensor:
+    """Turn ``base``, the product of ``x`` with the initial weights, into that with each party's current weights."""
+    past = step.rows.start
+    if not past:
+        return base
+    kernel = torch.bmm(x, left[:, :past].mT)
+    if has_bias:
+        kernel += 1.0
+    if step.factor is not None:
+        kernel *= step.factor
+    if step.shrink is not None:
+        base *= step.shrink
+    return base.contiguous().baddbmm_(kernel, right[:, :past])  # a strided result would be computed party by party
 
 
-def _loss_and_grad(
+def _activate(activations: Sequence[Activation], value: torch.Tensor) -> tuple[torch.Tensor, Tape]:
+    """Apply ``activations``; also return the values that their backward pass needs."""
+    tape: Tape = []
+    for activation in activations:
+        if activation is torch.relu:
+            value = torch.relu(value)
+            tape.append((activation, value, value))
+        else:
+            before = value.detach().requires_grad_()
+            with torch.enable_grad():
+                after = activation(before)
+            tape.append((activation, before, after))
+            value = after.detach()
+    return value, tape
+
+
+def _backpropagate(tape: Tape, grad: torch.Tensor) -> torch.Tensor:
+    for activation, before, after in reversed(tape):
+        if activation is torch.relu:
+            grad = torch.ops.aten.threshold_backward(grad, after, 0)
+        else:
+            (grad,) = torch.autograd.grad(after, before, grad)
+    return grad
+
+
+def compute_loss_and_grad(
     loss: Loss, output: torch.Tensor, target: torch.Tensor, example_weights: torch.Tensor
 ) -> tuple[torch.Tensor, torch.Tensor]:
-    """Return each example's loss, and the gradient of the batches' mean losses at the output."""
-    if loss.name == "cross_entropy" and not target.is_floating_point():
-        # Written out, because PyTorch's softmax is many times slower over an axis as short as a number of classes.
-        labels = target.unsqueeze(-1)
-        grad = output - output.amax(-1, keepdim=True)
-        target_logits = grad.gather(-1, labels)
-        total = grad.exp_().sum(-1, keepdim=True)
-        losses = (total.log() - target_logits).squeeze(-1)
-        grad.div_(total).scatter_add_(-1, labels, grad.new_full((1, 1, 1), -1.0).expand(*target.shape, 1))
-        return losses, grad.mul_(example_weights.unsqueeze(-1))
+    """Return each example's loss, shape (parties, examples), and the gradient of their weighted sum at ``output``."""
+    if loss.name == "cross_entropy" and output.ndim == 3 and not target.is_floating_point():
+        # Classes come first, because PyTorch's softmax is slow over a last axis as short as a number of classes.
+        log_p, labels = output.permute(2, 0, 1).log_softmax(0), target[None]
+        losses = log_p.gather(0, labels).neg_()[0]
+        grad = log_p.exp_().mul_(example_weights).scatter_add_(0, labels, -example_weights[None])
+        return losses, grad.permute(1, 2, 0).contiguous()
     assert loss.each is not None
     leaf = output.detach().flatten(0, 1).requires_grad_()
     with torch.enable_grad():
         losses = loss.each(leaf, target.flatten(0, 1))
     (grad,) = torch.autograd.grad(losses, leaf, example_weights.reshape(-1))
-    return losses.detach().view(example_weights.shape), grad.view(output.shape)
+    return losses.detach().view(example_weights.shape), grad.reshape(output.shape)
 
 
-class _Coefficients:
-    """SGD on the scalar coefficients: party ``p`` has the weights ``w[p, 0] W_0 + sum_i w[p, 1 + i] G_i``."""
+@final
+class Coefficients:
+    """SGD on the scalar coefficients: party ``p`` has the weights ``w[p, 0] W_0 + sum_i w[p, 1 + i] G_i``.
 
-    def __init__(self, sgd: SGD, works: Sequence[LocalWork], rates: npt.NDArray[np.float64]) -> None:
-        parties, steps = rates.shape
-        self._sgd, self._rates = sgd, rates
-        self._proximal = np.array([work.proximal for work in works])[:, None]
-        self._plain = not (sgd.momentum or sgd.weight_decay or self._proximal.any())
-        self._start = np.zeros((1, 1 + steps))
-        self._start[0, 0] = 1.0
-        self.weights = np.repeat(self._start, parties, axis=0)
-        self._velocity = np.zeros_like(self.weights)
-        if self._plain:
-            self.weights[:, 1:] = -rates
+    Attributes:
+        is_plain: whether there is no momentum, weight decay or proximal term. The coefficients are then constant, and
+            are folded into the example weights: backpropagation yields the step itself, ``-rate * gradient``.
+        proximal: each party's proximal coefficient.
+    """
 
-    def advance(self, step: int) -> None:
-        """Run one optimizer step with the gradient of ``step``."""
-        if self._plain:
-            return
-        sgd = self._sgd
-        gradient = self._proximal * (self.weights - self._start) + sgd.weight_decay * self.weights
-        gradient[:, 1 + step] += 1.0
+    def __init__(self, sgd: SGD, works: Sequence[LocalWork], data: PaddedBatches, start: torch.Tensor) -> None:
+        self.proximal = [work.proximal for work in works]
+        self.is_plain = not (sgd.momentum or sgd.weight_decay or any(self.proximal))
+        self._sgd, self._data, self._start = sgd, data, start
+        self._bounds = [0, *accumulate(data.widths)]
+        weights = data.example_weights * -data.rates[:, :, None] if self.is_plain else data.example_weights
+        self._example_weights = self._to_tensor(data.pack(weights))
+        if not self.is_plain:
+            self._origin = np.eye(1, 1 + data.steps)
+            self._weights = np.repeat(self._origin, data.parties, axis=0)
+            self._velocity = np.zeros_like(self._weights)
+
+    def advance(self, index: int) -> Step:
+        """Return the coefficients before step ``index``, and run that step on them."""
+        rows = slice(self._bounds[index], self._bounds[index + 1])
+        example_weights = self._example_weights[:, rows]
+        if self.is_plain:
+            return Step(rows, example_weights)
+        sgd, weights = self._sgd, self._weights
+        shrink = self._to_tensor(weights[:, :1, None]) if sgd.weight_decay else None
+        step = Step(rows, example_weights, self._spread(index)[:, None, :], shrink)
+        gradient = np.array(self.proximal)[:, None] * (weights - self._origin) + sgd.weight_decay * weights
+        gradient[:, 1 + index] += 1.0
         if sgd.momentum:
             self._velocity = sgd.momentum * self._velocity + gradient
             gradient = gradient + sgd.momentum * self._velocity if sgd.nesterov else self._velocity
-        self.weights = self.weights - self._rates[:, step : step + 1] * gradient
+        self._weights = weights - self._data.rates[:, index, None] * gradient
+        return step
 
-    def tensors(self, step: int, width: int, like: torch.Tensor) -> tuple[torch.Tensor | None, torch.Tensor | None]:
-        """Return the coefficients of past gradients, (parties, 1, step * width), and of W_0; None means 0 and 1."""
-        shrink = None
-        if self._sgd.weight_decay and step:
-            shrink = like.new_tensor(self.weights[:, 0])[:, None, None]
-        return (self._spread(step, width, like) if step else None), shrink
+    def make_updates(
+        self, layers: Sequence[FactoredLayer], stacked: Sequence[tuple[int, torch.Tensor]] = ()
+    ) -> FactoredUpdates:
+        """Return the parties' deltas after the last step; ``stacked`` is as in :class:`FactoredUpdates`."""
+        shrink = np.zeros(self._data.parties)
+        if not self.is_plain:
+            shrink, factor = self._weights[:, 0] - 1.0, self._spread(self._data.steps)[:, :, None]
+            for layer in layers:
+                layer.output_grads *= factor
+        factors = [Factors(layer.spec, layer.inputs, layer.output_grads) for layer in layers]
+        return FactoredUpdates(self._start, shrink, factors, stacked)
 
-    def final(self, width: int, like: torch.Tensor) -> tuple[torch.Tensor, npt.NDArray[np.float64]]:
-        """Return the delta's coefficients of all gradients, (parties, steps * width, 1), and of W_0."""
-        return self._spread(self._rates.shape[1], width, like).transpose(1, 2), self.weights[:, 0] - 1.0
+    def _spread(self, steps: int) -> torch.Tensor:
+        """Return the coefficient of each example of the first ``steps`` steps."""
+        return self._to_tensor(np.repeat(self._weights[:, 1 : 1 + steps], self._data.widths[:steps], axis=1))
 
-    def _spread(self, steps: int, width: int, like: torch.Tensor) -> torch.Tensor:
-        spread = np.repeat(self.weights[:, 1 : 1 + steps], width, axis=1)
-        return torch.from_numpy(spread).to(like.device, like.dtype)[:, None, :]
+    def _to_tensor(self, array: npt.NDArray[np.float64]) -> torch.Tensor:
+        return torch.from_numpy(array).to(self._start.device, self._start.dtype)

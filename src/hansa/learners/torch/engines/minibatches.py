@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import accumulate
 from typing import final
 
 import numpy as np
@@ -24,8 +25,7 @@ from hansa.learners.torch.model.module import CachedModule
 class PaddedBatches:
     """The minibatches of many parties, padded to a common step count and batch width.
 
-    ``example_weights`` is each example's weight in its batch's mean loss; ``loss_weights`` is the same before division
-    by the batch size. Padding repeats a real example with weight 0, and padded steps have learning rate 0.
+    Padding repeats a real example with weight 0, and padded steps have learning rate 0.
 
     Args:
         cached: the model that receives the examples.
@@ -33,6 +33,12 @@ class PaddedBatches:
         datas, works, schedules, rngs: one per party.
         width: the padded batch size.
         trim: whether to pad each step only to its largest batch, instead of ``width``.
+
+    Attributes:
+        widths: the padded batch size of each step.
+        sizes: the true batch sizes, shape (parties, steps).
+        example_weights: each example's weight in its batch's mean loss, shape (parties, steps, width).
+        rates: the learning rates, shape (parties, steps).
     """
 
     def __init__(
@@ -47,37 +53,40 @@ class PaddedBatches:
         width: int,
         trim: bool = False,
     ) -> None:
-        self.parties, self.width = len(datas), width
         table = padded_batches(schedules, rngs, width)
-        self.steps = table.shape[1]
-        mask = table >= 0
-        self._resident, self._loss = cached, loss
+        self.parties, self.steps, _ = table.shape
+        self._cached, self._loss = cached, loss
         self._x, self._y, self._rows = _gather(datas, table)
-        self._mask = torch.from_numpy(mask)
-        sizes = mask.sum(2)
-        self.examples_seen = sizes.sum(1)
-        example_weights = mask / np.maximum(sizes, 1)[:, :, None]
-        self.mask = self.loss_weights = self._mask.to(cached.device, cached.dtype)
-        weights = factors(datas, table)
-        if weights is not None:
-            example_weights = example_weights * weights
-            self.loss_weights = torch.from_numpy(mask * weights).to(cached.device, cached.dtype)
-        self.example_weights = torch.from_numpy(example_weights).to(cached.device, cached.dtype)
-        self._widths = sizes.max(0).tolist() if trim else [width] * self.steps
+        mask = table >= 0
+        self.sizes = mask.sum(2)
+        self.widths: list[int] = self.sizes.max(0).tolist() if trim else [width] * self.steps
+        self._columns = np.arange(width) < np.array(self.widths)[:, None]
+        sample_weights = factors(datas, table)
+        self._loss_weights = mask if sample_weights is None else mask * sample_weights
+        self.example_weights = self._loss_weights / np.maximum(self.sizes, 1)[:, :, None]
         self.rates = rate_table(optimizer, works, schedules, self.steps)
 
-    def batch(self, step: int | None = None) -> tuple[torch.Tensor, torch.Tensor]:
-        """Return features and targets of one step, (parties, its width, ...).
+    def pack(self, table: Array) -> Array:
+        """Concatenate the steps of ``table``, each cut to its width: (parties, steps, width) to (parties, examples)."""
+        return table.reshape(self.parties, -1).compress(self._columns.ravel(), axis=1)
 
-        For None they are those of all steps, (parties, steps, width, ...).
+    def average_losses(self, losses: Sequence[torch.Tensor]) -> list[float]:
+        """Return each party's mean training loss, from each step's losses of shape (parties, its width)."""
+        with np.errstate(invalid="ignore"):  # a diverged party's infinite loss times a padding weight
+            sums = (torch.cat([*losses], 1).cpu().numpy() * self.pack(self._loss_weights)).sum(1, dtype=np.float64)
+        means: list[float] = (sums / np.maximum(self.sizes.sum(1), 1)).tolist()
+        return means
+
+    def batch(self, step: int | None = None) -> tuple[torch.Tensor, torch.Tensor]:
+        """Return features and targets of one step, (parties, its width, ...); for None, of all steps as in :meth:`pack`.
 
         Raises:
             ConfigError: the model does not accept the features, or the loss the targets.
         """
-        rows = self._rows if step is None else self._rows[:, step, : self._widths[step]]
+        rows = self.pack(self._rows) if step is None else self._rows[:, step, : self.widths[step]]
         flat = rows.reshape(-1)
-        x = self._resident.features(np.take(self._x, flat, axis=0))
-        y = self._resident.targets(self._loss, tuple(x.shape[1:]), np.take(self._y, flat, axis=0))
+        x = self._cached.features(self._x.take(flat, axis=0))
+        y = self._cached.targets(self._loss, tuple(x.shape[1:]), self._y.take(flat, axis=0))
         return x.view(*rows.shape, *x.shape[1:]), y.view(*rows.shape, *y.shape[1:])
 
 
@@ -85,10 +94,10 @@ def _gather(datas: Sequence[Examples], table: npt.NDArray[np.int64]) -> tuple[Ar
     """Return features, targets and the row index of each entry of ``table``; shared arrays are not copied."""
     x, y = datas[0].base
     selected = [data.rows for data in datas if data.rows is not None]
-    counts = [len(rows) for rows in selected] if len(selected) == len(datas) else [len(data) for data in datas]
+    counts = [*map(len, selected if len(selected) == len(datas) else datas)]
     indices = np.maximum(table, 0)
-    indices += np.cumsum([0, *counts[:-1]])[:, None, None]
-    if len(selected) == len(datas) and all(a is x and b is y for a, b in [data.base for data in datas]):
+    indices += np.array([0, *accumulate(counts[:-1])])[:, None, None]
+    if len(selected) == len(datas) and not [a for a, b in [data.base for data in datas] if a is not x or b is not y]:
         return x, y, np.concatenate(selected)[indices]
     for kind, arrays in (("features", [data.base[0] for data in datas]), ("targets", [data.base[1] for data in datas])):
         shapes = {array.shape[1:] for array in arrays}

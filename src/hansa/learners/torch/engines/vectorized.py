@@ -13,7 +13,6 @@ import types
 import warnings
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from functools import cache
 from typing import Any, TypeAlias, final
 
 import numpy as np
@@ -26,7 +25,7 @@ from hansa.core.tensor import MAX_NORM, Array, Dense, Rows
 from hansa.learners.optimizers import SGD
 from hansa.learners.torch.engines.minibatches import PaddedBatches
 from hansa.learners.torch.losses.named import Loss
-from hansa.learners.torch.model.device import move_for_float64, select_float64_device
+from hansa.learners.torch.model.device import move_for_float64
 from hansa.learners.torch.model.module import CachedModule, tensor_of
 
 Tensors: TypeAlias = list[torch.Tensor]
@@ -78,8 +77,7 @@ def fit_vectorized(
         start: the received model, shape (size,), or each party's own, shape (parties, size).
         works, data: one work for each party, and the parties' batches.
     """
-    _keep_freed_memory()
-    size, parties, shared = cached.trained_size, data.parties, start.ndim == 1
+    size, shared = cached.trained_size, start.ndim == 1
     cached.load(start if shared else start[0])
     cached.set_training(True)
     weights = _parts(cached, start[:size]) if shared else _split(cached, start[:, :size])
@@ -92,10 +90,10 @@ def fit_vectorized(
         rows = [zero if work.linear is None else np.asarray(work.linear)[:size] for work in works]
         linear = _split(cached, tensor_of(np.stack(rows)).to(cached.device, cached.dtype))
     rates = torch.from_numpy(data.rates).to(cached.device, cached.dtype)
-    loss_sums = torch.zeros(parties, dtype=torch.float64, device=select_float64_device(cached.device))
+    example_weights = torch.from_numpy(data.example_weights).to(cached.device, cached.dtype)
+    step_losses = []
     for index in range(data.steps):
         x, y = data.batch(index)
-        example_weights = data.example_weights[:, index, : x.shape[1]]
         last = index == data.steps - 1
         weights, velocity, losses = make(shared and index == 0, last)(
             weights,
@@ -103,23 +101,16 @@ def fit_vectorized(
             origin if terms.proximal or last else [],
             x,
             y,
-            example_weights,
+            example_weights[:, index, : x.shape[1]],
             rates[:, index].clone(),
             proximal,
             linear,
         )
-        loss_sums += move_for_float64(losses).double() * move_for_float64(data.mask[:, index].sum(1))
-    means: list[float] = (loss_sums.cpu().numpy() / np.maximum(data.examples_seen, 1)).tolist()
+        step_losses.append(losses)
+    with np.errstate(invalid="ignore"):  # a diverged party's infinite loss times a padded step's size
+        loss_sums = (torch.stack(step_losses, 1).cpu().numpy() * data.sizes).sum(1)
+    means: list[float] = (loss_sums / np.maximum(data.sizes.sum(1), 1)).tolist()
     return weights, means
-
-
-@cache
-def _keep_freed_memory() -> None:
-    """Make glibc retain freed memory, so that the next step avoids a page fault per page.
-
-    Freeing a block below 32 MiB raises glibc's dynamic thresholds to that block's size.
-    """
-    torch.empty(31 << 20, dtype=torch.uint8)
 
 
 @final

@@ -249,7 +249,7 @@ def mask_unlabelled(loss: Loss, datas: Sequence[Examples]) -> Loss:
     """
     if loss.kind != "classes":
         return loss
-    bases = {id(data.base[1]): data.base[1] for data in datas}
+    bases = {id(y): y for _, y in [data.base for data in datas]}
     if not any(y.dtype.kind == "i" and (y == loss.ignore_index).any() for y in bases.values()):
         return loss
     return _over_labelled(loss)
