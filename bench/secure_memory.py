@@ -33,7 +33,7 @@ aggregation = [{{ name = "clip", bound = 0.01 }}, {{ name = "secure_sum" }}]
 def measure(size: Size, parameters: int = PARAMETERS) -> Figures:
     """Measure the hub, and the node with the highest peak."""
     require_proc()
-    parameters = size.of(parameters, 25_000)
+    parameters = size.of(parameters, 5_000_000)  # a smaller model would vanish in the noise of the baseline
 
     async def run() -> list[float]:
         with tempfile.TemporaryDirectory(prefix="hansa-bench-", ignore_cleanup_errors=True) as folder:
