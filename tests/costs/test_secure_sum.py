@@ -21,7 +21,7 @@ def test_copies_of_an_update(bound):
         plan = hs.Plan(hs.FedAvg(rounds=rounds, cohort=PARTIES, evaluation=QUIET), Resting(parameters), aggregation)
         hs.simulate(plan, data, progress=False).raise_if_failed()
 
-    check_budget(measure_per_unit(run, 1, 2).copied / (4 * parameters * PARTIES), 3.8)
+    check_budget(measure_per_unit(run, 1, 2).copied / (4 * parameters * PARTIES), 2.4)
 
 
 def test_copies_of_a_gradient_histogram():
@@ -37,4 +37,4 @@ def test_copies_of_a_gradient_histogram():
 
         return measure_per_unit(run, 1, 2).copied / (8 * 256 * 3 * 8)
 
-    check_budget((count_copies(hs.clip(1.0) | hs.secure_sum()) - count_copies(hs.mean())) / PARTIES, 2.5)
+    check_budget((count_copies(hs.clip(1.0) | hs.secure_sum()) - count_copies(hs.mean())) / PARTIES, 1.5)

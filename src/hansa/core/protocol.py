@@ -383,11 +383,11 @@ class RoundContext(_PlannedRound, frozen=True, dict=True):
         header += [sorted(layout.buffers), layout.frozen, [*self.scalars], len(self.told)]
         header += sorted(layout.groups.items())
         hasher.update(_length_prefix(repr(header).encode()))
-        hasher.update(self.params.flat.tobytes())
+        hasher.update(self.params.flat.ravel().view("u1").data)
         for name, tensor in sorted(self.told.items()):
             array = tensor.array
             hasher.update(_length_prefix(f"{name} {array.dtype.str} {array.shape}".encode()))
-            hasher.update(array.tobytes())
+            hasher.update(array.ravel().view("u1").data)
         return hasher.digest()
 
 
