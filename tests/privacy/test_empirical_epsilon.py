@@ -45,7 +45,7 @@ def scale_noise(factor: float) -> Callable[[Patch], None]:
 
 def disable_clipping(patch: Patch) -> None:
     """Disable clipping and the aggregator's norm check."""
-    patch.setattr(clipping, "clip_update", lambda update, bound, statistics: Bounded(update, bound))
+    patch.setattr(clipping, "clip_update", lambda update, bound, statistics, **_: Bounded(update, bound))
     patch.setattr(contributions, "_NORM_TOLERANCE", math.inf)
 
 

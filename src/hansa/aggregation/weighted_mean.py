@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import chain
-from typing import Any, ClassVar, Final, TypeVar, final
+from typing import Any, ClassVar, Final, TypeVar, cast, final
 
 import numpy as np
 
@@ -257,8 +257,8 @@ class Summation:
     def _sum_batch(self, key: int) -> None:
         batch = self._batches.pop(key)
         rows, coefficients = batch.rows, np.array(batch.coefficients)
-        if isinstance(rows, SupportsAsyncSum):
-            self._pending.append(rows.begin_sum(coefficients))
+        if hasattr(rows, "begin_sum"):  # isinstance on a runtime protocol is slow
+            self._pending.append(cast(SupportsAsyncSum, rows).begin_sum(coefficients))
             self._drain(_MAX_IN_FLIGHT)
         else:
             self._drain(0)  # the order of the sum must not depend on where each batch ran

@@ -30,7 +30,7 @@ from __future__ import annotations
 import math
 import struct
 import threading
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from functools import lru_cache
 from typing import Any, ClassVar, Final, Literal, TypeAlias, TypeVar, overload
 
@@ -145,15 +145,19 @@ def wire_size(message: Message) -> int:
     return -(-head // _ALIGN) * _ALIGN + tensors
 
 
-def list_wire_sizes(messages: Iterable[Message]) -> list[int]:
-    """Return the :func:`wire_size` of each message."""
-    sizer, sizes = _Sizer(), []
-    encode_body = sizer.encoder.encode
-    for message in messages:
-        sizer.tensors = 0
-        head = _HEADER_SIZE + len(message.tag) + len(encode_body(message))
-        sizes.append(-(-head // _ALIGN) * _ALIGN + sizer.tensors)
-    return sizes
+def list_wire_sizes(messages: Sequence[Message]) -> list[int]:
+    """Return the :func:`wire_size` of each message; fast if they have one class, and each holds one row of one batch."""
+    values: list[Any] = []
+    # This hook runs no Python code, and leaves one nil byte in place of each tensor.
+    encode_body = msgspec.msgpack.Encoder(enc_hook=values.append).encode
+    lengths = [len(body) for count, body in enumerate(map(encode_body, messages), 1) if len(values) == count]
+    if len(lengths) == len(messages) and len({*map(type, messages)}) == 1 and {*map(type, values)} == {Tensor}:
+        rows, dtype = values[0].rows, values[0].dtype
+        if rows is not None and not [value for value in values if value.rows is not rows or value.dtype is not dtype]:
+            head = _HEADER_SIZE + len(messages[0].tag) + len(encode_body(_PLACEHOLDERS[1])) - 1
+            tensor_bytes = _align(values[0].nbytes)
+            return [-(-(head + length) // _ALIGN) * _ALIGN + tensor_bytes for length in lengths]
+    return [*map(wire_size, messages)]
 
 
 @overload

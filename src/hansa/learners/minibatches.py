@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from operator import is_
 
 import numpy as np
 import numpy.typing as npt
@@ -111,9 +112,9 @@ def padded_batches(schedules: Sequence[Minibatches], rngs: Sequence[Key], width:
 
     Parties with equal schedules are shuffled in one vectorized call, each by its own key.
     """
-    max_steps = max(schedule.steps for schedule in schedules)
+    max_steps = max([schedule.steps for schedule in schedules])
     groups: dict[Minibatches, list[int]] = {}
-    if all(schedule is schedules[0] for schedule in schedules):
+    if _are_identical(schedules):
         groups[schedules[0]] = [*range(len(schedules))]
     else:
         for index, schedule in enumerate(schedules):
@@ -139,7 +140,7 @@ def padded_batches(schedules: Sequence[Minibatches], rngs: Sequence[Key], width:
 def factors(datas: Sequence[Examples], table: npt.NDArray[np.int64]) -> npt.NDArray[np.float64] | None:
     """Return the normalized sample weight of each entry of ``table``, or None if no party has weights."""
     sample_weights = [data.shares() for data in datas]
-    if all(weights is None for weights in sample_weights):
+    if sample_weights[0] is None and _are_identical(sample_weights):
         return None
     rows = zip(sample_weights, np.maximum(table, 0), strict=True)
     return np.stack([np.ones(indices.shape) if weights is None else weights[indices] for weights, indices in rows])
@@ -149,7 +150,7 @@ def rate_table(
     optimizer: Optimizer, works: Sequence[LocalWork], schedules: Sequence[Minibatches], steps: int
 ) -> npt.NDArray[np.float64]:
     """Return each party's learning rate per step, shape (parties, ``steps``), padded with 0."""
-    if all(work is works[0] for work in works) and all(schedule is schedules[0] for schedule in schedules):
+    if _are_identical(works) and _are_identical(schedules):
         return np.tile(np.asarray(rates(optimizer, works[0], schedules[0])), (len(works), 1))
     table = np.zeros((len(works), steps))
     cache: dict[tuple[int, Minibatches], npt.NDArray[np.float64]] = {}
@@ -159,3 +160,7 @@ def rate_table(
             cache[key] = np.asarray(rates(optimizer, work, schedule))
         table[index, : schedule.steps] = cache[key]
     return table
+
+
+def _are_identical(values: Sequence[object]) -> bool:
+    return all(map(is_, values, values[1:]))

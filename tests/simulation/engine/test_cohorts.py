@@ -11,9 +11,9 @@ import hansa as hs
 from hansa.aggregation import gaussian, quantize
 from hansa.aggregation.robust import median
 from hansa.core.learner import LocalWork
-from hansa.core.message import encode
+from hansa.core.message import Message, encode, list_wire_sizes
 from hansa.core.params import Params
-from hansa.core.tensor import Tensor
+from hansa.core.tensor import Dense, Tensor
 from hansa.core.update import Update
 from hansa.horizontal import FedProx, Scaffold
 from hansa.privacy import Privacy
@@ -224,3 +224,31 @@ def test_a_resumed_run_equals_coroutines(name, tmp_path):
     actual, rounds = observe(plan, DATA, True, folder=tmp_path / "b", resume=True, checkpoint_every=1)
     assert actual == expected
     assert rounds
+
+
+class Reply(Message, frozen=True):
+    tag = "test.cohort-reply/1"
+
+    text: str
+    values: list
+
+
+ROWS, OTHER_ROWS = Dense(np.ones((2, 5), np.float32)), Dense(np.ones((2, 9)))
+ROW = Tensor(None, ROWS, 1)
+
+
+@pytest.mark.parametrize(
+    "values",
+    [
+        ([ROW], [ROW]),
+        ([ROW, ROW], []),
+        ([ROW], [Tensor(None, OTHER_ROWS)]),
+        ([ROW], [ROW.cast(np.dtype(np.float16))]),
+        ([ROW], [Tensor(np.ones((2, 2)))]),
+        ([ROW], [np.float32(1)]),
+        ([], []),
+    ],
+)
+def test_wire_sizes_equal_frame_lengths(values):
+    replies = [Reply("x" * length, part) for length in range(40) for part in values]
+    assert list_wire_sizes(replies) == [len(encode(reply)) for reply in replies]
