@@ -44,7 +44,7 @@ from hansa.deployment.node.owner_socket import listening
 from hansa.deployment.process.address import Address, parse_hub_address
 from hansa.deployment.process.listeners import bound
 from hansa.deployment.process.logs import Log, write_logs
-from hansa.deployment.process.malloc_tuning import use_single_arena
+from hansa.deployment.process.malloc_tuning import tune_for_packets
 from hansa.deployment.process.metrics import Metrics
 from hansa.deployment.transport import hub_client
 from hansa.deployment.transport.settings import Tunnel
@@ -332,7 +332,7 @@ def main(arguments: list[str]) -> None:
     """Run one of the commands in the module docstring."""
     _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
-    use_single_arena()
+    tune_for_packets()
     kind, folder, *rest = arguments
     if kind == "hub":
         _run_hub(Path(folder), int(rest[0]), rest[1], int(rest[2]) if rest[2:] else 0)

@@ -85,7 +85,7 @@ def start_node(home: Path, text: str, capfd: pytest.CaptureFixture[str], monkeyp
 
     (home / "node.toml").write_text(text)
     monkeypatch.setattr(daemon, "Node", abort)
-    monkeypatch.setattr(daemon, "use_single_arena", lambda: None)
+    monkeypatch.setattr(daemon, "tune_for_packets", lambda: None)
     with pytest.raises(ConfigError, match="enough"):
         daemon.run_node(home, daemon.node_settings(home), lambda _: None)
     return [line for line in capfd.readouterr().err.splitlines() if "GPUs of the workers" not in line]

@@ -201,8 +201,7 @@ def decode(
             f"frame length mismatch or non-zero padding: header says {tensor_start + tensor_length} bytes, got {len(view)}"
         )
     tag = bytes(view[_HEADER.size : body_start])
-    accepted = (kinds,) if isinstance(kinds, type) else kinds
-    kind = {k.tag.encode(): k for k in accepted}.get(tag)
+    kind = _index_by_tag((kinds,) if isinstance(kinds, type) else tuple(kinds)).get(tag)
     if kind is None or not tag:
         raise UnknownMessage(f"a message tagged {tag.decode('ascii', 'replace')[:80]!r} is not accepted here")
     reader = _TensorReader(view[tensor_start:])
@@ -289,6 +288,11 @@ def _are_equivalent(sent: Any, expected: Any) -> bool:
     if type(sent) is int and type(expected) is float:
         return sent == expected
     return type(sent) is type(expected) and (sent == expected or (type(sent) is float and math.isnan(sent)))
+
+
+@lru_cache(maxsize=256)
+def _index_by_tag(kinds: tuple[type[Message], ...]) -> dict[bytes, type[Message]]:
+    return {kind.tag.encode(): kind for kind in kinds}
 
 
 @lru_cache(maxsize=1024)

@@ -52,7 +52,7 @@ from hansa.deployment.process.cgroups import set_up_memory_groups
 from hansa.deployment.process.disk import reason
 from hansa.deployment.process.http_server import HttpServer
 from hansa.deployment.process.logs import Log, write_logs
-from hansa.deployment.process.malloc_tuning import use_single_arena
+from hansa.deployment.process.malloc_tuning import tune_for_packets
 from hansa.deployment.process.metrics import Metrics
 from hansa.deployment.process.signals import Ending, run_until_signal
 from hansa.deployment.process.tcp_proxy import Relay
@@ -249,7 +249,7 @@ def run_hub(
     _remove(ready)
     with write_logs(settings.log), _traces(settings.traces, "hansa-hub") as add_span:
         groups = set_up_memory_groups(home, settings.limits.memory, log)
-        use_single_arena()
+        tune_for_packets()
         return asyncio.run(run_until_signal(work, drain, within=SHUTDOWN_TIMEOUT, log=log))
 
 
@@ -335,7 +335,7 @@ def run_node(home: Path, settings: NodeSettings, on_start: OnStart, ready: Path 
     _remove(ready)
     os.environ.update(make_proxy_environment(settings.route, os.environ))
     with write_logs(settings.log), _traces(settings.traces, "hansa-node") as add_span:
-        use_single_arena()
+        tune_for_packets()
         return asyncio.run(serve())
 
 

@@ -109,11 +109,18 @@ async def channel(fed: Federation, held: TlsIdentity) -> AsyncIterator[grpc.aio.
         yield connection
 
 
+def unbatch(packet: bytes) -> list[Message]:
+    """Decode a link packet into the messages that it stands for."""
+    message = decode(packet, packets.LINK)
+    return [*message.received, *message.parcels] if isinstance(message, packets.Batch) else [message]
+
+
 class ScriptedNode:
     """A node whose link stream the test drives packet by packet."""
 
     def __init__(self, stream: Any) -> None:
         self.stream = stream
+        self.unread: list[Message] = []
 
     async def send(self, packet: bytes | Message) -> None:
         """Send one packet."""
@@ -122,11 +129,11 @@ class ScriptedNode:
     async def receive(self, *kinds: type[Message]) -> Message:
         """Return the next packet of one of these types, skipping others."""
         while True:
-            packet = await self.stream.read()
-            assert packet is not grpc.aio.EOF, f"{await self.stream.code()}: {await self.stream.details()}"
-            if packets.is_piece(packet):
-                continue
-            message = decode(packet, (*packets.LINK, Welcome))
+            while not self.unread:
+                packet = await self.stream.read()
+                assert packet is not grpc.aio.EOF, f"{await self.stream.code()}: {await self.stream.details()}"
+                self.unread = [] if packets.is_piece(packet) else unbatch(packet)
+            message = self.unread.pop(0)
             if not kinds or isinstance(message, kinds):
                 return message
 

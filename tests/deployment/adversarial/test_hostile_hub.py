@@ -39,7 +39,7 @@ from hansa.deployment.wire.packets import (
 from hansa.deployment.wire.sealing import Envelope, seal
 from hansa.deployment.wire.worker_messages import Described
 from hansa.deployment.worker.setup import describe
-from tests.deployment.adversarial.helpers import FEDAVG_PLAN, assert_no_traceback, capture_logs
+from tests.deployment.adversarial.helpers import FEDAVG_PLAN, assert_no_traceback, capture_logs, unbatch
 from tests.deployment.adversarial.test_link_protocol import forge_frame, sending
 from tests.deployment.federation import ANYTHING, Federation, drive, federation
 
@@ -68,11 +68,11 @@ class MaliciousHub:
         self.stream = stream
         self.connected.set()
         while (packet := await stream.read()) is not grpc.aio.EOF:
-            message = decode(packet, packets.LINK)
-            self.received.append(message)
-            if isinstance(message, Sending) and not message.run:
-                self.answers.append(decode(message.inline or b"", packets.TO_HUB))
-                await self.send(Received(message.run, message.seq))
+            for message in unbatch(packet):
+                self.received.append(message)
+                if isinstance(message, Sending) and not message.run:
+                    self.answers.append(decode(message.inline or b"", packets.TO_HUB))
+                    await self.send(Received(message.run, message.seq))
         if self.stream is stream:
             self.stream = None
             self.connected.clear()

@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 from hansa.core.message import Message, decode, encode
 from hansa.core.params import Params
@@ -198,6 +199,7 @@ class MemoryCluster:
     worker_messages: dict[str, int] = field(default_factory=dict)
     faults: int = 0
     copies: int = 0
+    patches: contextlib.ExitStack = field(default_factory=contextlib.ExitStack)
     computing: list[bool] = field(default_factory=list)
     channels: dict[str, MemoryChannel] = field(default_factory=dict)
     tasks: set[asyncio.Task[Any]] = field(default_factory=set)
@@ -219,6 +221,8 @@ class MemoryCluster:
         return node
 
     async def start(self) -> None:
+        # Crash points are numbered by commit, so no commit may depend on the wall clock.
+        self.patches.enter_context(mock.patch("hansa.deployment.store.database.MAX_COMMIT_DELAY", 3600.0))
         for name in ("hub", *self.homes.names):
             await self.boot(name, self.copy_home(self.homes.of(name), name))
         for name in self.homes.names:
@@ -326,7 +330,10 @@ class MemoryCluster:
             async with hub.stream(certificate, hello_read, close) as link:
                 channel.down.put_nowait(encode(handshake.welcome("league", hub.clock(), link)))
                 await link.serve(
-                    channel.reader(channel.up), channel.writer(channel.down), handshake.lanes_received(hello_read, link)
+                    channel.reader(channel.up),
+                    channel.writer(channel.down),
+                    handshake.lanes_received(hello_read, link),
+                    protocol=hello_read.protocol,
                 )
 
         async def node_side() -> None:
@@ -334,7 +341,9 @@ class MemoryCluster:
             if first is not None:
                 welcome = decode(first, Welcome, packets.MAX_PACKET)
                 node.link.greet(welcome.epoch)
-                await node.link.serve(channel.reader(channel.down), channel.writer(channel.up), welcome.lanes)
+                await node.link.serve(
+                    channel.reader(channel.down), channel.writer(channel.up), welcome.lanes, protocol=welcome.protocol
+                )
 
         ends = [asyncio.ensure_future(hub_side()), asyncio.ensure_future(node_side())]
         try:
@@ -368,6 +377,9 @@ class MemoryCluster:
             if record.status in TERMINAL and self.is_quiescent(run):
                 return record
             if record.status in TERMINAL:
+                for incarnation in self.incarnations.values():
+                    if not incarnation.dead:
+                        incarnation.machine.database.expedite()
                 await asyncio.sleep(0)
                 continue
             await self.first(self.hub.runs.run_events.news(run).wait(), changed.wait())
@@ -441,6 +453,7 @@ class MemoryCluster:
 
     async def close(self) -> None:
         self.started = False  # commits during shutdown are not crash points
+        self.patches.close()
         for task in list(self.tasks):
             task.cancel()
         await asyncio.gather(*self.tasks, return_exceptions=True)

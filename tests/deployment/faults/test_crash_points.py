@@ -164,7 +164,7 @@ def test_finished_work_is_resent_not_recomputed(homes: Homes, tmp_path: Path, na
 @pytest.mark.slow
 def test_duplicate_packets_are_ignored(homes: Homes, tmp_path: Path) -> None:
     baseline = run_baseline(homes, tmp_path, "fedavg")
-    for kind in (packets.Sending, packets.Received):
+    for kind in (packets.Sending, packets.Batch):
 
         def duplicate(packet: bytes, tag: bytes = kind.tag.encode()) -> bool:
             return not packets.is_piece(packet) and tag in packet[:200]

@@ -157,6 +157,34 @@ def test_writes_in_one_turn_share_a_commit(tmp_path: Path) -> None:
 
 
 @both_engines
+@pytest.mark.parametrize("trigger", ["write", "action", "expedite", "timeout"])
+def test_lazy_writes_wait_for_the_next_commit(trigger: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("hansa.deployment.store.database.MAX_COMMIT_DELAY", 0.001 if trigger == "timeout" else 3600.0)
+
+    async def scenario() -> None:
+        database, committed = databases.open_database(tmp_path), asyncio.Event()
+        with database.lazily:
+            insert(database, "lazy")
+            database.before_commit(lambda: insert(database, "flushed"))
+            database.after_commit(committed.set)
+        await asyncio.sleep(0)
+        database.commit_if_due()
+        assert trigger == "timeout" or (read_committed_runs(database) == [] and not committed.is_set())
+        if trigger == "write":
+            database.write("DELETE FROM boots")
+        elif trigger == "action":
+            database.after_commit(lambda: None)
+        elif trigger == "expedite":
+            with database.lazily:
+                database.expedite()
+        await asyncio.wait_for(committed.wait(), 10.0)
+        assert read_committed_runs(database) == ["lazy", "flushed"]
+        database.close()
+
+    asyncio.run(scenario())
+
+
+@both_engines
 def test_callback_writes_get_their_own_commit(tmp_path: Path) -> None:
     order: list[str] = []
 

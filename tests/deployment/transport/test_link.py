@@ -18,10 +18,11 @@ from hansa.deployment.store import Database, Mailbox, Parcel
 from hansa.deployment.transport import link
 from hansa.deployment.transport.link import Link
 from hansa.deployment.wire import packets
-from hansa.deployment.wire.packets import Farewell, Lane, Probe, Received, Refused, Sending
+from hansa.deployment.wire.packets import Batch, Farewell, Lane, Probe, Received, Refused, Sending
 from hansa.deployment.wire.worker_messages import Body
 from hansa.errors import HansaError, LinkError, MalformedMessage, MessageRefused
 from tests.deployment.federation import drive
+from tests.deployment.store import databases
 
 A, B = "00000000000000aa", "00000000000000bb"
 
@@ -119,13 +120,15 @@ def piece_bytes(packets_: list[bytes]) -> int:
     return sum(len(packets.read_piece(packet).data) for packet in packets_ if packets.is_piece(packet))
 
 
-async def connect(left: Endpoint, right: Endpoint, pipe: Pipe) -> None:
+async def connect(left: Endpoint, right: Endpoint, pipe: Pipe, protocol: int = packets.PROTOCOL) -> None:
     """Run one stream until the pipe breaks, or both ends have nothing unacknowledged."""
     ours, theirs = left.link.lanes(), right.link.lanes()
 
     async def end(link: Link, direction: int, lanes: list[Lane]) -> None:
         with contextlib.suppress(LinkError):
-            await link.serve(lambda: pipe.read(1 - direction), lambda packet: pipe.write(direction, packet), lanes)
+            await link.serve(
+                lambda: pipe.read(1 - direction), lambda packet: pipe.write(direction, packet), lanes, protocol=protocol
+            )
         pipe.cut.set()
 
     async def close_when_idle() -> None:
@@ -166,7 +169,7 @@ def test_exactly_once_in_order_across_disconnects(
                 sizes += len(content) if large else 0
                 machine.put(run, content, large)
             pipe = Pipe(rng, rng.randrange(30))
-            await connect(left, right, pipe)
+            await connect(left, right, pipe, rng.choice((1, 2)))
             cuts += 1
             sent, arrived = sent + pipe.sent, arrived + sum(pipe.arrived)
         pipe = Pipe(rng, None)
@@ -210,8 +213,54 @@ def test_interrupted_body_resumes_at_last_piece(
     drive(scenario())
 
 
-def test_control_first_and_no_head_of_line_blocking(
+def list_headers(packet: bytes) -> list[Sending]:
+    message = decode(packet, (Sending, Batch), packets.MAX_PACKET)
+    return message.parcels if isinstance(message, Batch) else [message]
+
+
+@pytest.mark.parametrize("protocol", [1, 2])
+def test_only_protocol_2_batches_and_within_the_limits(protocol: int, ends: tuple[Endpoint, Endpoint]) -> None:
+    left, right = ends
+
+    async def scenario() -> None:
+        for size in (*[1] * 40, *[1 << 16] * 5, 3 << 20, 3 << 20, 1):
+            left.put("", bytes(size), large=False)
+        pipe = Pipe(random.Random(0), None)
+        await connect(left, right, pipe, protocol)
+        counts = [len(list_headers(packet)) for direction, packet in pipe.seen if direction == 0]
+        assert counts == ([1] * 48 if protocol == 1 else [16, 16, 11, 2, 1, 1, 1])
+        assert any(Batch.tag.encode() in packet for _, packet in pipe.seen) == (protocol == 2)
+
+    drive(scenario())
+    assert right.taken[""] == left.sent[""]
+
+
+def test_small_parcel_is_acknowledged_after_its_commit_and_with_the_reply(
     ends: tuple[Endpoint, Endpoint], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("hansa.deployment.store.database.MAX_COMMIT_DELAY", 3600.0)
+    _, right = ends
+
+    async def scenario() -> None:
+        inbox, outbox = asyncio.Queue[bytes | None](), asyncio.Queue[bytes]()
+        serving = asyncio.ensure_future(right.link.serve(inbox.get, outbox.put, [], protocol=2))
+        inbox.put_nowait(encode(Sending(A, 1, "x", "y", False, "t", 4, b"task")))
+        for _ in range(20):
+            await asyncio.sleep(0)
+        assert right.taken[A] == [b"task"] and outbox.empty()
+        right.put(A, b"reply", large=False)
+        reply = Sending(A, 1, "x", "y", False, "t", 5, b"reply")
+        assert decode(await outbox.get(), Batch) == Batch([Received(A, 1)], [reply])
+        assert databases.read_committed(right.database, "SELECT sent, received FROM lanes") == [(1, 1)]
+        inbox.put_nowait(None)
+        await serving
+
+    drive(scenario())
+
+
+@pytest.mark.parametrize("protocol", [1, 2])
+def test_control_first_and_no_head_of_line_blocking(
+    protocol: int, ends: tuple[Endpoint, Endpoint], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(packets, "PIECE_BYTES", 1 << 10)
     left, right = ends
@@ -223,9 +272,10 @@ def test_control_first_and_no_head_of_line_blocking(
         for number in range(3):
             left.put("", b"%d" % number, large=False)
         pipe = Pipe(random.Random(0), None)
-        await connect(left, right, pipe)
-        sent_packets = [packet for direction, packet in pipe.seen if direction == 0]
-        runs = ["piece" if packets.is_piece(packet) else decode(packet, Sending).run for packet in sent_packets]
+        await connect(left, right, pipe, protocol)
+        runs = []
+        for packet in (packet for direction, packet in pipe.seen if direction == 0):
+            runs += ["piece"] if packets.is_piece(packet) else [header.run for header in list_headers(packet)]
         assert runs[:3] == ["", "", ""]
         # Round-robin: no lane sends twice while another is waiting.
         assert sorted(runs[3:5]) == sorted([A, B])
@@ -472,7 +522,7 @@ def test_duplicate_is_acknowledged_but_not_redelivered(ends: tuple[Endpoint, End
 
     async def scenario() -> None:
         _, answers = await feed(right, message, message)
-        assert answers == [Received(A, 1), Received(A, 1)]
+        assert answers == [Received(A, 1)]
         right.rejection = "the run has ended"
         _, answers = await feed(right, message, Sending(A, 2, "x", "y", False, "t", 3, b"def"))
         assert answers == [Received(A, 1), Refused(A, 2, "the run has ended")]

@@ -21,7 +21,7 @@ from hansa.core.message import Message, decode, encode
 from hansa.core.patterns.progress import REPORTS
 from hansa.deployment.transport import rpc
 from hansa.deployment.transport.handshake import read_hello
-from hansa.deployment.wire import api, packets
+from hansa.deployment.wire import api, packets, versions
 from hansa.deployment.wire.packets import Hello, Received, Sending
 from hansa.errors import (
     HansaError,
@@ -182,9 +182,9 @@ def test_version_negotiation() -> None:
 
 
 def test_version_mismatch_names_older_side() -> None:
-    assert "peer is older" in str(packets.mismatch(0, 0, "0.0.1"))
-    assert "peer is newer" in str(packets.mismatch(9, 9, "9.0.0"))
-    assert len(str(packets.mismatch(9, 9, "x" * 10_000))) < 300
+    assert "peer is older" in str(versions.reject_protocol(0, 0, "0.0.1"))
+    assert "peer is newer" in str(versions.reject_protocol(9, 9, "9.0.0"))
+    assert len(str(versions.reject_protocol(9, 9, "x" * 10_000))) < 300
 
 
 def test_golden_error_strings() -> None:

@@ -112,7 +112,18 @@ class Owner:
         keys = {name: KEYS.public.sign for names in rosters.values() for name in names}
         self.parties = {
             name: PartyState(
-                Setup("run", name, role, plan.to_toml(), self.names, data(name), str(folder), inline, keys=keys),
+                Setup(
+                    "run",
+                    name,
+                    role,
+                    plan.to_toml(),
+                    self.names,
+                    data(name),
+                    str(folder),
+                    inline,
+                    keys=keys,
+                    buffered=True,
+                ),
                 Journal(),
                 None,
             )

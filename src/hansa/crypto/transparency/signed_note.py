@@ -136,9 +136,13 @@ def open_checkpoint(note: str, key: Ed25519PublicKey) -> Checkpoint:
     Raises:
         AuditError: the checkpoint is malformed, or lacks a valid signature by this key.
     """
-    checkpoint = read_checkpoint(note)
-    open_note(note, find_key_name(note, key) or checkpoint.origin, key)
-    return checkpoint
+    text, signatures = _parse_note(note)
+    checkpoint = _parse_checkpoint(text)
+    for name, raw in signatures:
+        if raw[:4] == _key_id(name, _NOTE, key):
+            _verify(key, raw[4:], text, name)
+            return checkpoint
+    raise AuditError(f"the note is not signed by the key that is trusted for {checkpoint.origin!a}")
 
 
 def find_key_name(note: str, key: Ed25519PublicKey) -> str:
@@ -156,7 +160,11 @@ def read_checkpoint(note: str) -> Checkpoint:
     Raises:
         AuditError: the checkpoint is malformed.
     """
-    lines = _parse_note(note)[0].split("\n")[:-1]  # extension lines are signed, but opaque
+    return _parse_checkpoint(_parse_note(note)[0])
+
+
+def _parse_checkpoint(text: str) -> Checkpoint:
+    lines = text.split("\n")[:-1]  # extension lines are signed, but opaque
     if len(lines) < 3 or not all(lines) or not _SIZE.fullmatch(lines[1]):
         raise AuditError("malformed checkpoint: expected non-empty lines, first the log's origin, size and root hash")
     root = decode_base64(lines[2])

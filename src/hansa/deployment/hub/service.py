@@ -251,7 +251,8 @@ class Service:
                 try:
                     answer = welcome(hub.authority.federation, hub.clock(), link, protocol=hello.protocol)
                     await context.write(encode(answer))
-                    await link.serve(rpc.reader(context.read), context.write, lanes_received(hello, link))
+                    received = lanes_received(hello, link)
+                    await link.serve(rpc.reader(context.read), context.write, received, protocol=hello.protocol)
                 except asyncio.CancelledError:
                     if not closed:
                         raise  # the node disconnected

@@ -209,7 +209,7 @@ class DirectLinks:
                 answer = welcome(self._credentials().identity.federation, self._clock(), link, protocol=hello.protocol)
                 await context.write(encode(answer))
                 self._log.info("connected directly", peer=name)
-                return await link.serve(reader, context.write, lanes_received(hello, link))
+                return await link.serve(reader, context.write, lanes_received(hello, link), protocol=hello.protocol)
 
             serving = self._streams[name] = asyncio.ensure_future(serve_stream())
             try:

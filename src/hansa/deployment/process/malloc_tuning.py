@@ -1,24 +1,27 @@
-"""glibc malloc tuning to reduce resident memory; a no-op with other C libraries."""
+"""glibc malloc tuning to reduce resident memory and page faults; a no-op with other C libraries."""
 
 from __future__ import annotations
 
 import contextlib
 import ctypes
 import sys
-from typing import Final
 
-_M_ARENA_MAX: Final = -8
+_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8
 
 
-def use_single_arena() -> None:
-    """Limit malloc to one arena (``M_ARENA_MAX``). Call this before the first thread starts.
+def tune_for_packets() -> None:
+    """Limit malloc to one arena, which keeps freed packet buffers for reuse. Call this before the first thread starts.
 
     gRPC allocates a packet in one thread and frees it in another. By default glibc gives each thread an arena that
-    grows to the largest packet it has seen, so a hub would hold a multiple of the data in flight.
+    grows to the largest packet it has seen, so a hub would hold a multiple of the data in flight. It also returns the
+    top of the heap to the system once two packets are free, so that the next ones fault in every page again.
     """
     if sys.platform == "linux":
         with contextlib.suppress(AttributeError):
-            ctypes.CDLL(None).mallopt(_M_ARENA_MAX, 1)
+            mallopt = ctypes.CDLL(None).mallopt
+            mallopt(_M_ARENA_MAX, 1)
+            mallopt(_M_MMAP_THRESHOLD, 4 << 20)
+            mallopt(_M_TRIM_THRESHOLD, 24 << 20)
 
 
 def release() -> None:

@@ -14,7 +14,7 @@ from hansa.deployment.transport import rpc
 from hansa.deployment.transport.link import Link
 from hansa.deployment.wire import packets
 from hansa.deployment.wire.packets import Hello, Lane, Welcome
-from hansa.deployment.wire.versions import Peer
+from hansa.deployment.wire.versions import Peer, reject_protocol
 from hansa.errors import LinkError, Unreachable
 
 HELLO_TIMEOUT: Final = 10.0
@@ -64,7 +64,7 @@ async def read_hello(read: Callable[[], Awaitable[bytes | None]]) -> Hello:
         raise LinkError("stream closed before the Hello")
     hello = decode(packet, Hello, packets.MAX_PACKET)
     if hello.protocol < packets.OLDEST or hello.oldest > packets.PROTOCOL:
-        raise packets.mismatch(hello.protocol, hello.oldest, Peer(hello.software, hello.protocol).release)
+        raise reject_protocol(hello.protocol, hello.oldest, Peer(hello.software, hello.protocol).release)
     return hello
 
 
@@ -109,7 +109,7 @@ async def _serve(
         reply = decode(first, Welcome, packets.MAX_PACKET)
         if (accepting := accept(reply)) is not None:
             await accepting
-        reason = await link.serve(read, call.write, reply.lanes)
+        reason = await link.serve(read, call.write, reply.lanes, protocol=reply.protocol)
         if call.done() and (status := await _status(call)).code() is not grpc.StatusCode.OK:
             raise rpc.from_grpc(status, address)
         return reason

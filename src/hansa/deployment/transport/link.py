@@ -4,6 +4,9 @@ The stream multiplexes one lane (ordered channel) per run. A parcel (queued mess
 until the receiver has stored it durably, so a broken stream loses nothing. On reconnecting, both ends exchange their
 position on each lane and resume from there, even within a large body. Lanes are scheduled round-robin, one piece at a
 time, so that one run's model does not block other runs.
+
+Most of a small message's cost is per commit and per packet. Its receipt is therefore committed lazily, usually together
+with the reply, and the acknowledgement then travels in the reply's packet.
 """
 
 from __future__ import annotations
@@ -23,7 +26,7 @@ from hansa.deployment.process.spool import Draft, Spool
 from hansa.deployment.store import Database, Mailbox, Parcel
 from hansa.deployment.transport.send_slots import SendSlots
 from hansa.deployment.wire import packets
-from hansa.deployment.wire.packets import Farewell, Lane, Piece, Probe, Received, Refused, Sending
+from hansa.deployment.wire.packets import Batch, Farewell, Lane, Piece, Probe, Received, Refused, Sending
 from hansa.deployment.wire.worker_messages import Body
 from hansa.errors import LinkError, MalformedMessage, MessageError, MessageRefused, OversizedMessage, TrustError
 
@@ -34,6 +37,8 @@ _MAX_PARTIAL_BODIES: Final = 64
 """Maximum number of large bodies in flight from one peer; each run has at most one."""
 _MAX_QUEUED_MESSAGES: Final = 1024
 """Maximum number of messages queued for a peer. The stream is closed if the peer provokes more replies than it reads."""
+_MAX_BATCH_BYTES: Final = 1 << 18
+"""Maximum total size of the bodies in a batch."""
 
 
 Refusal: TypeAlias = MessageError | TrustError
@@ -142,13 +147,14 @@ class Link:
             self._abandon(run)
         return True
 
-    async def serve(self, read: Read, write: Write, received: Iterable[Lane]) -> str:
+    async def serve(self, read: Read, write: Write, received: Iterable[Lane], *, protocol: int = 1) -> str:
         """Send and receive over one stream until it ends, and return the peer's reason for closing it.
 
         Args:
             read: returns the next packet, or None at the end of the stream.
             write: sends one packet, with backpressure.
             received: the peer's receive position on each lane, from its handshake.
+            protocol: the newest protocol version that the peer speaks.
 
         Raises:
             LinkError, MalformedMessage: the peer violated the protocol.
@@ -174,7 +180,8 @@ class Link:
         self._wake.set()
         self.mailbox.listen(self.peer, self._ready)
         self.connected.set()
-        tasks = [asyncio.ensure_future(self._read_loop(read)), asyncio.ensure_future(self._write_loop(write))]
+        loops = self._read_loop(read), self._write_loop(write, batching=protocol >= 2)
+        tasks = [asyncio.ensure_future(loop) for loop in loops]
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             return next((text for task in done if (text := task.result())), "")
@@ -235,14 +242,21 @@ class Link:
             return 0, 0
         return transfer.parcel.seq, transfer.offset
 
-    async def _write_loop(self, write: Write) -> str:
+    async def _write_loop(self, write: Write, batching: bool) -> str:
         while True:
             await self._wake.wait()
             self._wake.clear()
             while self._received or self._messages or self._ready_lanes:
-                # Commit before each packet, so that a crash cannot undo what the peer knows.
-                self.database.commit()
-                if self._received:
+                # Commit before each packet, so that a crash cannot undo what the peer knows. No parcel is queued lazily,
+                # and acknowledgements are queued after their commit, which a Farewell must not overtake.
+                if self._messages:
+                    self.database.commit()
+                else:
+                    self.database.commit_if_due()
+                if batching and not self._messages and (batch := self._next_batch()) is not None:
+                    await write(encode(batch))
+                    self._packets += bool(batch.parcels)
+                elif self._received:
                     run, seq = self._received.popitem()
                     await write(encode(Received(run, seq)))
                 elif self._messages:
@@ -250,13 +264,41 @@ class Link:
                     await write(encode(message))
                     if isinstance(message, Farewell):
                         return message.reason
-                else:
+                elif self._ready_lanes:
                     await self._send_next(write)
+
+    def _next_lane(self) -> str:
+        # Control goes first: its messages about a run must precede the run's own messages.
+        return self._ready_lanes[0] if "" not in self._ready_lanes else ""
+
+    def _next_batch(self) -> Batch | None:
+        """Take the pending acknowledgements and the next lane's leading small parcels; None if there are none."""
+        acks = [Received(*self._received.popitem()) for _ in range(min(len(self._received), packets.MAX_BATCH))]
+        headers = self._take_small_parcels(self._next_lane()) if self._ready_lanes else []
+        return Batch(acks, headers) if acks or headers else None
+
+    def _take_small_parcels(self, run: str) -> list[Sending]:
+        """Return the inline parcels at the head of a lane that fit one batch, and requeue the lane if it has more."""
+        lane = self._lanes.setdefault(run, _Outgoing(0))
+        if lane.parcel is not None:
+            return []
+        parcels, headers, size = self.mailbox.list_next(self.peer, run, lane.sent, packets.MAX_BATCH), [], 0
+        for parcel in parcels:
+            size += parcel.body.size
+            if parcel.body.inline is None or size > _MAX_BATCH_BYTES:
+                break
+            headers.append(_make_header(parcel, 0))
+            lane.sent = parcel.seq
+        if headers:
+            self.send_slots.leave((self.peer, run))  # in case it waited with a large parcel that was withdrawn
+            self._ready_lanes.remove(run)
+            if len(headers) < len(parcels) or len(parcels) == packets.MAX_BATCH:
+                self._ready_lanes.append(run)
+        return headers
 
     async def _send_next(self, write: Write) -> None:
         """Send one packet from the next lane in round-robin order, and requeue the lane unless it had nothing to send."""
-        # Control goes first: its messages about a run must precede the run's own messages.
-        run = self._ready_lanes[0] if "" not in self._ready_lanes else ""
+        run = self._next_lane()
         self._ready_lanes.remove(run)
         lane = self._lanes.setdefault(run, _Outgoing(0))
         packet = self._next_header(run, lane) if lane.parcel is None else self._next_piece(run, lane, lane.parcel)
@@ -282,12 +324,7 @@ class Link:
                 lane.partial, lane.offset = parcel.seq, 0
         else:
             lane.sent = parcel.seq
-        offset = 0 if lane.parcel is None else lane.offset
-        return encode(
-            Sending(
-                run, parcel.seq, parcel.sender, parcel.receiver, parcel.sealed, body.tag, body.size, body.inline, offset
-            )
-        )
+        return encode(_make_header(parcel, 0 if lane.parcel is None else lane.offset))
 
     def _next_piece(self, run: str, lane: _Outgoing, parcel: Parcel) -> bytes:
         """Return the next piece of the large body in flight."""
@@ -324,7 +361,12 @@ class Link:
                     self._deliver(parcel, self._check_header(sending))
                 continue
             message = decode(packet, packets.LINK, packets.MAX_PACKET)
-            if isinstance(message, Sending):
+            if isinstance(message, Batch):
+                for ack in message.received:
+                    self._on_ack(ack.run, ack.seq)
+                for header in message.parcels:
+                    self._on_header(header)
+            elif isinstance(message, Sending):
                 self._on_header(message)
             elif isinstance(message, Received):
                 self._on_ack(message.run, message.seq)
@@ -350,7 +392,8 @@ class Link:
             raise LinkError(f"invalid acknowledgement: {self.peer} acknowledged {seq}, but the last sent was {last}")
         if lane.parcel is not None and lane.parcel.seq <= seq:
             self._finish_send(run, lane)
-        return self.mailbox.acknowledge(self.peer, run, seq)
+        with self.database.lazily:  # if this is lost, the next handshake repeats it
+            return self.mailbox.acknowledge(self.peer, run, seq)
 
     def _on_header(self, sending: Sending) -> None:
         body = Body(sending.kind, sending.size, sending.inline)
@@ -360,7 +403,9 @@ class Link:
                 raise MalformedMessage(
                     f"body size mismatch: header says {sending.size} bytes, got {len(sending.inline)}"
                 )
-            self._deliver(parcel, self._check_header(sending))
+            refusal = self._check_header(sending)
+            with self.database.lazily if sending.run else contextlib.nullcontext():
+                self._deliver(parcel, refusal)
             return
         if sending.size < 1 or not sending.run:
             raise MalformedMessage("invalid large body: it is empty, or on the control lane")
@@ -426,6 +471,7 @@ class Link:
             pass  # store no state for a lane that the peer made up
         elif not self.mailbox.accept(self.peer, parcel.run, parcel.seq):
             refusal = None  # the parcel was accepted or refused when it first arrived
+            self.database.expedite()
         elif refusal is None:
             try:
                 with self.mailbox.brought_by(self.peer):
@@ -438,6 +484,7 @@ class Link:
         else:
             answer = Refused(parcel.run, parcel.seq, packets.sentence(str(refusal)))
             self.database.after_commit(lambda: self.send(answer))
+            self.database.expedite()
 
     def _confirm(self, run: str, seq: int) -> None:
         self._received[run] = seq
@@ -453,3 +500,8 @@ class Link:
     def _update_incoming_bytes(self) -> None:
         sizes = [transfer.parcel.body.size for transfer in self._incoming.values() if transfer.draft is not None]
         self.mailbox.incoming[self.peer] = sum(sizes)
+
+
+def _make_header(parcel: Parcel, offset: int) -> Sending:
+    run, seq, body = parcel.run, parcel.seq, parcel.body
+    return Sending(run, seq, parcel.sender, parcel.receiver, parcel.sealed, body.tag, body.size, body.inline, offset)

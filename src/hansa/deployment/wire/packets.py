@@ -17,7 +17,7 @@ from hansa.core.message import Message, encode
 from hansa.deployment.wire.catalogue import Catalogue
 from hansa.deployment.wire.data_shape import DataShape
 from hansa.deployment.wire.worker_messages import Body
-from hansa.errors import MalformedMessage, VersionMismatch
+from hansa.errors import MalformedMessage
 
 SOFTWARE: Final = version("hansa")
 """The software version, for display. Compatibility depends on :data:`PROTOCOL`."""
@@ -29,6 +29,9 @@ PIECE_BYTES: Final = 1 << 20
 """Chunk size, in bytes, for sending a large body."""
 MAX_PACKET: Final = 4 << 20
 """Maximum size, in bytes, of a packet sent or received."""
+
+MAX_BATCH: Final = 16
+"""Maximum number of acknowledgements, and of parcels, in a :class:`Batch`."""
 
 BUSY: Final = "busy"
 """Prefix of a pending answer's reason when the node is waiting for other runs, not for its owner's approval."""
@@ -169,6 +172,21 @@ class Received(Message, frozen=True):
     seq: Number
 
 
+class Batch(Message, frozen=True):
+    """Acknowledgements and parcels in one packet, equivalent to a packet for each in this order; from protocol 2 on.
+
+    Args:
+        received: the acknowledgements, at most 16.
+        parcels: the parcels, at most 16.
+    """
+
+    tag = "hansa.link.batch/1"
+    discloses = "what its acknowledgements and parcels disclose"
+
+    received: Annotated[list[Received], msgspec.Meta(max_length=MAX_BATCH)]
+    parcels: Annotated[list[Sending], msgspec.Meta(max_length=MAX_BATCH)]
+
+
 class Refused(Message, frozen=True):
     """Permanent rejection of a message, which also counts as its acknowledgement.
 
@@ -213,7 +231,7 @@ class Farewell(Message, frozen=True):
     reason: Sentence
 
 
-LINK: Final[tuple[type[Message], ...]] = (Hello, Welcome, Sending, Received, Refused, Probe, Farewell)
+LINK: Final[tuple[type[Message], ...]] = (Hello, Welcome, Sending, Received, Batch, Refused, Probe, Farewell)
 
 
 class Piece(msgspec.Struct, frozen=True):
@@ -577,13 +595,3 @@ def sentence(text: str) -> str:
     'no such plan'
     """
     return text if len(text) <= 4000 else text[:3990] + "..."
-
-
-def mismatch(newest: int, oldest: int, software: str) -> VersionMismatch:
-    """Return the error for a peer that supports only protocol versions ``oldest`` to ``newest``."""
-    relation = "older" if newest < OLDEST else "newer"
-    return VersionMismatch(
-        f"protocol version mismatch: the peer (Hansa {software[:40]}) speaks versions {oldest} to {newest}, "
-        f"and this side (Hansa {SOFTWARE}) {OLDEST} to {PROTOCOL}. The peer is {relation}; upgrade the older "
-        "side."
-    )

@@ -74,6 +74,16 @@ UNSUPPORTED: Final = Peer(FIRST_RELEASE, 0)
 """A peer that was recognised as release 0.1.0."""
 
 
+def reject_protocol(newest: int, oldest: int, software: str) -> VersionMismatch:
+    """Return the error for a peer that supports only protocol versions ``oldest`` to ``newest``."""
+    relation = "older" if newest < OLDEST else "newer"
+    return VersionMismatch(
+        f"protocol version mismatch: the peer (Hansa {software[:40]}) speaks versions {oldest} to {newest}, "
+        f"and this side (Hansa {SOFTWARE}) {OLDEST} to {PROTOCOL}. The peer is {relation}; upgrade the older "
+        "side."
+    )
+
+
 def reject_first_release(old: str, new: str) -> VersionMismatch:
     """Return the error for a peer ``old`` that runs 0.1.0; ``new`` names this side. Both sides print it."""
     return VersionMismatch(

@@ -1,17 +1,30 @@
-"""Length-prefixed framing between an owner process and its worker. The prefix is a little-endian uint64."""
+"""Length-prefixed framing between an owner process and its worker. The prefix is a little-endian uint64.
+
+A frame is a message, or several of a worker's reports: ``HNSR`` and a MessagePack array of (class index, fields) pairs.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import struct
-from typing import Final
+from typing import Final, final
 
-from hansa.core.message import Message, encode
+import msgspec
+
+from hansa.core.message import Message, decode, encode
+from hansa.deployment.wire.worker_messages import FROM_WORKER, Began, Stepped
 from hansa.errors import MalformedMessage, OversizedMessage
 
 MAX_FRAME_BYTES: Final = 1 << 28
 """Maximum frame size, 256 MiB, sized for a setup's messages. A party's large messages go through the spool."""
+MAX_STEP_DELAY: Final = 0.05
+"""Seconds for which a worker may hold back the report of a step."""
+_MAX_BUFFERED_BYTES: Final = 1 << 16
 _LENGTH = struct.Struct("<Q")
+_REPORTS_MAGIC: Final = b"HNSR"
+_INDICES: Final = {kind: index for index, kind in enumerate(FROM_WORKER)}
+_ENCODER: Final = msgspec.msgpack.Encoder(enc_hook=lambda scalar: scalar.item())  # a time or round may be NumPy's
+_PAIRS_DECODER: Final = msgspec.msgpack.Decoder(list[tuple[int, msgspec.Raw]])
 
 
 async def read(reader: asyncio.StreamReader) -> bytes | None:
@@ -36,5 +49,62 @@ async def read(reader: asyncio.StreamReader) -> bytes | None:
 
 def write(writer: asyncio.StreamWriter, message: Message) -> None:
     """Send a message, buffering it in memory until the peer reads it."""
-    frame = encode(message)
+    _write_frame(writer, encode(message))
+
+
+def _write_frame(writer: asyncio.StreamWriter, frame: bytes) -> None:
     writer.write(_LENGTH.pack(len(frame)) + frame)
+
+
+def decode_reports(frame: bytes) -> list[Message]:
+    """Decode a worker's frame.
+
+    Raises:
+        MessageError: it is malformed, or holds a message that a worker does not send.
+    """
+    if not frame.startswith(_REPORTS_MAGIC):
+        return [decode(frame, FROM_WORKER)]
+    try:
+        pairs = _PAIRS_DECODER.decode(memoryview(frame)[len(_REPORTS_MAGIC) :])
+        return [msgspec.msgpack.decode(fields, type=FROM_WORKER[index]) for index, fields in pairs]
+    except (msgspec.DecodeError, IndexError, UnicodeDecodeError, RecursionError, TypeError, ValueError) as error:
+        raise MalformedMessage(f"malformed reports: {error}") from None
+
+
+@final
+class ReportBuffer:
+    """Coalesces a worker's reports, in order, so that its owner wakes and commits once for all of them.
+
+    Reports are written when the program next waits. Steps alone wait for another report, or for :data:`MAX_STEP_DELAY`:
+    nothing outside the worker depends on them yet, so losing them equals a crash just before them.
+    """
+
+    def __init__(self, writer: asyncio.StreamWriter) -> None:
+        self._writer = writer
+        self._loop = asyncio.get_running_loop()
+        self._reports: list[msgspec.Raw] = []
+        self._size = 0
+        self._due = False
+        self._timer: asyncio.TimerHandle | None = None
+
+    def add(self, report: Message) -> None:
+        """Queue a report."""
+        self._reports.append(msgspec.Raw(_ENCODER.encode((_INDICES[type(report)], report))))
+        self._size += len(self._reports[-1])
+        if self._size >= _MAX_BUFFERED_BYTES:
+            self.flush()
+        elif self._due:
+            return
+        elif not isinstance(report, Began | Stepped):
+            self._due = True
+            self._loop.call_soon(self.flush)
+        elif self._timer is None:
+            self._timer = self._loop.call_later(MAX_STEP_DELAY, self.flush)
+
+    def flush(self) -> None:
+        """Write the queued reports."""
+        if self._timer is not None:
+            self._timer.cancel()
+        if self._reports:
+            _write_frame(self._writer, _REPORTS_MAGIC + _ENCODER.encode(self._reports))
+        self._reports, self._size, self._due, self._timer = [], 0, False, None

@@ -23,7 +23,6 @@ from msgspec.structs import replace
 from hansa.core.message import Message, decode
 from hansa.deployment.process.cgroups import MemoryGroups
 from hansa.deployment.wire.worker_messages import (
-    FROM_WORKER,
     Delivery,
     Describe,
     Described,
@@ -303,11 +302,12 @@ class Worker:
         count = 0
         try:
             while (frame := await pipe.read(self._child.reader)) is not None:
-                message = decode(frame, FROM_WORKER)
-                if self._receive is not None:
-                    self._receive(message)
-                count += 1
-                if count % _MESSAGES_PER_YIELD == 0:
+                for message in pipe.decode_reports(frame):
+                    if self._receive is not None:
+                        self._receive(message)
+                    count += 1
+                if count >= _MESSAGES_PER_YIELD:
+                    count = 0
                     await asyncio.sleep(0)
         except MessageError as error:
             self._failure_reason = f"it sent an invalid message ({error}) and was killed"

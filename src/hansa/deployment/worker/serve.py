@@ -86,7 +86,8 @@ async def _serve(link: socket.socket, load: Load) -> None:
             prepared = await compute_thread.run(prepare, first, load)
             if not prepared.role.owns:
                 os.environ[CPU_FALLBACK] = "1"
-            party = prepared.deploy(Runtime(report, writer.drain, compute_thread.run))
+            add_report = pipe.ReportBuffer(writer).add if first.buffered else report
+            party = prepared.deploy(Runtime(add_report, writer.drain, compute_thread.run))
             release()
         except Exception as error:
             report(unusable(first, error))
@@ -110,7 +111,7 @@ async def _read_message(reader: asyncio.StreamReader) -> Message:
     frame = await pipe.read(reader)
     if frame is None:
         os._exit(0)  # the process has nothing to save, and a computation could take long
-    return decode(frame, TO_WORKER)
+    return decode(frame, TO_WORKER, own=True)
 
 
 def _exit_on_failure(task: asyncio.Task[None]) -> None:

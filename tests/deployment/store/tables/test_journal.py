@@ -21,6 +21,7 @@ from hansa.deployment.wire.worker_messages import (
     Dropped,
     Ended,
     Failed,
+    Kept,
     Saved,
     Sent,
     Setup,
@@ -93,12 +94,17 @@ class JournalPair:
             self.record(Stepped(Step("took", self.tick(), self.unconsumed()[0].number)))
         elif action == "computed":
             self.record(Stepped(Step("computed", self.tick())))
+        elif action == "value":
+            self.record(Stepped(Step("computed", self.tick(), value=self.body("value", large))))
+        elif action == "kept":
+            self.record(Stepped(Step("computed", self.tick())))
+            self.record(Kept(self.body("value", large), b"kept"))
         elif action == "expired":
             self.record(Stepped(Step("expired", self.tick())))
         elif action == "woke":
             self.record(Stepped(Step("woke", self.tick())))
         elif action == "sent":
-            self.record(Sent("y", Body("t", 1, b"1"), self.time))
+            self.record(Sent("y", Body("t", 1, b"1"), self.time, b"%d" % self.reference.sent))
         elif action == "saved":
             self.record(Saved(self.body("state", large), self.tick()))
         elif action == "ended":
@@ -111,6 +117,7 @@ class JournalPair:
 
     def referenced_blobs(self) -> set[str]:
         bodies = [delivery.body for delivery in self.reference.deliveries]
+        bodies += [step.value for step in self.reference.steps if step.value is not None]
         if self.reference.saved is not None:
             bodies.append(self.reference.saved)
         return {body.blob for body in bodies if body.blob}
@@ -120,7 +127,7 @@ ACTIONS = st.lists(
     st.tuples(
         st.sampled_from(
             ("delivery", "delivery", "drop", "crash", "began", "took", "took", "computed", "expired", "woke", "sent", "saved",
-             "ended", "failed")
+             "value", "kept", "ended", "failed")
         ),
         st.booleans(),
     ),
@@ -138,14 +145,17 @@ def with_journals(starts: bool, check: Callable[[JournalPair], None]) -> None:
         shutil.rmtree(folder)
 
 
-@given(st.booleans(), ACTIONS)
-def test_journal_matches_reference_after_every_message(starts: bool, words: list[tuple[str, bool]]) -> None:
+@given(st.booleans(), ACTIONS, st.sampled_from((1, 1, 3, 8)))
+def test_journal_matches_reference_after_every_transaction(
+    starts: bool, words: list[tuple[str, bool]], length: int
+) -> None:
     def check(pair: JournalPair) -> None:
-        for action, large in words:
-            pair.do(action, large)
+        for start in range(0, len(words), length):
+            for action, large in words[start : start + length]:
+                pair.do(action, large)
             expected = pair.reference.setup(FIRST)
             record = pair.journal.standing(RUN, PARTY)
-            for name in ("saved", "live", "since", "steps", "sent", "deliveries", "time"):
+            for name in ("saved", "live", "since", "steps", "sent", "deliveries", "time", "trail"):
                 assert record[name] == getattr(expected, name), name
             pair.database.commit()
             # The spool holds exactly the replayable messages and the saved state.

@@ -1,12 +1,16 @@
 """The write-ahead journal of a machine's programs, stored in the database.
 
 :class:`hansa.deployment.worker.journal.Journal` is the reference for how a worker's messages become the setup of its
-replacement. A message is durable before any message that depends on it leaves the machine.
+replacement. A message is durable before any message that depends on it leaves the machine. Steps and sends
+stay in memory until their transaction commits, so those of a program that saves or ends before then are never written.
 """
 
 from __future__ import annotations
 
+from dataclasses import dataclass, field
 from typing import Any, Final, final
+
+from msgspec.structs import astuple
 
 from hansa.core.message import Message
 from hansa.deployment.store.database import Database
@@ -30,12 +34,24 @@ _INPUT_PREFIX: Final = "[inputs] "
 
 
 @final
+@dataclass(slots=True)
+class _Tail:
+    """A program's unwritten steps, its number of unwritten sends, and the trail after the last of them."""
+
+    steps: list[Step] = field(default_factory=list)
+    sent: int = 0
+    trail: bytes = b""
+
+
+@final
 class Journal:
     """The recovery records of one machine's programs, by run and party."""
 
     def __init__(self, database: Database, mailbox: Mailbox) -> None:
         self._db = database
         self._mailbox = mailbox
+        self._tails: dict[tuple[str, str], _Tail] = {}
+        self._stepless: set[tuple[str, str]] = set()  # programs known to have no rows in ``steps``
 
     def enter(self, run: str, party: str, role: str) -> None:
         """Create a party's journal for a run, unless it exists."""
@@ -60,41 +76,32 @@ class Journal:
 
     def record(self, run: str, party: str, message: Message) -> None:
         """Record a worker's message."""
-        db = self._db
         if isinstance(message, Stepped):
-            step = message.step
-            db.write(
-                "INSERT INTO steps (run, party, kind, time, delivery, signature) VALUES (?, ?, ?, ?, ?, ?)",
-                run, party, step.kind, step.time, step.delivery, step.signature,
-            )  # fmt: skip
-            if step.value is not None:
-                self._store_value(run, party, step.value)
-            if step.kind == "took":
-                db.write("UPDATE deliveries SET taken = 1 WHERE number = ? AND run = ?", step.delivery, run)
-            db.write("UPDATE programs SET time = ? WHERE run = ? AND party = ?", step.time, run, party)
-        elif isinstance(message, Kept):
-            self._store_value(run, party, message.value)
-            db.write("UPDATE programs SET trail = ? WHERE run = ? AND party = ?", message.trail, run, party)
+            self._tail(run, party).steps.append(message.step)
+            if message.step.value is not None:
+                self._mailbox.hold(message.step.value)
         elif isinstance(message, Sent):
-            db.write(
-                "UPDATE programs SET sent = sent + 1, trail = ? WHERE run = ? AND party = ?", message.trail, run, party
-            )
+            tail = self._tail(run, party)
+            tail.sent, tail.trail = tail.sent + 1, message.trail
+        elif isinstance(message, Kept):
+            self._flush()
+            self._store_value(run, party, message.value)
+            self._db.write("UPDATE programs SET trail = ? WHERE run = ? AND party = ?", message.trail, run, party)
         elif isinstance(message, Dropped):
             self._remove("number = ? AND run = ?", message.number, run)
         elif isinstance(message, Began):
-            self._truncate(run, party, message.time, live=True)
-            db.write("UPDATE programs SET secret = ? WHERE run = ? AND party = ?", message.secret, run, party)
+            self._truncate(run, party, message.time, "live = 1, secret = ?", message.secret)
         elif isinstance(message, Saved):
             self._store_state(run, party, message.body)
-            self._truncate(run, party, message.time, live=True)
+            self._truncate(run, party, message.time, "live = 1")
         elif isinstance(message, Ended | Failed):
             if message.saved is not None:
                 self._store_state(run, party, message.saved)
-            self._truncate(run, party, message.time, live=False)
-            db.write("UPDATE programs SET ended = ended + 1, secret = x'' WHERE run = ? AND party = ?", run, party)
+            self._truncate(run, party, message.time, "live = 0, ended = ended + 1, secret = x''")
 
     def standing(self, run: str, party: str) -> dict[str, Any]:
         """Return a party's record as arguments of a :class:`~hansa.deployment.wire.worker_messages.Setup`."""
+        self._flush()
         ((live, since, sent, time, secret, trail),) = self._db.read(
             "SELECT live, since, sent, time, secret, trail FROM programs WHERE run = ? AND party = ?", run, party
         )
@@ -138,11 +145,14 @@ class Journal:
 
     def progress(self, run: str, party: str) -> tuple[float, int]:
         """Return a marker that changes whenever the program advances, for detecting crash loops."""
+        self._flush()
         ((time, ended),) = self._db.read("SELECT time, ended FROM programs WHERE run = ? AND party = ?", run, party)
         return time, ended
 
     def rewind(self, run: str) -> None:
         """Delete a run's journal except for the saved states, from which the next attempt starts."""
+        self._flush()
+        self._stepless = {key for key in self._stepless if key[0] != run}
         self._remove("run = ?", run)
         self._forget_steps("run = ?", run)
         self._db.write(
@@ -167,14 +177,52 @@ class Journal:
         self._forget_states("run = ?", run)
         self._db.write("DELETE FROM programs WHERE run = ?", run)
 
-    def _truncate(self, run: str, party: str, time: float, live: bool) -> None:
-        """Truncate the party's journal at a checkpoint or program boundary."""
+    def _tail(self, run: str, party: str) -> _Tail:
+        self._db.before_commit(self._flush)
+        return self._tails.get((run, party)) or self._tails.setdefault((run, party), _Tail())
+
+    def _flush(self) -> None:
+        """Write the steps and sends that are still in memory."""
+        db = self._db
+        while self._tails:
+            (run, party), tail = self._tails.popitem()
+            for step in tail.steps:
+                value = (None, None, None, "") if step.value is None else astuple(step.value)
+                db.write(
+                    "INSERT INTO steps (run, party, kind, time, delivery, signature, tag, size, inline, blob)"
+                    " VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
+                    run, party, step.kind, step.time, step.delivery, step.signature, *value,
+                )  # fmt: skip
+            if tail.steps:
+                self._stepless.discard((run, party))
+                self._mark_taken(run, tail.steps)
+                db.write("UPDATE programs SET time = ? WHERE run = ? AND party = ?", tail.steps[-1].time, run, party)
+            if tail.sent:
+                statement = "UPDATE programs SET sent = sent + ?, trail = ? WHERE run = ? AND party = ?"
+                db.write(statement, tail.sent, tail.trail, run, party)
+
+    def _mark_taken(self, run: str, steps: list[Step]) -> None:
+        for step in steps:
+            if step.kind == "took":
+                self._db.write("UPDATE deliveries SET taken = 1 WHERE number = ? AND run = ?", step.delivery, run)
+
+    def _truncate(self, run: str, party: str, time: float, assignments: str, *values: Any) -> None:
+        """Truncate the party's journal at a checkpoint or program boundary, and set further columns of its program."""
         self._db.write(
-            "UPDATE programs SET live = ?, since = ?, time = ?, sent = 0, trail = x'' WHERE run = ? AND party = ?",
-            live, time, time, run, party,
+            f"UPDATE programs SET {assignments}, since = ?, time = ?, sent = 0, trail = x'' WHERE run = ? AND party = ?",  # noqa: S608 - constant SQL
+            *values, time, time, run, party,
         )  # fmt: skip
-        self._forget_steps("run = ? AND party = ?", run, party)
-        self._remove("run = ? AND party = ? AND taken = 1", run, party)
+        steps = self._tails.pop((run, party), _Tail()).steps
+        self._mark_taken(run, steps)
+        for step in steps:
+            if step.value is not None:
+                self._mailbox.release(step.value.blob)
+        has_rows = (run, party) not in self._stepless
+        if has_rows:
+            self._forget_steps("run = ? AND party = ?", run, party)
+            self._stepless.add((run, party))
+        if has_rows or steps:
+            self._remove("run = ? AND party = ? AND taken = 1", run, party)
 
     def _store_value(self, run: str, party: str, value: Body) -> None:
         """Record the party's last computed value."""

@@ -89,17 +89,20 @@ class Mailbox:
         )  # fmt: skip
         self.hold(body)
         db.after_commit(lambda: self._notify(peer, run))
+        db.expedite()
 
     def next(self, peer: str, run: str, after: int) -> Parcel | None:
         """Return the first parcel of a lane with a number above ``after``."""
+        return next(iter(self.list_next(peer, run, after, 1)), None)
+
+    def list_next(self, peer: str, run: str, after: int, limit: int) -> list[Parcel]:
+        """Return the first ``limit`` parcels of a lane with numbers above ``after``."""
         rows = self._db.read(
             "SELECT seq, sender, receiver, sealed, tag, size, inline, blob FROM outbox"
-            " WHERE peer = ? AND run = ? AND seq > ? ORDER BY seq LIMIT 1",
-            peer, run, after,
+            " WHERE peer = ? AND run = ? AND seq > ? ORDER BY seq LIMIT ?",
+            peer, run, after, limit,
         )  # fmt: skip
-        for seq, sender, receiver, sealed, *body in rows:
-            return Parcel(run, seq, sender, receiver, bool(sealed), Body(*body))
-        return None
+        return [Parcel(run, seq, sender, to, bool(sealed), Body(*body)) for seq, sender, to, sealed, *body in rows]
 
     def lanes(self, peer: str, most: int) -> dict[str, int]:
         """Return the last sequence number accepted from ``peer``, by run.
@@ -147,11 +150,11 @@ class Mailbox:
         if rows and seq <= rows[0][0]:
             self._on_duplicate()
             return False
-        self._db.write(
-            "INSERT INTO lanes (peer, run, sent, received) VALUES (?, ?, ?, ?)"
-            " ON CONFLICT (peer, run) DO UPDATE SET received = excluded.received",
-            peer, run, self.sent(peer, run), seq,
-        )  # fmt: skip
+        if rows:
+            self._db.write("UPDATE lanes SET received = ? WHERE peer = ? AND run = ?", seq, peer, run)
+        else:
+            statement = "INSERT INTO lanes (peer, run, sent, received) VALUES (?, ?, ?, ?)"
+            self._db.write(statement, peer, run, self.sent(peer, run), seq)
         return True
 
     def discard(self, peer: str, run: str, numbers: Sequence[int]) -> None:
@@ -284,6 +287,7 @@ class Mailbox:
             self._db.write("DELETE FROM blobs WHERE name = ?", blob)
             self._db.write("DELETE FROM blob_sources WHERE name = ?", blob)
             self._db.after_commit(lambda: self._remove(blob))
+            self._db.expedite()  # the next large frame can then recycle the file
 
     def frame(self, body: Body) -> bytes:
         """Return the frame of a body, inline or spooled."""

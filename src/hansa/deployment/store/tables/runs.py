@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import Any, Final, final
 
 import msgspec
@@ -92,6 +93,7 @@ class RunTable:
     def __init__(self, database: Database, mailbox: Mailbox) -> None:
         self._db = database
         self._mailbox = mailbox
+        self._traffic: dict[tuple[str, str], tuple[int, int]] = {}  # counted, but not yet written
 
     def add(
         self, run: str, name: str, owner: tuple[str, str], described: Described, request: bytes, now: float
@@ -159,6 +161,7 @@ class RunTable:
         """Delete a run with its participants, events and result."""
         for (blob,) in self._db.read("SELECT blob FROM runs WHERE run = ?", run):
             self._mailbox.release(blob)
+        self._flush_traffic()
         for table in ("events", "seats", "traffic", "commitments", "runs"):
             self._db.write(f"DELETE FROM {table} WHERE run = ?", run)  # noqa: S608 - our own names
 
@@ -204,14 +207,22 @@ class RunTable:
 
     def count_message(self, run: str, tag: str, size: int) -> None:
         """Count a message of a run that passes the hub."""
-        self._db.write(
-            "INSERT INTO traffic VALUES (?, ?, 1, ?) ON CONFLICT (run, tag)"
-            " DO UPDATE SET messages = traffic.messages + 1, bytes = traffic.bytes + excluded.bytes",
-            run, tag, size,
-        )  # fmt: skip
+        self._db.before_commit(self._flush_traffic)
+        messages, total = self._traffic.get((run, tag), (0, 0))
+        self._traffic[run, tag] = messages + 1, total + size
+
+    def _flush_traffic(self) -> None:
+        while self._traffic:
+            key, counts = self._traffic.popitem()
+            self._db.write(
+                "INSERT INTO traffic VALUES (?, ?, ?, ?) ON CONFLICT (run, tag)"
+                " DO UPDATE SET messages = traffic.messages + excluded.messages, bytes = traffic.bytes + excluded.bytes",
+                *key, *counts,
+            )  # fmt: skip
 
     def traffic(self, run: str) -> dict[str, tuple[int, int]]:
         """Return the message count and bytes that passed through the hub for a run, by tag."""
+        self._flush_traffic()
         rows = self._db.read("SELECT tag, messages, bytes FROM traffic WHERE run = ? ORDER BY tag", run)
         return {tag: (messages, size) for tag, messages, size in rows}
 
@@ -279,9 +290,15 @@ _COLUMNS: Final = (
 )
 
 
+@lru_cache(maxsize=16)
+def _decode_description(frame: bytes) -> Described:
+    """Decode a plan's description. Cached, because the hub reads a run's record several times per round."""
+    return decode(frame, Described, own=True)
+
+
 def _decode_record(run: str, name: str, kind: str, owner: str, *rest: Any) -> Record:
     described, request, status, cause, party, remedy, round, created, started, ended, attempt, anew, *body = rest
     return Record(
-        run, name, (kind, owner), decode(described, Described, own=True), request, status, cause, party, remedy, round, created, started, ended, attempt, bool(anew),
+        run, name, (kind, owner), _decode_description(bytes(described)), request, status, cause, party, remedy, round, created, started, ended, attempt, bool(anew),
         Body(*body) if body[0] else None,
     )  # fmt: skip

@@ -1,0 +1,56 @@
+"""A worker's reports arrive in order and in few frames, and a malformed frame is rejected."""
+
+import asyncio
+from types import SimpleNamespace
+
+import msgspec
+import numpy as np
+import pytest
+
+from hansa.deployment.wire.worker_messages import Began, Body, Ended, Failed, Sent, Step, Stepped
+from hansa.deployment.worker import pipe
+from hansa.errors import MessageError
+
+STEPS = [Began(0.0, True, b"secret"), Stepped(Step("took", 1.0, 7))]
+
+
+def collect_frames(turns, monkeypatch, delay=3600.0):
+    """Add each list of reports in an event-loop iteration of its own, and return the decoded frames."""
+    monkeypatch.setattr(pipe, "MAX_STEP_DELAY", delay)
+    frames = []
+
+    async def report():
+        buffer = pipe.ReportBuffer(SimpleNamespace(write=frames.append))
+        for reports in turns:
+            for message in reports:
+                buffer.add(message)
+            for _ in range(3):
+                await asyncio.sleep(0)
+
+    asyncio.run(report())
+    return [pipe.decode_reports(frame[8:]) for frame in frames]
+
+
+def test_steps_wait_for_the_next_other_report(monkeypatch):
+    rest = [Sent("server", Body("t", 1, b"1"), 1.0, b"trail"), Ended(2.0)]
+    assert collect_frames([STEPS, rest, STEPS], monkeypatch) == [STEPS + rest]
+
+
+def test_steps_are_written_after_the_delay(monkeypatch):
+    assert collect_frames([STEPS], monkeypatch, delay=0.0) == [STEPS]
+
+
+def test_full_buffer_is_written_at_once(monkeypatch):
+    step = Stepped(Step("computed", 1.0, value=Body("t", 1 << 16, bytes(1 << 16))))
+    assert collect_frames([[step, step]], monkeypatch) == [[step], [step]]
+
+
+def test_numpy_scalars_become_numbers(monkeypatch):
+    failed = Failed("RunError", "", "", np.float64(1.5), round=np.int64(3))
+    assert collect_frames([[failed]], monkeypatch) == [[Failed("RunError", "", "", 1.5, round=3)]]
+
+
+@pytest.mark.parametrize("pairs", [{}, [[99, {}]], [[3, {}]], [[3, {"time": "noon"}]], [[3]], [[1 << 63, {}]]])
+def test_malformed_reports_are_rejected(pairs):
+    with pytest.raises(MessageError):
+        pipe.decode_reports(b"HNSR" + msgspec.msgpack.encode(pairs))
