@@ -14,16 +14,16 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator
 from pathlib import Path
 from statistics import median
 from typing import Final
 
 from bench.federation import ROOT, TIMEOUT, Federation, federation
-from bench.figure import Figure, Figures, Size, Unavailable
+from bench.figure import Figure, Size, Unavailable
 from bench.memory import PeakMemory, children, read_cpu_time, read_memory, require_proc
 from bench.postgresql import cluster
-from bench.rawtls import time_raw_rounds
+from bench.rawtls import connect_raw_nodes
 from hansa.deployment.transport import hub_client
 from hansa.errors import HansaError
 
@@ -36,63 +36,78 @@ _SHM: Final = Path("/dev/shm")  # noqa: S108 - only randomly named folders are c
 _MEMORY: Final = _SHM if _SHM.is_dir() else None
 
 
-def measure_small_round(size: Size) -> Figures:
+def iterate(figures: AsyncGenerator[Figure, None]) -> Iterator[Figure]:
+    """Yield the figures of an asynchronous suite as they come."""
+
+    async def advance() -> Figure | None:
+        return await anext(figures, None)
+
+    with asyncio.Runner() as runner:
+        try:
+            while (figure := runner.run(advance())) is not None:
+                yield figure
+        finally:
+            runner.get_loop().run_until_complete(figures.aclose())
+
+
+def measure_small_round(size: Size) -> Iterator[Figure]:
     """Time a round with a 1 kB model."""
     seconds, raw = asyncio.run(
-        _compare_with_raw_tls(size.of(NODES, 2), SMALL, size.of(4, 1), size.of(120, 10), size.of(20, 2))
+        _compare_with_raw_tls(size.of(NODES, 2), SMALL, size.of(5, 1), size.of(40, 5), size.of(40, 2))
     )
-    return [Figure("deployment/small_round", seconds * 1e3, "ms", _RAW, raw * 1e3)]
+    yield Figure("deployment/small_round", seconds * 1e3, "ms", _RAW, raw * 1e3)
 
 
-def measure_postgresql(size: Size) -> Figures:
-    """Time a round with a 1 kB model on PostgreSQL, interleaved with SQLite."""
+def measure_postgresql(size: Size) -> Iterator[Figure]:
+    """Time a round with a 1 kB model on PostgreSQL, interleaved with SQLite. A paused hub would lose its lease."""
 
     async def run(store: str) -> tuple[float, float]:
-        nodes, rounds, warm = size.of(NODES, 2), size.of(120, 10), size.of(20, 2)
+        nodes, rounds, warm = size.of(NODES, 2), size.of(80, 10), size.of(20, 2)
         seconds: dict[str, list[float]] = {store: [], "": []}
         async with _federation_with_nodes(nodes, store) as on_postgresql, _federation_with_nodes(nodes) as on_sqlite:
-            for _ in range(size.of(6, 1)):
+            for _ in range(size.of(2, 1)):
                 for deployed in (on_postgresql, on_sqlite):
                     seconds[deployed.store] += (await deployed.time_rounds(SMALL, rounds, nodes))[warm:]
         return median(seconds[store]), median(seconds[""])
 
     with cluster() as server:
         on_postgresql, on_sqlite = asyncio.run(run(server.fresh()))
-    return [Figure("deployment/postgresql", on_postgresql * 1e3, "ms", "with SQLite", on_sqlite * 1e3)]
+    yield Figure("deployment/postgresql", on_postgresql * 1e3, "ms", "with SQLite", on_sqlite * 1e3)
 
 
-def measure_large_round(size: Size) -> Figures:
-    """Time a round with a 100 MB model."""
-    parameters = size.of(LARGE, 25_000)
-    seconds, raw = asyncio.run(_compare_with_raw_tls(size.of(NODES, 2), parameters, size.of(3, 1), size.of(4, 3), 1))
-    return [Figure("deployment/large_round", seconds, "s", _RAW, raw)]
+def measure_large_round(size: Size) -> Iterator[Figure]:
+    """Time a round with a 100 MB model, from the third on: the first two create the spool files that others recycle."""
+    seconds, raw = asyncio.run(_compare_with_raw_tls(size.of(NODES, 2), size.of(LARGE, 25_000), 1, size.of(3, 2), 1))
+    yield Figure("deployment/large_round", seconds, "s", _RAW, raw)
 
 
 async def _compare_with_raw_tls(
-    nodes: int, parameters: int, repeats: int, rounds: int, warm: int
+    nodes: int, parameters: int, blocks: int, rounds: int, warm: int
 ) -> tuple[float, float]:
-    """Return the median time of a round and of its bytes over raw TLS, interleaved and excluding warm-up rounds."""
+    """Return the median time of a round and of its bytes over raw TLS, which is timed before and after each block."""
     seconds: list[float] = []
-    raw: list[float] = []
-    async with _federation_with_nodes(nodes) as deployed:
-        await deployed.time_rounds(parameters, warm + 1, nodes)
-        for _ in range(repeats):
-            raw += (await asyncio.to_thread(time_raw_rounds, nodes, parameters * 4, rounds))[warm:]
-            seconds += (await deployed.time_rounds(parameters, rounds, nodes))[warm:]
+    with connect_raw_nodes(nodes, parameters * 4) as time_raw_rounds:
+        async with (
+            _federation_with_nodes(nodes) as deployed,
+            deployed.start_paused_run(parameters, nodes, warm) as time_rounds,
+        ):
+            raw = time_raw_rounds(rounds)[1:]
+            for _ in range(blocks):
+                seconds += await time_rounds(rounds)
+                raw += time_raw_rounds(rounds)[1:]
     return median(seconds), median(raw)
 
 
-def measure_hub_memory(size: Size) -> Figures:
+def measure_hub_memory(size: Size) -> Iterator[Figure]:
     """Measure the peak memory of the hub and its worker with a 100 MB model, for ten nodes and for two."""
     require_proc()
-    parameters = size.of(LARGE, 25_000)
-    few, many = (asyncio.run(_peak_memory(nodes, parameters, size.of(4, 2))) for nodes in (2, size.of(NODES, 3)))
+    parameters, rounds = size.of(LARGE, 25_000), size.of(3, 2)
     model, name = parameters * 4 / _MB, "deployment/hub_memory"
-    return [
-        Figure(name, many[1] / _MB, "MB", "model size", model),
-        Figure(f"{name}/anonymous", many[0] / _MB, "MB", "model size", model),
-        Figure(f"{name}/nodes", many[1] / _MB, "MB", "two nodes", few[1] / _MB),
-    ]
+    anonymous, resident = asyncio.run(_peak_memory(size.of(NODES, 3), parameters, rounds))
+    yield Figure(name, resident / _MB, "MB", "model size", model)
+    yield Figure(f"{name}/anonymous", anonymous / _MB, "MB", "model size", model)
+    _, with_two = asyncio.run(_peak_memory(2, parameters, rounds))
+    yield Figure(f"{name}/nodes", resident / _MB, "MB", "two nodes", with_two / _MB)
 
 
 async def _peak_memory(nodes: int, parameters: int, rounds: int) -> tuple[int, int]:
@@ -108,18 +123,20 @@ async def _peak_memory(nodes: int, parameters: int, rounds: int) -> tuple[int, i
         return peaks[0].anonymous, peaks[0].resident
 
 
-def measure_idle_nodes(size: Size) -> Figures:
+def measure_idle_nodes(size: Size) -> Iterator[Figure]:
     """Measure a hub with 1,000 idle nodes, and their round with a 10 kB model."""
     require_proc()
-    count, seconds, rounds = size.of(MANY_NODES, 20), size.of(30, 2), size.of(5, 2)
+    count, seconds, rounds = size.of(MANY_NODES, 20), size.of(30, 2), size.of(4, 2)
+    name = "deployment/idle_nodes"
 
-    async def run() -> Figures:
+    async def run() -> AsyncGenerator[Figure, None]:
         # Real nodes do not share a disk, so their homes are in memory. The hub uses the disk.
         with tempfile.TemporaryDirectory(prefix="hansa-bench-", dir=_MEMORY, ignore_cleanup_errors=True) as homes:
             async with _federation() as deployed:
-                return await measure_at_scale(deployed, Path(homes))
+                async for figure in measure_at_scale(deployed, Path(homes)):
+                    yield figure
 
-    async def measure_at_scale(deployed: Federation, homes: Path) -> Figures:
+    async def measure_at_scale(deployed: Federation, homes: Path) -> AsyncIterator[Figure]:
         _, before = read_memory(deployed.hub.pid)
         await deployed.start_light_nodes(count, size.of(PROCESSES, 2), homes)
         # In its first minute each node cosigns the hub's audit log, and then once an hour.
@@ -130,23 +147,20 @@ def measure_idle_nodes(size: Size) -> Figures:
         # CPU time has a resolution of one clock tick.
         cpu_percent = 100 * max(read_cpu_time(deployed.hub.pid) - idle, 1 / os.sysconf("SC_CLK_TCK")) / elapsed
         _, after = read_memory(deployed.hub.pid)
+        yield Figure(f"{name}/memory", after / _MB, "MB", "no nodes", before / _MB)
+        yield Figure(f"{name}/processor", cpu_percent, "% of a core", "target", 2.0)
         few = count // 4
         quarter = median((await deployed.time_rounds(MIDDLE, rounds, few, parties=few))[1:])
         with PeakMemory([deployed.hub.pid]) as peak:
             round_seconds = median((await deployed.time_rounds(MIDDLE, rounds, count, parties=count))[1:])
-        name = "deployment/idle_nodes"
-        return [
-            Figure(name, round_seconds, "s", "target", 3.0),
-            Figure(f"{name}/growth", round_seconds, "s", "four rounds of 250 nodes", 4 * quarter),
-            Figure(f"{name}/round_memory", peak.resident / _MB, "MB", "target", (1 << 30) / _MB),
-            Figure(f"{name}/memory", after / _MB, "MB", "no nodes", before / _MB),
-            Figure(f"{name}/processor", cpu_percent, "% of a core", "target", 2.0),
-        ]
+        yield Figure(name, round_seconds, "s", "target", 3.0)
+        yield Figure(f"{name}/growth", round_seconds, "s", "four rounds of 250 nodes", 4 * quarter)
+        yield Figure(f"{name}/round_memory", peak.resident / _MB, "MB", "target", (1 << 30) / _MB)
 
-    return asyncio.run(run())
+    return iterate(run())
 
 
-def measure_recovery(size: Size) -> Figures:
+def measure_recovery(size: Size) -> Iterator[Figure]:
     """Measure the seconds from ``kill -9`` of a hub in the middle of a run to the next reported round."""
     nodes, kills = size.of(NODES, 2), size.of(5, 1)
 
@@ -163,12 +177,12 @@ def measure_recovery(size: Size) -> Figures:
         modules = "import hansa.deployment.hub.service, hansa.deployment.worker.serve, hansa.horizontal"
         subprocess.run([sys.executable, "-c", modules], check=True, cwd=ROOT)
         imports.append(time.perf_counter() - start)
-    return [Figure("deployment/recovery", median(seconds), "s", "import time", median(imports))]
+    yield Figure("deployment/recovery", median(seconds), "s", "import time", median(imports))
 
 
 async def _time_restart(deployed: Federation, run: str) -> float:
-    """Wait for 100 rounds, kill and restart the hub, and return the time until the next round."""
-    last = await _wait_for_rounds(deployed, run, 0, 100)
+    """Wait for 20 rounds, kill and restart the hub, and return the time until the next round."""
+    last = await _wait_for_rounds(deployed, run, 0, 20)
     killed = time.time()
     deployed.kill_hub()
     await deployed.open()
@@ -200,5 +214,5 @@ async def _federation(store: str = "") -> AsyncIterator[Federation]:
 @contextlib.asynccontextmanager
 async def _federation_with_nodes(nodes: int, store: str = "") -> AsyncIterator[Federation]:
     async with _federation(store) as deployed:
-        await deployed.start_nodes(nodes)
+        await deployed.start_nodes(nodes, spares=0)
         yield deployed

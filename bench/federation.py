@@ -5,8 +5,9 @@ python -m bench.federation hub FOLDER PORT STORE [OTHER]
     and a bucket URL. OTHER is a second hub's port.
 python -m bench.federation tunnel-hub FOLDER PORT TUNNEL
     Run a hub that also accepts WebSocket tunnels on the port TUNNEL.
-python -m bench.federation node FOLDER NUMBER DATA [PORTS...]
-    Run a node with its workers. PORTS are the hubs', or the URL of an ingress whose CA is FOLDER/ingress.pem.
+python -m bench.federation node FOLDER NUMBER DATA SPARES [PORTS...]
+    Run a node with its workers and SPARES spare ones. PORTS are the hubs', or the URL of an ingress whose CA is
+    FOLDER/ingress.pem.
 python -m bench.federation console FOLDER ADDRESS
     Serve the operator's console, and print a login link.
 python -m bench.federation light FOLDER ADDRESS HOMES FIRST COUNT
@@ -20,10 +21,11 @@ import contextlib
 import json
 import os
 import resource
+import signal
 import subprocess
 import sys
 import time
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
@@ -32,6 +34,7 @@ from typing import IO, Any, Final
 import numpy as np
 
 from bench.figure import Unavailable
+from bench.memory import children, read_cpu_time, require_proc
 from bench.noop_learner import write_package
 from hansa.core.examples import Examples, Shard
 from hansa.deployment.daemon import run_hub
@@ -97,6 +100,10 @@ class Process:
         fields: dict[str, Any] = json.loads(line)
         return fields
 
+    def send_signal(self, number: int) -> None:
+        """Send a signal to the process, but not to its workers."""
+        self._process.send_signal(number)
+
     def kill(self) -> None:
         """Kill the process, which also ends its workers."""
         self._process.kill()
@@ -146,21 +153,21 @@ class Federation:
         self.hub.kill()
         self.processes.remove(self.hub)
 
-    async def start_nodes(self, count: int, data: Sequence[str] = (), url: str = "") -> None:
+    async def start_nodes(self, count: int, data: Sequence[str] = (), url: str = "", spares: int = 1) -> None:
         """Enrol and start nodes, one per process, and wait until all are connected.
 
         Args:
             count: the number of nodes.
             data: each node's source; eight dummy rows if empty.
             url: the ingress through which they connect; empty for direct connections.
+            spares: each node's spare workers. They start when a run does, and their imports would slow its first rounds.
         """
         for number in range(count):
             await _join(self.folder, number, self.credentials)
         sources = data or [f"npz:{self.folder / 'few.npz'}"] * count
+        hubs = [url] if url else [str(port) for port in self.ports]
         started = [
-            Process(
-                self.folder, "node", str(self.folder), str(number), source, *([url] if url else map(str, self.ports))
-            )
+            Process(self.folder, "node", str(self.folder), str(number), source, str(spares), *hubs)
             for number, source in enumerate(sources)
         ]
         self.processes += started
@@ -204,6 +211,50 @@ class Federation:
         if view.status != "completed":
             raise Unavailable(f"the run {view.status}: {view.cause}")
         return [later - earlier for earlier, later in pairwise(times)]
+
+    @contextlib.asynccontextmanager
+    async def start_paused_run(
+        self, parameters: int, nodes: int, warm: int
+    ) -> AsyncIterator[Callable[[int], Awaitable[list[float]]]]:
+        """Run FedAvg for ``warm`` rounds, and yield a function that times a number of further rounds.
+
+        The hub is paused between the calls, so that a baseline can be interleaved without starting workers again.
+        A round that spans a pause is not timed.
+
+        Raises:
+            Unavailable: the run failed.
+        """
+        require_proc()
+        async with hub_client.calling(self.credentials) as operator:
+            run = await self.submit(operator, parameters, 10_000, nodes, nodes)
+            events = operator.events(run)
+
+            async def time_rounds(rounds: int) -> list[float]:
+                resumed, times = time.time(), []
+                self.hub.send_signal(signal.SIGCONT)
+                async for event in events:
+                    if event.kind == "round" and event.time > resumed:
+                        times.append(event.time)
+                    if len(times) > rounds:
+                        self.hub.send_signal(signal.SIGSTOP)
+                        await self._wait_until_idle()
+                        return [later - earlier for earlier, later in pairwise(times)]
+                raise Unavailable("the run ended before its last round")
+
+            try:
+                await time_rounds(warm)
+                yield time_rounds
+            finally:
+                self.hub.send_signal(signal.SIGCONT)
+            await operator.ask(api.StopRun(run), api.Done)
+
+    async def _wait_until_idle(self) -> None:
+        """Wait until the workers have finished what they began before the hub was paused."""
+        pids = [pid for process in self.processes for pid in (process.pid, *children(process.pid))]
+        before = -1.0
+        while (after := sum(map(read_cpu_time, pids))) > before:
+            before = after
+            await asyncio.sleep(0.2)
 
     async def submit(
         self, operator: hub_client.Caller, parameters: int, rounds: int, cohort: int, parties: int = 0
@@ -279,12 +330,12 @@ def _run_hub(folder: Path, port: int, store: str, other: int, tunnel: int = 0) -
     run_hub(folder / "hub", settings, lambda started: _print_json(address=started.address))
 
 
-async def _run_node(folder: Path, number: int, source: str, ports: Sequence[str]) -> None:
+async def _run_node(folder: Path, number: int, source: str, spares: int, ports: Sequence[str]) -> None:
     hubs = tuple(parse_hub_address(f"127.0.0.1:{port}" if port.isdecimal() else port) for port in ports)
     settings = NodeSettings(
         data={DATA: Binding(source, test=0.0)}, policy=_ALLOW_ALL, hubs=hubs, ca_file=str(folder / "ingress.pem")
     )
-    node = Node(folder / f"node-{number}", settings, Workers(), Log("node"), Metrics())
+    node = Node(folder / f"node-{number}", settings, Workers(spares=spares), Log("node"), Metrics())
     await node.start()
     running = asyncio.ensure_future(node.run())
     await node.connected.wait()
@@ -344,7 +395,7 @@ def main(arguments: list[str]) -> None:
         _run_console(Path(folder), rest[0])
         return
     programs = {
-        "node": lambda: _run_node(Path(folder), int(rest[0]), rest[1], rest[2:]),
+        "node": lambda: _run_node(Path(folder), int(rest[0]), rest[1], int(rest[2]), rest[3:]),
         "light": lambda: _run_light_nodes(Path(folder), rest[0], Path(rest[1]), int(rest[2]), int(rest[3])),
     }
     with write_logs(level="warning"):

@@ -21,7 +21,7 @@ def require_proc() -> None:
         Unavailable: on another system than Linux.
     """
     if not Path("/proc/self/status").exists():
-        raise Unavailable("memory is read from /proc, which this system does not have")
+        raise Unavailable("memory and CPU time are read from /proc, which this system does not have")
 
 
 def read_memory(pid: int) -> tuple[int, int]:

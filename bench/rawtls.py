@@ -3,11 +3,12 @@
 A round sends a payload to all nodes at once and receives one from each, with a thread per connection, since TLS
 releases the GIL. Processes are started and connected before timing.
 
-python -m bench.rawtls PORT FOLDER BYTES ROUNDS    run a node
+python -m bench.rawtls PORT FOLDER BYTES    run a node
 """
 
 from __future__ import annotations
 
+import contextlib
 import datetime as dt
 import os
 import socket
@@ -17,6 +18,7 @@ import sys
 import tempfile
 import threading
 import time
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final
 
@@ -30,25 +32,23 @@ COMMAND: Final = (sys.executable, "-m", "bench.rawtls")
 _CHUNK_SIZE: Final = 1 << 20
 
 
-def time_raw_rounds(nodes: int, size: int, rounds: int) -> list[float]:
-    """Return the seconds of each round: ``size`` bytes to each of the nodes and as many back, over mutual TLS."""
-    with tempfile.TemporaryDirectory() as name:
+@contextlib.contextmanager
+def connect_raw_nodes(nodes: int, size: int) -> Iterator[Callable[[int], list[float]]]:
+    """Yield a function that times a number of rounds: ``size`` bytes to each node and as many back, over mutual TLS."""
+    with tempfile.TemporaryDirectory() as name, contextlib.ExitStack() as stack:
         folder = Path(name)
         _write_identity(folder)
         server = _context(folder, ssl.PROTOCOL_TLS_SERVER)
         with socket.create_server(("127.0.0.1", 0), backlog=nodes) as listener:
-            args = (str(listener.getsockname()[1]), name, str(size), str(rounds))
-            children = [subprocess.Popen([*COMMAND, *args], cwd=ROOT) for _ in range(nodes)]
-            links = [server.wrap_socket(listener.accept()[0], server_side=True) for _ in children]
+            command = [*COMMAND, str(listener.getsockname()[1]), name, str(size)]
+            children = [stack.enter_context(subprocess.Popen(command, cwd=ROOT)) for _ in range(nodes)]
+            for child in children:
+                stack.callback(child.kill)
+            links = [stack.enter_context(server.wrap_socket(listener.accept()[0], server_side=True)) for _ in children]
         for link in links:
             link.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             _receive(link, 1)
-        seconds = [_time_round(links, size) for _ in range(rounds)]
-        for link in links:
-            link.close()
-        for child in children:
-            child.wait()
-    return seconds
+        yield lambda rounds: [_time_round(links, size) for _ in range(rounds)]
 
 
 def _time_round(links: list[ssl.SSLSocket], size: int) -> float:
@@ -65,15 +65,15 @@ def _time_round(links: list[ssl.SSLSocket], size: int) -> float:
     return time.perf_counter() - start
 
 
-def _run_node(port: int, folder: Path, size: int, rounds: int) -> None:
+def _run_node(port: int, folder: Path, size: int) -> None:
     context = _context(folder, ssl.PROTOCOL_TLS_CLIENT)
     with context.wrap_socket(socket.create_connection(("127.0.0.1", port)), server_hostname="localhost") as link:
         link.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         link.sendall(b"!")
-        for _ in range(rounds):
-            _receive(link, size)
-            _send(link, size)
-        link.recv(1)
+        with contextlib.suppress(ConnectionError, ssl.SSLEOFError):  # the server ends the last round by closing
+            while True:
+                _receive(link, size)
+                _send(link, size)
 
 
 def _send(link: ssl.SSLSocket, size: int) -> None:
@@ -126,4 +126,4 @@ def _context(folder: Path, protocol: ssl._SSLMethod) -> ssl.SSLContext:
 
 
 if __name__ == "__main__":
-    _run_node(int(sys.argv[1]), Path(sys.argv[2]), int(sys.argv[3]), int(sys.argv[4]))
+    _run_node(int(sys.argv[1]), Path(sys.argv[2]), int(sys.argv[3]))

@@ -1,7 +1,8 @@
 """deployment/tunnel: the cost of reaching the hub through nginx and a WebSocket tunnel.
 
-Two federations of ten nodes run side by side, one with direct connections and one whose nodes dial a ``wss://`` address.
-Their rounds are interleaved. nginx shares the machine, so its TLS counts towards the cost.
+Two federations of four nodes run side by side, one with direct connections and one whose nodes dial a ``wss://`` address.
+Their small rounds are interleaved, and two nodes take part in the large ones. nginx shares the machine, so its
+TLS counts towards the cost.
 """
 
 from __future__ import annotations
@@ -9,26 +10,25 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import tempfile
+from collections.abc import AsyncGenerator, Iterator
 from pathlib import Path
 from statistics import median
+from typing import Final
 
-from bench.deployment import LARGE, NODES, SMALL
-from bench.federation import federation, free_ports
-from bench.figure import Figure, Figures, Size
+from bench.deployment import LARGE, SMALL, iterate
+from bench.federation import Federation, federation, free_ports
+from bench.figure import Figure, Size
 from bench.ingress import nginx
 
+NODES: Final = 4
 
-def measure(size: Size) -> Figures:
+
+def measure(size: Size) -> Iterator[Figure]:
     """Time rounds with a 1 kB and a 100 MB model, tunnelled and direct."""
-    small, large = asyncio.run(_compare(size))
-    return [
-        Figure("deployment/tunnel", small[0] * 1e3, "ms", "direct", small[1] * 1e3),
-        Figure("deployment/tunnel/large", large[0], "s", "direct", large[1]),
-    ]
+    return iterate(_measure(size))
 
 
-async def _compare(size: Size) -> list[tuple[float, float]]:
-    """Return the median seconds of a tunnelled and of a direct round, for each model size."""
+async def _measure(size: Size) -> AsyncGenerator[Figure, None]:
     nodes, (port, tunnel_port) = size.of(NODES, 2), free_ports(2)
     async with contextlib.AsyncExitStack() as stack:
         folder = Path(
@@ -39,16 +39,28 @@ async def _compare(size: Size) -> list[tuple[float, float]]:
         stack.enter_context(nginx(folder / "tunnelled", port, tunnel_port))
         tunnelled = await stack.enter_async_context(federation(folder / "tunnelled", tunnel=tunnel_port))
         direct = await stack.enter_async_context(federation(folder / "direct"))
-        await tunnelled.start_nodes(nodes, url=f"wss://localhost:{port}/hansa")
-        await direct.start_nodes(nodes)
-        medians = []
-        for parameters, repeats, rounds, warm in (
-            (SMALL, size.of(4, 1), size.of(120, 10), size.of(20, 2)),
-            (size.of(LARGE, 25_000), size.of(3, 1), size.of(4, 3), 1),
-        ):
-            seconds: tuple[list[float], list[float]] = [], []
-            for _ in range(repeats):
-                for deployed, times in zip((tunnelled, direct), seconds, strict=True):
-                    times.extend((await deployed.time_rounds(parameters, rounds, nodes))[warm:])
-            medians.append((median(seconds[0]), median(seconds[1])))
-    return medians
+        await asyncio.gather(
+            tunnelled.start_nodes(nodes, url=f"wss://localhost:{port}/hansa", spares=0),
+            direct.start_nodes(nodes, spares=0),
+        )
+        small = await _time_small_rounds(tunnelled, direct, nodes, size)
+        yield Figure("deployment/tunnel", small[0] * 1e3, "ms", "direct", small[1] * 1e3)
+        # The first round creates the spool files.
+        large = [
+            median((await deployed.time_rounds(size.of(LARGE, 25_000), size.of(4, 2), 2, parties=2))[1:])
+            for deployed in (tunnelled, direct)
+        ]
+        yield Figure("deployment/tunnel/large", large[0], "s", "direct", large[1])
+
+
+async def _time_small_rounds(tunnelled: Federation, direct: Federation, nodes: int, size: Size) -> list[float]:
+    """Return the median seconds of a tunnelled and of a direct round."""
+    rounds, seconds = size.of(30, 3), (list[float](), list[float]())
+    async with (
+        tunnelled.start_paused_run(SMALL, nodes, rounds) as time_tunnelled,
+        direct.start_paused_run(SMALL, nodes, rounds) as time_direct,
+    ):
+        for _ in range(size.of(3, 1)):
+            seconds[0].extend(await time_tunnelled(rounds))
+            seconds[1].extend(await time_direct(rounds))
+    return [median(times) for times in seconds]
