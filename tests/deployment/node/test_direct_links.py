@@ -56,13 +56,13 @@ def test_concurrent_streams_from_one_peer_leave_one_open(tmp_path: Path, monkeyp
         serve, served, max_served = Link.serve, 0, 0
 
         async def counting_serve(
-            link: Link, read: Any, write: Callable[[bytes], Awaitable[None]], lanes: Iterable[Any]
+            link: Link, read: Any, write: Callable[[bytes], Awaitable[None]], lanes: Iterable[Any], **options: int
         ) -> str:
             nonlocal served, max_served
             served += 1
             max_served = max(max_served, served)
             try:
-                return await serve(link, read, write, lanes)
+                return await serve(link, read, write, lanes, **options)
             finally:
                 served -= 1
 

@@ -1,0 +1,105 @@
+"""Budgets for a network round of FedAvg with a hub and three nodes.
+
+The machines are the production ones, in one event loop with in-memory streams and no commit timer, so that no count
+depends on timing. Packets stand for gRPC's work, which the system calls and the copies therefore exclude.
+"""
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+from collections import Counter
+from pathlib import Path
+
+import pytest
+
+import hansa as hs
+from hansa.deployment.store.backends.sqlite import SQLite
+from tests.costs.meter import BUFFER_BYTES, DEALLOCATORS, check_budget, memray
+from tests.deployment.faults import homes as testbed
+from tests.deployment.faults.memory_cluster import run_plan
+
+FEW, MANY = 2, 12
+NODES = len(testbed.NAMES)
+TRANSPORT = re.compile(r"hansa/(deployment/(?!store/backends/)|crypto/transparency/|core/message\.py)")
+
+
+@pytest.fixture(scope="module")
+def homes(tmp_path_factory):
+    return testbed.make(tmp_path_factory.mktemp("league"))
+
+
+def run(homes, rounds):
+    protocol = hs.FedAvg(rounds=rounds, cohort=NODES, evaluation=hs.horizontal.Evaluation(every=0, parties=0))
+    outcome = run_plan(homes, homes.folder.with_name(f"{homes.folder.name}-run"), testbed.plan(protocol))
+    assert outcome.record.status == "completed"
+    return outcome.cluster
+
+
+def test_transactions_statements_and_packets_per_round(homes, monkeypatch):
+    statements = Counter()
+    for name, method in (("read", SQLite.read), ("write", SQLite.write)):
+
+        def count(engine, statement, values, method=method):
+            statements[Path(engine.name).name] += 1
+            return method(engine, statement, values)
+
+        monkeypatch.setattr(SQLite, name, count)
+    few, before = run(homes, FEW), statements.copy()
+    statements.clear()
+    many, rounds = run(homes, MANY), MANY - FEW
+    check_budget((many.commits["hub"] - few.commits["hub"]) / rounds, 1.1)
+    for node in testbed.NAMES:
+        check_budget((many.commits[node] - few.commits[node]) / rounds, 1.1)
+        check_budget((many.packets[node] - few.packets[node]) / rounds, 2.2)
+    check_budget((statements["hub.db"] - before["hub.db"]) / rounds, 72)
+    check_budget((statements["node.db"] - before["node.db"]) / rounds / NODES, 21)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(shutil.which("strace") is None, reason="needs strace")
+def test_system_calls_per_round(homes, tmp_path):
+    trace = tmp_path / "trace"
+    # The omitted calls depend on the allocator, the Python version or the kernel's vDSO.
+    command = ["strace", "-o", trace, "-e", "trace=!%memory,futex,getpid,clock_gettime,gettimeofday"]
+    if subprocess.run([*command, "true"], check=False, capture_output=True).returncode:
+        pytest.skip("strace may not trace here")
+    subprocess.run([*command, sys.executable, "-m", "tests.costs.test_network", homes.folder], check=True)
+    *_, few, many, _ = (
+        Counter(re.findall(r"^(\w+)\(", calls, re.MULTILINE)) for calls in trace.read_text().split("\ngetpgid(")
+    )
+    many.subtract(few)
+    check_budget((many["fsync"] + many["fdatasync"]) / (MANY - FEW), 9)
+    check_budget(many.total() / (MANY - FEW), 170)
+
+
+def count_copied_bytes(homes, rounds, path):
+    """Return the bytes of the large buffers that the transport allocates in a run."""
+    with memray.Tracker(path):
+        run(homes, rounds)
+    with memray.FileReader(path) as reader:
+        return sum(
+            record.size
+            for record in reader.get_allocation_records()
+            if record.size >= BUFFER_BYTES
+            and record.allocator not in (*DEALLOCATORS, memray.AllocatorType.MMAP)
+            and any(TRANSPORT.search(file) for _, file, _ in record.stack_trace(1))
+        )
+
+
+@pytest.mark.slow
+def test_bytes_copied_per_update(tmp_path):
+    """A node's model and its update are each copied once, into packets."""
+    features = 10_000
+    (tmp_path / "league").mkdir()
+    homes = testbed.make(tmp_path / "league", features=features, rows=15)
+    few, many = (count_copied_bytes(homes, rounds, tmp_path / f"{rounds}.bin") for rounds in (1, 3))
+    model_bytes = 3 * (features + 1) * 4
+    check_budget((many - few) / 2 / NODES / model_bytes, 2.2)
+
+
+if __name__ == "__main__":
+    for rounds in (FEW, FEW, MANY):  # the first run imports and fills caches
+        run(testbed.Homes(Path(sys.argv[1]), testbed.UNUSED_ADDRESS), rounds)
+        os.getpgid(0)  # marks the end of the run in the trace
