@@ -84,18 +84,17 @@ class Case:
         return self.warm + self.block * self.blocks
 
 
-# The CNN runs enough rounds for compilation to pay off, as in a real run.
 CASES = {
     "logistic": Case("logistic", logistic, block=50, reference=10, blocks=15, warm=50),
-    "cnn": Case("cnn", cnn, block=13, reference=4, blocks=15, warm=5),
+    "cnn": Case("cnn", cnn, block=5, reference=2, blocks=15, warm=3),
     "mlp": Case("mlp", mlp, block=3, reference=2, blocks=9, warm=2),
 }
 
 
-# For suites that run a case several times: each run is too short for automatic compilation, unlike a real one.
+# For suites that run a case several times.
 SHORT = {
     "logistic": replace(CASES["logistic"], block=50, blocks=6, warm=50),
-    "cnn": replace(CASES["cnn"], block=8, blocks=5, warm=8, engine="compiled"),
+    "cnn": replace(CASES["cnn"], block=4, blocks=5, warm=4),
     "mlp": replace(CASES["mlp"], block=3, blocks=3, warm=3),
 }
 

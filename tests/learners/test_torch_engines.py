@@ -29,7 +29,7 @@ from hansa.learners.torch.engines.selection import EngineName
 FEATURES, CLASSES = 12, 4
 SIZES = (1, 7, 10, 18, 18, 23, 5)
 TOLERANCE = 1e-5
-BATCHED: tuple[EngineName, ...] = ("sequential", "low_rank", "vectorized")
+BATCHED: tuple[EngineName, ...] = ("sequential", "low_rank", "vectorized", "layerwise")
 
 
 class Traced(nn.Module):

@@ -31,7 +31,7 @@ from hansa.learners.torch.model.loading import build
 from hansa.learners.torch.model.module import get_frozen_seed
 
 WIDTH, CLASSES, BATCH = 6, 3, 4
-ENGINES: tuple[EngineName | Literal["auto"], ...] = ("sequential", "auto", "low_rank", "vectorized")
+ENGINES: tuple[EngineName | Literal["auto"], ...] = ("sequential", "auto", "low_rank", "vectorized", "layerwise")
 
 
 class FunctionLayer(nn.Module):
@@ -202,9 +202,10 @@ def check_engines(make: Callable[[], nn.Module], sizes: Sequence[int], wide: boo
 @pytest.mark.parametrize(
     ("layers", "hook", "shared", "fast"),
     [
-        (["tanh", "linear", "gelu"], "none", "none", {"low_rank", "vectorized"}),
-        (["relu", "linear"], "none", "activation", {"low_rank", "vectorized"}),
+        (["tanh", "linear", "gelu"], "none", "none", {"low_rank", "vectorized", "layerwise"}),
+        (["relu", "linear"], "none", "activation", {"low_rank", "vectorized", "layerwise"}),
         (["layer norm", "tanh"], "none", "weight", {"vectorized"}),
+        (["layer norm", "dropout"], "none", "none", {"layerwise"}),
         (["centred"], "none", "none", set()),
         (["no gradient"], "none", "none", set()),
         (["counted", "averaged"], "none", "none", set()),

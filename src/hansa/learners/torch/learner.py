@@ -166,7 +166,7 @@ class Torch:
     metrics: tuple[MetricSpec, ...] | None = None
     clip_gradient: float | None = None
     buffers: Literal["average", "local"] = "average"
-    engine: Literal["auto", "sequential", "low_rank", "vectorized", "compiled"] = "auto"
+    engine: Literal["auto", "sequential", "low_rank", "vectorized", "compiled", "layerwise"] = "auto"
     device: str = "cpu"
     precision: Literal["float32", "bfloat16", "float16"] = "float32"
     drop_last: bool = False

@@ -19,6 +19,7 @@ from hansa.errors import ConfigError
 from hansa.learners.minibatches import Minibatches
 from hansa.learners.optimizers import SGD
 from hansa.learners.torch.engines.config import TrainConfig
+from hansa.learners.torch.engines.layerwise.training import DropoutMasks, count_working_elements, fit_layerwise
 from hansa.learners.torch.engines.low_rank import fit_low_rank
 from hansa.learners.torch.engines.minibatches import PaddedBatches
 from hansa.learners.torch.engines.selection import (
@@ -26,7 +27,6 @@ from hansa.learners.torch.engines.selection import (
     SMALL_MODEL_SIZE,
     EngineName,
     ModelAnalysis,
-    ModelTraits,
 )
 from hansa.learners.torch.engines.sequential import fit_sequential
 from hansa.learners.torch.engines.vectorized import (
@@ -41,6 +41,7 @@ from hansa.learners.torch.model.module import CachedModule
 
 _FACTOR_BYTES = 12 * 2**20
 _STACK_BYTES = 2 * 2**20
+_LAYERWISE_BYTES = 8 * 2**20
 _MAX_GROUP_SIZE = 256
 _COMPILED_GROUP_SIZE = 5
 _MAX_STEP_RATIO = 2
@@ -77,24 +78,18 @@ class ClientBatch:
         _keep_freed_memory()
         analysis, x_shape = self.analysis, self.datas[members[0]].shape
         assert analysis is not None
-        groups = self._make_groups(engine, members, analysis.traits)
-        if self.allow_fallback and engine != "low_rank" and not self._has_equal_schedules:
+        groups = self._make_groups(engine, members, analysis)
+        if engine in ("low_rank", "layerwise"):
+            for group in groups:
+                self._store_updates(group, *self._fit_factored(engine, group, analysis), results)
+            return
+        if self.allow_fallback and not self._has_equal_schedules:
             leftover = [party for group in groups if len(group) < MIN_VECTORIZED_PARTIES for party in group]
             groups = [group for group in groups if len(group) >= MIN_VECTORIZED_PARTIES]
             if leftover:
                 self.train("sequential", leftover, results)
             if not groups:
                 return
-        if engine == "low_rank":
-            sgd, chain = self.config.optimizer, analysis.chain
-            assert isinstance(sgd, SGD)
-            assert chain is not None
-            start = self._start(members)
-            for group in groups:
-                works = [self.works[party] for party in group]
-                data = self._pad_batches(group, trim=True)
-                self._store_updates(group, *fit_low_rank(chain, self.config.loss, sgd, start, works, data), results)
-            return
         stacks: list[list[torch.Tensor]] = []
         losses: list[float] = []
         for group in groups:
@@ -115,6 +110,18 @@ class ClientBatch:
             [self._get_schedule(party) for party in members],
             [self.rngs[party] for party in members],
         )
+
+    def _fit_factored(self, engine: EngineName, group: list[int], analysis: ModelAnalysis) -> tuple[Rows, list[float]]:
+        sgd, loss = self.config.optimizer, self.config.loss
+        assert isinstance(sgd, SGD)
+        works, data = [self.works[party] for party in group], self._pad_batches(group, trim=True)
+        if engine == "low_rank":
+            assert analysis.chain is not None
+            return fit_low_rank(analysis.chain, loss, sgd, self.start, works, data)
+        assert analysis.graph is not None
+        datas, rngs = [self.datas[party] for party in group], [self.rngs[party] for party in group]
+        masks = DropoutMasks(analysis.graph, self.cached, datas, rngs)
+        return fit_layerwise(analysis.graph, loss, sgd, self.start, works, data, masks)
 
     def _start(self, members: Sequence[int]) -> torch.Tensor:
         """Return the initial parameters of ``members``."""
@@ -148,11 +155,10 @@ class ClientBatch:
         key = (self.config, x_shape, terms, shared, last)
         return self.cached.steps.get(key, lambda: compiled_step(self.cached, loss, terms, shared, last))
 
-    def _make_groups(self, engine: EngineName, members: list[int], traits: ModelTraits) -> list[list[int]]:
+    def _make_groups(self, engine: EngineName, members: list[int], analysis: ModelAnalysis) -> list[list[int]]:
         """Group ``members`` by similar step count, to limit padding."""
         if self._has_equal_schedules:
-            schedule = self._get_schedule(members[0])
-            max_size = self._max_group_size(engine, traits, schedule.steps * schedule.batch)
+            max_size = self._max_group_size(engine, analysis, self._get_schedule(members[0]))
             return [members[first : first + max_size] for first in range(0, len(members), max_size)]
         schedules = {party: self._get_schedule(party) for party in members}
         members = sorted(members, key=lambda party: (schedules[party].steps, schedules[party].batch, party))
@@ -161,7 +167,7 @@ class ClientBatch:
             schedule = schedules[party]
             if (
                 groups
-                and len(groups[-1]) < self._max_group_size(engine, traits, schedule.steps * schedule.batch)
+                and len(groups[-1]) < self._max_group_size(engine, analysis, schedule)
                 and schedule.steps <= _MAX_STEP_RATIO * schedules[groups[-1][0]].steps
             ):
                 groups[-1].append(party)
@@ -169,12 +175,17 @@ class ClientBatch:
                 groups.append([party])
         return groups
 
-    def _max_group_size(self, engine: EngineName, traits: ModelTraits, rank: int) -> int:
-        """Return the maximum group size for parties that each process ``rank`` examples."""
+    def _max_group_size(self, engine: EngineName, analysis: ModelAnalysis, schedule: Minibatches) -> int:
+        traits, rank = analysis.traits, schedule.steps * schedule.batch
         if engine == "compiled":
             return _COMPILED_GROUP_SIZE
         if engine == "low_rank":
             size = _FACTOR_BYTES // (self.start.itemsize * rank * traits.widths + 1)
+        elif engine == "layerwise":
+            assert analysis.graph is not None
+            size = _LAYERWISE_BYTES // (
+                self.start.itemsize * count_working_elements(analysis.graph, schedule.batch, rank)
+            )
         elif traits.gpu or traits.size <= SMALL_MODEL_SIZE:
             size = _MAX_GROUP_SIZE
         else:

@@ -19,6 +19,8 @@ from hansa.learners.torch.engines.equivalence_check import analyze_model, explai
 from hansa.learners.torch.engines.selection import EngineName, ModelAnalysis, require_engine, select_engine
 from hansa.learners.torch.model.module import CachedModule
 
+_DIFFERENT_MODELS = "parties have different models"
+
 
 @final
 @dataclass(frozen=True)
@@ -77,7 +79,7 @@ class Dispatcher:
         traits = analysis.traits
         require_engine(self.engine, traits, LocalWork())
         if len(example.base[0]) and (reason := find_mismatch(self.engine, config, cached, analysis, example)):
-            require_engine(self.engine, replace(traits, no_low_rank=reason, no_vmap=reason), LocalWork())
+            require_engine(self.engine, traits.exclude(self.engine, reason), LocalWork())
         return ""
 
     def _select_engine(
@@ -85,7 +87,9 @@ class Dispatcher:
     ) -> EngineName:
         if analysis is None:
             return "sequential"
-        traits = analysis.traits if shared else replace(analysis.traits, no_low_rank="parties have different models")
+        traits = analysis.traits
+        if not shared:
+            traits = replace(traits, no_low_rank=_DIFFERENT_MODELS, no_layerwise=_DIFFERENT_MODELS)
         while True:
             if self.engine == "auto":
                 engine = select_engine(traits, work, schedule, self.expected_fits, parties)
@@ -94,7 +98,7 @@ class Dispatcher:
             reason = find_mismatch(engine, self.config, self.cached, analysis, self.example)
             if not reason:
                 return engine
-            traits = replace(traits, no_low_rank=reason) if engine == "low_rank" else replace(traits, no_vmap=reason)
+            traits = traits.exclude(engine, reason)
 
 
 def _assign_engines(

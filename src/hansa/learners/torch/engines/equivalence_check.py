@@ -7,26 +7,29 @@ not used.
 from __future__ import annotations
 
 import math
+import random  # noqa: TID251 - only to see whether a forward pass draws from it
 import warnings
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
 from itertools import pairwise
 
 import numpy as np
 import torch
-from torch import nn
+from torch import fx, nn
 
 from hansa.core.examples import Examples
 from hansa.core.learner import LocalWork
 from hansa.core.rng import Key
 from hansa.core.tensor import Array
 from hansa.core.update import Update
-from hansa.errors import DataError
+from hansa.errors import ConfigError, DataError
 from hansa.learners.minibatches import minibatches
 from hansa.learners.optimizers import SGD
 from hansa.learners.torch.engines.client_batch import ClientBatch
 from hansa.learners.torch.engines.config import TrainConfig
 from hansa.learners.torch.engines.dense_chain import Chain, find_chain
+from hansa.learners.torch.engines.layerwise.graph import Graph, build_graph
 from hansa.learners.torch.engines.selection import GPU_SIZE, SMALL_MODEL_SIZE, EngineName, ModelAnalysis, ModelTraits
 from hansa.learners.torch.engines.vectorized import has_compiler
 from hansa.learners.torch.global_rng import forked
@@ -38,6 +41,8 @@ from hansa.learners.torch.model.module import CachedModule, LRUCache
 _ANALYSES = LRUCache(16)
 _TRIAL_SIZES, _TRIAL_BATCH = (10, 7, 4), 4
 _NOT_BATCHABLE = "it cannot be batched over parties"
+_CLIPS = "gradient clipping needs the gradient norm of each step"
+_DIFFERS = "its updates differ from the sequential engine's"
 _STEP = 0.1
 """The largest weight change in a trial step, as a fraction of the largest weight."""
 
@@ -67,26 +72,69 @@ def _analyze_model(config: TrainConfig, cached: CachedModule, x_shape: tuple[int
         common_reason = "it has buffers"
     no_low_rank_reason = no_vmap_reason = common_reason
     dense_chain: Chain | None = None
+    graph: Graph | str = common_reason
     if not common_reason:
-        traced = trace(cached.module)
-        cached.reset()
+        traced, side_effect = _trace_training(cached)
         if isinstance(traced, str):
-            no_low_rank_reason = no_vmap_reason = mismatch = traced
+            no_low_rank_reason = no_vmap_reason = mismatch = graph = traced
         else:
             names = cached.layout.names[: len(cached.trained)]
-            chain = find_chain(*traced, dict(zip(names, cached.layout.offsets, strict=False)))
+            offsets = dict(zip(names, cached.layout.offsets, strict=False))
+            chain = find_chain(*traced, offsets)
             dense_chain = chain if isinstance(chain, Chain) else None
             no_low_rank_reason = (
                 chain if isinstance(chain, str) else _low_rank_unsupported_reason(config, chain, x_shape)
             )
             no_vmap_reason = mismatch = find_batch_mixing(*traced)
+            graph = mismatch or side_effect or _build_layerwise_graph(config, cached, traced, offsets, x_shape)
     has_convolution = any(isinstance(part, nn.Conv1d | nn.Conv2d | nn.Conv3d) for part in cached.module.modules())
     gpu = cached.device.type != "cpu"
     widths = sum(layer.inputs + layer.outputs for layer in dense_chain.layers) if dense_chain is not None else 0
     traits = ModelTraits(
         cached.trained_size, widths, has_convolution, gpu, has_compiler(), no_low_rank_reason, no_vmap_reason
     )
-    return ModelAnalysis(traits, None if no_low_rank_reason else dense_chain, mismatch)
+    dense_chain = None if no_low_rank_reason else dense_chain
+    if isinstance(graph, str):
+        return ModelAnalysis(traits.exclude("layerwise", graph), dense_chain, None, mismatch)
+    return ModelAnalysis(replace(traits, no_layerwise="", activation=graph.width), dense_chain, graph, mismatch)
+
+
+def _trace_training(cached: CachedModule) -> tuple[tuple[fx.Graph, nn.Module] | str, str]:
+    """Trace the module in training mode; also describe a side effect of its forward, which the trace would not repeat."""
+
+    def draw() -> tuple[float, ...]:
+        return random.random(), np.random.random(), float(torch.rand(()))  # noqa: NPY002
+
+    def list_attributes() -> list[object]:
+        return [value for part in cached.module.modules() for value in vars(part).values()]
+
+    cached.set_training(True)
+    attributes = list_attributes()
+    with forked(cached.device, user_code=True) as seed:
+        seed(0)
+        expected = draw()
+        seed(0)
+        traced = trace(cached.module)
+        side_effect = "" if draw() == expected else "its forward draws random numbers outside dropout"
+    if [*map(id, list_attributes())] != [*map(id, attributes)]:
+        side_effect = "its forward changes the module's attributes"
+    cached.reset()
+    return traced, side_effect
+
+
+def _build_layerwise_graph(
+    config: TrainConfig,
+    cached: CachedModule,
+    traced: tuple[fx.Graph, nn.Module],
+    offsets: dict[str, int],
+    x_shape: tuple[int, ...],
+) -> Graph | str:
+    if cached.device.type != "cpu":
+        return "it does not train on a CPU"
+    if config.clip_gradient is not None:
+        return _CLIPS
+    with forked(cached.device, user_code=False):
+        return build_graph(*traced, offsets, cached.flat.new_empty((1, *x_shape)))
 
 
 def _find_reused_layer(module: nn.Module) -> str:
@@ -106,7 +154,7 @@ def _find_reused_layer(module: nn.Module) -> str:
 def _low_rank_unsupported_reason(config: TrainConfig, chain: Chain, x_shape: tuple[int, ...]) -> str:
     if len(x_shape) != 1 and not chain.flattens:
         return f"its first layer receives examples with {len(x_shape)} dimensions"
-    return "" if config.clip_gradient is None else "gradient clipping needs the gradient norm of each step"
+    return "" if config.clip_gradient is None else _CLIPS
 
 
 def explain_fallback(config: TrainConfig, cached: CachedModule, example: Examples) -> str:
@@ -135,17 +183,28 @@ def find_mismatch(
     """
     if engine == "sequential":
         return ""
-    trial_engine: EngineName = "low_rank" if engine == "low_rank" else "vectorized"  # "compiled" has the same step
+    trial_engine: EngineName = "vectorized" if engine == "compiled" else engine  # "compiled" has the same step
     if trial_engine not in analysis.trial_results:
-        analysis.trial_results[trial_engine] = _run_trial(trial_engine, config, cached, analysis, example)
+        reason = _run_trial(trial_engine, config, cached, analysis, example)
+        if engine == "layerwise" and reason.startswith(_DIFFERS) and cached.dtype != torch.float64:
+            # Among a large model's activations, float32 rounding often flips a ReLU or the winner of a max pooling.
+            with suppress(ConfigError):  # the forward may insist on float32
+                reason = _run_trial(engine, config, cached, analysis, example, in_float64=True) and reason
+        analysis.trial_results[trial_engine] = reason
     return analysis.trial_results[trial_engine]
 
 
 @disable_tf32()
 def _run_trial(
-    engine: EngineName, config: TrainConfig, cached: CachedModule, analysis: ModelAnalysis, example: Examples
+    engine: EngineName,
+    config: TrainConfig,
+    cached: CachedModule,
+    analysis: ModelAnalysis,
+    example: Examples,
+    in_float64: bool = False,
 ) -> str:
-    trial_module = CachedModule(build(config.model, example.shape, cached.seed), config.device, cached.seed)
+    module = build(config.model, example.shape, cached.seed)
+    trial_module = CachedModule(module.double() if in_float64 else module, config.device, cached.seed)
     start, datas = perturb_parameters(trial_module), _make_trial_parties(*example.base)
     try:
         trial_module.targets(config.loss, example.shape, np.concatenate([data.y for data in datas]))
@@ -182,7 +241,7 @@ def _run_trial(
     relative_error = _relative_error(trial_module, expected, actual)
     if relative_error <= _tolerance(trial_module):
         return ""
-    return f"its updates differ from the sequential engine's by {relative_error:.1%} in a trial"
+    return f"{_DIFFERS} by {relative_error:.1%} in a trial"
 
 
 def mixes_rows(cached: CachedModule, data: Examples) -> bool:

@@ -6,6 +6,8 @@ engine      supports
 sequential  everything
 low_rank    chains of dense layers and elementwise activations; a named loss; SGD, momentum, Nesterov, weight decay, the
             proximal term; no linear term, no gradient clipping
+layerwise   traceable models on a CPU whose parameters are in dense, 2-D convolutional, GroupNorm and LayerNorm layers,
+            without buffers; dropout; otherwise as ``low_rank``
 vectorized  models that ``torch.func.vmap`` takes, without buffers, without randomness, whose examples do not depend on
             each other; a named loss; SGD and every term of the work
 compiled    the same in fixed shapes, so no full batch; needs a C++ compiler
@@ -19,25 +21,28 @@ With ``"auto"`` on a CPU:
 1. ``low_rank`` if it applies and is faster: if a party's examples are at most
    ``size / sum(inputs + outputs)``, because the factors are then smaller than the weights; or if the model is small and
    the examples are at most 128.
-2. ``compiled`` for a convolutional model of at most 300,000 parameters where at least 20,000 fits are expected.
-3. ``vectorized`` for a model of at most 30,000 parameters and a call with at least four parties: for fewer,
+2. ``layerwise`` for a model that is convolutional or too large or unsuitable for rule 4, in a call with at least four
+   parties, unless a batch's largest activation has more than 2^23 elements.
+3. ``compiled`` for a convolutional model of at most 300,000 parameters where at least 20,000 fits are expected.
+4. ``vectorized`` for a model of at most 30,000 parameters and a call with at least four parties: for fewer,
    stacking costs more than it saves.
-4. ``sequential`` for all others.
+5. ``sequential`` for all others.
 
-On a GPU, where launch overhead dominates, rule 2 is skipped and rule 3 extends to 2,000,000 parameters.
+On a GPU, where launch overhead dominates, rules 2 and 3 are skipped and rule 4 extends to 2,000,000 parameters.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Literal, TypeAlias, get_args
 
 from hansa.core.learner import LocalWork
 from hansa.errors import ConfigError
 from hansa.learners.minibatches import Minibatches
 from hansa.learners.torch.engines.dense_chain import Chain
+from hansa.learners.torch.engines.layerwise.graph import Graph
 
-EngineName: TypeAlias = Literal["sequential", "low_rank", "vectorized", "compiled"]
+EngineName: TypeAlias = Literal["sequential", "low_rank", "vectorized", "compiled", "layerwise"]
 ENGINES: tuple[str, ...] = get_args(EngineName)
 
 SMALL_MODEL_SIZE = 30_000
@@ -46,6 +51,7 @@ MIN_VECTORIZED_PARTIES = 4
 COMPILED_SIZE = 300_000
 COMPILED_FITS = 20_000
 GPU_SIZE = 2_000_000
+MAX_LAYERWISE_ACTIVATION = 2**23
 
 
 @dataclass(frozen=True)
@@ -60,6 +66,8 @@ class ModelTraits:
         compiler: whether a C++ compiler is installed.
         no_low_rank: why the low-rank engine cannot train the model; empty if it can.
         no_vmap: why the vectorized engine cannot train the model; empty if it can.
+        no_layerwise: why the layerwise engine cannot train the model; empty if it can.
+        activation: the elements per example of the largest activation, if the layerwise engine applies.
     """
 
     size: int
@@ -69,14 +77,22 @@ class ModelTraits:
     compiler: bool
     no_low_rank: str
     no_vmap: str
+    no_layerwise: str = "its layers are unknown"
+    activation: int = 0
+
+    def exclude(self, engine: EngineName, reason: str) -> ModelTraits:
+        """Return these traits with ``engine`` ruled out."""
+        if engine == "low_rank":
+            return replace(self, no_low_rank=reason)
+        return replace(self, no_layerwise=reason) if engine == "layerwise" else replace(self, no_vmap=reason)
 
 
 def unsupported_reason(engine: EngineName, traits: ModelTraits, work: LocalWork) -> str:
     """Return why ``engine`` does not support ``work``; empty if it does."""
-    if engine == "low_rank":
+    if engine in ("low_rank", "layerwise"):
         frozen_reason = "the algorithm freezes some tensors" if work.trains is not None else ""
         return (
-            traits.no_low_rank
+            (traits.no_low_rank if engine == "low_rank" else traits.no_layerwise)
             or frozen_reason
             or ("the algorithm adds a linear term" if work.linear is not None else "")
         )
@@ -106,15 +122,20 @@ def select_engine(
             return "low_rank"
         if traits.size <= SMALL_MODEL_SIZE and schedule.steps * schedule.batch <= SMALL_RANK:
             return "low_rank"
+    is_vectorizable = traits.size <= (GPU_SIZE if traits.gpu else SMALL_MODEL_SIZE) and not traits.no_vmap
+    worth_merging = parties >= MIN_VECTORIZED_PARTIES and schedule.batch * traits.activation <= MAX_LAYERWISE_ACTIVATION
+    if (
+        worth_merging
+        and (traits.has_convolution or not is_vectorizable)
+        and not unsupported_reason("layerwise", traits, work)
+    ):
+        return "layerwise"
     worth_compiling = (
         traits.has_convolution and traits.size <= COMPILED_SIZE and expected_fits >= COMPILED_FITS and not traits.gpu
     )
     if worth_compiling and not unsupported_reason("compiled", traits, work):
         return "compiled"
-    worth_stacking = parties >= MIN_VECTORIZED_PARTIES and traits.size <= (GPU_SIZE if traits.gpu else SMALL_MODEL_SIZE)
-    if worth_stacking and not unsupported_reason("vectorized", traits, work):
-        return "vectorized"
-    return "sequential"
+    return "vectorized" if is_vectorizable and parties >= MIN_VECTORIZED_PARTIES else "sequential"
 
 
 def require_engine(engine: EngineName, traits: ModelTraits, work: LocalWork) -> EngineName:
@@ -136,11 +157,13 @@ class ModelAnalysis:
     Args:
         traits: the properties that decide the engine.
         chain: the layers for the low-rank engine; None if the model is not a dense chain.
+        graph: the instructions for the layerwise engine; None if it does not apply.
         mismatch: a structural reason why the fast engines would disagree with the module; empty if none.
         trial_results: the cached trial results, by engine.
     """
 
     traits: ModelTraits
     chain: Chain | None
+    graph: Graph | None = None
     mismatch: str = ""
     trial_results: dict[str, str] = field(default_factory=dict, compare=False)

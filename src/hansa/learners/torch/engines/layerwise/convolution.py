@@ -1,0 +1,90 @@
+"""Two-dimensional convolutions for a group of parties, each with its own weights.
+
+Images have the shape (parties * examples, channels, height, width), with the channels last in memory, where PyTorch pools
+about ten times faster. Weights have the shape (parties, outputs, channels, height, width), or a first axis of 1 while the
+parties share them.
+
+Only the backward pass uses Winograd's algorithm. It is linear, whereas in the forward pass the rounding errors would
+break the exact zeros and ties that decide the gradients of ReLU and max pooling.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import TypeAlias, final
+
+import torch
+import torch.nn.functional as F
+
+from hansa.learners.torch.engines.layerwise import winograd
+
+Backward: TypeAlias = Callable[[torch.Tensor], tuple[torch.Tensor | None, torch.Tensor]]
+"""Maps the output's gradient to the input's, if it is needed, and to each party's weight gradient."""
+
+_MAX_PATCH_ELEMENTS = 2**15
+"""Up to this size of a party's image patches, one batched product with them beats a convolution call per party."""
+
+
+@final
+@dataclass(frozen=True)
+class Convolution:
+    """The geometry of an ``nn.Conv2d`` with zero padding and one group."""
+
+    stride: tuple[int, ...]
+    padding: tuple[int, ...]
+    dilation: tuple[int, ...]
+
+    def forward(
+        self, x: torch.Tensor, weight: torch.Tensor, bias: torch.Tensor | None, parties: int, needs_input_grad: bool
+    ) -> tuple[torch.Tensor, Backward]:
+        """Return the output, and the function for its backward pass; ``bias`` has the shape (parties or 1, outputs)."""
+        patch_elements = x.numel() // parties * weight.shape[3] * weight.shape[4]
+        if patch_elements <= _MAX_PATCH_ELEMENTS and not needs_input_grad and self.dilation == (1, 1):
+            return self._multiply_patches(x, weight, bias, parties)
+        x = x.contiguous(memory_format=torch.channels_last)
+
+        def backward(grad: torch.Tensor) -> tuple[torch.Tensor | None, torch.Tensor]:
+            if self.stride == self.dilation == (1, 1) and winograd.is_faster(grad.shape, weight.shape, parties):
+                return winograd.backward(grad, x, weight, self.padding, parties, needs_input_grad)
+            is_shared = len(weight) < parties
+            needs = needs_input_grad and not is_shared, True
+            blocks = zip(grad.chunk(parties), x.chunk(parties), weight.expand(parties, -1, -1, -1, -1), strict=True)
+            input_grads, weight_grads = zip(*[self._differentiate(*block, needs) for block in blocks], strict=True)
+            if needs_input_grad and is_shared:
+                input_grads = self._differentiate(grad, x, weight[0], (True, False))[:1]
+            return _concatenate(input_grads) if needs_input_grad else None, torch.stack(weight_grads).contiguous()
+
+        biases = [None] * len(weight) if bias is None else bias.unbind()
+        blocks = zip(x.chunk(len(weight)), weight, biases, strict=True)
+        return _concatenate([F.conv2d(*block, self.stride, self.padding, self.dilation) for block in blocks]), backward
+
+    def _differentiate(
+        self, grad: torch.Tensor, x: torch.Tensor, weight: torch.Tensor, needs: tuple[bool, bool]
+    ) -> Sequence[torch.Tensor]:
+        """Return the gradients of ``x`` and ``weight`` in one plain convolution, each None unless ``needs`` says so."""
+        grads: Sequence[torch.Tensor] = torch.ops.aten.convolution_backward.default(
+            grad, x, weight, None, self.stride, self.padding, self.dilation, False, (0, 0), 1, (*needs, False)
+        )
+        return grads[:2]
+
+    def _multiply_patches(
+        self, x: torch.Tensor, weight: torch.Tensor, bias: torch.Tensor | None, parties: int
+    ) -> tuple[torch.Tensor, Backward]:
+        """Convolve by im2col: one matrix product per party with the patches of its images."""
+        (top, left), (outputs, *kernel) = self.padding, weight.shape[1:]
+        padded = F.pad(x, (left, left, top, top)) if top or left else x
+        windows = padded.contiguous().unfold(2, kernel[1], self.stride[0]).unfold(3, kernel[2], self.stride[1])
+        patches = windows.unflatten(0, (parties, -1)).permute(0, 2, 5, 6, 1, 3, 4).flatten(4).flatten(1, 3)
+        matrices = weight.flatten(2).mT.expand(parties, -1, -1)
+        output = torch.bmm(patches.mT, matrices) if bias is None else torch.baddbmm(bias[:, None], patches.mT, matrices)
+
+        def backward(grad: torch.Tensor) -> tuple[None, torch.Tensor]:
+            pixels = grad.permute(0, 2, 3, 1).reshape(parties, -1, outputs)
+            return None, torch.bmm(patches, pixels).mT.reshape(parties, outputs, *kernel)
+
+        return output.view(len(x), *windows.shape[2:4], outputs).permute(0, 3, 1, 2), backward
+
+
+def _concatenate(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
+    return tensors[0] if len(tensors) == 1 else torch.cat([*tensors])

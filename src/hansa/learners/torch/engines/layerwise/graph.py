@@ -1,0 +1,244 @@
+"""A model's FX trace as a list of instructions that can run on the examples of several parties at once.
+
+Layers with parameters, and dropout, need each party's own weights or random draws, so the engine supplies them. Every
+other operation runs unchanged on the merged batch, which is correct only if it is deterministic and treats each example
+separately; :func:`build_graph` checks both.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field, replace
+from functools import partial
+from itertools import pairwise
+from typing import Any, TypeAlias, cast, final
+
+import torch
+import torch.nn.functional as F
+from torch import fx, nn
+
+from hansa.learners.torch.engines.layerwise.convolution import Convolution
+
+_DROPOUT_LAYERS: Mapping[type, bool] = {nn.Dropout: False, nn.Dropout2d: True}
+_DROPOUT_FUNCTIONS: Mapping[Any, bool] = {F.dropout: False, F.dropout2d: True}
+_RELUS = (torch.relu, F.relu, "relu")
+_PROBE_EXAMPLES = 3
+
+
+class _Unsupported(Exception):
+    """The engine cannot train the model; the message says why."""
+
+
+@final
+@dataclass(frozen=True)
+class Parameter:
+    """A tensor's place in the flat buffer."""
+
+    offset: int
+    shape: tuple[int, ...]
+
+
+@final
+@dataclass(frozen=True, eq=False)
+class Layer:
+    """A layer with parameters.
+
+    Args:
+        module: an ``nn.Linear``, ``nn.Conv2d``, ``nn.GroupNorm`` or ``nn.LayerNorm``; only its settings are read.
+        weight, bias: its parameters.
+        convolution: the geometry of a convolution.
+    """
+
+    module: nn.Module
+    weight: Parameter
+    bias: Parameter | None
+    convolution: Convolution | None = None
+
+
+@final
+@dataclass(frozen=True, eq=False)
+class Dropout:
+    """Dropout with probability ``p``, of single elements or of whole channels."""
+
+    p: float
+    drops_channels: bool
+
+
+Slot: TypeAlias = Layer | Dropout
+"""An operation that depends on the party."""
+
+
+@final
+@dataclass(frozen=True)
+class _Instruction:
+    node: fx.Node
+    operation: Slot | Callable[..., Any]
+    args: tuple[Any, ...]
+    kwargs: Mapping[str, Any]
+
+
+@final
+@dataclass(frozen=True)
+class Activation:
+    """The input of a :data:`Slot` in the plain module: one example's shape, and the axes from outermost in memory."""
+
+    shape: tuple[int, ...]
+    axes: tuple[int, ...]
+
+
+@final
+@dataclass
+class Graph:
+    """A model's forward pass in training.
+
+    Attributes:
+        dtype: the dtype of the model's features.
+        inputs: the input of each slot, in the order of execution.
+        inputs_by_layout: a cache of the same, by the memory order of the features' axes.
+        width: the elements per example of the largest activation.
+    """
+
+    _input: fx.Node
+    _output: fx.Node
+    _instructions: list[_Instruction]
+    dtype: torch.dtype
+    inputs: dict[Slot, Activation] = field(default_factory=dict)
+    inputs_by_layout: dict[tuple[int, ...], dict[Slot, Activation]] = field(default_factory=dict)
+    width: int = 0
+
+    def run(self, x: torch.Tensor, apply: Callable[[Slot, torch.Tensor], torch.Tensor]) -> torch.Tensor:
+        """Return the model's output for ``x``; ``apply`` computes the slots."""
+        values: dict[fx.Node, Any] = {self._input: x}
+        for step in self._instructions:
+            if isinstance(step.operation, Layer | Dropout):
+                values[step.node] = apply(step.operation, values[step.args[0]])
+            else:
+                args: Any = fx.node.map_arg(step.args, values.__getitem__)
+                kwargs: Any = fx.node.map_arg(step.kwargs, values.__getitem__) if step.kwargs else {}
+                values[step.node] = step.operation(*args, **kwargs)
+        output: torch.Tensor = values[self._output]
+        return output
+
+    def probe(self, x: torch.Tensor, watch: Callable[[torch.Tensor], None] = lambda _: None) -> dict[Slot, Activation]:
+        """Run the plain layers on ``x``, without dropout, and describe each slot's input.
+
+        ``watch`` receives every slot's input and output, and the model's output.
+        """
+        inputs: dict[Slot, Activation] = {}
+
+        def apply(slot: Slot, value: torch.Tensor) -> torch.Tensor:
+            inputs[slot] = Activation(
+                tuple(value.shape[1:]), tuple(sorted(range(value.ndim), key=lambda axis: -value.stride(axis)))
+            )
+            watch(value)
+            output: torch.Tensor = value.clone() if isinstance(slot, Dropout) else slot.module(value)
+            watch(output)
+            return output
+
+        with torch.no_grad():
+            watch(self.run(x, apply))
+        return inputs
+
+
+def build_graph(trace: fx.Graph, root: nn.Module, offsets: Mapping[str, int], example: torch.Tensor) -> Graph | str:
+    """Return the model's graph, or the reason why the engine cannot run it. This may draw from the global RNG.
+
+    Args:
+        trace, root: the model in training mode, from :func:`hansa.learners.torch.model.fx_graph.trace`.
+        offsets: the offset of each trainable parameter in the flat buffer, by name.
+        example: one example's features, shape (1, ...).
+    """
+    if [*root.buffers()] or any(not p.requires_grad for p in root.parameters()):
+        return "it has buffers or frozen parameters"
+    first, *nodes, last = trace.nodes
+    try:
+        instructions = [_translate(node, root, offsets) for node in nodes]
+        graph = Graph(first, last.args[0], _pool_before_relu(instructions), example.dtype)
+        layers = [step.operation for step in instructions if isinstance(step.operation, Layer)]
+        used = [part.offset for layer in layers for part in (layer.weight, layer.bias) if part is not None]
+        if sorted(used) != sorted(offsets.values()):
+            return "it does not use each of its layers exactly once"
+        _check_independence(graph, example)
+    except _Unsupported as error:
+        return str(error)
+    except Exception as error:  # the operations are the user's code
+        return f"its traced forward fails ({type(error).__name__})"
+    return graph
+
+
+def _check_independence(graph: Graph, example: torch.Tensor) -> None:
+    """Fill in the graph's shapes, and check that a NaN example reaches no other one and that nothing is random."""
+
+    def watch(value: torch.Tensor) -> None:
+        if len(value) != _PROBE_EXAMPLES or not value[1:].isfinite().all():
+            raise _Unsupported("its forward does not keep the examples of a batch apart")
+        graph.width = max(graph.width, value[0].numel())
+
+    x, state = example.new_ones((_PROBE_EXAMPLES, *example.shape[1:])), torch.get_rng_state()
+    x[0] = torch.nan
+    graph.inputs = graph.probe(x, watch)
+    if not torch.equal(state, torch.get_rng_state()):
+        raise _Unsupported("its forward draws random numbers outside dropout")
+
+
+def _translate(node: fx.Node, root: nn.Module, offsets: Mapping[str, int]) -> _Instruction:
+    operation: Any = node.target
+    if node.op == "call_module":
+        name = str(node.target)
+        operation = _translate_module(name.removeprefix("0").removeprefix("."), root.get_submodule(name), offsets)
+    elif node.op == "call_method":  # the engine's memory layouts differ from the plain module's, so a view may fail
+        operation = partial(_call_method, "reshape" if node.target == "view" else str(node.target))
+    elif node.op == "get_attr":
+        owner, _, name = str(node.target).rpartition(".")
+        constant = getattr(root.get_submodule(owner), name)
+        if not isinstance(constant, torch.Tensor) or constant.requires_grad:
+            raise _Unsupported(f"its forward reads {name!r} outside a layer")
+        operation = constant.clone().clone
+    elif node.target in _DROPOUT_FUNCTIONS and node.kwargs["training"] and 0 < (p := cast(float, node.kwargs["p"])) < 1:
+        operation = Dropout(p, _DROPOUT_FUNCTIONS[node.target])
+    return _Instruction(node, operation, node.args, node.kwargs)
+
+
+def _translate_module(name: str, module: nn.Module, offsets: Mapping[str, int]) -> Slot | nn.Module:
+    module = copy.deepcopy(module)  # the original changes its mode and its values between calls
+    settings, kind = vars(module), type(module)
+    if kind in _DROPOUT_LAYERS and module.training and 0 < settings["p"] < 1:
+        return Dropout(settings["p"], _DROPOUT_LAYERS[kind])
+    shapes = {key: tuple(parameter.shape) for key, parameter in module.named_parameters()}
+    if not shapes:
+        return module
+    convolution = _read_geometry(module) if isinstance(module, nn.Conv2d) and kind is nn.Conv2d else None
+    if convolution is None and kind not in (nn.Linear, nn.GroupNorm, nn.LayerNorm):
+        raise _Unsupported(f"its layer {name!r}, a {kind.__name__}, is not supported")
+    names = {key: f"{name}.{key}".removeprefix(".") for key in shapes}
+    if not offsets.keys() >= {*names.values()}:
+        raise _Unsupported(f"its layer {name!r} shares its weights")
+    parameters = {key: Parameter(offsets[names[key]], shape) for key, shape in shapes.items()}
+    return Layer(module, parameters["weight"], parameters.get("bias"), convolution)
+
+
+def _read_geometry(module: nn.Conv2d) -> Convolution | None:
+    """Return the geometry; None for groups, or for padding that is asymmetric or not with zeros."""
+    left, right, top, bottom = module._reversed_padding_repeated_twice
+    if module.groups != 1 or module.padding_mode != "zeros" or (left, top) != (right, bottom):
+        return None
+    return Convolution(module.stride, (top, left), module.dilation)
+
+
+def _call_method(name: str, value: Any, /, *args: Any, **kwargs: Any) -> Any:
+    return getattr(value, name)(*args, **kwargs)
+
+
+def _pool_before_relu(instructions: list[_Instruction]) -> list[_Instruction]:
+    """Swap each ReLU with the max pooling after it: outputs and gradients are equal, and ReLU sees fewer elements."""
+    result = [*instructions]
+    for index, (relu, pool) in enumerate(pairwise(instructions)):
+        is_relu = type(relu.operation) is nn.ReLU or (relu.node.op != "call_module" and relu.node.target in _RELUS)
+        is_pool = type(pool.operation) is nn.MaxPool2d or pool.operation is F.max_pool2d
+        if not (is_relu and is_pool and relu.args and pool.args and pool.args[0] is relu.node):
+            continue
+        if len(relu.node.users) == len(relu.args[0].users) == 1:  # an in-place ReLU also changes its input
+            result[index] = replace(pool, node=relu.node, args=(relu.args[0], *pool.args[1:]))
+            result[index + 1] = _Instruction(pool.node, torch.relu, (relu.node,), {})
+    return result

@@ -1,0 +1,162 @@
+"""The backward pass of a 3 x 3 convolution by Winograd's minimal filtering algorithm F(4 x 4, 3 x 3).
+
+A 6 x 6 input tile d and a kernel g give a 4 x 4 output tile by 36 multiplications instead of 144 [1]:
+
+    Y = A^T [U * V] A,   U = G g G^T,   V = B^T d B
+
+With M = A dY A^T, the gradients are ``dd = B [U * M] B^T`` and ``dg = G^T [V * M] G``. The sums over channels and tiles
+are 36 matrix products per party. The interpolation points are closer to 1 in magnitude than those of [1], which
+reduces the rounding error [2].
+
+References:
+    [1] Lavin and Gray, "Fast Algorithms for Convolutional Neural Networks", CVPR 2016.
+    [2] Barabasz, Anderson, Soodhalter and Gregg, "Error Analysis and Improving the Accuracy of Winograd Convolution
+        for Deep Neural Networks", ACM TOMS 2020.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import cache, lru_cache
+from typing import final
+
+import numpy as np
+import numpy.typing as npt
+import torch
+import torch.nn.functional as F
+
+_POINTS = (0.0, 0.625, -0.625, 1.5, -1.5)
+_OUTPUT_TILE, _KERNEL, _INPUT_TILE = 4, 3, 6
+_PRODUCTS = _INPUT_TILE**2
+_BLOCK_BYTES = 5 * 2**19
+"""The size of M for the images that are processed together, so that the intermediate results stay in the CPU cache."""
+_OVERHEAD = 1.3
+"""The cost of a multiplication here relative to a direct convolution's, which moves less memory."""
+
+
+def is_faster(output: Sequence[int], weight: Sequence[int], parties: int) -> bool:
+    """Return whether :func:`backward` applies and saves work, from the shapes of the output and the stacked weights."""
+    (examples, outputs, height, width), channels = output, weight[2]
+    if tuple(weight[3:]) != (_KERNEL, _KERNEL):
+        return False
+    tiles = examples * _count_tiles(height) * _count_tiles(width)
+    transforms = tiles * (2 * _PRODUCTS * channels + _OUTPUT_TILE**2 * outputs)
+    products = 2 * channels * outputs * (tiles + parties * _KERNEL**2)
+    return _OVERHEAD * _PRODUCTS * (transforms + products) < 2 * examples * height * width * channels * outputs * 9
+
+
+def backward(
+    grad: torch.Tensor, x: torch.Tensor, weight: torch.Tensor, padding: Sequence[int], parties: int, needs_input: bool
+) -> tuple[torch.Tensor | None, torch.Tensor]:
+    """Return the gradient of ``x``, if it is needed, and each party's weight gradient.
+
+    Shapes are as in :mod:`hansa.learners.torch.engines.layerwise.convolution`.
+    """
+    g, (outputs, channels) = _make_transforms(x.dtype)[1], weight.shape[1:3]
+    examples = len(x) // parties
+    image_bytes = _PRODUCTS * _count_tiles(grad.shape[2]) * _count_tiles(grad.shape[3]) * outputs * x.itemsize
+    block_images = max(1, _BLOCK_BYTES // image_bytes)
+    block_parties = max(1, block_images // examples)
+    input_grads, weight_grads, u = [], [], None
+    for first in range(0, parties, block_parties):
+        count = min(block_parties, parties - first)
+        if needs_input and (u is None or len(weight) > 1):
+            u = (g @ weight[first : first + count].reshape(-1, _KERNEL**2).T).view(-1, outputs, channels)
+        rows, du = slice(first * examples, (first + count) * examples), None
+        blocks = -(-count * examples // block_images)
+        for grads, images in zip(grad[rows].chunk(blocks), x[rows].chunk(blocks), strict=True):
+            input_grad, part = _backward_block(grads, images, u, padding, count)
+            input_grads.append(input_grad)
+            du = part if du is None else du.add_(part)
+        assert du is not None
+        weight_grads.append(du.view(_PRODUCTS, -1).T @ g)
+    input_grad = None if u is None else torch.cat(input_grads)
+    return input_grad, torch.cat(weight_grads).view(parties, *weight.shape[1:])
+
+
+def _backward_block(
+    grad: torch.Tensor, x: torch.Tensor, u: torch.Tensor | None, padding: Sequence[int], parties: int
+) -> tuple[torch.Tensor, torch.Tensor]:
+    """Return the gradients of ``x`` (``x`` itself without ``u``) and of U, shape (36 * parties, outputs, channels)."""
+    a, _, b = _make_transforms(x.dtype)
+    (images, channels, height, width), (_, outputs, output_height, output_width) = x.shape, grad.shape
+    tiles = _count_tiles(output_height), _count_tiles(output_width)
+    input_tiling = _make_tiling(images, (height, width), tiles, _INPUT_TILE, (*padding,))
+    output_tiling = _make_tiling(images, (output_height, output_width), tiles, _OUTPUT_TILE, (0, 0))
+    m = (a @ output_tiling.split(grad)).view(_PRODUCTS * parties, -1, outputs)
+    v = _transform(b.T, input_tiling.split(x)).view(_PRODUCTS * parties, -1, channels)
+    du = torch.bmm(m.mT, v)
+    if u is None:
+        return x, du
+    torch.bmm(m.view(len(u), -1, outputs), u, out=v.view(len(u), -1, channels))
+    return input_tiling.overlap_add(_transform(b, v)), du
+
+
+def _count_tiles(length: int) -> int:
+    return -(-length // _OUTPUT_TILE)
+
+
+def _transform(matrix: torch.Tensor, tiles: torch.Tensor) -> torch.Tensor:
+    """Replace each tile t by ``matrix @ t @ matrix.T``, in place; a tile's 36 entries are the outermost axis."""
+    half = (matrix @ tiles.view(_INPUT_TILE, -1)).view(_INPUT_TILE, _INPUT_TILE, -1)
+    return torch.bmm(matrix.expand(_INPUT_TILE, -1, -1), half, out=tiles.view(half.shape))
+
+
+@cache
+def _make_transforms(dtype: torch.dtype) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
+    """Return the Kronecker squares of A and G, and B itself, by the Toom-Cook construction."""
+
+    def evaluate(coefficients: int) -> npt.NDArray[np.float64]:
+        at_infinity = np.eye(coefficients)[-1]
+        return np.vstack([np.vander(_POINTS, coefficients, increasing=True), at_infinity])
+
+    a, g, b = evaluate(_OUTPUT_TILE), evaluate(_KERNEL), np.linalg.inv(evaluate(_INPUT_TILE))
+    return (
+        torch.tensor(np.kron(a, a), dtype=dtype),
+        torch.tensor(np.kron(g, g), dtype=dtype),
+        torch.tensor(b, dtype=dtype),
+    )
+
+
+@final
+class _Tiling:
+    """The map between the pixels of a batch of images and its square tiles, which start four pixels apart.
+
+    ``embedding_bag`` copies and sums rows of channels several times faster than strided copies do, and an empty bag
+    provides the zero padding.
+    """
+
+    def __init__(
+        self, images: int, shape: tuple[int, int], tiles: tuple[int, int], side: int, padding: tuple[int, ...]
+    ) -> None:
+        self._images, self._shape, self._side = images, shape, side
+        i, j, image, tile_row, tile_column = np.ogrid[:side, :side, :images, : tiles[0], : tiles[1]]
+        row, column = _OUTPUT_TILE * tile_row + i - padding[0], _OUTPUT_TILE * tile_column + j - padding[1]
+        pixels = (image * shape[0] + row) * shape[1] + column
+        inside = np.broadcast_to((row >= 0) & (row < shape[0]) & (column >= 0) & (column < shape[1]), pixels.shape)
+        pixels = pixels[inside]
+        self._pixels_by_entry = _make_bags(pixels, inside.ravel())
+        entries = np.flatnonzero(inside)[np.argsort(pixels, kind="stable")]
+        self._entries_by_pixel = _make_bags(entries, np.bincount(pixels, minlength=images * shape[0] * shape[1]))
+
+    def split(self, images: torch.Tensor) -> torch.Tensor:
+        """Return the tiles, shape (side * side, images * tiles * channels)."""
+        rows = images.permute(0, 2, 3, 1).contiguous().view(-1, images.shape[1])
+        return _sum_bags(rows, *self._pixels_by_entry).view(self._side**2, -1)
+
+    def overlap_add(self, tiles: torch.Tensor) -> torch.Tensor:
+        """Return the images in which each pixel is the sum of its tiles' entries: the adjoint of :meth:`split`."""
+        rows = tiles.view(len(self._pixels_by_entry[1]), -1)
+        return _sum_bags(rows, *self._entries_by_pixel).view(self._images, *self._shape, -1).permute(0, 3, 1, 2)
+
+
+_make_tiling = lru_cache(maxsize=32)(_Tiling)
+
+
+def _make_bags(indices: npt.NDArray[np.intp], sizes: npt.NDArray[np.intp | np.bool_]) -> tuple[torch.Tensor, ...]:
+    starts = np.cumsum(sizes) - sizes
+    return torch.from_numpy(indices.astype(np.int32)), torch.from_numpy(starts.astype(np.int32))
+
+
+def _sum_bags(rows: torch.Tensor, indices: torch.Tensor, starts: torch.Tensor) -> torch.Tensor:
+    return F.embedding_bag(indices, rows, starts, mode="sum")
