@@ -83,7 +83,7 @@ def test_a_client_of_the_pytorch_logistic_model():
     torch = pytest.importorskip("torch")
     learner = hs.learners.Torch(model=lambda: torch.nn.Linear(64, 10), optimizer=hs.SGD(0.05), batch_size=10, epochs=1)
     cost = measure_client(learner, hs.mean())
-    check_budget(cost.calls, 46)
+    check_budget(cost.calls, 35)
     check_budget(cost.allocations, 110)
 
 

@@ -291,6 +291,28 @@ def test_factored_updates_match_dense_rows(work: LocalWork, optimizer: SGD) -> N
         assert np.allclose(np.sqrt(np.diag(rows.gram())), rows.norms(), rtol=1e-5)
 
 
+@pytest.mark.parametrize("bias", [True, False])
+@pytest.mark.parametrize("work", [LocalWork(), LocalWork(epochs=3), LocalWork(full_batch=True)])
+def test_softmax_regression_matches_reference(bias: bool, work: LocalWork) -> None:
+    optimizer = SGD(0.3, schedule=Exponential(0.7, over="steps"))
+    learner = Torch(
+        model=lambda: nn.Linear(FEATURES, CLASSES, bias), optimizer=optimizer, batch_size=10, engine="low_rank"
+    )
+    assert isinstance(check_against_reference(learner, work)[-1].delta.rows, Dense)
+
+
+@pytest.mark.parametrize("model", [logistic, Traced])
+@pytest.mark.parametrize("value", [np.nan, np.inf, 1e30])
+def test_low_rank_flags_only_the_diverged_party(model: Callable[[], nn.Module], value: float) -> None:
+    datas, learner = make_cohort(sizes=(18, 18, 18)), Torch(model=model, batch_size=10, engine="low_rank")
+    params = learner.init(Key.root(0), datas[0])
+    clean = learner.fit_many(params, datas, [LocalWork()] * 3, make_keys(3))
+    datas[1].base[0][datas[1].rows] = value
+    updates = learner.fit_many(params, datas, [LocalWork()] * 3, make_keys(3))
+    assert [update.delta.finite() for update in updates] == [True, False, True]
+    assert np.array_equal(updates[2].delta.array, clean[2].delta.array)
+
+
 def test_float64_models_stay_float64_in_every_engine() -> None:
     datas = make_cohort(dtype=np.float64)
     for engine in BATCHED:

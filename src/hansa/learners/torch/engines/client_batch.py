@@ -29,6 +29,7 @@ from hansa.learners.torch.engines.selection import (
     ModelAnalysis,
 )
 from hansa.learners.torch.engines.sequential import fit_sequential
+from hansa.learners.torch.engines.softmax_regression import fit_softmax_regression, is_softmax_regression
 from hansa.learners.torch.engines.vectorized import (
     StackedUpdates,
     Step,
@@ -117,6 +118,8 @@ class ClientBatch:
         works, data = [self.works[party] for party in group], self._pad_batches(group, trim=True)
         if engine == "low_rank":
             assert analysis.chain is not None
+            if is_softmax_regression(analysis.chain, loss, sgd, self.start, works, data):
+                return fit_softmax_regression(analysis.chain, self.start, data)
             return fit_low_rank(analysis.chain, loss, sgd, self.start, works, data)
         assert analysis.graph is not None
         datas, rngs = [self.datas[party] for party in group], [self.rngs[party] for party in group]

@@ -53,7 +53,7 @@ def fit_low_rank(
             layer.output_grads[:, step.rows] = grad
             if layer is not first:
                 grad = layer.backward(grad, step)
-    return coefficients.make_updates(layers), data.average_losses(losses)
+    return coefficients.make_updates(layers), data.average_losses(torch.cat(losses, 1).cpu().numpy())
 
 
 class Step(NamedTuple):

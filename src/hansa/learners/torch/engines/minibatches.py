@@ -57,6 +57,7 @@ class PaddedBatches:
         self.parties, self.steps, _ = table.shape
         self._cached, self._loss = cached, loss
         self._x, self._y, self._rows = _gather(datas, table)
+        self.has_integer_targets = self._y.dtype.kind != "f"
         mask = table >= 0
         self.sizes = mask.sum(2)
         self.widths: list[int] = self.sizes.max(0).tolist() if trim else [width] * self.steps
@@ -70,10 +71,10 @@ class PaddedBatches:
         """Concatenate the steps of ``table``, each cut to its width: (parties, steps, width) to (parties, examples)."""
         return table.reshape(self.parties, -1).compress(self._columns.ravel(), axis=1)
 
-    def average_losses(self, losses: Sequence[torch.Tensor]) -> list[float]:
-        """Return each party's mean training loss, from each step's losses of shape (parties, its width)."""
+    def average_losses(self, losses: Array) -> list[float]:
+        """Return each party's mean training loss, from each example's loss, arranged as by :meth:`pack`."""
         with np.errstate(invalid="ignore"):  # a diverged party's infinite loss times a padding weight
-            sums = (torch.cat([*losses], 1).cpu().numpy() * self.pack(self._loss_weights)).sum(1, dtype=np.float64)
+            sums = (losses * self.pack(self._loss_weights)).sum(1, dtype=np.float64)
         means: list[float] = (sums / np.maximum(self.sizes.sum(1), 1)).tolist()
         return means
 

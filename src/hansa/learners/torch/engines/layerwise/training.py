@@ -122,4 +122,4 @@ def fit_layerwise(
     factored = [layer.factors for layer in layers.values() if isinstance(layer, FactoredDense)]
     stacked = [part for layer in layers.values() if isinstance(layer, StackedLayer) for part in layer.parameters]
     updates = coefficients.make_updates(factored, [(part.offset, part.compute_deltas()) for part in stacked])
-    return updates, data.average_losses(losses)
+    return updates, data.average_losses(torch.cat(losses, 1).cpu().numpy())

@@ -1,0 +1,71 @@
+"""Plain SGD for a single dense layer with the cross-entropy loss, for many parties at once, in NumPy.
+
+The low-rank engine hands such a model over when its weights are smaller than their factors. Its arithmetic then takes
+less time than PyTorch needs to dispatch the operations.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import accumulate, pairwise
+
+import numpy as np
+import torch
+
+from hansa.core.learner import LocalWork
+from hansa.core.tensor import Dense
+from hansa.learners.optimizers import SGD
+from hansa.learners.torch.engines.dense_chain import Chain
+from hansa.learners.torch.engines.minibatches import PaddedBatches
+from hansa.learners.torch.losses.named import Loss
+
+
+def is_softmax_regression(
+    chain: Chain, loss: Loss, sgd: SGD, start: torch.Tensor, works: Sequence[LocalWork], data: PaddedBatches
+) -> bool:
+    """Return whether :func:`fit_softmax_regression` applies, and beats low-rank factors."""
+    layer = chain.layers[0]
+    if len(chain.layers) > 1 or layer.activations or layer.weight or not start.is_cpu:
+        return False
+    if loss.name != "cross_entropy" or not data.has_integer_targets:
+        return False
+    is_plain = not (sgd.momentum or sgd.weight_decay or any([work.proximal for work in works]))  # noqa: C419 - faster
+    return is_plain and sum(data.widths) * (layer.inputs + layer.outputs) > start.shape[0]
+
+
+def fit_softmax_regression(chain: Chain, start: torch.Tensor, data: PaddedBatches) -> tuple[Dense, list[float]]:
+    """Train each party from ``start``; return their deltas and their mean training losses.
+
+    With the logits ``z = W x + b``, an example's gradient at ``z`` is ``softmax(z) - onehot(y)``.
+    """
+    (layer,), origin, parties = chain.layers, start.numpy(), data.parties
+    classes, size = layer.outputs, layer.outputs * layer.inputs
+    x, y = (tensor.numpy() for tensor in data.batch())
+    x = x.reshape(parties, -1, layer.inputs)
+    step_sizes = data.pack(data.example_weights * -data.rates[:, :, None]).astype(origin.dtype)
+    deltas, losses = np.empty((parties, len(origin)), origin.dtype), np.empty(y.shape, origin.dtype)
+    models, total = origin[None], None
+    with np.errstate(all="ignore"):  # a diverged party's update is rejected later
+        for first, last in pairwise([0, *accumulate(data.widths)]):
+            features, scales = x[:, first:last], step_sizes[:, first:last]
+            z = np.empty((classes, *scales.shape), origin.dtype)  # classes first: NumPy reduces short last axes slowly
+            np.matmul(
+                models[:, :size].reshape(-1, classes, layer.inputs), features.swapaxes(1, 2), out=z.swapaxes(0, 1)
+            )
+            if layer.bias is not None:
+                z += models[:, size:].T[:, :, None]
+            z -= z.max(0)
+            labels = y[:, first:last] * scales.size + np.arange(scales.size).reshape(scales.shape)
+            label_logits = z.take(labels)
+            partition = np.exp(z, out=z).sum(0)
+            losses[:, first:last] = np.log(partition) - label_logits
+            z *= scales / partition
+            z.ravel()[labels] -= scales
+            np.matmul(z.swapaxes(0, 1), features, out=deltas[:, :size].reshape(parties, classes, -1))
+            if layer.bias is not None:
+                deltas[:, size:] = (z @ np.ones(last - first, origin.dtype)).T
+            total = deltas.copy() if total is None else np.add(total, deltas, out=total)
+            if last < y.shape[1]:
+                models = np.add(total, origin, out=deltas)
+    assert total is not None
+    return Dense(total), data.average_losses(losses)
