@@ -11,12 +11,13 @@ from __future__ import annotations
 import functools
 import hashlib
 import importlib
+import io
 import json
 import os
 import random  # noqa: TID251 - the app draws from the global generator
 import sys
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -35,6 +36,7 @@ os.environ.setdefault("FLWR_TELEMETRY_ENABLED", "0")
 Arrays = dict[str, npt.NDArray[Any]]
 
 _STATE_FILE: Final = "flower.safetensors"
+_NPY: Final = "numpy.ndarray"
 _TTL: Final = 1e9
 """A message's time to live in seconds. The plan's timeout applies instead."""
 
@@ -81,7 +83,9 @@ class Reply:
     metrics: dict[str, float]
 
 
-def call_app(app: Any, request: Request, arrays: Arrays, state: Path | None, new_state: Path | None) -> Reply:
+def call_app(
+    app: Any, request: Request, arrays: Arrays, state: Path | None, open_state: Callable[[], Path] | None
+) -> Reply:
     """Send one message to ``app``, through its mods and lifespan.
 
     Counters, such as BatchNorm's ``num_batches_tracked``, are not aggregated. They are saved with
@@ -92,7 +96,8 @@ def call_app(app: Any, request: Request, arrays: Arrays, state: Path | None, new
         request: the message and context.
         arrays: the global model, in the app's order and dtypes.
         state: the folder of the state to start from; None before the party's first training.
-        new_state: the folder for the resulting state; None discards it.
+        open_state: returns the folder for the resulting state, and is not called while the app keeps none; None
+            discards the state.
 
     Raises:
         ClientAppError: the reply is an error, or lacks the model or the weight.
@@ -102,9 +107,8 @@ def call_app(app: Any, request: Request, arrays: Arrays, state: Path | None, new
     uses_client_fn = getattr(app, "_call", None) is not None
     if request.kind == "evaluate" and not uses_client_fn and "evaluate.default" not in app._registered_funcs:
         return Reply({}, 0.0, {})
-    records, counters = (
-        _read_state(state / _STATE_FILE) if state and (state / _STATE_FILE).exists() else (RecordDict(), {})
-    )
+    state_file = state / _STATE_FILE if state and (state / _STATE_FILE).exists() else None
+    records, counters = (RecordDict(), {}) if state_file is None else _read_state(state_file)
     arrays = {name: counters.get(name, array) for name, array in arrays.items()}
     node_id = int.from_bytes(hashlib.sha256(request.party.encode()).digest()[:7], "big")
     context = Context(1, node_id, dict(request.node_config), records, dict(request.run_config))
@@ -121,11 +125,12 @@ def call_app(app: Any, request: Request, arrays: Arrays, state: Path | None, new
     if uses_client_fn:
         reply = _unpack_result(request, message.content, list(arrays))
     else:
-        reply = _unpack_records(request, message.content)
-    if new_state is not None:
+        reply = _unpack_records(request, message.content, arrays)
+    if open_state is not None:
         returned = [name for name in request.counters if name in reply.arrays]
         counters = {name: reply.arrays[name].astype(arrays[name].dtype) for name in returned}
-        _write_state(new_state / _STATE_FILE, context.state, counters)
+        if context.state or counters or state_file:
+            _write_state(open_state() / _STATE_FILE, context.state, counters)
     return reply
 
 
@@ -140,7 +145,9 @@ def seed_globals(seed: int | None) -> Iterator[None]:
     random.seed(seed)
     np.random.seed(seed % 2**32)  # noqa: NPY002 - the app draws from this generator
     if torch:
-        torch.manual_seed(seed)
+        # manual_seed formats a stack trace for each absent accelerator, which costs as much as a small app's training.
+        is_cpu_only = hasattr(torch, "accelerator") and not torch.accelerator.is_available()
+        (torch.default_generator if is_cpu_only else torch).manual_seed(seed)
     try:
         yield
     finally:
@@ -150,14 +157,42 @@ def seed_globals(seed: int | None) -> Iterator[None]:
             torch.set_rng_state(states[2])
 
 
-def _pack_records(request: Request, arrays: Arrays) -> Any:
-    from flwr.app import Array, ArrayRecord, ConfigRecord, RecordDict
+@functools.lru_cache(maxsize=4096)
+def _describe_array(dtype: np.dtype[Any], shape: tuple[int, ...]) -> tuple[str, bytes]:
+    """Return the dtype's name and the header of the NPY format, in which flwr holds a C-ordered array.
 
-    model = ArrayRecord({name: Array(array) for name, array in arrays.items()})
+    Formatting and parsing that header for every array would be a large part of a small app's round.
+    """
+    header, fields = io.BytesIO(), {"descr": dtype.str, "fortran_order": False, "shape": shape}
+    np.lib.format.write_array_header_1_0(header, fields)
+    return str(dtype), header.getvalue()
+
+
+def _pack_array(array: npt.NDArray[Any]) -> Any:
+    from flwr.app import Array
+
+    dtype, header = _describe_array(array.dtype, array.shape)
+    return Array(dtype, array.shape, _NPY, b"".join((header, np.ascontiguousarray(array).data)))
+
+
+def _unpack_array(array: Any, sent: npt.NDArray[Any] | None) -> npt.NDArray[Any]:
+    """Read a flwr ``Array``; without a copy if it has the dtype and shape of the one that was ``sent``."""
+    if sent is not None and array.stype == _NPY:
+        header = _describe_array(sent.dtype, sent.shape)[1]
+        if array.data[: len(header)] == header and len(array.data) == len(header) + sent.nbytes:
+            return np.frombuffer(array.data, sent.dtype, offset=len(header)).reshape(sent.shape)
+    result: npt.NDArray[Any] = array.numpy()
+    return result
+
+
+def _pack_records(request: Request, arrays: Arrays) -> Any:
+    from flwr.app import ArrayRecord, ConfigRecord, RecordDict
+
+    model = ArrayRecord({name: _pack_array(array) for name, array in arrays.items()})
     return RecordDict({request.arrays_key: model, request.config_key: ConfigRecord(dict(request.config))})
 
 
-def _unpack_records(request: Request, content: Any) -> Reply:
+def _unpack_records(request: Request, content: Any, sent: Arrays) -> Reply:
     models, metric_records = list(content.array_records.values()), list(content.metric_records.values())
     if len(metric_records) != 1 or (request.kind == "train" and len(models) != 1):
         raise ClientAppError(
@@ -170,7 +205,8 @@ def _unpack_records(request: Request, content: Any) -> Reply:
             f"the ClientApp's {request.kind} reply has no metric {request.weight_key!r}; report it, or set the"
             f" learner's weight_key to one of {sorted(metrics)}"
         )
-    arrays = {name: array.numpy() for name, array in models[0].items()} if request.kind == "train" else {}
+    returned = models[0] if request.kind == "train" else {}
+    arrays = {name: _unpack_array(array, sent.get(name)) for name, array in returned.items()}
     return Reply(arrays, metrics.pop(request.weight_key), metrics)
 
 
@@ -260,8 +296,8 @@ def serve(reference: str) -> None:
     module, _, attributes = reference.partition(":")
     app, session = functools.reduce(getattr, attributes.split("."), importlib.import_module(module)), get_session()
     while (task := session.fetch()) is not None:
-        new_state = task.state if task.kind == "train" else None
-        reply = call_app(app, Request(**task.header["flower"]), task.tensors, task.state, new_state)
+        open_state = functools.partial(Path, task.state) if task.kind == "train" else None
+        reply = call_app(app, Request(**task.header["flower"]), task.tensors, task.state, open_state)
         session.answer(reply.arrays, reply.weight, reply.metrics)
 
 

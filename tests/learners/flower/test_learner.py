@@ -93,6 +93,34 @@ def test_app_gets_its_order_dtypes_counters_and_state_also_in_replay(tmp_path):
     assert repr(state["a"].to_numpy_ndarrays()) == repr([np.arange(3, dtype="u2")])
 
 
+def test_stateless_app_writes_nothing_and_an_emptied_state_stays_empty(tmp_path):
+    from flwr.app import ConfigRecord
+
+    seen, keeps = [], iter([False, True, False, False, True, False, False])
+
+    def train(arrays, context):
+        seen.append(bool(context.state))
+        context.state.clear()
+        if next(keeps):
+            context.state["c"] = ConfigRecord({"flag": True})
+        return arrays
+
+    learner, site = Flower(app=make_app(train), initial=lambda: [np.zeros(2)]), Site("north", tmp_path / "north")
+    fit(learner, site, 1)
+    assert not site.folder.exists()
+    for round in (2, 2, 3, 4, 5, 6):  # the replay of round 2 replaces its first attempt's state
+        fit(learner, site, round)
+    assert seen == [False, False, False, False, False, True, False]
+
+
+@pytest.mark.parametrize("convert", [np.asarray, np.asfortranarray, lambda array: array.astype("f8")])
+def test_arrays_keep_their_values_in_any_returned_layout(tmp_path, convert):
+    start = np.arange(6, dtype="f4").reshape(2, 3)
+    app = make_app(lambda arrays, _: {"w": convert(3 * arrays["w"]), "empty": arrays["empty"]})
+    update = fit(Flower(app=app, initial=lambda: {"w": start, "empty": np.zeros((0, 2), "i8")}), Site("a", tmp_path), 1)
+    assert update.delta.array.tolist() == (2 * start).ravel().tolist()
+
+
 @pytest.mark.parametrize(
     ("change", "message"),
     [({"w": np.zeros(4)}, "shape"), ({"w": np.full(3, np.nan)}, "NaN"), ({"new": np.zeros(1)}, "differ in 'new'")],

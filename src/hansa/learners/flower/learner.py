@@ -7,11 +7,11 @@ import importlib.util
 import math
 import shutil
 import tomllib
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from typing import Any, ClassVar, Literal, final
+from typing import Any, ClassVar, Literal, TypeAlias, final
 
 import numpy as np
 from msgspec.structs import replace
@@ -26,6 +26,7 @@ from hansa.core.learner import LocalWork, Metrics, fit_sequentially, require_pla
 from hansa.core.model.roles import TensorRole, TensorSpec, check_roles
 from hansa.core.params import Params
 from hansa.core.rng import Key
+from hansa.core.site import Site
 from hansa.core.tensor import Array, Tensor
 from hansa.core.update import Update
 from hansa.errors import ConfigError, RunError
@@ -35,6 +36,8 @@ from hansa.learners.flower.signature import pack_arrays, read_signature, unpack_
 from hansa.learners.script.bundle_code import attach_code, find_launcher, importing, require_provided
 from hansa.learners.script.process import Fault, ScriptProcess, stop_processes
 from hansa.plan import Plan
+
+OpenState: TypeAlias = Callable[[], Path]
 
 
 @final
@@ -241,8 +244,8 @@ class Flower:
         request = self._make_request("train", params, data, work.round, _draw_seed(rng))
         with ExitStack() as stack:
             state = None if site is None else site.find_state(before=work.round or None)
-            new_state = None if site is None else stack.enter_context(site.write_state(work.round))
-            reply = self._call(request, data, before, state, new_state)
+            open_state = None if site is None else _open_state_lazily(stack, site, work.round)
+            reply = self._call(request, data, before, state, open_state)
         delta = _compute_delta(start, None if work.returns_model else before, reply.arrays)
         if statistics_only:
             delta[: params.layout.trained] = 0
@@ -300,22 +303,32 @@ class Flower:
         )  # fmt: skip
 
     def _call(
-        self, request: Request, data: Examples, arrays: dict[str, Array], state: Path | None, new_state: Path | None
+        self,
+        request: Request,
+        data: Examples,
+        arrays: dict[str, Array],
+        state: Path | None,
+        open_state: OpenState | None,
     ) -> Reply:
         if self.programs:
-            return self._call_program(request, data, arrays, state, new_state)
+            return self._call_program(request, data, arrays, state, open_state)
         if importlib.util.find_spec("flwr") is None:
             raise ConfigError(
                 "Flower.app needs flwr in Hansa's environment (see docs/migrate.md); install it, or set program to run"
                 " the app in its own environment"
             )
         try:
-            return _check_reply(request, arrays, call_app(_load("app", self.app), request, arrays, state, new_state))
+            return _check_reply(request, arrays, call_app(_load("app", self.app), request, arrays, state, open_state))
         except ClientAppError as error:
             raise RunError(str(error)) from None
 
     def _call_program(
-        self, request: Request, data: Examples, arrays: dict[str, Array], state: Path | None, new_state: Path | None
+        self,
+        request: Request,
+        data: Examples,
+        arrays: dict[str, Array],
+        state: Path | None,
+        open_state: OpenState | None,
     ) -> Reply:
         site = data.site
         if site is None or (self.code is None and self.program not in site.run.programs):
@@ -339,9 +352,21 @@ class Flower:
                 )
             except ClientAppError as error:
                 raise Fault("sent an invalid reply", str(error)) from None
-            if new_state is not None:
-                shutil.copytree(answer.state, new_state, dirs_exist_ok=True)
+            if open_state is not None and any(answer.state.iterdir()):
+                shutil.copytree(answer.state, open_state(), dirs_exist_ok=True)
         return reply
+
+
+def _open_state_lazily(stack: ExitStack, site: Site, round: int) -> OpenState:
+    """Return a function for the folder of the state after ``round``, which ``stack`` commits.
+
+    A party that has never kept a state has nothing to commit. Any other one commits even an empty state, which replaces
+    that of an earlier attempt at this round.
+    """
+    open_state = functools.cache(lambda: stack.enter_context(site.write_state(round)))
+    if site.find_state() is not None:
+        open_state()
+    return open_state
 
 
 def _find_client_app(bundle: Bundle) -> str:
