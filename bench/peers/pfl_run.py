@@ -29,6 +29,8 @@ from pfl.model.pytorch import PyTorchModel
 from torch import nn
 from torch.nn import functional as F
 
+VERSION = getattr(pfl, "__version__", "")
+
 
 class Net(nn.Module):
     """A module as pfl requires it, with its own loss and metrics."""
@@ -69,7 +71,15 @@ def main(name: str, rounds: int, path: str) -> None:
         i: Dataset((torch.from_numpy(x[indices]), torch.from_numpy(y[indices])), user_id=str(i))
         for i, indices in enumerate(rows)
     }
-    module = Net(_models()[name]())
+    steady = time_fedavg(_models()[name](), users, rounds, cohort, 0.05, 10)[max(1, rounds // 5) :]
+    print(json.dumps({"version": VERSION, "rate": cohort / statistics.median(steady)}))
+
+
+def time_fedavg(
+    inner: nn.Module, users: dict[int, Any], rounds: int, cohort: int, rate: float, batch: int
+) -> list[float]:
+    """Train ``inner`` in place, and return each round's CPU time."""
+    module = Net(inner)
     model = PyTorchModel(module, torch.optim.SGD, torch.optim.SGD(module.parameters(), 1.0))
     clock = Clock()
     FederatedAveraging().run(
@@ -82,13 +92,12 @@ def main(name: str, rounds: int, path: str) -> None:
         ),
         SimulatedBackend(FederatedDataset(users.__getitem__, get_user_sampler("random", list(users))), None),
         model,
-        NNTrainHyperParams(local_num_epochs=1, local_learning_rate=0.05, local_batch_size=10),
+        NNTrainHyperParams(local_num_epochs=1, local_learning_rate=rate, local_batch_size=batch),
         NNEvalHyperParams(local_batch_size=None),
         [clock],
         send_metrics_to_platform=False,
     )
-    steady = clock.seconds[max(1, rounds // 5) :]
-    print(json.dumps({"version": getattr(pfl, "__version__", ""), "rate": cohort / statistics.median(steady)}))
+    return clock.seconds
 
 
 def _models() -> dict[str, Any]:

@@ -1,0 +1,33 @@
+"""Time :mod:`bench.peers.cifar10` in pfl-research, in its own environment; print one JSON object.
+
+This is its best case: the users' tensors are in memory as floats, and only the first, untimed round evaluates.
+
+    python bench/peers/pfl_cifar10_run.py ROUNDS DATA.npz MODEL.npy
+"""
+
+from __future__ import annotations
+
+import json
+import statistics
+import sys
+from importlib import import_module
+
+import numpy as np
+import torch
+from pfl.data.dataset import Dataset
+
+
+def main(rounds: int, path: str, model_path: str) -> None:
+    torch.set_num_threads(1)
+    runner, setting = import_module("pfl_run"), import_module("simple_cnn")
+    archive = np.load(path)
+    x, y = torch.from_numpy(archive["x"]).float(), torch.from_numpy(archive["y"])
+    users = {i: Dataset((x[i], y[i]), user_id=str(i)) for i in range(len(x))}
+    module = setting.load_model(torch.from_numpy(archive["start"]))
+    seconds = runner.time_fedavg(module, users, rounds, int(archive["cohort"]), setting.RATE, setting.BATCH)
+    np.save(model_path, torch.nn.utils.parameters_to_vector(module.parameters()).detach().numpy())
+    print(json.dumps({"version": runner.VERSION, "seconds": statistics.median(seconds[1:])}))
+
+
+if __name__ == "__main__":
+    main(int(sys.argv[1]), sys.argv[2], sys.argv[3])
