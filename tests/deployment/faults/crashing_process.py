@@ -65,7 +65,9 @@ def install_crash_point(point: str, number: int) -> None:
     elif point in ("reads", "writes"):
         serve = links.Link.serve
 
-        async def crashing_serve(self: links.Link, read: links.Read, write: links.Write, received: Any) -> str:
+        async def crashing_serve(
+            self: links.Link, read: links.Read, write: links.Write, received: Any, **options: int
+        ) -> str:
             async def reading() -> bytes | None:
                 packet = await read()
                 if point == "reads" and due():
@@ -77,7 +79,7 @@ def install_crash_point(point: str, number: int) -> None:
                 if point == "writes" and due():
                     die()
 
-            return await serve(self, reading, writing, received)
+            return await serve(self, reading, writing, received, **options)
 
         links.Link.serve = crashing_serve  # type: ignore[method-assign]
 
