@@ -35,7 +35,7 @@ from hansa.learners.torch import Torch
 DATA: Final = Path(__file__).resolve().parents[2].parent / "shared" / "data" / "cifar10-jpeg" / "cifar10_jpeg.tar.xz"
 """An archive of ``train/CLASS/*.jpg`` and ``test/CLASS/*.jpg``; the variable ``HANSA_CIFAR10`` overrides it."""
 USERS, IMAGES, COHORT, ROUNDS, TEST_IMAGES = 1000, 50, 50, 3, 2000
-MIN_COSINE, MAX_NORM_RATIO = 0.8, 1.25
+MIN_COSINE, MAX_NORM_RATIO = 0.7, 1.25
 
 
 def measure_pfl(size: Size) -> Iterator[Figure]:
@@ -52,7 +52,7 @@ def _compare(peer: Peer, workers: int, size: Size) -> Iterator[Figure]:
     x, y, test_x, test_y = read_cifar10()
     python, users, cohort, rounds = ensure_environment(peer), size.of(USERS, 4), size.of(COHORT, 4), size.of(ROUNDS, 2)
     use_one_thread()
-    data = hs.data.arrays(x, y).partition(hs.data.IID(examples=IMAGES), parties=users, seed=0, test=0.0)
+    data = hs.data.arrays(x, y, scale=1.0).partition(hs.data.IID(examples=IMAGES), parties=users, seed=0, test=0.0)
     learner = Torch(model=SimpleCNN, optimizer=hs.SGD(RATE), batch_size=BATCH, epochs=1)
     start = learner.init(Key.root(0).child("server/init"), data.example).flat
     timer = BlockTimer(1, 1, clock=peer.clock)

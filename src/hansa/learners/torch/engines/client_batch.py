@@ -42,7 +42,7 @@ from hansa.learners.torch.model.module import CachedModule
 
 _FACTOR_BYTES = 12 * 2**20
 _STACK_BYTES = 2 * 2**20
-_LAYERWISE_BYTES = 8 * 2**20
+_LAYERWISE_BYTES = 10 * 2**20
 _MAX_GROUP_SIZE = 256
 _COMPILED_GROUP_SIZE = 5
 _MAX_STEP_RATIO = 2
