@@ -56,8 +56,10 @@ def main(rounds: int, path: str, model_path: str) -> None:
     users, start = len(archive["y"]), setting.load_model(torch.from_numpy(archive["start"]))
 
     def serve(grid: Grid, context: Context) -> None:
-        fraction = int(archive["cohort"]) / users
-        strategy = FedAvg(fraction_train=fraction, fraction_evaluate=0.0, min_available_nodes=users)
+        cohort = int(archive["cohort"])  # a fraction alone would apply to the nodes that have registered so far
+        strategy = FedAvg(
+            fraction_train=cohort / users, fraction_evaluate=0.0, min_train_nodes=cohort, min_available_nodes=users
+        )
         strategy.start(grid, ArrayRecord(start.state_dict()), num_rounds=rounds)
 
     server.main()(serve)
