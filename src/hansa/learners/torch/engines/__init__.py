@@ -1,1 +1,1 @@
-"""Training engines of the PyTorch learner: sequential, vectorized over clients, and DP-SGD."""
+"""Training engines of the PyTorch learner: sequential, batched over clients, and DP-SGD."""

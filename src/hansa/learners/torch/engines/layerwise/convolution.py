@@ -55,9 +55,11 @@ class Convolution:
                 input_grads = self._differentiate(grad, x, weight[0], (True, False))[:1]
             return _concatenate(input_grads) if needs_input_grad else None, torch.stack(weight_grads).contiguous()
 
-        biases = [None] * len(weight) if bias is None else bias.unbind()
-        blocks = zip(x.chunk(len(weight)), weight, biases, strict=True)
-        return _concatenate([F.conv2d(*block, self.stride, self.padding, self.dilation) for block in blocks]), backward
+        outputs = [
+            F.conv2d(images, weight[p], None if bias is None else bias[p], self.stride, self.padding, self.dilation)
+            for p, images in enumerate(x.chunk(len(weight)))
+        ]
+        return _concatenate(outputs), backward
 
     def _differentiate(
         self, grad: torch.Tensor, x: torch.Tensor, weight: torch.Tensor, needs: tuple[bool, bool]

@@ -201,7 +201,7 @@ def _translate(node: fx.Node, root: nn.Module, offsets: Mapping[str, int]) -> _I
 
 
 def _translate_module(name: str, module: nn.Module, offsets: Mapping[str, int]) -> Slot | nn.Module:
-    module = copy.deepcopy(module)  # the original changes its mode and its values between calls
+    module = copy.deepcopy(module, {id(p): p for p in module.parameters()})  # the original changes its mode
     settings, kind = vars(module), type(module)
     if kind in _DROPOUT_LAYERS and module.training and 0 < settings["p"] < 1:
         return Dropout(settings["p"], _DROPOUT_LAYERS[kind])

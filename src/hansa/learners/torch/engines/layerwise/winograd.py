@@ -57,12 +57,14 @@ def backward(
     image_bytes = _PRODUCTS * _count_tiles(grad.shape[2]) * _count_tiles(grad.shape[3]) * outputs * x.itemsize
     block_images = max(1, _BLOCK_BYTES // image_bytes)
     block_parties = max(1, block_images // examples)
-    input_grads, weight_grads, u = [], [], None
+    input_grads, weight_grads = [], []
+    u: torch.Tensor | None = None
     for first in range(0, parties, block_parties):
         count = min(block_parties, parties - first)
         if needs_input and (u is None or len(weight) > 1):
             u = (g @ weight[first : first + count].reshape(-1, _KERNEL**2).T).view(-1, outputs, channels)
-        rows, du = slice(first * examples, (first + count) * examples), None
+        rows = slice(first * examples, (first + count) * examples)
+        du: torch.Tensor | None = None
         blocks = -(-count * examples // block_images)
         for grads, images in zip(grad[rows].chunk(blocks), x[rows].chunk(blocks), strict=True):
             input_grad, part = _backward_block(grads, images, u, padding, count)
