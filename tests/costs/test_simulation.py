@@ -62,14 +62,14 @@ def measure_client(learner, aggregation, **settings):
 
 def test_a_client_of_a_vectorized_round():
     cost = measure_client(NoOp(), hs.mean())
-    check_budget(cost.calls, 26)
-    check_budget(cost.allocations, 75)
+    check_budget(cost.calls, 21)
+    check_budget(cost.allocations, 63)
 
 
 def test_a_client_under_central_dp():
     cost = measure_client(NoOp(), hs.clip(1.0) | hs.mean("uniform") | hs.aggregation.gaussian(1.0))
-    check_budget(cost.calls, 49)
-    check_budget(cost.allocations, 108)
+    check_budget(cost.calls, 44)
+    check_budget(cost.allocations, 100)
 
 
 def test_a_client_with_its_own_coroutine(monkeypatch):
@@ -84,7 +84,7 @@ def test_a_client_of_the_pytorch_logistic_model():
     learner = hs.learners.Torch(model=lambda: torch.nn.Linear(64, 10), optimizer=hs.SGD(0.05), batch_size=10, epochs=1)
     cost = measure_client(learner, hs.mean())
     check_budget(cost.calls, 35)
-    check_budget(cost.allocations, 110)
+    check_budget(cost.allocations, 98)
 
 
 def test_the_simulator_copies_no_update():

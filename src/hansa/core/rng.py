@@ -111,8 +111,7 @@ def permutations(keys: Sequence[Key], size: int, epoch: int = 0) -> npt.NDArray[
     halves = np.frombuffer(b"".join([key.digest[:_PUBLIC_BYTES] for key in keys]), dtype="<u8").reshape(-1, 2)
     start = halves[:, :1] ^ _mix(halves[:, 1:] + np.uint64(epoch * int(_GOLDEN) % 2**64))
     draws = _mix(start + np.arange(1, size + 1, dtype=np.uint64) * _GOLDEN)
-    # SplitMix64 is a bijection, so a row has no ties and both sorts agree; the stable one is faster on short rows.
-    return np.argsort(draws, axis=1, kind="stable" if size <= 32 else "quicksort")
+    return np.argsort(draws, axis=1)  # SplitMix64 is a bijection, so a row has no ties and every sort gives this order
 
 
 def _mix(x: npt.NDArray[np.uint64]) -> npt.NDArray[np.uint64]:
