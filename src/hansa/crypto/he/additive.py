@@ -19,7 +19,7 @@ Encryption indexes tables with secret digits, so a process on the same CPU may l
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, Final, Literal, NoReturn, TypeAlias, final
@@ -32,6 +32,9 @@ from hansa.crypto.he.modular_arithmetic import (
     ONE,
     FixedBaseTable,
     byte_length,
+    check_layout,
+    compute_residues,
+    estimate_seconds,
     inverse,
     is_coprime,
     multiply_by_bucket,
@@ -40,6 +43,7 @@ from hansa.crypto.he.modular_arithmetic import (
     read_residues,
     write_residues,
 )
+from hansa.crypto.parallel import compute_in_forks
 from hansa.errors import ConfigError, MessageError
 
 Level: TypeAlias = Literal["112-bit", "128-bit", "toy"]
@@ -119,8 +123,16 @@ class PublicKey(ABC):
             buckets: each row's bucket in each column, integers of shape (rows, columns); -1 excludes the row there.
             count: the number of buckets per column.
         """
-        cs = read_residues(ciphertexts, self.modulus)
-        return write_residues(bucket_products(cs, buckets.T, count, self.modulus), self.modulus)
+        modulus, width, columns = self.modulus, self.width, buckets.T
+        check_layout(ciphertexts, modulus)
+        seconds = estimate_seconds(np.count_nonzero(columns >= 0) / 2, modulus)
+        # Each core takes adjacent columns: related features, which share the most work, tend to be neighbours.
+
+        def compute(part: slice) -> Array:
+            products = bucket_products(read_residues(ciphertexts, modulus), columns[part], count, modulus)
+            return write_residues(products, modulus).reshape(len(columns[part]), count * width)
+
+        return compute_in_forks(compute, len(columns), count * width, seconds).reshape(-1, width)
 
     def products(self, matrix: Array, ciphertexts: Array) -> Array:
         """Return ciphertexts of ``matrix @ m``, for an integer matrix of shape (rows, len(ciphertexts)).
@@ -145,13 +157,15 @@ class PublicKey(ABC):
     def pack(self, ciphertexts: Array, bits: int, together: int) -> Array:
         """Pack every ``together`` ciphertexts into one, in slots of ``bits``; :meth:`Packing.split` unpacks them."""
         modulus, cs = self.modulus, read_residues(ciphertexts, self.modulus)
-        shift, packed = 1 << bits, []
-        for start in range(0, len(cs), together):
+
+        def pack_one(index: int) -> int:
             total = ONE
-            for c in reversed(cs[start : start + together]):
-                total = power(total, shift, modulus) * c % modulus
-            packed.append(total)
-        return write_residues(packed, modulus)
+            for c in reversed(cs[index * together : (index + 1) * together]):
+                total = power(total, 1 << bits, modulus) * c % modulus
+            return total
+
+        count = -(-len(cs) // together)
+        return compute_residues(lambda rows: map(pack_one, range(count)[rows]), count, modulus, bits * (together - 1))
 
 
 class FixedBasePublicKey(PublicKey):
@@ -172,9 +186,11 @@ class FixedBasePublicKey(PublicKey):
         one factor is easier than the security level. So the new exponents are 64 bits longer than the order of the
         base, which hides the old ones statistically.
         """
-        cs = read_residues(ciphertexts, self.modulus)
-        exponents = self._randomizer_table.random(len(cs), self.order_bits + 64, coins)
-        return write_residues(self._randomizer_table.times(cs, exponents), self.modulus)
+        cs, table = read_residues(ciphertexts, self.modulus), self._randomizer_table
+        exponents = table.random(len(cs), self.order_bits + 64, coins)
+        windows = exponents.shape[1]
+        table.prepare(windows)
+        return compute_residues(lambda rows: table.times(cs[rows], exponents[rows]), len(cs), self.modulus, windows)
 
     @cached_property
     def _randomizer_table(self) -> FixedBaseTable:
@@ -310,6 +326,20 @@ def check_plaintexts(plaintexts: Sequence[int], plaintext_bits: int) -> None:
         raise ConfigError(
             f"plaintext too large: a value has {max_abs.bit_length()} bits, but the key holds {plaintext_bits}, sign included"
         )
+
+
+def add_plaintexts(key: PublicKey, ciphertexts: Array, numbers: Sequence[int], add: Callable[[int, int], int]) -> Array:
+    """Validate the arguments of :meth:`SecretKey.plus`, and return ``add(c, m)`` for each ciphertext and plaintext."""
+    check_plaintexts(numbers, key.plaintext_bits)
+    check_layout(ciphertexts, key.modulus)
+    if len(ciphertexts) != len(numbers):
+        raise ValueError(f"{len(numbers)} plaintexts for {len(ciphertexts)} ciphertexts")
+    return compute_residues(
+        lambda rows: map(add, read_residues(ciphertexts[rows], key.modulus), numbers[rows]),
+        len(numbers),
+        key.modulus,
+        1,
+    )
 
 
 def check_range(plaintexts: list[int], bits: int) -> list[int]:

@@ -3,16 +3,40 @@
 A modular multiplication takes over a microsecond, so their number determines the running time. Rows that fall into the
 same buckets in several columns (a joint bucket) are multiplied once, and the product is then used in each column. Two
 columns of 32 buckets have 1,024 joint buckets, so 10,000 rows cost little more for both columns than for one.
+Groups of columns are merged in the same way, so that the products flow down a binary tree from the rows to the columns.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+import heapq
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final
 
 import numpy as np
 
 from hansa.core.tensor import Array
-from hansa.crypto.he.modular_arithmetic import multiply_by_bucket
+from hansa.crypto.he.modular_arithmetic import ONE, multiply_by_bucket
+
+_MIN_SAVING: Final = 0.05
+"""The multiplications per row that a merge must save, to pay for its pass over the joint buckets."""
+
+
+@dataclass(frozen=True, eq=False)
+class _Group:
+    """One column, or two merged groups.
+
+    Args:
+        buckets: each row's joint bucket, or -1 if it is in no bucket of any column; shape (rows,).
+        count: the number of joint buckets.
+        column: the index of the first column.
+        children: the two groups, each with the bucket in it of every joint bucket; empty for one column.
+    """
+
+    buckets: Array
+    count: int
+    column: int
+    children: tuple[tuple[_Group, Array], ...] = ()
 
 
 def bucket_products(ciphertexts: Sequence[int], columns: Array, count: int, modulus: int) -> list[int]:
@@ -24,36 +48,44 @@ def bucket_products(ciphertexts: Sequence[int], columns: Array, count: int, modu
         count: the number of buckets per column.
         modulus: the ciphertext modulus.
     """
-    products: list[int] = []
-    for group, joint in _group_columns(columns.astype(np.int64), count):
-        factors = ciphertexts
-        if len(group) > 1:
-            included = np.flatnonzero(joint >= 0)
-            representatives = np.zeros(joint.max(initial=-1) + 1, np.intp)
-            representatives[joint[included]] = included  # one row per joint bucket
-            group, factors = (
-                group[:, representatives],
-                multiply_by_bucket(ciphertexts, joint, len(representatives), modulus),
-            )
-        for column in group:
-            products += multiply_by_bucket(factors, column, count, modulus)
+    products = [ONE] * (len(columns) * count)
+
+    def descend(group: _Group, factors: Sequence[int], buckets: Array) -> None:
+        group_products = multiply_by_bucket(factors, buckets, group.count, modulus)
+        for child, child_buckets in group.children:
+            descend(child, group_products, child_buckets)
+        if not group.children:
+            products[group.column * count : group.column * count + group.count] = group_products
+
+    for root in _merge_columns(columns.astype(np.int64)):
+        descend(root, ciphertexts, root.buckets)
     return products
 
 
-def _group_columns(columns: Array, count: int) -> Iterator[tuple[Array, Array]]:
-    """Yield groups of adjacent columns, each with every row's joint bucket, or -1 for a row that is in no bucket.
+def _merge_columns(columns: Array) -> list[_Group]:
+    """Merge the two groups with the fewest non-empty buckets for as long as that saves work; return the roots."""
+    groups = [_Group(buckets, int(buckets.max(initial=-1)) + 1, index) for index, buckets in enumerate(columns)]
+    heap = [(int(np.count_nonzero(np.bincount(group.buckets + 1)[1:])), group.column, group) for group in groups]
+    heapq.heapify(heap)
+    roots = []
+    while heap:
+        _, _, first = heapq.heappop(heap)
+        merged = _merge(first, heap[0][2]) if heap else None
+        if merged is None:
+            roots.append(first)
+        else:
+            heapq.heapreplace(heap, (merged.count, merged.column, merged))
+    return roots
 
-    A column joins a group if that saves at least half of its multiplications; a joint bucket costs one per column.
-    """
-    start, rows = 0, columns.shape[1]
-    while start < len(columns):
-        end, joint, cost = start + 1, columns[start], 0
-        while end < len(columns):
-            pairs, merged = np.unique((joint + 1) * (count + 1) + columns[end] + 1, return_inverse=True)
-            excluded = int((pairs[:1] == 0).sum())
-            new_cost = (end - start + 1) * (len(pairs) - excluded)
-            if new_cost - cost > rows / 2:
-                break
-            end, joint, cost = end + 1, merged - excluded, new_cost
-        yield columns[start:end], joint
-        start = end
+
+def _merge(first: _Group, second: _Group) -> _Group | None:
+    """Return the merged group, or None if it saves too little."""
+    base = second.count + 1
+    pairs, joint = np.unique((first.buckets + 1) * base + second.buckets + 1, return_inverse=True)
+    if len(pairs) and pairs[0] == 0:  # the rows that are in no bucket
+        pairs, joint = pairs[1:], joint - 1
+    children = (first, pairs // base - 1), (second, pairs % base - 1)
+    # The first factor of a joint bucket is free.
+    saving = sum(np.count_nonzero(child.buckets >= 0) - np.count_nonzero(buckets >= 0) for child, buckets in children)
+    saving -= np.count_nonzero(joint >= 0) - len(pairs)
+    return _Group(joint, len(pairs), first.column, children) if saving > _MIN_SAVING * len(joint) else None

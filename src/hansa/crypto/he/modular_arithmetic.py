@@ -7,19 +7,23 @@ Reference: Brickell, Gordon, McCurley and Wilson, "Fast Exponentiation with Prec
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import cache
-from typing import Any, Final, final
+from itertools import chain, repeat
+from typing import Final, final
 
 import numpy as np
-from gmpy2 import f_divmod, gcd, invert, is_prime, mpz, powmod, powmod_base_list, powmod_sec, xmpz
+from gmpy2 import f_divmod, gcd, invert, is_prime, mpz, powmod, powmod_sec
 
 from hansa.core.tensor import Array
+from hansa.crypto.parallel import compute_in_forks
 from hansa.crypto.primitives.prg import keystream, subkey
 from hansa.errors import MessageError
 
 ONE: Final[int] = mpz(1)
 _SIEVE_LENGTH: Final = 1 << 16
+_BLOCK_ROWS: Final = 256
+"""The rows that :func:`compute_residues` processes at a time, so that their integers stay in the CPU cache."""
 
 
 def to_mpz(number: int) -> int:
@@ -30,11 +34,6 @@ def to_mpz(number: int) -> int:
 def power(base: int, exponent: int, modulus: int) -> int:
     """Return ``base ** exponent`` modulo ``modulus``."""
     return powmod(base, exponent, modulus)
-
-
-def power_each(bases: Sequence[int], exponent: int, modulus: int) -> list[int]:
-    """Raise each base to the same public exponent, without holding the GIL."""
-    return powmod_base_list(bases, exponent, modulus)
 
 
 def constant_time_power(base: int, exponent: int, modulus: int) -> int:
@@ -59,9 +58,13 @@ def sample_bits(secret: bytes, label: str, bits: int) -> int:
 
 def sample_below(secret: bytes, count: int, bound: int) -> list[int]:
     """Derive ``count`` integers below ``bound`` from a 32-byte seed, within statistical distance 2^-64 of uniform."""
+    return [number % bound for number in read_integers(sample_wide(secret, count, bound))]
+
+
+def sample_wide(secret: bytes, count: int, bound: int) -> Array:
+    """Return the integers of :func:`sample_below` before their reduction modulo ``bound``, as a byte matrix."""
     width = byte_length(bound) + 8
-    data = keystream(secret, width * count)
-    return [mpz.from_bytes(data[start : start + width], "little") % bound for start in range(0, len(data), width)]
+    return np.frombuffer(keystream(secret, width * count), np.uint8).reshape(count, width)
 
 
 def derive_prime(secret: bytes, label: str, bits: int, other: int = 3) -> int:
@@ -134,16 +137,30 @@ def read_residues(rows: Array, modulus: int) -> list[int]:
     Raises:
         MessageError: the dtype or shape is wrong, or an integer is 0 or not below ``modulus``.
     """
+    check_layout(rows, modulus)
+    values = read_integers(rows)
+    if values and not 0 < min(values) <= max(values) < modulus:
+        raise MessageError("invalid ciphertext: zero, or not below the key's modulus")
+    return values
+
+
+def check_layout(rows: Array, modulus: int) -> None:
+    """Check that ``rows`` is a byte matrix of the width of ``modulus``.
+
+    Raises:
+        MessageError: the dtype or shape is wrong.
+    """
     width = byte_length(modulus)
     if rows.dtype != np.uint8 or rows.ndim != 2 or rows.shape[1] != width:
         raise MessageError(
             f"malformed ciphertexts: expected uint8 of shape (n, {width}), got {rows.dtype} {rows.shape}"
         )
-    data, read = rows.tobytes(), mpz.from_bytes
-    values = [read(data[start : start + width], "little") for start in range(0, len(data), width)]
-    if values and not 0 < min(values) <= max(values) < modulus:
-        raise MessageError("invalid ciphertext: zero, or not below the key's modulus")
-    return values
+
+
+def read_integers(rows: Array) -> list[int]:
+    """Parse each row of a matrix as one little-endian integer, without validation."""
+    strings = np.ascontiguousarray(rows).view(f"V{rows.shape[1] * rows.itemsize}")[:, 0].tolist()
+    return [*map(mpz.from_bytes, strings, repeat("little"))]
 
 
 def write_residues(residues: Iterable[int], modulus: int) -> Array:
@@ -151,6 +168,29 @@ def write_residues(residues: Iterable[int], modulus: int) -> Array:
     width = byte_length(modulus)
     data = b"".join([residue.to_bytes(width, "little") for residue in residues])
     return np.frombuffer(data, np.uint8).reshape(-1, width)
+
+
+def compute_residues(function: Callable[[slice], Iterable[int]], count: int, modulus: int, cost: float) -> Array:
+    """Return ``write_residues(function(slice(0, count)), modulus)``, computed in blocks and on all cores.
+
+    Args:
+        function: returns one integer per index of its slice; pure, as :func:`~hansa.crypto.parallel.compute_in_forks` needs.
+        count: the number of integers.
+        modulus: a bound on them.
+        cost: the work per integer, in multiplications modulo ``modulus``.
+    """
+
+    def compute(rows: slice) -> Array:
+        starts = range(rows.start, rows.stop, _BLOCK_ROWS)
+        blocks = (function(slice(start, min(start + _BLOCK_ROWS, rows.stop))) for start in starts)
+        return write_residues(chain.from_iterable(blocks), modulus)
+
+    return compute_in_forks(compute, count, byte_length(modulus), estimate_seconds(count * cost, modulus))
+
+
+def estimate_seconds(multiplications: float, modulus: int) -> float:
+    """Estimate the CPU time of modular multiplications, to decide how many cores they are worth."""
+    return multiplications * 2.5e-6 * (modulus.bit_length() / 2048) ** 2
 
 
 def byte_length(modulus: int) -> int:
@@ -189,6 +229,10 @@ class FixedBaseTable:
             results = [product * table[digit] % modulus for product, digit in zip(results, digits, strict=True)]
         return results
 
+    def prepare(self, windows: int) -> None:
+        """Build the tables of the first ``windows`` windows now, so that forked processes inherit them."""
+        self._table(windows - 1)
+
     def _table(self, window: int) -> list[int]:
         while len(self._tables) <= window:
             table = [ONE]
@@ -205,9 +249,14 @@ class FixedBaseTable:
 
     def random(self, count: int, bits: int, coins: bytes) -> Array:
         """Derive the digits of ``count`` random exponents of at least ``bits`` bits from 32 secret bytes."""
-        shape = (count, -(-bits // self.digit))
-        digits: Array = np.frombuffer(keystream(coins, 2 * shape[0] * shape[1]), "<u2") & ((1 << self.digit) - 1)
-        return digits.reshape(shape)
+        return sample_digits(coins, count, bits, self.digit)
+
+
+def sample_digits(coins: bytes, count: int, bits: int, digit: int) -> Array:
+    """Derive ``count`` random exponents of at least ``bits`` bits from 32 secret bytes, as rows of ``digit``-bit digits."""
+    shape = (count, -(-bits // digit))
+    digits: Array = np.frombuffer(keystream(coins, 2 * shape[0] * shape[1]), "<u2") & ((1 << digit) - 1)
+    return digits.reshape(shape)
 
 
 @final
@@ -215,9 +264,9 @@ class PrimeSquareTable:
     """Fixed-base exponentiation modulo p^2 for a prime p, faster than :class:`FixedBaseTable`.
 
     Each power is represented as a (1 + b p) with a, b < p. Under multiplication the b add, so only the half-width a are
-    multiplied.
+    multiplied. The tables are byte matrices, which unlike reference-counted integers are not copied after a fork.
 
-    >>> powers = PrimeSquareTable(to_mpz(5), to_mpz(11), 2)
+    >>> powers = PrimeSquareTable(to_mpz(5), to_mpz(11), 2, windows=2)
     >>> [int(number) for number in powers.times(np.array([[3, 0], [1, 2]]))] == [5**3 % 121, 5**9 % 121]
     True
 
@@ -225,51 +274,56 @@ class PrimeSquareTable:
         base: an integer not divisible by p.
         prime: p.
         digit: the window width, as for :class:`FixedBaseTable`.
+        windows: the number of digits of an exponent.
     """
 
-    __slots__ = ("_prime", "_tables", "_window_base", "digit")
+    __slots__ = ("_a", "_b", "_prime", "digit")
 
-    def __init__(self, base: int, prime: int, digit: int) -> None:
-        high, low = divmod(base, prime)
-        low_inverse = inverse(low, prime)
+    def __init__(self, base: int, prime: int, digit: int, windows: int) -> None:
         self._prime, self.digit = prime, digit
-        self._window_base = low, high * low_inverse % prime, low_inverse
-        self._tables: list[tuple[list[int], list[int]]] = []
+        width = 4 * -(-byte_length(prime) // 4)  # whole 32-bit limbs
+
+        def build(rows: slice) -> Array:
+            bases = [power(base, 1 << (digit * window), prime * prime) for window in range(windows)[rows]]
+            tables = [write_residues(self._list_powers(start), (1 << 8 * width) - 1).ravel() for start in bases]
+            return np.stack(tables)
+
+        seconds = estimate_seconds(4 * windows << digit, prime)
+        entries = compute_in_forks(build, windows, 2 * width << digit, seconds).reshape(-1, 2, width)
+        self._a = entries[:, 0, ::-1].copy().view(f"V{width}")[:, 0]  # big-endian, the default of from_bytes
+        self._b = entries[:, 1].copy().view("<u4")
 
     def times(self, exponents: Array) -> list[int]:
         """Return ``base ** e`` for each exponent e, given as a row of digits as in :meth:`FixedBaseTable.times`."""
         prime, square = self._prime, self._prime * self._prime
-        a_products: list[Any] = [xmpz(1) for _ in exponents]  # mutable, to avoid allocations
-        b_sums: list[Any] = [xmpz(0) for _ in exponents]
-        digits = exponents.T.tolist()
-        tables = [self._table(window) for window in range(len(digits))]
-        if len(digits) % 2:
-            digits.append([0] * len(exponents))
-            tables.append(([ONE], [ONE - ONE]))
-        for window in range(0, len(digits), 2):
-            (a0, b0), (a1, b1) = tables[window : window + 2]
-            for a_product, b_sum, d0, d1 in zip(a_products, b_sums, digits[window], digits[window + 1], strict=True):
-                a_product *= a0[d0] * a1[d1]  # two half-width factors need only one reduction
-                a_product %= square
-                b_sum += b0[d0]
-                b_sum += b1[d1]
-        return [mpz((a + a % prime * b % prime * prime) % square) for a, b in zip(a_products, b_sums, strict=True)]
+        indices = exponents.T + (np.arange(exponents.shape[1])[:, None] << self.digit)
+        factors: list[Iterable[int]] = [map(mpz.from_bytes, strings) for strings in self._a.take(indices).tolist()]
+        products = factors.pop()
+        while len(factors) >= 3:  # three half-width factors share one reduction
+            triples = zip(products, factors.pop(), factors.pop(), factors.pop(), strict=True)
+            products = [a0 * a1 * a2 * a % square for a, a0, a1, a2 in triples]
+        for column in factors:
+            products = [a * a0 % square for a, a0 in zip(products, column, strict=True)]
+        limbs = self._b.take(indices, axis=0).sum(axis=0, dtype=np.uint64)
+        lows, carries = read_integers(limbs.astype("<u4")), read_integers((limbs >> np.uint64(32)).astype("<u4"))
+        return [
+            (a + a * (low + (carry << 32)) % prime * prime) % square
+            for a, low, carry in zip(products, lows, carries, strict=True)
+        ]
 
-    def _table(self, window: int) -> tuple[list[int], list[int]]:
-        prime = self._prime
-        while len(self._tables) <= window:
-            base_a, base_b, base_a_inverse = self._window_base
-            a, b, a_inverse = ONE, ONE - ONE, ONE
-            table = [a], [b]
-            for _ in range(1 << self.digit):
-                carry, a = f_divmod(a * base_a, prime)
-                a_inverse = a_inverse * base_a_inverse % prime
-                b = (b + base_b + carry * a_inverse) % prime
-                table[0].append(a)
-                table[1].append(b)
-            self._window_base = table[0].pop(), table[1].pop(), a_inverse
-            self._tables.append(table)
-        return self._tables[window]
+    def _list_powers(self, base: int) -> list[int]:
+        """Return a and b of ``base ** d`` for each digit d, interleaved."""
+        prime, entries = self._prime, []
+        high, base_a = divmod(base, prime)
+        base_a_inverse = inverse(base_a, prime)
+        base_b = high * base_a_inverse % prime
+        a, b, a_inverse = ONE, ONE - ONE, ONE
+        for _ in range(1 << self.digit):
+            entries += [a, b]
+            carry, a = f_divmod(a * base_a, prime)
+            a_inverse = a_inverse * base_a_inverse % prime
+            b = (b + base_b + carry * a_inverse) % prime
+        return entries
 
 
 def product(factors: Iterable[int], modulus: int) -> int:
@@ -292,7 +346,8 @@ def multiply_by_bucket(factors: Sequence[int], buckets: Array, count: int, modul
     >>> [int(number) for number in multiply_by_bucket([to_mpz(3), to_mpz(5), to_mpz(4)], np.array([1, -1, 1]), 3, 7)]
     [1, 5, 1]
     """
-    products = [ONE] * (count + 1)  # the extra entry absorbs bucket -1
+    products = [ONE] * count
     for bucket, factor in zip(buckets.tolist(), factors, strict=True):
-        products[bucket] = products[bucket] * factor % modulus
-    return products[:-1]
+        if bucket >= 0:
+            products[bucket] = products[bucket] * factor % modulus
+    return products

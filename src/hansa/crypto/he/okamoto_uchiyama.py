@@ -34,12 +34,14 @@ from hansa.crypto.he.additive import (
     FixedBasePublicKey,
     Level,
     SecretKey,
+    add_plaintexts,
     check_plaintexts,
     check_range,
 )
 from hansa.crypto.he.modular_arithmetic import (
     FixedBaseTable,
     PrimeSquareTable,
+    compute_residues,
     constant_time_power,
     derive_prime,
     derive_prime_with_subgroup,
@@ -48,9 +50,11 @@ from hansa.crypto.he.modular_arithmetic import (
     inverse,
     is_coprime,
     power,
+    read_integers,
     read_residues,
-    sample_below,
     sample_bits,
+    sample_digits,
+    sample_wide,
     to_bytes,
     to_mpz,
     write_residues,
@@ -60,6 +64,9 @@ from hansa.errors import MessageError
 
 _WINDOW_BITS: Final[Mapping[Level, int]] = {"112-bit": 12, "128-bit": 12, "toy": 6}
 """The window width of the fixed-base tables: about 25 MB for a 2048-bit key. Toy keys would not amortize large ones."""
+_BULK_ROWS: Final = 8192
+_BULK_WINDOW_BITS: Final = 14
+"""The owner's window width from :data:`_BULK_ROWS` encryptions on: 46 MB of tables for a 2048-bit key."""
 
 
 @final
@@ -124,35 +131,43 @@ class OkamotoUchiyamaSecretKey(SecretKey):
         self.public: OkamotoUchiyamaPublicKey = OkamotoUchiyamaPublicKey(n, g, h, level)
         logarithm = self._logarithm(g)
         self._factor = inverse(logarithm, p)
-        self._masks = PrimeSquareTable(h, self._p, _WINDOW_BITS[level])
-        self._q, self._inverse = to_mpz(q), inverse(q, self._square)
+        self._level, self._tables = level, dict[int, PrimeSquareTable]()
+        self._q, self._inverse = to_mpz(q), inverse(self._square, q)
         # 1 + unit * p * q equals g times a power of h modulo p^2, and 1 modulo q.
         self._unit = logarithm * inverse(t * q, p) % p
 
     def zeros(self, count: int, coins: bytes) -> Array:
         """Return fresh encryptions of 0."""
-        square, q, q_inverse, ciphertexts = self._square, self._q, self._inverse, []
-        masks = self._masks.times(self.public.exponents(count, subkey(coins, "p")))
-        for mod_p2, root in zip(masks, sample_below(subkey(coins, "q"), count, q), strict=True):
-            mod_q = root * root % q
-            ciphertexts.append(mod_q + (mod_p2 - mod_q) * q_inverse % square * q)
-        return write_residues(ciphertexts, self.public.modulus)
+        square, q, square_inverse, digit = self._square, self._q, self._inverse, _WINDOW_BITS[self._level]
+        if count >= _BULK_ROWS:
+            # Other windows give other exponents, and two ciphertexts that agree only modulo q would reveal q.
+            digit, coins = _BULK_WINDOW_BITS, subkey(coins, "bulk")
+        exponents = sample_digits(subkey(coins, "p"), count, EXPONENT_BITS[self._level], digit)
+        roots, windows = sample_wide(subkey(coins, "q"), count, q), exponents.shape[1]
+        if digit not in self._tables:
+            self._tables[digit] = PrimeSquareTable(self.public.h, self._p, digit, windows)
+        table = self._tables[digit]
+
+        def encrypt(rows: slice) -> list[int]:
+            pairs = zip(table.times(exponents[rows]), read_integers(roots[rows]), strict=True)
+            return [mod_p2 + (root * root - mod_p2) * square_inverse % q * square for mod_p2, root in pairs]
+
+        return compute_residues(encrypt, count, self.public.modulus, windows / 2)
 
     def plus(self, ciphertexts: Array, numbers: Sequence[int]) -> Array:
         """Add a plaintext to each ciphertext homomorphically."""
-        check_plaintexts(numbers, self.public.plaintext_bits)
         p, unit, pq, n = self._p, self._unit, self._p * self._q, self.public.modulus
-        pairs = zip(read_residues(ciphertexts, n), numbers, strict=True)
         # Since p * (p * q) = n, the product c * (1 + u * p * q) depends only on c mod p in its second term.
-        return write_residues([(c + c % p * (unit * m % p) % p * pq) % n for c, m in pairs], n)
+        return add_plaintexts(self.public, ciphertexts, numbers, lambda c, m: (c + c % p * (unit * m) % p * pq) % n)
 
     def decrypt(self, ciphertexts: Array, bits: int) -> list[int]:
-        p, half, plaintexts = self._p, self._p >> 1, []
+        p, half = self._p, self._p >> 1
         # Only c mod p^2 matters. 0.2.0 derived another q from the same seed, so its ciphertexts may exceed this n.
-        for c in read_residues(ciphertexts, (1 << 8 * self.public.width) - 1):
-            m = self._logarithm(c) * self._factor % p
-            plaintexts.append(m - p if m > half else m)
-        return check_range(plaintexts, bits)
+        cs = read_residues(ciphertexts, (1 << 8 * self.public.width) - 1)
+        residues = compute_residues(
+            lambda rows: [self._logarithm(c) * self._factor % p for c in cs[rows]], len(cs), p, 5 * self._t.bit_length()
+        )
+        return check_range([m - p if m > half else m for m in read_integers(residues)], bits)
 
     def _logarithm(self, c: int) -> int:
         quotient, remainder = divmod(constant_time_power(c, self._t, self._square) - 1, self._p)

@@ -36,25 +36,26 @@ from hansa.crypto.he.additive import (
     Level,
     PublicKey,
     SecretKey,
+    add_plaintexts,
     check_plaintexts,
     check_range,
 )
 from hansa.crypto.he.modular_arithmetic import (
     FixedBaseTable,
     PrimeSquareTable,
+    compute_residues,
     constant_time_power,
     derive_prime,
     from_bytes,
     inverse,
     is_coprime,
     power,
-    power_each,
+    read_integers,
     read_residues,
     sample_below,
     sample_bits,
     to_bytes,
     to_mpz,
-    write_residues,
 )
 from hansa.errors import MessageError
 
@@ -82,8 +83,13 @@ class TextbookPublicKey(PublicKey):
     def encrypt(self, numbers: Sequence[int], coins: bytes) -> Array:
         check_plaintexts(numbers, self.plaintext_bits)
         n, modulus = self.n, self.modulus
-        randomizers = power_each(sample_below(coins, len(numbers), n), n, modulus)
-        return write_residues([(1 + n * m) * r % modulus for m, r in zip(numbers, randomizers, strict=True)], modulus)
+        roots = sample_below(coins, len(numbers), n)
+
+        def encrypt(rows: slice) -> list[int]:
+            pairs = zip(numbers[rows], roots[rows], strict=True)
+            return [(1 + n * m) * power(r, n, modulus) % modulus for m, r in pairs]
+
+        return compute_residues(encrypt, len(numbers), modulus, n.bit_length())
 
     def hide(self, ciphertexts: Array, coins: bytes) -> Array:
         """Multiply by a uniform n-th residue, which makes the result independent of the old randomizer."""
@@ -114,8 +120,13 @@ class PaillierPublicKey(FixedBasePublicKey):
 
     def encrypt(self, numbers: Sequence[int], coins: bytes) -> Array:
         check_plaintexts(numbers, self.plaintext_bits)
-        g_powers = ((1 + self.n * m) % self.modulus for m in numbers)
-        return write_residues(self._powers.times(g_powers, self.exponents(len(numbers), coins)), self.modulus)
+        exponents = self.exponents(len(numbers), coins)
+        self._powers.prepare(exponents.shape[1])
+
+        def encrypt(rows: slice) -> list[int]:
+            return self._powers.times(((1 + self.n * m) % self.modulus for m in numbers[rows]), exponents[rows])
+
+        return compute_residues(encrypt, len(numbers), self.modulus, exponents.shape[1])
 
     def exponents(self, count: int, coins: bytes) -> Array:
         """Derive the digits of ``count`` random exponents r."""
@@ -132,32 +143,30 @@ class _CRTSecretKey(SecretKey):
         self._components = (_CRTComponent(p, q), _CRTComponent(q, p))
         self._inverse, self._square_inverse = inverse(q, p), inverse(q * q, p * p)
 
-    def _combine(self, masks: Iterable[Sequence[int]]) -> Array:
+    def _combine(self, masks: Iterable[Sequence[int]]) -> list[int]:
         """Combine the randomizers modulo p^2 and those modulo q^2."""
         crt_p, crt_q = self._components
-        ciphertexts = [
+        return [
             mod_q2 + crt_q.square * ((mod_p2 - mod_q2) * self._square_inverse % crt_p.square)
             for mod_p2, mod_q2 in zip(*masks, strict=True)
         ]
-        return write_residues(ciphertexts, self.public.modulus)
 
     def plus(self, ciphertexts: Array, numbers: Sequence[int]) -> Array:
         """Add a plaintext to each ciphertext homomorphically."""
-        check_plaintexts(numbers, self.public.plaintext_bits)
         n, modulus = self.public.n, self.public.modulus
-        pairs = zip(read_residues(ciphertexts, modulus), numbers, strict=True)
         # c * (1 + n * m) = c + (c * m mod n) * n modulo n^2, which avoids a full-width product.
-        return write_residues([(c + c % n * m % n * n) % modulus for c, m in pairs], modulus)
+        return add_plaintexts(self.public, ciphertexts, numbers, lambda c, m: (c + c % n * m % n * n) % modulus)
 
     def decrypt(self, ciphertexts: Array, bits: int) -> list[int]:
         crt_p, crt_q = self._components
-        n, half = self.public.n, self.public.n >> 1
-        plaintexts = []
-        for c in read_residues(ciphertexts, self.public.modulus):
+        n, half, cs = self.public.n, self.public.n >> 1, read_residues(ciphertexts, self.public.modulus)
+
+        def decrypt_one(c: int) -> int:
             m_q = crt_q.decrypt(c)
-            m = m_q + crt_q.prime * ((crt_p.decrypt(c) - m_q) * self._inverse % crt_p.prime)
-            plaintexts.append(m - n if m > half else m)
-        return check_range(plaintexts, bits)
+            return m_q + crt_q.prime * ((crt_p.decrypt(c) - m_q) * self._inverse % crt_p.prime)
+
+        residues = compute_residues(lambda rows: map(decrypt_one, cs[rows]), len(cs), n, n.bit_length())
+        return check_range([m - n if m > half else m for m in read_integers(residues)], bits)
 
 
 @final
@@ -178,9 +187,14 @@ class TextbookSecretKey(_CRTSecretKey):
         Modulo p^2, r^n = (r^q mod p)^p, and r^q mod p is as uniform as r because q does not divide p - 1.
         """
         roots = sample_below(coins, count, self.public.n)
-        return self._combine(
-            [constant_time_power(r % crt.prime, crt.prime, crt.square) for r in roots] for crt in self._components
-        )
+
+        def encrypt(rows: slice) -> list[int]:
+            return self._combine(
+                [constant_time_power(r % crt.prime, crt.prime, crt.square) for r in roots[rows]]
+                for crt in self._components
+            )
+
+        return compute_residues(encrypt, count, self.public.modulus, self.public.n.bit_length() / 4)
 
 
 @final
@@ -197,12 +211,18 @@ class PaillierSecretKey(_CRTSecretKey):
         super().__init__(p, q)
         n = to_mpz(p) * q
         self.public: PaillierPublicKey = PaillierPublicKey(n, power(-base * base % n, n, n * n), level)
-        self._tables = [PrimeSquareTable(self.public.base, crt.prime, self.public.digit) for crt in self._components]
+        base, digit = self.public.base, self.public.digit
+        windows = -(-EXPONENT_BITS[level] // digit)
+        self._tables = [PrimeSquareTable(base, crt.prime, digit, windows) for crt in self._components]
 
     def zeros(self, count: int, coins: bytes) -> Array:
         """Return fresh encryptions of 0."""
         exponents = self.public.exponents(count, coins)
-        return self._combine(table.times(exponents) for table in self._tables)
+
+        def encrypt(rows: slice) -> list[int]:
+            return self._combine(table.times(exponents[rows]) for table in self._tables)
+
+        return compute_residues(encrypt, count, self.public.modulus, exponents.shape[1] / 3)
 
 
 @final

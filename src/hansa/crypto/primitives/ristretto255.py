@@ -27,6 +27,7 @@ from rbcl import (
 from rbcl._sodium import lib_path
 
 from hansa.core.tensor import Array
+from hansa.crypto.parallel import compute_in_threads
 from hansa.errors import MalformedMessage
 
 # rbcl loads libsodium from a temporary file that it never removes. Only Windows needs the file after loading.
@@ -58,7 +59,12 @@ def map_to_points(hashes: Array) -> Array:
     Returns: uint8 of shape (n, 32).
     """
     raw = hashes.tobytes()
-    return _stack([crypto_core_ristretto255_from_hash(raw[start : start + 64]) for start in range(0, len(raw), 64)])
+    starts = range(0, len(raw), 64)
+
+    def compute(rows: slice) -> Array:
+        return _stack([crypto_core_ristretto255_from_hash(raw[start : start + 64]) for start in starts[rows]])
+
+    return compute_in_threads(compute, len(starts), 15e-6 * len(starts))
 
 
 def multiply(scalar: bytes, elements: Array) -> Array:
@@ -75,13 +81,13 @@ def multiply(scalar: bytes, elements: Array) -> Array:
     True
     """
     raw = elements.tobytes()
+    starts = range(0, len(raw), POINT_BYTES)
+
+    def compute(rows: slice) -> Array:
+        return _stack([crypto_scalarmult_ristretto255(scalar, raw[i : i + POINT_BYTES]) for i in starts[rows]])
+
     try:
-        return _stack(
-            [
-                crypto_scalarmult_ristretto255(scalar, raw[start : start + POINT_BYTES])
-                for start in range(0, len(raw), POINT_BYTES)
-            ]
-        )
+        return compute_in_threads(compute, len(starts), 60e-6 * len(starts))
     except (RuntimeError, ValueError):
         raise MalformedMessage("invalid ristretto255 point") from None
 

@@ -79,12 +79,18 @@ class HistogramCipher:
         """
         public = public_key(self.scheme, tuple(key), self.level)
         counts = np.stack([[np.bincount(column, minlength=self.bins) for column in codes[:, rows]] for rows in leaves])
-        sent, leaf_sums = select_sent_bins(counts), list[Array]()
-        for rows, leaf_sent in zip(leaves, sent, strict=True):
-            leaf_codes = codes[:, rows].astype(np.int64)
-            leaf_codes[~np.take_along_axis(leaf_sent, leaf_codes, axis=1)] = -1
-            leaf_sums.append(public.bucket_sums(ciphertexts[rows], leaf_codes.T, self.bins)[leaf_sent.ravel()])
-        packed = public.pack(np.concatenate(leaf_sums), self.lanes.total, self._sums_per_ciphertext(public))
+        sent, rows = select_sent_bins(counts), np.concatenate(leaves)
+        # One pass serves all leaves: in each feature, the sent bins of all leaves are numbered consecutively.
+        by_column = sent.swapaxes(0, 1).reshape(len(codes), -1)
+        buckets = np.where(by_column, by_column.cumsum(axis=1, dtype=np.int32) - 1, -1).reshape(
+            len(codes), len(leaves), -1
+        )
+        row_leaves = np.repeat(np.arange(len(leaves)), [len(leaf_rows) for leaf_rows in leaves])
+        row_buckets = buckets[np.arange(len(codes))[:, None], row_leaves, codes[:, rows]]
+        n_buckets = max(1, int(buckets.max()) + 1)
+        sums = public.bucket_sums(ciphertexts[rows], row_buckets.T, n_buckets)
+        order = (buckets.swapaxes(0, 1) + n_buckets * np.arange(len(codes))[:, None])[sent]
+        packed = public.pack(sums[order], self.lanes.total, self._sums_per_ciphertext(public))
         return counts.astype(np.int32), public.hide(packed, coins)
 
     def decrypt_histograms(self, secret: bytes, counts: Array, packed: Array, totals: Array, step: Array) -> Array:

@@ -1,0 +1,166 @@
+"""Fork-join parallelism for public-key operations on independent rows. Results never depend on the number of cores.
+
+libsodium releases the GIL, so :func:`compute_in_threads` suffices for it. GMP's multiplications are too short to release
+it profitably, so :func:`compute_in_forks` uses short-lived child processes, which inherit keys and tables without
+serializing them.
+"""
+
+from __future__ import annotations
+
+import gc
+import math
+import mmap
+import os
+import select
+import signal
+import sys
+import threading
+import time
+import warnings
+from collections.abc import Callable
+from contextlib import suppress
+from itertools import pairwise
+from pathlib import Path
+from typing import Final
+
+import numpy as np
+
+from hansa.core.tensor import Array
+from hansa.errors import ConfigError
+
+CORES_VARIABLE: Final = "HANSA_CRYPTO_CORES"
+"""The environment variable that overrides the number of cores."""
+MIN_THREAD_SECONDS: Final = 0.003
+MIN_FORK_SECONDS: Final = 0.025
+"""The smallest share of work that pays for a fork and its copy-on-write page faults."""
+_GRACE_SECONDS: Final = 5.0
+_CPU_QUOTA: Final = Path("/sys/fs/cgroup/cpu.max")
+
+
+def count_cores() -> int:
+    """Return ``$HANSA_CRYPTO_CORES``, or else the cores that this process's CPU affinity and container's quota allow.
+
+    Raises:
+        ConfigError: the variable is not a positive integer.
+    """
+    if setting := os.environ.get(CORES_VARIABLE):
+        if not setting.isdecimal() or int(setting) < 1:
+            raise ConfigError(f"{CORES_VARIABLE} must be a positive integer, not {setting!r}")
+        return int(setting)
+    cores = os.cpu_count() or 1
+    if sys.platform == "linux":
+        cores = len(os.sched_getaffinity(0))
+        with suppress(OSError, ValueError):  # no cgroup v2, or the quota is "max"
+            quota, period = map(int, _CPU_QUOTA.read_text(encoding="ascii").split())
+            cores = min(cores, math.ceil(quota / period))
+    return cores
+
+
+def compute_in_threads(function: Callable[[slice], Array], count: int, seconds: float) -> Array:
+    """Return ``function(slice(0, count))``, computed in slices by one thread per core.
+
+    Args:
+        function: returns one row per index of its slice, and spends most of its time without the GIL.
+        count: the number of rows.
+        seconds: a rough estimate of the CPU time for all rows.
+    """
+    first, *others = _split_rows(count, seconds / MIN_THREAD_SECONDS)
+    results, threads = dict[int, Array](), list[threading.Thread]()
+
+    def compute(rows: slice) -> None:
+        with suppress(Exception):  # the caller repeats the slice, and raises the error in its own thread
+            results[rows.start] = function(rows)
+
+    with suppress(RuntimeError):  # a resource limit allows no more threads
+        for rows in others:
+            thread = threading.Thread(target=compute, args=(rows,), name="crypto", daemon=True)
+            thread.start()
+            threads.append(thread)
+    try:
+        head = function(first)
+    finally:
+        for thread in threads:
+            thread.join()
+    return np.concatenate(
+        [head, *(results[rows.start] if rows.start in results else function(rows) for rows in others)]
+    )
+
+
+def compute_in_forks(function: Callable[[slice], Array], count: int, width: int, seconds: float) -> Array:
+    """Return ``function(slice(0, count))``, computed in slices by one process per core on Linux.
+
+    The caller computes the first slice, and each slice whose child cannot start, fails or hangs. So it raises what
+    ``function`` raises.
+
+    Args:
+        function: returns uint8 of shape (rows of the slice, ``width``). It must be pure: what it caches in a child is
+            lost, and randomness must be drawn beforehand, since every child would draw the same.
+        count, seconds: as in :func:`compute_in_threads`.
+        width: the bytes per row.
+    """
+    first, *others = _split_rows(count, seconds / MIN_FORK_SECONDS if sys.platform == "linux" else 1)
+    if not others:
+        return function(first)
+    output = np.frombuffer(mmap.mmap(-1, count * width), np.uint8).reshape(count, width)
+    children, start = list[_Child](), time.monotonic()
+    try:
+        with suppress(OSError):  # a resource limit allows no more processes
+            for rows in others:
+                children.append(_Child(function, rows, output))
+        output[first] = function(first)
+        # A child can inherit a lock that another thread held during the fork, and would then wait forever.
+        timeout = _GRACE_SECONDS + 10 * (time.monotonic() - start)
+        finished = [child.rows for child in children if child.wait(timeout)]
+    finally:
+        for child in children:
+            child.close()
+    for rows in others:
+        if rows not in finished:
+            output[rows] = function(rows)
+    return output.copy()  # a later fork must not share the result
+
+
+def _split_rows(count: int, max_parts: float) -> list[slice]:
+    """Split ``range(count)`` evenly into at most one slice per core; there is always at least one slice."""
+    parts = min(count, int(max_parts))
+    parts = min(parts, count_cores()) if parts > 1 else 1
+    return [slice(start, stop) for start, stop in pairwise(count * part // parts for part in range(parts + 1))]
+
+
+class _Child:
+    """A forked process that writes ``function(rows)`` into the shared ``output``, and reports success through a pipe."""
+
+    def __init__(self, function: Callable[[slice], Array], rows: slice, output: Array) -> None:
+        self.rows, self._exiting = rows, False
+        self._pipe, child_end = os.pipe()
+        try:
+            with warnings.catch_warnings():
+                warnings.simplefilter("ignore")  # Python and JAX warn of the deadlock that the timeout handles
+                self._pid = os.fork()
+                if not self._pid:
+                    try:
+                        gc.disable()  # never finalize the parent's garbage
+                        output[rows] = function(rows)
+                        os.write(child_end, b"1")
+                    finally:
+                        os._exit(0)
+        except OSError:
+            os.close(self._pipe)
+            raise
+        finally:
+            os.close(child_end)
+
+    def wait(self, timeout: float) -> bool:
+        """Return whether the child wrote its rows within ``timeout`` seconds."""
+        poller = select.poll()
+        poller.register(self._pipe, select.POLLIN)
+        self._exiting = bool(poller.poll(1000 * timeout))
+        return self._exiting and os.read(self._pipe, 1) == b"1"
+
+    def close(self) -> None:
+        """Kill the child if it still runs, and reap it."""
+        os.close(self._pipe)
+        with suppress(ChildProcessError, ProcessLookupError):  # the application ignores SIGCHLD
+            if not self._exiting:
+                os.kill(self._pid, signal.SIGKILL)
+            os.waitpid(self._pid, 0)
