@@ -5,6 +5,7 @@ import hashlib
 import numpy as np
 import phe
 import pytest
+from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
 
 from hansa.crypto.he.modular_arithmetic import read_residues, write_residues
 from hansa.crypto.he.paillier import paillier_secret_key, textbook_secret_key
@@ -39,6 +40,20 @@ def test_ristretto255_element_derivation_matches_rfc_9496():
     digest = hashlib.sha512(b"Ristretto is traditionally a short shot of espresso coffee").digest()
     points = ristretto255.map_to_points(np.frombuffer(digest, np.uint8)[None])
     assert to_hex(points) == ["3066f82a1a747d45120d1740f14358531a8f04bbffe6a819f86dfe50f44a0a46"]
+
+
+def test_x25519_matches_openssl_and_ristretto255():
+    secret, hashes = bytes(range(32)), np.random.default_rng(0).integers(0, 256, (200, 64), np.uint8)
+    points = ristretto255.map_to_points(hashes)
+    coordinates, key = ristretto255.to_montgomery(points), X25519PrivateKey.from_private_bytes(secret)
+    products = ristretto255.multiply_x25519(secret, coordinates)
+    assert to_hex(products) == [key.exchange(X25519PublicKey.from_public_bytes(u.tobytes())).hex() for u in coordinates]
+    # The conversion commutes with multiplication, up to the torsion that a further X25519 clears.
+    clamped = scalar(int.from_bytes(secret, "little") & (2**254 - 8) | 2**254)
+    converted = ristretto255.to_montgomery(ristretto255.multiply(clamped, points))
+    assert to_hex(ristretto255.multiply_x25519(secret, converted)) == to_hex(
+        ristretto255.multiply_x25519(secret, products)
+    )
 
 
 @pytest.mark.parametrize("level", ["toy", pytest.param("112-bit", marks=pytest.mark.slow)])

@@ -3,11 +3,16 @@
 Scalar multiplication commutes, a (b P) = b (a P). Under the decisional Diffie-Hellman assumption, a H(x) reveals
 nothing about x to a party that does not know a. The implementation is libsodium, through ``rbcl``.
 
-Reference: RFC 9496; the map from 64 uniform bytes to a point is in section 4.3.4.
+Where the sign of a point does not matter, X25519 multiplies in the same group in 60% of the time; see
+:func:`to_montgomery`.
+
+References: RFC 9496, whose map from 64 uniform bytes to a point (section 4.3.4) is that of RFC 9380, appendix B; RFC 7748
+for X25519; Hamburg, "Decaf: Eliminating cofactors through point compression", CRYPTO 2015.
 """
 
 from __future__ import annotations
 
+import ctypes
 import os
 from collections.abc import Sequence
 from contextlib import suppress
@@ -24,7 +29,7 @@ from rbcl import (
     crypto_scalarmult_ristretto255,
     crypto_scalarmult_ristretto255_base,
 )
-from rbcl._sodium import lib_path
+from rbcl._sodium import _sodium, lib_path
 
 from hansa.core.tensor import Array
 from hansa.crypto.parallel import compute_in_threads
@@ -38,6 +43,9 @@ POINT_BYTES: Final = 32
 """The size of a point, and of a scalar, in bytes."""
 IDENTITY: Final = bytes(POINT_BYTES)
 """The encoding of the identity element."""
+HAS_X25519: Final = hasattr(_sodium, "crypto_scalarmult_curve25519")
+"""Whether this build of libsodium exports X25519, which ``rbcl`` does not wrap."""
+_FIELD_PRIME: Final = 2**255 - 19
 
 
 def derive_scalar(secret: bytes) -> bytes:
@@ -90,6 +98,44 @@ def multiply(scalar: bytes, elements: Array) -> Array:
         return compute_in_threads(compute, len(starts), 60e-6 * len(starts))
     except (RuntimeError, ValueError):
         raise MalformedMessage("invalid ristretto255 point") from None
+
+
+def to_montgomery(elements: Array) -> Array:
+    """Return the Curve25519 u-coordinate of each valid element, up to sign and torsion; uint8 of shape (n, 32).
+
+    The encoding s decodes to the Edwards coordinate y = (1 - s^2) / (1 + s^2), so u = (1 + y) / (1 - y) = 1 / s^2. Adding
+    the point of order 2 inverts u, and gives u = s^2. That point is never on the twist, and :func:`multiply_x25519`
+    clears its torsion. So a uniform element becomes a uniform point of the prime-order subgroup, up to sign.
+    """
+    raw = elements.tobytes()
+    encodings = [int.from_bytes(raw[i : i + POINT_BYTES], "little") for i in range(0, len(raw), POINT_BYTES)]
+    return _stack([(s * s % _FIELD_PRIME).to_bytes(POINT_BYTES, "little") for s in encodings])
+
+
+def multiply_x25519(scalar: bytes, coordinates: Array) -> Array:
+    """Return X25519(scalar, u) for 32 secret bytes and each u-coordinate, uint8 of shape (n, 32).
+
+    Raises:
+        MalformedMessage: a point has small order.
+
+    >>> a, b, u = bytes([1] * 32), bytes([2] * 32), to_montgomery(map_to_points(np.arange(64, dtype=np.uint8)[None]))
+    >>> bool((multiply_x25519(a, multiply_x25519(b, u)) == multiply_x25519(b, multiply_x25519(a, u))).all())
+    True
+    """
+    if len(scalar) != POINT_BYTES or coordinates.dtype != np.uint8 or coordinates.shape[1:] != (POINT_BYTES,):
+        raise ValueError(f"X25519 needs a scalar and points of {POINT_BYTES} bytes")  # libsodium checks no length
+    raw, ladder = coordinates.tobytes(), _sodium.crypto_scalarmult_curve25519
+    starts = range(0, len(raw), POINT_BYTES)
+
+    def compute(rows: slice) -> Array:
+        output, products = ctypes.create_string_buffer(POINT_BYTES), []
+        for start in starts[rows]:
+            if ladder(output, scalar, raw[start : start + POINT_BYTES]):
+                raise MalformedMessage("invalid X25519 point: it has small order")
+            products.append(output.raw)
+        return _stack(products)
+
+    return compute_in_threads(compute, len(starts), 40e-6 * len(starts))
 
 
 def multiply_base(scalars: Sequence[bytes]) -> Array:

@@ -1,10 +1,11 @@
-"""The group operations of ECDH-PSI on ristretto255. Each function is pure and processes one batch.
+"""The group operations of ECDH-PSI on ristretto255 or with X25519. Each function is pure and processes one batch.
 
 H hashes an id x to the group, and a party's secret scalar k derives from its ``secret``.
 """
 
 from __future__ import annotations
 
+from hashlib import blake2b
 from typing import Any, Final
 
 import numpy as np
@@ -37,6 +38,24 @@ def blind(points: Array, secret: bytes, last: bool) -> Array:
     group = _import_group()
     blinded: Array = group.multiply(group.derive_scalar(secret), points)
     return to_tags(blinded) if last else blinded
+
+
+def hash_and_blind_x25519(id_digests: Array, salt: bytes, secret: bytes) -> Array:
+    """Like :func:`hash_and_blind`, but return Curve25519 u-coordinates."""
+    group = _import_group()
+    return blind_x25519(group.to_montgomery(group.map_to_points(hash_with_salt(id_digests, salt))), secret, False)
+
+
+def blind_x25519(points: Array, secret: bytes, last: bool) -> Array:
+    """Like :func:`blind`, for Curve25519 u-coordinates."""
+    scalar = blake2b(secret, digest_size=POINT_BYTES, person=b"hansa.x25519").digest()
+    blinded: Array = _import_group().multiply_x25519(scalar, points)
+    return to_tags(blinded) if last else blinded
+
+
+def supports_x25519() -> bool:
+    """Return whether this machine's libsodium has X25519."""
+    return bool(_import_group().HAS_X25519)
 
 
 def hash_to_tags(id_digests: Array, salt: bytes, secret: bytes) -> Array:

@@ -9,6 +9,7 @@ Party p has a secret scalar k_p, and H hashes an id to ristretto255 (RFC 9496).
    the lists. No party can compute this value for a guessed id without the other parties' scalars.
 4. The positions of the matches go back along the ring. Each party undoes its shuffle, until the owner has its rows.
 
+If all parties have long lists and can, they multiply with X25519 (RFC 7748), which is faster; see :func:`_negotiate_x25519`.
 For the guest and one host, :mod:`hansa.vertical.psi.kkrt` is many times faster except on small sets. The parties choose
 it automatically when it reveals no more than ECDH; see :attr:`PSI.method`.
 
@@ -44,7 +45,8 @@ from hansa.vertical.engine import checkpoint
 from hansa.vertical.engine.aligned_rows import Alignment, fingerprint_ids
 from hansa.vertical.engine.checkpoint import resume_checkpoint, save_checkpoint
 from hansa.vertical.engine.receive import expect, needed
-from hansa.vertical.psi.ecdh import BATCH, POINT_BYTES, TAG_BYTES, blind, hash_and_blind, split_batches
+from hansa.vertical.psi import ecdh
+from hansa.vertical.psi.ecdh import BATCH, POINT_BYTES, TAG_BYTES, split_batches
 from hansa.vertical.psi.id_damage import warn_if_zeros_unmatched
 from hansa.vertical.psi.ids import argsort_bytes, as_byte_strings, check_key, deduplicate, derive_permutation, hash_ids
 from hansa.vertical.psi.kkrt import Asked, Choices, Offer, Values, run_kkrt_receiver, run_kkrt_sender
@@ -65,7 +67,7 @@ class Blinded(Message, frozen=True):
     """One batch of a party's hashed ids, multiplied by the secret scalar of every party that they have passed.
 
     Args:
-        owner: the party whose ids these are.
+        owner: the party whose ids these are; empty in a host's offer of X25519, which has no points.
         part, parts: the batch number, from 0, and the number of batches.
         points: uint8 of shape (n, 32), or tags of shape (n, 16) once all parties have multiplied them.
     """
@@ -77,6 +79,13 @@ class Blinded(Message, frozen=True):
     part: int
     parts: int
     points: Tensor
+
+
+class BlindedX25519(Blinded, frozen=True):
+    """Like :class:`Blinded`, with Curve25519 u-coordinates in place of ristretto255 elements."""
+
+    tag = "hansa.blinded-x25519/1"
+    discloses = "how many ids a party has; the blinded ids are pseudorandom"
 
 
 class Common(Message, frozen=True):
@@ -114,9 +123,11 @@ class ListSize(Message, frozen=True):
 
 KKRT_THRESHOLD: Final = 1000
 """The combined set size up to which ECDH-PSI takes no longer than KKRT's base OTs."""
-GUEST: Final = sent_by("host", kinds=(ListSize, Blinded, Places, Choices, Values, AskedIds, Withdraw))
+X25519_THRESHOLD: Final = 1000
+"""The set size up to which a party sends its list at once, rather than wait for the negotiation of X25519."""
+GUEST: Final = sent_by("host", kinds=(ListSize, Blinded, BlindedX25519, Places, Choices, Values, AskedIds, Withdraw))
 """The messages that the guest receives during PSI, for :attr:`hansa.core.protocol.Role.receives`."""
-HOST: Final = sent_by("guest", "host", kinds=(Blinded, Places)) | sent_by(
+HOST: Final = sent_by("guest", "host", kinds=(Blinded, BlindedX25519, Places)) | sent_by(
     "guest", kinds=(ListSize, Common, Offer, Asked, AskedIds)
 )
 """The messages that a host receives during PSI."""
@@ -426,23 +437,52 @@ class _ECDHState:
         return order
 
 
+async def _negotiate_x25519(state: _ECDHState, n_ids: int) -> tuple[bool, tuple[str, Blinded] | None]:
+    """Return whether all parties use X25519, and the first batch with its sender if one was received to find out.
+
+    A host offers X25519 to the guest by a batch without an owner, which 0.2.0 ignores, and then adopts the group of the
+    first batch that it receives. The guest starts with X25519 once all hosts have offered it. A party that does not
+    negotiate starts with ristretto255 at once, and its list makes the others follow along the ring.
+    """
+    me, (guest, *hosts), deadline = state.me, state.ring.names, state.settings.deadline
+    if n_ids <= X25519_THRESHOLD or not ecdh.supports_x25519():
+        return False, None
+    if me.name != guest:
+        await me.send(guest, Blinded("", 0, 0, Tensor(np.zeros((0, POINT_BYTES), np.uint8))))
+        senders = {state.ring.predecessor(owner, me.name) for owner in state.ring.names if owner != me.name}
+        sender, message = await expect(me, Blinded, senders, deadline)
+        return isinstance(message, BlindedX25519), (sender, message)
+    offered = set[str]()
+    while len(offered) < len(hosts):
+        sender, message = await expect(me, Blinded, hosts, deadline)
+        if message.owner:
+            return False, (sender, message)
+        offered.add(sender)
+    return True, None
+
+
 async def _exchange_lists(state: _ECDHState, id_digests: Array, distinct_rows: Array) -> Mapping[str, Array]:
     """Send this party's list; blind, shuffle and forward the others. Return the lists that end here, at the guest."""
     me, ring, scalar_seed = state.me, state.ring, state.me.secret("align/number")
     is_guest = me.name == ring.names[0]
+    use_x25519, early = await _negotiate_x25519(state, len(distinct_rows))
+    kind = BlindedX25519 if use_x25519 else Blinded
+    hash_and_blind = ecdh.hash_and_blind_x25519 if use_x25519 else ecdh.hash_and_blind
+    blind = ecdh.blind_x25519 if use_x25519 else ecdh.blind
     parts = split_batches(id_digests[await state.shuffle(me.name, distinct_rows)])
     for part, batch in enumerate(parts):
         points = await me.compute(hash_and_blind, batch, me.agreement, scalar_seed)
-        await me.send(ring.successor(me.name, me.name), Blinded(me.name, part, len(parts), Tensor(points)))
+        await me.send(ring.successor(me.name, me.name), kind(me.name, part, len(parts), Tensor(points)))
     pending: dict[str, dict[int, Array]] = {owner: {} for owner in ring.names if is_guest or owner != me.name}
     lists: dict[str, Array] = {}
     while pending:
-        sender, message = await expect(
-            me, Blinded, {ring.predecessor(owner, me.name) for owner in pending}, state.settings.deadline
-        )
-        owner, received = message.owner, pending.get(message.owner)
+        senders = {ring.predecessor(owner, me.name) for owner in pending}
+        sender, message = early or await expect(me, Blinded, senders, state.settings.deadline)
+        early, owner, received = None, message.owner, pending.get(message.owner)
         if received is None or message.part in received:
-            continue  # duplicate delivery
+            continue  # a duplicate delivery, or an offer of X25519
+        if type(message) is not kind:
+            raise MalformedMessage(f"'{sender}' sent {type(message).__name__}, but the parties use {kind.__name__}")
         points = _validate_batch(
             message, sender == ring.predecessor(owner, me.name), TAG_BYTES if owner == me.name else POINT_BYTES
         )
@@ -457,7 +497,7 @@ async def _exchange_lists(state: _ECDHState, id_digests: Array, distinct_rows: A
             outgoing = lists.pop(owner)
             parts = split_batches(outgoing[await state.shuffle(owner, np.arange(len(outgoing)))])
             for part, batch in enumerate(parts):
-                await me.send(ring.successor(owner, me.name), Blinded(owner, part, len(parts), Tensor(batch)))
+                await me.send(ring.successor(owner, me.name), kind(owner, part, len(parts), Tensor(batch)))
     return lists
 
 
