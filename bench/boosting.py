@@ -7,21 +7,25 @@ checked against plaintext. ``/root`` covers encryption, histograms and decryptio
 
 from __future__ import annotations
 
+import os
+from dataclasses import dataclass
 from functools import partial
-from time import process_time
+from time import perf_counter
 from typing import Any
 
 import numpy as np
 
 import hansa as hs
-from bench.clock import time_interleaved
+from bench.clock import BlockTimer, time_interleaved
 from bench.figure import Disagreement, Figure, Figures, Size, Unavailable
 from hansa.core.tensor import Array
 from hansa.crypto.he.additive import Level
+from hansa.crypto.he.okamoto_uchiyama import okamoto_uchiyama_secret_key
 from hansa.crypto.he.schemes import Scheme
 from hansa.learners import GradientBoosting
 from hansa.learners.boosting.grower import build_histograms, quantization_step, quantize
 from hansa.vertical.secureboost.he_histograms import HistogramCipher
+from hansa.vertical.secureboost.model import GuestTrees
 
 ROWS, COLUMNS, BINS = 20_000, 20, 32
 
@@ -130,19 +134,45 @@ def measure_root_nodes(size: Size) -> Figures:
     return figures
 
 
+@dataclass(frozen=True)
+class TrainingTime:
+    """The time of a SecureBoost training for both parties together, excluding PSI.
+
+    Args:
+        tree: the wall time per tree, in seconds.
+        setup: the remaining wall time: binning, key generation, precomputed tables or the OT setup.
+        cores: the CPU time of the process and its children, divided by the wall time.
+        log_loss: the final training loss.
+    """
+
+    tree: float
+    setup: float
+    cores: float
+    log_loss: float
+
+
 def time_secureboost(
-    guest: Array, host: Array, y: Array, trees: GradientBoosting, size: Size, scheme: Any = "okamoto-uchiyama"
-) -> float:
-    """Return the CPU time of SecureBoost training for both parties together, excluding PSI."""
+    guest: Array, host: Array, y: Array, trees: GradientBoosting, size: Size, **settings: Any
+) -> TrainingTime:
+    """Train at least three trees with a fresh key; ``settings`` are ``scheme``, or the plan's ``published_only``.
+
+    The first and the last tree do not count towards the time per tree: the guest precomputes each tree's encryptions of
+    0 during the previous one.
+    """
     ids = np.arange(len(y))
     parties = {"guest": hs.data.arrays(guest, y.astype(np.int64), ids=ids), "host": hs.data.arrays(host, None, ids=ids)}
     aligned = hs.simulate(hs.Plan(hs.vertical.PSI()), parties, progress=False).raise_if_failed()
     level: Level = "toy" if size.quick else "112-bit"
-    boosting = hs.vertical.SecureBoost(trees=trees, test=0.0, scheme=scheme, level=level)
-    plan = hs.Plan(boosting, inputs={"alignment": "run:aligned"})
-    start = process_time()
-    hs.simulate(plan, parties, inputs={"alignment": aligned}, progress=False).raise_if_failed()
-    return process_time() - start
+    boosting = hs.vertical.SecureBoost(trees=trees, test=0.0, scheme=settings.pop("scheme", None), level=level)
+    okamoto_uchiyama_secret_key.cache_clear()
+    plan = hs.Plan(boosting, inputs={"alignment": "run:aligned"}, **settings)
+    timer, cpu, start = BlockTimer(1, 1, clock=perf_counter), sum(os.times()[:4]), perf_counter()
+    run = hs.simulate(plan, parties, inputs={"alignment": aligned}, trackers=[timer], progress=False)
+    seconds, cpu = perf_counter() - start, sum(os.times()[:4]) - cpu
+    model, tree = run.raise_if_failed().results["guest"], float(np.mean(timer.seconds[:-1]))
+    assert isinstance(model, GuestTrees)
+    margins = (2 * model.labels.array - 1) * model.scores.array[:, 0]
+    return TrainingTime(tree, seconds - trees.rounds * tree, cpu / seconds, float(np.logaddexp(0, -margins).mean()))
 
 
 def _measure_tree(x: Array, y: Array, size: Size) -> Figure:

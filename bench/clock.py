@@ -6,11 +6,14 @@ wall time of an idle machine and counts every thread. Multi-process suites use w
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Mapping
 from statistics import median
 from time import process_time
+from unittest.mock import patch
 
 from hansa.artifacts.records import RoundRecord, RunEnd, RunInfo
+from hansa.crypto.parallel import CORES_VARIABLE
 
 
 class BlockTimer:
@@ -69,10 +72,12 @@ def time_interleaved(
 ) -> dict[str, float]:
     """Call the functions alternately and return each one's median time, excluding one warm-up call."""
     seconds: dict[str, list[float]] = {name: [] for name in functions}
-    for repeat in range(repeats + 1):
-        for name, call in functions.items():
-            start = clock()
-            call()
-            if repeat:
-                seconds[name].append(clock() - start)
+    # The CPU clock does not count the children that cryptography forks.
+    with patch.dict(os.environ, {CORES_VARIABLE: "1"} if clock is process_time else {}):
+        for repeat in range(repeats + 1):
+            for name, call in functions.items():
+                start = clock()
+                call()
+                if repeat:
+                    seconds[name].append(clock() - start)
     return {name: median(values) for name, values in seconds.items()}

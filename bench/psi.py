@@ -16,7 +16,6 @@ from pathlib import Path
 from typing import Final
 
 import numpy as np
-from rbcl import crypto_scalarmult_ristretto255
 
 import hansa as hs
 from bench.clock import time_interleaved
@@ -35,14 +34,15 @@ _KKRT: Final = PSI(deadline=3600.0)
 
 
 def measure_one_core(size: Size) -> Figures:
-    """Time ECDH-PSI against bare libsodium, and KKRT against ECDH-PSI."""
+    """Time ECDH-PSI against its bare X25519 multiplications, and KKRT against ECDH-PSI."""
     ecdh_count, kkrt_count = size.of(4000, 40), size.of(100_000, 400)
     scalar = ristretto255.derive_scalar(bytes(32))
-    point = ristretto255.map_to_points(np.arange(64, dtype=np.uint8)[None]).tobytes()
+    hashes = np.random.default_rng(0).integers(0, 256, (ecdh_count, 64), np.uint8)
+    points = ristretto255.to_montgomery(ristretto255.map_to_points(hashes))
 
     def bare() -> None:
-        for _ in range(4 * ecdh_count):
-            crypto_scalarmult_ristretto255(scalar, point)
+        for _ in range(4):
+            ristretto255.multiply_x25519(scalar, points)
 
     seconds = time_interleaved(
         {

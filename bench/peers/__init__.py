@@ -1,7 +1,8 @@
 """peers/...: the same workloads in other frameworks, each installed in its own virtual environment.
 
 Hansa runs in this process before and after each throughput run of the other framework. Flower's simulation uses every
-core through Ray, so both it and single-core Hansa are timed by the wall clock. All other comparisons use CPU time.
+core through Ray, so both it and single-core Hansa are timed by the wall clock. So are PSI and SecureBoost,
+where Hansa uses every core and the other framework one. All other comparisons use CPU time.
 """
 
 from __future__ import annotations
@@ -18,21 +19,25 @@ from hashlib import sha256
 from pathlib import Path
 from statistics import median
 from time import perf_counter, process_time
-from typing import Any
+from typing import Any, Literal
 
 import numpy as np
 
 from bench import boosting, encrypted_aggregation, psi, secure_aggregation
 from bench.clock import BlockTimer
-from bench.figure import Figure, Figures, Size, Unavailable
+from bench.figure import Disagreement, Figure, Figures, Size, Unavailable
 from bench.quality import vertical
 from bench.work import COHORT, SHORT, digits, install_dir, plan, run_simulation, use_one_thread
+from hansa.core.tensor import Array
+from hansa.crypto.parallel import count_cores
 from hansa.crypto.secagg.thresholds import survivor_threshold
 from hansa.learners import GradientBoosting
+from hansa.vertical import PSI
 
 HERE = Path(__file__).resolve().parent
 # torch is pinned: an unpinned one may bring builds of several gigabytes.
 TORCH = "torch==2.13.0"
+XGBOOST_TREES = 30
 
 
 @dataclass(frozen=True)
@@ -61,8 +66,8 @@ FLOWER = Peer(
 )
 
 FLOWER_SUM = Peer("flower_sum", [["flwr==1.42.0"]], "flower_sum_run.py", process_time, timeout=1800.0)
-OPENMINED = Peer("openmined", [["openmined-psi==2.0.6"]], "openmined_run.py", process_time)
-XGBOOST = Peer("xgboost", [["xgboost-cpu==3.2.0", "numpy"]], "xgboost_run.py", process_time)
+OPENMINED = Peer("openmined", [["openmined-psi==2.0.6"]], "openmined_run.py", perf_counter)
+XGBOOST = Peer("xgboost", [["xgboost-cpu==3.2.0", "numpy"]], "xgboost_run.py", perf_counter)
 HEU = Peer("heu", [["sf-heu==0.5.2b0", "numpy"]], "heu_run.py", process_time)
 TENSEAL = Peer("tenseal", [["tenseal==0.3.18", "numpy"]], "tenseal_run.py", process_time)
 
@@ -117,36 +122,64 @@ def measure_heu(size: Size) -> Figures:
 
 
 def measure_openmined(size: Size) -> Figures:
-    """Compare two-party PSI with OpenMined's, on one core."""
-    count = size.of(10_000, 40)
-    theirs = run(OPENMINED, ensure_environment(OPENMINED), [str(count)])
-    ours = psi.measure_one_core(size)
-    reference = f"openmined-psi {theirs['version']}"
-    return [
-        Figure("peers/openmined" + end, figure.value, figure.unit, reference, theirs["rate"])
-        for end, figure in zip(("", "/transfer"), ours, strict=True)
-    ]
+    """Compare two-party PSI on all cores with OpenMined's, which has one thread; the two run alternately."""
+    python, count, kkrt_count = ensure_environment(OPENMINED), size.of(10_000, 40), size.of(100_000, 400)
+
+    def measure_rate(method: Literal["ecdh", "oblivious_transfer"], ids: int) -> float:
+        start = perf_counter()
+        psi.run_psi(PSI(method=method), ids)
+        return ids / (perf_counter() - start)
+
+    measure_rate("ecdh", 40)  # imports
+    theirs, ecdh = list[dict[str, Any]](), list[float]()
+    for _ in range(size.of(3, 1)):
+        theirs.append(run(OPENMINED, python, [str(count)]))
+        ecdh.append(measure_rate("ecdh", count))
+    rates = {"": median(ecdh), "/transfer": measure_rate("oblivious_transfer", kkrt_count)}
+    reference = f"openmined-psi {theirs[0]['version']}, {_describe_cores()}"
+    peer_rate = median(result["rate"] for result in theirs)
+    return [Figure(f"peers/openmined{end}", rate, "ids/s", reference, peer_rate) for end, rate in rates.items()]
 
 
-def measure_xgboost(size: Size) -> Figures:
-    """Compare SecureBoost with plaintext XGBoost: 30 trees of depth 3 on ``default_credit``."""
-    guest, host, y = vertical.read_features("default_credit", size.of(30_000, 300))
-    trees = GradientBoosting(size.of(30, 2), 0.3, 3, bins=32)
-    sampled = replace(trees, top_rate=0.1, other_rate=0.1)
-    python, theirs, ours = ensure_environment(XGBOOST), list[dict[str, Any]](), dict[str, float]()
-    with tempfile.TemporaryDirectory() as folder:
-        path = Path(folder) / "table.npz"
-        np.savez(path, x=np.concatenate([guest, host], axis=1), y=y)
-        args = [*map(str, (path, trees.rounds, trees.depth, trees.bins))]
-        for name, scheme, times in (("/transfer", "oblivious_transfer", 3), ("", "okamoto-uchiyama", 1)):
-            for part, learner in (("", trees), ("/sampled", sampled)):
-                theirs.append(run(XGBOOST, python, args))
-                seconds = [
-                    boosting.time_secureboost(guest, host, y, learner, size, scheme) for _ in range(size.of(times, 1))
-                ]
-                ours[f"peers/xgboost{name}{part}"] = median(seconds)
-    version, reference = f"xgboost {theirs[0]['version']}, joined", median(result["seconds"] for result in theirs)
-    return [Figure(name, ours[name], "s", version, reference) for name in sorted(ours)]
+def measure_xgboost(size: Size) -> Iterator[Figure]:
+    """Compare SecureBoost on all cores with plaintext XGBoost on one, in wall time per tree of depth 3.
+
+    XGBoost trains 30 trees. SecureBoost trains a few, and its figure is the time per tree plus a thirtieth of its setup.
+    The table is ``default_credit``, of which textbook Paillier gets only 1,000 rows. The wide host has 64 Gaussian
+    features and 10,000 rows.
+    """
+    python, table = ensure_environment(XGBOOST), vertical.read_features("default_credit", size.of(30_000, 300))
+    few = GradientBoosting(size.of(4, 3), 0.3, 3, bins=32)
+    many, three = replace(few, rounds=size.of(10, 3)), replace(few, rounds=3)
+    guest, y = boosting.make_table(size.of(10_000, 300))
+    host = np.random.default_rng(1).normal(size=(len(y), size.of(54, 10)))
+    wide = guest[:, :10], np.concatenate([guest[:, 10:], host], axis=1), y
+    cases: dict[str, tuple[Sequence[Array], GradientBoosting, dict[str, Any]]] = {
+        "": (table, few, {"scheme": "okamoto-uchiyama"}),
+        "/sampled": (table, replace(few, top_rate=0.1, other_rate=0.1), {"scheme": "okamoto-uchiyama"}),
+        "/wide": (wide, three, {}),
+        "/published": ([part[:1000] for part in table], three, {"published_only": True}),
+        "/transfer": (table, many, {"scheme": "oblivious_transfer"}),
+        "/transfer/sampled": (table, replace(many, top_rate=0.1, other_rate=0.1), {"scheme": "oblivious_transfer"}),
+    }
+    for name, ((guest, host, y), trees, settings) in cases.items():
+        with tempfile.TemporaryDirectory() as folder:
+            path = Path(folder) / "table.npz"
+            np.savez(path, x=np.concatenate([guest, host], axis=1), y=y)
+            theirs = run(XGBOOST, python, [*map(str, (path, XGBOOST_TREES, trees.depth, trees.bins, trees.rounds))])
+        ours = boosting.time_secureboost(guest, host, y, trees, size, **settings)
+        if not size.quick and abs(ours.log_loss / theirs["log_loss"] - 1) > 0.05:  # bins and leaf limits differ
+            raise Disagreement(f"training loss {ours.log_loss:.3f}, but XGBoost has {theirs['log_loss']:.3f}")
+        reference = f"xgboost {theirs['version']}, joined"
+        seconds, peer_seconds = ours.tree + ours.setup / XGBOOST_TREES, theirs["seconds"] / XGBOOST_TREES
+        yield Figure(f"peers/xgboost{name}", seconds, "s/tree", f"{reference}, {_describe_cores()}", peer_seconds)
+        if not name:
+            yield Figure("peers/xgboost/cpu", seconds * ours.cores, "s/tree", reference, peer_seconds)
+            yield Figure("peers/xgboost/setup", ours.setup, "s", "one SecureBoost tree", ours.tree)
+
+
+def _describe_cores() -> str:
+    return f"wall time on 1 core against Hansa's {count_cores()}"
 
 
 def _compare_throughput(peer: Peer, name: str, size: Size, figure: str, arguments: Sequence[str]) -> Figure:

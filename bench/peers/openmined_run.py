@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 import sys
-from time import process_time
+from time import perf_counter
 
 import private_set_intersection.python as psi
 
@@ -18,12 +18,12 @@ def main(count: int) -> None:
     client_ids, server_ids = (
         [f"customer-{number:015}" for number in range(first, first + count)] for first in (0, count // 2)
     )
-    start = process_time()
+    start = perf_counter()
     server, client = psi.server.CreateWithNewKey(True), psi.client.CreateWithNewKey(True)
     setup = server.CreateSetupMessage(1e-9, count, server_ids, psi.DataStructure.GCS)
     response = server.ProcessRequest(client.CreateRequest(client_ids))
     intersection = client.GetIntersection(setup, response)
-    seconds = process_time() - start
+    seconds = perf_counter() - start
     assert len(intersection) == count - count // 2
     print(json.dumps({"version": psi.__version__, "rate": count / seconds}))
 

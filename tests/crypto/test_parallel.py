@@ -96,6 +96,13 @@ def test_cores_follow_affinity_and_quota(quota, cores, tmp_path, monkeypatch):
     assert parallel.count_cores() == cores
 
 
+@needs_fork
+def test_small_address_space_allows_one_core(monkeypatch):
+    monkeypatch.delenv(parallel.CORES_VARIABLE)
+    monkeypatch.setattr("resource.getrlimit", lambda kind: (10**9, 10**9))
+    assert parallel.count_cores() == 1
+
+
 @pytest.mark.parametrize("setting", ["0", "-1", "all"])
 def test_invalid_core_count_is_rejected(setting, monkeypatch):
     monkeypatch.setenv(parallel.CORES_VARIABLE, setting)

@@ -173,6 +173,27 @@ def assert_refused(done, sentence):
     assert (done.returncode, done.stderr.strip()) == (2, f"hansa: {sentence}")
 
 
+def test_ecdh_psi_uses_x25519_only_among_current_nodes(federation, v2):
+    nodes = {"east": CURRENT, "north": v2, "south": CURRENT}
+    federation.start_hub(v2)
+    federation.join(CURRENT, "ada", "submitter")
+    for first, (name, release) in enumerate(nodes.items()):
+        federation.join(release, name)
+        rows = "".join(f"c{number},{number},{number % 2}\n" for number in range(first, first + 1100))
+        (federation.folder / name / "ids.csv").write_text(f"id,x,y\n{rows}", encoding="utf-8")
+        with (federation.folder / name / "node.toml").open("a", encoding="utf-8") as file:
+            file.write('[data.guest]\nsource = "csv:ids.csv?ids=id&target=y"\n')
+            file.write('[data.host]\nsource = "csv:ids.csv?ids=id&drop=y"\n')
+    federation.start_nodes(nodes)
+    for guest, *hosts in (["north", "east"], ["east", "north", "south"], ["east", "south"]):
+        plan = '[protocol]\nname = "psi"\nmethod = "ecdh"\n[deployment.roles]\n'
+        plan += f'guest = {{ nodes = ["{guest}"], data = "guest" }}\nhost = {{ nodes = {hosts}, data = "host" }}\n'
+        view = federation.wait_for_run(federation.submit(CURRENT, plan))
+        assert view.status == "completed", view.cause
+        audit = (federation.folder / "east" / "audit.log").read_text(encoding="utf-8")
+        assert ("blinded-x25519" in audit) == ("north" not in (guest, *hosts))
+
+
 def test_current_hub_names_versions_to_0_1(federation, v1):
     start(federation, CURRENT, v1, {"north": v1})
     sentence = (

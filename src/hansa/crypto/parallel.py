@@ -17,6 +17,7 @@ import sys
 import threading
 import time
 import warnings
+from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from itertools import pairwise
@@ -25,6 +26,7 @@ from typing import Final
 
 import numpy as np
 
+from hansa.core.platforms import CAN_FORK
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError
 
@@ -38,7 +40,7 @@ _CPU_QUOTA: Final = Path("/sys/fs/cgroup/cpu.max")
 
 
 def count_cores() -> int:
-    """Return ``$HANSA_CRYPTO_CORES``, or else the cores that this process's CPU affinity and container's quota allow.
+    """Return ``$HANSA_CRYPTO_CORES``, or else the cores that this process's CPU affinity, quota and memory limit allow.
 
     Raises:
         ConfigError: the variable is not a positive integer.
@@ -49,7 +51,11 @@ def count_cores() -> int:
         return int(setting)
     cores = os.cpu_count() or 1
     if sys.platform == "linux":
-        cores = len(os.sched_getaffinity(0))
+        import resource
+
+        cores, address_space = len(os.sched_getaffinity(0)), resource.getrlimit(resource.RLIMIT_AS)[0]
+        if address_space != resource.RLIM_INFINITY:  # each thread's stack and malloc arena reserve about 72 MB of it
+            cores = min(cores, max(1, address_space >> 30))
         with suppress(OSError, ValueError):  # no cgroup v2, or the quota is "max"
             quota, period = map(int, _CPU_QUOTA.read_text(encoding="ascii").split())
             cores = min(cores, math.ceil(quota / period))
@@ -64,26 +70,28 @@ def compute_in_threads(function: Callable[[slice], Array], count: int, seconds: 
         count: the number of rows.
         seconds: a rough estimate of the CPU time for all rows.
     """
-    first, *others = _split_rows(count, seconds / MIN_THREAD_SECONDS)
-    results, threads = dict[int, Array](), list[threading.Thread]()
+    # Short slices from a common queue keep a busy core from delaying the others.
+    slices = _split_rows(count, seconds / MIN_THREAD_SECONDS)
+    queue, results, threads = deque(slices), dict[int, Array](), list[threading.Thread]()
 
-    def compute(rows: slice) -> None:
-        with suppress(Exception):  # the caller repeats the slice, and raises the error in its own thread
-            results[rows.start] = function(rows)
+    def work() -> None:
+        with suppress(Exception):  # the queue is empty, or the caller repeats the slice and raises its error
+            while True:
+                rows = queue.popleft()
+                results[rows.start] = function(rows)
 
-    with suppress(RuntimeError):  # a resource limit allows no more threads
-        for rows in others:
-            thread = threading.Thread(target=compute, args=(rows,), name="crypto", daemon=True)
-            thread.start()
-            threads.append(thread)
     try:
-        head = function(first)
+        with suppress(RuntimeError):  # a resource limit allows no more threads
+            for _ in range(_limit_to_cores(len(slices)) - 1):
+                thread = threading.Thread(target=work, name="crypto", daemon=True)
+                thread.start()
+                threads.append(thread)
+        work()
     finally:
+        queue.clear()
         for thread in threads:
             thread.join()
-    return np.concatenate(
-        [head, *(results[rows.start] if rows.start in results else function(rows) for rows in others)]
-    )
+    return np.concatenate([results[rows.start] if rows.start in results else function(rows) for rows in slices])
 
 
 def compute_in_forks(function: Callable[[slice], Array], count: int, width: int, seconds: float) -> Array:
@@ -98,7 +106,7 @@ def compute_in_forks(function: Callable[[slice], Array], count: int, width: int,
         count, seconds: as in :func:`compute_in_threads`.
         width: the bytes per row.
     """
-    first, *others = _split_rows(count, seconds / MIN_FORK_SECONDS if sys.platform == "linux" else 1)
+    first, *others = _split_rows(count, _limit_to_cores(seconds / MIN_FORK_SECONDS) if CAN_FORK else 1)
     if not others:
         return function(first)
     output = np.frombuffer(mmap.mmap(-1, count * width), np.uint8).reshape(count, width)
@@ -120,10 +128,13 @@ def compute_in_forks(function: Callable[[slice], Array], count: int, width: int,
     return output.copy()  # a later fork must not share the result
 
 
+def _limit_to_cores(parts: float) -> int:
+    return min(int(parts), count_cores()) if parts >= 2 else 1
+
+
 def _split_rows(count: int, max_parts: float) -> list[slice]:
-    """Split ``range(count)`` evenly into at most one slice per core; there is always at least one slice."""
-    parts = min(count, int(max_parts))
-    parts = min(parts, count_cores()) if parts > 1 else 1
+    """Split ``range(count)`` evenly into at most ``max_parts`` slices, but at least one."""
+    parts = max(1, min(count, int(max_parts)))
     return [slice(start, stop) for start, stop in pairwise(count * part // parts for part in range(parts + 1))]
 
 

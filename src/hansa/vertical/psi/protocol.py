@@ -150,8 +150,8 @@ class PSI(Protocol):
 
     Args:
         key: one normalization rule per id column; see :mod:`hansa.vertical.psi.ids`.
-        method: ``"ecdh"`` for any number of hosts, or ``"oblivious_transfer"`` (KKRT) for one host, which takes a tenth
-            of the time. The default is KKRT if the parties have over 1,000 ids together and it reveals no more than
+        method: ``"ecdh"`` for any number of hosts, or ``"oblivious_transfer"`` (KKRT) for one host, which takes a
+            fraction of the time. The default is KKRT if the parties have over 1,000 ids together and it reveals no more than
             ECDH: with one host, ``output`` other than ``"count"`` and ``min_intersection`` at most 1. If the plan has
             ``[inputs] ids``, the lists of :class:`~hansa.vertical.UnbalancedPSI` are used instead.
         output: who learns the intersection: ``"all"``, only the ``"guest"``, or no party with ``"count"`` (its size only).
