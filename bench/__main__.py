@@ -1,6 +1,7 @@
 """``python -m bench``: run benchmark suites and print their figures.
 
 python -m bench                      all suites
+python -m bench headline             the headline figures, in under 15 minutes
 python -m bench simulation/cnn       one suite
 python -m bench simulation peers     all suites with these prefixes
 python -m bench --json               JSON lines
@@ -27,6 +28,7 @@ from bench import (
     dp_sgd,
     encrypted_aggregation,
     failover,
+    horizontal_boosting,
     hugging_face,
     image_folder,
     incentives,
@@ -43,15 +45,18 @@ from bench import (
     psi,
     ray_cluster,
     robust,
+    scaling,
     scheduler,
     secure_aggregation,
+    secure_memory,
     split_learning_pipeline,
     tables,
     throughput,
     tunnel,
 )
 from bench.figure import Disagreement, Figure, Size, Unavailable, as_json, as_row, as_text
-from bench.peers import robust_rules
+from bench.peers import cifar10, flower_app, robust_rules
+from bench.progress import report_progress
 from bench.quality import boosting as boosting_quality
 from bench.quality import (
     bucketing,
@@ -88,6 +93,7 @@ SUITES: Final[dict[str, Callable[[Size], Iterable[Figure]]]] = {
     "learners/own_loop": own_loop.measure,
     "learners/private": dp_sgd.measure,
     "learners/boosting": boosting.measure_plaintext,
+    "horizontal/boosting": horizontal_boosting.measure,
     "aggregation/mean": averaging.measure,
     "aggregation/noise": dp_noise.measure,
     "aggregation/robust": robust.measure,
@@ -111,12 +117,15 @@ SUITES: Final[dict[str, Callable[[Size], Iterable[Figure]]]] = {
     "deployment/tunnel": tunnel.measure,
     "deployment/large_round": deployment.measure_large_round,
     "deployment/hub_memory": deployment.measure_hub_memory,
+    "deployment/secure_memory": secure_memory.measure,
     "deployment/idle_nodes": deployment.measure_idle_nodes,
     "deployment/recovery": deployment.measure_recovery,
     "deployment/psi": psi.measure_two_nodes,
     "deployment/prediction": prediction.measure,
     "console/page": console.measure_page,
     "console/round": console.measure_viewers,
+    "scaling/time": scaling.measure_time,
+    "scaling/memory": scaling.measure_memory,
     "quality/heart": heart.measure,
     "quality/mnist": mnist.measure,
     "quality/personal": personalization_quality.measure,
@@ -134,6 +143,9 @@ SUITES: Final[dict[str, Callable[[Size], Iterable[Figure]]]] = {
     "quality/transfer": transfer.measure,
     "peers/pfl": peers.measure_pfl,
     "peers/flower": peers.measure_flower,
+    "peers/cifar10/pfl": cifar10.measure_pfl,
+    "peers/cifar10/flower": cifar10.measure_flower,
+    "peers/flower_app": flower_app.measure,
     "peers/flower_sum": peers.measure_flower_sum,
     "peers/tenseal": peers.measure_tenseal,
     "peers/byzfl": robust_rules.measure_byzfl,
@@ -142,10 +154,15 @@ SUITES: Final[dict[str, Callable[[Size], Iterable[Figure]]]] = {
     "peers/heu": peers.measure_heu,
     "peers/xgboost": peers.measure_xgboost,
 }
+HEADLINE: Final = (
+    "simulation/logistic", "simulation/cnn", "simulation/mlp", "simulation/scheduler", "simulation/cores",
+    "horizontal/boosting", "deployment/small_round", "deployment/large_round", "deployment/secure_memory",
+    "peers/pfl", "peers/cifar10/pfl", "peers/cifar10/flower", "peers/flower_app", "peers/xgboost", "peers/openmined",
+)  # fmt: skip
 
 
 def select_suites(names: Sequence[str]) -> list[str]:
-    """Return the suites that ``names`` select by name or prefix; all of them if it is empty.
+    """Return the suites that ``names`` select by name, prefix or ``"headline"``; all of them if it is empty.
 
     Raises:
         SystemExit: a name matches no suite.
@@ -155,6 +172,7 @@ def select_suites(names: Sequence[str]) -> list[str]:
     chosen: dict[str, None] = {}
     for name in names:
         matches = [suite for suite in SUITES if suite == name or suite.startswith(name.rstrip("/") + "/")]
+        matches += HEADLINE if name == "headline" else ()
         if not matches:
             raise SystemExit(f"unknown suite {name!r}; {nearest(name, [*SUITES])}")
         chosen.update(dict.fromkeys(matches))
@@ -164,7 +182,7 @@ def select_suites(names: Sequence[str]) -> list[str]:
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the suites; return 1 if any could not run, else 0."""
     parser = argparse.ArgumentParser(prog="python -m bench", description="Benchmark Hansa against baselines.")
-    parser.add_argument("suites", nargs="*", metavar="SUITE", help="a suite (simulation/cnn) or a prefix (simulation)")
+    parser.add_argument("suites", nargs="*", metavar="SUITE", help="a suite (simulation/cnn), a prefix or headline")
     parser.add_argument("--json", action="store_true", help="print JSON lines")
     parser.add_argument("--table", action="store_true", help="print Markdown table rows")
     parser.add_argument("--list", action="store_true", help="list the suites and exit")
@@ -175,11 +193,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
         print("\n".join(names))
         return 0
     failed = 0
-    for name in names:
+    for number, name in enumerate(names, 1):
         format_figure = as_json if args.json else partial(as_row, suite=name) if args.table else as_text
         try:
-            for figure in SUITES[name](Size(args.quick)):
-                print(format_figure(figure), flush=True)
+            with report_progress(f"[{number}/{len(names)}] {name}"):
+                for figure in SUITES[name](Size(args.quick)):
+                    print(format_figure(figure), flush=True)
         except (Unavailable, Disagreement) as reason:
             print(f"{name}: {reason}", file=sys.stderr, flush=True)
             failed = 1

@@ -129,6 +129,15 @@ def test_prediction_of_a_row_ignores_its_batch():
     np.testing.assert_allclose(get_probabilities(model, table)[:2], get_probabilities(model, table[:2]), atol=1e-6)
 
 
+def test_surplus_output_is_never_the_prediction():
+    torch = pytest.importorskip("torch")
+    module, table = torch.nn.Linear(5, 5), make_table()
+    module.bias.data[4] = 1000.0
+    plan = hs.Plan(hs.FedAvg(rounds=1, cohort=2), hs.learners.Torch(model=module, engine="sequential"))
+    model = hs.simulate(plan, load(table, standardize="global")).artifact()
+    assert set(model.predict(table)) <= set(model.predict_proba(table))
+
+
 GLOBAL, PARTY = {"standardize": "global"}, {"standardize": "party"}
 CHANGES = {
     "reordered columns": (GLOBAL, lambda table: table[table.columns[::-1]], GLOBAL),

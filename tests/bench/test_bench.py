@@ -30,6 +30,7 @@ _SLOW_PREFIXES = (
     "simulation/mlp",
     "simulation/cores",
     "vertical/",
+    "scaling/",
     "crypto/norm_proof",
     "crypto/committed_sum",
     "incentives/gtg_shapley",
@@ -64,7 +65,7 @@ def test_every_suite_prints_well_formed_figures(suite: str, capsys: pytest.Captu
             pytest.skip(str(error))
     assert command.main(["--quick", "--json", suite]) == 0
     lines = [json.loads(line) for line in capsys.readouterr().out.splitlines()]
-    assert lines[0]["name"] == suite
+    assert lines[0]["name"] == suite or suite.startswith("scaling/")
     for line in lines:
         assert list(line) == FIELDS
         assert line["name"] == suite or line["name"].startswith(suite + "/")
@@ -115,6 +116,7 @@ def test_workload_matches_documentation() -> None:
     [
         ([], [*command.SUITES]),
         (["peers"], PEERS),
+        (["headline"], [suite for suite in command.HEADLINE if suite in command.SUITES]),
         (["peers/", "aggregation/mean"], [*PEERS, "aggregation/mean"]),
         (["simulation/cnn", "simulation/cnn"], ["simulation/cnn"]),
     ],
@@ -139,7 +141,7 @@ def test_unavailable_suite_does_not_stop_others(
     monkeypatch.setitem(command.SUITES, "peers/flower", lambda size: [Figure("peers/flower", 4.0, "s", "x", 2.0)])
     assert command.main(["peers/pfl", "peers/flower", "--json"]) == 1
     printed = capsys.readouterr()
-    assert printed.err == "peers/pfl: nothing here\n"
+    assert "\npeers/pfl: nothing here\n[2/2] peers/flower: started\n" in printed.err
     assert json.loads(printed.out)["ratio"] == 2.0
 
 

@@ -114,12 +114,13 @@ def predict(
     if np.dtype(schema.get("dtype", "float32")).kind in "iu" and np.array_equal(x, np.trunc(x)):
         x = x.astype(np.int64)  # token IDs
     output = _predict_independently(learner, params, x)
+    # A learner may have more outputs than the data have classes; the surplus ones name no class.
+    named = output[:, : len(classes)] if output.ndim == 2 and len(classes) > 1 else output
     predictions = (
-        [classes[number] for number in predict_classes(learner, params, x, output).tolist()]
+        [classes[number] for number in predict_classes(learner, params, x, named).tolist()]
         if classes and not _regresses_on_indices(learner, classes, output)
         else _to_regression_values(output)
     )
-    # A learner may have been given more classes than the data have.
     by_class = (
         dict(zip(classes, probabilities(learner, params, x, output).T.tolist(), strict=False))
         if with_probabilities
