@@ -18,7 +18,7 @@ from collections.abc import Iterable, Mapping
 from typing import Final
 
 import numpy as np
-from msgspec.structs import astuple
+from msgspec.structs import asdict
 
 from hansa.core.patterns.progress import PooledProgress
 from hansa.core.protocol import Progress
@@ -100,4 +100,4 @@ def pool_counts(parties: Iterable[Mapping[str, float]]) -> list[float]:
 
 def attach_counts(progress: Progress, counts: list[float]) -> Progress:
     """Return the report with the result of :func:`pool_counts`, if there is one."""
-    return PooledProgress(*astuple(progress), counts) if counts else progress
+    return PooledProgress(**asdict(progress), counts=counts) if counts else progress

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 
 import msgspec
-from msgspec.structs import astuple
+from msgspec.structs import asdict
 
 from hansa.core.message import Message, decode, encode
 from hansa.deployment.bundles.review import PendingBundle, ShowBundle, find_pending_bundle
@@ -317,7 +317,7 @@ def _collect_results(node: Node, run: str) -> KeptList:
 def _list_offers(node: Node, details: bool) -> PendingList | AskedList:
     offers, spent = node.offers.pending(), node.offers.spent()
     if details:
-        runs = tuple(PendingRun(*astuple(_to_waiting(offer, offer.statement)), offer.facts) for offer in offers)
+        runs = tuple(PendingRun(**asdict(_to_waiting(offer, offer.statement)), facts=offer.facts) for offer in offers)
         return PendingList(runs, tuple(Spent(*entry) for entry in spent))
     # The commands of 0.2.0 can decode neither the statement's details nor the budget's scope.
     waiting = tuple(_to_waiting(offer, offer.statement and offer.statement.without_details()) for offer in offers)
@@ -387,7 +387,7 @@ def list_pending(home: Path) -> PendingList:
         return ask(home, ListAsked(details=True), PendingList)
     except VersionMismatch:  # a node of 0.2.0 that has not been restarted since the upgrade
         old = ask(home, ListAsked(), AskedList)
-        return PendingList(tuple(PendingRun(*astuple(run)) for run in old.runs), old.spent)
+        return PendingList(tuple(PendingRun(**asdict(run)) for run in old.runs), old.spent)
 
 
 def read_pending_bundle(home: Path, run: str) -> PendingBundle:

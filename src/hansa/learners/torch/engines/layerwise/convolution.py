@@ -52,7 +52,7 @@ class Convolution:
             blocks = zip(grad.chunk(parties), x.chunk(parties), weight.expand(parties, -1, -1, -1, -1), strict=True)
             input_grads, weight_grads = zip(*[self._differentiate(*block, needs) for block in blocks], strict=True)
             if needs_input_grad and is_shared:
-                input_grads = self._differentiate(grad, x, weight[0], (True, False))[:1]
+                input_grads = (self._differentiate(grad, x, weight[0], (True, False))[0],)
             return _concatenate(input_grads) if needs_input_grad else None, torch.stack(weight_grads).contiguous()
 
         outputs = [
@@ -77,7 +77,7 @@ class Convolution:
         (top, left), (outputs, *kernel) = self.padding, weight.shape[1:]
         padded = F.pad(x, (left, left, top, top)) if top or left else x
         windows = padded.contiguous().unfold(2, kernel[1], self.stride[0]).unfold(3, kernel[2], self.stride[1])
-        patches = windows.unflatten(0, (parties, -1)).permute(0, 2, 5, 6, 1, 3, 4).flatten(4).flatten(1, 3)
+        patches = torch.unflatten(windows, 0, (parties, -1)).permute(0, 2, 5, 6, 1, 3, 4).flatten(4).flatten(1, 3)
         matrices = weight.flatten(2).mT.expand(parties, -1, -1)
         output = torch.bmm(patches.mT, matrices) if bias is None else torch.baddbmm(bias[:, None], patches.mT, matrices)
 

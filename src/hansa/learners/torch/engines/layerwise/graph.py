@@ -129,7 +129,7 @@ class Graph:
 
         def apply(slot: Slot, value: torch.Tensor) -> torch.Tensor:
             inputs[slot] = Activation(
-                tuple(value.shape[1:]), tuple(sorted(range(value.ndim), key=lambda axis: -value.stride(axis)))
+                tuple(value.shape[1:]), tuple(sorted(range(value.ndim), key=lambda axis: -value.stride()[axis]))
             )
             watch(value)
             output: torch.Tensor = value.clone() if isinstance(slot, Dropout) else slot.module(value)

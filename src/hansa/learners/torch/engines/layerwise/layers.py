@@ -98,10 +98,12 @@ class FactoredDense:
         """Return the output, and the function for its backward pass."""
 
         def backward(grad: torch.Tensor) -> torch.Tensor | None:
-            grad = self.factors.output_grads[:, step.rows] = grad.contiguous().unflatten(0, (self._parties, -1))
+            grad = self.factors.output_grads[:, step.rows] = torch.unflatten(grad.contiguous(), 0, (self._parties, -1))
             return self.factors.backward(grad, step).flatten(0, 1) if needs_input_grad else None
 
-        return self.factors.forward(x.contiguous().unflatten(0, (self._parties, -1)), step).flatten(0, 1), backward
+        return self.factors.forward(torch.unflatten(x.contiguous(), 0, (self._parties, -1)), step).flatten(
+            0, 1
+        ), backward
 
 
 @final

@@ -109,7 +109,7 @@ def fit_layerwise(
             return output
 
         x, y = data.batch(index)
-        output = graph.run(x.flatten(0, 1), apply).unflatten(0, (parties, -1))
+        output = torch.unflatten(graph.run(x.flatten(0, 1), apply), 0, (parties, -1))
         losses, grad = compute_loss_and_grad(loss, output.detach(), y, step.example_weights)
         # A scalar, because passing grad_outputs makes torch import SymPy, which takes about a second.
         torch.autograd.grad((output * grad).sum(), [*anchors.values()])

@@ -72,8 +72,7 @@ def backward(
             du = part if du is None else du.add_(part)
         assert du is not None
         weight_grads.append(du.view(_PRODUCTS, -1).T @ g)
-    input_grad = None if u is None else torch.cat(input_grads)
-    return input_grad, torch.cat(weight_grads).view(parties, *weight.shape[1:])
+    return None if u is None else torch.cat(input_grads), torch.cat(weight_grads).view(parties, *weight.shape[1:])
 
 
 def _backward_block(
