@@ -3,6 +3,7 @@
 import contextlib
 import io
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -116,7 +117,7 @@ class Cluster:
             try:
                 return self._run(member, arguments)
             except CommandFailed as error:
-                if "hansa: the hub at" not in str(error):
+                if not re.search(r"hansa: (the hub at|\S+ cannot be reached)", str(error)):
                     raise
                 return None
 

@@ -12,11 +12,11 @@ from pathlib import Path
 
 from hansa.cli.app import main
 from hansa.deployment.machine.supervisor import Supervisor
-from hansa.deployment.store import Database
+from hansa.deployment.store.backends.sqlite import SQLite
 
 
 def install_kill_points(folder):
-    route, commit, due = Supervisor._route, Database.commit, []
+    route, commit, due = Supervisor._route, SQLite.commit, []
 
     def counting_route(self, program, sent):
         route(self, program, sent)
@@ -28,13 +28,12 @@ def install_kill_points(folder):
                 due.append(countdown)
 
     def killing_commit(self):
-        if not due:
-            return commit(self)
-        self.engine.commit()
-        due[0].unlink()
-        return os.kill(os.getpid(), signal.SIGKILL)
+        commit(self)
+        if due:
+            due[0].unlink()
+            os.kill(os.getpid(), signal.SIGKILL)
 
-    Supervisor._route, Database.commit = counting_route, killing_commit
+    Supervisor._route, SQLite.commit = counting_route, killing_commit
 
 
 if __name__ == "__main__":
