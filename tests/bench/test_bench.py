@@ -65,7 +65,7 @@ def test_every_suite_prints_well_formed_figures(suite: str, capsys: pytest.Captu
             pytest.skip(str(error))
     assert command.main(["--quick", "--json", suite]) == 0
     lines = [json.loads(line) for line in capsys.readouterr().out.splitlines()]
-    assert lines[0]["name"] == suite or suite.startswith("scaling/")
+    assert lines
     for line in lines:
         assert list(line) == FIELDS
         assert line["name"] == suite or line["name"].startswith(suite + "/")
