@@ -19,7 +19,7 @@ WORD_BITS: Final = 64
 
 
 class Integers(NamedTuple):
-    """A client's input: whole numbers of any dtype, shape (size,). Their sums must fit in ``int64``."""
+    """A client's input: integers stored in any dtype, shape (size,). Their sums must fit in ``int64``."""
 
     values: Array
 

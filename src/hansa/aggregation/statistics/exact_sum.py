@@ -78,7 +78,7 @@ class ExactSum:
         told: the public state that the sum is bound to, including that of the pipeline's stages. A server that sent
             different values to different parties cannot unmask their secure sum.
         precision: the number of bits below ``largest`` that a secure sum keeps.
-        integers: whether all values are whole numbers.
+        integers: whether all values are integers.
     """
 
     aggregation: Aggregation[Any, Any]

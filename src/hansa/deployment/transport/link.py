@@ -6,7 +6,7 @@ position on each lane and resume from there, even within a large body. Lanes are
 time, so that one run's model does not block other runs.
 
 Most of a small message's cost is per commit and per packet. Its receipt is therefore committed lazily, usually together
-with the reply, and the acknowledgement then travels in the reply's packet.
+with the reply, and the acknowledgement is then sent in the reply's packet.
 """
 
 from __future__ import annotations

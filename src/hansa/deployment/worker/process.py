@@ -46,7 +46,7 @@ INHERITED_ENV: Final = (
     "*_CA_BUNDLE", "HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY", "http_proxy", "https_proxy", "no_proxy", "DO_NOT_TRACK",
     "CUDA_*", "CUBLAS_*", "CUDNN_*", "NVIDIA_*", "NCCL_*", "GLOO_*", "ROCM_*", "HSA_*", "TRITON_*", "TORCH*", "PYTORCH_*",
     "HF_*", "TRANSFORMERS_*", "TOKENIZERS_*", "ACCELERATE_*", "BNB_*", "KERAS_*", "JAX_*", "XLA_*", "TF_*", "FLWR_*",
-    "MONAI_*", "SCIKIT_LEARN_DATA", "WANDB_MODE", "SLURM_CONF", "DOCKER_HOST", "HANSA_CRYPTO_CORES",
+    "MONAI_*", "SCIKIT_LEARN_DATA", "WANDB_MODE", "SLURM_CONF", "DOCKER_HOST", "HANSA_CRYPTO_CORES", "HANSA_MAX_*",
 )  # fmt: skip
 """Patterns of the environment variables that a worker inherits. Others may hold secrets."""
 _SECRET_NAME: Final = re.compile(r"(TOKEN|KEY|SECRET|PASSWORD|CREDENTIALS?)(_|$)")

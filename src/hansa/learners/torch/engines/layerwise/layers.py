@@ -79,7 +79,7 @@ class StackedParameter:
             self.step(torch.bmm(output_grads.mT, inputs))
 
     def compute_deltas(self) -> torch.Tensor:
-        """Return the parties' deltas, shape (parties, elements), in the place of the values."""
+        """Return the parties' deltas, shape (parties, elements), overwriting their parameter values."""
         assert self._has_moved
         return self.value.flatten(1).sub_(self._origin)
 
