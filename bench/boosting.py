@@ -8,10 +8,12 @@ checked against plaintext. ``/root`` covers encryption, histograms and decryptio
 from __future__ import annotations
 
 import os
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
-from time import perf_counter
+from statistics import median
+from time import perf_counter, process_time
 from typing import Any
+from unittest.mock import patch
 
 import numpy as np
 
@@ -22,6 +24,7 @@ from hansa.core.tensor import Array
 from hansa.crypto.he.additive import Level
 from hansa.crypto.he.okamoto_uchiyama import okamoto_uchiyama_secret_key
 from hansa.crypto.he.schemes import Scheme
+from hansa.crypto.parallel import CORES_VARIABLE
 from hansa.learners import GradientBoosting
 from hansa.learners.boosting.grower import build_histograms, quantization_step, quantize
 from hansa.vertical.secureboost.he_histograms import HistogramCipher
@@ -180,14 +183,15 @@ def _measure_tree(x: Array, y: Array, size: Size) -> Figure:
     parties = {"guest": hs.data.arrays(x[:, :half], y, ids=ids), "host": hs.data.arrays(x[:, half:], None, ids=ids)}
     aligned = hs.simulate(hs.Plan(hs.vertical.PSI()), parties).raise_if_failed()
 
-    def trees(rounds: int) -> None:
-        learner = hs.learners.GradientBoosting(rounds=rounds, depth=5, bins=BINS)
-        plan = hs.Plan(hs.vertical.SecureBoost(trees=learner), inputs={"alignment": "run:aligned"})
-        hs.simulate(plan, parties, inputs={"alignment": aligned}).raise_if_failed()
+    joined, seconds = hs.learners.GradientBoosting(rounds=1, depth=5, bins=BINS), list[float]()
 
-    joined = hs.learners.GradientBoosting(rounds=1, depth=5, bins=BINS)
-    seconds = time_interleaved(
-        {"few": lambda: trees(1), "more": lambda: trees(3), "joined": lambda: joined.train(x, y)}, size.of(3, 1)
-    )
-    tree_seconds = (seconds["more"] - seconds["few"]) / 2
-    return Figure("vertical/secureboost/tree", tree_seconds, "s", "plaintext, joined table", seconds["joined"])
+    def time_plaintext_tree() -> None:
+        start = process_time()
+        joined.train(x, y)
+        seconds.append(process_time() - start)
+
+    timer, trees = BlockTimer(1, 1, time_plaintext_tree), replace(joined, rounds=size.of(6, 2))
+    plan = hs.Plan(hs.vertical.SecureBoost(trees=trees), inputs={"alignment": "run:aligned"})
+    with patch.dict(os.environ, {CORES_VARIABLE: "1"}):  # the CPU clock does not count forked children
+        hs.simulate(plan, parties, inputs={"alignment": aligned}, trackers=[timer], progress=False).raise_if_failed()
+    return Figure("vertical/secureboost/tree", timer.seconds_per_round, "s", "plaintext, joined table", median(seconds))

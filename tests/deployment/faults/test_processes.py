@@ -154,15 +154,19 @@ def test_sigkill_at_crash_points(homes: Homes, tmp_path: Path, who: str, what: s
     asyncio.run(scenario())
 
 
-async def lose_node(cluster: ProcessCluster, name: str, run: str) -> None:
-    """After the first round, kill a node permanently and restart the hub."""
-    async for event in cluster.events(run):
-        if event.kind == "round" and event.round:
-            break
+async def submit_and_lose_node(cluster: ProcessCluster, name: str, submission: api.Submit) -> str:
+    """Lose a node for good in the first rounds of a run, and restart the hub.
+
+    The node dies at a fixed commit, because a kill from here could come after a fast run has ended.
+    """
     machine = cluster.machines[name]
+    machine.faults = ["after", "20"]
+    await cluster.up()
     machine.held = True
-    machine.kill()
+    answer = await cluster.ask(submission, api.Submitted)
+    await machine.until(lambda: bool(machine.exit_codes))
     cluster.hub.kill()
+    return answer.run
 
 
 @pytest.mark.slow
@@ -172,23 +176,20 @@ def test_run_fails_if_server_is_lost_and_can_be_resumed(homes: Homes, tmp_path: 
 
     async def scenario() -> None:
         async with process_cluster(homes, homes.address.port, {"hub": {"LOST_AFTER": "3"}}) as cluster:
-            await cluster.up()
-            answer = await cluster.ask(api.Submit(plan, data="table", server="ada"), api.Submitted)
-            assert isinstance(answer, api.Submitted)
-            await lose_node(cluster, "ada", answer.run)
-            view = await cluster.wait_for_end(answer.run)
+            run = await submit_and_lose_node(cluster, "ada", api.Submit(plan, data="table", server="ada"))
+            view = await cluster.wait_for_end(run)
             assert (view.status, view.party) == ("failed", "server")
             assert "ada" in view.cause
             assert "3 s" in view.cause
             assert "hansa resume" in view.remedy
             cluster.machines["ada"].restart()
             await cluster.up("ada")
-            await cluster.ask(api.ResumeRun(answer.run), api.Submitted)
-            view = await cluster.wait_for_end(answer.run)
+            await cluster.ask(api.ResumeRun(run), api.Submitted)
+            view = await cluster.wait_for_end(run)
             assert (view.status, view.cause, view.round) == ("completed", "", 30)
             await cluster.stop()
             with contextlib.closing(Database(homes.node("ada") / "node.db")) as database:
-                body = NodeRunTable(database).results(answer.run)["server"]
+                body = NodeRunTable(database).results(run)["server"]
             assert memory_cluster.model_bytes(body, Spool(homes.node("ada") / "spool")) == baseline
 
     asyncio.run(scenario())
@@ -200,9 +201,7 @@ def test_decentralized_run_completes_without_lost_peer(homes: Homes) -> None:
 
     async def scenario() -> None:
         async with process_cluster(homes, homes.address.port, {"hub": {"LOST_AFTER": "3"}}) as cluster:
-            await cluster.up()
-            run = await submit(cluster, plan)
-            await lose_node(cluster, "cleo", run)
+            run = await submit_and_lose_node(cluster, "cleo", api.Submit(plan, data="table"))
             view = await cluster.wait_for_end(run)
             assert (view.status, view.round) == ("completed", 40)
             events = [event async for event in cluster.events(run)]

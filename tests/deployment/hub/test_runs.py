@@ -540,20 +540,32 @@ def test_events_report_disconnect_and_reconnect(tmp_path: Path) -> None:
     drive(scenario())
 
 
-def test_decentralized_run_continues_without_offline_peer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(running, "LOST_AFTER", 0.05)
-    plan = PLAN.format(name="d_psgd").replace("cohort = 4", "deadline = 0.3").replace("rounds = 3", "rounds = 4")
+@pytest.mark.parametrize("others_finished", [False, True])
+def test_decentralized_run_reports_a_lost_peer(others_finished: bool, tmp_path: Path) -> None:
+    rounds = 2 if others_finished else 400
+    plan = (
+        PLAN.format(name="d_psgd").replace("cohort = 4", "deadline = 0.3").replace("rounds = 3", f"rounds = {rounds}")
+    )
 
     async def scenario() -> None:
         async with federation(tmp_path, iris(3)) as fed:
+            supervision = fed.hub.runs.running
+            finish = supervision._finish
+            # The hub never learns that node-2 has finished, however fast it is.
+            supervision._finish = lambda run, party, how: (
+                None if (party, how) == ("node-2", 1) else finish(run, party, how)
+            )
             run = await fed.submit(plan)
-            await fed.until(lambda: get_record(fed, run).status == "running", "it runs")
+            await wait_for_round(fed, run, 1)
+            if others_finished:
+                await fed.until(lambda: sum(seat.finished for seat in fed.hub.runs.table.seats(run)) == 2, "two finish")
+            supervision.absentees.on_offline = lambda run: None
             await fed.stop_node("node-2")
-            view = await fed.end(run)
-            assert view.status in ("completed", "failed")
-            if view.status == "completed":
-                texts = [event.text for event in await fed.events(run, "trouble") if event.party == "node-2"]
-                assert any("the run continues without it" in text for text in texts)
+            await fed.until(lambda: not supervision._connected("node-2"), "the hub notices")
+            supervision._on_reconnect_timeout(run, "node-2", 600.0)
+            texts = [event.text for event in await fed.events(run, "trouble") if event.party == "node-2"]
+            assert texts == ["node-2 has been offline for 600 s; the run continues without it"]
+            assert get_record(fed, run).status == ("completed" if others_finished else "running")
 
     drive(scenario())
 

@@ -287,12 +287,13 @@ class Running:
             if run in self._seats and (all_programs or self._starts(run, seat.party)):
                 if all_programs:
                     self._left[run].add(seat.party)
-                self._drop(run, failed(kind, cause, seat.party, remedy), LEFT if all_programs else 2)
-                if run in self._seats:
-                    self._run_events.record(run, "trouble", f"{cause}; the run continues without it", party=seat.party)
+                self._drop(run, failed(kind, cause, seat.party, remedy), LEFT if all_programs else 2, record=True)
 
-    def _drop(self, run: str, failure: Ending, outcome: int) -> None:
-        """Continue without a party that has failed or left, or fail the run if no round can reach its quorum any more."""
+    def _drop(self, run: str, failure: Ending, outcome: int, *, record: bool = False) -> None:
+        """Continue without a party that has failed or left, or fail the run if no round can reach its quorum any more.
+
+        With ``record``, the loss becomes an event. It precedes the end of a run that was waiting only for this party.
+        """
         party = failure.party
         self._table.set_finished(run, party, outcome)
         self._failed[run].add(party)
@@ -301,6 +302,8 @@ class Running:
         if shortfall := causes.explain_shortfall(plan, list(self._seats[run].values()), self._failed[run]):
             self._end(run, replace(failure, cause=f"{failure.cause}, and {shortfall}"))
             return
+        if record:
+            self._run_events.record(run, "trouble", f"{failure.cause}; the run continues without it", party=party)
         self.absentees.announce(run)
         self._await_any_node(run)
         if self._starts(run, party):
