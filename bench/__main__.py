@@ -145,6 +145,7 @@ SUITES: Final[dict[str, Callable[[Size], Iterable[Figure]]]] = {
     "peers/flower": peers.measure_flower,
     "peers/cifar10/pfl": cifar10.measure_pfl,
     "peers/cifar10/flower": cifar10.measure_flower,
+    "peers/cifar10/accuracy": cifar10.measure_accuracy,
     "peers/flower_app": flower_app.measure,
     "peers/flower_sum": peers.measure_flower_sum,
     "peers/tenseal": peers.measure_tenseal,

@@ -1,6 +1,6 @@
 """peers/...: the same workloads in other frameworks, each installed in its own virtual environment.
 
-Hansa runs in this process before and after each throughput run of the other framework. Flower's simulation uses every
+Hansa runs in this process, alternately with the other framework. Flower's simulation uses every
 core through Ray, so both it and single-core Hansa are timed by the wall clock. So are PSI and SecureBoost,
 where Hansa uses every core and the other framework one. All other comparisons use CPU time.
 """
@@ -12,14 +12,17 @@ import os
 import subprocess
 import sys
 import tempfile
+import threading
 import venv
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from hashlib import sha256
+from itertools import chain, repeat
 from pathlib import Path
 from statistics import median
 from time import perf_counter, process_time
-from typing import Any, Literal
+from typing import Any, Literal, NoReturn
 
 import numpy as np
 
@@ -27,10 +30,11 @@ from bench import boosting, encrypted_aggregation, psi, secure_aggregation
 from bench.clock import BlockTimer
 from bench.figure import Disagreement, Figure, Figures, Size, Unavailable
 from bench.quality import vertical
-from bench.work import COHORT, SHORT, digits, install_dir, plan, run_simulation, use_one_thread
+from bench.work import CASES, COHORT, SHORT, digits, install_dir, plan, run_simulation, use_one_thread
 from hansa.core.tensor import Array
 from hansa.crypto.parallel import count_cores
 from hansa.crypto.secagg.thresholds import survivor_threshold
+from hansa.data import FederatedData
 from hansa.learners import GradientBoosting
 from hansa.vertical import PSI
 
@@ -76,14 +80,23 @@ def measure_pfl(size: Size) -> Iterator[Figure]:
     """Measure the three models in pfl-research."""
     for case in SHORT:
         if case == "logistic" or not size.quick:
-            yield _compare_throughput(
-                PFL, case, size, "peers/pfl" + ("" if case == "logistic" else f"/{case}"), ("MODEL", "ROUNDS")
-            )
+            yield _compare_with_pfl(case, size)
 
 
 def measure_flower(size: Size) -> Figures:
     """Measure the logistic model in Flower's simulation."""
-    return [_compare_throughput(FLOWER, "logistic", size, "peers/flower", ("ROUNDS",))]
+    python = ensure_environment(FLOWER)
+    case, data, cohort = SHORT["logistic"].sized(size), digits(size.of(1000, 20)), size.of(COHORT, 4)
+    use_one_thread()
+    seconds, theirs = list[float](), list[dict[str, Any]]()
+    with _write_digits(data, cohort) as path:
+        for _ in range(size.of(2, 1)):
+            theirs.append(run(FLOWER, python, [str(size.of(8, 3)), path]))
+            timer = BlockTimer(case.block, case.warm, clock=FLOWER.clock)
+            run_simulation(plan(case.model, case.rounds, cohort, case.engine), data, timer)
+            seconds += timer.seconds
+    reference, peer_rate = f"flower {theirs[0]['version']}", median(result["rate"] for result in theirs)
+    return [Figure("peers/flower", cohort / median(seconds), "updates/s", reference, peer_rate)]
 
 
 def measure_flower_sum(size: Size) -> Iterator[Figure]:
@@ -182,53 +195,86 @@ def _describe_cores() -> str:
     return f"wall time on 1 core against Hansa's {count_cores()}"
 
 
-def _compare_throughput(peer: Peer, name: str, size: Size, figure: str, arguments: Sequence[str]) -> Figure:
-    python = ensure_environment(peer)
+def _compare_with_pfl(name: str, size: Size) -> Figure:
+    """Alternate a block of Hansa's rounds with one of pfl's, whose first two warm up."""
+    python = ensure_environment(PFL)
+    case, data, cohort = CASES[name].sized(size), digits(size.of(1000, 20)), size.of(COHORT, 4)
     use_one_thread()
-    case, data, cohort = SHORT[name].sized(size), digits(size.of(1000, 20)), size.of(COHORT, 4)
-    rates: list[float] = []
-
-    def run_hansa() -> None:
-        timer = BlockTimer(case.block, case.warm, clock=peer.clock)
+    theirs: list[dict[str, Any]] = []
+    with _write_digits(data, cohort) as path, run_stepwise(PFL, python, [name, str(case.blocks + 2), path]) as step:
+        step()
+        timer = BlockTimer(case.block, case.warm, lambda: theirs.append(step()), PFL.clock)
         run_simulation(plan(case.model, case.rounds, cohort, case.engine), data, timer)
-        rates.extend(cohort / seconds for seconds in timer.seconds)
+    figure, peer_seconds = "peers/pfl" + ("" if name == "logistic" else f"/{name}"), [r["seconds"] for r in theirs[1:]]
+    reference = f"pfl {theirs[0]['version']}"
+    return Figure(figure, cohort / timer.seconds_per_round, "updates/s", reference, cohort / median(peer_seconds))
 
-    peer_rates: list[float] = []
-    version = ""
+
+@contextmanager
+def _write_digits(data: FederatedData, cohort: int) -> Iterator[str]:
+    """Yield the path of a file with the examples and each party's rows."""
     with tempfile.TemporaryDirectory() as folder:
-        path = Path(folder) / "data.npz"
-        x, y = data.example.base
+        path, (x, y) = os.path.join(folder, "data.npz"), data.example.base
         rows = np.stack([np.asarray(data.shard(i).train.rows) for i in range(len(data))])
         np.savez(path, x=x, y=y, rows=rows, cohort=cohort)
-        args = {"MODEL": name, "ROUNDS": str(size.of(15 if peer is PFL else 8, 3))}
-        run_hansa()
-        for _ in range(size.of(3 if peer is PFL else 2, 1)):
-            result = run(peer, python, [*(args[word] for word in arguments), str(path)])
-            peer_rates.append(float(result["rate"]))
-            version = str(result["version"])
-            run_hansa()
-    return Figure(figure, median(rates), "updates/s", f"{peer.name} {version}", median(peer_rates))
+        yield path
 
 
 def run(peer: Peer, python: Path, arguments: Sequence[str]) -> dict[str, Any]:
-    """Run a peer's script and return the JSON object that it prints.
+    """Run a peer's script to its end, and return the first JSON object that it prints.
 
     Raises:
-        Unavailable: it times out or prints no result.
+        Unavailable: it fails or times out.
+    """
+    with run_stepwise(peer, python, arguments) as step:
+        return step()
+
+
+@contextmanager
+def run_stepwise(peer: Peer, python: Path, arguments: Sequence[str]) -> Iterator[Callable[[], dict[str, Any]]]:
+    """Start a peer's script, and yield a function that returns the next JSON object that it prints.
+
+    Every call but the first sends it a line first. On exit its input is closed, and it runs to its end.
+
+    Raises:
+        Unavailable: it fails or times out.
     """
     variables = {**os.environ, "OMP_NUM_THREADS": "1", "MKL_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}
-    command = [str(python), str(HERE / peer.script), *arguments]
-    try:
-        process = subprocess.run(
-            command, env=variables, capture_output=True, text=True, timeout=peer.timeout, check=False
-        )
-    except subprocess.TimeoutExpired:
-        raise Unavailable(f"{peer.name} timed out after {peer.timeout:g} s") from None
-    for line in reversed(process.stdout.splitlines()):
-        if line.startswith('{"version"'):
-            result: dict[str, Any] = json.loads(line)
-            return result
-    raise Unavailable(f"{peer.name} printed no result (exit code {process.returncode}): {_last_error(process.stderr)}")
+    command, prompts = [str(python), str(HERE / peer.script), *arguments], chain([b""], repeat(b"\n"))
+    with (
+        tempfile.TemporaryFile("w+", errors="replace") as errors,
+        subprocess.Popen(
+            command, 0, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=errors, env=variables
+        ) as child,
+    ):
+        watchdog, start = threading.Timer(peer.timeout, child.kill), perf_counter()
+
+        def fail(what: str) -> NoReturn:
+            code = child.wait()
+            if perf_counter() - start >= peer.timeout:
+                raise Unavailable(f"{peer.name} timed out after {peer.timeout:g} s")
+            errors.seek(0)
+            raise Unavailable(f"{peer.name} {what} (exit code {code}): {_last_error(errors.read())}")
+
+        def step() -> dict[str, Any]:
+            assert child.stdin is not None
+            assert child.stdout is not None
+            with suppress(BrokenPipeError):
+                child.stdin.write(next(prompts))
+            for line in child.stdout:
+                if line.startswith(b'{"version"'):
+                    return dict(json.loads(line))
+            fail("printed no result")
+
+        watchdog.start()
+        try:
+            yield step
+            child.communicate()
+            if child.returncode:
+                fail("failed")
+        finally:
+            watchdog.cancel()
+            child.kill()
 
 
 def ensure_environment(peer: Peer) -> Path:
@@ -243,7 +289,7 @@ def ensure_environment(peer: Peer) -> Path:
     digest = sha256(repr(peer.requirements).encode()).hexdigest()
     if python.exists() and stamp.exists() and stamp.read_text(encoding="ascii") == digest:
         return python
-    print(f"installing {peer.name} into {folder}(once; takes a few minutes)", file=sys.stderr, flush=True)
+    print(f"installing {peer.name} into {folder} (once; takes a few minutes)", file=sys.stderr, flush=True)
     reason = ""
     try:
         venv.EnvBuilder(with_pip=True, clear=True).create(folder)

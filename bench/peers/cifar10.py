@@ -2,10 +2,10 @@
 
 FedAvg trains :mod:`bench.peers.simple_cnn` over 1,000 IID users with 50 images each, 50 users per round, for one epoch.
 Each pair starts from the same weights and runs the same rounds, of which the first is not timed. pfl-research and Hansa
-each use one core, and are timed by CPU time. Flower and Hansa each use all cores, and are timed by the wall clock.
+take turns on one core, and are timed by CPU time. Flower and Hansa each use all cores, and are timed by the wall clock.
 
-The frameworks draw their own cohorts and dropout masks, so their models cannot be equal. The suite requires that both
-changed the weights in nearly the same direction and by as much, and reports their test accuracies.
+The frameworks draw their own cohorts and dropout masks, so their models cannot be equal. A timing requires that both
+changed the weights in nearly the same direction and by as much. ``peers/cifar10/accuracy`` compares longer trainings.
 """
 
 from __future__ import annotations
@@ -14,9 +14,11 @@ import os
 import tarfile
 import tempfile
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
-from typing import Final
+from statistics import median
+from typing import Any, Final
 
 import numpy as np
 import torch
@@ -24,7 +26,7 @@ import torch
 import hansa as hs
 from bench.clock import BlockTimer
 from bench.figure import Disagreement, Figure, Size, Unavailable
-from bench.peers import FLOWER, PFL, Peer, ensure_environment, run
+from bench.peers import FLOWER, PFL, ensure_environment, run, run_stepwise
 from bench.peers.simple_cnn import BATCH, RATE, SimpleCNN, load_model
 from bench.work import NO_EVALUATION, install_dir, run_simulation, use_one_thread
 from hansa.core.rng import Key
@@ -34,45 +36,79 @@ from hansa.learners.torch import Torch
 
 DATA: Final = Path(__file__).resolve().parents[2].parent / "shared" / "data" / "cifar10-jpeg" / "cifar10_jpeg.tar.xz"
 """An archive of ``train/CLASS/*.jpg`` and ``test/CLASS/*.jpg``; the variable ``HANSA_CIFAR10`` overrides it."""
-USERS, IMAGES, COHORT, ROUNDS, TEST_IMAGES = 1000, 50, 50, 3, 2000
+USERS, IMAGES, COHORT, ROUNDS, ACCURACY_ROUNDS = 1000, 50, 50, 4, 30
 MIN_COSINE, MAX_NORM_RATIO = 0.7, 1.25
+_PFL: Final = replace(PFL, script="pfl_cifar10_run.py", timeout=1800.0)
+_FLOWER: Final = replace(FLOWER, script="flower_cifar10_run.py")
+
+
+class _Training:
+    """The job of both sides, with its files in ``folder``."""
+
+    def __init__(self, folder: str, rounds: int, size: Size) -> None:
+        use_one_thread()
+        x, y, self.test_x, self.test_y = read_cifar10()
+        users, cohort = size.of(USERS, 4), size.of(COHORT, 4)
+        images = hs.data.arrays(x, y, scale=1.0)
+        self.data = images.partition(hs.data.IID(examples=IMAGES), parties=users, seed=0, test=0.0)
+        learner = Torch(model=SimpleCNN, optimizer=hs.SGD(RATE), batch_size=BATCH, epochs=1)
+        self.plan = hs.Plan(hs.FedAvg(rounds=rounds, cohort=cohort, evaluation=NO_EVALUATION), learner, hs.mean())
+        self.start = learner.init(Key.root(0).child("server/init"), self.data.example).flat
+        data_path, self.peer_model = Path(folder) / "data.npz", Path(folder) / "model.npy"
+        rows = np.stack([np.asarray(self.data.shard(index).train.rows) for index in range(users)])
+        np.savez(data_path, x=x[rows], y=y[rows], start=self.start, cohort=cohort)
+        self.peer_arguments = [str(rounds), str(data_path), str(self.peer_model)]
+        self.size = size
+
+    def train(self, timer: BlockTimer, workers: int = 1) -> Array:
+        """Return Hansa's final weights."""
+        with limit_threads(1):
+            params = run_simulation(self.plan, self.data, timer, workers=workers).params
+        assert params is not None
+        return params.flat
+
+    def check_against_peer(self, weights: Array) -> None:
+        """Raise ``Disagreement`` unless the peer's total update is similar."""
+        if not self.size.quick:  # four users' updates are mostly noise
+            _check_similar(weights - self.start, np.load(self.peer_model) - self.start)
 
 
 def measure_pfl(size: Size) -> Iterator[Figure]:
-    """Compare with pfl-research, on one core each."""
-    return _compare(replace(PFL, script="pfl_cifar10_run.py"), 1, size)
+    """Compare with pfl-research, on one core each and in alternate rounds."""
+    python, theirs = ensure_environment(_PFL), list[dict[str, Any]]()
+    with tempfile.TemporaryDirectory() as folder:
+        training = _Training(folder, size.of(ROUNDS, 2), size)
+        with run_stepwise(_PFL, python, training.peer_arguments) as step:
+            timer = BlockTimer(1, 1, lambda: theirs.append(step()), _PFL.clock)
+            weights = training.train(timer)
+        training.check_against_peer(weights)
+    reference, seconds = f"pfl {theirs[0]['version']}", median(result["seconds"] for result in theirs[1:])
+    yield Figure("peers/cifar10/pfl", 1 / timer.seconds_per_round, "rounds/s", reference, 1 / seconds)
 
 
 def measure_flower(size: Size) -> Iterator[Figure]:
     """Compare with Flower's simulation, on all cores each."""
-    return _compare(replace(FLOWER, script="flower_cifar10_run.py"), os.cpu_count() or 1, size)
-
-
-def _compare(peer: Peer, workers: int, size: Size) -> Iterator[Figure]:
-    x, y, test_x, test_y = read_cifar10()
-    python, users, cohort, rounds = ensure_environment(peer), size.of(USERS, 4), size.of(COHORT, 4), size.of(ROUNDS, 2)
-    use_one_thread()
-    data = hs.data.arrays(x, y, scale=1.0).partition(hs.data.IID(examples=IMAGES), parties=users, seed=0, test=0.0)
-    learner = Torch(model=SimpleCNN, optimizer=hs.SGD(RATE), batch_size=BATCH, epochs=1)
-    start = learner.init(Key.root(0).child("server/init"), data.example).flat
-    timer = BlockTimer(1, 1, clock=peer.clock)
-    with limit_threads(1):
-        plan = hs.Plan(hs.FedAvg(rounds=rounds, cohort=cohort, evaluation=NO_EVALUATION), learner, hs.mean())
-        params = run_simulation(plan, data, timer, workers=workers).params
-    assert params is not None
+    python, timer = ensure_environment(_FLOWER), BlockTimer(1, 1, clock=_FLOWER.clock)
     with tempfile.TemporaryDirectory() as folder:
-        data_path, model_path = Path(folder) / "data.npz", Path(folder) / "model.npy"
-        rows = np.stack([np.asarray(data.shard(index).train.rows) for index in range(users)])
-        np.savez(data_path, x=x[rows], y=y[rows], start=start, cohort=cohort)
-        result = run(peer, python, [str(rounds), str(data_path), str(model_path)])
-        theirs = np.load(model_path)
-    if not size.quick:  # four users' updates are mostly noise
-        _check_similar(params.flat - start, theirs - start)
-    name, reference = f"peers/cifar10/{peer.name}", f"{peer.name} {result['version']}"
-    yield Figure(name, 1 / timer.seconds_per_round, "rounds/s", reference, 1 / result["seconds"])
-    count = size.of(TEST_IMAGES, 50)
-    ours, other = (_compute_accuracy(flat, test_x[:count], test_y[:count]) for flat in (params.flat, theirs))
-    yield Figure(f"{name}/accuracy", ours, "%", reference, other)
+        training = _Training(folder, size.of(ROUNDS, 2), size)
+        weights = training.train(timer, os.cpu_count() or 1)
+        theirs = run(_FLOWER, python, training.peer_arguments)
+        training.check_against_peer(weights)
+    reference = f"flower {theirs['version']}"
+    yield Figure("peers/cifar10/flower", 1 / timer.seconds_per_round, "rounds/s", reference, 1 / theirs["seconds"])
+
+
+def measure_accuracy(size: Size) -> Iterator[Figure]:
+    """Compare the test accuracy with pfl-research's. Nothing is timed, so both train at once."""
+    python = ensure_environment(_PFL)
+    with tempfile.TemporaryDirectory() as folder, ThreadPoolExecutor(1) as thread:
+        training = _Training(folder, size.of(ACCURACY_ROUNDS, 2), size)
+        theirs = thread.submit(run, _PFL, python, training.peer_arguments)
+        weights = training.train(BlockTimer(1, 1))
+        reference, peer_weights = f"pfl {theirs.result()['version']}", np.load(training.peer_model)
+    x, y = (part[: size.of(len(part), 50)] for part in (training.test_x, training.test_y))
+    ours, other = (_compute_accuracy(flat, x, y) for flat in (weights, peer_weights))
+    yield Figure("peers/cifar10/accuracy", ours, "%", reference, other)
 
 
 def _check_similar(ours: Array, theirs: Array) -> None:

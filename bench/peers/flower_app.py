@@ -1,7 +1,7 @@
 """peers/flower_app: one unchanged Flower project, ``digits_app``, in Hansa's simulation and in Flower's.
 
-All 100 clients train and evaluate in every round. Flower runs one Ray actor per core, and Hansa runs the app in its own
-process, on one core. The figure is the median wall time of a round after the first, so it excludes Ray's startup.
+All 100 clients train and evaluate in every round. Flower runs one Ray actor per core, and Hansa one worker process per
+core. The figure is the median wall time of a round after the first, so it excludes Ray's startup.
 """
 
 from __future__ import annotations
@@ -51,6 +51,6 @@ def simulate_app(python: Path, clients: int, folder: Path) -> tuple[float, Array
     timer = BlockTimer(1, 1, clock=perf_counter)
     with patch.object(sys, "path", [*sys.path, packages]), patch.dict(os.environ, PYTHONPATH=packages):
         plan = Flower.from_project(HERE / "digits_app", parties=clients, model_file=folder / "initial.safetensors")
-        result = hs.simulate(plan, seed=0, trackers=[timer]).raise_if_failed()
+        result = hs.simulate(plan, seed=0, trackers=[timer], workers=os.cpu_count() or 1).raise_if_failed()
     assert result.params is not None
     return timer.seconds_per_round, result.params.flat

@@ -1,4 +1,4 @@
-"""Time :mod:`bench.peers.cifar10` in pfl-research, in its own environment; print one JSON object.
+"""Time :mod:`bench.peers.cifar10` in pfl-research, in its own environment; report as ``pfl_run`` does.
 
 This is its best case: the users' tensors are in memory as floats, and only the first, untimed round evaluates.
 
@@ -7,8 +7,6 @@ This is its best case: the users' tensors are in memory as floats, and only the 
 
 from __future__ import annotations
 
-import json
-import statistics
 import sys
 from importlib import import_module
 
@@ -24,9 +22,8 @@ def main(rounds: int, path: str, model_path: str) -> None:
     x, y = torch.from_numpy(archive["x"]).float(), torch.from_numpy(archive["y"])
     users = {i: Dataset((x[i], y[i]), user_id=str(i)) for i in range(len(x))}
     module = setting.load_model(torch.from_numpy(archive["start"]))
-    seconds = runner.time_fedavg(module, users, rounds, int(archive["cohort"]), setting.RATE, setting.BATCH)
+    runner.time_fedavg(module, users, rounds, int(archive["cohort"]), setting.RATE, setting.BATCH)
     np.save(model_path, torch.nn.utils.parameters_to_vector(module.parameters()).detach().numpy())
-    print(json.dumps({"version": runner.VERSION, "seconds": statistics.median(seconds[1:])}))
 
 
 if __name__ == "__main__":

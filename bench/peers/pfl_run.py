@@ -1,6 +1,7 @@
-"""Time :mod:`bench.work` in pfl-research, in its own environment; print one JSON object.
+"""Time :mod:`bench.work` in pfl-research, in its own environment.
 
 This is its best case: the users' tensors stay in memory, batches are prepared once, and nothing is evaluated.
+After each round it prints a JSON object with the round's CPU time, and waits for a line of input or its end.
 
     python bench/peers/pfl_run.py MODEL ROUNDS DATA.npz
 """
@@ -8,7 +9,6 @@ This is its best case: the users' tensors stay in memory, batches are prepared o
 from __future__ import annotations
 
 import json
-import statistics
 import sys
 import time
 from typing import Any
@@ -48,18 +48,17 @@ class Net(nn.Module):
 
 
 class Clock(TrainingProcessCallback):  # type: ignore[misc]  # pfl ships no types
-    """Records each round's CPU time."""
+    """Reports each round's CPU time, and then pauses."""
 
     def __init__(self) -> None:
-        self.seconds: list[float] = []
         self.last = time.process_time()
 
     def after_central_iteration(
         self, aggregate_metrics: Metrics, model: Any, *, central_iteration: int
     ) -> tuple[bool, Metrics]:
-        now = time.process_time()
-        self.seconds.append(now - self.last)
-        self.last = now
+        print(json.dumps({"version": VERSION, "seconds": time.process_time() - self.last}), flush=True)
+        sys.stdin.readline()
+        self.last = time.process_time()
         return False, Metrics()
 
 
@@ -71,17 +70,13 @@ def main(name: str, rounds: int, path: str) -> None:
         i: Dataset((torch.from_numpy(x[indices]), torch.from_numpy(y[indices])), user_id=str(i))
         for i, indices in enumerate(rows)
     }
-    steady = time_fedavg(_models()[name](), users, rounds, cohort, 0.05, 10)[max(1, rounds // 5) :]
-    print(json.dumps({"version": VERSION, "rate": cohort / statistics.median(steady)}))
+    time_fedavg(_models()[name](), users, rounds, cohort, 0.05, 10)
 
 
-def time_fedavg(
-    inner: nn.Module, users: dict[int, Any], rounds: int, cohort: int, rate: float, batch: int
-) -> list[float]:
-    """Train ``inner`` in place, and return each round's CPU time."""
+def time_fedavg(inner: nn.Module, users: dict[int, Any], rounds: int, cohort: int, rate: float, batch: int) -> None:
+    """Train ``inner`` in place, and report each round."""
     module = Net(inner)
     model = PyTorchModel(module, torch.optim.SGD, torch.optim.SGD(module.parameters(), 1.0))
-    clock = Clock()
     FederatedAveraging().run(
         NNAlgorithmParams(
             # Iteration 0 always evaluates, so it is left out with the others that warm up.
@@ -94,10 +89,9 @@ def time_fedavg(
         model,
         NNTrainHyperParams(local_num_epochs=1, local_learning_rate=rate, local_batch_size=batch),
         NNEvalHyperParams(local_batch_size=None),
-        [clock],
+        [Clock()],
         send_metrics_to_platform=False,
     )
-    return clock.seconds
 
 
 def _models() -> dict[str, Any]:

@@ -209,11 +209,14 @@ import numpy as np
 given = np.load(sys.argv[3])
 assert given["rows"].shape == (20, 18) and given["x"].shape == (1797, 64) and given["cohort"] == 4, given
 print("noise")
-print('{"version": "9", "rate": %d}' % int(sys.argv[2]))
+for _ in range(int(sys.argv[2])):
+    print('{"version": "9", "seconds": 2}', flush=True)
+    input_line = sys.stdin.readline()
+assert not input_line, "more steps than rounds"
 """
     monkeypatch.setattr(peers, "PFL", make_fake_peer(tmp_path, body))
     (figure,) = peers.measure_pfl(Size(quick=True))
-    assert (figure.name, figure.reference, figure.reference_value) == ("peers/pfl", "pfl 9", 3.0)
+    assert (figure.name, figure.reference, figure.reference_value) == ("peers/pfl", "pfl 9", 2.0)
 
 
 @pytest.mark.parametrize(
@@ -221,6 +224,7 @@ print('{"version": "9", "rate": %d}' % int(sys.argv[2]))
     [
         ("raise ValueError('their own trouble')", "their own trouble"),
         ("print('no figure')", "printed no result"),
+        ("print('{\"version\": 9, \"seconds\": 2}\\n' * 9); sys.exit('too late')", "failed .* too late"),
         ("import time; time.sleep(60)", "timed out"),
     ],
 )

@@ -21,7 +21,7 @@ def test_only_slow_batches_with_company_are_offloaded():
     placement.record("fit", 100, 0.05)
     assert SHOULD_OFFLOAD(placement, "fit", 100, is_alone=False)
     assert not SHOULD_OFFLOAD(placement, "fit", 100, is_alone=True)
-    assert not SHOULD_OFFLOAD(placement, "fit", 2, is_alone=False)
+    assert not SHOULD_OFFLOAD(placement, "fit", 1, is_alone=False)
     placement.record("fit", 100, 0.001)
     assert not SHOULD_OFFLOAD(placement, "fit", 100, is_alone=False)
     assert SHOULD_OFFLOAD(placement, "evaluate", 100, is_alone=False)

@@ -9,7 +9,9 @@ from collections import deque
 from typing import Final, final
 
 MIN_OFFLOAD_SECONDS: Final = 2e-3
-"""The minimum run time, in seconds, at which offloading a call or a batch outweighs the round trips to a worker."""
+"""The minimum run time, in seconds, at which offloading a pure function outweighs serializing its arguments and result."""
+MIN_BATCH_SECONDS: Final = 7e-4
+"""The same for a batch, whose data the worker already has."""
 TRANSPORT_SECONDS: Final = 30e-6
 """The further run time that each call of a batch needs, to outweigh the serialization of its arguments and scalars."""
 _SAMPLES: Final = 8
@@ -38,4 +40,4 @@ class Placement:
             return False
         samples = self._seconds_per_call.get(method)
         # The minimum ignores compilation and other load on the machine.
-        return samples is None or calls * (min(samples) - TRANSPORT_SECONDS) > MIN_OFFLOAD_SECONDS
+        return samples is None or calls * (min(samples) - TRANSPORT_SECONDS) > MIN_BATCH_SECONDS

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import weakref
 from collections import deque
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, Final, final
 
@@ -44,6 +44,8 @@ from hansa.simulation.workers.worker import (
 
 _MAX_IN_FLIGHT: Final = 2
 """The maximum number of in-flight batches per worker, enough that it never idles between batches."""
+_MAX_SHORT_IN_FLIGHT, _SHORT_SECONDS = 4, 0.02
+"""The same for batches so short that two can end while this process waits for a core."""
 _MAX_CALL_BYTES: Final = 1 << 25
 """The size limit for a call's arguments; sending more would take longer than running most functions locally."""
 _MAX_WORKER_LOSSES: Final = 3
@@ -79,6 +81,7 @@ class WorkerPool:
         self._batches: dict[int, _SubmittedBatch] = {}
         self._calls: deque[_Call] = deque()
         self._next_ticket = 0
+        self._max_in_flight = _MAX_IN_FLIGHT
 
     def submit(self, batch: Batch) -> bool:
         """Start a batch; return False if workers cannot reference its examples or model, so that it must run locally."""
@@ -103,7 +106,7 @@ class WorkerPool:
         assert batch.ticket is not None
         submitted = self._batches[batch.ticket]
         response = self._wait_for_batch(submitted)
-        batch.seconds = response.seconds or 0.0
+        batch.seconds = response.seconds
         rows = _RemoteRows(self, response, self.dtype) if batch.name == "fit" and response.size else None
         if rows is None:
             del self._batches[batch.ticket]
@@ -135,7 +138,7 @@ class WorkerPool:
                 if pending.lost:
                     pending = self._send_query(query)
                 else:
-                    self._receive([pending.worker])
+                    self._receive()
             return pending.answer
 
         return finish
@@ -166,7 +169,7 @@ class WorkerPool:
             load = self._loads[submitted.worker]
             if len(load.queries) < MAX_PENDING_QUERIES:
                 break
-            self._receive([submitted.worker])
+            self._receive()
         pending = _Query(submitted.worker)
         load.queries.append(pending)
         self.workers.send(submitted.worker, encode(query), answer="sum" if isinstance(query, Sum) else "frame")
@@ -183,7 +186,7 @@ class WorkerPool:
             worker = min(free, key=lambda i: self._loads[i].busy, default=-1)
             slot = (
                 self._acquire_slot(self._queue[0].params)
-                if worker >= 0 and self._loads[worker].busy < _MAX_IN_FLIGHT
+                if worker >= 0 and self._loads[worker].busy < self._max_in_flight
                 else None
             )
             if slot is None:
@@ -221,10 +224,10 @@ class WorkerPool:
         else:
             call.answer = Called(False, None)
 
-    def _receive(self, workers: Collection[int] = ()) -> None:
-        """Wait for a response from one of the given workers or, by default, from any busy worker."""
+    def _receive(self) -> None:
+        """Wait for a response from any busy worker. Waiting for a particular one would let the others run out of work."""
         self._dispatch()
-        busy = workers or [worker for worker, load in enumerate(self._loads) if load.busy or load.call or load.queries]
+        busy = [worker for worker, load in enumerate(self._loads) if load.busy or load.call or load.queries]
         for worker, answer in self.workers.receive(busy):
             if answer is None:
                 self._on_worker_lost(worker)
@@ -238,6 +241,7 @@ class WorkerPool:
             load.busy -= 1
             submitted = self._batches[answer.ticket]
             submitted.answer = answer
+            self._max_in_flight = _MAX_SHORT_IN_FLIGHT if answer.seconds < _SHORT_SECONDS else _MAX_IN_FLIGHT
             self._slots[submitted.slot].users -= 1
         elif isinstance(answer, Called):
             assert load.call is not None

@@ -139,7 +139,7 @@ class Ran(Message, frozen=True):
     the learner's run time.
     """
 
-    tag = "hansa.pool.ran/1"
+    tag = "hansa.pool.ran/2"
     discloses = "nothing: it stays on the simulating machine"
 
     ticket: int
@@ -150,7 +150,7 @@ class Ran(Message, frozen=True):
     finite: Tensor
     size: int
     failed: list[Failed]
-    seconds: float | msgspec.UnsetType = msgspec.UNSET
+    seconds: float
 
 
 class Measured(Message, frozen=True):
