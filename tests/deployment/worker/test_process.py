@@ -320,6 +320,12 @@ def test_worker_environment_excludes_secrets(monkeypatch: pytest.MonkeyPatch) ->
     assert "secret" not in Workers(CHILD)._environment.values()
 
 
+@pytest.mark.parametrize("name", ["HANSA_CRYPTO_CORES", "HANSA_MAX_COLUMNS"])
+def test_worker_inherits_resource_limits(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(name, "3")
+    assert Workers(CHILD)._environment[name] == "3"
+
+
 OWNER = """
 import asyncio
 from hansa.deployment.worker.process import Workers
