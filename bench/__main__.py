@@ -12,6 +12,7 @@ python -m bench --quick              smoke test at tiny sizes
 from __future__ import annotations
 
 import argparse
+import subprocess
 import sys
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
@@ -193,17 +194,28 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if args.list:
         print("\n".join(names))
         return 0
-    failed = 0
+    if len(names) == 1:
+        return run_suite(names[0], args)
+    # A fresh interpreter per suite: the libraries and heap of earlier suites would slow down forks and garbage collection.
+    flags = [f"--{flag}" for flag in ("json", "table", "quick") if getattr(args, flag)]
+    failed = False
     for number, name in enumerate(names, 1):
-        format_figure = as_json if args.json else partial(as_row, suite=name) if args.table else as_text
-        try:
-            with report_progress(f"[{number}/{len(names)}] {name}"):
-                for figure in SUITES[name](Size(args.quick)):
-                    print(format_figure(figure), flush=True)
-        except (Unavailable, Disagreement) as reason:
-            print(f"{name}: {reason}", file=sys.stderr, flush=True)
-            failed = 1
-    return failed
+        print(f"suite {number} of {len(names)}", file=sys.stderr, flush=True)
+        failed |= subprocess.run([sys.executable, "-m", "bench", *flags, name], check=False).returncode != 0
+    return int(failed)
+
+
+def run_suite(name: str, args: argparse.Namespace) -> int:
+    """Run one suite in this process and print its figures; return 1 if it could not run, else 0."""
+    format_figure = as_json if args.json else partial(as_row, suite=name) if args.table else as_text
+    try:
+        with report_progress(name):
+            for figure in SUITES[name](Size(args.quick)):
+                print(format_figure(figure), flush=True)
+    except (Unavailable, Disagreement) as reason:
+        print(f"{name}: {reason}", file=sys.stderr, flush=True)
+        return 1
+    return 0
 
 
 if __name__ == "__main__":

@@ -133,9 +133,8 @@ def measure_memory(size: Size) -> Iterator[Figure]:
 def _compare(size: Size, quantity: str, unit: str, cost: Callable[[Job], float]) -> Iterator[Figure]:
     for case in CASES:
         shape = Shape(min(case.shape.parties, 3), 4, 60, 1) if size.quick else case.shape
-        job = case.build(shape)
-        _simulate(job)  # imports and caches
-        usual = cost(job)
+        _simulate(case.build(shape))  # imports and caches
+        usual = cost(case.build(shape))  # on new data, which like the larger jobs' has cached nothing
         for dimension in case.dimensions:
             value = getattr(shape, dimension)
             grown = case.build(replace(shape, **{dimension: value * size.of(FACTOR, 2)}))

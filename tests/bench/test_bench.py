@@ -132,17 +132,16 @@ def test_unknown_suite_is_rejected(name: str) -> None:
 
 
 def test_unavailable_suite_does_not_stop_others(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    def broken(size: Size) -> list[Figure]:
-        raise Unavailable("nothing here")
-
-    monkeypatch.setitem(command.SUITES, "peers/pfl", broken)
-    monkeypatch.setitem(command.SUITES, "peers/flower", lambda size: [Figure("peers/flower", 4.0, "s", "x", 2.0)])
-    assert command.main(["peers/pfl", "peers/flower", "--json"]) == 1
-    printed = capsys.readouterr()
-    assert "\npeers/pfl: nothing here\n[2/2] peers/flower: started\n" in printed.err
-    assert json.loads(printed.out)["ratio"] == 2.0
+    (tmp_path / "file").touch()
+    monkeypatch.setenv("HANSA_BENCH_DIR", str(tmp_path / "file"))  # no environment can be created in it
+    monkeypatch.chdir(Path(__file__).parents[2])
+    assert command.main(["peers/pfl", "aggregation/noise", "--json", "--quick"]) == 1
+    printed = capfd.readouterr()
+    assert "\npeers/pfl: pfl cannot be installed" in printed.err
+    assert "\nsuite 2 of 2\naggregation/noise: started\n" in printed.err
+    assert json.loads(printed.out.splitlines()[0])["name"] == "aggregation/noise"
 
 
 def test_documented_rows_use_printed_labels() -> None:

@@ -7,6 +7,7 @@ is busy or awaits its owner's approval, the window is extended to ``[limits] app
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from typing import Final, final
 
@@ -394,18 +395,21 @@ class Joining:
         if sum(role.owns for role in record.described.roles.values()) != 1:
             return
         accepted = [seat for seat in self._table.seats(record.run) if seat.answer == "accepted"]
-        seat_shapes = [(seat, seat.shape) for seat in accepted if seat.shape is not None]
-        shapes = [shape for _, shape in seat_shapes]
-        earlier = self._find_earlier_shape(record)
-        for seat, shape in seat_shapes:
+        shapes = [seat.shape for seat in accepted if seat.shape is not None]
+        distinct = [shape for shape, _ in Counter(shapes).most_common()]
+        earlier, errors = self._find_earlier_shape(record), dict[DataShape | None, str]()
+        for shape in distinct:
             try:
                 if earlier is not None:
                     shape.require_same_names(earlier)
-                shape.require_same(max(shapes, key=shapes.count))
+                shape.require_same(distinct[0])
                 shape.require_same_units(shapes)
             except DataError as error:
-                self._table.set_answer(record.run, seat.host, "refused", str(error))
-                self._run_events.record(record.run, "answer", f"{seat.host} is excluded: {error}", party=seat.party)
+                errors[shape] = str(error)
+        for seat in accepted:
+            if reason := errors.get(seat.shape):
+                self._table.set_answer(record.run, seat.host, "refused", reason)
+                self._run_events.record(record.run, "answer", f"{seat.host} is excluded: {reason}", party=seat.party)
 
     def _find_earlier_shape(self, record: Record) -> DataShape | None:
         """Return the data shape of the run whose model this one starts from, if it is known."""

@@ -44,7 +44,10 @@ def _done(value: Any) -> Generator[Any, Any, Any]:
 @coroutine
 def _failed(error: Exception) -> Generator[Any, Any, Any]:
     """Raise ``error`` from an effect."""
-    raise error
+    try:
+        raise error
+    finally:
+        del error  # its traceback holds this frame, and the cycle would keep the program's frames and their models
     yield
 
 

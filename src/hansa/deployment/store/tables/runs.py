@@ -23,6 +23,7 @@ TERMINAL: Final = ("completed", "stopped", "failed")
 """The terminal states, which only ``resume`` leaves."""
 MAX_PAGE_BYTES: Final = 1 << 20
 """Maximum bytes per page of events. A single larger event is still returned."""
+_CACHED_RUNS: Final = 16
 
 
 @final
@@ -94,6 +95,8 @@ class RunTable:
         self._db = database
         self._mailbox = mailbox
         self._traffic: dict[tuple[str, str], tuple[int, int]] = {}  # counted, but not yet written
+        # By run and party. Each answer to an offer needs all seats, so reading them every time would be quadratic.
+        self._seats: dict[str, dict[str, Seat]] = {}
 
     def add(
         self, run: str, name: str, owner: tuple[str, str], described: Described, request: bytes, now: float
@@ -162,48 +165,49 @@ class RunTable:
         for (blob,) in self._db.read("SELECT blob FROM runs WHERE run = ?", run):
             self._mailbox.release(blob)
         self._flush_traffic()
+        self._seats.pop(run, None)
         for table in ("events", "seats", "traffic", "commitments", "runs"):
             self._db.write(f"DELETE FROM {table} WHERE run = ?", run)  # noqa: S608 - our own names
 
     def add_seat(self, run: str, party: str, host: str) -> None:
         """Add a party to a run."""
         self._db.write("INSERT INTO seats (run, party, host) VALUES (?, ?, ?)", run, party, host)
+        self._seats.pop(run, None)
 
     def seats(self, run: str) -> list[Seat]:
         """Return a run's participants, in invitation order."""
-        rows = self._db.read(
-            "SELECT party, host, answer, reason, address, shape, finished FROM seats WHERE run = ? ORDER BY rowid", run
-        )
-        return [
-            Seat(
-                party,
-                host,
-                answer,
-                reason,
-                address,
-                None if shape is None else msgspec.json.decode(shape, type=DataShape),
-                done,
-            )
-            for party, host, answer, reason, address, shape, done in rows
-        ]
+        seats = self._seats.pop(run, None) or self._read_seats("run = ?", run)
+        if len(self._seats) >= _CACHED_RUNS:
+            del self._seats[next(iter(self._seats))]  # the least recently used
+        self._seats[run] = seats
+        return [*seats.values()]
+
+    def _read_seats(self, condition: str, *values: str) -> dict[str, Seat]:
+        columns = "party, host, answer, reason, address, shape, finished"
+        rows = self._db.read(f"SELECT {columns} FROM seats WHERE {condition} ORDER BY rowid", *values)  # noqa: S608 - constant SQL
+        return {row[0]: _decode_seat(*row) for row in rows}
+
+    def _update_seats(self, run: str, column: str, key: str, **values: Any) -> None:
+        """Set columns of the run's seats whose ``column`` equals ``key``."""
+        names, condition = ", ".join(f"{name} = ?" for name in values), f"run = ? AND {column} = ?"
+        self._db.write(f"UPDATE seats SET {names} WHERE {condition}", *values.values(), run, key)  # noqa: S608 - our own names
+        if run in self._seats:
+            self._seats[run].update(self._read_seats(condition, run, key))
 
     def set_answer(
         self, run: str, host: str, answer: str, reason: str, address: str = "", shape: DataShape | None = None
     ) -> None:
         """Store a machine's answer for all its parties."""
         shape_json = None if shape is None else msgspec.json.encode(shape)
-        self._db.write(
-            "UPDATE seats SET answer = ?, reason = ?, address = ?, shape = ? WHERE run = ? AND host = ?",
-            answer, reason, address, shape_json, run, host,
-        )  # fmt: skip
+        self._update_seats(run, "host", host, answer=answer, reason=reason, address=address, shape=shape_json)
 
     def set_reason(self, run: str, host: str, reason: str) -> None:
         """Replace the reason of a machine's answer, keeping its address and data shape."""
-        self._db.write("UPDATE seats SET reason = ? WHERE run = ? AND host = ?", reason, run, host)
+        self._update_seats(run, "host", host, reason=reason)
 
     def set_finished(self, run: str, party: str, how: int) -> None:
         """Record that a self-starting party ended (1) or failed (2), or that a party left (:data:`LEFT`)."""
-        self._db.write("UPDATE seats SET finished = ? WHERE run = ? AND party = ?", how, run, party)
+        self._update_seats(run, "party", party, finished=how)
 
     def count_message(self, run: str, tag: str, size: int) -> None:
         """Count a message of a run that passes the hub."""
@@ -229,6 +233,7 @@ class RunTable:
     def clear_answers(self, run: str) -> None:
         """Remove all answers, so that the parties can be asked again."""
         self._db.write("UPDATE seats SET answer = '', reason = '', finished = 0 WHERE run = ?", run)
+        self._seats.pop(run, None)
 
     def add_event(
         self, now: float, run: str, kind: str, text: str, party: str = "", round: int | None = None,
@@ -294,6 +299,13 @@ _COLUMNS: Final = (
 def _decode_description(frame: bytes) -> Described:
     """Decode a plan's description. Cached, because the hub reads a run's record several times per round."""
     return decode(frame, Described, own=True)
+
+
+def _decode_seat(
+    party: str, host: str, answer: str, reason: str, address: str, shape: bytes | None, finished: int
+) -> Seat:
+    decoded = None if shape is None else msgspec.json.decode(shape, type=DataShape)
+    return Seat(party, host, answer, reason, address, decoded, finished)
 
 
 def _decode_record(run: str, name: str, kind: str, owner: str, *rest: Any) -> Record:

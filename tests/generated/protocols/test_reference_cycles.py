@@ -1,0 +1,66 @@
+"""No protocol leaves models or messages in reference cycles. The simulator seldom collects those, so they would pile up."""
+
+import gc
+
+import pytest
+
+import hansa as hs
+from hansa.core.message import Message
+from hansa.core.params import Params
+from hansa.core.tensor import Tensor
+from hansa.testing import LeastSquares, regression
+from tests.generated.protocols.recipes import NAMES, REQUESTS, get_recipe, load_plan, write_tables
+
+
+class GarbageTracker:
+    """Lists the types of the large objects that only the cyclic collector frees, after each round."""
+
+    def __init__(self):
+        self.found = set()
+
+    def begin(self, info):
+        gc.collect()
+
+    def round(self, record):
+        gc.set_debug(gc.DEBUG_SAVEALL)
+        try:
+            gc.collect()
+            self.found |= {
+                type(item).__name__ for item in gc.garbage if issubclass(type(item), Params | Tensor | Message)
+            }
+        finally:
+            gc.set_debug(0)
+            gc.garbage.clear()
+
+    def end(self, end):
+        pass
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory):
+    path = tmp_path_factory.mktemp("tables")
+    write_tables(path)
+    return path
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", NAMES)
+def test_protocol_leaves_no_cycles(name, folder):
+    model, tracker = get_recipe(name).model, GarbageTracker()
+    plan, data = load_plan(folder, name, model)
+    settings = {"inputs": {key: hs.simulate(*load_plan(folder, model), progress=False) for key in plan.inputs}}
+    if name == "prediction_service":
+        settings["asked"] = {"guest": REQUESTS}
+    hs.simulate(plan, data, trackers=[tracker], progress=False, **settings).raise_if_failed()
+    assert not tracker.found
+
+
+@pytest.mark.parametrize("lossy", [False, True])
+@pytest.mark.parametrize(
+    "protocol", [hs.DPSGD(rounds=4), hs.FedAvg(rounds=4, cohort=6, quorum=0.2)], ids=["d_psgd", "fedavg"]
+)
+def test_timeouts_leave_no_cycles(protocol, lossy):
+    tracker, settings = GarbageTracker(), {"faults": hs.simulation.FaultPlan(drop=0.1)} if lossy else {}
+    plan = hs.Plan(protocol, LeastSquares())
+    hs.simulate(plan, regression([4] * 6), trackers=[tracker], progress=False, **settings).raise_if_failed()
+    assert not tracker.found
