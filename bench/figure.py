@@ -297,7 +297,8 @@ def as_row(figure: Figure, suite: str) -> str:
     """
     value, reference = _format_number(figure.value), _format_number(figure.reference_value)
     baseline = f"{figure.reference}: {reference}"
-    return f"| `{suite}` | {figure.label} | {value} {figure.unit} | {baseline} | {figure.ratio:.2f} |"
+    ratio = format(figure.ratio, ".2g" if figure.ratio < 0.1 else ".2f" if figure.ratio < 100 else ",.0f")
+    return f"| `{suite}` | {figure.label} | {value} {figure.unit} | {baseline} | {ratio} |"
 
 
 def _format_number(value: float) -> str:

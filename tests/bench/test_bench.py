@@ -148,7 +148,7 @@ def test_documented_rows_use_printed_labels() -> None:
     page = (Path(__file__).parents[2] / "docs" / "benchmarks.md").read_text(encoding="utf-8")
     rows = [line.split("|") for line in page.splitlines() if line.startswith(("| `", "| |"))]
     assert rows
-    assert {row[2].strip().removesuffix(" (c)") for row in rows} <= set(LABELS.values())
+    assert {row[2].strip() for row in rows} <= set(LABELS.values())
 
 
 def test_zero_baseline_gives_nan_ratio() -> None:

@@ -1,4 +1,4 @@
-"""The hub's work to admit a run's parties grows linearly with their number."""
+"""The hub compares the data shapes of a run's parties once per distinct shape."""
 
 from hansa.deployment.wire.data_shape import DataShape
 from tests.deployment.federation import drive, federation
