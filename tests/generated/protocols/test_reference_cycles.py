@@ -7,33 +7,52 @@ import pytest
 import hansa as hs
 from hansa.core.message import Message
 from hansa.core.params import Params
+from hansa.core.protocol import Progress
 from hansa.core.tensor import Tensor
 from hansa.testing import LeastSquares, regression
 from tests.generated.protocols.recipes import NAMES, REQUESTS, get_recipe, load_plan, write_tables
 
 
+def list_large(objects):
+    return [item for item in objects if issubclass(type(item), Params | Tensor | Message)]
+
+
 class GarbageTracker:
-    """Lists the types of the large objects that only the cyclic collector frees, after each round."""
+    """Lists the types of the run's large objects that only the cyclic collector frees, after each round."""
 
     def __init__(self):
-        self.found = set()
+        self.found, self.earlier = set(), []
 
     def begin(self, info):
-        gc.collect()
+        # Collecting is not enough: finalizers and threads can release the objects of earlier tests during the run.
+        self.earlier = list_large(gc.get_objects())
 
     def round(self, record):
         gc.set_debug(gc.DEBUG_SAVEALL)
         try:
             gc.collect()
-            self.found |= {
-                type(item).__name__ for item in gc.garbage if issubclass(type(item), Params | Tensor | Message)
-            }
+            self.found |= {type(item).__name__ for item in list_large(gc.garbage)}
         finally:
             gc.set_debug(0)
             gc.garbage.clear()
 
     def end(self, end):
-        pass
+        self.earlier = []
+
+
+@pytest.mark.parametrize("is_earlier", [False, True])
+def test_tracker_finds_only_cycles_of_the_run(is_earlier):
+    def make_cycle():
+        cycle = [Progress(1, {"loss": 0.0})]
+        cycle.append(cycle)
+        return cycle
+
+    tracker, cycle = GarbageTracker(), make_cycle() if is_earlier else None
+    tracker.begin(None)
+    cycle = cycle or make_cycle()
+    del cycle
+    tracker.round(None)
+    assert tracker.found == (set() if is_earlier else {"Progress"})
 
 
 @pytest.fixture(scope="module")
