@@ -108,8 +108,7 @@ def test_current_hub_with_node_and_commands_of_0_2(federation, v2):
     federation.start_nodes({"north": v2})
     assert federation.wait_for_run(without).status == "completed"
     assert refusal in federation.output(v2, "ada", "logs", without)
-    audit = (federation.folder / "north" / "audit.log").read_text(encoding="utf-8")
-    assert [run for run in (failed.run, without) if run in audit] == []
+    assert [run for run in (failed.run, without) if run in read_audit_log(federation, "north")] == []
 
 
 def test_hub_of_0_2_with_current_nodes_and_commands(federation, v2):
@@ -173,25 +172,50 @@ def assert_refused(done, sentence):
     assert (done.returncode, done.stderr.strip()) == (2, f"hansa: {sentence}")
 
 
-def test_ecdh_psi_uses_x25519_only_among_current_nodes(federation, v2):
-    nodes = {"east": CURRENT, "north": v2, "south": CURRENT}
-    federation.start_hub(v2)
+def start_psi_nodes(federation, hub, nodes, n_ids):
+    """Start nodes with consecutive ids, each beginning one later than the previous node's."""
+    federation.start_hub(hub)
     federation.join(CURRENT, "ada", "submitter")
     for first, (name, release) in enumerate(nodes.items()):
         federation.join(release, name)
-        rows = "".join(f"c{number},{number},{number % 2}\n" for number in range(first, first + 1100))
+        rows = "".join(f"c{number},{number},{number % 2}\n" for number in range(first, first + n_ids))
         (federation.folder / name / "ids.csv").write_text(f"id,x,y\n{rows}", encoding="utf-8")
         with (federation.folder / name / "node.toml").open("a", encoding="utf-8") as file:
             file.write('[data.guest]\nsource = "csv:ids.csv?ids=id&target=y"\n')
             file.write('[data.host]\nsource = "csv:ids.csv?ids=id&drop=y"\n')
     federation.start_nodes(nodes)
-    for guest, *hosts in (["north", "east"], ["east", "north", "south"], ["east", "south"]):
-        plan = '[protocol]\nname = "psi"\nmethod = "ecdh"\n[deployment.roles]\n'
-        plan += f'guest = {{ nodes = ["{guest}"], data = "guest" }}\nhost = {{ nodes = {hosts}, data = "host" }}\n'
-        view = federation.wait_for_run(federation.submit(CURRENT, plan))
+
+
+def ecdh_psi(guest, *hosts):
+    roles = f'guest = {{ nodes = ["{guest}"], data = "guest" }}\nhost = {{ nodes = {list(hosts)}, data = "host" }}\n'
+    return f'[protocol]\nname = "psi"\nmethod = "ecdh"\n[deployment.roles]\n{roles}'
+
+
+def read_audit_log(federation, name):
+    return (federation.folder / name / "audit.log").read_text(encoding="utf-8")
+
+
+def test_ecdh_psi_uses_x25519_only_among_current_nodes(federation, v2):
+    start_psi_nodes(federation, v2, {"east": CURRENT, "north": v2, "south": CURRENT}, 1100)
+    for parties in (["north", "east"], ["east", "north", "south"], ["east", "south"]):
+        view = federation.wait_for_run(federation.submit(CURRENT, ecdh_psi(*parties)))
         assert view.status == "completed", view.cause
-        audit = (federation.folder / "east" / "audit.log").read_text(encoding="utf-8")
-        assert ("blinded-x25519" in audit) == ("north" not in (guest, *hosts))
+        assert ("blinded-x25519" in read_audit_log(federation, "east")) == ("north" not in parties)
+
+
+def test_ecdh_psi_continues_after_its_nodes_are_upgraded(federation, v2):
+    nodes = ("east", "south")
+    start_psi_nodes(federation, CURRENT, dict.fromkeys(nodes, v2), 30_000)
+    run = federation.submit(CURRENT, ecdh_psi(*nodes))
+    wait_for(lambda: all("hansa.blinded/1" in read_audit_log(federation, name) for name in nodes))
+    federation.stop(*nodes)
+    assert "hansa.common/1" not in read_audit_log(federation, "east"), "the run ended before the upgrade"
+    federation.start_nodes(dict.fromkeys(nodes, CURRENT))
+    view = federation.wait_for_run(run)
+    assert view.status == "completed", view.cause
+    federation.output(CURRENT, "east", "fetch", run, "--out", "fetched")
+    _, *rows = (federation.folder / "fetched" / "result-guest.csv").read_text(encoding="utf-8").split()
+    assert sorted(map(int, rows)) == list(range(1, 30_000))
 
 
 def test_current_hub_names_versions_to_0_1(federation, v1):

@@ -48,6 +48,11 @@ def is_due(until: int | None, message: object) -> bool:
     return until is None or getattr(message, "round", until) <= until
 
 
+def format_kinds(kind: type[Message] | tuple[type[Message], ...]) -> str:
+    """Format a message filter for an error, as in ``"Update or Withdraw"``."""
+    return " or ".join(cls.__name__ for cls in (kind if isinstance(kind, tuple) else (kind,)))
+
+
 def format_senders(senders: Senders) -> str:
     """Format a sender filter for a timeout error, as in ``" from bank"``; empty for any sender."""
     if senders is None:
@@ -97,6 +102,18 @@ class Party(ABC):
     def outdated_nodes(self) -> tuple[str, ...]:
         """The run's nodes that are known to speak only wire protocol 1, as Hansa 0.2.0 does. Only the hub knows them."""
         return ()
+
+    @property
+    def replays_computation(self) -> bool:
+        """Whether a deployed program is recovering, and the next result in its journal is that of :meth:`compute`.
+
+        A program that has gained a step since an earlier release can tell by this that it is replaying that release's journal.
+        """
+        return False
+
+    def has_lost_messages_since(self, agreement: bytes) -> bool:
+        """Return whether the run was stopped after a state was saved under ``agreement``, losing its messages in flight."""
+        return agreement != self.agreement
 
     @abstractmethod
     def send(self, to: str, message: Message) -> Awaitable[None]:

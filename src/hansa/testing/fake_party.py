@@ -11,7 +11,7 @@ import numpy as np
 
 from hansa.core.examples import Examples, Shard
 from hansa.core.message import Message
-from hansa.core.party import Party, Senders, accepts, is_due
+from hansa.core.party import Party, Senders, accepts, format_kinds, is_due
 from hansa.core.rng import Key
 from hansa.errors import DeadlineExpired
 from hansa.simulation.engine import signing
@@ -105,7 +105,7 @@ class FakeParty(Party):
             if isinstance(message, kind) and accepts(sender, source) and is_due(until, message):
                 del self._inbox[index]
                 return source, message
-        kinds = " or ".join(cls.__name__ for cls in (kind if isinstance(kind, tuple) else (kind,)))
+        kinds = format_kinds(kind)
         if within is None:
             raise AssertionError(
                 f"{self.name} would wait forever for {kinds}; add one to received=, or return one from answer="

@@ -442,10 +442,11 @@ async def _negotiate_x25519(state: _ECDHState, n_ids: int) -> tuple[bool, tuple[
 
     A host offers X25519 to the guest by a batch without an owner, which 0.2.0 ignores, and then adopts the group of the
     first batch that it receives. The guest starts with X25519 once all hosts have offered it. A party that does not
-    negotiate starts with ristretto255 at once, and its list makes the others follow along the ring.
+    negotiate starts with ristretto255 at once, and its list makes the others follow along the ring. So does one
+    that began the run under 0.2.0, whose journal continues with the blinding of its list.
     """
     me, (guest, *hosts), deadline = state.me, state.ring.names, state.settings.deadline
-    if n_ids <= X25519_THRESHOLD or not ecdh.supports_x25519():
+    if n_ids <= X25519_THRESHOLD or me.replays_computation or not ecdh.supports_x25519():
         return False, None
     if me.name != guest:
         await me.send(guest, Blinded("", 0, 0, Tensor(np.zeros((0, POINT_BYTES), np.uint8))))
@@ -465,11 +466,11 @@ async def _exchange_lists(state: _ECDHState, id_digests: Array, distinct_rows: A
     """Send this party's list; blind, shuffle and forward the others. Return the lists that end here, at the guest."""
     me, ring, scalar_seed = state.me, state.ring, state.me.secret("align/number")
     is_guest = me.name == ring.names[0]
+    parts = split_batches(id_digests[await state.shuffle(me.name, distinct_rows)])
     use_x25519, early = await _negotiate_x25519(state, len(distinct_rows))
     kind = BlindedX25519 if use_x25519 else Blinded
     hash_and_blind = ecdh.hash_and_blind_x25519 if use_x25519 else ecdh.hash_and_blind
     blind = ecdh.blind_x25519 if use_x25519 else ecdh.blind
-    parts = split_batches(id_digests[await state.shuffle(me.name, distinct_rows)])
     for part, batch in enumerate(parts):
         points = await me.compute(hash_and_blind, batch, me.agreement, scalar_seed)
         await me.send(ring.successor(me.name, me.name), kind(me.name, part, len(parts), Tensor(points)))
