@@ -1,9 +1,11 @@
-"""Direct streams between two nodes: one at a time for each peer."""
+"""Direct streams between two nodes: one at a time for each peer, and again after a restart."""
 
 from __future__ import annotations
 
 import asyncio
+import socket
 from collections.abc import Awaitable, Callable, Iterable
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -13,16 +15,18 @@ import pytest
 from hansa.core.message import encode
 from hansa.deployment.node import direct_links as direct
 from hansa.deployment.node.direct_links import DirectLinks
-from hansa.deployment.process.address import Route
+from hansa.deployment.process.address import Address, Route
 from hansa.deployment.process.logs import Log
 from hansa.deployment.process.spool import Spool
 from hansa.deployment.store import Database, Mailbox
 from hansa.deployment.transport.link import Link
+from hansa.deployment.wire import api
 from hansa.deployment.wire.packets import OLDEST, PROTOCOL, Hello
 from tests.deployment.adversarial.helpers import capture_logs
-from tests.deployment.federation import drive
+from tests.deployment.federation import drive, federation
 
 HELLO = encode(Hello(PROTOCOL, OLDEST, "0", "one", "e" * 32, "", []))
+GOSSIP = '[protocol]\nname = "d_psgd"\nrounds = 20\ntopology = "ring"\n[learner]\nname = "linear"\n'
 
 
 class FakeStream:
@@ -115,3 +119,36 @@ def test_unexpected_dial_error_is_logged_and_retried(tmp_path: Path, monkeypatch
         database.close()
 
     drive(scenario())
+
+
+@pytest.mark.parametrize("is_port_taken", [False, True])
+def test_run_continues_after_restart_of_node_on_port_zero(tmp_path: Path, is_port_taken: bool) -> None:
+    async def scenario() -> None:
+        async with federation(tmp_path) as fed:
+            name = fed.names[0]
+            settings = replace(fed.settings(name), listen=Address("127.0.0.1", 0))
+            await fed.stop_node(name)
+            former = (await fed.start_node(name, settings)).direct_links.address
+            run = await fed.submit(GOSSIP)
+            await fed.until(lambda: run in fed.nodes[name].active)
+            await fed.stop_node(name, crash=True)  # which may lose the run's start, so that the hub sends it again
+            assert (await fed.view(run)).status == "running"
+            with capture_logs() as lines, socket.create_server((former.host, former.port * is_port_taken)):
+                address = (await fed.start_node(name, settings)).direct_links.address
+                await fed.until(lambda: run in fed.nodes[name].active)
+            warned = [fields["address"] for _, event, fields in lines if event == "peers dial a former address"]
+            assert (address != former, warned) == (is_port_taken, [str(former)] * is_port_taken)
+            if is_port_taken:  # follow the warning's remedy
+                await fed.caller.ask(api.StopRun(run), api.Done)
+                await fed.end(run)
+                await fed.caller.ask(api.ResumeRun(run), api.Submitted)
+            view = await fed.end(run)
+            assert view.status == "completed", view.cause
+
+    drive(scenario())
+
+
+@pytest.mark.parametrize(("content", "port"), [(b"7402\n", 7402), (b"70000", 0), (b"\xff", 0), (b"", 0)])
+def test_damaged_port_file_is_ignored(tmp_path: Path, content: bytes, port: int) -> None:
+    (tmp_path / "port").write_bytes(content)
+    assert direct._read_port(tmp_path / "port") == port

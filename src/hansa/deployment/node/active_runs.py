@@ -159,6 +159,10 @@ class ActiveRuns:
         for party in [party for party, host in spec.hosts.items() if host in self._runs.recalled(run)]:
             self._supervisor.excuse(run, party)
         self._direct_links.connect(self._name, start.addresses, set(offer.certificates) - {HUB})
+        former = start.addresses.get(self._name)
+        if former is not None and former != str(settings.address or self._direct_links.address):
+            remedy = "restore listen and address in node.toml, or have the run stopped and resumed"
+            self._log.warning("peers dial a former address", run=run, address=former, remedy=remedy)
         now = self._clock()
         start_time = self._runs.began(run)
         elapsed = max(0.0, now - (now if start_time is None else start_time))  # a clock may be set back

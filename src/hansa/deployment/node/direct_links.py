@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 from collections.abc import Callable, Mapping
+from pathlib import Path
 from typing import Final, TypeAlias, final
 
 import grpc
@@ -17,6 +18,7 @@ import grpc.aio
 from hansa.core.message import encode
 from hansa.deployment.identity.certificates import Certificate, read
 from hansa.deployment.identity.credentials import Credentials
+from hansa.deployment.identity.files import write_private
 from hansa.deployment.process.address import Address
 from hansa.deployment.process.logs import Log
 from hansa.deployment.process.spool import Spool
@@ -34,9 +36,18 @@ INITIAL_BACKOFF, MAX_BACKOFF = 0.1, 10.0
 """Initial and maximum reconnection backoff, in seconds."""
 MAX_PEERS: Final = 1000
 """Maximum number of nodes that may connect to this one."""
+PORT_FILE: Final = "listen.port"
 _PEER: Final = "/hansa.Peer/Link"
 
 Context: TypeAlias = "grpc.aio.ServicerContext[bytes, bytes]"
+
+
+def _read_port(file: Path | None) -> int:
+    """Return the port recorded in a file, or 0 if there is none."""
+    try:
+        return 0 if file is None else Address.of(f"localhost:{file.read_text(encoding='ascii').strip()}").port
+    except (OSError, ValueError, ConfigError):
+        return 0
 
 
 @final
@@ -90,8 +101,13 @@ class DirectLinks:
         self._idle_watcher: asyncio.Future[None] | None = None
         self.address: Address | None = None
 
-    async def listen(self, address: Address) -> None:
+    async def listen(self, address: Address, *, port_file: Path | None = None) -> None:
         """Accept streams from other nodes, on ``address`` only.
+
+        Args:
+            address: where to listen.
+            port_file: records the port that the system chose for port 0. A run keeps the addresses that it started with,
+                so a restarted node binds that port again if it is free.
 
         Raises:
             ConfigError: the address cannot be bound.
@@ -103,15 +119,23 @@ class DirectLinks:
         )
         method: grpc.RpcMethodHandler[bytes, bytes] = grpc.stream_stream_rpc_method_handler(self._answer)
         server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("hansa.Peer", {"Link": method}),))
-        try:
-            port = server.add_secure_port(str(address), rpc.server_credentials(self._credentials))
-        except RuntimeError:
-            port = 0
+        port = self._bind(server, Address(address.host, address.port or _read_port(port_file)))
+        if port == 0 and address.port == 0:
+            port = self._bind(server, address)
         if port == 0:
             raise ConfigError(f"this node cannot listen on {address}; check that the port is not in use")
+        if address.port == 0 and port_file is not None:
+            write_private(port_file, str(port).encode(), replace=True)
         await server.start()
         self._idle_watcher = asyncio.ensure_future(self._idle_connections.watch(port))
         self._server, self.address = server, Address(address.host, port)
+
+    def _bind(self, server: grpc.aio.Server, address: Address) -> int:
+        """Return the bound port, or 0 if the address cannot be bound."""
+        try:
+            return server.add_secure_port(str(address), rpc.server_credentials(self._credentials))
+        except RuntimeError:
+            return 0
 
     async def close(self) -> None:
         """Close all direct streams."""

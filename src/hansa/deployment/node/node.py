@@ -33,7 +33,7 @@ from hansa.deployment.machine.tracing import ProgramSpans
 from hansa.deployment.machine.upgrade import upgrade_home
 from hansa.deployment.node.active_runs import ActiveRuns
 from hansa.deployment.node.approvals import Approvals
-from hansa.deployment.node.direct_links import DirectLinks
+from hansa.deployment.node.direct_links import PORT_FILE, DirectLinks
 from hansa.deployment.node.egress import ActiveRun, NodeEgress
 from hansa.deployment.node.hub_attestation import AttestedHub
 from hansa.deployment.node.offer_checks import select_policy
@@ -226,7 +226,7 @@ class Node:
                 self.active_runs.rewind(run)
             self.mailbox.sweep()
         if self.settings.listen is not None:
-            await self.direct_links.listen(self.settings.listen)
+            await self.direct_links.listen(self.settings.listen, port_file=self.spool.folder.parent / PORT_FILE)
         for started in self.runs.all(("started",)):
             self.active_runs.begin(started.run)
         self.offers.consider_next()
