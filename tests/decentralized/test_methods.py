@@ -237,7 +237,9 @@ def test_dp_update_is_not_released_twice_after_restart(method: Any, kind: Any, p
     )
 
     def interrupt(to: str, message: Message) -> Any:
-        raise InterruptedError
+        if isinstance(message, kind):
+            raise InterruptedError
+        return ()
 
     sent, state = list[int](), None
     for attempt in range(3):

@@ -41,6 +41,7 @@ from hansa.decentralized.rounds import (
     make_peer_role,
     mean_distance,
     receive,
+    rejoin,
     train_locally,
 )
 from hansa.errors import ConfigError, MessageRefused
@@ -144,6 +145,7 @@ async def _run_peer(protocol: Choco, learner: Learner, me: Party) -> Params:
         params = init_shared_model(protocol, learner, me)
         state = ChocoState(0, params, places=await assign_vertices(protocol, me), sent=Broadcast(params))
         await me.save(state)
+    state = await rejoin(protocol, me, state)
     while state.round < protocol.rounds:
         round, params = state.round + 1, state.params
         neighbourhood = get_neighbourhood(protocol, me, round, state.places)

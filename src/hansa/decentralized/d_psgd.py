@@ -37,6 +37,7 @@ from hansa.decentralized.rounds import (
     make_peer_role,
     mean_distance,
     receive,
+    rejoin,
     train_locally,
 )
 from hansa.errors import ConfigError
@@ -115,6 +116,7 @@ async def _run_peer(protocol: DPSGD, learner: Learner, me: Party) -> Params:
     if not isinstance(state, PeerState):
         state = PeerState(0, init_model(protocol, learner, me), places=await assign_vertices(protocol, me))
         await me.save(state)
+    state = await rejoin(protocol, me, state)
     while state.round < protocol.rounds:
         round, params = state.round + 1, state.params
         neighbourhood, local_statistics = (

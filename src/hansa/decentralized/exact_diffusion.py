@@ -36,7 +36,8 @@ from hansa.decentralized.rounds import (
     make_peer_role,
     mean_distance,
     receive,
-    resume,
+    rejoin,
+    skip_released_round,
     train_locally,
 )
 from hansa.errors import ConfigError
@@ -119,7 +120,7 @@ async def diffuse(protocol: Gossip, learner: Learner, me: Party, *, pace: float)
             0, params, places=await assign_vertices(protocol, me), agreement=me.agreement, adapted=Tensor(params.flat)
         )
         await me.save(state)
-    state = await resume(learner, me, state)
+    state = await rejoin(protocol, me, skip_released_round(learner, me, state))
     while state.round < protocol.rounds:
         round, params = state.round + 1, state.params
         neighbourhood, n_trainable = get_neighbourhood(protocol, me, round, state.places), params.layout.trained

@@ -27,6 +27,7 @@ from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import share_of
 from hansa.decentralized.push_sum import MassState, RunningSum, SumTaken, accept_mass, push_mass, receive_acks
 from hansa.decentralized.rounds import (
+    RESUMED,
     Gossip,
     Received,
     assign_vertices,
@@ -130,6 +131,8 @@ async def _run_peer(protocol: GoSGD, learner: Learner, me: Party) -> Params:
             mass=Tensor(np.append(params.flat.astype(np.float64), 1.0)),
         )
         await me.save(state)
+    if state.last and me.has_lost_messages_since(state.agreement):
+        await broadcast(me, [name for name in names if name != me.name], Withdraw(protocol.rounds, RESUMED))
     state = await resume(learner, me, state)
     while state.round < protocol.rounds and len(state.ended) < share_of(len(names), protocol.quorum):
         round = state.round + 1
@@ -175,7 +178,8 @@ async def _merge_next(
     """
     sender, message = await me.recv((RunningSum, RoundsMade, Withdraw), within=within)
     if isinstance(message, Withdraw):
-        if within and message.round >= state.round:  # only the final wait depends on an absent peer
+        # Only the final wait depends on an absent peer.
+        if message.reason == RESUMED or (within and message.round >= state.round):
             scores = waive_scores(protocol, me, state.scores, sender, protocol.rounds)
             state = replace(state, ended=sorted({*state.ended, sender}), scores=scores)
         return state, sender, None

@@ -36,6 +36,7 @@ from hansa.decentralized.rounds import (
     make_peer_role,
     mean_distance,
     receive,
+    rejoin,
     train_locally,
 )
 
@@ -94,6 +95,7 @@ async def _run_peer(protocol: GradientTracking, learner: Learner, me: Party) -> 
         zeros = Tensor(np.zeros_like(params.flat[: params.layout.trained]))
         state = TrackingState(0, params, places=await assign_vertices(protocol, me), tracker=zeros, step=zeros)
         await me.save(state)
+    state = await rejoin(protocol, me, state)
     while state.round < protocol.rounds:
         round, params, previous = state.round + 1, state.params, state
         neighbourhood = get_neighbourhood(protocol, me, round, state.places)

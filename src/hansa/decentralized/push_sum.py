@@ -37,7 +37,8 @@ from hansa.decentralized.rounds import (
     make_peer_role,
     mean_distance,
     receive,
-    resume,
+    rejoin,
+    skip_released_round,
     train_locally,
 )
 from hansa.errors import DeadlineExpired
@@ -131,7 +132,7 @@ async def _run_peer(protocol: PushSum, learner: Learner, me: Party) -> Params:
             mass=Tensor(np.append(params.flat.astype(np.float64), 1.0)),
         )
         await me.save(state)
-    state = await resume(learner, me, state)
+    state = await rejoin(protocol, me, skip_released_round(learner, me, state))
     while state.round < protocol.rounds:
         round, params = state.round + 1, state.params
         neighbourhood = get_neighbourhood(protocol, me, round, state.places)

@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, ClassVar, Generic, Literal, TypeVar
+from typing import Any, ClassVar, Final, Generic, Literal, TypeVar
 
 import msgspec
 import numpy as np
@@ -19,7 +19,7 @@ from hansa.config.support import TRAINING_OPTIONS
 from hansa.core.learner import Learner, LocalWork, get_learner_note, has_local_statistics, uses_dp_sgd
 from hansa.core.message import Message, check_scalar_count, decode, encode
 from hansa.core.params import Params
-from hansa.core.party import Party, fit_key, get_initial_model
+from hansa.core.party import Party, broadcast, fit_key, get_initial_model
 from hansa.core.protocol import MAX_LISTED_PARTIES, OBSERVER, Numbered, Progress, Protocol, Role, Withdraw, sent_by
 from hansa.core.rng import Key
 from hansa.core.tensor import Array, Tensor
@@ -34,6 +34,9 @@ from hansa.learners.metric_distribution import add_total_weight, distribution
 from hansa.learners.metrics import own_metrics, values
 from hansa.learners.pooled_roc import attach_counts, pool_counts
 
+RESUMED: Final = "resumed"
+"""The reason of a :class:`~hansa.core.protocol.Withdraw` from its round and all earlier ones; see :func:`rejoin`."""
+
 
 class PeerScores(Message, frozen=True):
     """A peer's evaluation metrics after a round, sent to the first peer."""
@@ -47,7 +50,10 @@ class PeerScores(Message, frozen=True):
 
 
 class Ahead(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A neighbour's message that arrived before its round, buffered as an encoded frame."""
+    """A neighbour's message that arrived before its round, buffered as an encoded frame.
+
+    An empty frame records that the sender has resumed after this round, and sends nothing for it or for earlier ones.
+    """
 
     sender: str
     round: int
@@ -212,16 +218,43 @@ def init_shared_model(protocol: Gossip, learner: Learner, me: Party) -> Params:
     return params
 
 
-async def resume(learner: Learner, me: Party, state: S) -> S:
+async def rejoin(protocol: Gossip, me: Party, state: S) -> S:
+    """Return the state to continue from. In a resumed run, first tell the other peers which rounds this one has passed.
+
+    Messages in flight are lost when a run stops, so a peer that is behind would wait for them until its timeout.
+    """
+    is_resumed = bool(state.agreement) and me.has_lost_messages_since(state.agreement)
+    state = msgspec.structs.replace(state, agreement=me.agreement)
+    if is_resumed:
+        names = me.roster["peer"]
+        # Without timeouts, no peer lags by more rounds than there are peers.
+        recent = range(max(0, state.round - len(names)) + 1, state.round + 1)
+        targets = {name for round in recent for name in get_neighbourhood(protocol, me, round, state.places).targets}
+        await broadcast(me, sorted({names[0], *targets} - {me.name}), Withdraw(state.round, RESUMED))
+        await me.save(state)
+    return state
+
+
+def skip_released_round(learner: Learner, me: Party, state: S) -> S:
     """Return the state to resume from, for a method that sends a round's update before checkpointing the round.
 
     An interrupted attempt may already have released the next round's update. DP-SGD accounts for one release per round,
     so with DP-SGD that round is skipped.
     """
-    if state.agreement != me.agreement:
-        state = msgspec.structs.replace(state, round=state.round + uses_dp_sgd(learner), agreement=me.agreement)
+    is_skipped = me.has_lost_messages_since(state.agreement) and uses_dp_sgd(learner)
+    return msgspec.structs.replace(state, round=state.round + 1) if is_skipped else state
+
+
+async def resume(learner: Learner, me: Party, state: S) -> S:
+    """Apply :func:`skip_released_round` and checkpoint the result, for a method whose peers share no rounds."""
+    if me.has_lost_messages_since(state.agreement):
+        state = msgspec.structs.replace(skip_released_round(learner, me, state), agreement=me.agreement)
         await me.save(state)
     return state
+
+
+def _mark_passed(sender: str, round: int) -> Ahead:
+    return Ahead(sender, round, Tensor(np.zeros(0, np.uint8)))
 
 
 async def train_locally(protocol: Gossip, learner: Learner, me: Party, params: Params, round: int) -> Update | None:
@@ -255,7 +288,7 @@ async def receive(
 
     *Guarantees*: a neighbour's message counts once, and only in its own round. No wait exceeds ``protocol.deadline``. A
     neighbour that timed out is not waited for again until one of its messages arrives, or all others have timed out too.
-    Nor is one that the runtime reports as absent, unless all are.
+    Nor is one that the runtime reports as absent, unless all are, or one that has resumed after this round.
 
     Args:
         protocol, me, neighbourhood, state: the peer and its round.
@@ -266,16 +299,20 @@ async def receive(
     received = {
         entry.sender: _decode_buffered(entry, kind)
         for entry in state.ahead
-        if entry.round == round and entry.sender in expected
+        if entry.round == round and entry.sender in expected and entry.frame.array.size
     }
-    ahead = {(entry.sender, entry.round): entry for entry in state.ahead if entry.round > round}
+    passed = {entry.sender for entry in state.ahead if entry.round >= round and not entry.frame.array.size}
+    ahead = dict[tuple[str, int], Ahead]()
+    for entry in state.ahead:
+        if entry.round > round:
+            ahead.setdefault((entry.sender, entry.round), entry)
     late, scores = dict[str, L](), dict(state.scores)
     silent = set(state.silent) - {sender for sender, _ in ahead}
     if expected <= silent:
         silent = set()  # wait again, or an isolated peer would race through all remaining rounds alone
     deadline, absent = me.now() + protocol.deadline, set[str]()
     while True:
-        waiting = expected - received.keys() - silent - (set() if expected <= absent else absent)
+        waiting = expected - received.keys() - silent - passed - (set() if expected <= absent else absent)
         try:
             # Once no neighbour is missing, only drain the messages that have already arrived.
             within = deadline - me.now() if waiting else 0.0
@@ -283,7 +320,10 @@ async def receive(
         except DeadlineExpired:
             break
         if isinstance(message, Withdraw):
-            if message.round >= round:
+            if message.round >= round and message.reason == RESUMED:
+                passed.add(sender)
+                ahead.setdefault((sender, message.round), _mark_passed(sender, message.round))
+            elif message.round >= round:
                 absent.add(sender)
                 scores = waive_scores(protocol, me, scores, sender, round)
             continue
@@ -307,7 +347,10 @@ async def receive(
     notes = [f"no model from {', '.join(missing)}"] * bool(missing)
     notes += [f"a model with NaN, infinity or enormous values from {', '.join(invalid)}"] * bool(invalid)
     valid = {name: received[name] for name in neighbourhood.sources if name in received and name not in invalid}
-    state = msgspec.structs.replace(state, ahead=list(ahead.values()), scores=scores, silent=missing)
+    for name in sorted(passed):
+        scores = waive_scores(protocol, me, scores, name, round)
+    timed_out = [name for name in missing if name not in passed]
+    state = msgspec.structs.replace(state, ahead=list(ahead.values()), scores=scores, silent=timed_out)
     return Received(valid, late, "; ".join(notes)), state
 
 
@@ -417,6 +460,7 @@ async def _gather_scores(
     waiting = set(names) - gathered.keys() - {me.name}
     deadline = me.now() + protocol.deadline
     later: dict[str, PeerScores] = {key: scores for key, scores in state.scores.items() if scores.round > state.round}
+    ahead = list(state.ahead)
     while waiting:
         try:
             sender, message = await me.recv((PeerScores, Withdraw), within=deadline - me.now())
@@ -424,6 +468,8 @@ async def _gather_scores(
             break
         if isinstance(message, Withdraw):
             waiting -= {sender} if message.round >= state.round else set()
+            if message.reason == RESUMED:
+                ahead.append(_mark_passed(sender, message.round))
         elif state.round < message.round <= protocol.rounds:
             later[f"{message.round}/{sender}"] = message
         elif message.round == state.round and sender in waiting:
@@ -431,4 +477,5 @@ async def _gather_scores(
             with contextlib.suppress(MessageError):  # drop a report with more metrics than the run's tables allow
                 check_scalar_count(values(message.metrics))
                 gathered[sender] = message
-    return msgspec.structs.replace(state, scores=later), {name: gathered[name] for name in names if name in gathered}
+    state = msgspec.structs.replace(state, scores=later, ahead=ahead)
+    return state, {name: gathered[name] for name in names if name in gathered}

@@ -184,6 +184,9 @@ class SimulatedParty(Party):
         if runtime.journals and (role in runtime.journals or name in runtime.journals):
             self.journal = Journal(number, runtime.clock, saved)
 
+    def has_lost_messages_since(self, agreement: bytes) -> bool:
+        return False  # a snapshot has them, also if the agreement has changed because the run was extended
+
     def send(self, to: str, message: Message) -> Awaitable[None]:
         runtime = self.runtime
         seat = runtime.seats.get(to)
