@@ -169,6 +169,22 @@ def test_more_models_in_flight_than_slots(bench: PoolHarness) -> None:
             np.testing.assert_allclose(update.delta.array, oracle.matrix[index], rtol=1e-4, atol=1e-6)
 
 
+@pytest.mark.parametrize(("short_seconds", "depth"), [(0.0, 2), (np.inf, 4)])
+def test_short_batches_are_queued_deeper(bench, monkeypatch, short_seconds, depth):
+    monkeypatch.setattr("hansa.simulation.workers.pool._SHORT_SECONDS", short_seconds)
+    dispatch, depths = WorkerPool._dispatch, []
+
+    def record_depths(pool):
+        dispatch(pool)
+        depths.extend(load.busy for load in pool._loads)
+
+    monkeypatch.setattr(WorkerPool, "_dispatch", record_depths)
+    parties = [n % PARTIES for n in range(60)]
+    actual = [update.delta.array for update in bench.results(bench.submit(parties))]
+    np.testing.assert_allclose(actual, fit_locally(parties, bench.params).matrix, rtol=1e-5, atol=1e-7)
+    assert max(depths) == depth
+
+
 def test_only_calls_on_one_model_are_batched() -> None:
     """Without workers, interleaved calls on two models give the same results as separate calls."""
     rng = np.random.default_rng(0)
