@@ -96,7 +96,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """With ``HANSA_TEST_SAMPLE``, keep a quarter of each long parametrization, but at least three cases.
+    """With ``HANSA_TEST_SAMPLE``, drop the ``extended`` tests, and keep a quarter of each parametrization, but at least two cases.
 
     Cases are ranked by hash, so the sample is the same in every run, and a new case displaces at most one other.
     """
@@ -106,10 +106,10 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     for item in items:
         if not item.nodeid.startswith(NEVER_SAMPLED):
             groups.setdefault(item.nodeid.partition("[")[0], []).append(item)
-    dropped = set()
+    dropped = {item for item in items if item.get_closest_marker("extended")}
     for cases in groups.values():
         cases.sort(key=lambda item: hashlib.sha256(item.nodeid.encode()).digest())
-        dropped.update(cases[max(3, math.ceil(len(cases) / 4)) :])
+        dropped.update(cases[max(2, math.ceil(len(cases) / 4)) :])
     config.hook.pytest_deselected(items=list(dropped))
     items[:] = [item for item in items if item not in dropped]
 

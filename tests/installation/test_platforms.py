@@ -214,6 +214,7 @@ def test_windows_points_every_federation_command_to_wsl(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_macos_runs_a_federation_with_full_fsync_and_a_boot_id(tmp_path):
     done, events = imitate("macos", tmp_path, 'hansa("demo", "--json")')
     assert json.loads(done.stdout.splitlines()[-1])["test"]["federated"]["accuracy"] > 0.9

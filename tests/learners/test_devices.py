@@ -215,6 +215,7 @@ def test_lightning_trains_on_a_device_that_only_the_parties_need(kind, monkeypat
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.extended
 def test_hugging_face_trains_on_the_device_that_its_trainer_selects(kind, monkeypatch, tmp_path):
     pytest.importorskip("trl")
     from tests.learners import hf_programs

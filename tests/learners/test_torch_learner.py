@@ -506,6 +506,7 @@ def compile_before_and_after_a_fork() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_forked_process_can_compile_after_parent() -> None:
     if "fork" not in multiprocessing.get_all_start_methods() or not has_compiler():
         pytest.skip("no fork or no compiler on this system")

@@ -16,6 +16,7 @@ from bench.quality.bucketing_network import Network, add_gradients, add_gradient
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_bucketing_prevents_geometric_median_collapse(
     real_data: Callable[[str], Path], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -94,6 +94,7 @@ def test_true_cyclic_differs_from_published(data: heart.Hospitals, table: Mappin
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_uniform_weights_lower_scaffold_accuracy(data: heart.Hospitals, table: Mapping[str, heart.Row]) -> None:
     uniform = heart.mean_over_seeds(table["scaffold-uniform"].train, data)
     weighted = heart.mean_over_seeds(table["scaffold"].train, data)
@@ -101,6 +102,7 @@ def test_uniform_weights_lower_scaffold_accuracy(data: heart.Hospitals, table: M
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_tuned_learning_rate_exceeds_078(data: heart.Hospitals, real_data: Callable[[str], Path]) -> None:
     protocol = heart.tunable()["scaffold"]
     held_out = heart.load_hospitals(real_data("heart-disease-4-hospitals"), holdout=0.25)

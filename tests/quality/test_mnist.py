@@ -69,6 +69,7 @@ def test_partitions_match_paper(images: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_2nn_reaches_97_percent_iid_within_60_rounds(images: Path) -> None:
     result = mnist.count_rounds(mnist.load_partition("iid", path=images), "2nn", rate=0.215, rounds=60)
     assert result.rounds is not None, result
