@@ -13,31 +13,31 @@ from hansa.testing import LeastSquares, regression
 from tests.generated.protocols.recipes import NAMES, REQUESTS, get_recipe, load_plan, write_tables
 
 
-def list_large(objects):
-    return [item for item in objects if issubclass(type(item), Params | Tensor | Message)]
-
-
 class GarbageTracker:
     """Lists the types of the run's large objects that only the cyclic collector frees, after each round."""
 
     def __init__(self):
-        self.found, self.earlier = set(), []
+        self.found = set()
 
     def begin(self, info):
-        # Collecting is not enough: finalizers and threads can release the objects of earlier tests during the run.
-        self.earlier = list_large(gc.get_objects())
+        gc.collect()
+        # Finalizers and threads can release more objects of earlier tests during the run. Freezing hides those, and
+        # spares each round a scan of all imported libraries.
+        gc.freeze()
 
     def round(self, record):
         gc.set_debug(gc.DEBUG_SAVEALL)
         try:
             gc.collect()
-            self.found |= {type(item).__name__ for item in list_large(gc.garbage)}
+            self.found |= {
+                type(item).__name__ for item in gc.garbage if issubclass(type(item), Params | Tensor | Message)
+            }
         finally:
             gc.set_debug(0)
             gc.garbage.clear()
 
     def end(self, end):
-        self.earlier = []
+        pass
 
 
 @pytest.mark.parametrize("is_earlier", [False, True])
