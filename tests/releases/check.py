@@ -1,6 +1,6 @@
 """Checks the current code against the recorded releases.
 
-    python -m tests.releases.check [COMMIT] [surface|programs|stored]
+    python -m tests.releases.check [COMMIT] [surface|digests|programs|stored]
 
 Prints one line per unexpected result. The exit code is 0 if there is none, 1 otherwise, and 2 for wrong arguments.
 """
@@ -14,12 +14,13 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
+from tests.releases.digests import check_digests
 from tests.releases.harness import HERE, Breaks
 from tests.releases.programs import check_programs
 from tests.releases.stored import check_stored
 from tests.releases.surface import check_surface
 
-PARTS: Final = {"surface": check_surface, "programs": check_programs, "stored": check_stored}
+PARTS: Final = {"surface": check_surface, "digests": check_digests, "programs": check_programs, "stored": check_stored}
 RELEASES: Final = sorted(path.parent.name for path in HERE.glob("*/surface.json"))
 
 

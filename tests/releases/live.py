@@ -7,18 +7,18 @@ import os
 import subprocess
 import sys
 import tarfile
-import time
 from dataclasses import dataclass
 from pathlib import Path
 
 import numpy as np
 import pytest
+from safetensors.numpy import load_file
 
 import hansa
 from hansa.data import Dirichlet
 from hansa.deployment import client
 from hansa.deployment.wire import api
-from tests.releases.harness import PATIENCE, ROOT, SOURCE
+from tests.releases.harness import ROOT, SOURCE, TIMEOUT, wait_for, wait_or_kill, write_text
 
 NODES = ("east", "north", "south", "west")
 NODE_TOML = """listen = "{listen}"
@@ -39,6 +39,24 @@ servers = ["*"]
 least_parties = 1
 """
 
+LEARNER = """[learner]
+name = "softmax"
+batch_size = 8
+optimizer = { name = "sgd", learning_rate = 0.1 }
+"""
+SECURE_SUM = """[[aggregation]]
+name = "clip"
+bound = 5.0
+[[aggregation]]
+name = "secure_sum"
+"""
+
+
+def make_fedavg(rounds=3, cohort=4, aggregation=""):
+    """Return the text of a plan in which each round needs its whole cohort."""
+    protocol = f'[protocol]\nname = "fedavg"\nrounds = {rounds}\ncohort = {cohort}\nquorum = 1.0\n'
+    return f"seed = 7\n{protocol}{LEARNER}{aggregation}"
+
 
 @dataclass(frozen=True)
 class Release:
@@ -56,28 +74,24 @@ class Release:
 CURRENT = Release(SOURCE.parent)
 
 
-def extract_release(commit, folder):
-    """Return a release from the git history. Without the history, skip the test."""
+def extract_release(commit, folder, version):
+    """Return a release from the git history. Without the history, skip the test.
+
+    Args:
+        commit: the release's commit.
+        folder: where to put its source.
+        version: the version in its package metadata, which its machines announce.
+    """
     try:
         archive = subprocess.run(["git", "archive", commit, "src"], cwd=ROOT, capture_output=True, check=True).stdout
     except (OSError, subprocess.CalledProcessError) as error:
         pytest.skip(f"commit {commit} is not in this checkout's git history: {error}")
+
     with tarfile.open(fileobj=io.BytesIO(archive)) as files:
         files.extractall(folder, filter="data")
-    # Both old releases read their version from the package metadata, and both call themselves 0.1.0.
-    metadata = folder / "src" / "hansa-0.1.0.dist-info" / "METADATA"
-    metadata.parent.mkdir()
-    metadata.write_text("Metadata-Version: 2.1\nName: hansa\nVersion: 0.1.0\n", encoding="utf-8")
+    metadata = folder / "src" / f"hansa-{version}.dist-info" / "METADATA"
+    write_text(metadata, f"Metadata-Version: 2.1\nName: hansa\nVersion: {version}\n")
     return Release(folder / "src")
-
-
-def wait_for(condition):
-    """Return the first true value of ``condition()``."""
-    deadline = time.monotonic() + PATIENCE
-    while not (value := condition()):
-        assert time.monotonic() < deadline, "timed out"
-        time.sleep(0.2)
-    return value
 
 
 class Federation(contextlib.AbstractContextManager):
@@ -86,20 +100,39 @@ class Federation(contextlib.AbstractContextManager):
     def __init__(self, folder):
         self.folder = folder
         self.processes = {}
-        x = np.random.default_rng(0).normal(size=(240, 3)).round(2)
-        rows = "".join(f"{a},{b},{c},{'yes' if a + b > 0 else 'no'}\n" for a, b, c in x)
-        (folder / "rows.csv").write_text(f"a,b,c,ill\n{rows}", encoding="utf-8")
-        (folder / "hub").mkdir(mode=0o700)
-        self._listen("127.0.0.1:0")
+        self.write_rows("rows.csv")
+        self._set_hub_address("127.0.0.1:0")
 
     def __exit__(self, *_):
         self.stop(*self.processes)
+
+    # Files
+
+    def write_rows(self, name, scale=1):
+        """Write a synthetic table, with its features multiplied by ``scale``."""
+        features = scale * np.random.default_rng(0).normal(size=(240, 3)).round(2)
+        rows = "".join(f"{a},{b},{c},{'yes' if a + b > 0 else 'no'}\n" for a, b, c in features)
+        write_text(self.folder / name, f"a,b,c,ill\n{rows}")
+
+    def extend_settings(self, name, text):
+        """Append to a node's ``node.toml``, which ends within its ``[policy]`` at first."""
+        with (self.folder / name / "node.toml").open("a", encoding="utf-8") as file:
+            file.write(text)
+
+    def read_log(self, name):
+        """Return what a machine has printed since its last start."""
+        return (self.folder / f"{name}.log").read_text(encoding="utf-8")
+
+    def read_audit_log(self, name):
+        return (self.folder / name / "audit.log").read_text(encoding="utf-8")
+
+    # Commands
 
     def run(self, release, home, *words):
         """Run a command to its end."""
         command = [sys.executable, "-m", "hansa", *map(str, words), "--home", home]
         return subprocess.run(
-            command, cwd=self.folder, env=release.env, capture_output=True, text=True, timeout=PATIENCE, check=False
+            command, cwd=self.folder, env=release.env, capture_output=True, text=True, timeout=TIMEOUT, check=False
         )
 
     def output(self, release, home, *words):
@@ -112,78 +145,112 @@ class Federation(contextlib.AbstractContextManager):
         """Return a successful command's JSON."""
         return json.loads(self.output(release, home, *words, "--json"))
 
-    def log(self, name):
-        """Return what a machine has printed since its last start."""
-        return (self.folder / f"{name}.log").read_text(encoding="utf-8")
+    def list_versions(self, release):
+        """Return the version of each node, as ``hansa members`` reports it."""
+        members = self.ask(release, "hub", "members")
+        return {member["name"]: member["software"] for member in members if member["kind"] == "node"}
+
+    # Machines
+
+    def enrol(self, hub, commands, nodes):
+        """Start the hub, and let the submitter and the nodes join. Each argument gives the releases to use."""
+        self.start_hub(hub)
+        self.join(commands, "ada", "submitter")
+        for name, release in nodes.items():
+            self.join(release, name)
+
+    def start(self, hub, commands, nodes):
+        """Enrol the members, and start the nodes."""
+        self.enrol(hub, commands, nodes)
+        self.start_nodes(nodes)
 
     def start_hub(self, release):
         """Start the hub; after a restart it has the same port."""
-        ready, first = self.folder / "hub.ready", not (self.folder / "hub" / "authority").exists()
-        ready.unlink(missing_ok=True)
-        process = self._spawn(release, "hub", "hub", "--ready-file", str(ready), *["--federation", "mixed"] * first)
-        wait_for(lambda: ready.exists() or process.poll() is not None)
-        assert process.poll() is None, self.log("hub")
-        self._listen(ready.read_text(encoding="ascii").strip())
+        ready_file = self.folder / "hub.ready"
+        ready_file.unlink(missing_ok=True)
+        flags = ["--ready-file", str(ready_file)]
+        if not (self.folder / "hub" / "authority").exists():
+            flags += ["--federation", "mixed"]
+
+        process = self._spawn(release, "hub", "hub", *flags)
+        wait_for(lambda: ready_file.exists() or process.poll() is not None)
+        assert process.poll() is None, self.read_log("hub")
+        self._set_hub_address(ready_file.read_text(encoding="ascii").strip())
 
     def join(self, release, name, kind="node"):
         """Invite a member, and join with a release."""
-        token = client.ask(client.credentials_at(self.folder / "hub"), api.Invite(name, kind), api.Invited).token
+        operator = client.credentials_at(self.folder / "hub")
+        token = client.ask(operator, api.Invite(name, kind), api.Invited).token
         if release == CURRENT:
             client.join(self.folder / name, token)  # saves a process
         else:
             self.output(release, name, "join", token)
+
         if kind == "node":
             # Messages between north and a neighbour take a direct stream; the hub relays all others.
-            text = NODE_TOML.format(party=NODES.index(name), listen="127.0.0.1:0" if name == "north" else "")
-            (self.folder / name / "node.toml").write_text(text, encoding="utf-8")
+            listen = "127.0.0.1:0" if name == "north" else ""
+            write_text(self.folder / name / "node.toml", NODE_TOML.format(party=NODES.index(name), listen=listen))
 
     def start_nodes(self, releases):
         """Start nodes, each with its release, and wait until each has connected or exited."""
         for name, release in releases.items():
             self._spawn(release, "node", name)
-        wait_for(lambda: all("connected" in self.log(name) or self.processes[name].poll() for name in releases))
+        wait_for(lambda: all("connected" in self.read_log(name) or self.processes[name].poll() for name in releases))
 
     def stop(self, *names):
-        """Stop machines in order."""
+        """Stop machines. All get the signal first, so that they shut down side by side."""
         stopping = [self.processes.pop(name) for name in names]
         for process in stopping:
             process.terminate()
         for process in stopping:
-            try:
-                process.wait(PATIENCE)
-            except subprocess.TimeoutExpired:
-                process.kill()
-                process.wait()
+            wait_or_kill(process)
 
-    def submit(self, release, plan, *flags):
+    def _set_hub_address(self, address):
+        write_text(self.folder / "hub" / "hub.toml", f'listen = "{address}"\n')
+
+    def _spawn(self, release, kind, name, *flags):
+        command = [sys.executable, "-m", "hansa", kind, "--home", name, *flags]
+        with (self.folder / f"{name}.log").open("w", encoding="utf-8") as log:
+            self.processes[name] = subprocess.Popen(
+                command, cwd=self.folder, env=release.env, stdin=subprocess.DEVNULL, stdout=log, stderr=log
+            )
+        return self.processes[name]
+
+    # Runs
+
+    def submit(self, release, plan, *flags, data="patients"):
         """Submit the text of a plan as ada, and return the run's name."""
-        (self.folder / "plan.toml").write_text(plan, encoding="utf-8")
-        return self.ask(release, "ada", "submit", "plan.toml", "--data", "patients", *flags)["run"]
+        write_text(self.folder / "plan.toml", plan)
+        return self.ask(release, "ada", "submit", "plan.toml", "--data", data, *flags)["run"]
 
     def wait_for_run(self, run, round=sys.maxsize):
         """Return a run once it has ended or has reached a round."""
 
-        def reached():
+        def get_if_reached():
             view = client.find_run(client.credentials_at(self.folder / "ada"), run)
-            return (view.status in ("completed", "failed", "stopped") or (view.round or 0) >= round) and view
+            has_ended = view.status in ("completed", "failed", "stopped")
+            return view if has_ended or (view.round or 0) >= round else None
 
-        return wait_for(reached)
+        return wait_for(get_if_reached)
 
     def simulate(self, plan):
         """Return the simulation of a plan on the nodes' data."""
-        (self.folder / "simulated.toml").write_text(plan, encoding="utf-8")
+        write_text(self.folder / "simulated.toml", plan)
         table = hansa.data.load(f"csv:{self.folder / 'rows.csv'}?target=ill")
         data = table.partition(Dirichlet(5.0), parties=len(NODES), seed=3, test=0.2)
         data.names = NODES
         return hansa.simulate(hansa.Plan.load(self.folder / "simulated.toml"), data).raise_if_failed()
 
-    def _listen(self, address):
-        (self.folder / "hub" / "hub.toml").write_text(f'listen = "{address}"\n', encoding="utf-8")
+    def assert_fetched_model(self, release, home, run, expected):
+        """Check that a run completes, and that a member fetches the expected model."""
+        view = self.wait_for_run(run)
+        assert view.status == "completed", view.cause
 
-    def _spawn(self, release, kind, name, *flags):
-        with (self.folder / f"{name}.log").open("w", encoding="utf-8") as log:
-            self.processes[name] = subprocess.Popen(
-                [sys.executable, "-m", "hansa", kind, "--home", name, *flags],
-                cwd=self.folder, env=release.env, stdin=subprocess.DEVNULL, stdout=log, stderr=log,
-            )  # fmt: skip
-        return self.processes[name]
+        folder = self.folder / f"{run}-{home}"
+        self.output(release, home, "fetch", run, "--out", folder)
+        tensors = load_file(folder / "model.safetensors")
+        assert set(tensors) == set(expected.layout.names)
+
+        flat = np.concatenate([tensors[name].ravel() for name in expected.layout.names])
+        # The simulator trains a cohort in one batch, which may change the last bit.
+        np.testing.assert_allclose(flat, expected.flat, rtol=1e-5, atol=1e-6)

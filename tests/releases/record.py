@@ -1,4 +1,4 @@
-"""Records the current code as a release: ``COMMIT/surface.json`` and ``COMMIT/stored.tar.xz``.
+"""Records the current code as a release: ``surface.json``, ``digests.json`` and ``stored.tar.xz`` in the folder COMMIT.
 
 python -m tests.releases.record COMMIT
 """
@@ -13,6 +13,7 @@ from typing import Any
 
 from tests.releases import python_api, snapshot
 from tests.releases.archive import write_archive
+from tests.releases.digests import write_digests
 from tests.releases.harness import HERE
 
 
@@ -49,7 +50,10 @@ def main(arguments: list[str]) -> int:
     folder = HERE / arguments[0]
     folder.mkdir(exist_ok=True)
     (HERE / "accepted" / f"{folder.name}.toml").touch()
-    for file, write in ((folder / "surface.json", write_surface), (folder / "stored.tar.xz", write_archive)):
+
+    writers = {"surface.json": write_surface, "digests.json": write_digests, "stored.tar.xz": write_archive}
+    for name, write in writers.items():
+        file = folder / name
         if not file.exists():
             write(file)
             print(f"wrote {file}")

@@ -1,6 +1,6 @@
 """Records ``postgresql/COMMIT.tar.xz``: the homes of a federation whose hub uses PostgreSQL, and a dump of its database.
 
-Run it from the repository's root with the interpreter of an environment that has that release installed::
+Run it from the repository's root, at the release's commit::
 
     python -m tests.releases.record_postgresql COMMIT
 """
@@ -9,45 +9,51 @@ import json
 import shutil
 import subprocess
 import sys
-import tarfile
 from pathlib import Path
-from unittest import mock
 
-import hansa
 from bench.postgresql import _program, cluster
-from tests.releases import archive, harness
+from tests.releases.archive import pack
+from tests.releases.archive_federation import store_federation
+from tests.releases.archive_runs import write_inputs
+from tests.releases.harness import HERE, scratch_folder, write_text
 
-FOLDER = harness.HERE / "postgresql"
-URL = "postgresql://placeholder"
+FOLDER = HERE / "postgresql"
+PLACEHOLDER_URL = "postgresql://placeholder"
 """Stands in ``hub.toml`` for the address of the database, which the test fills in."""
+PACKED = ("dump.sql", "expected.json", "federated.toml", "bundled.toml", "bundle", "homes", "tables/rows")
+
+
+def dump_database(url):
+    """Return the SQL statements that rebuild a database."""
+    command = [_program("pg_dump"), "--inserts", "--no-owner", "--no-privileges", url]
+    dump = subprocess.run(command, check=True, capture_output=True, text=True).stdout
+
+    # Meta-commands are for psql only, and session settings depend on the server's version.
+    lines = [line for line in dump.splitlines() if line and not line.startswith(("\\", "--", "SET "))]
+    return "\n".join(lines) + "\n"
+
+
+def replace_store_url(old, new):
+    """Change the address of the database in the hub's settings."""
+    settings = Path("homes/hub/hub.toml")
+    write_text(settings, settings.read_text(encoding="utf-8").replace(old, new))
 
 
 def record(file):
-    with (
-        mock.patch.object(harness, "SOURCE", Path(hansa.__file__).parent),
-        harness.workplace(),
-        cluster() as server,
-    ):
+    with scratch_folder(), cluster() as server:
         url = server.fresh()
-        archive._tables()
-        with (
-            mock.patch.object(archive, "HUB", f'{archive.HUB}\n[store]\nurl = "{url}"\n'),
-            mock.patch.object(archive, "_invitation"),  # it writes to SQLite
-        ):
-            Path("expected.json").write_text(json.dumps(archive._federation()), encoding="utf-8")
-        command = [_program("pg_dump"), "--inserts", "--no-owner", "--no-privileges", url]
-        dump = subprocess.run(command, check=True, capture_output=True, text=True).stdout
-        # Meta-commands are for psql only, and session settings depend on the server's version.
-        lines = [line for line in dump.splitlines() if line and not line.startswith(("\\", "--", "SET "))]
-        Path("dump.sql").write_text("\n".join(lines) + "\n", encoding="utf-8")
-        settings = Path("homes/hub/hub.toml")
-        settings.write_text(settings.read_text(encoding="utf-8").replace(url, URL), encoding="utf-8")
+        write_inputs()
+        expected, _ = store_federation(f'\n[store]\nurl = "{url}"\n')
+        write_text("expected.json", json.dumps(expected))
+        write_text("dump.sql", dump_database(url))
+
+        replace_store_url(url, PLACEHOLDER_URL)
         shutil.rmtree("homes/hub/runs")  # the hub writes them again from its database
-        with tarfile.open(file, "x:xz") as output:
-            for name in ("dump.sql", "expected.json", "federated.toml", "homes", "tables/rows"):
-                output.add(name, filter=archive._anonymous)
+        pack(file, map(Path, PACKED))
 
 
 if __name__ == "__main__":
-    FOLDER.mkdir(exist_ok=True)
-    record(FOLDER / f"{sys.argv[1]}.tar.xz")
+    archive = FOLDER / f"{sys.argv[1]}.tar.xz"
+    if archive.exists():
+        sys.exit(f"{archive} is already recorded")
+    record(archive)

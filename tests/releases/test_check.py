@@ -8,7 +8,8 @@ import pytest
 
 from tests.releases import stored
 from tests.releases.check import compare, find_breaks, read_accepted
-from tests.releases.harness import HERE
+from tests.releases.digests import write_digests
+from tests.releases.harness import HERE, read_json, write_text
 from tests.releases.record import write_surface
 
 
@@ -95,6 +96,20 @@ def test_failing_program_and_plan_are_found(tmp_path):
     assert program.startswith("bad.py: ImportError") and plan.startswith("bad.toml: hansa explain ends with")
 
 
+def test_changed_digest_and_text_are_found(tmp_path):
+    plan = 'protocol = { name = "fedavg", rounds = 3, cohort = 4 }\nlearner = { name = "softmax" }'
+    write_text(tmp_path / "plans.toml", "".join(f'{name} = """{plan}"""\n' for name in ("same", "digest", "text")))
+    write_digests(tmp_path / "digests.json")
+
+    recorded = read_json(tmp_path / "digests.json")
+    recorded["digest"]["digest"] = "0" * 64
+    recorded["text"]["text"] += "\n"
+    write_text(tmp_path / "digests.json", json.dumps(recorded))
+
+    titles = [line.partition(":")[0] for line in find_breaks(tmp_path, "digests")]
+    assert titles == ["the plan digest", "the plan text"]
+
+
 @pytest.mark.slow
 def test_planted_stored_breaks_are_found(tmp_path, monkeypatch):
     sample = tmp_path / "sample"
@@ -108,7 +123,7 @@ def test_planted_stored_breaks_are_found(tmp_path, monkeypatch):
         file.write_bytes(b"corrupt")
     with tarfile.open(tmp_path / "stored.tar.xz", "w:xz", preset=0) as archive:
         archive.add(sample, ".")
-    monkeypatch.setattr(stored, "_homes", lambda *_: None)  # starting hubs and nodes takes most of a minute
+    monkeypatch.setattr(stored, "check_homes", lambda *_: None)  # starting hubs and nodes takes most of a minute
     found = [line.split(": ")[1] for line in find_breaks(tmp_path, "stored")]
     assert found == ["the same plan", "its model", "resume"]
 

@@ -1,7 +1,5 @@
 """A released tag keeps its encoding; a class may only gain a field whose default is omitted."""
 
-import json
-
 import msgspec
 import pytest
 
@@ -9,10 +7,10 @@ from hansa.core.message import Message, decode, encode, wire_size
 from hansa.deployment.wire.api import Fetch
 from hansa.errors import MalformedMessage
 from tests.releases import snapshot, surface
-from tests.releases.harness import HERE
+from tests.releases.harness import HERE, read_json
 from tests.releases.record_frames import find_classes
 
-RECORDED = {file.stem: json.loads(file.read_text(encoding="utf-8")) for file in (HERE / "frames").glob("*.json")}
+RECORDED = {file.stem: read_json(file) for file in (HERE / "frames").glob("*.json")}
 
 
 class Released(Message, frozen=True):
@@ -63,9 +61,10 @@ def test_released_tags_keep_their_encoding(version):
     assert find_changed(RECORDED[version], find_classes()) == set()
 
 
-def test_frames_cover_every_tag_of_0_2():
-    tags = json.loads((HERE / "386ca667" / "surface.json").read_text(encoding="utf-8"))["messages"]
-    assert set(RECORDED["0.2.0"]) == set(tags)
+@pytest.mark.parametrize(("version", "commit"), [("0.2.0", "386ca667"), ("0.3.0", "8f520e83")])
+def test_frames_cover_every_released_tag(version, commit):
+    tags = read_json(HERE / commit / "surface.json")["messages"]
+    assert set(RECORDED[version]) == set(tags)
 
 
 @pytest.mark.parametrize("kind", [SendsDefault, OmitsAllDefaults, Reordered, Retyped])

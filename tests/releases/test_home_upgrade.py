@@ -23,7 +23,7 @@ from hansa.deployment.process.spool import Spool
 from hansa.deployment.store import Database, Mailbox, NodeRunTable, RunTable
 from hansa.deployment.store.backends.migrations import MIGRATIONS
 from hansa.errors import AuditError, HansaError, StoreError
-from tests.releases.harness import HERE, ROOT, Broken, asked, hansa
+from tests.releases.harness import HERE, ROOT, Broken, ask_json, run_command
 
 NOW = 1.9e9
 
@@ -172,8 +172,8 @@ def test_home_that_0_2_0_damaged_is_repaired(hub, tmp_path, version, log):
         (tmp_path / "audit.log").replace(hub / "audit.log")
     assert upgrade_home(hub, NOW)
     assert rows(hub) == rows(sound)
-    hansa("revoke", "south", "--home", hub)
-    assert (asked("audit", "verify", "--home", hub)["records"] > 2) == (log in ("kept", "put back"))
+    run_command("revoke", "south", "--home", hub)
+    assert (ask_json("audit", "verify", "--home", hub)["records"] > 2) == (log in ("kept", "put back"))
 
 
 def test_old_log_is_upgraded_without_a_database(node, expected):
@@ -181,7 +181,7 @@ def test_old_log_is_upgraded_without_a_database(node, expected):
     assert upgrade_home(node, NOW)
     assert not reader.is_legacy(node / "audit.log")
     assert not (node / "node.db").exists()
-    hansa("audit", "verify", "--head", expected["logs"]["north"]["head"], "--home", node)
+    run_command("audit", "verify", "--head", expected["logs"]["north"]["head"], "--home", node)
 
 
 DAMAGE = {
@@ -274,20 +274,20 @@ def test_uncommitted_upgrade_does_not_overwrite_later_work_of_0_1_0(hub):
 def read_summary(home):
     """Return the keys of ``hansa audit --json`` that the first release had."""
     keys = ("run", "receiver", "tag", "discloses", "messages", "bytes")
-    return [{key: row[key] for key in keys} for row in asked("audit", "--home", home)]
+    return [{key: row[key] for key in keys} for row in ask_json("audit", "--home", home)]
 
 
 def test_audit_commands_answer_the_same_before_and_after(node, expected):
     log, old = expected["logs"]["north"], (node / "audit.log").read_bytes()
     earlier = f"2:{reader.line_hash(old.splitlines()[1])}"
-    assert asked("audit", "head", "--home", node)["head"] == log["head"]
+    assert ask_json("audit", "head", "--home", node)["head"] == log["head"]
     for _ in ("before", "after"):
         assert read_summary(node) == log["summary"]
-        for head in (earlier, log["head"], asked("audit", "head", "--home", node)["head"]):
-            hansa("audit", "verify", "--head", head, "--home", node)
+        for head in (earlier, log["head"], ask_json("audit", "head", "--home", node)["head"]):
+            run_command("audit", "verify", "--head", head, "--home", node)
         for head in (f"2:{'0' * 64}", f"999:{'0' * 64}"):
             with pytest.raises(Broken, match="noted"):
-                hansa("audit", "verify", "--head", head, "--home", node)
+                run_command("audit", "verify", "--head", head, "--home", node)
         upgrade_home(node, NOW)
     assert (node / "audit.v1.log").read_bytes() == old
     assert json.loads((node / "audit.log").read_bytes())["fields"]["continues_head"] == log["head"]
@@ -298,34 +298,34 @@ def test_torn_old_log_is_kept_as_it_is(node, expected):
     (node / "audit.log").write_bytes(torn)
     upgrade_home(node, NOW)
     assert (node / "audit.v1.log").read_bytes() == torn
-    hansa("audit", "verify", "--head", expected["logs"]["north"]["head"], "--home", node)
+    run_command("audit", "verify", "--head", expected["logs"]["north"]["head"], "--home", node)
     assert read_summary(node) == expected["logs"]["north"]["summary"]
 
 
 @pytest.mark.parametrize("change", ["altered", "missing", "signs a later log"])
 def test_tampering_with_the_kept_log_is_detected(hub, change):
-    hansa("revoke", "south", "--home", hub)
+    run_command("revoke", "south", "--home", hub)
     kept = hub / "audit.v1.log"
     if change == "altered":
         kept.write_bytes(b"".join(kept.read_bytes().splitlines(keepends=True)[:-1]))
     else:
         kept.replace(hub / ("elsewhere" if change == "missing" else "audit.log"))
     with pytest.raises(Broken, match=change):
-        hansa("audit", "verify", "--home", hub)
+        run_command("audit", "verify", "--home", hub)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("upgraded", [False, True])
 def test_backup_restores_and_does_not_upgrade(home, tmp_path, upgraded):
-    head = asked("audit", "head", "--home", home)["head"]
+    head = ask_json("audit", "head", "--home", home)["head"]
     if upgraded:
         upgrade_home(home, NOW)
     before = files(home)
-    hansa("backup", tmp_path / "backup.tar", "--home", home)
+    run_command("backup", tmp_path / "backup.tar", "--home", home)
     assert upgraded or files(home) == before
-    restored = asked("restore", tmp_path / "backup.tar", "--home", tmp_path / "restored")
+    restored = ask_json("restore", tmp_path / "backup.tar", "--home", tmp_path / "restored")
     assert len(restored["failed"] + restored["lost"]) == (0 if upgraded and home.name == "north" else 1)
-    hansa("audit", "verify", "--head", head, "--home", tmp_path / "restored")
+    run_command("audit", "verify", "--head", head, "--home", tmp_path / "restored")
     upgrade_home(home, NOW)
     for table in ("members", "results"):
         assert rows(tmp_path / "restored")[table] == rows(home)[table]

@@ -1,36 +1,28 @@
-"""Running programs of earlier releases beside today's: they work together, or both sides name the two versions."""
+"""Running programs of 0.1.0 and 0.2.0 beside today's: they work together, or both sides name the two versions."""
 
 import subprocess
 import sys
 
-import numpy as np
 import pytest
-from safetensors.numpy import load_file
 
 from hansa import __version__
 from tests.deployment.bundles.test_runs import write_project
-from tests.releases.harness import PATIENCE
-from tests.releases.live import CURRENT, NODES, Federation, extract_release, wait_for
+from tests.releases.harness import TIMEOUT, wait_for
+from tests.releases.live import CURRENT, LEARNER, NODES, SECURE_SUM, Federation, extract_release, make_fedavg
 
 pytestmark = pytest.mark.slow
 
-LEARNER = '[learner]\nname = "softmax"\nbatch_size = 8\noptimizer = { name = "sgd", learning_rate = 0.1 }\n'
-SECURE_SUM = '[[aggregation]]\nname = "clip"\nbound = 5.0\n[[aggregation]]\nname = "secure_sum"\n'
 DPSGD = f'seed = 7\n[protocol]\nname = "dpsgd"\nrounds = 3\ntopology = "ring"\n{LEARNER}'
-
-
-def fedavg(rounds=3, cohort=4, aggregation=""):
-    return f'seed = 7\n[protocol]\nname = "fedavg"\nrounds = {rounds}\ncohort = {cohort}\nquorum = 1.0\n{LEARNER}{aggregation}'
 
 
 @pytest.fixture(scope="module")
 def v1(tmp_path_factory):
-    return extract_release("d7f8cfc", tmp_path_factory.mktemp("v1"))
+    return extract_release("d7f8cfc", tmp_path_factory.mktemp("v1"), version="0.1.0")
 
 
 @pytest.fixture(scope="module")
 def v2(tmp_path_factory):
-    return extract_release("386ca667", tmp_path_factory.mktemp("v2"))
+    return extract_release("386ca667", tmp_path_factory.mktemp("v2"), version="0.1.0")  # it calls itself 0.1.0
 
 
 @pytest.fixture
@@ -39,29 +31,9 @@ def federation(tmp_path):
         yield federation
 
 
-def start(federation, hub, commands, nodes):
-    federation.start_hub(hub)
-    federation.join(commands, "ada", "submitter")
-    for name, release in nodes.items():
-        federation.join(release, name)
-    federation.start_nodes(nodes)
-
-
-def assert_fetched_model(federation, release, home, run, expected):
-    view = federation.wait_for_run(run)
-    assert view.status == "completed", view.cause
-    folder = federation.folder / f"{run}-{home}"
-    federation.output(release, home, "fetch", run, "--out", folder)
-    tensors = load_file(folder / "model.safetensors")
-    assert set(tensors) == set(expected.layout.names)
-    flat = np.concatenate([tensors[name].ravel() for name in expected.layout.names])
-    # The simulator trains a cohort in one batch, which may change the last bit.
-    np.testing.assert_allclose(flat, expected.flat, rtol=1e-5, atol=1e-6)
-
-
 def check_runs_and_commands(federation, commands, nodes):
-    run = federation.submit(commands, fedavg())
-    assert_fetched_model(federation, commands, "ada", run, federation.simulate(fedavg()).params)
+    run = federation.submit(commands, make_fedavg())
+    federation.assert_fetched_model(commands, "ada", run, federation.simulate(make_fedavg()).params)
     assert run[:8] in federation.output(commands, "ada", "runs", "--all")
     assert "completed" in federation.output(commands, "ada", "logs", run)
     assert set(NODES) <= set(federation.output(commands, "hub", "members").split())
@@ -70,12 +42,8 @@ def check_runs_and_commands(federation, commands, nodes):
     plan = DPSGD.replace("dpsgd", "d_psgd") if commands == CURRENT else DPSGD
     run, simulated = federation.submit(commands, plan), federation.simulate(plan)
     for name in ("north", "west"):
-        assert_fetched_model(federation, nodes[name], name, run, simulated.results[name])
-    assert "connected directly" in federation.log("north")
-
-
-def list_versions(federation, commands):
-    return {one["name"]: one["software"] for one in federation.ask(commands, "hub", "members") if one["kind"] == "node"}
+        federation.assert_fetched_model(nodes[name], name, run, simulated.results[name])
+    assert "connected directly" in federation.read_log("north")
 
 
 def test_extracted_release_runs_its_own_code_and_metadata(v2):
@@ -86,14 +54,14 @@ def test_extracted_release_runs_its_own_code_and_metadata(v2):
 
 def test_current_hub_with_node_and_commands_of_0_2(federation, v2):
     nodes = dict.fromkeys(NODES, CURRENT) | {"north": v2}
-    start(federation, CURRENT, v2, nodes)
+    federation.start(CURRENT, v2, nodes)
     check_runs_and_commands(federation, v2, nodes)
-    assert list_versions(federation, v2) == dict.fromkeys(NODES, __version__) | {"north": "0.2.0"}
+    assert federation.list_versions(v2) == dict.fromkeys(NODES, __version__) | {"north": "0.2.0"}
     assert "0.2.0" in federation.output(CURRENT, "hub", "members")
-    assert "refused" not in federation.log("north")  # the hub's probe is silent
+    assert "refused" not in federation.read_log("north")  # the hub's probe is silent
 
     refusal = f"north runs Hansa 0.2.0 and the hub {__version__}; secure aggregation needs protocol 2"
-    secure = fedavg(cohort=3, aggregation=SECURE_SUM)
+    secure = make_fedavg(cohort=3, aggregation=SECURE_SUM)
     failed = federation.wait_for_run(federation.submit(v2, secure))
     assert (failed.status, failed.round) == ("failed", None)
     assert refusal in failed.cause
@@ -108,17 +76,17 @@ def test_current_hub_with_node_and_commands_of_0_2(federation, v2):
     federation.start_nodes({"north": v2})
     assert federation.wait_for_run(without).status == "completed"
     assert refusal in federation.output(v2, "ada", "logs", without)
-    assert [run for run in (failed.run, without) if run in read_audit_log(federation, "north")] == []
+    assert [run for run in (failed.run, without) if run in federation.read_audit_log("north")] == []
 
 
 def test_hub_of_0_2_with_current_nodes_and_commands(federation, v2):
     nodes = dict.fromkeys(NODES, CURRENT) | {"north": v2}
-    start(federation, v2, CURRENT, nodes)
+    federation.start(v2, CURRENT, nodes)
     check_runs_and_commands(federation, CURRENT, nodes)
     assert "0.1.0 or 0.2.0" in federation.output(CURRENT, "hub", "members")
     assert "the hub has Hansa 0.2.0" in federation.run(CURRENT, "west", "doctor").stdout
 
-    failed = federation.wait_for_run(federation.submit(CURRENT, fedavg(aggregation=SECURE_SUM)))
+    failed = federation.wait_for_run(federation.submit(CURRENT, make_fedavg(aggregation=SECURE_SUM)))
     assert (failed.status, failed.round) == ("failed", None)
     assert f"the hub runs Hansa 0.2.0 and west {__version__}; secure aggregation needs protocol 2" in failed.cause
 
@@ -127,8 +95,8 @@ def test_hub_of_0_2_with_current_nodes_and_commands(federation, v2):
 
 
 def test_plain_run_continues_while_machines_are_upgraded_one_by_one(federation, v2):
-    start(federation, v2, v2, dict.fromkeys(NODES, v2))
-    run = federation.submit(v2, fedavg(rounds=100))
+    federation.start(v2, v2, dict.fromkeys(NODES, v2))
+    run = federation.submit(v2, make_fedavg(rounds=100))
     federation.wait_for_run(run, round=2)
     federation.stop("east")  # each round needs every node, so the run waits for it
     federation.stop("hub")
@@ -139,17 +107,17 @@ def test_plain_run_continues_while_machines_are_upgraded_one_by_one(federation, 
     federation.wait_for_run(run, round=reached.round + 2)
     federation.stop("north")
     federation.start_nodes({"north": CURRENT})
-    assert_fetched_model(federation, CURRENT, "ada", run, federation.simulate(fedavg(rounds=100)).params)
+    federation.assert_fetched_model(CURRENT, "ada", run, federation.simulate(make_fedavg(rounds=100)).params)
 
 
 def test_secure_run_never_mixes_rules_while_machines_are_upgraded(federation, v2):
-    start(federation, v2, v2, dict.fromkeys(NODES, v2))
-    run = federation.submit(v2, fedavg(rounds=10_000, aggregation=SECURE_SUM))
+    federation.start(v2, v2, dict.fromkeys(NODES, v2))
+    run = federation.submit(v2, make_fedavg(rounds=10_000, aggregation=SECURE_SUM))
     assert federation.wait_for_run(run, round=2).status == "running"
     federation.stop("hub", "east")
     federation.start_hub(CURRENT)
     federation.start_nodes({"east": CURRENT})
-    assert f"east was upgraded from Hansa 0.2.0 to {__version__}" in federation.log("east")
+    assert f"east was upgraded from Hansa 0.2.0 to {__version__}" in federation.read_log("east")
     failed = federation.wait_for_run(run)
     assert failed.status == "failed"
     assert f"runs Hansa 0.2.0 and the hub {__version__}" in failed.cause
@@ -165,7 +133,7 @@ def test_secure_run_never_mixes_rules_while_machines_are_upgraded(federation, v2
     federation.stop("hub")
     federation.start_hub(CURRENT)
     assert federation.wait_for_run(run, round=federation.wait_for_run(run, round=1).round + 2).status == "running"
-    assert "upgraded" not in federation.log("hub")
+    assert "upgraded" not in federation.read_log("hub")
 
 
 def assert_refused(done, sentence):
@@ -174,15 +142,12 @@ def assert_refused(done, sentence):
 
 def start_psi_nodes(federation, hub, nodes, n_ids):
     """Start nodes with consecutive ids, each beginning one later than the previous node's."""
-    federation.start_hub(hub)
-    federation.join(CURRENT, "ada", "submitter")
-    for first, (name, release) in enumerate(nodes.items()):
-        federation.join(release, name)
+    federation.enrol(hub, CURRENT, nodes)
+    for first, name in enumerate(nodes):
         rows = "".join(f"c{number},{number},{number % 2}\n" for number in range(first, first + n_ids))
         (federation.folder / name / "ids.csv").write_text(f"id,x,y\n{rows}", encoding="utf-8")
-        with (federation.folder / name / "node.toml").open("a", encoding="utf-8") as file:
-            file.write('[data.guest]\nsource = "csv:ids.csv?ids=id&target=y"\n')
-            file.write('[data.host]\nsource = "csv:ids.csv?ids=id&drop=y"\n')
+        federation.extend_settings(name, '[data.guest]\nsource = "csv:ids.csv?ids=id&target=y"\n')
+        federation.extend_settings(name, '[data.host]\nsource = "csv:ids.csv?ids=id&drop=y"\n')
     federation.start_nodes(nodes)
 
 
@@ -191,25 +156,21 @@ def ecdh_psi(guest, *hosts):
     return f'[protocol]\nname = "psi"\nmethod = "ecdh"\n[deployment.roles]\n{roles}'
 
 
-def read_audit_log(federation, name):
-    return (federation.folder / name / "audit.log").read_text(encoding="utf-8")
-
-
 def test_ecdh_psi_uses_x25519_only_among_current_nodes(federation, v2):
     start_psi_nodes(federation, v2, {"east": CURRENT, "north": v2, "south": CURRENT}, 1100)
     for parties in (["north", "east"], ["east", "north", "south"], ["east", "south"]):
         view = federation.wait_for_run(federation.submit(CURRENT, ecdh_psi(*parties)))
         assert view.status == "completed", view.cause
-        assert ("blinded-x25519" in read_audit_log(federation, "east")) == ("north" not in parties)
+        assert ("blinded-x25519" in federation.read_audit_log("east")) == ("north" not in parties)
 
 
 def test_ecdh_psi_continues_after_its_nodes_are_upgraded(federation, v2):
     nodes = ("east", "south")
     start_psi_nodes(federation, CURRENT, dict.fromkeys(nodes, v2), 30_000)
     run = federation.submit(CURRENT, ecdh_psi(*nodes))
-    wait_for(lambda: all("hansa.blinded/1" in read_audit_log(federation, name) for name in nodes))
+    wait_for(lambda: all("hansa.blinded/1" in federation.read_audit_log(name) for name in nodes))
     federation.stop(*nodes)
-    assert "hansa.common/1" not in read_audit_log(federation, "east"), "the run ended before the upgrade"
+    assert "hansa.common/1" not in federation.read_audit_log("east"), "the run ended before the upgrade"
     federation.start_nodes(dict.fromkeys(nodes, CURRENT))
     view = federation.wait_for_run(run)
     assert view.status == "completed", view.cause
@@ -219,32 +180,32 @@ def test_ecdh_psi_continues_after_its_nodes_are_upgraded(federation, v2):
 
 
 def test_current_hub_names_versions_to_0_1(federation, v1):
-    start(federation, CURRENT, v1, {"north": v1})
+    federation.start(CURRENT, v1, {"north": v1})
     sentence = (
         f"node 'north' runs Hansa 0.1.0, which cannot work with Hansa {__version__} at the hub: upgrade node 'north'"
     )
-    assert federation.processes["north"].wait(PATIENCE) == 2
-    assert sentence in federation.log("north")
-    wait_for(lambda: sentence in federation.log("hub"))
-    assert list_versions(federation, CURRENT) == {"north": "0.1.0"}
+    assert federation.processes["north"].wait(TIMEOUT) == 2
+    assert sentence in federation.read_log("north")
+    wait_for(lambda: sentence in federation.read_log("hub"))
+    assert federation.list_versions(CURRENT) == {"north": "0.1.0"}
 
-    run = federation.submit(CURRENT, fedavg(cohort=1), "--within", 0.5)
+    run = federation.submit(CURRENT, make_fedavg(cohort=1), "--within", 0.5)
     assert "north runs Hansa 0.1.0" in federation.wait_for_run(run).cause
     sentence = f"the client runs Hansa 0.1.0, which cannot work with Hansa {__version__} at the hub: upgrade the client"
     assert_refused(federation.run(v1, "ada", "submit", "plan.toml"), sentence)
     assert_refused(federation.run(v1, "ada", "fetch", run, "--out", "fetched"), sentence)
-    assert sentence in federation.log("hub")
+    assert sentence in federation.read_log("hub")
 
 
 def test_hub_of_0_1_is_named_by_current_node_and_commands(federation, v1):
-    start(federation, v1, CURRENT, {"north": CURRENT})
+    federation.start(v1, CURRENT, {"north": CURRENT})
     federation.join(v1, "south")
     sentence = f"the hub runs Hansa 0.1.0, which cannot work with Hansa {__version__} at this machine: upgrade the hub"
-    assert federation.processes["north"].wait(PATIENCE) == 2
-    assert sentence in federation.log("north")
-    assert f"Hansa {__version__} cannot work with this hub's 0.1.0" in federation.log("hub")
+    assert federation.processes["north"].wait(TIMEOUT) == 2
+    assert sentence in federation.read_log("north")
+    assert f"Hansa {__version__} cannot work with this hub's 0.1.0" in federation.read_log("hub")
 
-    run = federation.submit(v1, fedavg(cohort=1), "--within", 0.5)
+    run = federation.submit(v1, make_fedavg(cohort=1), "--within", 0.5)
     for home, *words in (
         ("ada", "submit", "plan.toml"),
         ("ada", "logs", run),

@@ -11,7 +11,7 @@ from hansa._compat.home.schema import STEP_1
 from hansa.deployment.store.backends.migrations import MIGRATIONS
 
 STEP_1_OF_0_1_0 = "854157397f48338c3547013022faab6d584dc5fff4e7ef0280a9016ea27f80cc"
-# The SHA-256 of each migration for SQLite and for PostgreSQL. Release 0.2.0 has 1 to 8.
+# The SHA-256 of each migration for SQLite and for PostgreSQL. Release 0.2.0 has 1 to 8, and 0.3.0 has 1 to 12.
 RELEASED = [
     (
         "c4f2b2c93f97f800ef1bd538f11e2ffa0aa7505ac509dd58dc85f0f24ec23361",
@@ -44,6 +44,22 @@ RELEASED = [
     (
         "61f4d0d64f01d0ba9ac8e7dc7726723ca1e67933121b3db05b65fa93a3de3652",
         "50caa8f0311d9c33c5ad8368e667b8d67690c9443aa1137f95a7d635222fa101",
+    ),
+    (
+        "84f7959dff9246274c3acf9876baa67e315c5ba6fd018b9ae14ec6daf9e39402",
+        "a7f96fbe1f54c451d7bb9c23df7ddb8fa775d39ed299292adfbabe4d057ee02a",
+    ),
+    (
+        "fac5111a9eb0a7430c2e7b4b6b1359a9ee302eb54ddd3c33b43dc9eaf2e39130",
+        "c00b4bd70e2976c610b633852fdd260caf3055d82673991dfd34145a21335e03",
+    ),
+    (
+        "d9a56e2c34af540c038c1a9fa820f8b146500470a5215efbdf2d2869af48078c",
+        "151650323422987c1c42e24ec69e5cec6ada8c7653f203928a23c1c1be92507d",
+    ),
+    (
+        "3611fd176b21d677cfe8378335a3567eb5f9eae87813f78e550d599dd9d4f571",
+        "045cb2d4f35ffaa1b4977eccf1bf326ddea3f27995295ee59f5e3fdea2dfb270",
     ),
 ]
 

@@ -1,6 +1,5 @@
 """A hub starts on the PostgreSQL database of an earlier release, and migrates it in one transaction."""
 
-import json
 import signal
 import subprocess
 import sys
@@ -11,9 +10,9 @@ import pytest
 
 from hansa.deployment.store.backends.migrations import MIGRATIONS
 from tests.deployment.conftest import postgresql  # noqa: F401 - a fixture
-from tests.releases import stored
-from tests.releases.harness import ROOT, Breaks, hansa, machine, workplace
-from tests.releases.record_postgresql import FOLDER, URL
+from tests.releases.harness import ROOT, Breaks, read_json, run_command, run_machine, scratch_folder
+from tests.releases.record_postgresql import FOLDER, PLACEHOLDER_URL, replace_store_url
+from tests.releases.stored_homes import check_hub, check_nodes
 
 psycopg = pytest.importorskip("psycopg")
 pytestmark = pytest.mark.slow
@@ -44,21 +43,22 @@ open_database(url).close()
 
 @pytest.mark.parametrize("file", sorted(FOLDER.glob("*.tar.xz")), ids=lambda file: file.name)
 def test_hub_starts_lists_fetches_and_resumes(file, postgresql):  # noqa: F811
-    url, breaks = postgresql.fresh(), Breaks()
-    with workplace():
+    url = postgresql.fresh()
+    breaks = Breaks()
+    with scratch_folder():
         with tarfile.open(file) as archive:
             archive.extractall(filter="tar")
         with psycopg.connect(url, autocommit=True) as connection:
             connection.execute(Path("dump.sql").read_text(encoding="utf-8"))
-        settings = Path("homes/hub/hub.toml")
-        settings.write_text(settings.read_text(encoding="utf-8").replace(URL, url), encoding="utf-8")
-        expected = json.loads(Path("expected.json").read_text(encoding="utf-8"))
+        replace_store_url(PLACEHOLDER_URL, url)
+        expected = read_json("expected.json")
         Path("fetched").mkdir()
-        with machine("hub", Path("homes/hub")) as address:
-            stored._members_and_runs(expected, Path("homes/hub"), address, breaks)
-            with machine("node", Path("homes/north")), machine("node", Path("homes/south")):
-                stored._runs_go_on(expected, breaks)
-        hansa("audit", "verify", "--head", expected["logs"]["hub"]["head"], "--home", "homes/hub")
+
+        with run_machine("hub", "homes/hub") as address:
+            check_hub(expected, "homes/hub", address, breaks)
+            check_nodes(expected, breaks)
+
+        run_command("audit", "verify", "--head", expected["logs"]["hub"]["head"], "--home", "homes/hub")
         assert not Path("homes/hub/hub.db").exists()
     assert breaks.lines == []
 

@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+import tomllib
 
 import pytest
 
@@ -12,6 +13,7 @@ from tests.releases.record import hash_folder
 HASHES = {
     "d7f8cfc": "671292d003e4acfd3a2b821f9d1a17c3924d2a68adda5cde1c4a5cd7aebb3398",  # 0.1.0
     "386ca667": "57992526f849b7f95efa3602c97fcb8b2e40fb007e0c4997e4256a4664a543fb",  # 0.2.0
+    "8f520e83": "5be4d84b4d9b504af805790f5e68b8f5c55b2eba5df20955d8fdd93f33fe471d",  # 0.3.0
 }
 
 
@@ -20,15 +22,19 @@ def test_recorded_releases_are_unchanged():
 
 
 def test_only_the_first_release_has_accepted_breaks():
-    assert [file.stem for file in (HERE / "accepted").glob("*.toml") if "[[" in file.read_text("utf-8")] in (
-        [],
-        ["d7f8cfc"],
-    )
+    files = (HERE / "accepted").glob("*.toml")
+    with_breaks = {file.stem for file in files if tomllib.loads(file.read_text(encoding="utf-8"))}
+    assert with_breaks <= {"d7f8cfc"}
 
 
 @pytest.mark.parametrize("commit", RELEASES)
 def test_surface(commit):
     assert check(commit, "surface") == []
+
+
+@pytest.mark.parametrize("commit", [commit for commit in RELEASES if (HERE / commit / "digests.json").exists()])
+def test_plan_digests(commit):
+    assert check(commit, "digests") == []
 
 
 @pytest.mark.slow

@@ -1,0 +1,221 @@
+"""The tables, plans and simulated runs of a new release's archive. The data are synthetic."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any, Final
+
+import numpy as np
+
+import hansa as hs
+from tests.releases.harness import Table, list_metrics, write_text
+
+ROUNDS: Final = "rounds = 6\ncohort = 3"
+
+SOFTMAX: Final = """[learner]
+name = "softmax"
+batch_size = 8
+optimizer = { name = "sgd", learning_rate = 0.3 }
+"""
+MLP: Final = """[learner]
+name = "mlp"
+hidden = [6]
+batch_size = 8
+optimizer = { name = "sgd", learning_rate = 0.1 }
+"""
+TORCH: Final = """[learner]
+name = "torch"
+model = "{module}:net"
+loss = "cross_entropy"
+batch_size = 8
+"""
+SKLEARN: Final = """[learner]
+name = "sklearn"
+estimator = "sklearn.linear_model:SGDClassifier"
+"""
+TREES: Final = """[learner]
+name = "boosted_trees"
+depth = 2
+"""
+SCRIPT: Final = """[learner]
+name = "script"
+program = "train"
+
+[simulation.programs.train]
+command = ["{python}", "bundle/train.py"]
+"""
+BUNDLED_SCRIPT: Final = """[learner]
+name = "script"
+program = "train.py"
+initial = "bundled_model:build"
+"""
+
+ROWS: Final = """[data]
+source = "csv:tables/rows/*.csv?target=ill"
+partition = { name = "by_column", column = "file" }
+"""
+COLUMNS: Final = """[data.roles]
+guest = "csv:tables/bank.csv?ids=id&target=ill"
+host = { shop = "csv:tables/shop.csv?ids=id" }
+"""
+SITES: Final = """[data]
+source = "site:"
+sites = { north = { path = "north" }, south = { path = "south" }, coast = { path = "coast" } }
+"""
+ENCODED_ROWS: Final = """[data]
+source = "csv:tables/mixed.csv?target=ill&missing=mean&task=classes"
+parties = 4
+partition = { name = "dirichlet", alpha = 5.0, least = 10 }
+
+[codebook]
+a = { fill = 0.5, mean = 0.25, deviation = 2.0 }
+ward = { categories = ["east", "west"] }
+"""
+"""A table with a category and missing values, so that the model file carries a preprocessor."""
+SKEWED_ROWS: Final = ROWS.replace("tables/rows", "tables/skewed")
+"""One party measures in another unit, so that its updates are outliers."""
+
+NET: Final = """from torch import nn
+
+
+def net():
+    return nn.Sequential(nn.Linear(4, 6), nn.ReLU(), nn.Linear(6, 2))
+"""
+BUNDLED_MODEL: Final = """import numpy as np
+
+
+def build():
+    return {"w": np.zeros(1, np.float32)}
+"""
+TRAINING_SCRIPT: Final = """from bundled_model import build
+from hansa import client
+
+model = build()
+for task in client.rounds(model):
+    model["w"] += task.round
+    client.send(model, examples=1)
+"""
+
+
+def make_stage(name: str, settings: str = "") -> str:
+    """Return the TOML table of an aggregation stage."""
+    return f'[[aggregation]]\nname = "{name}"\n{settings}\n'
+
+
+def make_plan(protocol: str, settings: str, *tables: str) -> str:
+    """Return the text of a plan from its protocol's name and settings, and its other tables."""
+    header = f'seed = 7\n\n[protocol]\nname = "{protocol}"\n{settings}\n'
+    return "\n".join([header, *tables])
+
+
+CLIP: Final = make_stage("clip", "bound = 5.0")
+MEAN: Final = make_stage("mean")
+NOISED_MEAN: Final = make_stage("mean", 'weights = "uniform"') + make_stage("gaussian", "noise_multiplier = 0.1")
+QUARANTINE: Final = make_stage("quarantine", "strikes = 1.5\nfar = 2.5") + make_stage("median")
+
+PLANS: Final = {
+    "fedavg": make_plan("fedavg", ROUNDS, SOFTMAX, CLIP, MEAN, ROWS),
+    "fedadam": make_plan("fedadam", f"{ROUNDS}\nserver_learning_rate = 0.05", MLP, ROWS),
+    "scaffold": make_plan("scaffold", ROUNDS, MLP, ROWS),
+    "fedbuff": make_plan("fedbuff", "rounds = 6\nconcurrency = 3\nbuffer = 2", SOFTMAX, ROWS),
+    "dpsgd": make_plan("dpsgd", 'rounds = 6\ntopology = "ring"', SOFTMAX, ROWS),
+    "faults": make_plan("fedavg", ROUNDS, SOFTMAX, ROWS, "[simulation]\nfaults = { delay = [0.0, 1.0] }\n"),
+    "torch": make_plan("fedavg", ROUNDS, TORCH, ROWS),
+    "sklearn": make_plan("fedavg", ROUNDS, SKLEARN, ROWS),
+    "ditto": make_plan("ditto", f"{ROUNDS}\npull = 0.3", SOFTMAX, ROWS),
+    "top_k": make_plan("fedavg", ROUNDS, MLP, make_stage("top_k", "share = 0.2"), MEAN, ROWS),
+    "secure_sum": make_plan("fedavg", "rounds = 6\ncohort = 4", SOFTMAX, CLIP, make_stage("secure_sum"), ROWS),
+    "gaussian": make_plan("fedavg", ROUNDS, SOFTMAX, CLIP, NOISED_MEAN, ROWS),
+    "quarantine": make_plan("fedavg", "rounds = 6\ncohort = 4", SOFTMAX, QUARANTINE, SKEWED_ROWS),
+    "boosting": make_plan("boosting", "rounds = 6\nshown = true", TREES, ROWS),
+    "shared_regression": make_plan("shared_regression", "epochs = 6", COLUMNS),
+    "preprocessor": make_plan("fedavg", f'{ROUNDS}\nsampling = "turns"', SOFTMAX, ENCODED_ROWS),
+    "script": make_plan("fedavg", ROUNDS, SCRIPT, SITES),
+    "bundle": 'code = "bundle"\n' + make_plan("fedavg", ROUNDS, BUNDLED_SCRIPT, SITES),
+}
+SCRIPT_PLANS: Final = ("script", "bundle")
+"""Their models are bare tensors, which Hansa can neither rebuild nor predict with."""
+
+
+class Interruption:
+    """A tracker that raises KeyboardInterrupt in round 3."""
+
+    def begin(self, info: Any) -> None:
+        """Do nothing."""
+
+    def round(self, record: Any) -> None:
+        """Interrupt the run."""
+        if record.round == 3:
+            raise KeyboardInterrupt
+
+    def end(self, end: Any) -> None:
+        """Do nothing."""
+
+
+def write_inputs() -> None:
+    """Write the tables and the scripts that the plans name."""
+    rows = []
+    for number, features in enumerate(np.random.default_rng(0).normal(size=(250, 4)).round(2)):
+        row = dict(zip("abcd", map(str, features), strict=True))
+        row["ill"] = "yes" if features[:3].sum() > 0 else "no"
+        row["id"] = str(number)
+        row["ward"] = "east" if features[3] > 0 else "west"
+        rows.append(row)
+
+    for number, name in enumerate(("north", "south", "coast", "hills")):
+        own_rows = rows[60 * number : 60 * (number + 1)]
+        _write_table(f"rows/{name}", own_rows, ["a", "b", "c", "d", "ill"])
+        if name == "hills":
+            own_rows = [{**row, "d": f"{row['d']}e2"} for row in own_rows]
+        _write_table(f"skewed/{name}", own_rows, ["a", "b", "c", "d", "ill"])
+    _write_table("bank", rows[:100], ["id", "a", "b", "ill"])
+    _write_table("shop", rows[10:110], ["id", "c", "d"])
+    _write_table("new", rows[240:], ["a", "b", "c", "d", "ward"])
+
+    for row in rows[::7]:
+        row["a"] = ""
+    _write_table("mixed", rows[:120], ["a", "b", "ward", "ill"])
+
+    write_text("bundle/train.py", TRAINING_SCRIPT)
+    write_text("bundle/bundled_model.py", BUNDLED_MODEL)
+
+
+def _write_table(name: str, rows: list[dict[str, str]], columns: list[str]) -> None:
+    lines = [",".join(columns)]
+    lines += [",".join(row[column] for column in columns) for row in rows]
+    write_text(f"tables/{name}.csv", "\n".join(lines) + "\n")
+
+
+def store_runs(module: str) -> dict[str, Table]:
+    """Store the runs of all plans, and return what is found in each. ``module`` names the PyTorch model's file."""
+    write_text(f"{module}.py", NET)
+    return {name: _store_run(name, text.replace("{module}", module)) for name, text in PLANS.items()}
+
+
+def _store_run(name: str, text: str) -> Table:
+    """Store a run that has ended, and the same run interrupted."""
+    plan = Path(f"{name}.toml")
+    write_text(plan, f'name = "{name}"\n{text}')
+
+    folder = Path("runs", name)
+    run = hs.simulate(plan, folder=folder).raise_if_failed()
+    interrupted = hs.simulate(plan, folder=f"{folder}-interrupted", trackers=[Interruption()])
+    assert interrupted.status == "interrupted", (name, interrupted.status)
+
+    for log in Path("runs").glob("*/logs/*.log"):
+        log.unlink()  # a script's log names folders of this machine
+
+    saved = hs.read_run(folder)
+    found = {
+        "digest": hs.Plan.load(plan).digest,
+        "metrics": list_metrics(saved.records),
+        "model": None,
+        "predictions": None,
+    }
+    if (folder / "model.safetensors").exists():
+        found["model"] = run.params.flat.tolist()
+        if name in SCRIPT_PLANS:
+            found["bare tensors"] = True
+        else:
+            found["predictions"] = saved.predict("tables/new.csv")
+    return found

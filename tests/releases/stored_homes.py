@@ -1,0 +1,176 @@
+"""Starts hubs and nodes on the homes and backups of a release, and continues their runs.
+
+``expected`` is the table that ``archive_federation.store_federation`` returned at that release. The catalogue and the
+runs 'bundled', 'refused' and 'waiting' exist from 0.3.0 on.
+"""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import hashlib
+import json
+import tempfile
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+import hansa as hs
+from tests.releases.archive_federation import list_datasets
+from tests.releases.harness import (
+    Breaks,
+    Broken,
+    Table,
+    ask_json,
+    get_run,
+    hash_tensors,
+    list_metrics,
+    read_json,
+    require_same,
+    run_command,
+    run_machine,
+    wait_for_run,
+    write_text,
+)
+
+ENDED_RUNS: Final = ("completed", "at a node", "stopped", "bundled", "refused")
+CHECKSUM_BYTES: Final = 8
+
+
+def check_homes(expected: Table, breaks: Breaks) -> None:
+    """Check the homes of a federation as they were left, and then those that its backups give."""
+    for name, log in expected["logs"].items():
+        with breaks.step(f"homes/{name}: its audit log"):
+            run_command("audit", "verify", "--head", log["head"], "--home", f"homes/{name}")
+            require_same(log["summary"], ask_json("audit", "--home", f"homes/{name}"), "summary")
+
+    with breaks.step("homes/hub, and so all that needs it"), run_machine("hub", "homes/hub") as address:
+        check_hub(expected, "homes/hub", address, breaks)
+
+        with breaks.step("the invitation"):
+            token = Path("invitation").read_text(encoding="ascii")
+            write_text("invitation", _readdress_invitation(token, address))
+            require_same({"name": "coast"}, ask_json("join", "invitation", "--home", "homes/coast"))
+
+        with breaks.step("the homes of the nodes"):
+            check_nodes(expected, breaks)
+
+    _check_backups(expected, breaks)
+
+
+def check_hub(expected: Table, home: str, address: str, breaks: Breaks) -> None:
+    """Check the members, the catalogue and the ended runs of the hub that listens on ``address``."""
+    _readdress_homes(address)
+
+    with breaks.step(f"{home}: its members"):
+        members = {member["name"]: member for member in ask_json("members", "--home", home)}
+        require_same(expected["members"], members, "members")
+        require_same("revoked", members["former"]["state"], "the revoked member")
+
+    if "catalogue" in expected:
+        with breaks.step(f"{home}: its catalogue"):
+            require_same(expected["catalogue"], list_datasets(), "catalogue")
+
+    for key in filter(expected.__contains__, ENDED_RUNS):
+        with breaks.step(f"{home}: the run '{key}'"):
+            run = expected[key]["view"]["run"]
+            require_same(expected[key]["view"], get_run(run), "run")
+            require_same(expected[key]["events"], ask_json("logs", run, "--home", "homes/ada"), "events")
+
+    for key in filter(expected.__contains__, ("completed", "bundled")):
+        with breaks.step(f"{home}: the model of the run '{key}'"):
+            _check_fetch(expected[key], "homes/ada")
+
+
+def check_nodes(expected: Table, breaks: Breaks) -> None:
+    """Start the nodes beside a running hub, and check that unfinished runs continue and new ones start."""
+    with run_machine("node", "homes/north"), run_machine("node", "homes/south"):
+        with breaks.step("homes/north: the model of the run 'at a node'"):
+            _check_fetch(expected["at a node"], "homes/north")
+
+        with breaks.step("the run 'under way'"):
+            _check_continues(expected["under way"]["view"])
+
+        if "waiting" in expected:
+            with breaks.step("the run 'waiting', whose nodes were busy"):
+                _check_completes(expected["waiting"]["view"]["run"])
+
+        with breaks.step("the run 'stopped': resume"):
+            view = expected["stopped"]["view"]
+            require_same({"run": view["run"]}, ask_json("resume", view["run"], "--home", "homes/ada"))
+            _check_continues(view)
+
+        with breaks.step("a new run of a plan whose digest a node lists"):
+            _check_completes(_submit("federated.toml"))
+
+        if "bundled" in expected:
+            with breaks.step("a new run of a bundle that the owners have approved"):
+                _check_completes(_submit("bundled.toml"))
+
+
+def _check_backups(expected: Table, breaks: Breaks) -> None:
+    for name, head in expected["heads of backups"].items():
+        with breaks.step(f"backups/{name}.tar"):
+            run_command("restore", f"backups/{name}.tar", "--home", f"restored/{name}")
+            run_command("audit", "verify", "--head", head, "--home", f"restored/{name}")
+
+    if not Path("restored/hub").exists():
+        return
+    with breaks.step("restored/hub"), run_machine("hub", "restored/hub") as address:
+        check_hub(expected, "restored/hub", address, breaks)
+        with breaks.step("restored/north"), run_machine("node", "restored/north"):
+            _check_fetch(expected["at a node"], "restored/north")
+
+
+def _submit(plan: str) -> str:
+    return str(ask_json("submit", plan, "--parties", "north,south", "--home", "homes/ada")["run"])
+
+
+def _check_completes(run: str) -> None:
+    view = wait_for_run(run)
+    require_same("completed", view["status"], f"status ({view['cause']})")
+
+
+def _check_continues(stored_view: Table) -> None:
+    """Check that a long run continues without restarting from round 1; then stop it."""
+    run = stored_view["run"]
+    try:
+        view = wait_for_run(run, round=stored_view["round"] + 5)
+        require_same("running", view["status"], f"status ({view['cause']})")
+    finally:
+        with contextlib.suppress(Broken):
+            run_command("stop", run, "--home", "homes/ada")
+
+    rounds = [event.get("round") for event in ask_json("logs", run, "--home", "homes/ada")]
+    require_same(1, rounds.count(1), "how often it made round 1")
+
+
+def _check_fetch(expected: Table, home: str) -> None:
+    folder = Path(tempfile.mkdtemp(dir="fetched"), "run")
+    run_command("fetch", expected["view"]["run"], "--out", folder, "--home", home)
+    require_same(expected["tensors"], hash_tensors(folder), "tensors")
+    require_same(expected["metrics"], list_metrics(hs.read_run(folder).records), "metrics")
+
+
+def _readdress_homes(address: str) -> None:
+    """Tell every member the hub's new port, as docs/upgrade.md describes it for a hub that has moved."""
+    for file in Path().glob("*/**/identity/hub.json"):
+        hub = read_json(file)
+        if hub["addresses"]:
+            hub["addresses"] = [address]
+            write_text(file, json.dumps(hub))
+
+
+def _readdress_invitation(token: str, address: str) -> str:
+    """Return an invitation with another address of the hub, and the same keys. docs/wire.md has the format."""
+    prefix, _, encoded = token.strip().partition("-")
+    padding = "=" * (-len(encoded) % 4)
+    payload = base64.urlsafe_b64decode(encoded + padding)[:-CHECKSUM_BYTES]
+
+    _, *other_fields = msgspec.msgpack.decode(payload)
+    payload = msgspec.msgpack.encode([[address], *other_fields])
+
+    checksum = hashlib.sha256(b"hansa invitation v1" + payload).digest()[:CHECKSUM_BYTES]
+    encoded = base64.urlsafe_b64encode(payload + checksum).decode().rstrip("=")
+    return f"{prefix}-{encoded}"

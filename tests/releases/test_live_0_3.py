@@ -1,0 +1,184 @@
+"""Hubs, nodes and commands of 0.3.0 work together with today's, in both directions.
+
+Starting a federation takes longer than its runs, so each direction starts one and takes it through all the checks.
+"""
+
+import pytest
+
+import hansa as hs
+from hansa.deployment.wire.packets import SOFTWARE
+from hansa.deployment.wire.waiting import find_waits
+from tests.releases.harness import wait_for, write_text
+from tests.releases.live import CURRENT, NODES, SECURE_SUM, Federation, extract_release, make_fedavg
+
+pytestmark = pytest.mark.slow
+
+# In the spellings of 0.3.0, so that commands of both releases can submit them.
+TOP_K = '[[aggregation]]\nname = "top_k"\nshare = 0.5\n[[aggregation]]\nname = "mean"\n'
+QUARANTINE = '[[aggregation]]\nname = "quarantine"\nstrikes = 1.5\nfar = 2.5\n[[aggregation]]\nname = "median"\n'
+STATISTICS = '[protocol]\nname = "analysis"\nquery = { name = "statistics", columns = ["a"] }\n' + SECURE_SUM
+BUNDLE = {
+    "plan.toml": """code = "."
+protocol = { name = "fedavg", rounds = 2, cohort = 4, quorum = 1.0 }
+learner = { name = "script", program = "train.py", initial = "initial:build" }
+""",
+    "initial.py": """import numpy as np
+def build():
+    return {"w": np.zeros(1, np.float32)}
+""",
+    "train.py": """from hansa import client
+while task := client.receive():
+    client.send({"w": task.tensors["w"] + 1}, examples=1)
+""",
+}
+MORE_SETTINGS = """forbid = ["top_k"]
+[data.skewed]
+source = "csv:../{skewed_table}?target=ill"
+publish = true
+[data.scans]
+source = "site:"
+[bundles]
+enabled = true
+launcher = {{ command = ["{{python}}", "{{entry}}"] }}
+"""
+OUTLIER = "west"
+"""The node whose dataset 'skewed' has another scale."""
+
+
+@pytest.fixture(scope="module")
+def v3(tmp_path_factory):
+    return extract_release("8f520e83", tmp_path_factory.mktemp("v3"), version="0.3.0")
+
+
+@pytest.fixture
+def federation(tmp_path):
+    with Federation(tmp_path) as federation:
+        yield federation
+
+
+def test_current_hub_with_nodes_and_commands_of_0_3(federation, v3):
+    nodes = dict.fromkeys(NODES, v3) | {"east": CURRENT}
+    start(federation, hub=CURRENT, commands=v3, nodes=nodes)
+    assert federation.list_versions(v3) == dict.fromkeys(NODES, "0.3.0") | {"east": SOFTWARE}
+    check_everything(federation, v3, nodes)
+
+
+def test_hub_of_0_3_with_current_nodes_and_commands(federation, v3):
+    nodes = dict.fromkeys(NODES, CURRENT) | {"east": v3}
+    start(federation, hub=v3, commands=CURRENT, nodes=nodes)
+    assert federation.list_versions(CURRENT) == dict.fromkeys(NODES, SOFTWARE) | {"east": "0.3.0"}
+    quarantined_run = check_everything(federation, CURRENT, nodes)
+
+    # Both releases have the same rules for secure aggregation, so a run continues through the upgrade.
+    run = federation.submit(CURRENT, make_fedavg(rounds=10_000, aggregation=SECURE_SUM))
+    federation.wait_for_run(run, round=2)
+    federation.stop("hub", "east")
+    federation.start_hub(CURRENT)
+    reached = federation.wait_for_run(run, round=2).round
+    federation.start_nodes({"east": CURRENT})
+    continued = federation.wait_for_run(run, round=reached + 2)
+    assert continued.status == "running", continued.cause
+
+    # Today's hub serves the verdicts that 0.3.0 stored.
+    assert OUTLIER in federation.ask(CURRENT, "ada", "logs", quarantined_run, "--quarantine")
+
+
+def start(federation, hub, commands, nodes):
+    federation.enrol(hub, commands, nodes)
+    federation.write_rows("large.csv", scale=100)
+    for name in nodes:
+        skewed_table = "large.csv" if name == OUTLIER else "rows.csv"
+        federation.extend_settings(name, MORE_SETTINGS.format(skewed_table=skewed_table))
+    federation.start_nodes(nodes)
+
+
+def check_everything(federation, commands, nodes):
+    """Run all checks, and return the name of a run that has a party in quarantine."""
+    check_secure_training(federation, commands)
+    check_query(federation, commands)
+    check_bundle(federation, commands, nodes)
+    check_refusals(federation, commands)
+    check_busy_nodes(federation, commands)
+    return check_quarantine(federation, commands)
+
+
+def check_secure_training(federation, commands):
+    plan = make_fedavg(aggregation=SECURE_SUM)
+    run = federation.submit(commands, plan)
+    federation.assert_fetched_model(commands, "ada", run, federation.simulate(plan).params)
+
+
+def check_query(federation, commands):
+    """The nodes' catalogue entries arrive, and so does a query's answer, with the column names of 0.3.0."""
+    member = hs.connect(federation.folder / "ada")
+    wait_for(lambda: all(node.datasets for node in member.nodes()))
+    assert "skewed" in federation.output(commands, "ada", "data")
+
+    run = federation.submit(commands, STATISTICS)
+    answer = member.job(run).result(progress=False).answer
+    assert answer["count"]["a"] == 240
+    assert answer["deviation"]["a"] == pytest.approx(1.0, abs=0.2)
+
+
+def check_bundle(federation, commands, nodes):
+    for name, text in BUNDLE.items():
+        write_text(federation.folder / "bundle" / name, text)
+    run = federation.ask(commands, "ada", "submit", "bundle/plan.toml", "--data", "scans")["run"]
+
+    job = hs.connect(federation.folder / "ada").job(run)
+    wait_for(lambda: list_waits(job) == {"approval": NODES})
+    for name, release in nodes.items():
+        federation.output(release, name, "approve", run)
+    assert job.result(progress=False).params["w"].tolist() == [2.0]
+
+
+def check_refusals(federation, commands):
+    """The hub reports each node's reason, and finds the remedy that fits it."""
+    forbidden = federation.wait_for_run(federation.submit(commands, make_fedavg(aggregation=TOP_K)))
+    assert (forbidden.status, forbidden.round) == ("failed", None)
+    assert "top_k" in forbidden.cause
+    assert "--min-parties" in forbidden.remedy
+
+    # Only north is asked, so the remedy must come from the refusal of the other release's node.
+    run = federation.submit(commands, make_fedavg(cohort=1), "--parties", "north", "--no-check", data="unknown")
+    unbound = federation.wait_for_run(run)
+    assert unbound.status == "failed"
+    assert "--data NAME" in unbound.remedy
+    assert "north" in federation.output(commands, "ada", "logs", run)
+
+
+def check_busy_nodes(federation, commands):
+    """A run counts as waiting for busy nodes, not for their owners, and starts once they are free."""
+    first = federation.submit(commands, make_fedavg(rounds=10_000))
+    federation.wait_for_run(first, round=1)
+
+    second = federation.submit(commands, make_fedavg(rounds=1))
+    job = hs.connect(federation.folder / "ada").job(second)
+    wait_for(lambda: not {"checking", "queued"} & set(list_waits(job)))
+    assert list_waits(job) == {"busy": NODES}
+    assert "busy" in federation.output(commands, "ada", "runs")
+
+    federation.output(commands, "ada", "stop", first)
+    assert federation.wait_for_run(second).status == "completed"
+
+
+def check_quarantine(federation, commands):
+    """Commands of one release read the verdicts of the other's server, and release the party."""
+    run = federation.submit(commands, make_fedavg(rounds=10_000, aggregation=QUARANTINE), data="skewed")
+    federation.wait_for_run(run, round=4)
+    assert federation.ask(commands, "ada", "logs", run, "--quarantine")[OUTLIER]["since"] == 2
+    assert federation.ask(commands, "hub", "resume", run, "--party", OUTLIER)["released"] == OUTLIER
+    federation.output(commands, "ada", "stop", run)
+
+    # A server on a node sends its verdicts through the other release's hub.
+    plan = make_fedavg(rounds=4, aggregation=QUARANTINE)
+    at_node = federation.submit(commands, plan, "--server", "north", data="skewed")
+    assert federation.wait_for_run(at_node).status == "completed"
+    assert federation.ask(commands, "ada", "logs", at_node, "--quarantine")[OUTLIER]["since"] == 2
+    return at_node
+
+
+def list_waits(job):
+    """Return the nodes for which a run is waiting, by reason."""
+    job.refresh()
+    return {wait.reason: tuple(sorted(wait.nodes)) for wait in find_waits(job.view)}
