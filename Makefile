@@ -30,7 +30,7 @@ test: $(VENV)/.hansa-dev ## run all tests except the slow ones, and the doctests
 	@$(BIN)/python -m pytest -q -n $(WORKERS) --dist worksteal -m "not slow"
 
 slow: $(VENV)/.hansa-dev $(VENV)/flower/.installed ## run the slow tests, and the property tests with many examples
-	@PYTHONPATH=$(abspath $(VENV)/flower) FLWR_TELEMETRY_ENABLED=0 HYPOTHESIS_PROFILE=$${HYPOTHESIS_PROFILE:-many} \
+	@PYTHONPATH=$(abspath $(VENV)/flower) HYPOTHESIS_PROFILE=$${HYPOTHESIS_PROFILE:-many} \
 	  $(BIN)/python -m pytest -q -n $(WORKERS) --dist worksteal -m "slow or hypothesis" tests || [ $$? -eq 5 ]
 
 generated: $(VENV)/.hansa-dev ## run every case of the generated suites, of which test and slow run samples

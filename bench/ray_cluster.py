@@ -19,6 +19,7 @@ from bench.figure import Disagreement, Figure, Figures, Size, Unavailable
 from bench.scheduler import Idle
 from bench.work import COHORT, NO_EVALUATION, SHORT, digits, plan, run_simulation, use_one_thread
 from hansa.core.threads import limit_threads
+from hansa.simulation.workers.local_ray import loopback_only
 
 REPEATS = 3
 
@@ -32,23 +33,30 @@ def measure(size: Size) -> Figures:
         raise Unavailable("simulation/ray needs pip install '.[ray]'") from None
     if (os.cpu_count() or 1) < 2 and not size.quick:
         raise Unavailable("simulation/ray needs two cores")
-    with _start_cluster() as address:
+    with start_cluster() as cluster:
+        address = str(cluster.address)
         names = ("cnn",) if size.quick else ("cnn", "logistic", "mlp")
         return [*(_measure_case(name, address, size) for name in names), _measure_overhead(address, size)]
 
 
 @contextmanager
-def _start_cluster() -> Iterator[str]:
+def start_cluster(**system_config: int) -> Iterator[Any]:
+    """Yield a Ray cluster of two nodes with one CPU each, which uses only the loopback interface."""
     from ray.cluster_utils import Cluster
 
     # Ray lowers its workers' priority by default, unlike forked workers.
-    equal = {"worker_niceness": 0}
-    cluster = Cluster(True, head_node_args={"num_cpus": 1, "include_dashboard": False, "_system_config": equal})
-    try:
-        cluster.add_node(num_cpus=1)
-        yield str(cluster.address)
-    finally:
-        cluster.shutdown()  # type: ignore[no-untyped-call]
+    settings = {"worker_niceness": 0, **system_config}
+    node = {"num_cpus": 1, "resources": {"TPU": 0}}
+    head = {**node, "include_dashboard": False, "_system_config": settings}
+
+    # The context stays open because a driver that joins the cluster also looks for its own IP address.
+    with loopback_only():
+        cluster = Cluster(initialize_head=True, head_node_args=head)
+        try:
+            cluster.add_node(**node)  # type: ignore[arg-type]
+            yield cluster
+        finally:
+            cluster.shutdown()  # type: ignore[no-untyped-call]
 
 
 def _measure_case(name: str, address: str, size: Size) -> Figure:

@@ -18,6 +18,8 @@ import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
+from tests.offline import OFFLINE_ENVIRONMENT
+
 ROOT = Path(__file__).resolve().parent.parent
 SOURCE, DATA = ROOT / "src", ROOT.parent / "shared" / "data"
 NEVER_SAMPLED = ("tests/releases/", "tests/generated/protocols/test_over_network.py")  # each release, and each family
@@ -38,6 +40,9 @@ sys.dont_write_bytecode = False
 
 # Disable the garbage collector during collection, and freeze afterwards, so it does not rescan all imported modules.
 gc.disable()
+
+# Libraries read these variables on import.
+os.environ.update(OFFLINE_ENVIRONMENT)
 
 # One thread per process, so that workers do not compete for cores. This runs before any numerical library is imported.
 for variable in ("OMP_NUM_THREADS", "MKL_NUM_THREADS", "OPENBLAS_NUM_THREADS"):

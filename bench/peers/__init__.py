@@ -239,10 +239,10 @@ def run_stepwise(peer: Peer, python: Path, arguments: Sequence[str]) -> Iterator
     Raises:
         Unavailable: it fails or times out.
     """
-    variables = {**os.environ, "OMP_NUM_THREADS": "1", "MKL_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}
     command, prompts = [str(python), str(HERE / peer.script), *arguments], chain([b""], repeat(b"\n"))
     with (
         tempfile.TemporaryFile("w+", errors="replace") as errors,
+        make_peer_environment() as variables,
         subprocess.Popen(
             command, 0, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=errors, env=variables
         ) as child,
@@ -275,6 +275,29 @@ def run_stepwise(peer: Peer, python: Path, arguments: Sequence[str]) -> Iterator
         finally:
             watchdog.cancel()
             child.kill()
+
+
+@contextmanager
+def make_peer_environment() -> Iterator[dict[str, str]]:
+    """Yield the environment variables of a peer's script: one thread, and no contact with other hosts.
+
+    Flower starts Ray itself, in an environment without Hansa, so ``loopback_only`` cannot be used there. Ray does not
+    query the cloud metadata services if its home holds a cluster configuration, so the script gets such a home.
+    """
+    with tempfile.TemporaryDirectory() as home:
+        Path(home, "ray_bootstrap_config.yaml").write_text("{}\n", encoding="ascii")
+        yield {
+            **os.environ,
+            "OMP_NUM_THREADS": "1",
+            "MKL_NUM_THREADS": "1",
+            "OPENBLAS_NUM_THREADS": "1",
+            "HOME": home,
+            "USERPROFILE": home,  # the home on Windows
+            "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",  # Ray's single-machine mode
+            "RAY_USAGE_STATS_ENABLED": "0",
+            "FLWR_TELEMETRY_ENABLED": "0",
+            "FLWR_DISABLE_UPDATE_CHECK": "1",
+        }
 
 
 def ensure_environment(peer: Peer) -> Path:

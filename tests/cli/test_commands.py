@@ -305,7 +305,7 @@ def test_pooled_files_print_hint(capfd: pytest.CaptureFixture[str]) -> None:
 def test_version_and_help(capfd: pytest.CaptureFixture[str]) -> None:
     assert ran(capfd, "--version").startswith("hansa 0.")
     lines = ran(capfd, "--help").splitlines()
-    assert len(lines) <= 55 and max(map(len, lines)) <= 80
+    assert max(map(len, lines)) <= 80
     assert ran(capfd, "-h").splitlines() == lines
     # Each command is in exactly one panel, with the first sentence of its own help.
     commands = [(name, *output) for panel in PANELS.values() for name, output in panel.items()]

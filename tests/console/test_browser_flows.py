@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
 import time
 from collections.abc import Iterator
 from dataclasses import replace
@@ -29,8 +28,9 @@ from hansa.deployment.node import owner_socket
 from hansa.deployment.process.address import Address
 from hansa.deployment.process.logs import Log
 from hansa.deployment.wire import api
-from tests.console.test_browser import CHROMIUM, require_accessible
+from tests.console.test_browser import require_accessible
 from tests.deployment.federation import ANYTHING, DATA, PATIENCE, PLAN, TWO, certify, drive, federation
+from tests.offline import CHROMIUM, CHROMIUM_ARGUMENTS
 
 if TYPE_CHECKING:
     from playwright.sync_api import Page
@@ -141,7 +141,7 @@ def browse(folder: Path, node: Credentials, operator: Credentials, olga: Credent
         serving(folder / "hub", operator) as hub_link,
         sync_playwright() as playwright,
     ):
-        browser = playwright.chromium.launch(executable_path=CHROMIUM, args=["--no-sandbox"] * (os.getuid() == 0))
+        browser = playwright.chromium.launch(executable_path=CHROMIUM, args=CHROMIUM_ARGUMENTS)
         page = browser.new_page()
         page.set_default_timeout(1000 * PATIENCE)
         page.on("console", lambda message: errors.append(message.text))

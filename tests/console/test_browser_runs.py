@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
 from pathlib import Path
 from queue import Queue
@@ -12,8 +11,9 @@ import pytest
 
 from hansa.console import Folders, Server
 from hansa.deployment.process.address import Address
-from tests.console.test_browser import CHROMIUM, require_accessible
+from tests.console.test_browser import require_accessible
 from tests.console.test_run_table import write_sweep
+from tests.offline import CHROMIUM, CHROMIUM_ARGUMENTS
 from tests.reporting.test_answers import analyze
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(CHROMIUM is None, reason="needs Chromium")]
@@ -39,7 +39,7 @@ def test_select_across_pages_compare_and_download(tmp_path: Path, link: str) -> 
     expect.set_options(timeout=60_000)
     errors: list[str] = []
     with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=CHROMIUM, args=["--no-sandbox"] * (os.getuid() == 0))
+        browser = playwright.chromium.launch(executable_path=CHROMIUM, args=CHROMIUM_ARGUMENTS)
         page = browser.new_page(viewport={"width": 1440, "height": 900})
         page.set_default_timeout(60_000)
         page.on("console", lambda message: errors.append(message.text))

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import os
 import shutil
 import subprocess
 from collections.abc import Iterator
@@ -23,9 +22,10 @@ pytest.importorskip("authlib")
 from hansa.deployment.oidc.settings import CALLBACK_PATH
 from hansa.plan import to_toml
 from tests.cli.federation.test_members import PLAN, Federation, Process
-from tests.console.test_browser import CHROMIUM, require_accessible
+from tests.console.test_browser import require_accessible
 from tests.deployment.faults.process_cluster import free_port
 from tests.generated.protocols.cluster import PATIENCE, until
+from tests.offline import CHROMIUM, CHROMIUM_ARGUMENTS
 
 if TYPE_CHECKING:
     from playwright.sync_api import Browser, Page
@@ -151,7 +151,7 @@ def deployment(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Deployment]
         assert console.until("open") == f"open http://{node}/login"
         expect.set_options(timeout=1000 * PATIENCE)
         chromium = stack.enter_context(sync_playwright()).chromium
-        browser = chromium.launch(executable_path=CHROMIUM, args=["--no-sandbox"] * (os.getuid() == 0))
+        browser = chromium.launch(executable_path=CHROMIUM, args=CHROMIUM_ARGUMENTS)
         stack.callback(browser.close)
         yield Deployment(federation, browser, issuer, f"http://{hub}", f"http://{node}")
 

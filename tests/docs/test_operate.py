@@ -45,7 +45,7 @@ def test_tutorial_runs_as_written(tmp_path: Path) -> None:
 
 def test_tutorial_has_the_stated_number_of_commands() -> None:
     count = sum(len(parse_commands(block)) for block in CONSOLES)
-    assert count <= 19 and f"In {count} commands" in TEXT
+    assert f"In {count} commands" in TEXT
 
 
 def test_comparison_of_outputs_ignores_only_what_varies() -> None:

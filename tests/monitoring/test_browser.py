@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
-import os
 import re
-import shutil
 import subprocess
 from pathlib import Path
 
 import pytest
 
 from hansa.reporting.report import report
+from tests.offline import CHROMIUM, CHROMIUM_ARGUMENTS
 from tests.reporting.test_report import write_run_named
-
-CHROMIUM = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), None)
 
 FRAME = """<!doctype html><pre id="found"></pre><iframe src="report.html" style="width:{width}px;height:900px"></iframe><script>
 addEventListener("load", () => {{
@@ -34,7 +31,7 @@ def test_no_element_overflows_page(tmp_path: Path, width: int) -> None:
     (tmp_path / "report.html").write_text(page, encoding="utf-8")
     (tmp_path / "frame.html").write_text(FRAME.format(width=width), encoding="utf-8")
     command = [CHROMIUM, "--headless=new", "--disable-gpu", "--allow-file-access-from-files", "--dump-dom"]
-    command += [f"--user-data-dir={tmp_path / 'profile'}", *(["--no-sandbox"] if os.getuid() == 0 else [])]
+    command += [f"--user-data-dir={tmp_path / 'profile'}", *CHROMIUM_ARGUMENTS]
     process = subprocess.run(
         [*command, f"file://{tmp_path / 'frame.html'}"], capture_output=True, text=True, timeout=120, check=False
     )

@@ -312,7 +312,6 @@ def test_tensorboard_logs_each_round_once_after_reattaching(tmp_path: Path) -> N
 
 @pytest.mark.slow
 def test_mlflow_continues_its_run_after_reattaching(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("MLFLOW_DISABLE_TELEMETRY", "true")
     monkeypatch.setenv("MLFLOW_ALLOW_FILE_STORE", "true")
     client = pytest.importorskip("mlflow.tracking").MlflowClient((tmp_path / "store").as_uri())
     reattach(lambda: MLflow("trial", client.tracking_uri))

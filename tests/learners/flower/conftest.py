@@ -1,13 +1,10 @@
 """These tests need flwr, which `make slow` installs into a folder of its own."""
 
 import importlib.util
-import os
 import sys
 import warnings
 
 import pytest
-
-os.environ["FLWR_TELEMETRY_ENABLED"] = "0"
 
 
 @pytest.fixture(autouse=True)

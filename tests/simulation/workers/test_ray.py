@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 import hansa as hs
+from bench.ray_cluster import start_cluster
 from hansa.errors import ConfigError, MissingExtra, WorkerLost
 from hansa.learners import MLP, Softmax
 from tests.simulation.cases import CASES, CallbackTracker, federation, get_model_bytes
@@ -20,22 +21,11 @@ ray = pytest.importorskip("ray")
 @pytest.fixture
 def cluster() -> Iterator[Any]:
     """Yield a local cluster of two nodes with one CPU each."""
-    from ray.cluster_utils import Cluster
-
     # By default, Ray takes many seconds to detect a dead node.
-    health_checks = {
-        "health_check_initial_delay_ms": 0,
-        "health_check_period_ms": 200,
-        "health_check_failure_threshold": 5,
-    }
-    # By default, Ray's workers run at a lower priority than other processes.
-    settings = {**health_checks, "worker_niceness": 0}
-    local_cluster = Cluster(
-        True, head_node_args={"num_cpus": 1, "include_dashboard": False, "_system_config": settings}
-    )
-    local_cluster.add_node(num_cpus=1)
-    yield local_cluster
-    local_cluster.shutdown()  # type: ignore[no-untyped-call]
+    with start_cluster(
+        health_check_initial_delay_ms=0, health_check_period_ms=200, health_check_failure_threshold=5
+    ) as local_cluster:
+        yield local_cluster
 
 
 @pytest.mark.slow

@@ -30,6 +30,7 @@ from hansa.core.threads import limit_threads
 from hansa.data.federated import Origin, Packed
 from hansa.errors import ConfigError, WorkerLost
 from hansa.simulation.workers.backend import MODEL_SLOTS, Answer, Form, Workers, decode_answer
+from hansa.simulation.workers.local_ray import loopback_only
 from hansa.simulation.workers.worker import REQUESTS, Population, Run, Worker
 
 _MAX_CHUNK_BYTES: Final = 100_000
@@ -270,14 +271,19 @@ def _connect(address: str, cpus: int) -> None:
         ConfigError: the cluster is unreachable or runs another version.
     """
     quiet: dict[str, Any] = {"log_to_driver": False, "logging_level": "ERROR"}
-    # Without address="local", Ray would join a cluster left behind by an earlier program.
-    local = {"address": "local", "num_cpus": cpus or None, "include_dashboard": False}
     try:
         if address not in ("", "auto"):
             # Probe first, because Ray retries an unreachable address for minutes.
             with closing(HTTPConnection(address, timeout=_HEAD_TIMEOUT)) as probe:
                 probe.connect()
-        ray.init(**({"address": address} if address else local), **quiet)
+
+        if address:
+            ray.init(address=address, **quiet)
+        else:
+            # Without address="local", Ray would join a cluster left behind by an earlier program. Workers never ask
+            # for TPUs, and Ray would look up the type of any that it found in Google Cloud's metadata service.
+            with loopback_only():
+                ray.init(address="local", num_cpus=cpus or None, resources={"TPU": 0}, include_dashboard=False, **quiet)
     except (OSError, HTTPException) as error:
         if type(error).__name__ == "AuthenticationError":  # which older versions of Ray lack
             raise ConfigError(
