@@ -157,10 +157,22 @@ SUITES: Final[dict[str, Callable[[Size], Iterable[Figure]]]] = {
     "peers/xgboost": peers.measure_xgboost,
 }
 HEADLINE: Final = (
-    "simulation/logistic", "simulation/cnn", "simulation/mlp", "simulation/scheduler", "simulation/cores",
-    "horizontal/boosting", "deployment/small_round", "deployment/large_round", "deployment/secure_memory",
-    "peers/pfl", "peers/cifar10/pfl", "peers/cifar10/flower", "peers/flower_app", "peers/xgboost", "peers/openmined",
-)  # fmt: skip
+    "simulation/logistic",
+    "simulation/cnn",
+    "simulation/mlp",
+    "simulation/scheduler",
+    "simulation/cores",
+    "horizontal/boosting",
+    "deployment/small_round",
+    "deployment/large_round",
+    "deployment/secure_memory",
+    "peers/pfl",
+    "peers/cifar10/pfl",
+    "peers/cifar10/flower",
+    "peers/flower_app",
+    "peers/xgboost",
+    "peers/openmined",
+)
 
 
 def select_suites(names: Sequence[str]) -> list[str]:
@@ -170,7 +182,8 @@ def select_suites(names: Sequence[str]) -> list[str]:
         SystemExit: a name matches no suite.
     """
     if not names:
-        return [*SUITES]
+        return list(SUITES)
+
     chosen: dict[str, None] = {}
     for name in names:
         matches = [suite for suite in SUITES if suite == name or suite.startswith(name.rstrip("/") + "/")]
@@ -178,7 +191,8 @@ def select_suites(names: Sequence[str]) -> list[str]:
         if not matches:
             raise SystemExit(f"unknown suite {name!r}; {nearest(name, [*SUITES])}")
         chosen.update(dict.fromkeys(matches))
-    return [*chosen]
+
+    return list(chosen)
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -194,20 +208,29 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if args.list:
         print("\n".join(names))
         return 0
+
     if len(names) == 1:
         return run_suite(names[0], args)
+
     # A fresh interpreter per suite: the libraries and heap of earlier suites would slow down forks and garbage collection.
     flags = [f"--{flag}" for flag in ("json", "table", "quick") if getattr(args, flag)]
     failed = False
     for number, name in enumerate(names, 1):
         print(f"suite {number} of {len(names)}", file=sys.stderr, flush=True)
         failed |= subprocess.run([sys.executable, "-m", "bench", *flags, name], check=False).returncode != 0
+
     return int(failed)
 
 
 def run_suite(name: str, args: argparse.Namespace) -> int:
     """Run one suite in this process and print its figures; return 1 if it could not run, else 0."""
-    format_figure = as_json if args.json else partial(as_row, suite=name) if args.table else as_text
+    if args.json:
+        format_figure = as_json
+    elif args.table:
+        format_figure = partial(as_row, suite=name)
+    else:
+        format_figure = as_text
+
     try:
         with report_progress(name):
             for figure in SUITES[name](Size(args.quick)):
@@ -215,6 +238,7 @@ def run_suite(name: str, args: argparse.Namespace) -> int:
     except (Unavailable, Disagreement) as reason:
         print(f"{name}: {reason}", file=sys.stderr, flush=True)
         return 1
+
     return 0
 
 

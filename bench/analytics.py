@@ -9,7 +9,9 @@ from bench.clock import time_interleaved
 from bench.figure import Disagreement, Figure, Figures, Size
 from hansa.analytics import Analysis, Answer, Statistics
 
-PARTIES, COLUMNS, ROWS = 1000, 100, 20
+PARTIES = 1000
+COLUMNS = 100
+ROWS = 20
 """``ROWS`` is per party."""
 
 
@@ -19,7 +21,8 @@ def measure(size: Size) -> Figures:
     Raises:
         Disagreement: the result differs from the pooled table's.
     """
-    parties, names = size.of(PARTIES, 5), tuple(f"column {number}" for number in range(COLUMNS))
+    parties = size.of(PARTIES, 5)
+    names = tuple(f"column {number}" for number in range(COLUMNS))
     x = np.random.default_rng(0).normal(50, 9, size=(parties * ROWS, COLUMNS)).astype(np.float32)
     data = hs.data.arrays(x, np.zeros(len(x), int), features=names).partition(hs.data.IID(), parties=parties, test=0.0)
     ranges = (0.0,) * COLUMNS, (100.0,) * COLUMNS
@@ -38,6 +41,6 @@ def measure(size: Size) -> Figures:
 
     seconds = time_interleaved({"ask": query, "pooled": pooled}, size.of(5, 1))
     expected = x.astype(np.float64).std(axis=0, ddof=1)
-    if not np.allclose([*answers[0]["deviation"].values()], expected, rtol=1e-8):
+    if not np.allclose(list(answers[0]["deviation"].values()), expected, rtol=1e-8):
         raise Disagreement("standard deviations differ from the pooled table's")
     return [Figure("analytics/statistics", seconds["ask"], "s", "NumPy, pooled data", seconds["pooled"])]

@@ -30,7 +30,9 @@ from hansa.learners.boosting.grower import build_histograms, quantization_step, 
 from hansa.vertical.secureboost.he_histograms import HistogramCipher
 from hansa.vertical.secureboost.model import GuestTrees
 
-ROWS, COLUMNS, BINS = 20_000, 20, 32
+ROWS = 20_000
+COLUMNS = 20
+BINS = 32
 
 
 def make_table(rows: int) -> tuple[Array, Array]:
@@ -50,10 +52,12 @@ def measure_plaintext(size: Size) -> Figures:
         from sklearn.ensemble import HistGradientBoostingClassifier
     except ImportError as error:
         raise Unavailable("scikit-learn is not installed") from error
+
     x, y = make_table(size.of(ROWS, 200))
     ours = hs.learners.GradientBoosting(rounds=20, leaves=31, depth=30, bins=256)
     theirs = HistGradientBoostingClassifier(max_iter=20, early_stopping=False)
     seconds = time_interleaved({"ours": lambda: ours.train(x, y), "theirs": lambda: theirs.fit(x, y)}, size.of(5, 1))
+
     return [Figure("learners/boosting", seconds["ours"], "s", "scikit-learn", seconds["theirs"])]
 
 
@@ -70,11 +74,10 @@ def measure_secureboost(size: Size) -> Figures:
 
 def _measure_histograms(rows: int, size: Size) -> Figure:
     rng = np.random.default_rng(1)
-    grad_hess, codes = (
-        quantize(rng.uniform(size=(rows, 2))),
-        rng.integers(0, BINS, (COLUMNS // 2, rows)).astype(np.uint8),
-    )
-    encryption, leaves = HistogramCipher("okamoto-uchiyama", "112-bit", rows, BINS), [np.arange(rows)]
+    grad_hess = quantize(rng.uniform(size=(rows, 2)))
+    codes = rng.integers(0, BINS, (COLUMNS // 2, rows)).astype(np.uint8)
+    encryption = HistogramCipher("okamoto-uchiyama", "112-bit", rows, BINS)
+    leaves = [np.arange(rows)]
     key, ciphertexts = encryption.encrypt_gradients(
         bytes(32), grad_hess, quantization_step(grad_hess), encryption.encrypt_zeros(bytes(32), bytes(32))
     )
@@ -84,7 +87,8 @@ def _measure_histograms(rows: int, size: Size) -> Figure:
         """Multiply each row's ciphertext into its bin of each column."""
         from gmpy2 import mpz
 
-        numbers, n = [mpz(int.from_bytes(row.tobytes(), "little")) for row in ciphertexts], mpz(modulus)
+        numbers = [mpz(int.from_bytes(row.tobytes(), "little")) for row in ciphertexts]
+        n = mpz(modulus)
         for column in codes.tolist():
             sums = [mpz(1)] * BINS
             for bin_index, number in zip(column, numbers, strict=True):
@@ -95,6 +99,7 @@ def _measure_histograms(rows: int, size: Size) -> Figure:
     decrypted = encryption.decrypt_histograms(bytes(32), counts, packed, totals, quantization_step(grad_hess))
     if not np.array_equal(decrypted, build_histograms(codes, leaves, grad_hess, BINS)):
         raise Disagreement("decrypted histograms differ from the plaintext ones")
+
     seconds = time_interleaved(
         {"sums": lambda: encryption.build_histograms(key, ciphertexts, codes, leaves, bytes(32)), "bare": bare},
         size.of(5, 1),
@@ -108,11 +113,16 @@ def measure_root_nodes(size: Size) -> Figures:
     Raises:
         Disagreement: the decrypted histograms differ from the plaintext ones.
     """
-    rows, rng = size.of(10_000, 200), np.random.default_rng(1)
-    grad_hess, codes = quantize(rng.uniform(size=(rows, 2))), rng.integers(0, BINS, (COLUMNS, rows)).astype(np.uint8)
-    step, totals, leaves = quantization_step(grad_hess), np.append(grad_hess.sum(axis=0), rows)[None], [np.arange(rows)]
+    rows = size.of(10_000, 200)
+    rng = np.random.default_rng(1)
+    grad_hess = quantize(rng.uniform(size=(rows, 2)))
+    codes = rng.integers(0, BINS, (COLUMNS, rows)).astype(np.uint8)
+    step = quantization_step(grad_hess)
+    totals = np.append(grad_hess.sum(axis=0), rows)[None]
+    leaves = [np.arange(rows)]
     schemes: tuple[Scheme, ...] = ("okamoto-uchiyama", "paillier")
-    expected, figures = build_histograms(codes, leaves, grad_hess, BINS), Figures()
+    expected = build_histograms(codes, leaves, grad_hess, BINS)
+    figures = Figures()
 
     def root(encryption: HistogramCipher, zeros: Array) -> Array:
         key, ciphertexts = encryption.encrypt_gradients(bytes(32), grad_hess, step, zeros)
@@ -125,15 +135,20 @@ def measure_root_nodes(size: Size) -> Figures:
         zeros = make()
         if not np.array_equal(root(encryption, zeros), expected):
             raise Disagreement("decrypted histograms differ from the plaintext ones")
-        seconds = time_interleaved({
-            "": partial(lambda how, make: root(how, make()), encryption, make),
-            "/ahead": partial(root, encryption, zeros),
-            "plain": lambda: build_histograms(codes, leaves, grad_hess, BINS),
-        }, size.of(3, 1))  # fmt: skip
+
+        seconds = time_interleaved(
+            {
+                "": partial(lambda how, make: root(how, make()), encryption, make),
+                "/ahead": partial(root, encryption, zeros),
+                "plain": lambda: build_histograms(codes, leaves, grad_hess, BINS),
+            },
+            size.of(3, 1),
+        )
         name = f"vertical/secureboost/root/{scheme}"
         figures += [
             Figure(name + end, seconds[end], "s", "plaintext histograms", seconds["plain"]) for end in ("", "/ahead")
         ]
+
     return figures
 
 
@@ -169,28 +184,36 @@ def time_secureboost(
     boosting = hs.vertical.SecureBoost(trees=trees, test=0.0, scheme=settings.pop("scheme", None), level=level)
     okamoto_uchiyama_secret_key.cache_clear()
     plan = hs.Plan(boosting, inputs={"alignment": "run:aligned"}, **settings)
-    timer, cpu, start = BlockTimer(1, 1, clock=perf_counter), sum(os.times()[:4]), perf_counter()
+    timer = BlockTimer(1, 1, clock=perf_counter)
+    cpu = sum(os.times()[:4])
+    start = perf_counter()
     run = hs.simulate(plan, parties, inputs={"alignment": aligned}, trackers=[timer], progress=False)
-    seconds, cpu = perf_counter() - start, sum(os.times()[:4]) - cpu
-    model, tree = run.raise_if_failed().results["guest"], float(np.mean(timer.seconds[:-1]))
+    seconds = perf_counter() - start
+    cpu = sum(os.times()[:4]) - cpu
+    model = run.raise_if_failed().results["guest"]
+    tree = float(np.mean(timer.seconds[:-1]))
     assert isinstance(model, GuestTrees)
     margins = (2 * model.labels.array - 1) * model.scores.array[:, 0]
+
     return TrainingTime(tree, seconds - trees.rounds * tree, cpu / seconds, float(np.logaddexp(0, -margins).mean()))
 
 
 def _measure_tree(x: Array, y: Array, size: Size) -> Figure:
-    ids, half = np.arange(len(x)), COLUMNS // 2
+    ids = np.arange(len(x))
+    half = COLUMNS // 2
     parties = {"guest": hs.data.arrays(x[:, :half], y, ids=ids), "host": hs.data.arrays(x[:, half:], None, ids=ids)}
     aligned = hs.simulate(hs.Plan(hs.vertical.PSI()), parties).raise_if_failed()
 
-    joined, seconds = hs.learners.GradientBoosting(rounds=1, depth=5, bins=BINS), list[float]()
+    joined = hs.learners.GradientBoosting(rounds=1, depth=5, bins=BINS)
+    seconds = list[float]()
 
     def time_plaintext_tree() -> None:
         start = process_time()
         joined.train(x, y)
         seconds.append(process_time() - start)
 
-    timer, trees = BlockTimer(1, 1, time_plaintext_tree), replace(joined, rounds=size.of(6, 2))
+    timer = BlockTimer(1, 1, time_plaintext_tree)
+    trees = replace(joined, rounds=size.of(6, 2))
     plan = hs.Plan(hs.vertical.SecureBoost(trees=trees), inputs={"alignment": "run:aligned"})
     with patch.dict(os.environ, {CORES_VARIABLE: "1"}):  # the CPU clock does not count forked children
         hs.simulate(plan, parties, inputs={"alignment": aligned}, trackers=[timer], progress=False).raise_if_failed()

@@ -33,7 +33,10 @@ class BlockTimer:
         between: Callable[[], None] | None = None,
         clock: Callable[[], float] = process_time,
     ) -> None:
-        self.rounds, self.warm, self.between, self.clock = rounds, warm, between, clock
+        self.rounds = rounds
+        self.warm = warm
+        self.between = between
+        self.clock = clock
         self.seconds: list[float] = []
         self.first = 0.0
         self._run_start = self._block_start = clock()
@@ -48,14 +51,17 @@ class BlockTimer:
         done = record.round - self.warm
         if done < 0:
             return
+
         if done == 0:
             self.first = now - self._run_start
         elif done % self.rounds:
             return
         else:
             self.seconds.append((now - self._block_start) / self.rounds)
+
         if self.between is not None:
             self.between()
+
         self._block_start = self.clock()
 
     def end(self, end: RunEnd) -> None:
@@ -72,6 +78,7 @@ def time_interleaved(
 ) -> dict[str, float]:
     """Call the functions alternately and return each one's median time, excluding one warm-up call."""
     seconds: dict[str, list[float]] = {name: [] for name in functions}
+
     # The CPU clock does not count the children that cryptography forks.
     with patch.dict(os.environ, {CORES_VARIABLE: "1"} if clock is process_time else {}):
         for repeat in range(repeats + 1):
@@ -80,4 +87,5 @@ def time_interleaved(
                 call()
                 if repeat:
                     seconds[name].append(clock() - start)
+
     return {name: median(values) for name, values in seconds.items()}

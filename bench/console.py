@@ -32,7 +32,8 @@ def measure_page(size: Size) -> Iterator[Figure]:
     from hansa.console.feed import Feed
     from hansa.console.runs.run_page import render_run
 
-    rounds, parties = size.of(10_000, 50), size.of(1_000, 10)
+    rounds = size.of(10_000, 50)
+    parties = size.of(1_000, 10)
     with tempfile.TemporaryDirectory() as directory:
         folder = _write_run(
             Path(directory), (_make_record(number, parties if number % 500 == 0 else 0) for number in range(rounds))
@@ -40,17 +41,23 @@ def measure_page(size: Size) -> Iterator[Figure]:
         start = time.process_time()
         for line in (folder / "metrics.jsonl").read_bytes().splitlines():
             msgspec.json.decode(line)
-        bare, start = time.process_time() - start, time.process_time()
+
+        bare = time.process_time() - start
+        start = time.process_time()
         snapshot = Feed(IncrementalReader(folder), time.monotonic).refresh()
         content = render_run("", snapshot, "").encode()
         seconds = time.process_time() - start
+
     yield Figure("console/page", seconds, "s", "parsing the records", bare)
     yield Figure("console/page/size", len(content) / 1e3, "kB", "target", 300.0)
 
 
 def measure_viewers(size: Size) -> Iterator[Figure]:
     """Measure a federation's round time with live viewers, and the console's CPU use."""
-    count, nodes, rounds, warm = size.of(100, 3), size.of(10, 2), size.of(120, 10), size.of(40, 2)
+    count = size.of(100, 3)
+    nodes = size.of(10, 2)
+    rounds = size.of(120, 10)
+    warm = size.of(40, 2)
 
     async def run() -> tuple[dict[bool, list[float]], dict[bool, list[float]]]:
         seconds: dict[bool, list[float]] = {True: [], False: []}
@@ -60,10 +67,12 @@ def measure_viewers(size: Size) -> Iterator[Figure]:
                 await deployed.start_nodes(nodes)
                 console = Process(deployed.folder, "console", str(deployed.folder), deployed.address)
                 deployed.processes.append(console)
+
                 browsers = Browsers((await console.read_json())["link"])
                 for _ in range(size.of(4, 1)):
                     for viewing in (True, False):
-                        start, before = time.monotonic(), 0.0
+                        start = time.monotonic()
+                        before = 0.0
 
                         def open_pages(name: str, viewing: bool = viewing) -> None:
                             nonlocal start, before
@@ -73,6 +82,7 @@ def measure_viewers(size: Size) -> Iterator[Figure]:
                         seconds[viewing] += (await deployed.time_rounds(SMALL, rounds, nodes, open_pages))[warm:]
                         cores[viewing].append((_cpu_seconds(console.pid) - before) / (time.monotonic() - start))
                         browsers.close()
+
         return seconds, cores
 
     seconds, cores = asyncio.run(run())
@@ -107,6 +117,7 @@ class Browsers:
         for _ in range(count):
             self._opened.append(socket.create_connection((host, int(port)), timeout=60))
             self._opened[-1].sendall(request)
+
         self._reading = threading.Thread(target=self._read, args=(list(self._opened),))
         self._reading.start()
 
@@ -114,9 +125,11 @@ class Browsers:
         """Close all streams."""
         for stream in self._opened:
             stream.shutdown(socket.SHUT_RDWR)
+
         self._reading.join()
         for stream in self._opened:
             stream.close()
+
         self._opened = []
 
     @staticmethod
@@ -140,6 +153,7 @@ def _make_record(number: int, parties: int) -> dict[str, Any]:
     party_metrics = {f"party-{index}": {"accuracy": rng.random(), "examples": 50.0} for index in range(parties)}
     invited = {f"party-{rng.randrange(1000)}": "" for _ in range(100)}
     metrics = {name: rng.random() for name in ("test_accuracy", "test_loss", "train_loss", "contributors")}
+
     return {
         "round": number,
         "metrics": metrics,
@@ -164,4 +178,5 @@ def _write_run(directory: Path, records: Any) -> Path:
     (folder / "status.json").write_text(json.dumps(status))
     with (folder / "metrics.jsonl").open("w") as file:
         file.writelines(json.dumps(record) + "\n" for record in records)
+
     return folder

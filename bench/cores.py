@@ -22,6 +22,7 @@ def measure(size: Size) -> Figures:
     use_one_thread()
     if (os.cpu_count() or 1) < 2 and not size.quick:
         raise Unavailable("simulation/cores needs two cores")
+
     return [
         _measure_case(name, SHORT[name].sized(size), size)
         for name in (("cnn",) if size.quick else ("cnn", "logistic", "mlp"))
@@ -29,7 +30,8 @@ def measure(size: Size) -> Figures:
 
 
 def _measure_case(name: str, case: Case, size: Size) -> Figure:
-    data, cohort = digits(size.of(1000, 20)), size.of(COHORT, 4)
+    data = digits(size.of(1000, 20))
+    cohort = size.of(COHORT, 4)
     rates: dict[int, list[float]] = {1: [], 2: []}
     models = {}
     for _ in range(size.of(REPEATS, 1)):
@@ -40,7 +42,9 @@ def _measure_case(name: str, case: Case, size: Size) -> Figure:
             rates[workers] += [cohort / seconds for seconds in timer.seconds]
             assert run.params is not None
             models[workers] = run.params.flat.tobytes()
+
     if models[1] != models[2]:
         raise Disagreement(f"{name}: the model depends on the number of workers")
+
     figure_name = "simulation/cores" + ("" if name == "cnn" else f"/{name}")
     return Figure(figure_name, median(rates[2]), "updates/s", "one worker", median(rates[1]))

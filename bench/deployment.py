@@ -27,8 +27,12 @@ from bench.rawtls import connect_raw_nodes
 from hansa.deployment.transport import hub_client
 from hansa.errors import HansaError
 
-NODES, MANY_NODES, PROCESSES = 10, 1000, 4
-SMALL, LARGE, MIDDLE = 250, 25_000_000, 2_500
+NODES = 10
+MANY_NODES = 1000
+PROCESSES = 4
+SMALL = 250
+LARGE = 25_000_000
+MIDDLE = 2_500
 """Model sizes in float32 values: 1 kB, 100 MB and 10 kB."""
 _RAW: Final = "raw TLS"
 _MB: Final = 1e6
@@ -62,16 +66,20 @@ def measure_postgresql(size: Size) -> Iterator[Figure]:
     """Time a round with a 1 kB model on PostgreSQL, interleaved with SQLite. A paused hub would lose its lease."""
 
     async def run(store: str) -> tuple[float, float]:
-        nodes, rounds, warm = size.of(NODES, 2), size.of(80, 10), size.of(20, 2)
+        nodes = size.of(NODES, 2)
+        rounds = size.of(80, 10)
+        warm = size.of(20, 2)
         seconds: dict[str, list[float]] = {store: [], "": []}
         async with _federation_with_nodes(nodes, store) as on_postgresql, _federation_with_nodes(nodes) as on_sqlite:
             for _ in range(size.of(2, 1)):
                 for deployed in (on_postgresql, on_sqlite):
                     seconds[deployed.store] += (await deployed.time_rounds(SMALL, rounds, nodes))[warm:]
+
         return median(seconds[store]), median(seconds[""])
 
     with cluster() as server:
         on_postgresql, on_sqlite = asyncio.run(run(server.fresh()))
+
     yield Figure("deployment/postgresql", on_postgresql * 1e3, "ms", "with SQLite", on_sqlite * 1e3)
 
 
@@ -95,14 +103,17 @@ async def _compare_with_raw_tls(
             for _ in range(blocks):
                 seconds += await time_rounds(rounds)
                 raw += time_raw_rounds(rounds)[1:]
+
     return median(seconds), median(raw)
 
 
 def measure_hub_memory(size: Size) -> Iterator[Figure]:
     """Measure the peak memory of the hub and its worker with a 100 MB model, for ten nodes and for two."""
     require_proc()
-    parameters, rounds = size.of(LARGE, 25_000), size.of(3, 2)
-    model, name = parameters * 4 / _MB, "deployment/hub_memory"
+    parameters = size.of(LARGE, 25_000)
+    rounds = size.of(3, 2)
+    model = parameters * 4 / _MB
+    name = "deployment/hub_memory"
     anonymous, resident = asyncio.run(_peak_memory(size.of(NODES, 3), parameters, rounds))
     yield Figure(name, resident / _MB, "MB", "model size", model)
     yield Figure(f"{name}/anonymous", anonymous / _MB, "MB", "model size", model)
@@ -126,7 +137,9 @@ async def _peak_memory(nodes: int, parameters: int, rounds: int) -> tuple[int, i
 def measure_idle_nodes(size: Size) -> Iterator[Figure]:
     """Measure a hub with 1,000 idle nodes, and their round with a 10 kB model."""
     require_proc()
-    count, seconds, rounds = size.of(MANY_NODES, 20), size.of(30, 2), size.of(4, 2)
+    count = size.of(MANY_NODES, 20)
+    seconds = size.of(30, 2)
+    rounds = size.of(4, 2)
     name = "deployment/idle_nodes"
 
     async def run() -> AsyncGenerator[Figure, None]:
@@ -139,11 +152,14 @@ def measure_idle_nodes(size: Size) -> Iterator[Figure]:
     async def measure_at_scale(deployed: Federation, homes: Path) -> AsyncIterator[Figure]:
         _, before = read_memory(deployed.hub.pid)
         await deployed.start_light_nodes(count, size.of(PROCESSES, 2), homes)
+
         # In its first minute each node cosigns the hub's audit log, and then once an hour.
         await asyncio.sleep(size.of(65, 1))
-        start, idle = time.perf_counter(), read_cpu_time(deployed.hub.pid)
+        start = time.perf_counter()
+        idle = read_cpu_time(deployed.hub.pid)
         await asyncio.sleep(seconds)
         elapsed = time.perf_counter() - start
+
         # CPU time has a resolution of one clock tick.
         cpu_percent = 100 * max(read_cpu_time(deployed.hub.pid) - idle, 1 / os.sysconf("SC_CLK_TCK")) / elapsed
         _, after = read_memory(deployed.hub.pid)
@@ -153,6 +169,7 @@ def measure_idle_nodes(size: Size) -> Iterator[Figure]:
         quarter = median((await deployed.time_rounds(MIDDLE, rounds, few, parties=few))[1:])
         with PeakMemory([deployed.hub.pid]) as peak:
             round_seconds = median((await deployed.time_rounds(MIDDLE, rounds, count, parties=count))[1:])
+
         yield Figure(name, round_seconds, "s", "target", 3.0)
         yield Figure(f"{name}/growth", round_seconds, "s", "four rounds of 250 nodes", 4 * quarter)
         yield Figure(f"{name}/round_memory", peak.resident / _MB, "MB", "target", (1 << 30) / _MB)
@@ -162,7 +179,8 @@ def measure_idle_nodes(size: Size) -> Iterator[Figure]:
 
 def measure_recovery(size: Size) -> Iterator[Figure]:
     """Measure the seconds from ``kill -9`` of a hub in the middle of a run to the next reported round."""
-    nodes, kills = size.of(NODES, 2), size.of(5, 1)
+    nodes = size.of(NODES, 2)
+    kills = size.of(5, 1)
 
     async def run() -> list[float]:
         async with _federation_with_nodes(nodes) as deployed:
@@ -177,6 +195,7 @@ def measure_recovery(size: Size) -> Iterator[Figure]:
         modules = "import hansa.deployment.hub.service, hansa.deployment.worker.serve, hansa.horizontal"
         subprocess.run([sys.executable, "-c", modules], check=True, cwd=ROOT)
         imports.append(time.perf_counter() - start)
+
     yield Figure("deployment/recovery", median(seconds), "s", "import time", median(imports))
 
 

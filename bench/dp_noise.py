@@ -20,7 +20,9 @@ from hansa.privacy import BLT
 from hansa.privacy.discrete_sampling import skellam
 from hansa.privacy.secure_sampling import add_gaussian_noise, add_noise_on_grid, normal
 
-LENGTH, KEY, STEPS = 1_000_000, bytes(32), 4000.0
+LENGTH = 1_000_000
+KEY = bytes(32)
+STEPS = 4000.0
 
 
 def measure(size: Size) -> Figures:
@@ -50,10 +52,12 @@ def measure(size: Size) -> Figures:
 
     if np.abs(central() - (clip() + normal(KEY, length))).max() > 1e-5:
         raise Disagreement("the added noise differs from the Gaussian samples")
+
     seconds = time_interleaved(
         {"central": central, "distributed": distributed, "correlated": correlated, "least": baseline}, size.of(9, 1)
     )
     reference = "clipping and Gaussian sampling"
+
     return [
         Figure(name, seconds[kind] * 1e3, "ms", reference, seconds["least"] * 1e3)
         for name, kind in (

@@ -22,16 +22,24 @@ from hansa.core.rng import Key
 from hansa.learners import SGD, DPSGDConfig
 from hansa.learners.torch import Torch
 
-BATCH, STEPS = 256, 4
+BATCH = 256
+STEPS = 4
 
 
 def network() -> nn.Module:
     """Return the network."""
     return nn.Sequential(
-        nn.Conv2d(1, 16, 5, padding=2), nn.ReLU(), nn.MaxPool2d(2),
-        nn.Conv2d(16, 32, 5, padding=2), nn.ReLU(), nn.MaxPool2d(2),
-        nn.Flatten(), nn.Linear(1568, 64), nn.ReLU(), nn.Linear(64, 10),
-    )  # fmt: skip
+        nn.Conv2d(1, 16, 5, padding=2),
+        nn.ReLU(),
+        nn.MaxPool2d(2),
+        nn.Conv2d(16, 32, 5, padding=2),
+        nn.ReLU(),
+        nn.MaxPool2d(2),
+        nn.Flatten(),
+        nn.Linear(1568, 64),
+        nn.ReLU(),
+        nn.Linear(64, 10),
+    )
 
 
 def network_without_rule() -> nn.Module:
@@ -49,13 +57,15 @@ def measure(size: Size) -> Figures:
 
 
 def _measure_network(model: Callable[[], nn.Module], size: Size, name: str) -> Figure:
-    batch, steps = size.of(BATCH, 8), size.of(STEPS, 1)
+    batch = size.of(BATCH, 8)
+    steps = size.of(STEPS, 1)
     rng = np.random.default_rng(0)
     images = rng.standard_normal((4 * batch, 1, 28, 28), dtype=np.float32)
     data = Examples(images, rng.integers(0, 10, 4 * batch))
     plain = Torch(model=model, optimizer=SGD(0.1), batch_size=batch, steps=steps, engine="sequential")
     private = replace(plain, engine="auto", private=DPSGDConfig(1.0))
-    start, key = plain.init(Key.root(0), data), Key.of_secret(bytes(32))
+    start = plain.init(Key.root(0), data)
+    key = Key.of_secret(bytes(32))
 
     one_batch = Examples(images[:batch], data.y[:batch])
     unbounded = replace(private, steps=1, private=DPSGDConfig(1e-9, bound=1e4))

@@ -19,7 +19,8 @@ from hansa.core.update import Bounded, Update
 from hansa.crypto.primitives.key_agreement import public_key
 from hansa.crypto.secagg.key_committee import KeyHolders
 
-PARTIES, LENGTH = 10, 1_000_000
+PARTIES = 10
+LENGTH = 1_000_000
 
 
 def vector_length(size: Size) -> int:
@@ -29,7 +30,8 @@ def vector_length(size: Size) -> int:
 
 def measure(size: Size) -> Figures:
     """Measure one encryption, ten additions and one decryption."""
-    names, length = tuple(f"party-{number}" for number in range(PARTIES)), vector_length(size)
+    names = tuple(f"party-{number}" for number in range(PARTIES))
+    length = vector_length(size)
     secrets = {name: Secrets(*(sha256(f"{name}{part}".encode()).digest() for part in range(4))) for name in names}
     stage: EncryptedSum[Bounded] = EncryptedSum()
     sealing = tuple(public_key(secrets[name].sealing) for name in names)
@@ -38,7 +40,8 @@ def measure(size: Size) -> Figures:
     values = [rng.uniform(-1, 1, length).astype(np.float32) for _ in names]
 
     def encrypt(index: int) -> tuple[Tensor, dict[str, bytes]]:
-        name, value = names[index], Bounded(Update(Tensor(values[index]), 1.0, {}), 1.0)
+        name = names[index]
+        value = Bounded(Update(Tensor(values[index]), 1.0, {}), 1.0)
         return encrypt_input(stage, holders, name, secrets[name], value, ())
 
     sent = [encrypt(index) for index in range(PARTIES)]
@@ -48,6 +51,7 @@ def measure(size: Size) -> Figures:
         total = np.zeros(sent[0][0].array.nbytes * 8 // (stage.plain_bits + 16), np.uint64)
         for vector, _ in sent:
             total += unpack(vector.array, stage.plain_bits + 16, 8)
+
         sums = {
             name: holders.add(name, secrets[name].sealing, key_shares[name], stage.dimension)
             for name in names[: holders.threshold]
@@ -66,10 +70,13 @@ def measure(size: Size) -> Figures:
     ]
     if not np.array_equal(collect(), np.sum(codes, axis=0, dtype=np.uint32)):
         raise Disagreement("the decrypted sum differs from the plaintext sum")
+
     seconds = time_interleaved({"party": lambda: encrypt(0), "collector": collect, "plain": plain}, size.of(5, 1))
-    milli, reference = 1e3, "plaintext sum"
+    milli = 1e3
+    reference = "plaintext sum"
     baseline_ms = seconds["plain"] * milli
     upload_bytes = sent[0][0].array.nbytes + sum(map(len, sent[0][1].values()))
+
     return [
         Figure("aggregation/encrypted_sum", seconds["party"] * milli, "ms", reference, baseline_ms),
         Figure("aggregation/encrypted_sum/collector", seconds["collector"] * milli, "ms", reference, baseline_ms),

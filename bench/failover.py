@@ -26,7 +26,10 @@ from hansa.deployment.transport import hub_client
 from hansa.deployment.wire import api
 from hansa.errors import HansaError
 
-NODES, ROUNDS, KILLS, PAUSES = 3, 40, 50, 5
+NODES = 3
+ROUNDS = 40
+KILLS = 50
+PAUSES = 5
 FEATURES: Final = 9_000
 """Gives a 72 kB model, which is stored as a spool file that both hubs must reach, not in the database."""
 TIMEOUT: Final = 60.0
@@ -51,7 +54,8 @@ class HubPair:
         self._ports = ports
         self._waiting = 0
         self._paused: Process | None = None
-        self.leader, self.standby = deployed.hub, self._start(1)
+        self.leader = deployed.hub
+        self.standby = self._start(1)
 
     @property
     def operator(self) -> Credentials:
@@ -59,12 +63,14 @@ class HubPair:
         return replace(self._federation.credentials, addresses=tuple(f"127.0.0.1:{port}" for port in self._ports))
 
     def _start(self, which: int) -> Process:
-        deployed, ports = self._federation, self._ports
+        deployed = self._federation
+        ports = self._ports
         started = Process(
             deployed.folder, "hub", str(deployed.folder), str(ports[which]), deployed.store, str(ports[1 - which])
         )
         deployed.processes.append(started)
         self._waiting += 1
+
         return started
 
     async def ready(self) -> None:
@@ -79,7 +85,8 @@ class HubPair:
     async def wait_for_takeover(self) -> Process:
         """Wait until the standby has taken over, and return the former leader."""
         status = await self.standby.read_json()
-        before, self.leader = self.leader, self.standby
+        before = self.leader
+        self.leader = self.standby
         self._which = self._ports.index(int(status["address"].rpartition(":")[2]))
         return before
 
@@ -135,7 +142,8 @@ async def follow_to_end(pair: HubPair, run: str, times: asyncio.Queue[float] | N
     Raises:
         Disagreement: the run failed, or a round was reported twice or not at all.
     """
-    rounds, last = [], ""
+    rounds = []
+    last = ""
     async for event in pair.events(run):
         if event.kind == "round":
             rounds.append(event.round)
@@ -145,8 +153,10 @@ async def follow_to_end(pair: HubPair, run: str, times: asyncio.Queue[float] | N
             last = event.text
             if times is not None and last.startswith("completed"):
                 times.put_nowait(event.time)
+
     if not last.startswith("completed") or rounds != list(range(pair.rounds + 1)):
         raise Disagreement(f"run {run} ended with {last!r} after the rounds {rounds}")
+
     # Not the file itself, whose metadata names the run.
     return safetensors.numpy.save(safetensors.numpy.load(await pair.model(run)))
 
@@ -165,20 +175,24 @@ async def inject_faults(
     Raises:
         Disagreement: a run stalled, failed or produced another model.
     """
-    rng, seconds = random.Random(0), list[float]()
+    rng = random.Random(0)
+    seconds = list[float]()
     while len(seconds) < times:
         round_times: asyncio.Queue[float] = asyncio.Queue()
         await pair.ready()
         run = await pair.submit()
         ending = asyncio.ensure_future(follow_to_end(pair, run, round_times))
         await round_times.get()
+
         while len(seconds) < times:
             await pair.ready()
             await asyncio.sleep(rng.uniform(0.0, 0.3))
             if ending.done():
                 break
+
             while not round_times.empty():
                 round_times.get_nowait()
+
             since = time.time()
             await inject_fault()
             next_round = asyncio.ensure_future(_next_round_time(round_times, since))
@@ -189,9 +203,12 @@ async def inject_faults(
                     raise Disagreement(f"run {run} did not resume within {TIMEOUT:g} s")
                 seconds.append(time.time() - since)  # it had reported its last round
                 break
+
             seconds.append(next_round.result() - since)
+
         if await ending != expected:
             raise Disagreement(f"run {run} produced a different model than without failover")
+
     return seconds
 
 
@@ -207,7 +224,8 @@ async def start_hub_pair(folder: Path, store: str, rounds: int = ROUNDS) -> Asyn
     """Start two hubs and nodes with data, for runs of ``rounds`` rounds."""
     ports = free_ports(2)
     async with federation(folder, store, ports) as deployed:
-        sources, rng = [], np.random.default_rng(5)
+        sources = []
+        rng = np.random.default_rng(5)
         for number in range(NODES):
             x = rng.normal(size=(40, FEATURES)).astype(np.float32)
             np.savez(folder / f"{number}.npz", x=x, y=(x[:, 0] > 0).astype(np.int64))
@@ -218,7 +236,8 @@ async def start_hub_pair(folder: Path, store: str, rounds: int = ROUNDS) -> Asyn
 
 def measure(size: Size) -> Figures:
     """Time failover after a kill and after a pause of the leader."""
-    kills, pauses = size.of(KILLS, 2), size.of(PAUSES, 1)
+    kills = size.of(KILLS, 2)
+    pauses = size.of(PAUSES, 1)
 
     async def run(store: str) -> tuple[list[float], list[float]]:
         with tempfile.TemporaryDirectory(prefix="hansa-bench-", ignore_cleanup_errors=True) as name:
@@ -229,6 +248,7 @@ def measure(size: Size) -> Figures:
 
     with cluster() as server:
         seconds, paused = asyncio.run(run(server.fresh()))
+
     name = "deployment/failover"
     return [
         Figure(name, median(seconds), "s", "target", 10.0),

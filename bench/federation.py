@@ -61,9 +61,16 @@ TIMEOUT: Final = 300.0
 """Timeout of each setup step, in seconds."""
 DATA: Final = "few"
 _ALLOW_ALL: Final = Policy(
-    protocols=("*",), learners=("*",), submitters=("*",), data=("*",), servers=("*",), min_parties=1,
-    approval="automatic", min_key_level="toy", code=("bench.image_program:*",),
-)  # fmt: skip
+    protocols=("*",),
+    learners=("*",),
+    submitters=("*",),
+    data=("*",),
+    servers=("*",),
+    min_parties=1,
+    approval="automatic",
+    min_key_level="toy",
+    code=("bench.image_program:*",),
+)
 
 
 class Process:
@@ -74,8 +81,12 @@ class Process:
         with (folder / f"{arguments[0]}.log").open("ab") as log:
             self._process = subprocess.Popen(
                 [sys.executable, "-m", "bench.federation", *arguments],
-                stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log, env={**os.environ, "PYTHONPATH": path}, cwd=ROOT,
-            )  # fmt: skip
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                stderr=log,
+                env={**os.environ, "PYTHONPATH": path},
+                cwd=ROOT,
+            )
 
     @property
     def pid(self) -> int:
@@ -90,13 +101,16 @@ class Process:
         """
         out: IO[bytes] | None = self._process.stdout
         assert out is not None
+
         try:
             async with asyncio.timeout(TIMEOUT):
                 line = await asyncio.to_thread(out.readline)
         except TimeoutError:
             raise Unavailable(f"a process of the federation printed nothing for {TIMEOUT:g} s") from None
+
         if not line:
             raise Unavailable(f"a process of the federation ended with status {self._process.wait()}")
+
         fields: dict[str, Any] = json.loads(line)
         return fields
 
@@ -108,6 +122,7 @@ class Process:
         """Kill the process, which also ends its workers."""
         self._process.kill()
         self._process.wait()
+
         for pipe in (self._process.stdin, self._process.stdout):
             assert pipe is not None
             with contextlib.suppress(OSError):
@@ -145,6 +160,7 @@ class Federation:
             self._hub = Process(self.folder, "tunnel-hub", str(self.folder), port, str(self.tunnel))
         else:
             self._hub = Process(self.folder, "hub", str(self.folder), port, self.store, *map(str, self.ports[1:]))
+
         self.processes.append(self._hub)
         self.address = (await self.hub.read_json())["address"]
 
@@ -164,6 +180,7 @@ class Federation:
         """
         for number in range(count):
             await _join(self.folder, number, self.credentials)
+
         sources = data or [f"npz:{self.folder / 'few.npz'}"] * count
         hubs = [url] if url else [str(port) for port in self.ports]
         started = [
@@ -208,6 +225,7 @@ class Federation:
                     if first is not None and len(times) == 1:
                         first(run)
             (view,) = [view for view in (await operator.ask(api.ListRuns(), api.RunList)).runs if view.run == run]
+
         if view.status != "completed":
             raise Unavailable(f"the run {view.status}: {view.cause}")
         return [later - earlier for earlier, later in pairwise(times)]
@@ -230,8 +248,10 @@ class Federation:
             events = operator.events(run)
 
             async def time_rounds(rounds: int) -> list[float]:
-                resumed, times = time.time(), []
+                resumed = time.time()
+                times = []
                 self.hub.send_signal(signal.SIGCONT)
+
                 async for event in events:
                     if event.kind == "round" and event.time > resumed:
                         times.append(event.time)
@@ -239,6 +259,7 @@ class Federation:
                         self.hub.send_signal(signal.SIGSTOP)
                         await self._wait_until_idle()
                         return [later - earlier for earlier, later in pairwise(times)]
+
                 raise Unavailable("the run ended before its last round")
 
             try:
@@ -246,6 +267,7 @@ class Federation:
                 yield time_rounds
             finally:
                 self.hub.send_signal(signal.SIGCONT)
+
             await operator.ask(api.StopRun(run), api.Done)
 
     async def _wait_until_idle(self) -> None:
@@ -284,6 +306,7 @@ async def federation(
     write_package(folder / "package")
     np.savez(folder / "few.npz", x=np.ones((8, 2), np.float32), y=np.zeros(8, np.int64))
     create(folder / "hub", "bench", "ada", hub_settings(0, store), time.time())
+
     deployed = Federation(folder, store, ports, tunnel)
     try:
         await deployed.open()
@@ -349,14 +372,17 @@ async def _run_light_nodes(folder: Path, address: str, homes: Path, first: int, 
     async with hub_client.calling(replace(credentials, addresses=(address,))) as operator:
         for number in range(first, first + count):
             await _enrol(homes, number, operator)
+
     settings = NodeSettings(data={DATA: Binding(f"npz:{folder / 'few.npz'}", test=0.0)}, policy=_ALLOW_ALL)
-    nodes, running = [], []
+    nodes = []
+    running = []
     for number in range(first, first + count):
         node = Node(homes / f"node-{number}", settings, InlineWorkers(_dummy_shard), Log("node"), Metrics())
         await node.start()
         nodes.append(node)
         running.append(asyncio.ensure_future(node.run()))
         await node.connected.wait()
+
     _print_json(connected=len(nodes))
     await asyncio.gather(*running)
 
@@ -388,12 +414,15 @@ def main(arguments: list[str]) -> None:
     if kind == "hub":
         _run_hub(Path(folder), int(rest[0]), rest[1], int(rest[2]) if rest[2:] else 0)
         return
+
     if kind == "tunnel-hub":
         _run_hub(Path(folder), int(rest[0]), "", 0, int(rest[1]))
         return
+
     if kind == "console":
         _run_console(Path(folder), rest[0])
         return
+
     programs = {
         "node": lambda: _run_node(Path(folder), int(rest[0]), rest[1], int(rest[2]), rest[3:]),
         "light": lambda: _run_light_nodes(Path(folder), rest[0], Path(rest[1]), int(rest[2]), int(rest[3])),

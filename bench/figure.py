@@ -285,7 +285,8 @@ def as_text(figure: Figure) -> str:
     >>> as_text(Figure("vertical/psi", 30.0, "s", "a loop", 10.0)).split()
     ['ECDH-PSI', '30.0', 's', '3.00x', 'of', 'a', 'loop:', '10.0']
     """
-    value, reference = _format_number(figure.value), _format_number(figure.reference_value)
+    value = _format_number(figure.value)
+    reference = _format_number(figure.reference_value)
     return f"{figure.label:<46} {value:>13} {figure.unit:<11} {figure.ratio:>6.2f}x of {figure.reference}: {reference}"
 
 
@@ -295,11 +296,14 @@ def as_row(figure: Figure, suite: str) -> str:
     >>> as_row(Figure("vertical/psi/transfer", 30.0, "s", "a loop", 10.0), "vertical/psi")
     '| `vertical/psi` | KKRT-PSI | 30.0 s | a loop: 10.0 | 3.00 |'
     """
-    value, reference = _format_number(figure.value), _format_number(figure.reference_value)
+    value = _format_number(figure.value)
+    reference = _format_number(figure.reference_value)
     baseline = f"{figure.reference}: {reference}"
     ratio = format(figure.ratio, ".2g" if figure.ratio < 0.1 else ".2f" if figure.ratio < 100 else ",.0f")
     return f"| `{suite}` | {figure.label} | {value} {figure.unit} | {baseline} | {ratio} |"
 
 
 def _format_number(value: float) -> str:
-    return f"{value:,.0f}" if abs(value) >= 1000 else f"{value:.3g}" if abs(value) < 1 else f"{value:.1f}"
+    if abs(value) >= 1000:
+        return f"{value:,.0f}"
+    return f"{value:.3g}" if abs(value) < 1 else f"{value:.1f}"

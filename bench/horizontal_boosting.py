@@ -18,7 +18,11 @@ from bench.figure import Disagreement, Figure, Figures, Size
 from hansa.core.params import Params
 from hansa.core.protocol import Aggregation
 
-ROWS, COLUMNS, DEPTH, BINS, PARTIES = 30_000, 60, 6, 255, 3
+ROWS = 30_000
+COLUMNS = 60
+DEPTH = 6
+BINS = 255
+PARTIES = 3
 
 
 class Timing(NamedTuple):
@@ -39,6 +43,7 @@ def time_run(aggregation: Aggregation[Any, Any], size: Size, parties: int = PART
     plan = hs.Plan(protocol, hs.learners.BoostedTrees(depth=size.of(DEPTH, 2), bins=BINS), aggregation)
     timer = BlockTimer(rounds=1, warm=1)
     run = hs.simulate(plan, data, trackers=[timer], progress=False).raise_if_failed()
+
     return Timing(run.params, timer.seconds_per_round, timer.first - timer.seconds_per_round)
 
 
@@ -52,7 +57,10 @@ def measure(size: Size) -> Figures:
     plain, secure = zip(*([time_run(each, size) for each in aggregations] for _ in range(size.of(5, 1))), strict=True)
     if not secure[0].model.equals(plain[0].model):
         raise Disagreement("the trees from secure sums differ from those from plaintext sums")
-    name, baseline = "horizontal/boosting", ("one tree with plaintext sums", median(run.tree for run in plain))
+
+    name = "horizontal/boosting"
+    baseline = ("one tree with plaintext sums", median(run.tree for run in plain))
+
     return [
         Figure(name, median(run.tree for run in secure), "s", *baseline),
         Figure(f"{name}/bins", median(run.setup for run in secure), "s", *baseline),

@@ -20,7 +20,8 @@ from typing import Any, Final
 from bench.figure import Figure, Figures, Size, Unavailable
 
 BASE: Final = "HuggingFaceTB/SmolLM2-135M-Instruct"
-BATCH, LENGTH = 4, 64
+BATCH = 4
+LENGTH = 64
 
 
 def make_model() -> Any:
@@ -36,7 +37,7 @@ def make_trainer(model: Any, folder: str, steps: int) -> Any:
     """Return a trainer for ``steps`` steps on synthetic tokens."""
     import transformers
 
-    rows = [{key: [*range(row, row + LENGTH)] for key in ("input_ids", "labels")} for row in range(64)]
+    rows = [{key: list(range(row, row + LENGTH)) for key in ("input_ids", "labels")} for row in range(64)]
     arguments = transformers.TrainingArguments(
         folder, max_steps=steps, per_device_train_batch_size=BATCH, save_strategy="no", disable_tqdm=True, use_cpu=True
     )
@@ -58,10 +59,12 @@ def _prepare_round(folder: str, steps: int) -> Callable[[], object]:
     from hansa.core.site import Site
     from hansa.learners import HuggingFace
 
-    learner, key = HuggingFace(model=make_model, trainer=make_trainer), Key.root(0)
+    learner = HuggingFace(model=make_model, trainer=make_trainer)
+    key = Key.root(0)
     data = LocalData(None, options={"folder": folder, "steps": steps}).at(Site("north", Path(folder), rounds=2))
     params = learner.init(key, LocalData.empty())
     learner.fit(params, data, LocalWork(round=1, steps=1), key)
+
     return lambda: learner.fit(params, data, LocalWork(round=2), key)
 
 
@@ -85,6 +88,7 @@ def measure(size: Size) -> Figures:
         if process.returncode:
             raise Unavailable(f"{BASE} cannot be trained: {process.stderr.strip().splitlines()[-1:]}")
         results.append(json.loads(process.stdout.splitlines()[-1]))
+
     (seconds, memory), (plain_seconds, plain_memory) = results
     return [
         Figure("learners/hugging_face", seconds, "s", "plain Trainer", plain_seconds),

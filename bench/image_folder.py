@@ -32,6 +32,7 @@ def _measure_peak(count: int) -> float:
         from PIL import Image
     except ImportError:
         raise Unavailable("image folders need Pillow") from None
+
     with tempfile.TemporaryDirectory() as folder:
         generator = np.random.default_rng(0)
         for index in range(count):
@@ -40,6 +41,7 @@ def _measure_peak(count: int) -> float:
             Image.fromarray(generator.integers(0, 256, (64, 64, 3), np.uint8)).save(path)
         command = [sys.executable, "-m", "bench.image_folder", folder]
         process = subprocess.run(command, cwd=Path(__file__).parents[1], capture_output=True, text=True, check=False)
+
     if process.returncode:
         raise Unavailable(f"the run on {count:,} images failed: {process.stderr.strip().splitlines()[-1:]}")
     return float(process.stdout)
@@ -62,6 +64,7 @@ def _run_round(folder: str) -> float:
     plan = hs.Plan(hs.FedAvg(rounds=1, cohort=2), hs.learners.TorchLoop(model=model, train=train, batch_size=16))
     hs.simulate(plan, data, workers=1, progress=False).raise_if_failed()
     status = Path("/proc/self/status").read_text(encoding="ascii")
+
     return int(status.partition("VmHWM:")[2].split()[0]) * 1024 / 1e6
 
 

@@ -25,17 +25,23 @@ from hansa.core.threads import limit_threads
 from hansa.incentives import Utility, gtg_shapley, linear_shapley, shapley
 from hansa.incentives.exact_shapley import Floats
 
-PARTIES, ROUNDS, SEEDS = 10, 10, 3
-UPDATES, LENGTH = 8, 1_000_000
+PARTIES = 10
+ROUNDS = 10
+SEEDS = 3
+UPDATES = 8
+LENGTH = 1_000_000
 
 
 def measure_gtg(size: Size) -> Figures:
     """Compare the values of GTG-Shapley with the exact ones."""
-    evaluated, runs, rounds = list[int](), list[float](), list[float]()
+    evaluated = list[int]()
+    runs = list[float]()
+    rounds = list[float]()
     with limit_threads(1):
         for alpha in (0.3, 1.0):
             for seed in range(size.of(SEEDS, 1)):
-                exact, estimates = [], []
+                exact = []
+                estimates = []
                 for number, utility in enumerate(round_utilities(alpha, seed, size.of(ROUNDS, 1)), 1):
                     seen = set[frozenset[int]]()
                     exact.append(shapley(PARTIES, utility))
@@ -43,9 +49,13 @@ def measure_gtg(size: Size) -> Figures:
                         gtg_shapley(PARTIES, partial(record_utility, seen, utility), Key.root(number)).values
                     )
                     evaluated.append(len(seen))
+
                 runs.append(rank_correlation(np.sum(exact, axis=0), np.sum(estimates, axis=0)))
                 rounds += map(rank_correlation, exact, estimates)
-    name, unit = "incentives/gtg_shapley", "correlation"
+
+    name = "incentives/gtg_shapley"
+    unit = "correlation"
+
     return [
         Figure(name, float(np.mean(evaluated)), "coalitions", "all coalitions", 2.0**PARTIES),
         Figure(f"{name}/run", float(np.mean(runs)), unit, "exact", 1.0),
@@ -60,6 +70,7 @@ def round_utilities(alpha: float, seed: int, rounds: int) -> Iterator[Utility]:
     rows = hs.data.arrays(
         source.x[train], source.y[train], test=(source.x[test], source.y[test]), classes=source.classes
     )
+
     data = rows.partition(hs.data.Dirichlet(alpha=alpha), parties=PARTIES, seed=seed, test=0.0)
     learner = hs.learners.Softmax(optimizer=hs.SGD(0.05), batch_size=10, epochs=1)
     params = learner.init(Key.root(seed), data.central_test)
@@ -98,7 +109,8 @@ def rank_correlation(a: Floats, b: Floats) -> float:
 
 def measure_linear(size: Size) -> Figures:
     """Time exact Shapley values from the Gram matrix against those from the coalitions' models."""
-    rng, length = np.random.default_rng(0), size.of(LENGTH, 1000)
+    rng = np.random.default_rng(0)
+    length = size.of(LENGTH, 1000)
     arrays = [rng.standard_normal(length, dtype=np.float32) for _ in range(UPDATES)]
     weights = rng.uniform(1, 10, UPDATES)
 
@@ -116,6 +128,7 @@ def measure_linear(size: Size) -> Figures:
         if not np.allclose(by_gram(), by_models(), rtol=1e-3, atol=1e-4 * length):
             raise Disagreement("the Gram matrix and the coalitions' models give different values")
         seconds = time_interleaved({"gram": by_gram, "models": by_models}, size.of(5, 1))
+
     return [
         Figure("incentives/linear_shapley", 1e3 * seconds["gram"], "ms", "coalitions' models", 1e3 * seconds["models"])
     ]

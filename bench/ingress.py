@@ -25,26 +25,30 @@ _MANUAL: Final = Path(__file__).resolve().parent.parent / "docs" / "network.md"
 
 def issue_certificate(folder: Path, issuer: str, *hosts: str) -> tuple[Path, Path]:
     """Create a CA named ``issuer``. Return its PEM file, and one with a key and a certificate for ``hosts``."""
-    now, ca_key, key = (
-        datetime.now(UTC),
-        ec.generate_private_key(ec.SECP256R1()),
-        ec.generate_private_key(ec.SECP256R1()),
-    )
+    now = datetime.now(UTC)
+    ca_key = ec.generate_private_key(ec.SECP256R1())
+    key = ec.generate_private_key(ec.SECP256R1())
 
     def sign(subject: str, subject_key: ec.EllipticCurvePrivateKey, extension: x509.ExtensionType) -> bytes:
         builder = x509.CertificateBuilder(
-            x509.Name.from_rfc4514_string(f"CN={issuer}"), x509.Name.from_rfc4514_string(f"CN={subject}"),
-            subject_key.public_key(), x509.random_serial_number(), now - timedelta(days=1), now + timedelta(days=1),
-        )  # fmt: skip
+            x509.Name.from_rfc4514_string(f"CN={issuer}"),
+            x509.Name.from_rfc4514_string(f"CN={subject}"),
+            subject_key.public_key(),
+            x509.random_serial_number(),
+            now - timedelta(days=1),
+            now + timedelta(days=1),
+        )
         certificate = builder.add_extension(extension, critical=True).sign(ca_key, hashes.SHA256())
         return certificate.public_bytes(serialization.Encoding.PEM)
 
-    ca_file, server_file = folder / f"{issuer}.pem", folder / f"{issuer}-server.pem"
+    ca_file = folder / f"{issuer}.pem"
+    server_file = folder / f"{issuer}-server.pem"
     ca_file.write_bytes(sign(issuer, ca_key, x509.BasicConstraints(ca=True, path_length=0)))
     server_file.write_bytes(
         key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
         + sign(hosts[0], key, x509.SubjectAlternativeName([x509.DNSName(host) for host in hosts]))
     )
+
     return ca_file, server_file
 
 
@@ -62,6 +66,7 @@ def nginx(folder: Path, port: int, tunnel_port: int, edits: Mapping[str, str] | 
     """
     if NGINX is None:
         raise Unavailable("nginx is not installed")
+
     ca_file, server_file = issue_certificate(folder, "ingress", "localhost", "hansa.example.org")
     (server,) = re.findall(r"```nginx\n(.*?)```", _MANUAL.read_text(encoding="utf-8"), re.DOTALL)
     local = {"listen 443": f"listen 127.0.0.1:{port}", ":7480": f":{tunnel_port}"}
@@ -72,13 +77,16 @@ def nginx(folder: Path, port: int, tunnel_port: int, edits: Mapping[str, str] | 
     }.items():
         assert old in server, old
         server = server.replace(old, new)
+
     paths = "".join(
         f"{name}_temp_path {folder}/{name};" for name in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
     )
-    file, log = folder / "nginx.conf", folder / "nginx.log"
+    file = folder / "nginx.conf"
+    log = folder / "nginx.log"
     file.write_text(
         f"daemon off; master_process off; pid {folder}/nginx.pid; events {{}} http {{ access_log off; {paths}\n{server} }}"
     )
+
     with log.open("wb") as stderr, subprocess.Popen([NGINX, "-e", "stderr", "-c", str(file)], stderr=stderr) as process:
         try:
             while not _accepts(port):

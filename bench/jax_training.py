@@ -42,6 +42,7 @@ def apply_cnn(variables: Any, x: Any) -> Any:
     x = x.reshape(-1, 1, 8, 8)
     for weight, bias in (variables[0:2], variables[2:4]):
         x = jax.nn.relu(jax.lax.conv(x, weight, (1, 1), "SAME") + bias[:, None, None])
+
     pooled = x.reshape(*x.shape[:2], 4, 2, 4, 2).max((3, 5))
     return apply_mlp(variables[4:], pooled.reshape(len(x), -1))
 
@@ -52,16 +53,20 @@ def measure(size: Size) -> Figures:
         from hansa.learners.jax import Jax
     except ModuleNotFoundError as error:
         raise Unavailable("JAX is not installed: pip install '.[jax]'") from error
+
     use_one_thread()
-    data, figures = digits(size.of(COHORT, 4)), []
+    data = digits(size.of(COHORT, 4))
+    figures = []
+
     datas = [data.shard(party).train for party in range(len(data))]
-    works, rngs = [LocalWork()] * len(datas), [Key.root(party) for party in range(len(datas))]
+    works = [LocalWork()] * len(datas)
+    rngs = [Key.root(party) for party in range(len(datas))]
     for name, (model, calls) in CALLS.items():
         reference = Torch(model=model, optimizer=SGD(RATE), batch_size=BATCH)
         start = reference.init(Key.root(0), data.example)
 
         def same_weights(key: Any, x: Any, start: Params = start) -> Any:
-            return [*start.tensors().values()]
+            return list(start.tensors().values())
 
         apply = apply_cnn if name == "cnn" else apply_mlp
         learner = Jax(model=(same_weights, apply), optimizer=SGD(RATE), batch_size=BATCH)
@@ -70,13 +75,15 @@ def measure(size: Size) -> Figures:
         def make_fit(one: BatchLearner, params: Any) -> Callable[[], Any]:
             return lambda: one.fit_many(params, datas, works, rngs)
 
-        fit_jax, fit_torch = make_fit(learner, jax_params), make_fit(reference, start)
+        fit_jax = make_fit(learner, jax_params)
+        fit_torch = make_fit(reference, start)
         max_error = max(
             float(np.abs(one.delta.array - other.delta.array).max())
             for one, other in zip(fit_jax(), fit_torch(), strict=True)
         )
         if not max_error <= TOLERANCE:
             raise Disagreement(f"an update of {name} differs by {max_error:.3g} from the PyTorch learner's")
+
         seconds: dict[Any, list[float]] = {fit_jax: [], fit_torch: []}
         for _ in range(size.of(5, 1)):
             for call, times in seconds.items():
@@ -84,6 +91,7 @@ def measure(size: Size) -> Figures:
                 for _ in range(size.of(calls, 1)):
                     call()
                 times.append((process_time() - begin_time) / size.of(calls, 1))
+
         rate, other = (len(datas) / median(times) for times in seconds.values())
         figures.append(
             Figure(
@@ -94,4 +102,5 @@ def measure(size: Size) -> Figures:
                 other,
             )
         )
+
     return figures

@@ -39,7 +39,8 @@ class TightLoop:
         self, model: Callable[[], nn.Module], data: FederatedData, start: npt.NDArray[np.float32] | None = None
     ) -> None:
         x, y = data.example.base
-        self.x, self.y = torch.from_numpy(np.ascontiguousarray(x)), torch.from_numpy(np.ascontiguousarray(y))
+        self.x = torch.from_numpy(np.ascontiguousarray(x))
+        self.y = torch.from_numpy(np.ascontiguousarray(y))
         self.rows = np.stack([np.asarray(data.shard(i).train.rows) for i in range(min(len(data), 1000))])
         self.module = model()
         self.parameters = list(self.module.parameters())
@@ -48,6 +49,7 @@ class TightLoop:
         for p in self.parameters:
             p.data = self.flat[offset : offset + p.numel()].view_as(p)
             offset += p.numel()
+
         self.weights = [p.data for p in self.parameters]
         self.model = self.flat.clone() if start is None else torch.from_numpy(start.copy())
         self.sum = torch.zeros_like(self.flat)
@@ -67,19 +69,27 @@ class TightLoop:
             cohort = self.rng.choice(len(self.rows), count, replace=False)
         if orders is None:
             orders = self.rng.random((len(cohort), EXAMPLES), dtype=np.float32).argsort(axis=1)
+
         indices = torch.from_numpy(np.take_along_axis(self.rows[cohort], orders, 1).astype(np.int64))
-        x, y = self.x[indices], self.y[indices]
+        x = self.x[indices]
+        y = self.y[indices]
+
         # Unbinding creates all clients' batches in one call.
         first = zip(x[:, :BATCH].unbind(), y[:, :BATCH].unbind(), strict=True)
         second = zip(x[:, BATCH:].unbind(), y[:, BATCH:].unbind(), strict=True)
-        module, parameters, weights, flat = self.module, self.parameters, self.weights, self.flat
+        module = self.module
+        parameters = self.parameters
+        weights = self.weights
+        flat = self.flat
         self.sum.zero_()
+
         for batches in zip(first, second, strict=True):
             flat.copy_(self.model)
             for features, target in batches:
                 gradients = torch.autograd.grad(F.cross_entropy(module(features), target), parameters)
                 torch._foreach_add_(weights, gradients, alpha=-RATE)
             self.sum.add_(flat)
+
         torch.div(self.sum, len(cohort), out=self.model)
 
 
@@ -97,6 +107,7 @@ def check_agreement(model: Callable[[], nn.Module], data: FederatedData, cohort:
     for number in range(1, rounds + 1):
         names = Uniform().draw(root.child("server/cohort", number), data.names, cohort)
         loop.round(*_replay_sampling(root, data, names, number))
+
     assert run.params is not None
     max_error = float(np.abs(run.params.flat - loop.model.numpy()).max())
     if not max_error <= TOLERANCE:

@@ -58,7 +58,7 @@ class PeakMemory:
 
     def __init__(self, pids: Iterable[int]) -> None:
         self.anonymous = self.resident = 0
-        self._pids = [*pids]
+        self._pids = list(pids)
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._sample, daemon=True)
 

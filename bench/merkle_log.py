@@ -15,11 +15,13 @@ from hansa.crypto.transparency.merkle_tree import MerkleTree, verify_inclusion
 
 def measure(size: Size) -> Figures:
     """Time bulk and single appends, and the creation and verification of inclusion proofs."""
-    count, proofs = size.of(100_000, 100), size.of(2_000, 10)
+    count = size.of(100_000, 100)
+    proofs = size.of(2_000, 10)
     entries = [b"%0350d" % number for number in range(count)]  # the size of an outgoing message's audit record
     small = [b"%064d" % number for number in range(count)]
     tree = MerkleTree(entries)
-    root, indices = tree.root(), range(0, count, count // proofs)
+    root = tree.root()
+    indices = range(0, count, count // proofs)
     paths = [tree.inclusion(index) for index in indices]
     hashes = sum(len(path) + 1 for path in paths)
 
@@ -44,6 +46,7 @@ def measure(size: Size) -> Figures:
 
     if one_by_one().root() != root:
         raise Disagreement("single appends and bulk append give different roots")
+
     sides: dict[str, Callable[[], object]] = {
         "bare": lambda: bare(entries),
         "together": lambda: MerkleTree(entries).root(),
@@ -54,7 +57,9 @@ def measure(size: Size) -> Figures:
         "check": check,
     }
     seconds = time_interleaved(sides, size.of(9, 1))
-    rate, small_rate = count / seconds["bare"], count / seconds["bare, small"]
+    rate = count / seconds["bare"]
+    small_rate = count / seconds["bare, small"]
+
     return [
         Figure("crypto/log", count / seconds["together"], "entries/s", "bare SHA-256", rate),
         Figure("crypto/log/append", count / seconds["append"], "entries/s", "bare SHA-256", rate),

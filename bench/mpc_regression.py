@@ -21,21 +21,29 @@ from hansa.crypto.mpc.beaver import sum_shares
 from hansa.vertical.linear.he_beaver_triples import TripleGenerator
 from hansa.vertical.linear.mpc_sgd import FEATURE_BITS, WEIGHT_BITS, EpochParams, SharedSGD
 
-ROWS, BATCH, EPOCHS = 10_000, 1_000, 10
-NAMES, COLUMNS = ("guest", "host"), 10
+ROWS = 10_000
+BATCH = 1_000
+EPOCHS = 10
+NAMES = ("guest", "host")
+COLUMNS = 10
 SEEDS = {name: name.encode().ljust(32) for name in NAMES}
 
 
 def measure(size: Size) -> Figures:
     """Measure ten epochs of ten steps."""
     rows = size.of(ROWS, 200)
-    batch, rng = rows * BATCH // ROWS, np.random.default_rng(0)
+    batch = rows * BATCH // ROWS
+    rng = np.random.default_rng(0)
     fixed_point = np.rint(rng.normal(size=(rows, 2 * COLUMNS)) * 2**FEATURE_BITS).astype(np.int64)
     y = (fixed_point.sum(axis=1) / 2**FEATURE_BITS + rng.normal(size=rows) > 0).astype(float)
-    ends, figures = tuple(range(batch, rows + 1, batch)), list[Figure]()
+
+    ends = tuple(range(batch, rows + 1, batch))
+    figures = list[Figure]()
     kinds: tuple[tuple[str, Literal["logistic", "poisson"], float, float], ...] = (
-        ("", "logistic", 0.5, 0.0), ("/l1", "logistic", 0.5, 0.01), ("/counts", "poisson", 0.1, 0.0)
-    )  # fmt: skip
+        ("", "logistic", 0.5, 0.0),
+        ("/l1", "logistic", 0.5, 0.01),
+        ("/counts", "poisson", 0.1, 0.0),
+    )
     for name, family, rate, l1 in kinds:
         epochs = [
             EpochParams(dict.fromkeys(NAMES, COLUMNS), ends, family, rate, epoch, l1) for epoch in range(1, EPOCHS + 1)
@@ -46,20 +54,25 @@ def measure(size: Size) -> Figures:
         }
         if not np.allclose(sides["shared"](), sides["plain"](), atol=1e-3):
             raise Disagreement("the MPC weights differ from the plaintext ones")
+
         seconds = time_interleaved(sides, size.of(5, 1))
         values = 1e3 * seconds["shared"], "ms", "plaintext, joined table", 1e3 * seconds["plain"]
         figures.append(Figure(f"vertical/mpc_regression{name}", *values))
+
     return [*figures, _measure_triples(ends, size)]
 
 
 def _train_plaintext(epochs: Sequence[EpochParams], x: Array, y: Array) -> Array:
-    weights, penalized = np.zeros(2 * COLUMNS), np.arange(2 * COLUMNS) != COLUMNS - 1  # the intercept is not penalized
+    # the intercept is not penalized
+    weights = np.zeros(2 * COLUMNS)
+    penalized = np.arange(2 * COLUMNS) != COLUMNS - 1
     for epoch in epochs:
         for part in epoch.batches:
             score = x[part] @ weights
             residuals = np.exp(score) - y[part] / y.mean() if epoch.family == "poisson" else score / 4 + 0.5 - y[part]
             weights -= epoch.rate * (x[part].T @ residuals) / len(score)
             weights -= np.clip(weights, -epoch.rate * epoch.l1, epoch.rate * epoch.l1) * penalized
+
     return weights
 
 
@@ -70,7 +83,8 @@ def _train_on_shares(epochs: Sequence[EpochParams], fixed_point: Array, y: Array
     weights = {name: np.zeros(2 * COLUMNS, np.uint64) for name in NAMES}
 
     for epoch in epochs:
-        dealt, targets = epoch.deal(SEEDS), {"guest": epoch.targets(y)}
+        dealt = epoch.deal(SEEDS)
+        targets = {"guest": epoch.targets(y)}
         triples = {name: epoch.numbers(name, seed, dealt[name]) for name, seed in SEEDS.items()}
         sides = {
             name: SharedSGD(epoch, name, triples[name], blocks[name], targets.get(name), weights[name])
@@ -79,8 +93,10 @@ def _train_on_shares(epochs: Sequence[EpochParams], fixed_point: Array, y: Array
         matrices = _exchange({name: side.mask_features() for name, side in sides.items()})
         for name, side in sides.items():
             side.receive(matrices[name])
+
         for step in range(len(epoch.ends)):
             _step(sides, epoch, step)
+
         weights = {name: side.weights for name, side in sides.items()}
     return sum_shares(weights.values()).view(np.int64) / 2.0**WEIGHT_BITS
 
@@ -89,14 +105,17 @@ def _step(sides: Mapping[str, SharedSGD], epoch: EpochParams, step: int) -> None
     masked_weights = _exchange({name: next(iter(side.mask_weights(step).values())) for name, side in sides.items()})
     for name, side in sides.items():
         side.score(step, masked_weights[name])
+
     if epoch.family == "poisson":
         scores = _exchange({name: side.mask_scores(step) for name, side in sides.items()})
         for name, side in sides.items():
             side.predict(scores[name])
+
     residuals = _exchange({name: side.mask_residuals(step) for name, side in sides.items()})
     moves = _exchange({name: side.mask_step(step, residuals[name]) for name, side in sides.items()})
     for name, side in sides.items():
         side.apply_step(step, moves[name])
+
     if epoch.l1:
         shrinking = {name: side.shrinkage(step) for name, side in sides.items()}
         masked = _exchange({name: shrinkage.mask() for name, shrinkage in shrinking.items()})

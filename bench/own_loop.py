@@ -39,17 +39,22 @@ train = "bench.image_program:train"
 def measure(size: Size) -> Figures:
     """Measure rounds of 320 images of 128 x 128 pixels."""
     require_proc()
-    epochs, side = 2, size.of(128, 32)
+    epochs = 2
+    side = size.of(128, 32)
     with tempfile.TemporaryDirectory() as folder:
-        images, rng = Path(folder, "images"), np.random.default_rng(0)
+        images = Path(folder, "images")
+        rng = np.random.default_rng(0)
         for index in range(size.of(320, 4)):
             (images / str(index % 10)).mkdir(parents=True, exist_ok=True)
             Image.fromarray(rng.integers(0, 256, (side, side, 3), np.uint8)).save(images / f"{index % 10}/{index}.jpg")
+
         command = [sys.executable, "-m", "bench.image_program", str(images), str(epochs)]
+
         # Both run at once, so that they meet the same load.
         with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE) as program:
             node = asyncio.run(_sample_node(Path(folder), images, epochs))
             plain = [json.loads(line) for line in program.communicate()[0].splitlines()]
+
     seconds, plain_seconds = ((samples[-1][0] - samples[0][0]) / (epochs - 1) for samples in (node, plain))
     return [
         Figure("learners/own_loop", seconds, "s", "plain program", plain_seconds),
@@ -72,4 +77,5 @@ async def _sample_node(folder: Path, images: Path, rounds: int) -> list[tuple[fl
                     samples.append((sum(map(read_cpu_time, [daemon, *workers])), max(map(read_peak_memory, workers))))
                 if len(samples) == rounds:
                     return samples
+
     raise Unavailable("the run ended before its last round")

@@ -43,6 +43,7 @@ def measure(size: Size) -> Iterator[Figure]:
     """Time each protocol with each learner, interleaved with FedAvg."""
     use_one_thread()
     rows = hs.data.IID(examples=size.of(80, 10))
+
     data = hs.data.load("sklearn:digits").partition(rows, parties=size.of(PARTIES, 2), seed=0, test=0.0)
     for name, (protocol, steps) in PROTOCOLS.items():
         for kind, learner in LEARNERS.items():

@@ -15,13 +15,18 @@ from bench.clock import BlockTimer
 from bench.figure import Figure, Figures, Size, Unavailable
 from bench.work import digits, logistic, plan, run_simulation, use_one_thread
 
-LARGE, SMALL, COHORT = 1_000_000, 10_000, 1_000
+LARGE = 1_000_000
+SMALL = 10_000
+COHORT = 1_000
 
 
 def measure(size: Size) -> Figures:
     """Measure the time of a round, then the memory."""
     use_one_thread()
-    large, small, cohort = size.of(LARGE, 2000), size.of(SMALL, 200), size.of(COHORT, 20)
+    large = size.of(LARGE, 2000)
+    small = size.of(SMALL, 200)
+
+    cohort = size.of(COHORT, 20)
     seconds: dict[int, list[float]] = {large: [], small: []}
     data = {parties: digits(parties) for parties in seconds}
     for _ in range(size.of(4, 1)):
@@ -29,6 +34,7 @@ def measure(size: Size) -> Figures:
             timer = BlockTimer(size.of(5, 1), size.of(5, 1))
             run_simulation(plan(logistic, size.of(5 + 5 * 4, 3), cohort), data[parties], timer)
             times += timer.seconds
+
     baseline = f"{small:,} clients"
     return [
         Figure(
@@ -50,6 +56,7 @@ def _peak_in_subprocess(parties: int, cohort: int) -> float:
     process = subprocess.run(command, cwd=root, capture_output=True, text=True, check=False)
     if process.returncode:
         raise Unavailable(f"the run of {parties:,} parties failed: {process.stderr.strip().splitlines()[-1:]}")
+
     return float(process.stdout)
 
 
@@ -61,6 +68,7 @@ def _peak_in_process(parties: int, cohort: int) -> float:
     if status.exists():  # getrusage returns at least the peak of the parent process there
         peak_line = next(line for line in status.read_text(encoding="ascii").splitlines() if line.startswith("VmHWM:"))
         return float(peak_line.split()[1]) / 2**20
+
     import resource  # not on Windows
 
     peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss

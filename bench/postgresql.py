@@ -28,17 +28,19 @@ class Cluster:
 
     def __init__(self, folder: Path, primary: Cluster | None = None) -> None:
         self.folder = folder
+
         # The server refuses to run as root.
         self._user: Mapping[str, Any] = {}
         if os.getuid() == 0:
             self._user = {"user": _NOBODY, "group": _NOBODY, "extra_groups": ()}
             os.chown(folder, _NOBODY, _NOBODY)
-        program, options = "initdb", ["--auth=trust", "--encoding=UTF8", "--locale=C"]
+
+        program = "initdb"
+        options = ["--auth=trust", "--encoding=UTF8", "--locale=C"]
         if primary is not None:
-            program, options = (
-                "pg_basebackup",
-                [f"--host={primary.folder}", "--write-recovery-conf", "--checkpoint=fast"],
-            )
+            program = "pg_basebackup"
+            options = [f"--host={primary.folder}", "--write-recovery-conf", "--checkpoint=fast"]
+
         initdb = subprocess.run(
             [_program(program), "--pgdata", str(folder / "data"), "--no-sync", "--username=hansa", *options],
             check=False,
@@ -48,6 +50,7 @@ class Cluster:
         )
         if initdb.returncode:
             raise Unavailable(f"PostgreSQL's {program} failed: {initdb.stderr.decode(errors='replace').strip()}")
+
         self._names = itertools.count()
         self.start()
 
@@ -58,8 +61,13 @@ class Cluster:
         settings = ["-c", "listen_addresses=", "-c", "max_connections=200", "-k", str(self.folder)]
         with (self.folder / "log").open("ab") as log:
             self._process = subprocess.Popen(
-                [_program("postgres"), "-D", str(self.folder / "data"), *settings], stdout=log, stderr=log, cwd="/", **self._user
-            )  # fmt: skip
+                [_program("postgres"), "-D", str(self.folder / "data"), *settings],
+                stdout=log,
+                stderr=log,
+                cwd="/",
+                **self._user,
+            )
+
         until = time.monotonic() + _TIMEOUT
         while True:
             try:
@@ -86,6 +94,7 @@ class Cluster:
         name = f"d{next(self._names)}"
         with psycopg.connect(self.url("postgres"), autocommit=True) as connection:
             connection.execute(f"CREATE DATABASE {name}")
+
         return self.url(name)
 
 

@@ -41,16 +41,19 @@ def measure(size: Size) -> Figures:
 
 async def _measure_service(rows: int, requests: int) -> Figures:
     with tempfile.TemporaryDirectory(prefix="hansa-bench-", ignore_cleanup_errors=True) as home:
-        folder, sources = Path(home), []
+        folder = Path(home)
+        sources = []
         x = np.random.default_rng(0).normal(size=(rows, 20))
         for index, features in enumerate((x[:, :10], x[:, 10:])):
-            header, path = ",".join(f"c{column}" for column in range(10)), folder / f"table-{index}.csv"
+            header = ",".join(f"c{column}" for column in range(10))
+            path = folder / f"table-{index}.csv"
             lines = [
                 f"{row},{int(x[row].sum() > 0)},{','.join(map('{:.4f}'.format, values))}"
                 for row, values in enumerate(features)
             ]
             path.write_text("\n".join([f"customer,y,{header}", *lines]))
             sources.append(f"csv:{path}?ids=customer&" + ("drop=y" if index else "target=y"))
+
         async with federation(folder) as deployed:
             await deployed.start_nodes(2, sources)
             run = await _start_service(deployed, requests)
@@ -74,6 +77,7 @@ async def _start_service(deployed: Federation, requests: int) -> str:
             (view,) = (await operator.ask(api.ListRuns(begins=run), api.RunList)).runs
             if view.status != "completed":
                 raise Unavailable(f"the run {view.status}: {view.cause}")
+
     raise Unavailable("the service ended by itself")
 
 
@@ -93,7 +97,10 @@ def _time_requests(home: Path, run: str, requests: int, echo: Callable[[], Any])
             call()
             if number >= 5:
                 seconds[name].append(time.perf_counter() - start)
-    bare, name = median(seconds["echo"]) * 1e3, "deployment/prediction"
+
+    bare = median(seconds["echo"]) * 1e3
+    name = "deployment/prediction"
+
     return [
         Figure(name, median(seconds["one"]) * 1e3, "ms", "bare gRPC round trip", bare),
         Figure(f"{name}/hundred", median(seconds["hundred"]) * 1e3, "ms", "bare gRPC round trip", bare),

@@ -12,7 +12,8 @@ from time import monotonic
 @contextlib.contextmanager
 def report_progress(title: str, interval: float = 10.0) -> Iterator[None]:
     """Print ``title`` at the start, every ``interval`` seconds, and with the total time at the end."""
-    start, stop = monotonic(), threading.Event()
+    start = monotonic()
+    stop = threading.Event()
 
     def say(state: str) -> None:
         print(f"{title}: {state}", file=sys.stderr, flush=True)
@@ -24,6 +25,7 @@ def report_progress(title: str, interval: float = 10.0) -> Iterator[None]:
     say("started")
     thread = threading.Thread(target=tick, daemon=True)
     thread.start()
+
     try:
         yield
     finally:

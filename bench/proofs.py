@@ -40,9 +40,11 @@ def measure_proofs(size: Size) -> Figures:
 
 
 def _measure_commitment(name: str, length: int) -> Figures:
-    values, vectors = _values(length), _sum(length, 3)
+    values = _values(length)
+    vectors = _sum(length, 3)
     local_commitment = vectors.commit(_ME, values, _keys(vectors, _ME))
     blinds = {party: vectors.blind(party, _keys(vectors, party)) for party in vectors.parties}
+
     # The same vector under each party's blinding factor.
     points = {
         party: combine_commitments([local_commitment, commitment((), (), blind - blinds[_ME])], [1, 1])
@@ -51,6 +53,7 @@ def _measure_commitment(name: str, length: int) -> Figures:
         for party, blind in blinds.items()
     }
     digests = {party: vectors.digest(party, point) for party, point in points.items()}
+
     return _time_against_baseline(
         f"crypto/committed_sum{name}",
         length,
@@ -62,12 +65,15 @@ def _measure_commitment(name: str, length: int) -> Figures:
 
 
 def _measure_proof(name: str, length: int) -> Figures:
-    values, vectors = _values(length), _sum(length, 3)
+    values = _values(length)
+    vectors = _sum(length, 3)
     bound, keys, proofs = _bound(vectors, values), _keys(vectors, _ME), list[bytes]()
     if name.startswith("/each"):
         bound = replace(bound, largest=_MAX_ABS)
+
     assert bound._aux_bases  # cached per process, so outside the timing
     point = vectors.commit(_ME, values, keys)
+
     return _time_against_baseline(
         f"crypto/norm_proof{name}",
         length,
@@ -79,12 +85,17 @@ def _measure_proof(name: str, length: int) -> Figures:
 
 
 def _measure_batch(length: int) -> Figures:
-    values, vectors = _values(length), _sum(length, 10)
-    bound, points, proofs = _bound(vectors, values), dict[str, bytes](), dict[str, bytes]()
+    values = _values(length)
+    vectors = _sum(length, 10)
+
+    bound = _bound(vectors, values)
+    points = dict[str, bytes]()
+    proofs = dict[str, bytes]()
     for party in vectors.parties:
         keys = _keys(vectors, party)
         points[party] = vectors.commit(party, values, keys)
         proofs[party] = bound.prove(party, points[party], values, keys, bytes(32))
+
     return _time_against_baseline("crypto/norm_proof", length, {"/ten": lambda: bound.verify_all(points, proofs)})
 
 
@@ -106,8 +117,10 @@ def _values(length: int) -> np.ndarray[tuple[int], np.dtype[np.int64]]:
 
 def _time_against_baseline(name: str, length: int, sides: dict[str, Callable[[], object]]) -> Figures:
     """Time a single call of each function; each is slow enough not to need repeats."""
-    points, scalar = generators("reference", min(length, 1000)), bytes([7] * 32)
+    points = generators("reference", min(length, 1000))
+    scalar = bytes([7] * 32)
     baseline = _time_call(lambda: [point.multiply(scalar) for point in points]) * length / len(points)
+
     return [
         Figure(name + side, _time_call(call), "s", "d scalar multiplications", baseline) for side, call in sides.items()
     ]

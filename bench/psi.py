@@ -35,7 +35,8 @@ _KKRT: Final = PSI(deadline=3600.0)
 
 def measure_one_core(size: Size) -> Figures:
     """Time ECDH-PSI against its bare X25519 multiplications, and KKRT against ECDH-PSI."""
-    ecdh_count, kkrt_count = size.of(4000, 40), size.of(100_000, 400)
+    ecdh_count = size.of(4000, 40)
+    kkrt_count = size.of(100_000, 400)
     scalar = ristretto255.derive_scalar(bytes(32))
     hashes = np.random.default_rng(0).integers(0, 256, (ecdh_count, 64), np.uint8)
     points = ristretto255.to_montgomery(ristretto255.map_to_points(hashes))
@@ -52,7 +53,9 @@ def measure_one_core(size: Size) -> Figures:
         },
         size.of(5, 1),
     )
-    ecdh_rate, name = ecdh_count / seconds["psi"], "vertical/psi"
+    ecdh_rate = ecdh_count / seconds["psi"]
+    name = "vertical/psi"
+
     return [
         Figure(name, ecdh_rate, "ids/s", "scalar multiplications", ecdh_count / seconds["bare"]),
         Figure(f"{name}/transfer", kkrt_count / seconds["transfer"], "ids/s", "ECDH-PSI", ecdh_rate),
@@ -71,23 +74,27 @@ def run_psi(protocol: PSI, count: int) -> None:
 
 def measure_two_nodes(size: Size) -> Figures:
     """Measure KKRT's throughput and memory between two nodes."""
-    name, figures = "deployment/psi", []
+    name = "deployment/psi"
+    figures = []
     for count, label in ((size.of(100_000, 400), ""), (size.of(1_000_000, 800), "/million")):
         seconds, peaks = asyncio.run(_run_deployed(count))
         memory = sum(peaks.values())
         figures.append(Figure(f"{name}{label}", count / seconds, "ids/s", "target", 20_000.0))
         figures.append(Figure(f"{name}{label}/memory", memory / 1e6, "MB", "size of the IDs", 48 * count / 1e6))
+
     return figures
 
 
 async def _run_deployed(count: int) -> tuple[float, dict[str, int]]:
     """Return a run's duration and each worker's peak anonymous memory."""
     with tempfile.TemporaryDirectory(prefix="hansa-bench-", ignore_cleanup_errors=True) as home:
-        folder, sources = Path(home), []
+        folder = Path(home)
+        sources = []
         for index in range(2):
             path = folder / f"table-{index}.csv"
             _write_table(path, count, index * (count // 2))
             sources.append(f"csv:{path}?ids=customer&" + ("drop=y" if index else "target=y"))
+
         async with federation(folder) as deployed:
             await deployed.start_nodes(2, sources)
             return await _time_run(deployed)
@@ -105,7 +112,11 @@ def _write_table(path: Path, count: int, first: int) -> None:
 
 
 async def _time_run(deployed: Federation) -> tuple[float, dict[str, int]]:
-    start, end, text, peaks = 0.0, 0.0, hs.Plan(_KKRT).to_toml(), dict[str, PeakMemory]()
+    start = 0.0
+    end = 0.0
+
+    text = hs.Plan(_KKRT).to_toml()
+    peaks = dict[str, PeakMemory]()
     roles = {role: api.RolePlacement((f"node-{index}",)) for index, role in enumerate(("guest", "host"))}
     async with hub_client.calling(deployed.credentials) as operator:
         run = (await operator.ask(api.Submit(text, data=DATA, seconds=3600.0, roles=roles), api.Submitted)).run
@@ -119,9 +130,12 @@ async def _time_run(deployed: Federation) -> tuple[float, dict[str, int]]:
                 }
                 for peak in peaks.values():
                     peak.__enter__()
+
         (view,) = (await operator.ask(api.ListRuns(begins=run), api.RunList)).runs
+
     for peak in peaks.values():
         peak.__exit__()
+
     if not peaks or view.status != "completed":
         raise Unavailable(f"the run {view.status}: {view.cause}")
     return end - start, {role: peak.anonymous for role, peak in peaks.items()}
@@ -129,7 +143,8 @@ async def _time_run(deployed: Federation) -> tuple[float, dict[str, int]]:
 
 def _make_ids(count: int) -> tuple[Array, Array]:
     """Return two shuffled ID arrays that overlap by half."""
-    union, rng = np.array([_ID % number for number in range(count + count // 2)]), np.random.default_rng(0)
+    union = np.array([_ID % number for number in range(count + count // 2)])
+    rng = np.random.default_rng(0)
     return rng.permutation(union[:count]), rng.permutation(union[-count:])
 
 

@@ -66,7 +66,7 @@ def draw_chart(figures: Sequence[Figure], path: Path) -> None:
     with rc_context({"svg.fonttype": "none", "svg.hashsalt": "hansa", "font.size": 10}):
         canvas = plot.Figure(figsize=(8, 2.9), layout="constrained")
         axes = canvas.add_subplot()
-        bars = axes.barh([*BARS.values()], [value - 1 for value in values], left=1, height=0.62, color="#2a6fb0")
+        bars = axes.barh(list(BARS.values()), [value - 1 for value in values], left=1, height=0.62, color="#2a6fb0")
         axes.bar_label(bars, [f"{value:.1f}\N{MULTIPLICATION SIGN}" for value in values], padding=4)
         axes.set(xscale="log", xlim=(min(1, *values), 1.5 * max(values)), xlabel="Hansa's throughput / the peer's")
         ticks = [tick for tick in (1, 2, 5, 10, 20, 50) if tick < 1.5 * max(values)]
@@ -80,7 +80,8 @@ def draw_chart(figures: Sequence[Figure], path: Path) -> None:
 
 def main(results: Path) -> None:
     """Update the page, and the chart if all its figures were measured."""
-    figures, page = read_figures(results.read_text(encoding="utf-8")), DOCS / "benchmarks.md"
+    figures = read_figures(results.read_text(encoding="utf-8"))
+    page = DOCS / "benchmarks.md"
     page.write_text(replace_rows(page.read_text(encoding="utf-8"), figures), encoding="utf-8")
     if BARS.keys() <= {figure.name for figure in figures}:
         draw_chart(figures, DOCS / "speed.svg")

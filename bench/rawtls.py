@@ -38,6 +38,7 @@ def connect_raw_nodes(nodes: int, size: int) -> Iterator[Callable[[int], list[fl
     with tempfile.TemporaryDirectory() as name, contextlib.ExitStack() as stack:
         folder = Path(name)
         _write_identity(folder)
+
         server = _context(folder, ssl.PROTOCOL_TLS_SERVER)
         with socket.create_server(("127.0.0.1", 0), backlog=nodes) as listener:
             command = [*COMMAND, str(listener.getsockname()[1]), name, str(size)]
@@ -45,9 +46,11 @@ def connect_raw_nodes(nodes: int, size: int) -> Iterator[Callable[[int], list[fl
             for child in children:
                 stack.callback(child.kill)
             links = [stack.enter_context(server.wrap_socket(listener.accept()[0], server_side=True)) for _ in children]
+
         for link in links:
             link.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             _receive(link, 1)
+
         yield lambda rounds: [_time_round(links, size) for _ in range(rounds)]
 
 
@@ -60,8 +63,10 @@ def _time_round(links: list[ssl.SSLSocket], size: int) -> float:
     start = time.perf_counter()
     for thread in threads:
         thread.start()
+
     for thread in threads:
         thread.join()
+
     return time.perf_counter() - start
 
 

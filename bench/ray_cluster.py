@@ -31,8 +31,10 @@ def measure(size: Size) -> Figures:
         import ray  # noqa: F401 - its cluster is started below
     except ImportError:
         raise Unavailable("simulation/ray needs pip install '.[ray]'") from None
+
     if (os.cpu_count() or 1) < 2 and not size.quick:
         raise Unavailable("simulation/ray needs two cores")
+
     with start_cluster() as cluster:
         address = str(cluster.address)
         names = ("cnn",) if size.quick else ("cnn", "logistic", "mlp")
@@ -60,7 +62,10 @@ def start_cluster(**system_config: int) -> Iterator[Any]:
 
 
 def _measure_case(name: str, address: str, size: Size) -> Figure:
-    case, data, cohort = SHORT[name].sized(size), digits(size.of(1000, 20)), size.of(COHORT, 4)
+    case = SHORT[name].sized(size)
+    data = digits(size.of(1000, 20))
+    cohort = size.of(COHORT, 4)
+
     sides: dict[str, dict[str, Any]] = {"ray": {"on": f"ray:{address}"}, "processes": {"workers": 2}}
     rates: dict[str, list[float]] = {side: [] for side in sides}
     models = set()
@@ -72,19 +77,25 @@ def _measure_case(name: str, address: str, size: Size) -> Figure:
             rates[side] += [cohort / seconds for seconds in timer.seconds]
             assert run.params is not None
             models.add(run.params.flat.tobytes())
+
     if len(models) > 1:
         raise Disagreement(f"{name}: the model depends on where the workers run")
+
     figure_name = "simulation/ray" + ("" if name == "cnn" else f"/{name}")
     return Figure(figure_name, median(rates["ray"]), "updates/s", "two processes", median(rates["processes"]))
 
 
 def _measure_overhead(address: str, size: Size) -> Figure:
     """Time a client with a no-op learner; the excess over the baseline is the round trip to a worker."""
-    cohort, block, warm = size.of(COHORT, 4), size.of(50, 2), size.of(50, 1)
+    cohort = size.of(COHORT, 4)
+    block = size.of(50, 2)
+
+    warm = size.of(50, 1)
     protocol = hs.FedAvg(rounds=warm + block * size.of(5, 2), cohort=cohort, evaluation=NO_EVALUATION)
     microseconds = []
     for on in (f"ray:{address}", ""):
         timer = BlockTimer(block, warm, clock=perf_counter)
         run_simulation(hs.Plan(protocol, Idle()), digits(size.of(1000, 20)), timer, on=on)
         microseconds.append(timer.seconds_per_round * 1e6 / cohort)
+
     return Figure("simulation/ray/idle", microseconds[0], "µs/client", "without workers", microseconds[1])

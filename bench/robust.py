@@ -23,7 +23,9 @@ from hansa.core.protocol import Aggregation
 from hansa.core.tensor import Tensor
 from hansa.core.threads import limit_threads
 
-UPDATES, LENGTH, FAULTY = 50, 1_000_000, 10
+UPDATES = 50
+LENGTH = 1_000_000
+FAULTY = 10
 
 RULES: Final[Mapping[str, Aggregation[Any, Any]]] = {
     "aggregation/robust": hs.nnm(FAULTY) | hs.trimmed_mean(FAULTY),
@@ -56,7 +58,8 @@ SMALL: Final[Mapping[str, Aggregation[Any, Any]]] = {
 
 def measure(size: Size) -> Figures:
     """Time each rule, interleaved with the mean."""
-    length, repeats = size.of(LENGTH, 1000), size.of(5, 1)
+    length = size.of(LENGTH, 1000)
+    repeats = size.of(5, 1)
     updates = random_updates(100, length)
     with limit_threads(1):
         large, small = (
@@ -90,4 +93,5 @@ def measure_memory(updates: Sequence[Contribution], length: int) -> Figure:
     run_aggregator(hs.nnm(faulty) | hs.trimmed_mean(faulty), updates, length)
     peak = tracemalloc.get_traced_memory()[1]
     tracemalloc.stop()
+
     return Figure("aggregation/robust/memory", peak / 1e6, "MB", "size of the updates", 4 * length * len(updates) / 1e6)

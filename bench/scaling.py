@@ -83,7 +83,9 @@ def _statistics(shape: Shape) -> Job:
 
 
 def _split_columns(shape: Shape) -> dict[str, Any]:
-    (x, y), ids, half = _generate(shape.rows, shape.columns), np.arange(shape.rows), shape.columns // 2
+    x, y = _generate(shape.rows, shape.columns)
+    ids = np.arange(shape.rows)
+    half = shape.columns // 2
     return {"guest": hs.data.arrays(x[:, :half], y, ids=ids), "host": hs.data.arrays(x[:, half:], None, ids=ids)}
 
 
@@ -158,6 +160,7 @@ def _time(job: Job) -> float:
 def _trace(job: Job) -> float:
     gc.collect()
     tracemalloc.start()
+
     try:
         _simulate(job)
         return tracemalloc.get_traced_memory()[1] / 1e6

@@ -76,8 +76,10 @@ def measure(size: Size) -> Figures:
 
 
 def _measure_case(name: str, block: int, size: Size, **settings: Any) -> Figures:
-    cohort, warm = size.of(COHORT, 4), size.of(50, 1)
-    data, model = digits(size.of(1000, 20)), np.zeros(SIZE, np.float32)
+    cohort = size.of(COHORT, 4)
+    warm = size.of(50, 1)
+    data = digits(size.of(1000, 20))
+    model = np.zeros(SIZE, np.float32)
     seconds: list[float] = []
     object_counts: list[int] = []
 
@@ -85,11 +87,13 @@ def _measure_case(name: str, block: int, size: Size, **settings: Any) -> Figures
         nonlocal model
         object_counts.append(len(gc.get_objects()))
         start = process_time()
+
         for _ in range(block):
             total = np.zeros(SIZE, np.float32)
             for row in _ZEROS[:cohort]:
                 total += row * np.float32(EXAMPLES)
             model = model + total / np.float32(EXAMPLES * cohort)
+
         seconds.append((process_time() - start) / block)
 
     timer = BlockTimer(block, warm, loop)
@@ -98,6 +102,7 @@ def _measure_case(name: str, block: int, size: Size, **settings: Any) -> Figures
     run_simulation(hs.Plan(protocol=protocol, learner=Idle(), aggregation=hs.mean()), data, timer, **settings)
     micro = 1e6 / cohort
     reference = "bare sum loop"
+
     return [
         Figure(name, timer.seconds_per_round * micro, "µs/client", reference, median(seconds) * micro),
         Figure(

@@ -27,7 +27,9 @@ from hansa.crypto.secagg.pairwise_masks import (
     unmask,
 )
 
-PARTIES, DROPOUTS, LENGTH = 100, 5, 1_000_000
+PARTIES = 100
+DROPOUTS = 5
+LENGTH = 1_000_000
 
 
 def problem_size(size: Size) -> tuple[int, int, int]:
@@ -67,6 +69,7 @@ def measure(size: Size) -> Figures:
     revealed = RevealedShares(group, dealt, survivors)
     for name in survivors:
         revealed.add(name, reveal_shares(decrypt_shares(group, name, secrets[name].sealing, *boxes[name]), survivors))
+
     commitments = {name: box.commitment for name, box in dealt.items()}
 
     def add() -> Array:
@@ -86,10 +89,12 @@ def measure(size: Size) -> Figures:
     expected = np.sum([encoder.encode(values, secrets[name].coins) for name in survivors], axis=0, dtype=np.uint32)
     if not np.array_equal(collect(), expected):
         raise Disagreement("the unmasked sum differs from the plaintext sum")
+
     seconds = time_interleaved(
         {"party": lambda: contribute(names[0]), "streams": streams, "collector": collect, "add": add}, size.of(5, 1)
     )
     milli = 1e3
+
     return [
         Figure(
             "aggregation/secure_sum",

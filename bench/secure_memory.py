@@ -19,8 +19,11 @@ from bench.memory import children, read_memory, require_proc
 from hansa.deployment.transport import hub_client
 from hansa.deployment.wire import api
 
-NODES, PARAMETERS, FEW_PARAMETERS = 3, 125_000_000, 250
-_MB, _SAMPLE_SECONDS = 1e6, 0.01
+NODES = 3
+PARAMETERS = 125_000_000
+FEW_PARAMETERS = 250
+_MB = 1e6
+_SAMPLE_SECONDS = 0.01
 _PLAN = """
 name = "bench"
 seed = 1
@@ -43,7 +46,8 @@ def measure(size: Size, parameters: int = PARAMETERS) -> Figures:
         return [(peak - base) / _MB for base, peak in zip(small, large, strict=True)]
 
     hub, *nodes = asyncio.run(run())
-    name, model = "deployment/secure_memory", 4 * parameters / _MB
+    name = "deployment/secure_memory"
+    model = 4 * parameters / _MB
     return [Figure(name, hub, "MB", "model size", model), Figure(f"{name}/node", max(nodes), "MB", "model size", model)]
 
 
@@ -68,6 +72,7 @@ async def _sample_round(deployed: Federation, parameters: int) -> list[int]:
             pass
         sampling.cancel()
         (view,) = [view for view in (await operator.ask(api.ListRuns(), api.RunList)).runs if view.run == run]
+
     if view.status != "completed":
         raise Unavailable(f"the run {view.status}: {view.cause}")
     return peaks

@@ -28,6 +28,7 @@ def measure(size: Size) -> Figures:
     """Measure time and AUC at pipeline depths 1 and 3."""
     (baseline_seconds, baseline_auc), depth_1, depth_3 = (train(depth, size) for depth in (0, 1, 3))
     reference = "no pipelining"
+
     return [
         Figure("vertical/split_learning", depth_1[0], "s", reference, baseline_seconds),
         Figure("vertical/split_learning/three", depth_3[0], "s", reference, baseline_seconds),

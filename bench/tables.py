@@ -30,7 +30,10 @@ def measure(size: Size) -> Figures:
     require_proc()
     if importlib.util.find_spec("pandas") is None:
         raise Unavailable("pandas is not installed")
-    rows, name = size.of(1_000_000, 2000), "data/tables"
+
+    rows = size.of(1_000_000, 2000)
+    name = "data/tables"
+
     with tempfile.TemporaryDirectory(prefix="hansa-bench-") as folder:
         full, digits, short, wide = (Path(folder, f"{stem}.csv") for stem in ("full", "digits", "short", "wide"))
         _write_table(full, rows, 1)
@@ -39,9 +42,12 @@ def measure(size: Size) -> Figures:
         _write_table(wide, rows // 10, 10)
         pandas, hansa, frame = (_run(reader, full) for reader in ("pandas", "hansa", "frame"))
         pandas_digits, hansa_digits, base = (_run(reader, digits) for reader in ("pandas", "hansa", "base"))
-        shorter, wider = _run("hansa", short), _run("hansa", wide)
+        shorter = _run("hansa", short)
+        wider = _run("hansa", wide)
+
     if not np.allclose([hansa["sum"], hansa_digits["sum"], base["sum"], frame["sum"]], pandas["sum"], rtol=1e-5):
         raise Disagreement("Hansa and pandas read different values")
+
     baseline = "pandas.read_csv"
     return [
         Figure(name, hansa["seconds"], "s", baseline, pandas["seconds"]),
@@ -56,14 +62,19 @@ def measure(size: Size) -> Figures:
 
 def _write_table(path: Path, rows: int, repeats: int, real_format: str = "%.4f") -> None:
     """Write about ``30 * repeats`` columns. A block of 10,000 rows repeats, which no reader exploits."""
-    rng, count, columns = np.random.default_rng(0), min(rows, 10_000), {}
+    rng = np.random.default_rng(0)
+    count = min(rows, 10_000)
+    columns = {}
     for index in range(18 * repeats):
         absent = rng.random(count) < (0.05 if index % 18 >= 14 else 0)
         columns[f"real{index}"] = np.where(absent, "", np.char.mod(real_format, rng.normal(50, 20, count))).tolist()
+
     for index in range(8 * repeats):
         columns[f"count{index}"] = rng.integers(0, 10 ** (1 + index % 4), count).astype(str).tolist()
+
     for index in range(3 * repeats):
         columns[f"region{index}"] = rng.choice(["north", "south", "east", "west"], count).tolist()
+
     columns["y"] = rng.integers(0, 2, count).astype(str).tolist()
     block = "".join(",".join(row) + "\n" for row in zip(*columns.values(), strict=True))
     with path.open("w", encoding="utf-8") as file:
@@ -84,18 +95,21 @@ def _load(reader: str, path: str) -> dict[str, float]:
         sys.modules["pyarrow"] = None  # type: ignore[assignment]
     if reader in ("pandas", "frame"):
         import pandas as pd
+
     if reader == "pandas":
         load = partial(pd.read_csv, path)
     else:
         import hansa as hs
 
         load = partial(hs.data.load, pd.read_csv(path) if reader == "frame" else f"csv:{path}", **_OPTIONS)
+
     start = time.process_time()
     table = load()
     seconds = time.process_time() - start
     status = dict(line.split(":", 1) for line in Path("/proc/self/status").read_text(encoding="ascii").splitlines())
     first = table["real0"].to_numpy() if reader == "pandas" else table.x[:, 0]
     peak = int(status["VmHWM"].split()[0]) * 1024 / 1e6
+
     return {"seconds": seconds, "peak": peak, "sum": float(first.sum(dtype=np.float64))}
 
 

@@ -18,7 +18,9 @@ from bench.work import CASES, COHORT, digits, plan, run_simulation, use_one_thre
 def measure(name: str, size: Size) -> Figures:
     """Measure one model."""
     use_one_thread()
-    case, data, cohort = CASES[name].sized(size), digits(size.of(1000, 20)), size.of(COHORT, 4)
+    case = CASES[name].sized(size)
+    data = digits(size.of(1000, 20))
+    cohort = size.of(COHORT, 4)
     check_agreement(case.model, data, cohort)
     loop = TightLoop(case.model, data)
     loop.round(count=cohort)
@@ -32,6 +34,7 @@ def measure(name: str, size: Size) -> Figures:
 
     timer = BlockTimer(case.block, case.warm, reference)
     run_simulation(plan(case.model, case.rounds, cohort), data, timer)
+
     return [
         Figure(
             f"simulation/{name}",

@@ -29,13 +29,15 @@ def measure(size: Size) -> Iterator[Figure]:
 
 
 async def _measure(size: Size) -> AsyncGenerator[Figure, None]:
-    nodes, (port, tunnel_port) = size.of(NODES, 2), free_ports(2)
+    nodes = size.of(NODES, 2)
+    port, tunnel_port = free_ports(2)
     async with contextlib.AsyncExitStack() as stack:
         folder = Path(
             stack.enter_context(tempfile.TemporaryDirectory(prefix="hansa-bench-", ignore_cleanup_errors=True))
         )
         for name in ("tunnelled", "direct"):
             (folder / name).mkdir()
+
         stack.enter_context(nginx(folder / "tunnelled", port, tunnel_port))
         tunnelled = await stack.enter_async_context(federation(folder / "tunnelled", tunnel=tunnel_port))
         direct = await stack.enter_async_context(federation(folder / "direct"))
@@ -45,6 +47,7 @@ async def _measure(size: Size) -> AsyncGenerator[Figure, None]:
         )
         small = await _time_small_rounds(tunnelled, direct, nodes, size)
         yield Figure("deployment/tunnel", small[0] * 1e3, "ms", "direct", small[1] * 1e3)
+
         # The first round creates the spool files.
         large = [
             median((await deployed.time_rounds(size.of(LARGE, 25_000), size.of(4, 2), 2, parties=2))[1:])
@@ -55,7 +58,8 @@ async def _measure(size: Size) -> AsyncGenerator[Figure, None]:
 
 async def _time_small_rounds(tunnelled: Federation, direct: Federation, nodes: int, size: Size) -> list[float]:
     """Return the median seconds of a tunnelled and of a direct round."""
-    rounds, seconds = size.of(30, 3), (list[float](), list[float]())
+    rounds = size.of(30, 3)
+    seconds = (list[float](), list[float]())
     async with (
         tunnelled.start_paused_run(SMALL, nodes, rounds) as time_tunnelled,
         direct.start_paused_run(SMALL, nodes, rounds) as time_direct,
@@ -63,4 +67,5 @@ async def _time_small_rounds(tunnelled: Federation, direct: Federation, nodes: i
         for _ in range(size.of(3, 1)):
             seconds[0].extend(await time_tunnelled(rounds))
             seconds[1].extend(await time_direct(rounds))
+
     return [median(times) for times in seconds]

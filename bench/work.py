@@ -22,7 +22,11 @@ from hansa.data import FederatedData
 from hansa.learners.torch import Torch
 from hansa.learners.torch.engines.selection import EngineName
 
-CLIENTS, EXAMPLES, BATCH, RATE, COHORT = 1000, 18, 10, 0.05, 100
+CLIENTS = 1000
+EXAMPLES = 18
+BATCH = 10
+RATE = 0.05
+COHORT = 100
 NO_EVALUATION = hs.Evaluation(every=0, parties=0)
 
 

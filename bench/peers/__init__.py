@@ -86,16 +86,22 @@ def measure_pfl(size: Size) -> Iterator[Figure]:
 def measure_flower(size: Size) -> Figures:
     """Measure the logistic model in Flower's simulation."""
     python = ensure_environment(FLOWER)
-    case, data, cohort = SHORT["logistic"].sized(size), digits(size.of(1000, 20)), size.of(COHORT, 4)
+    case = SHORT["logistic"].sized(size)
+    data = digits(size.of(1000, 20))
+    cohort = size.of(COHORT, 4)
     use_one_thread()
-    seconds, theirs = list[float](), list[dict[str, Any]]()
+
+    seconds = list[float]()
+    theirs = list[dict[str, Any]]()
     with _write_digits(data, cohort) as path:
         for _ in range(size.of(2, 1)):
             theirs.append(run(FLOWER, python, [str(size.of(8, 3)), path]))
             timer = BlockTimer(case.block, case.warm, clock=FLOWER.clock)
             run_simulation(plan(case.model, case.rounds, cohort, case.engine), data, timer)
             seconds += timer.seconds
-    reference, peer_rate = f"flower {theirs[0]['version']}", median(result["rate"] for result in theirs)
+
+    reference = f"flower {theirs[0]['version']}"
+    peer_rate = median(result["rate"] for result in theirs)
     return [Figure("peers/flower", cohort / median(seconds), "updates/s", reference, peer_rate)]
 
 
@@ -104,7 +110,7 @@ def measure_flower_sum(size: Size) -> Iterator[Figure]:
     python = ensure_environment(FLOWER_SUM)
     parties, dropouts, length = secure_aggregation.problem_size(size)
     args = parties, dropouts, survivor_threshold(parties, parties, 0.2), length
-    theirs = run(FLOWER_SUM, python, [*map(str, args)])
+    theirs = run(FLOWER_SUM, python, list(map(str, args)))
     for figure, part in zip(secure_aggregation.measure(size), ("party", "collector"), strict=True):
         name = "peers/flower_sum" + ("" if part == "party" else f"/{part}")
         yield Figure(name, figure.value, figure.unit, f"flower {theirs['version']}", 1e3 * theirs[part])
@@ -123,11 +129,12 @@ def measure_tenseal(size: Size) -> Iterator[Figure]:
 def measure_heu(size: Size) -> Figures:
     """Compare a SecureBoost root node with SecretFlow's HEU, at equal schemes and key lengths."""
     args = size.of(10_000, 200), boosting.COLUMNS, boosting.BINS
-    theirs = run(HEU, ensure_environment(HEU), [*map(str, args)])
+    theirs = run(HEU, ensure_environment(HEU), list(map(str, args)))
     ours = {
         figure.name.removeprefix("vertical/secureboost/root/"): figure.value
         for figure in boosting.measure_root_nodes(size)
     }
+
     return [
         Figure(f"peers/heu/{scheme}", ours[scheme], "s", f"sf-heu {theirs['version']}", theirs[scheme])
         for scheme in ("okamoto-uchiyama", "paillier")
@@ -136,7 +143,9 @@ def measure_heu(size: Size) -> Figures:
 
 def measure_openmined(size: Size) -> Figures:
     """Compare two-party PSI on all cores with OpenMined's, which has one thread; the two run alternately."""
-    python, count, kkrt_count = ensure_environment(OPENMINED), size.of(10_000, 40), size.of(100_000, 400)
+    python = ensure_environment(OPENMINED)
+    count = size.of(10_000, 40)
+    kkrt_count = size.of(100_000, 400)
 
     def measure_rate(method: Literal["ecdh", "oblivious_transfer"], ids: int) -> float:
         start = perf_counter()
@@ -144,10 +153,12 @@ def measure_openmined(size: Size) -> Figures:
         return ids / (perf_counter() - start)
 
     measure_rate("ecdh", 40)  # imports
-    theirs, ecdh = list[dict[str, Any]](), list[float]()
+    theirs = list[dict[str, Any]]()
+    ecdh = list[float]()
     for _ in range(size.of(3, 1)):
         theirs.append(run(OPENMINED, python, [str(count)]))
         ecdh.append(measure_rate("ecdh", count))
+
     rates = {"": median(ecdh), "/transfer": measure_rate("oblivious_transfer", kkrt_count)}
     reference = f"openmined-psi {theirs[0]['version']}, {_describe_cores()}"
     peer_rate = median(result["rate"] for result in theirs)
@@ -161,12 +172,15 @@ def measure_xgboost(size: Size) -> Iterator[Figure]:
     The table is ``default_credit``, of which textbook Paillier gets only 1,000 rows. The wide host has 64 Gaussian
     features and 10,000 rows.
     """
-    python, table = ensure_environment(XGBOOST), vertical.read_features("default_credit", size.of(30_000, 300))
+    python = ensure_environment(XGBOOST)
+    table = vertical.read_features("default_credit", size.of(30_000, 300))
     few = GradientBoosting(size.of(4, 3), 0.3, 3, bins=32)
-    many, three = replace(few, rounds=size.of(10, 3)), replace(few, rounds=3)
+    many = replace(few, rounds=size.of(10, 3))
+    three = replace(few, rounds=3)
     guest, y = boosting.make_table(size.of(10_000, 300))
     host = np.random.default_rng(1).normal(size=(len(y), size.of(54, 10)))
     wide = guest[:, :10], np.concatenate([guest[:, 10:], host], axis=1), y
+
     cases: dict[str, tuple[Sequence[Array], GradientBoosting, dict[str, Any]]] = {
         "": (table, few, {"scheme": "okamoto-uchiyama"}),
         "/sampled": (table, replace(few, top_rate=0.1, other_rate=0.1), {"scheme": "okamoto-uchiyama"}),
@@ -179,12 +193,15 @@ def measure_xgboost(size: Size) -> Iterator[Figure]:
         with tempfile.TemporaryDirectory() as folder:
             path = Path(folder) / "table.npz"
             np.savez(path, x=np.concatenate([guest, host], axis=1), y=y)
-            theirs = run(XGBOOST, python, [*map(str, (path, XGBOOST_TREES, trees.depth, trees.bins, trees.rounds))])
+            theirs = run(XGBOOST, python, list(map(str, (path, XGBOOST_TREES, trees.depth, trees.bins, trees.rounds))))
+
         ours = boosting.time_secureboost(guest, host, y, trees, size, **settings)
         if not size.quick and abs(ours.log_loss / theirs["log_loss"] - 1) > 0.05:  # bins and leaf limits differ
             raise Disagreement(f"training loss {ours.log_loss:.3f}, but XGBoost has {theirs['log_loss']:.3f}")
+
         reference = f"xgboost {theirs['version']}, joined"
-        seconds, peer_seconds = ours.tree + ours.setup / XGBOOST_TREES, theirs["seconds"] / XGBOOST_TREES
+        seconds = ours.tree + ours.setup / XGBOOST_TREES
+        peer_seconds = theirs["seconds"] / XGBOOST_TREES
         yield Figure(f"peers/xgboost{name}", seconds, "s/tree", f"{reference}, {_describe_cores()}", peer_seconds)
         if not name:
             yield Figure("peers/xgboost/cpu", seconds * ours.cores, "s/tree", reference, peer_seconds)
@@ -198,14 +215,19 @@ def _describe_cores() -> str:
 def _compare_with_pfl(name: str, size: Size) -> Figure:
     """Alternate a block of Hansa's rounds with one of pfl's, whose first two warm up."""
     python = ensure_environment(PFL)
-    case, data, cohort = CASES[name].sized(size), digits(size.of(1000, 20)), size.of(COHORT, 4)
+    case = CASES[name].sized(size)
+    data = digits(size.of(1000, 20))
+    cohort = size.of(COHORT, 4)
     use_one_thread()
+
     theirs: list[dict[str, Any]] = []
     with _write_digits(data, cohort) as path, run_stepwise(PFL, python, [name, str(case.blocks + 2), path]) as step:
         step()
         timer = BlockTimer(case.block, case.warm, lambda: theirs.append(step()), PFL.clock)
         run_simulation(plan(case.model, case.rounds, cohort, case.engine), data, timer)
-    figure, peer_seconds = "peers/pfl" + ("" if name == "logistic" else f"/{name}"), [r["seconds"] for r in theirs[1:]]
+
+    figure = "peers/pfl" + ("" if name == "logistic" else f"/{name}")
+    peer_seconds = [r["seconds"] for r in theirs[1:]]
     reference = f"pfl {theirs[0]['version']}"
     return Figure(figure, cohort / timer.seconds_per_round, "updates/s", reference, cohort / median(peer_seconds))
 
@@ -214,7 +236,8 @@ def _compare_with_pfl(name: str, size: Size) -> Figure:
 def _write_digits(data: FederatedData, cohort: int) -> Iterator[str]:
     """Yield the path of a file with the examples and each party's rows."""
     with tempfile.TemporaryDirectory() as folder:
-        path, (x, y) = os.path.join(folder, "data.npz"), data.example.base
+        path = os.path.join(folder, "data.npz")
+        x, y = data.example.base
         rows = np.stack([np.asarray(data.shard(i).train.rows) for i in range(len(data))])
         np.savez(path, x=x, y=y, rows=rows, cohort=cohort)
         yield path
@@ -239,7 +262,8 @@ def run_stepwise(peer: Peer, python: Path, arguments: Sequence[str]) -> Iterator
     Raises:
         Unavailable: it fails or times out.
     """
-    command, prompts = [str(python), str(HERE / peer.script), *arguments], chain([b""], repeat(b"\n"))
+    command = [str(python), str(HERE / peer.script), *arguments]
+    prompts = chain([b""], repeat(b"\n"))
     with (
         tempfile.TemporaryFile("w+", errors="replace") as errors,
         make_peer_environment() as variables,
@@ -247,7 +271,8 @@ def run_stepwise(peer: Peer, python: Path, arguments: Sequence[str]) -> Iterator
             command, 0, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=errors, env=variables
         ) as child,
     ):
-        watchdog, start = threading.Timer(peer.timeout, child.kill), perf_counter()
+        watchdog = threading.Timer(peer.timeout, child.kill)
+        start = perf_counter()
 
         def fail(what: str) -> NoReturn:
             code = child.wait()
@@ -261,9 +286,11 @@ def run_stepwise(peer: Peer, python: Path, arguments: Sequence[str]) -> Iterator
             assert child.stdout is not None
             with suppress(BrokenPipeError):
                 child.stdin.write(next(prompts))
+
             for line in child.stdout:
                 if line.startswith(b'{"version"'):
                     return dict(json.loads(line))
+
             fail("printed no result")
 
         watchdog.start()
@@ -312,6 +339,7 @@ def ensure_environment(peer: Peer) -> Path:
     digest = sha256(repr(peer.requirements).encode()).hexdigest()
     if python.exists() and stamp.exists() and stamp.read_text(encoding="ascii") == digest:
         return python
+
     print(f"installing {peer.name} into {folder} (once; takes a few minutes)", file=sys.stderr, flush=True)
     reason = ""
     try:
@@ -325,6 +353,7 @@ def ensure_environment(peer: Peer) -> Path:
             reason = _last_error(process.stderr)
     except (OSError, subprocess.SubprocessError) as error:
         reason = str(error)
+
     raise Unavailable(f"{peer.name} cannot be installed: {reason}")
 
 

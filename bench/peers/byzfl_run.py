@@ -28,7 +28,9 @@ def main(path: str, parties: int, faulty: int, length: int, repeats: int) -> Non
     rows = np.random.default_rng(0).standard_normal((parties, length), dtype=np.float32)
     rows *= np.linspace(1, 2, parties, dtype=np.float32)[:, None]
     vectors = torch.from_numpy(rows)
-    mixed, trimmed = byzfl.NNM(f=faulty), byzfl.TrMean(f=faulty)
+    mixed = byzfl.NNM(f=faulty)
+    trimmed = byzfl.TrMean(f=faulty)
+
     rules = {
         "krum": byzfl.Krum(f=faulty),
         "median": byzfl.Median(),
@@ -36,7 +38,8 @@ def main(path: str, parties: int, faulty: int, length: int, repeats: int) -> Non
         "meamed": byzfl.Meamed(f=faulty),
         "nnm": lambda rows: trimmed(mixed(rows)),
     }
-    seconds, aggregates = {}, {}
+    seconds = {}
+    aggregates = {}
     for name, rule in rules.items():
         times = []
         for _ in range(repeats):
@@ -44,6 +47,7 @@ def main(path: str, parties: int, faulty: int, length: int, repeats: int) -> Non
             aggregates[name] = rule(vectors)
             times.append(process_time() - start)
         seconds[name] = min(times)
+
     arrays: Any = {name: np.asarray(aggregate) for name, aggregate in aggregates.items()}
     np.savez(path, **arrays)
     print(json.dumps({"version": version("byzfl"), "seconds": seconds}))

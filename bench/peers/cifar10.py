@@ -36,8 +36,13 @@ from hansa.learners.torch import Torch
 
 DATA: Final = Path(__file__).resolve().parents[2].parent / "shared" / "data" / "cifar10-jpeg" / "cifar10_jpeg.tar.xz"
 """An archive of ``train/CLASS/*.jpg`` and ``test/CLASS/*.jpg``; the variable ``HANSA_CIFAR10`` overrides it."""
-USERS, IMAGES, COHORT, ROUNDS, ACCURACY_ROUNDS = 1000, 50, 50, 4, 30
-MIN_COSINE, MAX_NORM_RATIO = 0.7, 1.25
+USERS = 1000
+IMAGES = 50
+COHORT = 50
+ROUNDS = 4
+ACCURACY_ROUNDS = 30
+MIN_COSINE = 0.7
+MAX_NORM_RATIO = 1.25
 _PFL: Final = replace(PFL, script="pfl_cifar10_run.py", timeout=1800.0)
 _FLOWER: Final = replace(FLOWER, script="flower_cifar10_run.py")
 
@@ -48,13 +53,15 @@ class _Training:
     def __init__(self, folder: str, rounds: int, size: Size) -> None:
         use_one_thread()
         x, y, self.test_x, self.test_y = read_cifar10()
-        users, cohort = size.of(USERS, 4), size.of(COHORT, 4)
+        users = size.of(USERS, 4)
+        cohort = size.of(COHORT, 4)
         images = hs.data.arrays(x, y, scale=1.0)
         self.data = images.partition(hs.data.IID(examples=IMAGES), parties=users, seed=0, test=0.0)
         learner = Torch(model=SimpleCNN, optimizer=hs.SGD(RATE), batch_size=BATCH, epochs=1)
         self.plan = hs.Plan(hs.FedAvg(rounds=rounds, cohort=cohort, evaluation=NO_EVALUATION), learner, hs.mean())
         self.start = learner.init(Key.root(0).child("server/init"), self.data.example).flat
-        data_path, self.peer_model = Path(folder) / "data.npz", Path(folder) / "model.npy"
+        data_path = Path(folder) / "data.npz"
+        self.peer_model = Path(folder) / "model.npy"
         rows = np.stack([np.asarray(self.data.shard(index).train.rows) for index in range(users)])
         np.savez(data_path, x=x[rows], y=y[rows], start=self.start, cohort=cohort)
         self.peer_arguments = [str(rounds), str(data_path), str(self.peer_model)]
@@ -75,25 +82,30 @@ class _Training:
 
 def measure_pfl(size: Size) -> Iterator[Figure]:
     """Compare with pfl-research, on one core each and in alternate rounds."""
-    python, theirs = ensure_environment(_PFL), list[dict[str, Any]]()
+    python = ensure_environment(_PFL)
+    theirs = list[dict[str, Any]]()
     with tempfile.TemporaryDirectory() as folder:
         training = _Training(folder, size.of(ROUNDS, 2), size)
         with run_stepwise(_PFL, python, training.peer_arguments) as step:
             timer = BlockTimer(1, 1, lambda: theirs.append(step()), _PFL.clock)
             weights = training.train(timer)
         training.check_against_peer(weights)
-    reference, seconds = f"pfl {theirs[0]['version']}", median(result["seconds"] for result in theirs[1:])
+
+    reference = f"pfl {theirs[0]['version']}"
+    seconds = median(result["seconds"] for result in theirs[1:])
     yield Figure("peers/cifar10/pfl", 1 / timer.seconds_per_round, "rounds/s", reference, 1 / seconds)
 
 
 def measure_flower(size: Size) -> Iterator[Figure]:
     """Compare with Flower's simulation, on all cores each."""
-    python, timer = ensure_environment(_FLOWER), BlockTimer(1, 1, clock=_FLOWER.clock)
+    python = ensure_environment(_FLOWER)
+    timer = BlockTimer(1, 1, clock=_FLOWER.clock)
     with tempfile.TemporaryDirectory() as folder:
         training = _Training(folder, size.of(ROUNDS, 2), size)
         weights = training.train(timer, os.cpu_count() or 1)
         theirs = run(_FLOWER, python, training.peer_arguments)
         training.check_against_peer(weights)
+
     reference = f"flower {theirs['version']}"
     yield Figure("peers/cifar10/flower", 1 / timer.seconds_per_round, "rounds/s", reference, 1 / theirs["seconds"])
 
@@ -105,7 +117,9 @@ def measure_accuracy(size: Size) -> Iterator[Figure]:
         training = _Training(folder, size.of(ACCURACY_ROUNDS, 2), size)
         theirs = thread.submit(run, _PFL, python, training.peer_arguments)
         weights = training.train(BlockTimer(1, 1))
-        reference, peer_weights = f"pfl {theirs.result()['version']}", np.load(training.peer_model)
+        reference = f"pfl {theirs.result()['version']}"
+        peer_weights = np.load(training.peer_model)
+
     x, y = (part[: size.of(len(part), 50)] for part in (training.test_x, training.test_y))
     ours, other = (_compute_accuracy(flat, x, y) for flat in (weights, peer_weights))
     yield Figure("peers/cifar10/accuracy", ours, "%", reference, other)
@@ -113,7 +127,8 @@ def measure_accuracy(size: Size) -> Iterator[Figure]:
 
 def _check_similar(ours: Array, theirs: Array) -> None:
     norms = [float(np.linalg.norm(update)) for update in (ours, theirs)]
-    cosine, ratio = float(ours @ theirs) / (norms[0] * norms[1]), max(norms) / min(norms)
+    cosine = float(ours @ theirs) / (norms[0] * norms[1])
+    ratio = max(norms) / min(norms)
     if not (cosine >= MIN_COSINE and ratio <= MAX_NORM_RATIO):
         raise Disagreement(f"the total updates have cosine similarity {cosine:.2f} and norm ratio {ratio:.2f}")
 
@@ -131,14 +146,17 @@ def read_cifar10() -> tuple[Array, Array, Array, Array]:
     Raises:
         Unavailable: the archive is missing.
     """
-    cache, archive = install_dir() / "cifar10.npz", Path(os.environ.get("HANSA_CIFAR10") or DATA)
+    cache = install_dir() / "cifar10.npz"
+    archive = Path(os.environ.get("HANSA_CIFAR10") or DATA)
     if not cache.exists():
         if not archive.exists():
             raise Unavailable(f"CIFAR-10 is not at {archive}; set HANSA_CIFAR10")
         x, y, test_x, test_y = _decode(archive)
         cache.parent.mkdir(parents=True, exist_ok=True)
-        np.savez(partial := cache.with_suffix(".partial.npz"), x=x, y=y, test_x=test_x, test_y=test_y)
+        partial = cache.with_suffix(".partial.npz")
+        np.savez(partial, x=x, y=y, test_x=test_x, test_y=test_y)
         partial.replace(cache)
+
     with np.load(cache) as arrays:
         return arrays["x"], arrays["y"], arrays["test_x"], arrays["test_y"]
 
@@ -151,6 +169,7 @@ def _decode(archive: Path) -> Iterator[Array]:
         for member in tar:
             if member.name.endswith(".jpg") and (file := tar.extractfile(member)) is not None:
                 images[tuple(member.name.split("/")[-3:])] = np.asarray(Image.open(file).convert("RGB"))
+
     for split in ("train", "test"):
         keys = sorted(key for key in images if key[0] == split)
         order = Key.root(0).permutation(len(keys))

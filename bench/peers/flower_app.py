@@ -29,9 +29,11 @@ FLOWER_APP = Peer(FLOWER.name, FLOWER.requirements, "flower_app_run.py", perf_co
 
 def measure(size: Size) -> Figures:
     """Measure both simulators, and check that they reach the same model."""
-    python, clients = ensure_environment(FLOWER_APP), size.of(100, 4)
+    python = ensure_environment(FLOWER_APP)
+    clients = size.of(100, 4)
     use_one_thread()
     data = digits(clients)
+
     shards = [data.shard(index).train for index in range(clients)]
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
@@ -40,6 +42,7 @@ def measure(size: Size) -> Figures:
             theirs = run(FLOWER_APP, python, [str(clients), str(folder / "model.npy")])
             seconds, model = simulate_app(python, clients, folder)
         error = float(np.abs(model - np.load(folder / "model.npy")).max())
+
     if not error <= TOLERANCE:
         raise Disagreement(f"a parameter differs by {error:.3g} from Flower's")
     return [Figure("peers/flower_app", 1 / seconds, "rounds/s", f"flower {theirs['version']}", 1 / theirs["seconds"])]
@@ -52,5 +55,6 @@ def simulate_app(python: Path, clients: int, folder: Path) -> tuple[float, Array
     with patch.object(sys, "path", [*sys.path, packages]), patch.dict(os.environ, PYTHONPATH=packages):
         plan = Flower.from_project(HERE / "digits_app", parties=clients, model_file=folder / "initial.safetensors")
         result = hs.simulate(plan, seed=0, trackers=[timer], workers=os.cpu_count() or 1).raise_if_failed()
+
     assert result.params is not None
     return timer.seconds_per_round, result.params.flat

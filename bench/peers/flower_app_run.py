@@ -33,8 +33,10 @@ def time_app(server: Any, client: Any, clients: int, model_path: str) -> dict[st
     aggregate = FedAvg.aggregate_train
 
     def record(strategy: Any, server_round: int, replies: Any) -> Any:
-        if failed := [reply.error.reason for reply in replies if reply.has_error()]:
+        failed = [reply.error.reason for reply in replies if reply.has_error()]
+        if failed:
             raise RuntimeError(f"error in a client: {failed[0]}")
+
         arrays, metrics = aggregate(strategy, server_round, replies)
         ends.append(time.perf_counter())
         models[:] = [arrays]
@@ -45,6 +47,7 @@ def time_app(server: Any, client: Any, clients: int, model_path: str) -> dict[st
     os.environ["PYTHONPATH"] = os.pathsep.join(map(str, (HERE, HERE / "digits_app")))  # for the actors
     run_simulation(server, client, clients, backend_config={"client_resources": {"num_cpus": 1, "num_gpus": 0.0}})
     np.save(model_path, np.concatenate([array.numpy().ravel() for array in models[0].values()]))
+
     return {"version": flwr.__version__, "seconds": statistics.median(np.diff(ends))}
 
 

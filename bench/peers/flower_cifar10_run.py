@@ -24,7 +24,8 @@ from flwr.serverapp import Grid, ServerApp
 from flwr.serverapp.strategy import FedAvg
 from torch.nn import functional as F
 
-client, setting = ClientApp(), import_module("simple_cnn")
+client = ClientApp()
+setting = import_module("simple_cnn")
 
 
 @cache
@@ -38,11 +39,15 @@ def _train_client(message: Message, context: Context) -> Message:
     x, y, module = _load_cached(os.environ["HANSA_BENCH_DATA"])
     module.load_state_dict(message.content["arrays"].to_torch_state_dict())
     user = int(context.node_config["partition-id"])
-    images, labels, optimizer = x[user].float(), y[user], torch.optim.SGD(module.parameters(), setting.RATE)
+
+    images = x[user].float()
+    labels = y[user]
+    optimizer = torch.optim.SGD(module.parameters(), setting.RATE)
     for rows in torch.randperm(len(labels)).split(setting.BATCH):
         optimizer.zero_grad()
         torch.autograd.backward(F.cross_entropy(module(images[rows]), labels[rows]))
         optimizer.step()
+
     metrics = MetricRecord({"num-examples": len(labels)})
     return Message(RecordDict({"arrays": ArrayRecord(module.state_dict()), "metrics": metrics}), reply_to=message)
 
@@ -52,8 +57,10 @@ client.train()(_train_client)
 
 def main(rounds: int, path: str, model_path: str) -> None:
     os.environ["HANSA_BENCH_DATA"] = path
-    archive, server = np.load(path), ServerApp()
-    users, start = len(archive["y"]), setting.load_model(torch.from_numpy(archive["start"]))
+    archive = np.load(path)
+    server = ServerApp()
+    users = len(archive["y"])
+    start = setting.load_model(torch.from_numpy(archive["start"]))
 
     def serve(grid: Grid, context: Context) -> None:
         cohort = int(archive["cohort"])  # a fraction alone would apply to the nodes that have registered so far

@@ -24,6 +24,7 @@ def main(path: str, parties: int, faulty: int, length: int, repeats: int) -> Non
     vectors = np.random.default_rng(0).standard_normal((parties, length), dtype=np.float32)
     vectors *= np.linspace(1, 2, parties, dtype=np.float32)[:, None]
     results = [([row], 1) for row in vectors]
+
     rules: dict[str, Any] = {
         "krum": lambda: aggregate.aggregate_krum(results, faulty, 0),
         "median": lambda: aggregate.aggregate_median(results),
@@ -38,6 +39,7 @@ def main(path: str, parties: int, faulty: int, length: int, repeats: int) -> Non
             aggregates[name] = rule()[0]
             times.append(process_time() - start)
         seconds[name] = min(times)
+
     np.savez(path, **aggregates)
     print(json.dumps({"version": flwr.__version__, "seconds": seconds}))
 

@@ -43,12 +43,14 @@ def _load_cached(path: str) -> tuple[Any, Any, Any, nn.Module]:
 def train(message: Message, context: Context) -> Message:
     x, y, rows, module = _load_cached(os.environ["HANSA_BENCH_DATA"])
     module.load_state_dict(message.content["arrays"].to_torch_state_dict())
+
     client_rows = torch.from_numpy(rows[int(context.node_config["partition-id"])].astype(np.int64))
     optimizer = torch.optim.SGD(module.parameters(), 0.05)
     for indices in torch.split(client_rows[torch.randperm(len(client_rows))], 10):
         optimizer.zero_grad()
         F.cross_entropy(module(x[indices]), y[indices]).backward()  # type: ignore[no-untyped-call]
         optimizer.step()
+
     content = RecordDict(
         {"arrays": ArrayRecord(module.state_dict()), "metrics": MetricRecord({"num-examples": len(client_rows)})}
     )
@@ -57,10 +59,12 @@ def train(message: Message, context: Context) -> Message:
 
 def main(rounds: int, path: str) -> None:
     os.environ["HANSA_BENCH_DATA"] = path
+
     # The actors import this file by its name.
     os.environ["PYTHONPATH"] = os.path.dirname(os.path.abspath(__file__))
     archive = np.load(path)
-    cohort, clients = int(archive["cohort"]), len(archive["rows"])
+    cohort = int(archive["cohort"])
+    clients = len(archive["rows"])
     ends: list[float] = []
     server = ServerApp()
 
@@ -79,6 +83,7 @@ def main(rounds: int, path: str) -> None:
     run_simulation(server, client, clients, backend_config={"client_resources": {"num_cpus": 1, "num_gpus": 0.0}})
     if len(ends) != rounds:
         raise SystemExit(f"only {len(ends)} of {rounds} rounds ended")
+
     # Round 1 starts Ray.
     steady = np.diff(ends)
     print(json.dumps({"version": flwr.__version__, "rate": cohort / statistics.median(steady)}))

@@ -37,20 +37,27 @@ MODULUS = 2**32
 
 def main(parties: int, dropouts: int, threshold: int, length: int) -> None:
     settings = {
-        Key.SAMPLE_NUMBER: parties, Key.SHARE_NUMBER: parties, Key.THRESHOLD: threshold, Key.CLIPPING_RANGE: 8.0,
-        Key.TARGET_RANGE: 2**22, Key.MOD_RANGE: MODULUS, Key.MAX_WEIGHT: 1000.0,
-    }  # fmt: skip
+        Key.SAMPLE_NUMBER: parties,
+        Key.SHARE_NUMBER: parties,
+        Key.THRESHOLD: threshold,
+        Key.CLIPPING_RANGE: 8.0,
+        Key.TARGET_RANGE: 2**22,
+        Key.MOD_RANGE: MODULUS,
+        Key.MAX_WEIGHT: 1000.0,
+    }
     states = [client.SecAggPlusState(nid=number) for number in range(parties)]
     for state in states:
         client._setup(state, settings)
-    local, others = states[0], states[1:]
+    local = states[0]
+    others = states[1:]
     vector = np.random.default_rng(0).uniform(-1, 1, length).astype(np.float32)
 
     start = process_time()
     client._share_keys(local, {str(state.nid): (state.pk1, state.pk2) for state in states})
     shared = process_time() - start
     # The client's own shares stand in for the others', which take as long to decrypt.
-    seed, key = local.rd_seed_share_dict[0], local.sk1_share_dict[0]
+    seed = local.rd_seed_share_dict[0]
+    key = local.sk1_share_dict[0]
     sealed = [
         encrypt(
             generate_shared_key(bytes_to_private_key(state.sk2), bytes_to_public_key(local.pk2)),
@@ -79,11 +86,13 @@ def unmask(total: Any, seeds: Any, keys: Any, neighbours: Any) -> Any:
     for shares in seeds:
         mask = pseudo_rand_gen(combine_shares(shares), MODULUS, get_parameters_shape(total))
         total = parameters_subtraction(total, mask)
+
     for shares in keys:
         secret = combine_shares(shares)
         for public in neighbours:
             common = generate_shared_key(bytes_to_private_key(secret), bytes_to_public_key(public))
             total = parameters_subtraction(total, pseudo_rand_gen(common, MODULUS, get_parameters_shape(total)))
+
     return parameters_mod(total, MODULUS)
 
 

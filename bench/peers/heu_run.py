@@ -23,13 +23,17 @@ SCHEMES = {"okamoto-uchiyama": phe.SchemaType.OU, "paillier": phe.SchemaType.ZPa
 
 def main(rows: int, columns: int, bins: int) -> None:
     rng = np.random.default_rng(1)
-    grad_hess, codes = rng.integers(0, 1 << 20, (rows, 2)), rng.integers(0, bins, (rows, columns)).astype(np.int8)
+    grad_hess = rng.integers(0, 1 << 20, (rows, 2))
+    codes = rng.integers(0, bins, (rows, columns)).astype(np.int8)
     sums = [[np.bincount(column, part, bins).tolist() for part in grad_hess.T] for column in codes.T]
     expected = [(int(grad) << SLOT_BITS) + int(hess) for both in sums for grad, hess in zip(*both, strict=True)]
-    packed, everything = (grad_hess[:, 0] << SLOT_BITS) + grad_hess[:, 1], np.ones((1, rows), np.int8)
+
+    packed = (grad_hess[:, 0] << SLOT_BITS) + grad_hess[:, 1]
+    everything = np.ones((1, rows), np.int8)
     seconds: dict[str, float] = {}
     for name, scheme in SCHEMES.items():
-        kit, times = hnp.setup(scheme, 2048), []
+        kit = hnp.setup(scheme, 2048)
+        times = []
         for _ in range(4):
             start = process_time()
             encrypted = kit.encryptor().encrypt(kit.array(packed))
@@ -37,7 +41,9 @@ def main(rows: int, columns: int, bins: int) -> None:
             decrypted = kit.decryptor().decrypt(added)
             times.append(process_time() - start)
             assert [int(str(decrypted[index, 0])) for index in range(len(expected))] == expected
+
         seconds[name] = median(times[1:])
+
     print(json.dumps({"version": version("sf-heu"), **seconds}))
 
 

@@ -17,9 +17,11 @@ from pfl.data.dataset import Dataset
 
 def main(rounds: int, path: str, model_path: str) -> None:
     torch.set_num_threads(1)
-    runner, setting = import_module("pfl_run"), import_module("simple_cnn")
+    runner = import_module("pfl_run")
+    setting = import_module("simple_cnn")
     archive = np.load(path)
-    x, y = torch.from_numpy(archive["x"]).float(), torch.from_numpy(archive["y"])
+    x = torch.from_numpy(archive["x"]).float()
+    y = torch.from_numpy(archive["y"])
     users = {i: Dataset((x[i], y[i]), user_id=str(i)) for i in range(len(x))}
     module = setting.load_model(torch.from_numpy(archive["start"]))
     runner.time_fedavg(module, users, rounds, int(archive["cohort"]), setting.RATE, setting.BATCH)

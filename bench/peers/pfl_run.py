@@ -65,7 +65,10 @@ class Clock(TrainingProcessCallback):  # type: ignore[misc]  # pfl ships no type
 def main(name: str, rounds: int, path: str) -> None:
     torch.set_num_threads(1)
     archive = np.load(path)
-    x, y, rows, cohort = archive["x"], archive["y"], archive["rows"], int(archive["cohort"])
+    x = archive["x"]
+    y = archive["y"]
+    rows = archive["rows"]
+    cohort = int(archive["cohort"])
     users = {
         i: Dataset((torch.from_numpy(x[indices]), torch.from_numpy(y[indices])), user_id=str(i))
         for i, indices in enumerate(rows)
@@ -99,13 +102,21 @@ def _models() -> dict[str, Any]:
     return {
         "logistic": lambda: nn.Linear(64, 10),
         "cnn": lambda: nn.Sequential(
-            nn.Unflatten(1, (1, 8, 8)), nn.Conv2d(1, 16, 3, padding=1), nn.ReLU(), nn.Conv2d(16, 32, 3, padding=1),
-            nn.ReLU(), nn.MaxPool2d(2), nn.Flatten(), nn.Linear(512, 180), nn.ReLU(), nn.Linear(180, 10),
+            nn.Unflatten(1, (1, 8, 8)),
+            nn.Conv2d(1, 16, 3, padding=1),
+            nn.ReLU(),
+            nn.Conv2d(16, 32, 3, padding=1),
+            nn.ReLU(),
+            nn.MaxPool2d(2),
+            nn.Flatten(),
+            nn.Linear(512, 180),
+            nn.ReLU(),
+            nn.Linear(180, 10),
         ),
         "mlp": lambda: nn.Sequential(
             nn.Linear(64, 1230), nn.ReLU(), nn.Linear(1230, 1230), nn.ReLU(), nn.Linear(1230, 10)
         ),
-    }  # fmt: skip
+    }
 
 
 if __name__ == "__main__":

@@ -23,7 +23,10 @@ from hansa.core.rng import Key
 from hansa.core.tensor import Array
 from hansa.core.threads import limit_threads
 
-PARTIES, FAULTY, LENGTH, REPEATS = 21, 4, 1_000_000, 3
+PARTIES = 21
+FAULTY = 4
+LENGTH = 1_000_000
+REPEATS = 3
 TOLERANCE: Final = 1e-5
 
 # Without ByzFL's other requirements, which bring a build of torch of several gigabytes; its aggregators need none of them.
@@ -74,18 +77,22 @@ def aggregate(stages: Sequence[Any], rows: Array) -> tuple[Array, float]:
     comparison = Comparison(
         [f"party-{number}" for number in range(len(rows))], last.faulty(len(rows)), Key.root(0), NOTHING
     )
-    times, delta = [], rows[0]
+    times = []
+    delta = rows[0]
     for _ in range(REPEATS):
         start = process_time()
-        combined, _ = last.judged(Vectors([*rows]), comparison, mixing)
+        combined, _ = last.judged(Vectors(list(rows)), comparison, mixing)
         times.append(process_time() - start)
         delta = combined.delta
+
     return delta, min(times)
 
 
 def _compare_rules(peer: Peer, rules: Mapping[str, Sequence[Any]], figure: str, size: Size) -> Iterator[Figure]:
-    python, length = ensure_environment(peer), size.of(LENGTH, 1000)
+    python = ensure_environment(peer)
+    length = size.of(LENGTH, 1000)
     rows = np.random.default_rng(0).standard_normal((PARTIES, length), dtype=np.float32)
+
     # Vary the norms; otherwise rounding would decide the nearest neighbours in so many dimensions.
     rows *= np.linspace(1, 2, PARTIES, dtype=np.float32)[:, None]
     with tempfile.TemporaryDirectory() as folder:
@@ -93,10 +100,12 @@ def _compare_rules(peer: Peer, rules: Mapping[str, Sequence[Any]], figure: str, 
         theirs = run(peer, python, [str(path), *map(str, (PARTIES, FAULTY, length, REPEATS))])
         with np.load(path) as file:
             aggregates = {name: file[name] for name in file.files}
+
     with limit_threads(1):
         for name, expected in aggregates.items():
             actual, seconds = aggregate(rules[name], rows)
-            if (max_error := float(np.abs(actual - expected).max())) > TOLERANCE:
+            max_error = float(np.abs(actual - expected).max())
+            if max_error > TOLERANCE:
                 raise Disagreement(f"{figure}: the aggregates by {name} differ by {max_error:.2g}")
             reference = f"{figure.partition('/')[2].partition('_')[0]} {theirs['version']}"
             yield Figure(f"{figure}/{name}", 1e3 * seconds, "ms", reference, 1e3 * theirs["seconds"][name])

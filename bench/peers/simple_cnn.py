@@ -9,7 +9,8 @@ import torch
 from torch import nn
 from torch.nn import functional as F
 
-BATCH, RATE = 10, 0.1
+BATCH = 10
+RATE = 0.1
 
 
 class SimpleCNN(nn.Module):
@@ -20,8 +21,10 @@ class SimpleCNN(nn.Module):
 
     def __init__(self) -> None:
         super().__init__()
-        self.conv1, self.conv2 = nn.Conv2d(3, 32, 3), nn.Conv2d(32, 64, 3)
-        self.hidden, self.head = nn.Linear(64 * 14 * 14, 128), nn.Linear(128, 10)
+        self.conv1 = nn.Conv2d(3, 32, 3)
+        self.conv2 = nn.Conv2d(32, 64, 3)
+        self.hidden = nn.Linear(64 * 14 * 14, 128)
+        self.head = nn.Linear(128, 10)
         for layer in (self.conv1, self.conv2, self.hidden, self.head):
             nn.init.xavier_uniform_(layer.weight)
 

@@ -18,7 +18,9 @@ import xgboost
 
 def main(table: str, trees: int, depth: int, bins: int, checked: int) -> None:
     with np.load(table) as archive:
-        x, y = archive["x"], archive["y"]
+        x = archive["x"]
+        y = archive["y"]
+
     params = {"max_depth": depth, "max_bin": bins, "eta": 0.3, "objective": "binary:logistic", "nthread": 1}
     seconds = []
     for _ in range(4):
@@ -26,6 +28,7 @@ def main(table: str, trees: int, depth: int, bins: int, checked: int) -> None:
         model = xgboost.train({**params, "tree_method": "hist"}, xgboost.DMatrix(x, y), trees)
         seconds.append(perf_counter() - start)
         assert len(model.get_dump()) == trees
+
     margins = (2 * y - 1) * model.predict(xgboost.DMatrix(x), output_margin=True, iteration_range=(0, checked))
     log_loss = float(np.logaddexp(0, -margins).mean())
     print(json.dumps({"version": xgboost.__version__, "seconds": median(seconds[1:]), "log_loss": log_loss}))

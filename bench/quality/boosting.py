@@ -33,7 +33,8 @@ FOREST: Final = (1, BoostedTrees(depth=8, learning_rate=1.0, forest=50, rows=0.6
 
 def read_tables(names: tuple[str, ...], archive: Path = ARCHIVE) -> tuple[Array, Array]:
     """Return the features and labels of the named tables, concatenated."""
-    x, y = list[Array](), list[Array]()
+    x = list[Array]()
+    y = list[Array]()
     with tarfile.open(archive) as packed:
         for name in names:
             member = next(entry for entry in packed.getnames() if entry.endswith(f"default_credit_homo_{name}.csv"))
@@ -43,6 +44,7 @@ def read_tables(names: tuple[str, ...], archive: Path = ARCHIVE) -> tuple[Array,
             values = np.array(rows, np.float64)
             x.append(values[:, header.index("x0") :].astype(np.float32))
             y.append(values[:, header.index("y")].astype(np.int64))
+
     return np.concatenate(x), np.concatenate(y)
 
 
@@ -54,11 +56,13 @@ def partition(x: Array, y: Array) -> FederatedData:
 def train_and_predict(banks: FederatedData, rounds: int, trees: Any, test: Array, **how: Any) -> Array:
     """Train federated trees, and return their predictions for ``test``."""
     no_evaluation = hs.Evaluation(every=0, parties=0)
+
     # Secure aggregation gives the same trees, bit for bit, and takes longer.
     run = hs.simulate(hs.Plan(hs.Boosting(rounds=rounds, shown=True, evaluation=no_evaluation, **how), trees), banks)
     params = run.raise_if_failed().params
     assert params is not None
     predictions: Array = trees.predict(params, test)
+
     return predictions
 
 
@@ -70,24 +74,30 @@ def measure(size: Size) -> Figures:
     """
     if not ARCHIVE.is_file():
         raise Unavailable(f"data set not found: {ARCHIVE}")
+
     try:
         xgboost: Any = importlib.import_module("xgboost")
     except ImportError as error:
         raise Unavailable("XGBoost is not installed") from error
-    max_rows, (test, truth) = size.of(24_000, 600), read_tables(("test",))
+
+    max_rows = size.of(24_000, 600)
+    test, truth = read_tables(("test",))
     x, y = (part[:max_rows] for part in read_tables(BANKS))
     subsampling = {"subsample": FOREST[1].rows, "colsample_bynode": FOREST[1].columns}
+
     baselines = {
         "": xgboost.XGBClassifier(n_estimators=BOOSTED[0], max_depth=4, learning_rate=0.2, tree_method="hist"),
         "/forest": xgboost.XGBRFClassifier(
             n_estimators=FOREST[1].forest, max_depth=8, tree_method="hist", **subsampling
         ),
     }
-    figures, banks = Figures(), partition(x, y)
+    figures = Figures()
+    banks = partition(x, y)
     for (name, model), (rounds, trees) in zip(baselines.items(), (BOOSTED, FOREST), strict=True):
         pooled = model.fit(x, y).predict_proba(test)[:, 1].astype(np.float64)
         auc = roc_auc(truth, train_and_predict(banks, rounds, trees, test))
         figures.append(Figure(f"quality/boosting{name}", auc, "AUC", "XGBoost, pooled data", roc_auc(truth, pooled)))
+
     rows = [banks.shard(index).train for index in range(len(BANKS))]
     local_aucs = [
         roc_auc(truth, baselines[""].fit(local.x, local.y).predict_proba(test)[:, 1].astype(np.float64))
@@ -99,4 +109,5 @@ def measure(size: Size) -> Figures:
         figures.append(
             Figure(f"quality/boosting/{mode}", auc, "AUC", "XGBoost at one bank", float(np.mean(local_aucs)))
         )
+
     return figures

@@ -42,7 +42,11 @@ CLIENTS_PER_PASS: Final = 10
 """Clients per forward pass; with more, every pass would allocate and zero fresh pages."""
 CHECKPOINT_EVERY: Final = 20
 """Iterations between checkpoints."""
-HONEST, BYZANTINE, ITERATIONS, BATCH, RATE = 20, 5, 600, 32, 0.01
+HONEST = 20
+BYZANTINE = 5
+ITERATIONS = 600
+BATCH = 32
+RATE = 0.01
 RULES: Final = ("krum", "median", "rfa", "cclip")
 ATTACKS: Final = ("bit_flip", "label_flip", "mimic", "ipm", "alie")
 
@@ -65,9 +69,11 @@ class Images:
     def __init__(self) -> None:
         if not DATA.is_file():
             raise Unavailable(f"data set not found: {DATA}")
+
         data = hs.data.load(f"npz:{DATA}", shape=(1, 28, 28))
         federation = data.partition(hs.data.IID(), parties=1, seed=0, test=0)
-        train, test = federation.shard(0).train, federation.central_test
+        train = federation.shard(0).train
+        test = federation.central_test
         self.test_x: Any
         self.x, self.test_x = (torch.from_numpy((part.x - 0.1307) / np.float32(0.3081)) for part in (train, test))
         self.y, self.test_y = (torch.from_numpy(np.ascontiguousarray(part.y)) for part in (train, test))
@@ -100,9 +106,11 @@ class Attackers:
             return -0.1 * honest.mean(0)
         if self.attack == "alie":
             return torch.cat([alie_update(block) for block in honest.split(BLOCK, 1)])
+
         if self.victim is None:  # chosen once: the extreme client along the first principal component
             centered = honest - honest.mean(0)
             self.victim = int(torch.linalg.eigh(centered @ centered.T)[1][:, -1].abs().argmax())
+
         return honest[self.victim]
 
 
@@ -130,28 +138,38 @@ class Training:
 
     def __init__(self, cell: Cell, images: Images) -> None:
         torch.manual_seed(cell.seed)
-        self.cell, self.images = cell, images
-        self.network, self.key = Network(cell.channels, BATCH), Key.root(cell.seed)
-        self.corrupt, self.iteration, self.memory = Attackers(cell.attack), 0, NOTHING
+        self.cell = cell
+        self.images = images
+        self.network = Network(cell.channels, BATCH)
+        self.key = Key.root(cell.seed)
+        self.corrupt = Attackers(cell.attack)
+        self.iteration = 0
+        self.memory = NOTHING
         self.sent: Any = torch.zeros(HONEST + BYZANTINE, sum(part.numel() for part in self.network.parameters()))
 
     def step(self) -> None:
         """Run one iteration."""
-        cell, sent, key = self.cell, self.sent, self.key.child("iteration", self.iteration)
+        cell = self.cell
+        sent = self.sent
+        key = self.key.child("iteration", self.iteration)
         add = add_gradients if compile_kernels(cell.channels) is None else add_gradients_batched
         rng = key.generator()
         chosen = np.stack([rng.choice(rows, BATCH, replace=False) for rows in self.images.rows])
-        x, y = self.images.x[chosen], self.images.y[chosen]
+        x = self.images.x[chosen]
+        y = self.images.y[chosen]
         for first in range(0, HONEST, CLIENTS_PER_PASS):
             group = slice(first, first + CLIENTS_PER_PASS)
             add(self.network, x[group], y[group], sent[group], cell.momentum)
+
         if self.corrupt.trains:
             labels = 9 - y[HONEST:] if cell.attack == "label_flip" else y[HONEST:]
             add(self.network, x[HONEST:], labels, sent[HONEST:], 0.0)
+
         poisoned = self.corrupt.poison(sent[:HONEST], sent[HONEST:])
         vectors = Vectors([*sent[:HONEST].numpy(), *poisoned.reshape(-1, sent.shape[1]).numpy()])
         if poisoned.ndim == 1:  # all Byzantine clients send this one vector
             vectors = vectors.mixed(np.eye(HONEST + 1)[np.minimum(range(HONEST + BYZANTINE), HONEST)])
+
         names = [f"party-{number}" for number in range(HONEST + BYZANTINE)]
         mixing: Any = [hs.bucketing(cell.bucket)] if cell.bucket else []
         combined, _ = make_rule(cell.rule, cell.momentum).judged(
@@ -173,12 +191,14 @@ class Training:
         }
         with file.with_suffix(".part").open("wb") as part:
             np.savez(part, **state)
+
         file.with_suffix(".part").replace(file)
 
     def load(self, file: Path) -> None:
         """Resume from a file."""
         with np.load(file) as state:
-            self.iteration, victim = int(state["iteration"]), int(state["victim"])
+            self.iteration = int(state["iteration"])
+            victim = int(state["victim"])
             self.corrupt.victim = None if victim < 0 else victim
             self.sent = torch.from_numpy(state["sent"])
             self.memory = {"last": Tensor(state["last"])} if "last" in state else NOTHING
@@ -198,12 +218,15 @@ def accuracy(images: Images, cell: Cell, iterations: int = ITERATIONS, folder: P
     file = folder and folder / f"{'-'.join(map(str, asdict(cell).values()))}.npz"
     if file and file.exists():
         training.load(file)
+
     if training.iteration > iterations:
         raise SystemExit(f"{file} is at iteration {training.iteration}; remove it to train for {iterations}")
+
     while training.iteration < iterations:
         training.step()
         if file and training.iteration % CHECKPOINT_EVERY == 0:
             training.save(file)
+
     return evaluate(training.network, images)
 
 
@@ -217,12 +240,15 @@ def evaluate(network: Network, images: Images) -> float:
 
 def measure(size: Size) -> Figures:
     """Compare the geometric median with momentum, with and without bucketing."""
-    images, iterations, channels = Images(), size.of(ITERATIONS, 2), size.of(32, 2)
+    images = Images()
+    iterations = size.of(ITERATIONS, 2)
+    channels = size.of(32, 2)
     accuracies = {
         (attack, bucket): accuracy(images, Cell("rfa", attack, 0.9, bucket, channels), iterations)
         for attack in ("ipm", "alie")
         for bucket in (0, 2)
     }
+
     return [
         Figure(
             f"quality/bucketing/{attack}", accuracies[attack, 2], "accuracy", "without bucketing", accuracies[attack, 0]
@@ -247,6 +273,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     args = parser.parse_args(arguments)
     images = Images()
     print("| rule | momentum | bucketing | attack | accuracy |\n|---|---|---|---|---|", flush=True)
+
     with limit_threads(1):
         for rule, momentum, bucket, attack in product(args.rules, args.momenta, args.buckets, args.attacks):
             cells = [Cell(rule, attack, momentum, bucket, args.channels, seed) for seed in args.seeds]

@@ -31,8 +31,10 @@ class Network(nn.Module):
 
     def __init__(self, channels: int, batch: int) -> None:
         nn.Module.__init__(self)
-        self.first, self.second = nn.Conv2d(1, channels, 3), nn.Conv2d(channels, 2 * channels, 3)
-        self.hidden, self.last = nn.Linear(288 * channels, 4 * channels), nn.Linear(4 * channels, 10)
+        self.first = nn.Conv2d(1, channels, 3)
+        self.second = nn.Conv2d(channels, 2 * channels, 3)
+        self.hidden = nn.Linear(288 * channels, 4 * channels)
+        self.last = nn.Linear(4 * channels, 10)
         self.channel_mask = functional.dropout(torch.ones(batch, 2 * channels), 0.25)
         self.unit_mask = functional.dropout(torch.ones(batch, 4 * channels), 0.5)
 
@@ -52,7 +54,7 @@ def add_gradients(network: Network, x: Any, y: Any, to: Any, factor: float) -> N
         to: the momentum buffers, shape (parties, parameters).
         factor: the momentum.
     """
-    weights = [*network.parameters()]
+    weights = list(network.parameters())
     for images, labels, row in zip(x, y, to, strict=True):
         grads = torch.autograd.grad(functional.cross_entropy(network(images), labels), weights)
         row.mul_(factor).add_(torch.cat([part.flatten() for part in grads]))
@@ -62,15 +64,19 @@ def add_gradients(network: Network, x: Any, y: Any, to: Any, factor: float) -> N
 def add_gradients_batched(network: Network, x: Any, y: Any, to: Any, factor: float) -> None:
     """Do the same as :func:`add_gradients`, with one forward pass for all parties and compiled convolutions."""
     parties, batch = y.shape
-    code, width = compile_kernels(len(network.first.weight)), len(network.second.weight)
+    code = compile_kernels(len(network.first.weight))
+    width = len(network.second.weight)
     assert code is not None
-    w1, b1, w2, b2, hidden, _, last, _ = weights = [*network.parameters()]
-    channel_mask, unit_mask = network.channel_mask.repeat(parties, 1), network.unit_mask.repeat(parties, 1)
-    inner, pooled = torch.empty(parties, batch, 26, 26, width // 2), torch.empty(parties, batch, 12, 12, width)
+    w1, b1, w2, b2, hidden, _, last, _ = weights = list(network.parameters())
+    channel_mask = network.channel_mask.repeat(parties, 1)
+    unit_mask = network.unit_mask.repeat(parties, 1)
+    inner = torch.empty(parties, batch, 26, 26, width // 2)
+    pooled = torch.empty(parties, batch, 12, 12, width)
     argmax = torch.empty(pooled.shape, dtype=torch.uint8)
     code.forward(parties * batch, *_pointers(x, w1, b1, w2, b2, channel_mask, inner, pooled, argmax))
     flat = pooled.flatten(0, 1).flatten(1)
     active = network.hidden(flat).relu() * unit_mask
+
     grad_output = (network.last(active).softmax(1) - functional.one_hot(y.flatten(), 10)) / batch
     grad_hidden = grad_output @ last * unit_mask * (active > 0)
     grad_pooled = (grad_hidden @ hidden).view(pooled.shape)
@@ -89,6 +95,7 @@ def add_gradients_batched(network: Network, x: Any, y: Any, to: Any, factor: flo
         )
         for buffer, part in zip(buffers, conv_grads, strict=False):
             buffer.mul_(factor).add_(part)
+
         for weight, bias, grad, inputs in ((*buffers[4:6], grad_hidden, flat), (*buffers[6:], grad_output, active)):
             weight.addmm_(grad[rows].T, inputs[rows], beta=factor)
             bias.mul_(factor).add_(grad[rows].sum(0))
@@ -105,6 +112,7 @@ def compile_kernels(channels: int) -> ctypes.CDLL | None:
     compiler = shutil.which("cc")
     if compiler is None or channels % 8:
         return None
+
     with TemporaryDirectory() as folder:
         path = f"{folder}/network.so"
         flags = ["-O3", "-march=native", "-shared", "-fPIC", f"-DFIRST={channels}"]

@@ -20,7 +20,9 @@ from hansa.attacks.poisoning import ALIE, MPAF, Attack, InnerProduct, LabelFlip,
 from hansa.core.protocol import Aggregation
 from hansa.data import FederatedData
 
-PARTIES, BYZANTINE, ROUNDS = 25, 5, 40
+PARTIES = 25
+BYZANTINE = 5
+ROUNDS = 40
 SEEDS: Final = range(5)
 
 ATTACKS: Final[Mapping[str, tuple[Attack, ...]]] = {
@@ -75,8 +77,10 @@ def accuracy(
 
 def measure(size: Size) -> Figures:
     """Compare the recommended pipeline with the mean, under each attack that the mean's run survives."""
-    data, rounds = digits(), size.of(ROUNDS, 1)
+    data = digits()
+    rounds = size.of(ROUNDS, 1)
     names = ["none", "sign_flip"] if size.quick else [name for name in ATTACKS if name != "mpaf"]
+
     return [
         Figure(
             f"quality/attacked/{name}",

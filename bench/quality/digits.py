@@ -27,7 +27,9 @@ from hansa.simulation.baselines import pool_examples
 
 Indices = npt.NDArray[np.int64]
 
-PARTIES, ROUNDS, BATCH = 20, 30, 10
+PARTIES = 20
+ROUNDS = 30
+BATCH = 10
 RATES: Final = (0.1, 0.3, 1.0, 3.0)
 SEEDS: Final = (0, 1, 2)
 
@@ -56,7 +58,8 @@ class Digits:
 def digits() -> Digits:
     """Split the digits: a quarter for testing, and a fifth of the rest for validation."""
     source = hs.data.load("sklearn:digits")
-    x, y = source.x, source.y
+    x = source.x
+    y = source.y
     order = Key.root(0).child("digits").permutation(len(y))
     train, test = np.split(order, [len(y) - len(y) // 4])
     fit, validation = np.split(train, [len(train) - len(train) // 5])
@@ -85,7 +88,8 @@ def train_federated(model: Callable[[], nn.Module], rate: float, data: Federated
 
 def train_centralized(model: Callable[[], nn.Module], rate: float, data: FederatedData, seed: int) -> float:
     """Return the test accuracy of centralized training for as many epochs, from the same initial model."""
-    trainer, rows = learner(model, rate), pool_examples(data)
+    trainer = learner(model, rate)
+    rows = pool_examples(data)
     key = Key.root(seed)
     with limit_threads(1):
         params = trainer.init(key.child("server/init"), Examples(*data.central_test.base))
@@ -117,4 +121,5 @@ def measure(size: Size) -> Figures:
         central_rate, reference = tune(train_centralized, model, data, seeds)
         baseline = f"centralized training (rates {rate:g} and {central_rate:g})"
         figures.append(Figure(f"quality/digits/{name}", accuracy, "accuracy", baseline, reference))
+
     return figures

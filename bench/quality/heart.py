@@ -54,7 +54,10 @@ HOSPITALS: Final = ("cleveland", "hungarian", "switzerland", "va")
 SEEDS: Final = (42, 43, 44, 45, 46)
 MISSING_COLUMNS: Final = (10, 11, 12)
 CATEGORICAL: Final = (2, 6)
-ROUNDS, STEPS, BATCH, EPOCHS = 15, 100, 4, 50
+ROUNDS = 15
+STEPS = 100
+BATCH = 4
+EPOCHS = 50
 
 
 @dataclass(frozen=True)
@@ -98,6 +101,7 @@ def read_tables(folder: Path = FOLDER) -> list[Table]:
         with (folder / f"processed.{name}.data").open(newline="") as file:
             rows = [[v for i, v in enumerate(row) if i not in MISSING_COLUMNS] for row in csv.reader(file) if row]
         tables.append(np.array([[float(v) for v in row] for row in rows if "?" not in row]))
+
     return tables
 
 
@@ -112,6 +116,7 @@ def encode(tables: Sequence[Table]) -> list[tuple[Table, Floats]]:
     ]
     for column in CATEGORICAL:
         columns += [(column, float(value)) for value in np.unique(everything[:, column])[1:]]
+
     return [
         (
             np.stack([t[:, c] if value is None else (t[:, c] == value).astype(float) for c, value in columns], axis=1),
@@ -134,7 +139,9 @@ def load_hospitals(folder: Path = FOLDER, *, holdout: float = 0.0) -> Hospitals:
         if holdout:
             train, test = _split(train, y, holdout)
         parts.append((x[train], y[train], x[test], y[test]))
-    all_x, all_y = np.concatenate([part[0] for part in parts]), np.concatenate([part[1] for part in parts])
+
+    all_x = np.concatenate([part[0] for part in parts])
+    all_y = np.concatenate([part[1] for part in parts])
     mean, deviation = _moments(all_x)
     tests = np.concatenate([part[2] for part in parts]), np.concatenate([part[3] for part in parts])
     shards = [_standardize_locally(*part) for part in parts]
@@ -144,6 +151,7 @@ def load_hospitals(folder: Path = FOLDER, *, holdout: float = 0.0) -> Hospitals:
         sizes=[len(shard.train) for shard in shards],
         central_test=(((tests[0] - mean) / deviation).astype(np.float32), tests[1]),
     )
+
     return Hospitals(parties, Examples(((all_x - mean) / deviation).astype(np.float32), all_y))
 
 
@@ -227,6 +235,7 @@ def _train_locally(data: Hospitals, learner: Torch, rows: Examples, seed: int) -
         params = learner.init(key.child("server/init"), rows)
         params = params + learner.fit(params, rows, LocalWork(), key.child("fit")).delta.array
         pooled, *per_hospital = (metrics["accuracy"] for metrics in learner.evaluate_many(params, tests))
+
     return Accuracy(pooled, tuple(per_hospital))
 
 
@@ -237,6 +246,7 @@ def rows() -> Mapping[str, Row]:
     adaptive: dict[str, Any] = {**shape, "tau": 1e-8, "beta_1": 0.9}
     fedavg = Accuracy(0.7480, (0.7308, 0.7191, 0.6500, 0.6400))
     adagrad = Accuracy(0.7787, (0.7596, 0.7528, 0.7375, 0.6756))
+
     return {
         "pooled": Row(centralized_trainer(None), Accuracy(0.7953, (0.7827, 0.7640, 0.7500, 0.6444))),
         "fedavg": Row(federated_trainer(hs.FedAvg(**shape), 1e-3), fedavg),
@@ -281,7 +291,8 @@ def train_with_dp(data: Hospitals, epsilon: float, seeds: Sequence[int] = SEEDS)
 
     Every step is full-batch. ``docs/results.md`` explains how the learning rate and steps were chosen.
     """
-    steps, protocol = 4, hs.FedAvg(rounds=ROUNDS, cohort=len(HOSPITALS), evaluation=hs.Evaluation(every=ROUNDS))
+    steps = 4
+    protocol = hs.FedAvg(rounds=ROUNDS, cohort=len(HOSPITALS), evaluation=hs.Evaluation(every=ROUNDS))
     noise = noise_multiplier(
         epsilon, lambda multiplier: NoisySteps(multiplier, 1.0, steps), protocol.terms(), len(HOSPITALS), delta=1e-3
     )
@@ -292,6 +303,7 @@ def train_with_dp(data: Hospitals, epsilon: float, seeds: Sequence[int] = SEEDS)
         )
         last = hs.simulate(hs.Plan(protocol, trainer), data.parties, seed=seed).raise_if_failed().history[-1]
         accuracies += [last.parties[name]["accuracy"] for name in HOSPITALS]
+
     return float(np.mean(accuracies))
 
 
@@ -320,26 +332,32 @@ def measure(size: Size) -> Figures:
     """
     if not FOLDER.is_dir():
         raise Unavailable(f"data set not found: {FOLDER}")
+
     seeds = SEEDS[: size.of(len(SEEDS), 1)]
-    data, held_out = load_hospitals(), load_hospitals(holdout=0.25)
+    data = load_hospitals()
+    held_out = load_hospitals(holdout=0.25)
     central = Accuracy(0.7953, (0.7827, 0.7640, 0.7500, 0.6444))
     figures: Figures = []
-    for name, row in [*rows().items()][:: size.of(1, 6)]:
+    for name, row in list(rows().items())[:: size.of(1, 6)]:
         baseline = "FLamby" if row.published else "FLamby's pooled model"
         figures += _figures(name, baseline, mean_over_seeds(row.train, data, seeds), row.published or central)
+
     for name, protocol in ({} if size.quick else tunable()).items():
         rate = best_rate(protocol, held_out, seeds)
         result = mean_over_seeds(federated_trainer(protocol, rate), data, seeds)
         figures += _figures(f"{name}-tuned-{rate:g}", "FLamby's pooled model", result, central)
+
     for epsilon, published in ({} if size.quick else PRIVATE).items():
         value = train_with_dp(data, epsilon, seeds)
         figures.append(Figure(f"quality/heart/private-{epsilon:g}", value, "accuracy", "FLamby", published))
+
     return figures
 
 
 def _figures(name: str, baseline: str, result: Accuracy, published: Accuracy) -> Figures:
     named = {"": (result.pooled, published.pooled)}
     named |= {f"/{h}": pair for h, *pair in zip(HOSPITALS, result.hospitals, published.hospitals, strict=False)}  # type: ignore[misc]
+
     return [
         Figure(f"quality/heart/{name}{suffix}", value, "accuracy", baseline, reference)
         for suffix, (value, reference) in named.items()

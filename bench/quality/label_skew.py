@@ -17,7 +17,8 @@ import numpy as np
 import hansa as hs
 from bench.figure import Figure, Figures, Size
 
-ROUNDS, SEEDS = 100, 5
+ROUNDS = 100
+SEEDS = 5
 METHODS: Final[Mapping[str, tuple[Any, Mapping[str, float]]]] = {
     "fedavg": (hs.FedAvg, {}),
     "fedprox": (hs.FedProx, {"mu": 0.1}),
@@ -47,14 +48,17 @@ def accuracies(method: str, seed: int = 0, rounds: int = ROUNDS) -> tuple[float,
     run = hs.simulate(plan, data, workers=1).raise_if_failed()
     curves = ([value for _, value in run.curve(name)] for name in ("test_accuracy", "party_accuracy_worst_decile"))
     overall, worst = (float(np.mean(values[-5:])) for values in curves)
+
     return overall, worst
 
 
 def measure(size: Size) -> Figures:
     """Compare the test accuracy of three methods with FedAvg's."""
-    rounds, seeds = size.of(ROUNDS, 5), range(size.of(SEEDS, 1))
+    rounds = size.of(ROUNDS, 5)
+    seeds = range(size.of(SEEDS, 1))
     names = ("fedavg", "fedavgm", "adabest", "scaffold")
     fedavg, *others = (float(np.mean([accuracies(name, seed, rounds)[0] for seed in seeds])) for name in names)
+
     return [
         Figure(f"quality/drift/{name}", accuracy, "accuracy", "FedAvg", fedavg)
         for name, accuracy in zip(names[1:], others, strict=True)

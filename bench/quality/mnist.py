@@ -31,7 +31,9 @@ from hansa.data.federated import FederatedData
 Split = Literal["iid", "shards"]
 
 DATA: Final = Path(__file__).resolve().parents[2].parent / "shared" / "data" / "mnist" / "mnist.npz"
-PARTIES, COHORT, BATCH = 100, 10, 10
+PARTIES = 100
+COHORT = 10
+BATCH = 10
 
 
 def two_nn() -> nn.Sequential:
@@ -47,10 +49,17 @@ def cnn() -> nn.Sequential:
     It has 1,663,370 parameters.
     """
     return nn.Sequential(
-        nn.Conv2d(1, 32, 5, padding=2), nn.ReLU(), nn.MaxPool2d(2),
-        nn.Conv2d(32, 64, 5, padding=2), nn.ReLU(), nn.MaxPool2d(2),
-        nn.Flatten(), nn.Linear(64 * 7 * 7, 512), nn.ReLU(), nn.Linear(512, 10),
-    )  # fmt: skip
+        nn.Conv2d(1, 32, 5, padding=2),
+        nn.ReLU(),
+        nn.MaxPool2d(2),
+        nn.Conv2d(32, 64, 5, padding=2),
+        nn.ReLU(),
+        nn.MaxPool2d(2),
+        nn.Flatten(),
+        nn.Linear(64 * 7 * 7, 512),
+        nn.ReLU(),
+        nn.Linear(512, 10),
+    )
 
 
 @dataclass(frozen=True)
@@ -127,13 +136,16 @@ def find_crossing(curve: Sequence[tuple[int, float]], target: float) -> float | 
     >>> find_crossing([(0, 0.1), (1, 0.5)], 0.7) is None
     True
     """
-    before, best = 0, float("-inf")
+    before = 0
+    best = float("-inf")
     for round, value in curve:
         if value >= target:
             if best == float("-inf") or value == best:
                 return float(round)
             return before + (round - before) * (target - best) / (value - best)
-        before, best = round, max(best, value)
+        before = round
+        best = max(best, value)
+
     return None
 
 
@@ -155,6 +167,7 @@ def count_rounds(
     curve = run.curve("test_accuracy")
     ran = max(record.round for record in run.history)
     best = max(value for _, value in curve)
+
     return Count(rate, find_crossing(curve, MODELS[model].target), ran, best, perf_counter() - start)
 
 
@@ -171,6 +184,7 @@ def measure(size: Size) -> Figures:
     """Measure the 2NN's rounds to 97 %; fewer is better. NaN where the target was not reached."""
     if not DATA.is_file():
         raise Unavailable(f"data set not found: {DATA}")
+
     figures: Figures = []
     for (model, split, epochs), rate in BEST.items():
         result = count_rounds(load_partition(split), model, rate=rate, epochs=epochs, rounds=size.of(800, 2))
@@ -183,6 +197,7 @@ def measure(size: Size) -> Figures:
                 QUOTED[model, split, epochs],
             )
         )
+
     return figures
 
 
@@ -196,14 +211,21 @@ def main() -> None:
     parser.add_argument("--every", type=int, default=1, help="evaluation interval in rounds")
     parser.add_argument("--seeds", type=int, nargs="+", default=[0])
     parser.add_argument("--workers", type=int, default=min(2, os.cpu_count() or 1))
+
     args = parser.parse_args()
     for seed in args.seeds:
         data = load_partition(args.split, seed=seed)
         for rate in args.rates:
             result = count_rounds(
-                data, args.model, rate=rate, epochs=args.epochs, rounds=args.rounds, every=args.every, seed=seed,
+                data,
+                args.model,
+                rate=rate,
+                epochs=args.epochs,
+                rounds=args.rounds,
+                every=args.every,
+                seed=seed,
                 workers=args.workers,
-            )  # fmt: skip
+            )
             print(f"{args.model} {args.split} E={args.epochs} seed {seed}: {result}", flush=True)
 
 

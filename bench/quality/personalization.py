@@ -84,7 +84,8 @@ class FirstConvolution(nn.Conv2d):
     """A convolution of one channel as a matrix product, which takes half as long as torch's own on a CPU."""
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
-        size, side = self.kernel_size[0], x.shape[-1] - self.kernel_size[0] + 1
+        size = self.kernel_size[0]
+        side = x.shape[-1] - self.kernel_size[0] + 1
         patches = x.unfold(1, size, 1).unfold(2, size, 1).reshape(-1, size * size)
         output = torch.addmm(self.bias, patches, self.weight.flatten(1).t())  # type: ignore[arg-type]  # it has one
         return output.view(len(x), side, side, -1).permute(0, 3, 1, 2)
@@ -93,10 +94,18 @@ class FirstConvolution(nn.Conv2d):
 def network(classes: int) -> nn.Module:
     """Return a network for rows of 784 pixels."""
     return nn.Sequential(
-        nn.Unflatten(1, (28, 28)), FirstConvolution(1, 16, 5), nn.MaxPool2d(2), nn.ReLU(),
-        nn.Conv2d(16, 32, 5), nn.MaxPool2d(2), nn.ReLU(), nn.Flatten(),
-        nn.Linear(512, 128), nn.ReLU(), nn.Linear(128, classes),
-    )  # fmt: skip
+        nn.Unflatten(1, (28, 28)),
+        FirstConvolution(1, 16, 5),
+        nn.MaxPool2d(2),
+        nn.ReLU(),
+        nn.Conv2d(16, 32, 5),
+        nn.MaxPool2d(2),
+        nn.ReLU(),
+        nn.Flatten(),
+        nn.Linear(512, 128),
+        nn.ReLU(),
+        nn.Linear(128, classes),
+    )
 
 
 def load_clients(name: str, seed: int) -> FederatedData:
@@ -105,6 +114,7 @@ def load_clients(name: str, seed: int) -> FederatedData:
     if file == FASHION.file:
         dataset = hs.data.load(f"npz:{file}", shape=(784,))
         return dataset.partition(hs.data.Dirichlet(0.1), parties=100, seed=seed, test=0.2)
+
     with np.load(file) as archive:
         arrays = {part: archive[part] for part in archive.files}
 
@@ -121,14 +131,15 @@ def load_clients(name: str, seed: int) -> FederatedData:
 
 
 def accuracies(
-    name: str, protocol: str, seed: int = 0, rounds: int = 0, models: Sequence[Baseline] = (*MODELS,)
+    name: str, protocol: str, seed: int = 0, rounds: int = 0, models: Sequence[Baseline] = tuple(MODELS)
 ) -> dict[str, float]:
     """Return metrics such as ``accuracy_mean`` and ``unseen_accuracy_worst_decile``.
 
     For FedAvg they include the baselines in ``models``, such as ``tuned_accuracy_mean``. ``accuracy_decile`` is the 10th
     percentile over the clients that train.
     """
-    trial, data = TRIALS[name], load_clients(name, seed)
+    trial = TRIALS[name]
+    data = load_clients(name, seed)
     compare = Comparison(tuple(models), local_epochs=trial.local_epochs) if protocol == "fedavg" else None
     evaluation = hs.Evaluation(every=0, parties=len(data), unseen=trial.unseen, compare=compare)
     method = PROTOCOLS[protocol](rounds=rounds or trial.rounds, cohort=trial.cohort, evaluation=evaluation)
@@ -140,6 +151,7 @@ def accuracies(
         for metric in seen[0]
         if metric.endswith("accuracy")
     }
+
     return percentiles | {
         metric.removeprefix("party_"): value for metric, value in run.metrics.items() if metric.startswith("party_")
     }
@@ -149,8 +161,10 @@ def measure(size: Size) -> Figures:
     """Compare each personalized baseline's mean client accuracy on Fashion-MNIST with the global model's."""
     if not TRIALS["fashion"].file.is_file():
         raise Unavailable(f"data set not found: {FASHION.file}")
+
     metrics = accuracies("fashion", "fedavg", rounds=size.of(0, 1))
     global_accuracy = metrics["common_accuracy_mean"]
+
     return [
         Figure(
             f"quality/personal/fashion-{model}",
@@ -169,14 +183,15 @@ def main() -> None:
         description="Accuracy of global and personalized models on the clients' own test rows."
     )
     parser.add_argument("data", choices=sorted(TRIALS))
-    parser.add_argument("--protocols", nargs="+", choices=[*PROTOCOLS], default=["fedavg", "ditto"])
+    parser.add_argument("--protocols", nargs="+", choices=list(PROTOCOLS), default=["fedavg", "ditto"])
     parser.add_argument(
-        "--models", nargs="*", choices=[*MODELS], default=[*MODELS], help="baselines derived from FedAvg"
+        "--models", nargs="*", choices=list(MODELS), default=list(MODELS), help="baselines derived from FedAvg"
     )
     parser.add_argument("--seeds", type=int, nargs="+", default=[0])
     args = parser.parse_args()
     patterns = ("{}_mean", "{}_worst_decile", "{}_decile", "unseen_{}_mean")
     print("| model | mean | worst decile | 10th percentile | unseen clients |\n|---|---|---|---|---|")
+
     for protocol in args.protocols:
         metrics = {MODELS[model]: f"{model}_accuracy" for model in args.models} if protocol == "fedavg" else {}
         runs = list[dict[str, float]]()
@@ -185,6 +200,7 @@ def main() -> None:
             for label, metric in (metrics or {protocol: "accuracy"}).items():
                 row = [f"{runs[-1].get(pattern.format(metric), np.nan):.3f}" for pattern in patterns]
                 print(f"seed {seed}: {label}: {' '.join(row)}", file=sys.stderr, flush=True)
+
         for label, metric in (metrics or {protocol: "accuracy"}).items():
             columns = [[run.get(pattern.format(metric), np.nan) for run in runs] for pattern in patterns]
             cells = [f"{np.mean(column):.3f} ± {np.std(column, ddof=len(runs) > 1):.3f}" for column in columns]

@@ -28,10 +28,12 @@ def _accuracy(protocol: Protocol, rate: float, data: FederatedData, seed: int) -
 
 def measure(size: Size) -> Figures:
     """Compare one FedEx run with one FedAvg run per learning rate."""
-    rounds, seeds = size.of(60, 5), range(size.of(SEEDS, 1))
+    rounds = size.of(60, 5)
+    seeds = range(size.of(SEEDS, 1))
     data = hs.data.load("sklearn:digits").partition(hs.data.Dirichlet(0.5), parties=30, seed=0)
     common: dict[str, Any] = {"rounds": rounds, "cohort": 10, "evaluation": hs.Evaluation(every=rounds, parties=0)}
     grid = [[_accuracy(hs.FedAvg(**common), 0.1 * factor, data, seed) for seed in seeds] for factor in FACTORS]
+
     grid_means = [float(np.mean(accuracy)) for accuracy in grid]
     variants: dict[str, dict[str, Any]] = {"fedex": {}, "halving": {"rate": 0.0, "halve_every": max(1, rounds // 6)}}
     figures = []
@@ -40,4 +42,5 @@ def measure(size: Size) -> Figures:
         accuracy = float(np.mean([_accuracy(search, 0.1, data, seed) for seed in seeds]))
         baseline = f"grid search (all: {', '.join(f'{value:.3f}' for value in grid_means)})"
         figures.append(Figure(f"quality/search/{name}", accuracy, "accuracy", baseline, max(grid_means)))
+
     return figures

@@ -34,28 +34,36 @@ def measure(size: Size) -> Figures:
     """
     if not ARCHIVE.is_file():
         raise Unavailable(f"data set not found: {ARCHIVE}")
-    data, figures = read_tables(max_rows=2000 if size.quick else None), Figures()
-    for name, epsilon in [*DEFENCES.items()][: size.of(len(DEFENCES), 1)]:
+
+    data = read_tables(max_rows=2000 if size.quick else None)
+    figures = Figures()
+    for name, epsilon in list(DEFENCES.items())[: size.of(len(DEFENCES), 1)]:
         auc, guest_auc, leak, host_auc = train_and_attack(data, size.of(TREES.rounds, 2), epsilon)
         figures.append(Figure(f"quality/secureboost{name}", auc, "AUC", "guest's features only", guest_auc))
         figures.append(Figure(f"quality/secureboost{name}/leak", leak, "AUC", "host's features only", host_auc))
+
     return figures
 
 
 def train_and_attack(data: Mapping[str, Any], rounds: int, epsilon: float | None) -> tuple[float, float, float, float]:
     """Train, and return the AUC of the model, of the guest alone, of the host's attack, and of the attack's baseline."""
     learner = hs.learners.GradientBoosting(rounds, TREES.learning_rate, TREES.depth, bins=TREES.bins)
+
     # A toy key suffices: the key length does not affect the trees.
     plan = hs.Plan(SecureBoost(trees=learner, label_epsilon=epsilon, level="toy"))
     run = hs.simulate(plan, data, record=("host",)).raise_if_failed()
     part = run.results["guest"]
     assert isinstance(part, GuestTrees)
     rows = part.own.alignment.rows.array
-    x, y, train = data["guest"].x[rows], data["guest"].y[rows], len(part.labels.array)
+    x = data["guest"].x[rows]
+    y = data["guest"].y[rows]
+    train = len(part.labels.array)
     guest_auc = roc_auc(y[train:], learner.train(x[:train], y[:train]).predict(x[train:]))
     host_x = data["host"].x[run.results["host"].alignment.rows.array][:train]
-    known, others = np.arange(KNOWN), np.arange(KNOWN, train)
+    known = np.arange(KNOWN)
+    others = np.arange(KNOWN, train)
     host_model = GradientBoosting(rounds=20, depth=2, min_samples_leaf=10).train(host_x[known], y[known])
+
     return (
         roc_auc(y[train:], part.scores.array[train:, 0]),  # with label_epsilon, the run scores randomized labels
         guest_auc,
@@ -70,12 +78,14 @@ def _infer_labels(run: hs.Run, y: Array, known: Array, others: Array) -> float:
         from sklearn.linear_model import LogisticRegression
     except ImportError as error:
         raise Unavailable("scikit-learn is not installed") from error
+
     indicators = []
     for kind in (Leaves, HostSplits):
         for message in run.view("host").of(kind):
             assert isinstance(message, Leaves | HostSplits)
             leaves = np.split(message.rows.array, message.ends.array[:-1])
             indicators += [np.isin(np.arange(len(y)), leaf) for leaf in leaves]
+
     membership = np.stack(indicators, axis=1).astype(np.float32)
     attack = LogisticRegression(C=0.1, max_iter=500).fit(membership[known], y[known])
     return roc_auc(y[others], attack.predict_proba(membership[others])[:, 1])

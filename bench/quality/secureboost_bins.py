@@ -27,11 +27,17 @@ def measure(size: Size) -> Figures:
     """
     if not ARCHIVE.is_file():
         raise Unavailable(f"data set not found: {ARCHIVE}")
-    tables, figures, trees = read_tables(), Figures(), GradientBoosting(rounds=size.of(30, 2))
-    bank, company = tables["guest"], tables["host"]
+
+    tables = read_tables()
+    figures = Figures()
+    trees = GradientBoosting(rounds=size.of(30, 2))
+    bank = tables["guest"]
+    company = tables["host"]
     assert isinstance(bank, Dataset) and isinstance(company, Dataset)
     order = np.argsort(company.ids)
-    host_x, ids = company.x[order[np.searchsorted(company.ids[order], bank.ids)]], np.arange(1000)
+    host_x = company.x[order[np.searchsorted(company.ids[order], bank.ids)]]
+    ids = np.arange(1000)
+
     data = {
         "guest": hs.data.arrays(bank.x[ids], bank.y[ids], ids=ids),
         "host": hs.data.arrays(host_x[ids], None, ids=ids),
@@ -40,7 +46,8 @@ def measure(size: Size) -> Figures:
     for noise in (0.0, 0.25, 0.5)[: size.of(3, 1)]:
         plan = hs.Plan(SecureBoost(trees=trees, bin_noise=noise))
         run = hs.simulate(plan, data, record=("guest", "host")).raise_if_failed()
-        guest, host = run.results["guest"], run.results["host"]
+        guest = run.results["guest"]
+        host = run.results["host"]
         assert isinstance(guest, GuestTrees) and isinstance(host, OwnSplits)
         estimate = bin_reconstruction_attack(*observed_histograms(run.view("guest"), run.view("host")))
         rows = host.alignment.rows.array[: estimate.shape[1]]
@@ -51,4 +58,5 @@ def measure(size: Size) -> Figures:
         name = "quality/secureboost_bins" + (f"/bin_noise-{noise:g}" if noise else "")
         figures.append(Figure(name, auc, "AUC", "guest's features only", guest_auc))
         figures.append(Figure(f"{name}/recovered", float((estimate == true).mean()), "of 1", "fullest bin", guess))
+
     return figures

@@ -31,7 +31,8 @@ from hansa.learners import MLP
 from hansa.learners.metrics import roc_auc
 from hansa.vertical import NetworkPart, SplitLearning
 
-EPOCHS, SEEDS = 20, (0, 1, 2)
+EPOCHS = 20
+SEEDS = (0, 1, 2)
 STRIPS: Final = {"guest": slice(0, 3), "first": slice(3, 5), "second": slice(5, 8)}
 """Each party's image columns."""
 UNDEFENDED: Final[Mapping[str, Any]] = {"hide_labels": "none"}
@@ -63,11 +64,13 @@ class Scores(NamedTuple):
 def digits(max_rows: int | None = None) -> tuple[dict[str, FederatedData], dict[str, Array], Array]:
     """Return the data by role, each party's pixels and the labels, for the first ``max_rows`` images."""
     dataset = hs.data.load("sklearn:digits")
-    images, labels = dataset.x[:max_rows].reshape(-1, 8, 8), np.isin(dataset.y[:max_rows], (3, 8)).astype(np.int64)
+    images = dataset.x[:max_rows].reshape(-1, 8, 8)
+    labels = np.isin(dataset.y[:max_rows], (3, 8)).astype(np.int64)
     strips = {name: images[:, :, strip].reshape(len(labels), -1) for name, strip in STRIPS.items()}
     ids = np.arange(len(labels))
     tables = {name: hs.data.arrays(x, labels if name == "guest" else None, ids=ids) for name, x in strips.items()}
     hosts = {name: table for name, table in tables.items() if name != "guest"}
+
     return {"guest": hs.data.Columns({"guest": tables["guest"]}), "host": hs.data.Columns(hosts)}, strips, labels
 
 
@@ -77,11 +80,17 @@ def train_and_attack(epochs: int = EPOCHS, seed: int = 0, **settings: Any) -> tu
     top = MLP(hidden=(16,), metrics=("roc_auc",))
     protocol = SplitLearning(epochs=epochs, top=top, **settings)
     run = hs.simulate(hs.Plan(protocol), data, record=("guest", "first"), seed=seed).raise_if_failed()
-    guest, host = run.results["guest"], run.results["first"]
+    guest = run.results["guest"]
+    host = run.results["first"]
     assert isinstance(guest, NetworkPart) and isinstance(host, NetworkPart)
-    embeddings, order, key = observed_representations(run.view("guest"), guest), host.alignment.rows.array, Key.root(0)
-    y, x, guest_x = labels[order], strips["first"][order], strips["guest"][order]
-    known, others = np.arange(KNOWN), np.arange(KNOWN, len(embeddings))
+    embeddings = observed_representations(run.view("guest"), guest)
+    order = host.alignment.rows.array
+    key = Key.root(0)
+    y = labels[order]
+    x = strips["first"][order]
+    guest_x = strips["guest"][order]
+    known = np.arange(KNOWN)
+    others = np.arange(KNOWN, len(embeddings))
 
     def label_auc(scores: Array) -> float:
         return float(roc_auc(y[others], (scores[:, 1] - scores[:, 0])[others]))
@@ -130,6 +139,7 @@ def main() -> None:
     for name, settings in DEFENCES.items():
         scores, baselines = np.mean([train_and_attack(seed=seed, **settings) for seed in SEEDS], axis=0)
         print(_format_row(name, scores), flush=True)
+
     print(_format_row("own features only", baselines))
 
 

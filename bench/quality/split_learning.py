@@ -36,7 +36,9 @@ from hansa.vertical.engine.aligned_rows import count_train_rows
 ARCHIVE: Final = (
     Path(__file__).resolve().parents[2].parent / "shared/data/fate-vertical-and-horizontal/fate_examples.tar.xz"
 )
-EPOCHS, BATCH, KNOWN = 5, 256, 100
+EPOCHS = 5
+BATCH = 256
+KNOWN = 100
 DEFENCES: Final[Mapping[str, Mapping[str, Any]]] = {
     "max_norm": {},
     "marvell-0.7": {"hide_labels": "marvell", "label_auc": 0.7},
@@ -60,6 +62,7 @@ def read_tables(archive: Path = ARCHIVE, max_rows: int | None = None) -> dict[st
             first = header.index("x0")
             labels = table[:, header.index("y")].astype(np.int64) if role == "guest" else None
             by_role[role] = hs.data.arrays(table[:, first:], labels, ids=table[:, 0].astype(np.int64))
+
     return by_role
 
 
@@ -67,12 +70,15 @@ def measure(size: Size) -> Figures:
     """Measure each protection."""
     if not ARCHIVE.is_file():
         raise Unavailable(f"data set not found: {ARCHIVE}")
-    data, figures = read_tables(max_rows=2000 if size.quick else None), Figures()
-    for name, settings in [*DEFENCES.items()][: size.of(len(DEFENCES), 1)]:
+
+    data = read_tables(max_rows=2000 if size.quick else None)
+    figures = Figures()
+    for name, settings in list(DEFENCES.items())[: size.of(len(DEFENCES), 1)]:
         auc, leak, guest_auc = train_and_attack(data, size.of(EPOCHS, 1), **settings)
         suffix = "" if name == "max_norm" else f"/{name}"
         figures.append(Figure(f"quality/split_learning{suffix}", auc, "AUC", "guest's features only", guest_auc))
         figures.append(Figure(f"quality/split_learning{suffix}/leak", leak, "AUC", "chance", 0.5))
+
     return figures
 
 
@@ -81,12 +87,15 @@ def train_and_attack(data: Mapping[str, Any], epochs: int, **settings: Any) -> t
     top = MLP(hidden=(16,), metrics=("roc_auc",))
     plan = hs.Plan(SplitLearning(epochs=epochs, batch_size=BATCH, top=top, **settings))
     run = hs.simulate(plan, data, record=("host",)).raise_if_failed()
-    part, host = run.results["guest"], run.results["host"]
+    part = run.results["guest"]
+    host = run.results["host"]
     assert isinstance(part, NetworkPart) and isinstance(host, NetworkPart)
     table = data["guest"]
-    x, y = table.x[part.alignment.rows.array], table.y[part.alignment.rows.array]
+    x = table.x[part.alignment.rows.array]
+    y = table.y[part.alignment.rows.array]
     rows = len(y) - round(len(y) * 0.2)
     leak = max(attack_gradients(run.view("host"), host, y))
+
     return score_true_labels(run, data, table, rows), leak, train_guest_only(x, y, rows, epochs)
 
 
@@ -96,11 +105,13 @@ def score_true_labels(run: hs.Run, data: Mapping[str, Any], guest: Dataset, trai
     assert isinstance(part, NetworkPart)
     if part.network.label_epsilon is None:
         return run.metrics["test_roc_auc"]
+
     rows = part.alignment.rows.array[train_rows:]
     test = hs.data.arrays(guest.x[rows], None, ids=guest.ids[rows])
     plan = hs.Plan(JointPrediction(), inputs={"model": "run:training"})
     predictions = hs.simulate(plan, {**data, "guest": test}, inputs={"model": run}).raise_if_failed().results["guest"]
     assert isinstance(predictions, Predictions)
+
     return float(roc_auc(guest.y[rows][predictions.rows.array], predictions.values.array))
 
 
@@ -114,7 +125,9 @@ def train_guest_only(x: Array, y: Array, rows: int, epochs: int, batch_size: int
     """Train the same network without a host on the first ``rows`` rows, and return its AUC on the rest."""
     learner = MLP(hidden=(16, 16), optimizer=hs.Adam(0.01), batch_size=batch_size, epochs=epochs, metrics=("roc_auc",))
     x = ((x - x[:rows].mean(0)) / np.maximum(x[:rows].std(0), 1e-9)).astype(np.float32)
-    train, test = Examples(x[:rows], y[:rows]), Examples(x[rows:], y[rows:])
+    train = Examples(x[:rows], y[:rows])
+    test = Examples(x[rows:], y[rows:])
     params = learner.init(Key.root(0), train)
     params += learner.fit(params, train, LocalWork(), Key.root(1)).delta.array
+
     return float(values(learner.evaluate(params, test))["roc_auc"])

@@ -45,7 +45,11 @@ from hansa.vertical.transfer_learning.protocol import (
 )
 
 SEEDS: Final = (0, 1, 2)
-PARTIES, ROUNDS, EPOCHS, FEW, MANY = 5, 10, 5, 3, 20
+PARTIES = 5
+ROUNDS = 10
+EPOCHS = 5
+FEW = 3
+MANY = 20
 LEARNER: Final = MLP(hidden=(64,), epochs=EPOCHS, classes=10)
 CUSTOMERS: Final = ((4_000, 100, 1.0), (4_000, 100, 0.25), (100, 100, 1.0), (300, 60, 1.0), (300, 60, 0.0))
 """The bank's rows, the intersection's size and ``label_share`` of each setting."""
@@ -103,14 +107,14 @@ def train_locally(learner: Learner, train: Examples, test: Examples) -> float:
 def measure_distillation(size: Size) -> Iterator[Figure]:
     """Measure the three protocols."""
     results: dict[str, list[tuple[float, float]]] = {"fedmd": [], "one_shot": [], "feddf": []}
-    rounds, few, distill = (
-        size.of(ROUNDS, 1),
-        size.of(FEW, 1),
-        Distillation(epochs=size.of(10, 1), optimizer=hs.Adam(0.005)),
-    )
+    rounds = size.of(ROUNDS, 1)
+    few = size.of(FEW, 1)
+    distill = Distillation(epochs=size.of(10, 1), optimizer=hs.Adam(0.005))
     for seed in SEEDS[: size.of(len(SEEDS), 1)]:
         data = partition(seed)
-        kinds, long_learners, test = learners(data), learners(data, EPOCHS * (rounds + 1)), data.central_test
+        kinds = learners(data)
+        long_learners = learners(data, EPOCHS * (rounds + 1))
+        test = data.central_test
         local_accuracies = [
             train_locally(long_learners[name], data.shard(index).train, test) for index, name in enumerate(data.names)
         ]
@@ -125,6 +129,7 @@ def measure_distillation(size: Size) -> Iterator[Figure]:
         plain = hs.simulate(hs.Plan(hs.FedAvg(rounds=few, cohort=PARTIES), same), data, seed=seed, progress=False)
         fused = run_distillation(FedDF(rounds=few, distillation=distill), data, seed, same)
         results["feddf"].append((fused.metrics["test_accuracy"], plain.metrics["test_accuracy"]))
+
     baselines = {"fedmd": "local training, mean", "one_shot": "best local model", "feddf": "FedAvg"}
     for name, pairs in results.items():
         ours, others = np.mean(pairs, axis=0).tolist()
@@ -150,20 +155,25 @@ def measure_transfer_learning(size: Size) -> Iterator[Figure]:
         aucs = []
         for seed in DRAWS[: size.of(len(DRAWS), 1)]:
             order = Key.root(seed).permutation(len(labels))[: known + OTHERS]
-            x, z, y = bank[order], company[order], labels[order].astype(np.int64)
-            both, others = slice(known - common, known), slice(known, None)
+            x = bank[order]
+            z = company[order]
+            y = labels[order].astype(np.int64)
+            both = slice(known - common, known)
+            others = slice(known, None)
             customers = x[:known], y[:known], z[known - common :], common, seed
             part = train_plaintext(protocol, *customers)
             if seed == DRAWS[0] and not np.allclose(
                 train_encrypted(protocol, *customers).predict(z), part.predict(z), atol=0.005
             ):
                 raise Disagreement("encrypted and plaintext transfer learning give different models")
+
             single = (
                 fit_logistic(x[:known], y[:known]).predict_proba(x),
                 fit_logistic(z[both], y[both]).predict_proba(z),
             )
             scores = part.predict(z[others]), *(probs[others, 1] for probs in single)
             aucs.append([roc_auc(y[others], probs) for probs in scores])
+
         name = f"quality/transfer/few_customers/{known}-{common}" + (f"-{share}" if share < 1 else "")
         for detail, summary in (("", np.mean(aucs, axis=0)), ("/worst", np.min(aucs, axis=0))):
             ours, by_bank, by_company = summary.tolist()
@@ -188,6 +198,7 @@ def train_encrypted(protocol: TransferLearning, x: Array, y: Array, z: Array, co
     }
     part = hs.simulate(hs.Plan(protocol), tables, seed=seed, progress=False).raise_if_failed().results["host"]
     assert isinstance(part, TransferPart)
+
     return part
 
 
@@ -200,8 +211,10 @@ def train_plaintext(protocol: TransferLearning, x: Array, y: Array, z: Array, co
         center, scale = moments(table)
         rows = Alignment(common, Tensor(np.arange(common)), b"", b"")
         parts.append(TransferPart(0, Tensor(weights), slots, Tensor(center), Tensor(scale), rows))
+
     guest, host = parts
-    signs, both = 2.0 * y - 1.0, np.arange(len(x) - common, len(x))
+    signs = 2.0 * y - 1.0
+    both = np.arange(len(x) - common, len(x))
     targets = blend_targets(protocol, guest.columns(x), signs, both)
     for step in range(1, protocol.epochs + 1):
         terms = (
@@ -212,7 +225,9 @@ def train_plaintext(protocol: TransferLearning, x: Array, y: Array, z: Array, co
             np.einsum("kra,rk->ak", local.factors, remote.statistics) / common + local.local_term
             for local, remote in (terms, terms[::-1])
         )
-        guest, host = apply_step(protocol, guest, by_guest, step), apply_step(protocol, host, by_host, step)
+        guest = apply_step(protocol, guest, by_guest, step)
+        host = apply_step(protocol, host, by_host, step)
+
     return structs.replace(host, translator=Tensor(compute_translator(guest.represent(x), signs)))
 
 

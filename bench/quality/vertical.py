@@ -39,7 +39,9 @@ def read_features(name: str, max_rows: int | None = None) -> tuple[Array, Array,
     """
     if not ARCHIVE.is_file():
         raise Unavailable(f"data set not found: {ARCHIVE}")
-    features, y = [], np.zeros(0)
+
+    features = []
+    y = np.zeros(0)
     with tarfile.open(ARCHIVE) as packed:
         for role in ("guest", "host"):
             file = packed.extractfile(f"{name}_hetero_{role}.csv")
@@ -50,6 +52,7 @@ def read_features(name: str, max_rows: int | None = None) -> tuple[Array, Array,
             features.append(table[:, header.index("x0") :])
             if role == "guest":
                 y = table[:, header.index("y")]
+
     return features[0], features[1], y
 
 
@@ -108,20 +111,26 @@ def _measure_credit_regression(size: Size, max_rows: int | None) -> Figure:
     score = parts["guest"].scores(guest) + parts["host"].scores(host)
     joined = np.concatenate([guest, host], axis=1)
     exact = roc_auc(y, fit_logistic(joined, y).predict_proba(joined)[:, 1])
+
     return Figure("quality/vertical/regression", roc_auc(y, score), "AUC", "logistic regression, joined", exact)
 
 
 def _measure_breast(size: Size) -> Figure:
     guest, host, y = read_features("breast")
-    y, joined = y.astype(np.int64), np.concatenate([guest, host], axis=1)
+    y = y.astype(np.int64)
+    joined = np.concatenate([guest, host], axis=1)
+
     fold = np.random.default_rng(0).permutation(len(y)) % FOLDS
-    ours, exact = [], []
+    ours = []
+    exact = []
     for number in range(size.of(FOLDS, 1)):
-        train, test = fold != number, fold == number
+        train = fold != number
+        test = fold == number
         settings = {"family": "exponential", "epochs": size.of(30, 2), "l2": 0.01}
         parts = train_regression(guest[train], host[train], y[train], **settings)
         ours.append(roc_auc(y[test], parts["guest"].scores(guest[test]) + parts["host"].scores(host[test])))
         exact.append(roc_auc(y[test], fit_logistic(joined[train], y[train]).predict_proba(joined[test])[:, 1]))
+
     return Figure(
         "quality/vertical/regression/breast",
         float(np.mean(ours)),
@@ -133,13 +142,15 @@ def _measure_breast(size: Size) -> Figure:
 
 def _measure_vehicle(size: Size) -> Figure:
     guest, host, y = read_features("vehicle_scale")
-    y, joined = y.astype(np.int64), np.concatenate([guest, host], axis=1)
+    y = y.astype(np.int64)
+    joined = np.concatenate([guest, host], axis=1)
     protocol = MPCRegression(classes=4, epochs=size.of(400, 2), test=0.0)
     parts = hs.simulate(hs.Plan(protocol), tables(guest, host, y), progress=False).raise_if_failed().results
     classes = (parts["guest"].scores(guest) + parts["host"].scores(host)).argmax(axis=1)
     accuracy, exact = (
         float((predicted == y).mean()) for predicted in (classes, fit_logistic(joined, y).predict(joined))
     )
+
     return Figure("quality/vertical/regression/vehicle", accuracy, "accuracy", "logistic regression, joined", exact)
 
 
@@ -150,13 +161,15 @@ def train_secureboost(guest: Array, host: Array, y: Array, trees: GradientBoosti
     assert isinstance(part, GuestTrees)
     predictions = np.empty(len(y))
     predictions[part.own.alignment.rows.array] = LOSSES[part.loss].inverse_link(part.scores.array)
+
     return predictions
 
 
 def _measure_credit_trees(size: Size, max_rows: int | None) -> Figure:
     guest, host, y = read_features("default_credit", max_rows)
     trees = GradientBoosting(size.of(30, 2), 0.3, 3, bins=32)
-    federated, joined = train_secureboost(guest, host, y.astype(np.int64), trees), _joined_trees(guest, host, y, trees)
+    federated = train_secureboost(guest, host, y.astype(np.int64), trees)
+    joined = _joined_trees(guest, host, y, trees)
     return Figure("quality/vertical/trees", roc_auc(y, federated), "AUC", "scikit-learn, joined", roc_auc(y, joined))
 
 
@@ -176,12 +189,20 @@ def _joined_trees(guest: Array, host: Array, y: Array, settings: GradientBoostin
         from sklearn.ensemble import HistGradientBoostingClassifier, HistGradientBoostingRegressor
     except ImportError as error:
         raise Unavailable("scikit-learn is not installed") from error
+
     kind = HistGradientBoostingRegressor if settings.loss == "squared_error" else HistGradientBoostingClassifier
     trees = kind(
-        max_iter=settings.rounds, learning_rate=settings.learning_rate, max_depth=settings.depth, max_leaf_nodes=None,
-        min_samples_leaf=settings.min_samples_leaf, l2_regularization=settings.l2, max_bins=settings.bins - 1, early_stopping=False,
-    )  # fmt: skip
+        max_iter=settings.rounds,
+        learning_rate=settings.learning_rate,
+        max_depth=settings.depth,
+        max_leaf_nodes=None,
+        min_samples_leaf=settings.min_samples_leaf,
+        l2_regularization=settings.l2,
+        max_bins=settings.bins - 1,
+        early_stopping=False,
+    )
     x = np.concatenate([guest, host], axis=1)
     trees.fit(x, y)
     predictions: Array = trees.predict(x) if settings.loss == "squared_error" else trees.predict_proba(x)[:, 1]
+
     return predictions

@@ -36,24 +36,34 @@ def install_command(extras: Sequence[str]) -> str:
         distribution = metadata.distribution("hansa")
     except metadata.PackageNotFoundError:
         return f"{join_command(['pip', 'install', '.[' + ','.join(extras) + ']'])}, in a clone of Hansa"
+
     requirements = _requirements(distribution.requires or (), extras)
     if _paths_hidden:
         return join_command(["pip", "install", *requirements])
+
     prefix = Path(sys.prefix)
     if (prefix / "pipx_metadata.json").is_file():
         return join_command(["pipx", "inject", prefix.name, *requirements])
+
     installer = (distribution.read_text("INSTALLER") or "").strip()
+
     # A conda package records the directory in which it was built.
     origin = {} if installer == "conda" else json.loads(distribution.read_text("direct_url.json") or "{}")
+
     # uv rebuilds a tool's environment from the command alone, so the earlier extras are named again.
-    if (earlier := _uv_tool_extras(prefix)) is not None and (source := _source(origin, [*earlier, *extras], uv=True)):
+    earlier = _uv_tool_extras(prefix)
+    if earlier is not None and (source := _source(origin, [*earlier, *extras], uv=True)):
         return join_command(["uv", "tool", "install", *source])
+
     has_pip = importlib.util.find_spec("pip") is not None
     if not has_pip and (installer == "uv" or shutil.which("uv")):
         arguments = _source(origin, extras, uv=True) or requirements
         return join_command(["uv", "pip", "install", "--python", sys.executable, *arguments])
+
     command = join_command([sys.executable, "-m", "pip", "install", *(_source(origin, extras) or requirements)])
-    return command if has_pip else f"{join_command([sys.executable, '-m', 'ensurepip'])} && {command}"
+    if has_pip:
+        return command
+    return f"{join_command([sys.executable, '-m', 'ensurepip'])} && {command}"
 
 
 def join_command(words: Iterable[str]) -> str:
@@ -67,7 +77,10 @@ def _source(origin: dict[str, Any], extras: Sequence[str], uv: bool = False) -> 
     """Return the installer's arguments for Hansa with ``extras`` from where it came; none if that is unknown or gone."""
     if "url" not in origin:
         return []
-    url, suffix, subdirectory = origin["url"], f"[{','.join(dict.fromkeys(extras))}]", origin.get("subdirectory", "")
+
+    url = origin["url"]
+    suffix = f"[{','.join(dict.fromkeys(extras))}]"
+    subdirectory = origin.get("subdirectory", "")
     vcs = origin.get("vcs_info")
     if url.startswith("file:"):
         path = Path(url2pathname(urlsplit(url).path))
@@ -78,8 +91,10 @@ def _source(origin: dict[str, Any], extras: Sequence[str], uv: bool = False) -> 
             return ["--editable", f"{path}{suffix}"] if editable else [f"{path}{suffix}"]
         if vcs is not None and not uv:  # pip before 24.1 rejects a URL without a host
             url = url.replace("file:///", "file://localhost/", 1)
+
     if vcs is not None:
         url = f"{vcs['vcs']}+{url}@{vcs['commit_id']}"
+
     return [f"hansa{suffix} @ {url}" + (f"#subdirectory={subdirectory}" if subdirectory else "")]
 
 
@@ -93,6 +108,7 @@ def _requirements(declared: Sequence[str], extras: Sequence[str]) -> list[str]:
         requirement = _EXTRA_MARKER.sub("", line).rstrip("; ")
         nested = re.fullmatch(r"hansa\[(.*)\]", requirement)
         requirements += _requirements(declared, re.split(r", *", nested[1])) if nested else [requirement]
+
     return list(dict.fromkeys(requirements))
 
 

@@ -43,6 +43,7 @@ def read_stub(path: Path) -> Exports:
             exports.imports.update({name.asname: (node.module, name.name) for name in node.names if name.asname})
         elif isinstance(node, ast.Assign):
             exports.aliases[ast.unparse(node.targets[0])] = ast.unparse(node.value)
+
     return exports
 
 
@@ -64,6 +65,7 @@ def attach(
         if name in exports.aliases:
             target = exports.aliases[name]
             return load(target) if target.startswith("_") else resolve(target)
+
         module, attribute = exports.imports[name]
         if module == package:
             return import_module(f"{module}.{attribute}")
@@ -74,10 +76,12 @@ def attach(
             return load(name)
         if name.startswith("_"):
             raise AttributeError(f"module {package!r} has no attribute {name!r}")
+
         if name not in exports.imports:
             if (folder / f"{name}.py").is_file() or (folder / name / "__init__.py").is_file():
                 return import_module(f"{package}.{name}")
             raise AttributeError(f"module {package!r} has no attribute {name!r}")
+
         try:
             namespace[name] = value = load(name)
         except ModuleNotFoundError as error:
@@ -87,10 +91,12 @@ def attach(
             from hansa.errors import MissingExtra
 
             raise MissingExtra(name, (extras or {}).get(name, extra)) from error
+
         return value
 
     for name, (module, _) in exports.imports.items():
         if module == f"{package}.{name}":
             resolve(name)  # now, or importing the submodule later would hide the function of the same name
+
     # Former spellings are in __all__ because a star import used to provide them.
     return [*exports.public, *exports.aliases], resolve, lambda: exports.public

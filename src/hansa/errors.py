@@ -108,7 +108,8 @@ class MissingExtra(ConfigError):
     def __init__(self, what: str, extra: str, *more: str) -> None:
         from hansa._installation import install_command
 
-        self.extra, self.extras = extra, (extra, *more)
+        self.extra = extra
+        self.extras = (extra, *more)
         *others, last = (f"'{name}'" for name in self.extras)
         self.reason = f"{what} needs the " + (f"{', '.join(others)} and {last} extras" if others else f"{last} extra")
         super().__init__(f"{self.reason}: {install_command(self.extras)}")
@@ -247,8 +248,9 @@ def nearest(name: str, known: Iterable[str]) -> str:
     names = sorted(known)
     candidates = names
     if len(names) > 2 * _MAX_COMPARED:  # difflib takes tens of microseconds per name, so compare only likely ones
-        pairs = {*pairwise(name)}
+        pairs = set(pairwise(name))
         candidates = heapq.nlargest(_MAX_COMPARED, names, key=lambda other: len(pairs.intersection(pairwise(other))))
+
     close = difflib.get_close_matches(name, candidates, n=1)
     return f"did you mean '{close[0]}'?" if close else f"known: {join_names(names)}"
 
@@ -259,5 +261,5 @@ def join_names(names: Iterable[str], limit: int = 100) -> str:
     >>> join_names("abc", 2)
     'a, b and 1 more'
     """
-    listed = [*names]
+    listed = list(names)
     return ", ".join(listed[:limit]) + (f" and {len(listed) - limit:,} more" if len(listed) > limit else "")

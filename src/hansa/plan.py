@@ -218,23 +218,30 @@ class Plan:
             is_list = isinstance(self.aggregation, Sequence) and not isinstance(self.aggregation, str)
             hint = _suggest_fix(self.aggregation) or ("; join its stages with |" if is_list else "; add '| mean()'")
             errors.append(f"aggregation must end in an aggregator: no stage combines the parties' updates{hint}")
+
         if not errors:
             errors = _check_parts(self) or self._attach_code()
+
         errors += _check_input_names(self.inputs)
         if errors:
             raise PlanError(errors)
+
         try:
             if self.published_only:  # before the budget, which depends on the accounting
                 self._select_published()
+
             for name, value in ({} if self.privacy is None else self.privacy.kept_by(self)).items():
                 object.__setattr__(self, name, value)
+
             if self.published_only:  # the budget may have added stages
                 self._select_published()
+
             parts = stages(self.aggregation)
             compose(parts, [schema.display_name(type(part)) for part in parts])
             roles = self.protocol.roles(self.learner, self.aggregation).values()
             if files_of(self.inputs) and not any(role.starts and role.result is Params for role in roles):
                 errors.append("[inputs] names a model file, but no party in this protocol starts from a model")
+
             self.protocol.check_inputs(self.inputs)
             self.aggregation.check(terms := self.protocol.terms())
         except ConfigError as error:
@@ -243,29 +250,37 @@ class Plan:
                 raise
             mistakes = error.mistakes if isinstance(error, PlanError) else [str(error)]
             raise PlanError([f"{mistake}{note}" for mistake in mistakes]) from error
+
         if isinstance(self.aggregation, Pipeline):
             object.__setattr__(self, "aggregation", replace(self.aggregation, terms=terms))
+
         if errors:
             raise PlanError(errors)
 
     def _attach_code(self) -> list[str]:
         """Resolve ``code`` to its digest, and bind the learner to the bundle. Return the errors."""
         learner: Any = self.learner
-        digest, bundle = self.code, self.bundle
+        digest = self.code
+        bundle = self.bundle
         try:
             if not isinstance(digest, str) or (digest and not DIGEST.fullmatch(digest)):
                 bundle = collect_bundle(digest)
                 digest = bundle.digest
+
             code = Code(digest, bundle if bundle and bundle.digest == digest else None) if digest else None
             if code and ("learner" not in self.protocol.uses or "layers" in self.inputs):
                 return ["code needs a protocol that trains a [learner], and no [inputs] layers"]
+
             if code and not hasattr(learner, "with_code"):
                 learner = _wrap_learner(learner, code)
+
             learner = learner.with_code(code) if hasattr(learner, "with_code") else learner
         except ConfigError as error:
             return [str(error)]
+
         for name, value in (("code", digest), ("bundle", code and code.bundle), ("learner", learner)):
             object.__setattr__(self, name, value)
+
         return []
 
     def _select_published(self) -> None:
@@ -273,7 +288,8 @@ class Plan:
         object.__setattr__(self, "protocol", select_published(self.protocol))
         object.__setattr__(self, "aggregation", compose(parts, [schema.display_name(type(part)) for part in parts]))
         parties = max((self.data and self.data.population) or 0, self.protocol.terms().cohort or 0)
-        if unpublished := describe_unpublished(self.constructions, parties):
+        unpublished = describe_unpublished(self.constructions, parties)
+        if unpublished:
             raise ConfigError(f"published_only does not allow {unpublished}")
 
     @property
@@ -346,7 +362,10 @@ def _suggest_fix(part: object) -> str:
     learner = next((_LEARNERS[library] for library in libraries if library in _LEARNERS), "")
     if learner:
         return f"; write hs.learners.{learner}"
-    return f"; write {part.__name__}(...)" if isinstance(part, type) or inspect.isfunction(part) else ""
+    if isinstance(part, type) or inspect.isfunction(part):
+        return f"; write {part.__name__}(...)"
+
+    return ""
 
 
 def _wrap_learner(learner: Learner | Mapping[str, Any], code: Code) -> Any:
@@ -357,7 +376,8 @@ def _wrap_learner(learner: Learner | Mapping[str, Any], code: Code) -> Any:
 
 def _check_parts(plan: Plan) -> list[str]:
     """Return an error for each part that the protocol needs and the plan lacks, or vice versa."""
-    name, uses = schema.display_name(type(plan.protocol)), plan.protocol.uses
+    name = schema.display_name(type(plan.protocol))
+    uses = plan.protocol.uses
     trains = not isinstance(plan.learner, NoLearner)
     built_in = {registry.standard_name("protocols", entry) for entry in registry.BUILT_IN["protocols"]}
     errors = []
@@ -365,9 +385,12 @@ def _check_parts(plan: Plan) -> list[str]:
         errors.append(f"a plan with {name} needs a [learner] table")
     if "learner" not in uses and trains:
         errors.append(f"{name} uses no learner: remove [learner]")
+
     if "learner" in uses and isinstance(plan.learner, TreeLearner) and name in built_in:
-        required, kind = plan.learner.grown_by, type(plan.learner).__name__
+        required = plan.learner.grown_by
+        kind = type(plan.learner).__name__
         errors += [] if required == name else [f"{kind}: trees cannot be averaged; write protocol = '{required}'"]
+
     stores_personal_layers = type(plan.protocol).list_personal_layers is not Protocol.list_personal_layers
     if has_local_tensors(plan.learner) and not stores_personal_layers:
         errors.append(
@@ -375,6 +398,7 @@ def _check_parts(plan: Plan) -> list[str]:
         )
     if plan.sends_histograms and (plan.privacy is not None or plan.dp_unit):
         errors.append("pooled_roc_auc sends exact counts, which differential privacy does not cover; use roc_auc")
+
     if "aggregation" not in uses and plan.aggregation != _plain_mean():
         message = f"{name} uses no aggregation, so its stages would do nothing: remove [[aggregation]]"
         if digests.ignored_stages(
@@ -383,6 +407,7 @@ def _check_parts(plan: Plan) -> list[str]:
             warnings.warn(message, stacklevel=4)
         else:
             errors.append(message)
+
     return errors
 
 
@@ -408,10 +433,12 @@ def plain(plan: Plan, defaults: bool = False) -> dict[str, Any]:
         table["published_only"] = True
     if plan.code:
         table["code"] = plan.code
+
     table["protocol"] = schema.write(plan.protocol, defaults)
     if "learner" in plan.protocol.uses:
         learner = getattr(plan.learner, "table", plan.learner) if plan.code else plan.learner
         table["learner"] = schema.write(learner, defaults)
+
     if "aggregation" in plan.protocol.uses or plan.aggregation != _plain_mean():
         table["aggregation"] = [schema.write(stage, defaults) for stage in stages(plan.aggregation)]
     if plan.data is not None:
@@ -422,6 +449,7 @@ def plain(plan: Plan, defaults: bool = False) -> dict[str, Any]:
         table["codebook"] = {column: dict(code) for column, code in plan.codebook.items()}
     if plan.privacy is not None:
         table["privacy"] = {key: value for key, value in schema.write(plan.privacy, defaults).items() if key != "name"}
+
     return table
 
 
@@ -442,6 +470,7 @@ def load(path: str | Path, tables: Mapping[str, Any]) -> tuple[Plan, dict[str, A
         text = read_toml_text(path)
     except ConfigError as error:
         raise PlanError([str(error)], str(path)) from None
+
     return parse(text, tables, str(path), path.parent)
 
 
@@ -460,11 +489,13 @@ def parse(
         data = tables_of(text)
     except ConfigError as error:
         raise PlanError([str(error)], source) from None
+
     if folder is not None:
         try:
             open_modules(folder, {**data, "learner": None} if data.get("code") else data)
         except ConfigError as error:
             raise PlanError([str(error)], source) from None
+
     lines = Lines.of(text, source)
     errors: list[tuple[int, str]] = []
 
@@ -490,13 +521,16 @@ def parse(
             note(key, "attacks are only supported in simulation; remove the [[attack]] tables")
         elif key not in plan_keys and key not in tables and key not in BESIDE:
             note(key, f"a plan has no table or setting '{key}'; {nearest(key, plan_keys | set(tables) | BESIDE)}")
+
     values: dict[str, Any] = {"name": schema.read(str, data.get("name", ""), "name", note)}
     values["seed"] = schema.read(int, data.get("seed", 0), "seed", note)
     values["published_only"] = schema.read(bool, data.get("published_only", False), "published_only", note)
+
     if "protocol" in data:
         values["protocol"] = schema.read(Protocol, data["protocol"], "protocol", note)
     else:
         note("protocol", "a plan needs a [protocol] table")
+
     values |= _parse_learner(data, folder, note)
     if "inputs" in data:
         inputs = schema.read(dict[str, str], data["inputs"], "inputs", note)
@@ -506,33 +540,40 @@ def parse(
                 values["inputs"], values["files"] = replace_files_by_digest(inputs, folder)
             except ConfigError as error:
                 note("inputs", str(error).removeprefix("[inputs] "))
+
     if "codebook" in data:
         values["codebook"] = schema.read(dict[str, dict[str, Any]], data["codebook"], "codebook", note)
     if "privacy" in data:
         values["privacy"] = schema.read(registry.find("budgets", "privacy"), data["privacy"], "privacy", note)
+
     values["aggregation"] = _parse_aggregation(data.get("aggregation", [{"name": "mean"}]), note)
     if "data" in data:
         spec = _parse_data_spec(data["data"], note)
         values["data"] = spec if spec is schema.MISSING else replace(spec, folder=folder)
+
     extra_tables = {key: schema.read(kind, data[key], key, note) for key, kind in tables.items() if key in data}
     if not errors:
         try:
             return Plan(**values), extra_tables
         except PlanError as error:
             errors = [(0, problem) for problem in error.mistakes]
+
     raise PlanError([message for _, message in sorted(errors)], source)
 
 
 def _parse_learner(data: Mapping[str, Any], folder: Path | None, note: schema.Note) -> dict[str, Any]:
     """Return the plan's ``code`` and ``learner``. With a bundle, a learner that would import it is not built."""
-    code, values = schema.read(str, data.get("code", ""), "code", note), dict[str, Any]()
+    code = schema.read(str, data.get("code", ""), "code", note)
+    values = dict[str, Any]()
     if code is schema.MISSING:
         return values
+
     if code and not DIGEST.fullmatch(code):
         if folder is None:  # a remote plan must not name local files
             note("code", "expected the digest of a code bundle; only a local plan file can name a folder")
             return values
         code = folder / code
+
     if "learner" in data:
         table = {"name": data["learner"]} if isinstance(data["learner"], str) else data["learner"]
         if code and isinstance(table, Mapping) and table.get("name") not in ("script", "flower"):
@@ -542,6 +583,7 @@ def _parse_learner(data: Mapping[str, Any], folder: Path | None, note: schema.No
                 note("learner", str(error))
         else:
             values["learner"] = schema.read(Learner, data["learner"], "learner", note)
+
     return values | {"code": code}
 
 
@@ -549,7 +591,9 @@ def _parse_aggregation(data: Any, note: schema.Note) -> Any:
     if not isinstance(data, list) or not data:
         note("aggregation", "expected a list of stages: [[aggregation]] tables with a name each")
         return schema.MISSING
-    parts, names = [], []
+
+    parts = []
+    names = []
     for index, table in enumerate(data):
         location = f"aggregation[{index}]"
         part = schema.MISSING
@@ -564,9 +608,12 @@ def _parse_aggregation(data: Any, note: schema.Note) -> Any:
                 settings = {key: value for key, value in table.items() if key != "name"}
                 part = schema.build(kind, settings, location, note)
                 names.append(registry.standard_name("stages", table["name"]))
+
         parts.append(part)
+
     if any(part is schema.MISSING for part in parts):
         return schema.MISSING
+
     try:
         return compose(parts, names)
     except ConfigError as error:
@@ -579,20 +626,27 @@ def _parse_data_spec(data: Any, note: schema.Note) -> Any:
     if spec is not schema.MISSING and bool(spec.source) == bool(spec.roles):
         note("data", "needs either source, or roles with a source each")
         return schema.MISSING
+
     if spec is not schema.MISSING and spec.sites and (spec.roles or spec.partition or spec.parties):
         note("data", "sites lists the parties already; remove roles, partition and parties")
         return schema.MISSING
+
     if spec is schema.MISSING or spec.partition is None:
         return spec
+
     table = {"name": spec.partition} if isinstance(spec.partition, str) else spec.partition
     if not isinstance(table, Mapping) or not isinstance(table.get("name"), str):
         note("data.partition", "expected a name, or a table with a name and settings")
         return schema.MISSING
+
     try:
         kind = registry.find("partitioners", table["name"])
     except ConfigError as error:
         note("data.partition.name", str(error))
         return schema.MISSING
+
     settings = {key: value for key, value in table.items() if key != "name"}
     partition = schema.build(kind, settings, "data.partition", note)
-    return schema.MISSING if partition is schema.MISSING else replace(spec, partition=partition)
+    if partition is schema.MISSING:
+        return schema.MISSING
+    return replace(spec, partition=partition)

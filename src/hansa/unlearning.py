@@ -59,10 +59,16 @@ class WithoutParty(FederatedData):
     def __init__(self, data: FederatedData, party: str) -> None:
         if party not in data.names:
             raise ConfigError(f"no party is named {party!r}; {nearest(party, data.names)}")
-        self.data, self.index = data, data.names.index(party)
-        self.names, self.classes, self.features = data.names, data.classes, data.features
-        self.codes, self.recipe = data.codes, data.recipe
-        self.standardize, self.mixed_by = data.standardize, data.mixed_by
+
+        self.data = data
+        self.index = data.names.index(party)
+        self.names = data.names
+        self.classes = data.classes
+        self.features = data.features
+        self.codes = data.codes
+        self.recipe = data.recipe
+        self.standardize = data.standardize
+        self.mixed_by = data.mixed_by
         if data.origin.tables is not None:
             raw = RawData(error=data.origin.raw.error)
             self.origin = Origin(inferred_classes=data.origin.inferred_classes, raw=raw, tables=self._get_table)
@@ -80,6 +86,7 @@ class WithoutParty(FederatedData):
         shard = self.data.shard(party)
         if party != self.index:
             return shard
+
         no_rows = np.arange(0)
         table = None if shard.table is None else shard.table.take(no_rows)
         return structs.replace(shard, train=shard.train.subset(no_rows), test=shard.test.subset(no_rows), table=table)
@@ -91,7 +98,8 @@ class WithoutParty(FederatedData):
 
     @property
     def central_test(self) -> Examples:
-        central, party_test = self.data.central_test, self.data.shard(self.index).test
+        central = self.data.central_test
+        party_test = self.data.shard(self.index).test
         if central.rows is None or party_test.rows is None or central.base[0] is not party_test.base[0]:
             return central
         return central.subset(~np.isin(central.rows, party_test.rows))
@@ -129,11 +137,13 @@ class UnlearningResult:
         lines = [f"the run was {method} {start}, without {self.party}"]
         if self.distance is not None:
             lines.append(f"L2 distance between the old and the new model: {self.distance:.4g}")
+
         if self.found is not None:
             before, after = self.found
             lines.append(
                 f"membership inference ROC AUC on the party's rows: {before:.3f} before, {after:.3f} after (chance: 0.5)"
             )
+
         return "\n".join(lines)
 
 
@@ -178,6 +188,7 @@ def unlearn_party(
             rows contributed to global standardization, or a round misses its quorum without it.
     """
     old_run = read_run(folder)
+
     # Relative paths refer to the original plan file, not to its copy in the run folder.
     plan = plans.parse(old_run.plan, {}, str(folder / "plan.toml"), Path())[0]
     _require_repeatable(old_run, plan)
@@ -187,34 +198,45 @@ def unlearn_party(
             f"standardize=global leaves traces of {party} in the other parties' features; use standardize=party and "
             "retrain from scratch without it"
         )
-    retained, since, inputs = WithoutParty(full_data, party), 0, dict[str, SavedStates]()
+
+    retained = WithoutParty(full_data, party)
+    since = 0
+    inputs = dict[str, SavedStates]()
     if holds_run(out):
         raise ConfigError(f"{out} already holds a run; choose another output folder")
+
     if epochs is None:
         since = _copy_checkpoint(folder, out, _find_first_round(plan, full_data, party))
     else:
         plan, inputs["history"] = _prepare_calibration(folder, plan, party, epochs)
+
     settings = Simulation(workers=workers)
     run = simulate(plan, retained, inputs=inputs, settings=settings, folder=out, resume=bool(since), progress=False)
     if isinstance(run.error, QuorumNotReached):
         raise ConfigError(
             f"without {party}, round {run.error.round} misses its quorum; retrain from scratch with a lower quorum, or missed_quorum = 'skip'"
         )
+
     if run.statement.dp:  # the remaining parties' data are now in two released models
         ancestors = trace_run(folder)
         add_ancestors(out, ancestors)
         run = replace(run, provenance=replace(run.provenance, ancestors=(*run.provenance.ancestors, *ancestors)))
+
     run.raise_if_failed()
     assert run.params is not None
-    before, after = old_run.params, run.params
+    before = old_run.params
+    after = run.params
     party_shard = full_data.shard(retained.index)
+
     return UnlearningResult(
-        party,
-        run,
-        since,
-        epochs is None,
-        float(np.linalg.norm(after.flat.astype(np.float64) - before.flat)) if after.layout == before.layout else None,
-        _compute_membership_auc(plan, party_shard, before, after),
+        party=party,
+        run=run,
+        since=since,
+        exact=epochs is None,
+        distance=float(np.linalg.norm(after.flat.astype(np.float64) - before.flat))
+        if after.layout == before.layout
+        else None,
+        found=_compute_membership_auc(plan, party_shard, before, after),
     )
 
 
@@ -223,10 +245,12 @@ def _copy_checkpoint(folder: Path, out: Path, first_round: int) -> int:
     usable = {round: path for round, path in retained_checkpoints(folder).items() if 0 < round < first_round}
     if not usable:
         return 0
+
     since = max(usable)
     out.mkdir(parents=True, exist_ok=True)
     for name in ("plan.toml", "status.json", "metrics.jsonl"):
         shutil.copyfile(folder / name, out / name)
+
     shutil.copyfile(usable[since], out / CHECKPOINT)
     return since
 
@@ -237,13 +261,15 @@ def _prepare_calibration(folder: Path, plan: Plan, party: str, epochs: int) -> t
         raise ConfigError(
             "calibration needs the update norms that only the protocol 'federaser' stores; omit epochs to retrain instead"
         )
+
     states = party_states.read(folder, [PartyState, RoundState]).states
     plan = replace(plan, protocol=replace(plan.protocol, epochs=epochs), inputs={"history": f"run:{folder.name}"})
     return plan, SavedStates({name: state for name, state in states.items() if name != party}, folder)
 
 
 def _require_repeatable(old: SavedRun, plan: Plan) -> None:
-    settings, ideal = old.status.get("settings", {}), json.loads(json.dumps(asdict(FaultPlan())))
+    settings = old.status.get("settings", {})
+    ideal = json.loads(json.dumps(asdict(FaultPlan())))
     if old.status.get("status") != "completed":
         raise ConfigError(f"the run in {old.folder} has not completed; resume it first")
     if plan.inputs:
@@ -260,13 +286,16 @@ def _find_first_round(plan: Plan, data: FederatedData, party: str) -> int:
     secret = any(isinstance(stage, Mechanism) for stage in stages(plan.aggregation))
     if not isinstance(protocol, Synchronous) or secret:
         return 1
+
     # Early stopping and per-party evaluation can depend on the party before it is first sampled.
     # Held-out parties are selected first, which would shift the cohorts sampled below.
     if protocol.stop.ends or protocol.evaluation.parties_every or protocol.evaluation.unseen:
         return 1
+
     for round in range(1, protocol.rounds + 1):
         if party in protocol.invited(Key.root(plan.seed).child("server/cohort", round), data.names, round):
             return round
+
     return protocol.rounds + 1
 
 
@@ -274,6 +303,7 @@ def _compute_membership_auc(plan: Plan, shard: Shard, *models: Params) -> tuple[
     """Return the ROC AUC of loss-based membership inference on a party's rows, for each of two models."""
     if min(len(shard.train), len(shard.test)) < 2:
         return None
+
     members = np.repeat([True, False], [len(shard.train), len(shard.test)])
     before, after = (
         roc_auc(members, -compute_example_losses(plan.learner, model, [shard.train, shard.test])) for model in models

@@ -33,7 +33,8 @@ def read_file(path: str) -> tuple[torch.Tensor, torch.Tensor]:
 
 def load(message: Message, context: Context) -> tuple[nn.Module, TensorDataset]:
     """Return the received model and the client's data."""
-    model, (x, y) = make_model(), read_file(os.environ["DIGITS_FILE"])
+    model = make_model()
+    x, y = read_file(os.environ["DIGITS_FILE"])
     model.load_state_dict(message.content["arrays"].to_torch_state_dict())
     return model, TensorDataset(x[context.node_config["partition-id"]], y[context.node_config["partition-id"]])
 
@@ -41,8 +42,11 @@ def load(message: Message, context: Context) -> tuple[nn.Module, TensorDataset]:
 @app.train()  # type: ignore[untyped-decorator]  # Flower is not installed where types are checked
 def train(message: Message, context: Context) -> Message:
     """Train for one epoch."""
-    (model, dataset), config = load(message, context), message.content["config"]
-    optimizer, losses = torch.optim.SGD(model.parameters(), config["lr"]), []
+    model, dataset = load(message, context)
+    config = message.content["config"]
+
+    optimizer = torch.optim.SGD(model.parameters(), config["lr"])
+    losses = []
     generator = torch.Generator().manual_seed(config["server-round"])
     for x, y in DataLoader(dataset, batch_size=10, shuffle=True, generator=generator):
         loss = F.cross_entropy(model(x), y)
@@ -50,6 +54,7 @@ def train(message: Message, context: Context) -> Message:
         torch.autograd.backward(loss)
         optimizer.step()
         losses.append(loss.item())
+
     metrics = MetricRecord({"train_loss": sum(losses) / len(losses), "num-examples": len(dataset)})
     return Message(RecordDict({"arrays": ArrayRecord(model.state_dict()), "metrics": metrics}), reply_to=message)
 
@@ -61,5 +66,6 @@ def evaluate(message: Message, context: Context) -> Message:
     x, y = dataset.tensors
     with torch.no_grad():
         accuracy = (model(x).argmax(1) == y).float().mean().item()
+
     metrics = MetricRecord({"eval_accuracy": accuracy, "num-examples": len(dataset)})
     return Message(RecordDict({"metrics": metrics}), reply_to=message)

@@ -16,12 +16,16 @@ def install() -> None:
     patches = defaultdict[str, list[Callable[[ModuleType], None]]](list)
     for module in names.RENAMED:
         patches[module].append(names.attach_aliases)
+
     patches["hansa.core.learner"].append(names.attach_splits)
     for package in names.PARENTS:
         patches[package].append(names.attach_submodules)
+
     for module in v0_1.MODULES:
         patches[module].append(v0_1.patch)
+
     for patch in patches["hansa"]:
         patch(sys.modules["hansa"])
+
     # First, or the path finder would load a module of an aliased package a second time under its former name.
     sys.meta_path.insert(0, Finder(dict(patches)))

@@ -23,6 +23,7 @@ def upgrade_snapshot(frame: Frame) -> bytes:
     """
     old = decode(upgrade_frame(bytes(frame)), SnapshotV1)
     running = {party.name for party in old.standing}
+
     # 0.1.0 also stored the timers of programs that had ended.
     ready, later = ([e for e in events if e.code != TIMER or e.party in running] for events in (old.ready, old.later))
     timers = {event.party: event.sequence for event in (*ready, *later) if event.code == TIMER}
@@ -51,6 +52,7 @@ def upgrade_snapshot(frame: Frame) -> bytes:
         traffic=old.traffic,
     )
     head = encode(snapshot)
+
     return b"".join([len(head).to_bytes(LENGTH_PREFIX_BYTES, "little"), head, *old.letters])
 
 

@@ -29,7 +29,8 @@ def add_former_flags(command: Any) -> None:
     """Give a command a hidden twin of each renamed option, which sets the same parameter."""
     for flag, former in RENAMED_FLAGS.get(command.name, {}).items():
         twin = copy.copy(next(param for param in command.params if flag in param.opts))
-        twin.opts, twin.hidden = [former], True
+        twin.opts = [former]
+        twin.hidden = True
         command.params.append(twin)
 
 
@@ -73,7 +74,10 @@ def _ignored_flags(group: str, action: str, flags: Collection[str]) -> tuple[str
         return ("--head", "--log", "--key", "--ethereum", "--listen", "--home")
     if action == "witness":
         return ("--head", "--log", "--ethereum", "--out", "--home", "--json")
-    return ("--head", "--log", "--key") if action == "check" and "--ethereum" in flags else ("--head",)
+    if action == "check" and "--ethereum" in flags:
+        return ("--head", "--log", "--key")
+
+    return ("--head",)
 
 
 def to_subcommand_line(group: str, params: Sequence[Any], args: Sequence[str]) -> list[str]:
@@ -86,12 +90,16 @@ def to_subcommand_line(group: str, params: Sequence[Any], args: Sequence[str]) -
     """
     what, argument = (param for param in params if param.param_type_name == "argument")
     options = {param.opts[0]: param for param in params if param.param_type_name == "option"}
-    words, values, rest = list[str](), dict[str, list[str]](), list(args)
+
+    words = list[str]()
+    values = dict[str, list[str]]()
+    rest = list(args)
     while rest:
         flag, equals, value = rest[0].partition("=")
         option = options.get(flag)
         if rest[0] == "--":
-            words, rest = words + rest[1:], []
+            words = words + rest[1:]
+            rest = []
         elif rest[0] == "-" or not rest[0].startswith("-"):
             words.append(rest.pop(0))
         elif option is None or (equals if option.is_flag else not equals and len(rest) == 1):
@@ -101,14 +109,18 @@ def to_subcommand_line(group: str, params: Sequence[Any], args: Sequence[str]) -
         else:
             value, rest = (value, rest[1:]) if equals else (rest[1], rest[2:])
             values[flag] = [*values.get(flag, []), flag, value] if option.multiple else [flag, value]
+
     if not words and (what.required or rest[:1] in (["--help"], ["-h"])):
         return rest
+
     action, *arguments = words or [what.default]
+
     # An empty string was the default of most parameters, so scripts could pass an unset variable to any action.
     values = {flag: tokens for flag, tokens in values.items() if tokens[1:] != [options[flag].default]}
     arguments = [] if arguments == [argument.default] else arguments
     ignored = _ignored_flags(group, action, values)
     line = [action, *(token for flag, tokens in values.items() if flag not in ignored for token in tokens)]
+
     return [*line, *arguments, *rest] if rest else [*line, "--", *arguments]
 
 

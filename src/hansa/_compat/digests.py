@@ -16,12 +16,14 @@ def digest_table(table: Mapping[str, Any]) -> str:
 
 def former_table(table: Mapping[str, Any]) -> Mapping[str, Any]:
     """Return a plan's table as 0.1.0 wrote it."""
-    return {"aggregation": [{"name": "mean"}], **table} if table["protocol"].get("name") == "dpsgd" else table
+    if table["protocol"].get("name") == "dpsgd":
+        return {"aggregation": [{"name": "mean"}], **table}
+    return table
 
 
 def ignored_stages(protocol: str | None, *stages: str | None) -> bool:
     """Return whether 0.1.0 accepted these stages beside a protocol that does not aggregate."""
-    return protocol == "dpsgd" and {*stages} <= {"clip", "mean"}
+    return protocol == "dpsgd" and set(stages) <= {"clip", "mean"}
 
 
 @final

@@ -41,24 +41,32 @@ def decrypt(encrypted: BinaryIO, plain: BinaryIO, secret: bytes) -> None:
         SealError: the stream is for other recipients, or was modified, truncated, extended or reordered.
     """
     key = _read_header(encrypted, secret)
-    cipher, index, chunk = AESGCM(subkey(key, "chunks")), 0, encrypted.read(_CHUNK + _TAG_BYTES)
+    cipher = AESGCM(subkey(key, "chunks"))
+    index = 0
+    chunk = encrypted.read(_CHUNK + _TAG_BYTES)
     while True:
         next_chunk = encrypted.read(_CHUNK + _TAG_BYTES)
         try:
             plain.write(cipher.decrypt(_nonce(index, last=not next_chunk), chunk, None))
         except (InvalidTag, ValueError):
             raise SealError(f"the encrypted file was modified or truncated at chunk {index + 1:,}") from None
+
         if not next_chunk:
             return
-        index, chunk = index + 1, next_chunk
+
+        index = index + 1
+        chunk = next_chunk
 
 
 def _read_header(encrypted: BinaryIO, secret: bytes) -> bytes:
     """Read and authenticate the header, and return the stream key."""
     start = MAGIC + encrypted.read(1)
-    public, sealed, mac = encrypted.read(32), encrypted.read(_WRAPPED_KEY_BYTES * start[-1]), encrypted.read(32)
+    public = encrypted.read(32)
+    sealed = encrypted.read(_WRAPPED_KEY_BYTES * start[-1])
+    mac = encrypted.read(32)
     if len(mac) != 32:
         raise SealError("the encrypted file is truncated in its header")
+
     wrapping_key = _derive_wrapping_key(secret, public, public + public_key(secret))
     for offset in range(0, len(sealed), _WRAPPED_KEY_BYTES):
         try:
@@ -69,6 +77,7 @@ def _read_header(encrypted: BinaryIO, secret: bytes) -> bytes:
         if hmac.compare_digest(mac, _header_mac(key, start + public + sealed)):
             return key
         raise SealError("the header of the encrypted file was modified")
+
     raise SealError("the file is encrypted for other recipients, or its header was modified")
 
 

@@ -34,6 +34,7 @@ def matches(stored: str, stored_plan: str, plan: plans.Plan, data: FederatedData
     """
     digest, _, rest = stored.partition("/")
     sizes = f"{len(data)}/{int(data.sizes.sum())}/"
+
     return (
         rest.startswith(sizes)
         and _plan_matches(digest, stored_plan, plan)
@@ -42,8 +43,10 @@ def matches(stored: str, stored_plan: str, plan: plans.Plan, data: FederatedData
 
 
 def _plan_matches(digest: str, stored_plan: str, plan: plans.Plan) -> bool:
-    table, full = former_table(plans.plain(plan)), former_table(plans.plain(plan, defaults=True))
+    table = former_table(plans.plain(plan))
+    full = former_table(plans.plain(plan, defaults=True))
     tables = [plans.plain(plan), table]
+
     # The stored text has the order of settings and the spelling of numbers (30 or 30.0) that were digested.
     with contextlib.suppress(ConfigError, KeyError, AttributeError):
         written = tables_of(stored_plan)
@@ -52,6 +55,7 @@ def _plan_matches(digest: str, stored_plan: str, plan: plans.Plan) -> bool:
             settings["learner"] = {**written["learner"], **_estimator_of(table)}
         if _is_subset(without_stopping(table), settings) and _is_subset(settings, without_stopping(full)):
             tables.append(written)
+
     return any(
         digest in (digest_table(one), sha256(repr(without_stopping(one)).encode()).hexdigest()) for one in tables
     )
@@ -83,11 +87,13 @@ def _settings_match(text: str, settings: Simulation) -> bool:
             text = text.removesuffix(attacks)
         else:
             values.append(settings.attacks)
+
     if settings.public:
         before, found, after = text.rpartition(f"){settings.public}")
         if not found:
             return False
         text = f"{before}){after}"
+
     try:
         return _describes_all(ast.parse(text, mode="eval").body, values)
     except (SyntaxError, ValueError, RecursionError):
@@ -118,7 +124,7 @@ def _describes(node: ast.expr, value: Any) -> bool:
             return len(items) == len(value) and all(map(_describes, items, value))
         case ast.Dict(keys=keys, values=items) if isinstance(value, Mapping):
             names = [key and ast.literal_eval(key) for key in keys]
-            return {*names} == {*value} and all(map(_describes, items, (value[name] for name in names)))
+            return set(names) == set(value) and all(map(_describes, items, (value[name] for name in names)))
         case ast.Name(id="inf"):
             return bool(value == math.inf)
     return bool(ast.literal_eval(node) == value)

@@ -63,13 +63,16 @@ class BufferOrder:
 
     def apply(self, tensor: Tensor) -> Tensor:
         """Return a model-sized vector, or a SCAFFOLD contribution, in today's order."""
-        size, flat = len(self.index), tensor.array
+        size = len(self.index)
+        flat = tensor.array
         if flat.shape == (size,):
             return Tensor(flat[self.index])
         if flat.shape != (2 * size,):
             return tensor
+
         # 0.1.0 sent [delta, control variate], both with buffers. Today the buffers' delta follows both, once.
-        delta, variate = flat[:size][self.index], flat[size:][self.index]
+        delta = flat[:size][self.index]
+        variate = flat[size:][self.index]
         return Tensor(np.concatenate([delta[: self.trained], variate[: self.trained], delta[self.trained :]]))
 
 
@@ -95,10 +98,12 @@ def upgrade_frame(data: bytes, *, order: BufferOrder | None = None) -> bytes:
     tag = tag_in(data)
     if tag not in _CLASSES:
         return data
+
     module, _, name = _CLASSES[tag].partition(":")
     kind: type[Message] = getattr(import_module(module), name)
     if order is None and tag not in _NESTING and _is_canonical(data, kind):
         return data
+
     try:
         fields = message.open_fields(data)
         order = _order_of(fields.get("params")) or order
@@ -123,6 +128,7 @@ def _is_canonical(data: bytes, kind: type[Message]) -> bool:
 def _order_of(params: Mapping[str, Any] | None) -> BufferOrder | None:
     if not params or not params["buffers"]:
         return None
+
     is_buffer = np.repeat(
         [name in params["buffers"] for name in params["names"]], [math.prod(shape) for shape in params["shapes"]]
     )
@@ -131,9 +137,12 @@ def _order_of(params: Mapping[str, Any] | None) -> BufferOrder | None:
 
 def _reorder(fields: Fields, order: BufferOrder) -> None:
     """Permute the model and all model-sized vectors of a message in place."""
-    if params := fields.get("params"):
+    params = fields.get("params")
+    if params:
         tensors = sorted(zip(params["names"], params["shapes"], strict=True), key=lambda t: t[0] in params["buffers"])
-        params["names"], params["shapes"] = [name for name, _ in tensors], [shape for _, shape in tensors]
+        params["names"] = [name for name, _ in tensors]
+        params["shapes"] = [shape for _, shape in tensors]
+
     for holder in (
         fields,
         params,
@@ -154,7 +163,9 @@ def _mark_best_lost(fields: Fields) -> None:
 def _convert_computed(fields: Fields, order: BufferOrder | None) -> Fields:
     if "scalars" not in fields:
         return fields
-    return {"metrics": fields["scalars"]} if fields["delta"] is None else {"update": fields}
+    if fields["delta"] is None:
+        return {"metrics": fields["scalars"]}
+    return {"update": fields}
 
 
 def _convert_peer_state(fields: Fields, order: BufferOrder | None) -> Fields:
@@ -163,6 +174,7 @@ def _convert_peer_state(fields: Fields, order: BufferOrder | None) -> Fields:
     for early in fields["ahead"]:
         frame = encode(PeerModel(early["round"], early.pop("model")))
         early["frame"] = Tensor(np.frombuffer(frame, np.uint8))
+
     return fields
 
 

@@ -26,6 +26,7 @@ def warn_deprecated(old: str, new: str) -> None:
         # warnings.warn does not count the frames of the import machinery.
         level += "importlib._bootstrap" not in frame.f_code.co_filename
         frame = frame.f_back
+
     warnings.warn(f"{old} is deprecated; use {new}", DeprecationWarning, stacklevel=level)
 
 
@@ -46,10 +47,12 @@ class Finder:
             return ModuleSpec(name, _AliasLoader())  # type: ignore[arg-type]
         if name not in self._patches:
             return None
+
         for finder in sys.meta_path:
             if not isinstance(finder, Finder) and (spec := finder.find_spec(name, path, target)) is not None:
                 spec.loader = _PatchingLoader(spec.loader, self._patches[name])  # type: ignore[assignment]
                 return spec
+
         return None
 
 
@@ -69,7 +72,8 @@ class _AliasLoader:
 @final
 class _PatchingLoader:
     def __init__(self, loader: Any, patches: Sequence[Callable[[ModuleType], None]]) -> None:
-        self._loader, self._patches = loader, patches
+        self._loader = loader
+        self._patches = patches
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._loader, name)

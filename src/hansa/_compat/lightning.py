@@ -37,13 +37,23 @@ def is_duck_typed(module: nn.Module) -> bool:
 
 
 def fit(
-    module: Any, params: Params, data: Examples, work: LocalWork, rng: Key, *, batch_size: int, epochs: int,
+    module: Any,
+    params: Params,
+    data: Examples,
+    work: LocalWork,
+    rng: Key,
+    *,
+    batch_size: int,
+    epochs: int,
     device: torch.device,
-) -> Update:  # fmt: skip
+) -> Update:
     """Train ``module``, which holds ``params``, for ``work.steps`` or else ``epochs``."""
     module.to(device).train()
     module.log = lambda *_, **__: None
-    losses, sizes, examples = list[float](), list[int](), defaultdict[int, int](int)
+
+    losses = list[float]()
+    sizes = list[int]()
+    examples = defaultdict[int, int](int)
     with torch.enable_grad(), forked(device, user_code=True) as set_seed:
         set_seed(seed_from(rng.child("torch")))
         batches, size = _open(module, data, len(data) if work.full_batch else batch_size, rng)
@@ -62,13 +72,16 @@ def fit(
                 loss = _get_loss(module.training_step(_prepare(batch, device), step))
                 for parameter in module.parameters():  # zeros, so that weight decay also reaches unused parameters
                     parameter.grad = torch.zeros_like(parameter) if parameter.requires_grad else None
+
                 loss.backward()  # type: ignore[no-untyped-call]
                 optimizer.step()
                 for scheduler in schedulers["step"]:
                     scheduler.step()
+
                 losses.append(float(loss.detach()))
                 sizes.append(count_batch(batch) or 1)
                 examples[epoch] += sizes[-1]
+
     mean_loss = sum(loss * n for loss, n in zip(losses, sizes, strict=True)) / max(1, sum(sizes))
     delta = hook.append_gradient(compute_delta(module, params, "Lightning.model", returns_model=work.returns_model))
     scalars = {"loss": mean_loss, "steps": float(len(losses)), **hook.summarize_steps()}
@@ -78,9 +91,13 @@ def fit(
 def evaluate(module: Any, data: Examples, *, batch_size: int, device: torch.device) -> Metrics:
     """Return the means of what ``validation_step`` logs, and as ``loss`` that of ``training_step`` in evaluation mode."""
     module.to(device).eval()
-    logged, sums, stateful = dict[str, Any](), defaultdict[str, float](float), dict[str, Any]()
+    logged = dict[str, Any]()
+    sums = defaultdict[str, float](float)
+    stateful = dict[str, Any]()
     module.log = lambda name, value, *_, **__: logged.__setitem__(name, value)
-    total, examples = 0.0, 0
+
+    total = 0.0
+    examples = 0
     with torch.no_grad(), forked(device, user_code=True) as set_seed:
         set_seed(0)
         batches, _ = _open(module, data, batch_size, None)
@@ -92,12 +109,14 @@ def evaluate(module: Any, data: Examples, *, batch_size: int, device: torch.devi
                     stateful[name] = value
                 else:
                     sums[name] += (count_batch(batch) or 1) * _to_number(name, value)
+
         # Before the losses, because training_step may update the same metrics.
         computed = {name: _to_number(name, metric.compute()) for name, metric in stateful.items()}
         for index, batch in enumerate(batches):
             size = count_batch(batch) or 1
             total += size * float(_get_loss(module.training_step(_prepare(batch, device), index)))
             examples += size
+
     means = {name: value / max(1, examples) for name, value in {**sums, "loss": total}.items()}
     return computed | means | ({"examples": float(examples)} if isinstance(data, LocalData) else {})
 
@@ -108,21 +127,27 @@ def configure_optimizer(module: Any) -> tuple[torch.optim.Optimizer, Mapping[str
     Raises:
         ConfigError: it needs a real ``Trainer``: it has several optimizers, steps them itself, or monitors a metric.
     """
-    name, configured, entries = type(module).__name__, module.configure_optimizers(), list[Any]()
+    name = type(module).__name__
+    configured = module.configure_optimizers()
+    entries = list[Any]()
     if isinstance(configured, tuple) and len(configured) == 2 and isinstance(configured[0], list | tuple):
         configured, entries = configured
     if isinstance(configured, list | tuple) and len(configured) == 1:
         configured = configured[0]
+
     if isinstance(configured, Mapping):
         entries = [configured["lr_scheduler"]] if "lr_scheduler" in configured else entries
         configured = configured["optimizer"]
+
     if not isinstance(configured, torch.optim.Optimizer) or not getattr(module, "automatic_optimization", True):
         raise ConfigError(f"Lightning.model {name} must use one optimizer with automatic optimization, {_REMEDY}")
+
     schedulers: dict[str, list[Any]] = {"step": [], "epoch": []}
     for entry in (entry if isinstance(entry, Mapping) else {"scheduler": entry} for entry in entries):
         if isinstance(entry["scheduler"], torch.optim.lr_scheduler.ReduceLROnPlateau):
             raise ConfigError(f"Lightning.model {name} uses ReduceLROnPlateau; schedule by epoch or step, {_REMEDY}")
         schedulers["step" if entry.get("interval") == "step" else "epoch"].append(entry["scheduler"])
+
     return configured, schedulers
 
 

@@ -22,7 +22,8 @@ class LegacyLoRA:
     lora: LoRA
 
     def __call__(self) -> Adapted:
-        lora, source = self.lora, Checkpoint(self.lora.base)
+        lora = self.lora
+        source = Checkpoint(self.lora.base)
         model, missing = source.load(*lora.read_config())
         pretrained_ids = {id(parameter) for name, parameter in model.named_parameters() if name not in missing}
         digest = source.digest(model, missing)
@@ -36,5 +37,6 @@ class LegacyLoRA:
         if adapters.modules_to_save:  # peft's classes for sequence classification load a classifier only as a whole
             heads = {"classifier" if name.startswith("classifier.") else name for name in adapters.modules_to_save}
             adapters.modules_to_save = sorted(heads)
+
         names = frozenset(name for name, parameter in adapted.named_parameters() if id(parameter) in pretrained_ids)
         return lora.wrap(adapted, digest, names)

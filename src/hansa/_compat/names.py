@@ -140,7 +140,8 @@ def attach_submodules(package: ModuleType) -> None:
     fallback: Callable[[str], object] | None = vars(package).get("__getattr__")
 
     def resolve(name: str) -> object:
-        if (path := f"{package.__name__}.{name}") in PUBLIC or path in INTERNAL:
+        path = f"{package.__name__}.{name}"
+        if path in PUBLIC or path in INTERNAL:
             return import_module(path)
         if fallback is None:
             raise AttributeError(f"module {package.__name__!r} has no attribute {name!r}")

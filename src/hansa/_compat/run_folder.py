@@ -67,8 +67,9 @@ def assemble(tensors: Mapping[str, Array], folder: Path) -> Params:
     normalization statistics last, which is right for the NumPy learners and for ``nn.Sequential``.
     """
     names, buffers = _order_in_checkpoint(folder / "checkpoint.bin")
-    if {*names} != {*tensors}:
-        names, buffers = sorted(tensors, key=_by_layer), [name for name in tensors if name.endswith(_BUFFERS)]
+    if set(names) != set(tensors):
+        names = sorted(tensors, key=_by_layer)
+        buffers = [name for name in tensors if name.endswith(_BUFFERS)]
     return _arrange(tensors, names, buffers)
 
 
@@ -81,9 +82,14 @@ def order_for(learner: Learner, params: Params) -> Params:
         trained = [name for name, one in module.named_parameters() if one.requires_grad]
         frozen = [name for name, one in module.named_parameters() if not one.requires_grad]
         buffers = frozen + [name for name, _ in module.named_buffers() if name in tensors]
-        return _arrange(tensors, trained + buffers, buffers) if {*trained, *buffers} == {*tensors} else params
-    layout = next((one for _, one in _probe(learner, params) if {*one.names} == {*tensors}), None)
-    return params if layout is None else _arrange(tensors, list(layout.names), list(layout.buffers))
+        if {*trained, *buffers} == set(tensors):
+            return _arrange(tensors, trained + buffers, buffers)
+        return params
+
+    layout = next((one for _, one in _probe(learner, params) if set(one.names) == set(tensors)), None)
+    if layout is None:
+        return params
+    return _arrange(tensors, list(layout.names), list(layout.buffers))
 
 
 def recover_features(
@@ -107,12 +113,14 @@ def recover_features(
         shapes = dict(zip(params.layout.names, params.layout.shapes, strict=True))
         probes = _probe(plan.learner, params)
         widths = {width for width, one in probes if dict(zip(one.names, one.shapes, strict=True)) == shapes}
-        return {"shape": [*widths]} if len(widths) == 1 else {}
+        return {"shape": list(widths)} if len(widths) == 1 else {}
+
     if parties != len(data) or not _reproduces_metrics(metrics, plan.learner, params, data):
         raise ConfigError(
             f"{folder} has no features.json, and the data of its plan no longer give the recorded test metrics;"
             f" restore the data that the run was trained on, or use hansa.read_run({str(folder)!r}).model()"
         )
+
     return described(data)
 
 

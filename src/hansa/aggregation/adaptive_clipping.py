@@ -85,14 +85,17 @@ class AdaptiveClip(Adaptive[Update, Bounded]):
         return self._read_clip_norm(told) * math.hypot(1.0, INDICATOR_SCALE)
 
     def on_client(self, value: Update, turn: StageContext, memory: StageState) -> tuple[Bounded, StageState]:
-        bound, layout = self._read_clip_norm(turn.told), turn.occasion.params.layout
+        bound = self._read_clip_norm(turn.told)
+        layout = turn.occasion.params.layout
         statistics = layout.size - layout.trained
         norm = value.delta.norm(value.delta.shape[0] - statistics)
         indicator = INDICATOR_SCALE * bound * (1 if norm <= bound else -1)
+
         if self.zero_above is not None and not norm <= self.zero_above * bound:
             delta = np.zeros_like(value.delta.array)
         else:
             delta = clip_update(value, bound, statistics).update.delta.array
+
         extended = np.insert(delta, delta.size - statistics, delta.dtype.type(indicator))
         return Bounded(Update(Tensor(extended), value.weight, value.scalars), self.bound_told(turn.told)), memory
 
@@ -112,9 +115,11 @@ class AdaptiveClip(Adaptive[Update, Bounded]):
         """
         if not state:
             return self.initial_bound
+
         announced = state.get(_BOUND)
         if announced is None or announced.shape != (1,) or announced.dtype != np.float64:
             raise MessageError("adaptive_clip: the server announced no valid clip norm")
+
         bound = float(announced.array[0])
         if not MIN_CLIP_NORM <= bound < math.inf:
             raise MessageError(f"adaptive_clip: the server announced an invalid clip norm: {bound}")

@@ -34,7 +34,8 @@ def require_constant_buffers(me: Party, learner: Learner, params: Params, local:
     Raises:
         ConfigError: it does, or the learner cannot tell.
     """
-    example, running = me.data.train if len(me.data.train) else me.data.test, params.layout.buffers
+    example = me.data.train if len(me.data.train) else me.data.test
+    running = params.layout.buffers
     if isinstance(learner, SupportsConstantBuffers):
         # A learner that runs the user's own code finds them without a trial, so it needs no example.
         if not (len(example) or uses_site(learner) or (example.shape and all(example.shape))):
@@ -42,7 +43,9 @@ def require_constant_buffers(me: Party, learner: Learner, params: Params, local:
         if not len(example) and params.layout.omits_base:
             return  # so does one that must not build the base
         running = learner.list_running_statistics(params, example)
-    if names := [name for name in params.layout.names if name in running and name not in local]:
+
+    names = [name for name in params.layout.names if name in running and name not in local]
+    if names:
         raise _make_error(names)
 
 
@@ -56,10 +59,12 @@ def zero_buffers(update: Update, layout: Layout, aggregation: Aggregation[Any, A
     shift = update.delta.shape[0] - layout.size
     if not update.delta.array[shift + layout.trained :].any():
         return update
+
     delta = update.delta.array.copy()
     changed = [name for name, part in layout.views(delta[shift:]).items() if name in layout.buffers and part.any()]
     if not is_noisy(aggregation):
         raise _make_error(changed)
+
     _log.warning(
         "training changed the buffer %r, which DP noise cannot cover, so the change is discarded; make it 'local' in the"
         " learner's roles to keep it with this party",

@@ -78,6 +78,7 @@ def make_contribution(round: int, layout: Layout, value: Update | Bounded | Rand
     delta = update.delta if half is None else update.delta.cast(half)
     if half is not None and isinstance(value, Bounded) and delta.rows is None:  # a lazy row is checked unrounded
         delta = _shrink_to_bound(delta, value.bound, delta.shape[0] - (layout.size - layout.trained))
+
     return Contribution(round, delta, update.weight, update.scalars)
 
 
@@ -86,9 +87,12 @@ def _shrink_to_bound(delta: Tensor, bound: float, trained: int) -> Tensor:
 
     Rounding can lengthen a clipped update. The server would then reject an honest client because of its data.
     """
-    shrunk, margin = delta, 2.0**-10
+    shrunk = delta
+    margin = 2.0**-10
     while shrunk.norm(trained) > bound * (1 + _NORM_TOLERANCE) and margin <= 1:
-        shrunk, margin = delta.scaled(1 - margin, trained), 2 * margin
+        shrunk = delta.scaled(1 - margin, trained)
+        margin = 2 * margin
+
     return shrunk
 
 
@@ -119,8 +123,10 @@ async def collect_contributions(
     Raises:
         QuorumNotReached: fewer clients than the quorum contributed by the deadline.
     """
-    rounds, codec = dict(gathering.invited), gathering.read
-    validator, required = _UpdateValidator(gathering), () if gathering.occasion is None else gathering.occasion.scalars
+    rounds = dict(gathering.invited)
+    codec = gathering.read
+    validator = _UpdateValidator(gathering)
+    required = () if gathering.occasion is None else gathering.occasion.scalars
 
     def take(sender: str, message: Contribution | Coded) -> str | None:
         try:
@@ -134,28 +140,43 @@ async def collect_contributions(
             weight = get_weight(weights, sender, message.weight)
         except MessageError as error:
             return str(error)
+
         factor = 1.0 if gathering.factor is None else gathering.factor(message.round)
         sink.add(sender, message, weight, factor)
         if gathering.seen is not None:
             gathering.seen[sender,] = (message.delta.array, weight)
+
         return None
 
     def take_all(senders: Sequence[str], messages: Sequence[Contribution]) -> bool:
         if add_rows is None or codec is not None or gathering.factor is not None or gathering.seen is not None:
             return False
+
         reported = [message.weight for message in messages]
         if not (isinstance(weights, str) or all(sender in weights for sender in senders)):
             return False
         if not _are_valid_reports(messages, reported, required) or not validator.are_valid_rows(messages):
             return False
+
         if weights != "examples":
             reported = [get_weight(weights, sender, 0.0) for sender in senders]
+
         add_rows(messages, reported)
         return True
 
     kind: Any = Contribution if codec is None else Coded
-    arrived = await gather(me, kind, rounds, round=rounds, until=gathering.deadline, take=take, enough=gathering.enough,
-                           after=sink.settled, has_quorum=at_least(gathering.quorum), take_all=take_all)  # fmt: skip
+    arrived = await gather(
+        me,
+        kind,
+        rounds,
+        round=rounds,
+        until=gathering.deadline,
+        take=take,
+        enough=gathering.enough,
+        after=sink.settled,
+        has_quorum=at_least(gathering.quorum),
+        take_all=take_all,
+    )
     if len(arrived.parties) < max(gathering.quorum, 0 if gathering.fixed else 1):  # an empty mean is undefined
         waiting = {party: rounds[party] for party in arrived.silent}
         raise make_quorum_error(me, gathering, list(arrived.parties), waiting, arrived.refused)
@@ -183,11 +204,13 @@ def _decode(message: Contribution | Coded, gathering: CollectRequest) -> Contrib
         raise MessageError("an unencoded update, but the plan has a codec")
     if gathering.read is None:
         raise MessageError("an encoded update, but the plan has no codec")
+
     try:
         with np.errstate(over="ignore", invalid="ignore"):  # the decoded vector is validated later
             delta = gathering.read(message.parts, message.round)
     except (KeyError, ValueError, IndexError) as error:
         raise MessageError(f"a coded update that cannot be read: {error}") from None
+
     return Contribution(message.round, delta, message.weight, message.scalars)
 
 
@@ -199,10 +222,12 @@ def _check_scalars(message: Contribution, required: Sequence[str]) -> None:
     """
     if not 0 < message.weight <= MAX_WEIGHT:
         raise MessageError(f"a weight of {message.weight}")
+
     check_scalar_count(message.scalars)
     if not all(map(_MAX_SCALAR.__ge__, map(abs, message.scalars.values()))):
         name, value = next(item for item in message.scalars.items() if not abs(item[1]) <= _MAX_SCALAR)
         raise MessageError(f"a value of {value} for '{name[:_MAX_QUOTED_CHARS]}'")
+
     for name in required:
         if name != "loss" and message.scalars.get(name, 0.0) < 0:
             raise MessageError(f"a value of {message.scalars[name]} for '{name}'")
@@ -214,6 +239,7 @@ def _are_valid_reports(messages: Sequence[Contribution], weights: Sequence[float
     names = set(chain.from_iterable(tables))
     if len(names) > MAX_SCALARS or max(map(len, names), default=0) > MAX_SCALAR_NAME_LENGTH:
         return False
+
     # An L2 norm bounds every magnitude and, unlike max, propagates NaN.
     if not (math.hypot(*weights) <= MAX_WEIGHT / 2 and min(weights) > 0):
         return False
@@ -229,7 +255,8 @@ class _UpdateValidator:
         self.size = gathering.size
         self.trained = gathering.size - gathering.statistics
         self.dtypes = [dtype_of(name) for name in ([gathering.dtype] if gathering.dtype else ["float32", "float64"])]
-        self.bound, self.accepts_model = gathering.bound, gathering.accepts_model
+        self.bound = gathering.bound
+        self.accepts_model = gathering.accepts_model
         self.max_norm = math.inf if gathering.bound is None else gathering.bound * (1 + _NORM_TOLERANCE)
         self.rows: Rows | None = None
         self.norms: Sequence[float] = ()
@@ -254,6 +281,7 @@ class _UpdateValidator:
                     norms = np.where(rows.finite(), norms, np.nan)
                 self.norms = norms.tolist()
             norm = abs(delta.scale) * self.norms[delta.index]
+
         if norm <= self.max_norm:
             return
         if not math.isfinite(norm):
@@ -265,15 +293,19 @@ class _UpdateValidator:
         rows = messages[0].delta.rows
         if rows is None:
             return False
+
         try:
             self.check(messages[0].delta)
         except MessageError:
             return False
-        norms, limit = self.norms, self.max_norm
+
+        norms = self.norms
+        limit = self.max_norm
         for message in messages:
             delta = message.delta
             if message.is_model or delta.rows is not rows or not -limit <= delta.scale * norms[delta.index] <= limit:
                 return False
+
         return True
 
     def check_model(self, model: Tensor) -> None:
@@ -320,10 +352,12 @@ def make_quorum_error(
     by_reason: dict[str, list[str]] = {}
     for party, reason in refused.items():
         by_reason.setdefault(reason, []).append(party)
+
     rejections = "; ".join(f"{_abbreviate(parties)}: {reason}" for reason, parties in list(by_reason.items())[:5])
     message = f"{len(contributors)} of {len(gathering.invited)} invited parties contributed, the quorum is {max(1, gathering.quorum)}"
     message += f"; silent: {silent}" if waiting else ""
     message += f"; refused: {rejections}" if refused else ""
+
     return QuorumNotReached(
         message,
         party=me.name,

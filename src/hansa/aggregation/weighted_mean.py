@@ -91,6 +91,7 @@ class Averaging(Stage, Aggregation[U, Mean[U]]):
     def admit(self, parties: Sequence[str]) -> None:
         if isinstance(self.weights, str):
             return
+
         missing = [party for party in parties if party not in self.weights]
         if missing:
             raise ConfigError(
@@ -108,9 +109,15 @@ class Averaging(Stage, Aggregation[U, Mean[U]]):
         arrived = await collect_contributions(me, gathering, self.weights, summation, add_rows=summation.add_rows)
         if summation.model is not None:
             return Collected(summation.model, list(arrived.parties), arrived.refused)
+
         if not arrived.parties:  # an empty sum is zero, and the DP noise hides that it is empty
             zeros = np.zeros(gathering.size, "float64" if gathering.dtype == "float64" else "float32")
-            return Collected(Mean(zeros, 0.0, 0, {}, gathering.bound, client_weight), [], arrived.refused)
+            return Collected(
+                Mean(delta=zeros, weight=0.0, count=0, scalars={}, bound=gathering.bound, share=client_weight),
+                [],
+                arrived.refused,
+            )
+
         average: Mean[U] = summation.mean(gathering.bound, gathering.cohort if gathering.fixed else None)
         return Collected(replace(average, share=client_weight), list(arrived.parties), arrived.refused)
 
@@ -169,16 +176,20 @@ class Summation:
         self.model: Mean[Any] | None = None
         self._order = deque(invited)
         self._buffered: dict[str, tuple[Contribution, float, float] | None] = {}
+
         # Each contribution's weight and scalars, in summation order.
         self._reports: list[tuple[float, Mapping[str, float]]] = []
         self._batches: dict[int, _Batch] = {}
+
         # Partial sums in flight in other processes, in summation order.
         self._pending: deque[Callable[[], Array]] = deque()
+
         # The unscaled sum of the arrays so far, while all have the same factor.
         self._unscaled: Array | None = None
         self._factor = 0.0
         self._uneven = False
         self._total: Array | None = None
+
         # Aliases the total if nothing else references it, so that the mean can be computed in place.
         self._owned_total: Array | None = None
 
@@ -188,10 +199,12 @@ class Summation:
         if message.is_model:
             self.model = Mean(delta.array.copy(), weight, 1, dict(message.scalars), is_model=True)
             return
+
         rows = delta.rows
         if rows is None:
             self._buffered[sender] = (message, weight, factor)
             return
+
         self._reports.append((weight, message.scalars))
         batch = self._batches.get(id(rows)) or self._open_batch(rows)
         batch.coefficients[delta.index] += weight * factor * delta.scale
@@ -207,6 +220,7 @@ class Summation:
         coefficients = batch.coefficients
         for message, weight in zip(messages, weights, strict=True):
             coefficients[message.delta.index] += weight * message.delta.scale
+
         self._reports += zip(weights, [message.scalars for message in messages], strict=True)
         batch.remaining -= len(messages)
         if not batch.remaining:
@@ -233,20 +247,24 @@ class Summation:
         self._advance()
         for key in list(self._batches):
             self._sum_batch(key)
+
         self._flush_unscaled()
         self._drain(0)
         assert self._total is not None
         weight, scalars = average_scalars(self._reports)
         with np.errstate(over="ignore", invalid="ignore"):
             delta = np.multiply(self._total, self._total.dtype.type(1.0 / (cohort or weight)), out=self._owned_total)
+
         if not all_finite(delta):
             raise NonFinite(
                 "the mean of finite updates overflowed", remedy="clip the updates or lower the learning rate"
             )
+
         return Mean(delta, weight, len(self._reports), scalars, bound)
 
     def _advance(self) -> None:
-        turns, early = self._order, self._buffered
+        turns = self._order
+        early = self._buffered
         while turns and turns[0] in early:
             waiting = early.pop(turns.popleft())
             if waiting is not None:
@@ -256,7 +274,8 @@ class Summation:
 
     def _sum_batch(self, key: int) -> None:
         batch = self._batches.pop(key)
-        rows, coefficients = batch.rows, np.array(batch.coefficients)
+        rows = batch.rows
+        coefficients = np.array(batch.coefficients)
         if hasattr(rows, "begin_sum"):  # isinstance on a runtime protocol is slow
             self._pending.append(cast(SupportsAsyncSum, rows).begin_sum(coefficients))
             self._drain(_MAX_IN_FLIGHT)
@@ -277,7 +296,8 @@ class Summation:
     def _accumulate(self, array: Array, factor: float) -> None:
         # The weights are usually all equal, in which case the sum is scaled only once, at the end.
         if self._unscaled is None and not self._uneven:
-            self._unscaled, self._factor = array.copy(), factor
+            self._unscaled = array.copy()
+            self._factor = factor
         elif self._unscaled is not None and self._factor == factor and self._unscaled.dtype == array.dtype:
             with np.errstate(over="ignore", invalid="ignore"):
                 self._unscaled += array
@@ -287,7 +307,8 @@ class Summation:
             self._add_scaled(array, factor)
 
     def _flush_unscaled(self) -> None:
-        unscaled, self._unscaled = self._unscaled, None
+        unscaled = self._unscaled
+        self._unscaled = None
         if unscaled is not None:
             self._add_scaled(unscaled, self._factor, unscaled)
 
@@ -312,7 +333,8 @@ def add_weighted(total: Array, array: Array, factor: float) -> None:
     >>> total.tolist()
     [1.5, 2.0, 2.5]
     """
-    product, scale = np.empty(min(_BLOCK, array.size), array.dtype), array.dtype.type(factor)
+    product = np.empty(min(_BLOCK, array.size), array.dtype)
+    scale = array.dtype.type(factor)
     for start in range(0, array.size, _BLOCK):
         part = array[start : start + _BLOCK]
         total[start : start + _BLOCK] += np.multiply(part, scale, out=product[: part.size])
@@ -328,6 +350,7 @@ def average_scalars(reports: Sequence[tuple[float, Mapping[str, float]]]) -> tup
     total = 0.0
     for weight, _ in reports:
         total += weight
+
     means = {}
     for name in dict.fromkeys(chain.from_iterable([scalars for _, scalars in reports])):
         weighted_sum = weights = 0.0
@@ -336,4 +359,5 @@ def average_scalars(reports: Sequence[tuple[float, Mapping[str, float]]]) -> tup
                 weighted_sum += weight * scalars[name]
                 weights += weight
         means[name] = weighted_sum / weights
+
     return total, means

@@ -205,22 +205,27 @@ class Analysis(Protocol):
 
     def check_shard(self, shard: Shard, aggregation: Aggregation[Any, Any], declared_only: bool = False) -> Reading:
         """Implement :func:`hansa.data.forms.check_shard`."""
-        table, name = Table(shard, noisy=self.row_noise is not None).without_rows(), type(self.query).__name__
+        table = Table(shard, noisy=self.row_noise is not None).without_rows()
+        name = type(self.query).__name__
         if table.weights is not None and not self.query.supports_weights:
             raise ConfigError(f"the source sets weight=, but the query {name} does not support weights; remove weight=")
+
         if table.weights is not None and self._has_noise(aggregation):
             noise = "the noise in the aggregation" if self.row_noise is None else "row_noise"
             raise ConfigError(f"the source sets weight=, but {noise} is not calibrated for weighted rows; remove one")
+
         self.query.check(table)
-        for column, rarest in table.inferred.items() if self._has_noise(aggregation) else ():
-            # Inferred classes count as public unless a single row holds one, as they do in training.
-            if declared_only or rarest == 1 or not table.is_target(column):
-                option = "the classes" if table.is_target(column) else "categories=ordinal"
-                raise DataError(
-                    f"'{column}' is read as indices of {option}, which are inferred from the rows, so one row can change"
-                    f" the values of others and break differential privacy; list them in a codebook, or query"
-                    f" '{column}=CATEGORY'"
-                )
+        if self._has_noise(aggregation):
+            for column, rarest in table.inferred.items():
+                # Inferred classes count as public unless a single row holds one, as they do in training.
+                if declared_only or rarest == 1 or not table.is_target(column):
+                    option = "the classes" if table.is_target(column) else "categories=ordinal"
+                    raise DataError(
+                        f"'{column}' is read as indices of {option}, which are inferred from the rows, so one row can change"
+                        f" the values of others and break differential privacy; list them in a codebook, or query"
+                        f" '{column}=CATEGORY'"
+                    )
+
         return table.reading
 
     def _has_noise(self, aggregation: Aggregation[Any, Any]) -> bool:
@@ -276,6 +281,7 @@ class Analysis(Protocol):
         checkpoint = me.saved
         if isinstance(checkpoint, Inquiry) and checkpoint.layout != _LAYOUT:
             checkpoint = replace(checkpoint, state=initial_state, layout=_LAYOUT)
+
         if not isinstance(checkpoint, Inquiry):
             checkpoint = Inquiry(0, initial_state, list(me.roster["client"]), agreement=me.agreement, layout=_LAYOUT)
             await me.save(checkpoint)
@@ -286,33 +292,53 @@ class Analysis(Protocol):
                 checkpoint, round=checkpoint.round + self._is_unrepeatable(aggregation), agreement=me.agreement
             )
             await me.save(checkpoint)
+
         quorum = share_of(len(me.roster["client"]), self.quorum)
         while True:
-            round, state = checkpoint.round + 1, _to_arrays(checkpoint.state)
+            round = checkpoint.round + 1
+            state = _to_arrays(checkpoint.state)
             self._require_allowed(round)
             if checkpoint.round and aggregation.hides:
                 quorum = len(checkpoint.parties)
+
             hints = dict(aggregation.tell(checkpoint.memory))
-            question = Question(round, checkpoint.state, self.deadline, quorum, hints, len(checkpoint.parties))
+            question = Question(
+                round=round,
+                state=checkpoint.state,
+                seconds=self.deadline,
+                quorum=quorum,
+                told=hints,
+                parties=len(checkpoint.parties),
+            )
             await broadcast(me, checkpoint.parties, question)
+
             total, contributors, memory = await self._make_sum(aggregation, question).collect(
                 me, checkpoint.parties, checkpoint.memory
             )
             if len(contributors) < len(checkpoint.parties):
-                note, next_state = (
-                    f"the query restarts with {len(contributors)} of {len(checkpoint.parties)} parties",
-                    dict(initial_state),
-                )
+                note = f"the query restarts with {len(contributors)} of {len(checkpoint.parties)} parties"
+                next_state = dict(initial_state)
             else:
                 result = self.query.next(state, self._unflatten_and_suppress(aggregation, state, total))
                 if isinstance(result, Answer):
                     await me.send(OBSERVER, Progress(round, {"parties": len(contributors)}))
-                    if missing := len(me.roster["client"]) - len(contributors):
+                    missing = len(me.roster["client"]) - len(contributors)
+                    if missing:
                         result = result.with_remarks(f"The answer omits {missing} of the parties, which dropped out.")
                     return _note_clipping(result, aggregation)
-                note, next_state = "", {name: Tensor(value) for name, value in result.items()}
+
+                note = ""
+                next_state = {name: Tensor(value) for name, value in result.items()}
+
             await me.send(OBSERVER, Progress(round, {"parties": len(contributors)}, note=note))
-            checkpoint = Inquiry(round, next_state, contributors, dict(memory), me.agreement, _LAYOUT)
+            checkpoint = Inquiry(
+                round=round,
+                state=next_state,
+                parties=contributors,
+                memory=dict(memory),
+                agreement=me.agreement,
+                layout=_LAYOUT,
+            )
             await me.save(checkpoint)
 
     async def _run_client(self, aggregation: Aggregation[Any, Any], me: Party) -> None:
@@ -321,6 +347,7 @@ class Analysis(Protocol):
             if isinstance(me.saved, LastAnswer) and question.round <= me.saved.round:
                 return
             await me.save(LastAnswer(question.round))
+
         try:
             state = _to_arrays(question.state)
             self._require_allowed(question.round)
@@ -335,7 +362,8 @@ class Analysis(Protocol):
 
     async def _compute_vector(self, aggregation: Aggregation[Any, Any], me: Party, state: State) -> Array:
         """Return this party's flattened sums; under client-level DP, zeros if its rows cause an error."""
-        shapes, limited = self._list_shapes(aggregation, state), self.row_noise is not None
+        shapes = self._list_shapes(aggregation, state)
+        limited = self.row_noise is not None
         with conceal_failure(aggregation, me):
             sums = await me.compute(_compute_local_sums, self.query, me.data, state, limited)
             optional = self.query.optional_shapes(state)
@@ -345,7 +373,9 @@ class Analysis(Protocol):
             )
             if self.row_noise is None and not aggregation.hides:
                 self._require_no_small_cells(sums, state)
+
             return vector
+
         # An error that recurs without rows, such as a misspelt column, reveals nothing about them and is reported.
         await me.compute(_compute_empty_sums, self.query, me.data, state)
         return np.zeros(sum(map(math.prod, shapes.values())))
@@ -358,9 +388,11 @@ class Analysis(Protocol):
                 answers.
             ConfigError: preprocessing lets one row affect the features of others, which breaks row-level DP.
         """
-        last_round, rounds = me.saved.round if isinstance(me.saved, LastAnswer) else 0, self.terms().rounds
+        last_round = me.saved.round if isinstance(me.saved, LastAnswer) else 0
+        rounds = self.terms().rounds
         if round <= last_round:
             raise MessageRefused(f"the server asks for round {round}, and this party has answered round {last_round}")
+
         assert self.row_noise is not None and sensitivity is not None and rounds is not None
         await me.save(LastAnswer(round))
         return self.row_noise.hidden(me, vector, self.row_noise.deviation(sensitivity, rounds), round)
@@ -388,10 +420,18 @@ class Analysis(Protocol):
         hints = {**question.told, **{f"state/{name}": value for name, value in question.state.items()}}
         exponent = self.query.dynamic_range
         largest = 2.0**exponent if exponent and self.largest == _DEFAULT_LARGEST else self.largest
+
         return ExactSum(
-            aggregation, question.round, size, question.parties, question.quorum, question.seconds, largest, hints,
+            aggregation,
+            question.round,
+            size,
+            question.parties,
+            question.quorum,
+            question.seconds,
+            largest,
+            hints,
             precision=max(PRECISION_BITS, 2 * exponent),
-        )  # fmt: skip
+        )
 
     def _list_shapes(self, aggregation: Aggregation[Any, Any], state: State) -> Mapping[str, tuple[int, ...]]:
         """Return the shapes of the sums that are sent."""
@@ -416,13 +456,15 @@ class Analysis(Protocol):
 
     def _unflatten_and_suppress(self, aggregation: Aggregation[Any, Any], state: State, total: Array) -> Sums:
         """Unflatten the total into named sums, with NaN for suppressed counts."""
-        optional, start = self.query.optional_shapes(state), 0
+        optional = self.query.optional_shapes(state)
+        start = 0
         sums: dict[str, Array] = {NOISY: np.ones(())} if optional and self._has_noise(aggregation) else {}
         for name, shape in self._list_shapes(aggregation, state).items():
             part = total[start : start + math.prod(shape)].reshape(shape)
             start += part.size
             if name in optional and not part.any():
                 continue
+
             if (
                 name in self.query.cells or name in optional
             ):  # a mean times the number of parties is off in its last bits
@@ -431,7 +473,9 @@ class Analysis(Protocol):
                 part = np.where(
                     _find_suppressed(np.rint(part), self.min_rows, name in self.query.divided), np.nan, part
                 )
+
             sums[name] = part
+
         return sums
 
 
@@ -457,10 +501,13 @@ def _find_suppressed(counts: Array, min_rows: int, partitioned: bool) -> Array:
     wherever the total would reveal a small sum.
     """
     suppressed: Array = (counts > 0) & (counts < min_rows)
-    for index in np.ndindex(counts.shape[:-1]) if partitioned else ():
-        row, row_mask = counts[index], suppressed[index]
-        if 0 < row[row_mask].sum() < min_rows:
-            row_mask[np.where(row >= min_rows, row, np.inf).argmin()] = True
+    if partitioned:
+        for index in np.ndindex(counts.shape[:-1]):
+            row = counts[index]
+            row_mask = suppressed[index]
+            if 0 < row[row_mask].sum() < min_rows:
+                row_mask[np.where(row >= min_rows, row, np.inf).argmin()] = True
+
     return suppressed
 
 

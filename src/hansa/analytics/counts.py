@@ -85,6 +85,7 @@ def normalize_edges(owner: str, edges: Sequence[Label]) -> tuple[float | str, ..
     """
     if any(isinstance(edge, float) and not math.isfinite(edge) for edge in edges):
         raise ConfigError(f"{owner}: edges must be finite numbers")
+
     stored = tuple(normalize_label(f"{owner}: edges", edge) for edge in edges)
     try:
         values: list[Any] = [
@@ -100,6 +101,7 @@ def normalize_edges(owner: str, edges: Sequence[Label]) -> tuple[float | str, ..
         raise ConfigError(
             f"{owner}: edges must be all numbers, or all dates such as 2024-01-31, got {stored}"
         ) from None
+
     if not stored or not increasing:
         raise ConfigError(f"{owner}: edges must be non-empty and strictly increasing, got {stored}")
     return stored
@@ -107,7 +109,8 @@ def normalize_edges(owner: str, edges: Sequence[Label]) -> tuple[float | str, ..
 
 def count_weighted(table: Table, name: str, edges: Sequence[Label]) -> Array:
     """Return the rows and the weight in each bin, including the underflow and overflow bins; shape (2, bins)."""
-    bins, weights = table.locate(name, cast("Sequence[float | str]", edges)), get_weights(table)
+    bins = table.locate(name, cast("Sequence[float | str]", edges))
+    weights = get_weights(table)
     kept = (bins >= 0) & (weights > 0)
     return np.array([np.bincount(bins[kept], part, len(edges) + 1) for part in (None, weights[kept])], np.float64)
 

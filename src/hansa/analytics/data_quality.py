@@ -80,14 +80,18 @@ class Quality(Query):
         return {"weight": (4, len(self.columns))}
 
     def sums(self, table: Table, state: State) -> Sums:
-        weights, masks = get_weights(table), []
+        weights = get_weights(table)
+        masks = []
         for index, name in enumerate(self.columns):
             missing = ~table.read_column(name).valid
             below = above = np.zeros(len(table), bool)
             if self.low:
-                (values,), (low, high) = table.columns([name]).T, table.round([self.low[index], self.high[index]], name)
-                below, above = values < low, values > high
+                (values,) = table.columns([name]).T
+                low, high = table.round([self.low[index], self.high[index]], name)
+                below = values < low
+                above = values > high
             masks.append([missing, below, above, ~(missing | below | above)])
+
         parts = np.stack(masks, axis=1) & (weights > 0)
         counts = dict(zip((*_FAULTS, "possible"), parts.sum(axis=2), strict=True))
         return {"rows": parts.sum(axis=(0, 2)), **counts, **if_weighted(table, parts @ weights)}
@@ -95,15 +99,20 @@ class Quality(Query):
     def next(self, state: State, total: Sums) -> Answer:
         """Return the next round's public state, or the answer, from the aggregated sums."""
         parts = np.array([total[name] for name in (*_FAULTS, "possible")])
+
         # Complementary suppression: the total and three categories determine the fourth.
         for column in np.flatnonzero(np.isnan(parts).any(axis=0)):
             parts[np.where(parts[:, column] > 0, parts[:, column], np.inf).argmin(), column] = np.nan
+
         rows = total["rows"]
         if "weight" in total:
-            rows, parts = 0 * rows + total["weight"].sum(axis=0), 0 * parts + total["weight"]  # NaN stays
+            # NaN stays
+            rows = 0 * rows + total["weight"].sum(axis=0)
+            parts = 0 * parts + total["weight"]
+
         counts = {"rows": rows, **dict(zip(_FAULTS if self.low else _FAULTS[:1], parts, strict=False))}
         columns = {name: count.tolist() for name, count in counts.items()}
-        return Answer.of([*self.columns], columns, remarks=[WEIGHTED] * ("weight" in total))
+        return Answer.of(list(self.columns), columns, remarks=[WEIGHTED] * ("weight" in total))
 
 
 @final
@@ -140,7 +149,9 @@ class Drift(Query):
         return {}
 
     def shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
-        return {"statistic": (), "parties": ()} if state else {"count": (len(self.edges) + 1,)}
+        if state:
+            return {"statistic": (), "parties": ()}
+        return {"count": (len(self.edges) + 1,)}
 
     def optional_shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
         return {} if state else {"weight": (len(self.edges) + 1,)}
@@ -149,6 +160,7 @@ class Drift(Query):
         count, observed = count_weighted(table, self.column, self.edges)
         if not state:
             return {"count": count, **if_weighted(table, observed)}
+
         expected = observed.sum() * state["count"] / state["count"].sum()
         nonempty = expected > 0
         statistic = ((observed - expected)[nonempty] ** 2 / expected[nonempty]).sum()
@@ -160,12 +172,17 @@ class Drift(Query):
             if np.isnan(total["count"]).any():
                 raise RunError(f"Drift: a bin of '{self.column}' has too few rows", remedy="remove one of its edges")
             return {"count": get_weighted(total), "weighted": np.array("weight" in total)}
-        count, parties, statistic = state["count"], round(total["parties"].item()), total["statistic"].item()
+
+        count = state["count"]
+        parties = round(total["parties"].item())
+        statistic = total["statistic"].item()
         min_dim = min(parties, int((count > 0).sum())) - 1
         if min_dim < 1:
             raise RunError("Drift: the test needs at least two parties with rows and two non-empty bins")
+
         test = run_chi_squared_test(statistic, (parties - 1) * (int((count > 0).sum()) - 1))
         cramers_v = math.sqrt(statistic / (count.sum() * min_dim))
+
         return Answer.of(
             label_bins(self.edges),
             {"count": count.tolist()},

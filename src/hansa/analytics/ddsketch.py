@@ -105,7 +105,8 @@ class QuantileSketch(Query):
         return dict.fromkeys(("dates",) if "found" in state else ("weighted", "tiny"), (len(self.columns),))
 
     def sums(self, table: Table, state: State) -> Sums:
-        sketch, (rows, weights) = self._get_sketch(state), select_weighted_rows(table, self.columns)
+        sketch = self._get_sketch(state)
+        rows, weights = select_weighted_rows(table, self.columns)
         present = ~np.isnan(rows).T
         buckets = [sketch._to_buckets(values[mask]) for values, mask in zip(rows.T, present, strict=True)]
         if "found" not in state:
@@ -114,12 +115,14 @@ class QuantileSketch(Query):
                 for indices, mask in zip(buckets, present, strict=True)
             ]
             tiny = ((rows != 0) & (np.abs(rows) < sketch.smallest)).sum(axis=0)
+
             return {
                 "count": np.stack(counts),
                 **({} if table.noisy else {"tiny": tiny}),
                 **if_weighted(table, present.sum(axis=1), "weighted"),
             }
-        ends = [*zip(buckets, state["found"], strict=True)]
+
+        ends = list(zip(buckets, state["found"], strict=True))
         return {
             "below": np.array([(indices[:, None] <= end).sum(axis=0) for indices, end in ends]),
             "above": np.array([(indices[:, None] >= end).sum(axis=0) for indices, end in ends]),
@@ -131,17 +134,20 @@ class QuantileSketch(Query):
         sketch = self._get_sketch(state)
         if "found" in state:
             return sketch._build_answer(state, total)
+
         counts = total["count"] if "weighted" in total else np.rint(total["count"])
         weight = counts.sum(axis=1)
         require_rows(total.get("weighted", weight).max())
         found = (counts.cumsum(axis=1)[:, None] >= (weight[:, None] * self.shares * (1 - 1e-12))[..., None]).argmax(
             axis=2
         )
-        steps, has_tiny = np.abs(found - sketch._buckets), total.get("tiny", np.zeros(len(weight))) > 0.5
+        steps = np.abs(found - sketch._buckets)
+        has_tiny = total.get("tiny", np.zeros(len(weight))) > 0.5
         binds = ((steps == sketch._buckets) | (steps == 0) & has_tiny[:, None]).any(axis=1) & (weight > 0)
         is_default = (self.smallest, self.largest) == (QuantileSketch.smallest, QuantileSketch.largest)
         if binds.any() and is_default and not state and NOISY not in total:
             return {"widened": np.array(True)}
+
         return {**state, "found": found, "binds": binds, "empty": weight <= 0}
 
     def _get_sketch(self, state: State) -> QuantileSketch:
@@ -163,7 +169,8 @@ class QuantileSketch(Query):
             share: [format_date(np.rint(days)) if is_date else "" for days, is_date in zip(values, dates, strict=True)]
             for share, values in columns.items()
         }
-        return Answer.of([*self.columns], columns, remarks=remarks, texts=texts)
+
+        return Answer.of(list(self.columns), columns, remarks=remarks, texts=texts)
 
     @property
     def _gamma(self) -> float:

@@ -64,11 +64,13 @@ class DistinctValues(Query):
         return {"marked": (self.size,)}
 
     def sums(self, table: Table, state: State) -> Sums:
-        hashes, complete = np.full(len(table), self.seed % 2**64, np.uint64), get_weights(table) > 0
+        hashes = np.full(len(table), self.seed % 2**64, np.uint64)
+        complete = get_weights(table) > 0
         for column in map(table.read_column, self.columns):
             kinds, keys = encode_values(column)
             hashes = mix_bits(mix_bits(hashes ^ kinds.astype(np.uint64)) ^ keys)
             complete &= column.valid
+
         bitmap = np.zeros(self.size)
         bitmap[hashes[complete] % np.uint64(self.size)] = 1
         return {"marked": bitmap}
@@ -79,9 +81,11 @@ class DistinctValues(Query):
         empty = int((total["marked"] < 0.5).sum())
         if not empty:
             raise RunError("the sketch of distinct values is full", remedy="raise size")
+
         load = math.log(size / empty)
         error = math.sqrt(size * (math.exp(load) - load - 1))
         columns = {"distinct": [size * load], "standard_error": [error]}
+
         return Answer.of(
             [", ".join(self.columns)], columns, remarks=["The number is an estimate; raise size for a better one."]
         )

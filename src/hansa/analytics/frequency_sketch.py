@@ -106,7 +106,9 @@ class FrequencySketch(Query):
     def shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
         if "counts" in state:
             return list_spelling_shapes(state)
-        return {"count": state["keys"].shape} if state else {"sketch": (_BYTES, _ROWS, self.width)}
+        if state:
+            return {"count": state["keys"].shape}
+        return {"sketch": (_BYTES, _ROWS, self.width)}
 
     def optional_shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
         return {"weight": state["keys"].shape} if state and "counts" not in state else {}
@@ -118,30 +120,38 @@ class FrequencySketch(Query):
     def sums(self, table: Table, state: State) -> Sums:
         if "counts" in state:
             return spell_strings(table, self.column, state)
+
         rows = KeyedRows.read(table, self.column)
         if state:
             return count_indices(table, rows.find(state["kinds"], state["keys"]), rows.weights, len(state["keys"]))
+
         sketch = np.zeros((_BYTES, _ROWS, self.width))
         for size, row in np.ndindex(_BYTES, _ROWS):
             buckets, signs = self._hash(rows.kinds, rows.keys >> np.uint64(8 * (_BYTES - 1 - size)), size, row)
             sketch[size, row] = np.bincount(buckets, signs * rows.weights, self.width)
+
         return {"sketch": sketch}
 
     def next(self, state: State, total: Sums) -> State | Answer:
         """Return the next round's public state, or the answer, from the aggregated sums."""
         if not state:
             return self._find_candidates(total["sketch"])
+
         if "counts" in state:
             result: State | Answer = list_heavy_hitters(state, total)
         else:
             self._require_candidates(frequent := reaches(total, self.least))
-            kinds, keys, counts = state["kinds"][frequent], state["keys"][frequent], get_weighted(total)[frequent]
+            kinds = state["kinds"][frequent]
+            keys = state["keys"][frequent]
+            counts = get_weighted(total)[frequent]
             result = rank_heavy_hitters(kinds, keys, counts, total, self.most)
+
         remark = "The sketch may have missed values; FrequentValues finds all."
         return result.with_remarks(remark) if isinstance(result, Answer) else result
 
     def _find_candidates(self, sketch: Array) -> State:
-        kinds, prefixes = np.array(KINDS), np.zeros(len(KINDS), np.uint64)
+        kinds = np.array(KINDS)
+        prefixes = np.zeros(len(KINDS), np.uint64)
         for size, table in enumerate(sketch):
             kinds = np.repeat(kinds, 256)
             extended = (prefixes[:, None] << np.uint64(8) | np.arange(256, dtype=np.uint64)).ravel()
@@ -149,13 +159,16 @@ class FrequencySketch(Query):
             count = np.median(
                 [counters[buckets] * signs for counters, (buckets, signs) in zip(table, rows, strict=True)], axis=0
             )
+
             # Standard error of one row's estimate. The exact counts of the next round remove false positives.
             error = math.sqrt((table**2).sum() / _ROWS / self.width)
             likely = count > self.least - 0.5 - error
             self._require_candidates(likely)
             limit = _MAX_PREFIXES if size < _BYTES - 1 else _CANDIDATES_PER_VALUE * self.most
             top = np.argsort(np.where(likely, -count, np.inf), kind="stable")[: min(limit, likely.sum())]
-            kinds, prefixes = kinds[np.sort(top)], extended[np.sort(top)]
+            kinds = kinds[np.sort(top)]
+            prefixes = extended[np.sort(top)]
+
         return {"kinds": kinds, "keys": prefixes}
 
     def _require_candidates(self, candidates: Array) -> None:
@@ -173,6 +186,7 @@ class FrequencySketch(Query):
     def _hash(self, kinds: Array, keys: Array, size: int, row: int) -> tuple[Array, Array]:
         """Return each key's bucket and sign in one sketch row, by pairwise independent multiply-shift hashing."""
         key = Key.root(self.seed).child("frequency sketch", size, row)
+
         # The raw words of a bit generator are the same in every version of NumPy; those of its distributions are not.
         factor, term, sign_factor, sign_term = key.generator().bit_generator.random_raw(4)
         keys = mix_bits(mix_bits(keys ^ term) ^ kinds.astype(np.uint64)) >> np.uint64(
@@ -180,4 +194,5 @@ class FrequencySketch(Query):
         )  # multiply-shift takes 32 bits
         buckets = ((keys * factor + term) >> np.uint64(32)) * np.uint64(self.width) >> np.uint64(32)
         signs = (keys * sign_factor + sign_term) >> np.uint64(63)
+
         return buckets.astype(np.int64), np.where(signs, 1.0, -1.0)

@@ -88,6 +88,7 @@ class GaussianMixture(Query):
         means = Key.root(self.seed).child("means").generator().uniform(-1, 1, (self.groups, width))
         covariances = np.tile(np.eye(width) / self.groups ** (2 / width), (self.groups, 1, 1))
         shares = np.full(self.groups, 1 / self.groups)
+
         return {
             "share": shares,
             "mean": means,
@@ -112,6 +113,7 @@ class GaussianMixture(Query):
         unnormalized = np.exp(density - highest)
         responsibilities = unnormalized / unnormalized.sum(axis=1, keepdims=True)
         weighted = weights[:, None] * responsibilities
+
         return {
             "rows": np.array(float(len(rows))),
             "share": responsibilities.sum(axis=0),
@@ -124,16 +126,20 @@ class GaussianMixture(Query):
     def next(self, state: State, total: Sums) -> State | Answer:
         """Return the next round's public state, or the answer, from the aggregated sums."""
         require_rows(float(total["rows"]), self.groups * (len(self.columns) + 1))
-        mass, weight = total.get("weight", total["share"]), total.get("weight", total["rows"]).sum()
-        round, share = int(state["round"]) + 1, mass / weight
+        mass = total.get("weight", total["share"])
+        weight = total.get("weight", total["rows"]).sum()
+        round = int(state["round"]) + 1
+        share = mass / weight
         with np.errstate(divide="ignore", invalid="ignore"):
             mean = total["sum"] / mass[:, None]
             covariance = total["product"] / mass[:, None, None] - mean[:, :, None] * mean[:, None]
+
         # The pooled variances, not the range, set the scale of the floor, so that a wide range does not make it bind.
         pooled = np.diag(total["product"].sum(axis=0)) / weight - (total["sum"].sum(axis=0) / weight) ** 2
         floor = _VARIANCE_FLOOR * pooled.clip(0, 1) + 1e-14 * np.diag(total["product"].sum(axis=0)) / weight + 1e-100
         is_floored = (np.diagonal(covariance, axis1=1, axis2=2) < 100 * floor).any(axis=1)
         covariance += np.diag(floor)
+
         # A component keeps its parameters if its total responsibility is below 1 or was suppressed.
         active = total["share"] >= 1
         share = np.where(active, share, state["share"])
@@ -144,14 +150,18 @@ class GaussianMixture(Query):
         if round < self.rounds and improves:
             new = {"share": share / share.sum(), "mean": mean, "covariance": covariance}
             return {**new, "likelihood": likelihood, "round": np.array(round)}
+
         half = (np.array(self.high) - self.low) / 2
         columns = {"share": np.where(active, share, np.nan).tolist()}
         columns |= dict(zip(self.columns, (mean * half + np.add(self.low, self.high) / 2).T.tolist(), strict=True))
+
         for a, b in combinations_with_replacement(range(len(half)), 2):
-            name = (
-                f"variance of {self.columns[a]}" if a == b else f"covariance of {self.columns[a]} and {self.columns[b]}"
-            )
+            if a == b:
+                name = f"variance of {self.columns[a]}"
+            else:
+                name = f"covariance of {self.columns[a]} and {self.columns[b]}"
             columns[name] = (covariance[:, a, b] * half[a] * half[b]).tolist()
+
         names = [f"group {k}" for k in range(1, self.groups + 1)]
         remarks = {
             WEIGHTED: "weight" in total,
@@ -164,12 +174,13 @@ class GaussianMixture(Query):
                 mean[active], np.sqrt(pooled.clip(0))
             ),
         }
+
         # Subtract the log Jacobian of the rescaling, to report the likelihood in the original units.
         return Answer.of(
             names,
             columns,
             {"likelihood": float(likelihood - np.log(half).sum()), "rounds": float(round)},
-            remarks=[*filter(remarks.get, remarks)],
+            remarks=list(filter(remarks.get, remarks)),
         )
 
     def _rescale(self, rows: Array) -> Array:

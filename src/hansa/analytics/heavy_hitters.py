@@ -54,7 +54,8 @@ class KeyedRows(NamedTuple):
     @staticmethod
     def read(table: Table, name: str) -> KeyedRows:
         """Read a column."""
-        column, weights = table.read_column(name), get_weights(table)
+        column = table.read_column(name)
+        weights = get_weights(table)
         kept = column.valid & (weights > 0)
         kinds, keys = encode_values(column)
         return KeyedRows(kinds[kept], keys[kept], weights[kept])
@@ -64,11 +65,13 @@ class KeyedRows(NamedTuple):
         own = self.keys >> np.uint64(_KEY_BITS - bits) if bits else np.zeros_like(self.keys)
         matches = np.full(len(own), -1)
         for kind in KINDS:
-            rows, candidates = np.flatnonzero(self.kinds == kind), np.flatnonzero(kinds == kind)
+            rows = np.flatnonzero(self.kinds == kind)
+            candidates = np.flatnonzero(kinds == kind)
             if len(candidates):
                 candidates = candidates[np.argsort(prefixes[candidates])]
                 index = candidates[np.searchsorted(prefixes[candidates], own[rows]).clip(max=len(candidates) - 1)]
                 matches[rows] = np.where(prefixes[index] == own[rows], index, -1)
+
         return matches
 
 
@@ -152,36 +155,49 @@ class FrequentValues(Query):
     def sums(self, table: Table, state: State) -> Sums:
         if "counts" in state:
             return spell_strings(table, self.column, state)
+
         (size,) = self.shapes(state)["count"]
         if self.values:
             return count_indices(table, encode_levels(table, self.column, self.values), get_weights(table), size)
-        rows, bits, step = KeyedRows.read(table, self.column), int(state["bits"]), int(state["step"])
+
+        rows = KeyedRows.read(table, self.column)
+        bits = int(state["bits"])
+        step = int(state["step"])
         parents = rows.find(state["kinds"], state["keys"], bits)
         digits = (rows.keys >> np.uint64(_KEY_BITS - bits - step)).astype(np.int64) & ((1 << step) - 1)
+
         return count_indices(table, np.where(parents < 0, -1, (parents << step) + digits), rows.weights, size)
 
     def next(self, state: State, total: Sums) -> State | Answer:
         """Return the next round's public state, or the answer, from the aggregated sums."""
         if "counts" in state:
             return list_heavy_hitters(state, total)
+
         count = get_weighted(total)
         if self.values:
-            labels = [*map(format_level, self.values)]
+            labels = list(map(format_level, self.values))
             return Answer.of(labels, {"count": count.tolist()}, remarks=[WEIGHTED] * ("weight" in total))
-        step, bits = int(state["step"]), int(state["bits"] + state["step"])
+
+        step = int(state["step"])
+        bits = int(state["bits"] + state["step"])
         frequent = np.flatnonzero(reaches(total, self.least))
         if not len(frequent):
             raise RunError(
                 f"no value of '{self.column}' is in {self.least} rows and outside a small cell",
                 remedy="lower least or min_rows",
             )
+
         if NOISY in total:
             frequent = np.sort(frequent[np.argsort(-count[frequent], kind="stable")[:_MAX_NOISY_PREFIXES]])
+
         kinds = state["kinds"][frequent >> step]
         keys = state["keys"][frequent >> step] << np.uint64(step) | (frequent & ((1 << step) - 1)).astype(np.uint64)
         suppressed = np.asarray(state.get("suppressed", False) | np.isnan(count).any())
         if bits == _KEY_BITS:
-            return rank_heavy_hitters(kinds, keys, count[frequent], total, self.most, bool(suppressed))
+            return rank_heavy_hitters(
+                kinds, keys, counts=count[frequent], total=total, most=self.most, suppressed=bool(suppressed)
+            )
+
         is_wide = bits % 8 == 0 and (NOISY in total or len(keys) <= _MAX_WIDE_PREFIXES)
         return {
             "kinds": kinds,
@@ -194,7 +210,13 @@ class FrequentValues(Query):
 
 def reaches(total: Sums, least: int) -> Array:
     """Return the mask of the counts that reach ``least``. With weights, a ``least`` of 1 accepts any weight."""
-    slack = 0.5 if "weight" not in total else 1e-9 if least > 1 else 1.0
+    if "weight" not in total:
+        slack = 0.5
+    elif least > 1:
+        slack = 1e-9
+    else:
+        slack = 1.0
+
     mask: Array = get_weighted(total) > least - slack
     return mask
 
@@ -223,9 +245,12 @@ def rank_heavy_hitters(
     order = np.flatnonzero((kinds != TEXT) | (NOISY not in total))
     if not len(order):
         raise RunError("DP noise hides the frequent strings", remedy="list them in FrequentValues(values=...)")
-    omitted, order = max(len(order) - most, 0), order[np.argsort(-counts[order], kind="stable")[:most]]
+
+    omitted = max(len(order) - most, 0)
+    order = order[np.argsort(-counts[order], kind="stable")[:most]]
     flags = np.array([omitted, suppressed, "weight" in total], np.int64)
     state = {"kinds": kinds[order], "keys": keys[order], "counts": counts[order], "flags": flags}
+
     return state if (state["kinds"] == TEXT).any() else list_heavy_hitters(state, {})
 
 
@@ -239,13 +264,17 @@ def spell_strings(table: Table, name: str, state: State) -> Sums:
     sums = {name: np.zeros(shape) for name, shape in list_spelling_shapes(state).items()}
     if table.noisy:  # the noise is not calibrated for these sums
         return sums
+
     matches = KeyedRows.read(table, name).find(state["kinds"], state["keys"])
     sums["count"] += np.bincount(matches[matches >= 0], minlength=len(state["keys"]))
+
     positions = {pair: at for at, pair in enumerate(zip(state["kinds"].tolist(), state["keys"].tolist(), strict=True))}
     for text in table.read_column(name).categories:
-        if (at := positions.get(encode_text(text))) is not None:
+        at = positions.get(encode_text(text))
+        if at is not None:
             spelled = np.frombuffer(text.encode(errors="replace")[:_TEXT_BYTES], np.uint8)
             sums["bytes"][at, : len(spelled)] = sums["count"][at] * spelled
+
     return sums
 
 
@@ -259,8 +288,12 @@ def list_heavy_hitters(state: State, total: Sums) -> Answer:
         spelled = np.rint(total["bytes"][at] / total["count"][at]).astype(np.uint8).tobytes()
         text = spelled.rstrip(b"\0").decode(errors="ignore")
         labels.append(text if encode_text(text) == (kind, key) else f"{text}... ({key:x})")
-    kinds, counts, (omitted, suppressed, weighted) = state["kinds"], state["counts"], state["flags"].tolist()
+
+    kinds = state["kinds"]
+    counts = state["counts"]
+    omitted, suppressed, weighted = state["flags"].tolist()
     order = sorted(range(len(labels)), key=lambda at: (-counts[at], kinds[at], labels[at] if kinds[at] == TEXT else ""))
     remarks = [*[WEIGHTED] * weighted, *["Values in fewer than min_rows rows are not listed."] * suppressed]
     remarks += [f"{omitted} further values are not listed; raise most."] * bool(omitted)
+
     return Answer.of([labels[at] for at in order], {"count": counts[order].tolist()}, remarks=remarks)

@@ -95,16 +95,20 @@ class KMeans(Query):
         return {"weight": (self.clusters,)}
 
     def sums(self, table: Table, state: State) -> Sums:
-        (rows, weights), (middle, half) = select_weighted_rows(table, self.columns, complete=True), self._range
+        rows, weights = select_weighted_rows(table, self.columns, complete=True)
+        middle, half = self._range
         if self.clipped:
             rows = rows.clip(self.low, self.high)
+
         nearest, distance = _assign_clusters(rows, state["centres"])
         member = (nearest[:, None] == np.arange(self.clusters)).astype(float)
+
         # Rescaled, so that a row within the range adds at most 1 to each coordinate.
         sums = (weights * member.T) @ ((rows - middle) / half)
         distance /= 4 * half @ half
         if self.clipped:  # bounds the sensitivity even if the server sends out-of-range or NaN centroids
             distance = np.fmin(distance, 1)
+
         return {
             "count": member.sum(axis=0),
             "sum": sums,
@@ -114,17 +118,24 @@ class KMeans(Query):
 
     def next(self, state: State, total: Sums) -> State | Answer:
         """Return the next round's public state, or the answer, from the aggregated sums."""
-        count, centres, round, (middle, half) = total["count"], state["centres"], int(state["round"]) + 1, self._range
+        count = total["count"]
+        centres = state["centres"]
+        round = int(state["round"]) + 1
+        middle, half = self._range
+
         # A centroid does not move if its cluster is empty or its count was suppressed.
         with np.errstate(divide="ignore", invalid="ignore"):
             mean = middle + half * total["sum"] / get_weighted(total)[:, None]
             updated = np.where((np.nan_to_num(count) > 0.5)[:, None], mean, centres)
+
         if self.clipped:
             updated = updated.clip(self.low, self.high)
+
         # The second term is the rounding error of a centroid with a large offset.
         converged = (np.abs(updated - centres) <= 1e-9 * half + 4 * np.spacing(np.abs(centres))).all()
         if round < self.rounds and not converged:
             return {"centres": updated, "round": np.array(round)}
+
         remarks = {
             WEIGHTED: "weight" in total,
             f"k-means did not converge in {round} rounds; raise rounds.": not converged and NOISY not in total,
@@ -135,12 +146,14 @@ class KMeans(Query):
         columns = {"count": get_weighted(total).tolist(), **dict(zip(self.columns, updated.T.tolist(), strict=True))}
         names = [f"cluster {k}" for k in range(1, self.clusters + 1)]
         notes = {"distance": total["distance"].item() * float(4 * half @ half), "rounds": float(round)}
-        return Answer.of(names, columns, notes, remarks=[*filter(remarks.get, remarks)])
+
+        return Answer.of(names, columns, notes, remarks=list(filter(remarks.get, remarks)))
 
     @property
     def _range(self) -> tuple[Array, Array]:
         """The midpoint and half-width of each column's range."""
-        low, high = np.array(self.low), np.array(self.high)
+        low = np.array(self.low)
+        high = np.array(self.high)
         return (low + high) / 2, (high - low) / 2
 
 

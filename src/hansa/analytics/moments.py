@@ -86,6 +86,7 @@ class Statistics(Query):
             not len(self.low) == len(self.high) == len(self.columns) or not (np.array(self.low) < self.high).all()
         ):
             raise ConfigError("Statistics: low and high need one value per column, with low < high")
+
         validation.count("Statistics.bins", self.bins, least=0)
         if self.bins and not self.low:
             raise ConfigError("Statistics: bins needs the columns' ranges; set low and high")
@@ -112,13 +113,17 @@ class Statistics(Query):
 
     def optional_shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
         size = len(self.columns)
-        return {} if state else {"weight": (size,), "dates": (size,), "bin weights": (size, self.bins)}
+        if state:
+            return {}
+        return {"weight": (size,), "dates": (size,), "bin weights": (size, self.bins)}
 
     def sums(self, table: Table, state: State) -> Sums:
         rows, weights = select_weighted_rows(table, self.columns)
-        present, weights = ~np.isnan(rows), weights[:, None]
+        present = ~np.isnan(rows)
+        weights = weights[:, None]
         if state:
             return {"squares": np.nansum(weights * (rows - state["mean"]) ** 2, axis=0)}
+
         counts = {
             "count": present.sum(axis=0),
             **if_weighted(table, (weights * present).sum(axis=0)),
@@ -126,8 +131,10 @@ class Statistics(Query):
         }
         if not self.low:
             return {**counts, "sum": np.nansum(weights * rows, axis=0)}
+
         middle, half = self._range
         scaled = ((rows.clip(self.low, self.high) if table.noisy else rows) - middle) / half
+
         sums = {**counts, "sum": np.nansum(weights * scaled, axis=0), "squares": np.nansum(weights * scaled**2, axis=0)}
         if self.bins:
             edges = np.linspace(self.low, self.high, self.bins + 1)[1:-1].T
@@ -136,6 +143,7 @@ class Statistics(Query):
             ]
             sums["bins"], bin_weights = np.stack(counted, axis=1)
             sums |= if_weighted(table, bin_weights, "bin weights")
+
         return sums
 
     def next(self, state: State, total: Sums) -> State | Answer:
@@ -143,7 +151,8 @@ class Statistics(Query):
         remarks = []
         with np.errstate(divide="ignore", invalid="ignore"):
             if state:
-                moments, squares = state, total["squares"]
+                moments = state
+                squares = total["squares"]
             else:
                 require_rows(np.nanmax(total["count"], initial=0))
                 weight = get_weighted(total)
@@ -151,17 +160,23 @@ class Statistics(Query):
                 moments = {**flags, "count": total["count"], "total": weight, "mean": total["sum"] / weight}
                 if "weight" in moments:
                     moments["weight"] = np.ones(())  # all parties see the state, so it holds no suppressed sum
+
                 if not self.low:
                     return moments
-                (middle, half), mean = self._range, moments["mean"]
+
+                middle, half = self._range
+                mean = moments["mean"]
                 squares = total["squares"] - weight * mean**2
                 remarks = self._describe_range(squares < 1e-9 * total["squares"], NOISY in total)
-                moments["mean"], squares = middle + half * mean, half**2 * squares
+                moments["mean"] = middle + half * mean
+                squares = half**2 * squares
             variance = squares / _count_degrees(moments["total"], moments["count"])
+
         columns = {"count": moments["total"], "mean": moments["mean"], "deviation": np.sqrt(np.maximum(variance, 0))}
         bins = get_weighted(total, "bins", "bin weights").T if self.bins else ()
         columns |= {f"{index}/{self.bins}": counts for index, counts in enumerate(bins, 1)}
         dates = moments.get("dates", np.zeros(len(self.columns)))
+
         # Rounded to seconds.
         means = [
             format_date(np.rint(mean * 86400) / 86400) if is_date else ""
@@ -169,7 +184,7 @@ class Statistics(Query):
         ]
         remarks += [WEIGHTED] * ("weight" in moments) + ["The deviation of a date is in days."] * bool(dates.any())
         values = {name: column.tolist() for name, column in columns.items()}
-        return Answer.of([*self.columns], values, remarks=remarks, texts={"mean": means})
+        return Answer.of(list(self.columns), values, remarks=remarks, texts={"mean": means})
 
     def _describe_range(self, cancelled: Array, noisy: bool) -> list[str]:
         if noisy:
@@ -181,7 +196,8 @@ class Statistics(Query):
     @property
     def _range(self) -> tuple[Array, Array]:
         """The midpoint and half-width of each column's range."""
-        low, high = np.array(self.low), np.array(self.high)
+        low = np.array(self.low)
+        high = np.array(self.high)
         return (low + high) / 2, (high - low) / 2
 
 
@@ -244,8 +260,10 @@ class CrossProducts(Query):
                 "mean": total["sum"] / weight,
                 "weighted": np.array("weight" in total),
             }
+
         varies = _varies(np.diag(total["products"]), state["total"], state["mean"])
         covariance = total["products"] * np.outer(varies, varies) / _count_degrees(state["total"], state["count"])
+
         return self.answer(covariance, {"rows": state["total"].item()}).with_remarks(
             *[WEIGHTED] * bool(state["weighted"])
         )
@@ -272,11 +290,9 @@ class Correlation(CrossProducts):
 
     def shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
         size = len(self.columns)
-        return (
-            dict.fromkeys(("count", "sum", "squares", "products"), (size, size))
-            if state
-            else {"count": (size,), "sum": (size,)}
-        )
+        if state:
+            return dict.fromkeys(("count", "sum", "squares", "products"), (size, size))
+        return {"count": (size,), "sum": (size,)}
 
     def optional_shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
         return {"weight": self.shapes(state)["count"]}
@@ -290,8 +306,10 @@ class Correlation(CrossProducts):
                 "sum": weights @ np.nan_to_num(rows),
                 **if_weighted(table, weights @ present),
             }
+
         centred = np.nan_to_num(rows - state["mean"])
         weighted = weights * centred.T
+
         # Entry (i, j) sums column i over the rows in which column j has a value.
         return {
             "count": present.T @ present,
@@ -313,19 +331,21 @@ class Correlation(CrossProducts):
             varies = _varies(squares, weight, state["mean"][:, None]) & (squares > 1e-14 * total["squares"])
             std = np.sqrt(np.where(varies, squares, np.nan))
             correlation = ((total["products"] - weight * shift * shift.T) / (std * std.T)).clip(-1, 1)
+
         remarks = [WEIGHTED] * ("weight" in total)
         if NOISY not in total and np.ptp(np.rint(total["count"])) != 0:
             remarks.append(
                 "Each entry uses the rows in which both columns have a value; 'rows' is the smallest number."
             )
+
         columns = dict(zip(self.columns, correlation.tolist(), strict=True))
-        return Answer.of([*self.columns], columns, {"rows": float(np.nanmin(weight))}, remarks=remarks)
+        return Answer.of(list(self.columns), columns, {"rows": float(np.nanmin(weight))}, remarks=remarks)
 
     def answer(self, covariance: Array, notes: dict[str, float]) -> Answer:
         std = np.sqrt(np.diag(covariance))
         with np.errstate(divide="ignore", invalid="ignore"):
             correlation = covariance / np.outer(std, std)
-        return Answer.of([*self.columns], dict(zip(self.columns, correlation.tolist(), strict=True)), notes)
+        return Answer.of(list(self.columns), dict(zip(self.columns, correlation.tolist(), strict=True)), notes)
 
 
 @final
@@ -343,14 +363,18 @@ class PrincipalComponents(CrossProducts):
     def answer(self, covariance: Array, notes: dict[str, float]) -> Answer:
         if self.scaled:
             std = np.sqrt(np.diag(covariance))
-            if constant := [name for name, column_std in zip(self.columns, std, strict=True) if not column_std]:
+            constant = [name for name, column_std in zip(self.columns, std, strict=True) if not column_std]
+            if constant:
                 raise RunError(f"the columns {', '.join(constant)} are constant", remedy="remove them")
             covariance = covariance / np.outer(std, std)
+
         values, vectors = (part[..., ::-1] for part in np.linalg.eigh(covariance))
+
         # An eigenvector's sign is arbitrary; make its largest loading, or the first of equal ones, positive.
         vectors = vectors * np.sign(vectors[np.abs(vectors).round(9).argmax(axis=0), np.arange(len(values))])
         ratios = values / values.sum()
         columns = {f"component {k}": column.tolist() for k, column in enumerate(vectors.T, 1)}
+
         return Answer.of(
             [*self.columns, "(share of variance)"],
             {name: [*column, ratio] for (name, column), ratio in zip(columns.items(), ratios.tolist(), strict=True)},

@@ -44,6 +44,7 @@ def tabulate_coefficients(values: Array, errors: Array, dof: float) -> dict[str,
     margin = student.ppf(0.975) * errors
     with np.errstate(divide="ignore", invalid="ignore"):  # a perfect fit has no error
         statistics = abs(values / errors)
+
     columns = {
         "coefficient": values,
         "standard_error": errors,

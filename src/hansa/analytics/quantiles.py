@@ -109,7 +109,11 @@ class Quantiles(Query):
 
     def sums(self, table: Table, state: State) -> Sums:
         keys, remainders = _list_thresholds(state)
-        rows, weight, up_to, above = [], [], [], []
+        rows = []
+
+        weight = []
+        up_to = []
+        above = []
         for name, key, remainder in zip(self.columns, keys, remainders, strict=True):
             column = _SortedColumn(table, name)
             rows.append(len(column.keys))
@@ -117,6 +121,7 @@ class Quantiles(Query):
             positions = column.count_up_to(key, remainder)
             up_to.append(positions if state["ended"] else column.cumulative[positions])
             above += [len(column.keys) - column.count_up_to(key, remainder - 1)] * bool(state["ended"])
+
         counts = {"below": np.array(up_to), "above": np.array(above)} if state["ended"] else {"up to": np.array(up_to)}
         return {
             "rows": np.array(rows),
@@ -131,34 +136,46 @@ class Quantiles(Query):
         ranks, fractions = self._compute_ranks(total)
         if state["ended"]:
             return self._build_answer(state, total, fractions)
+
         counts = total["up to"] if "weight" in total else np.rint(total["up to"])
-        digit, digits = (counts < ranks[..., None] * (1 - 1e-12)).sum(axis=-1), int(state["digits"]) + 1
-        key, remainder, ended = state["key"], state["remainder"], digits == _KEY_DIGITS + _REMAINDER_DIGITS
+        digit = (counts < ranks[..., None] * (1 - 1e-12)).sum(axis=-1)
+        digits = int(state["digits"]) + 1
+        key = state["key"]
+        remainder = state["remainder"]
+        ended = digits == _KEY_DIGITS + _REMAINDER_DIGITS
+
         if digits > _KEY_DIGITS:
             remainder = remainder | digit << 4 * (_KEY_DIGITS + _REMAINDER_DIGITS - digits)
         else:
             key = key | digit.astype(np.uint64) << np.uint64(4 * (_KEY_DIGITS - digits))
+
         if NOISY in total and digits == _NOISY_DIGITS:
             # Take the roundest value of the interval, whose last bits are zero; those of a negative one are inverted.
             key = np.where(key >> np.uint64(63), key, key | np.uint64(16 ** (_KEY_DIGITS - digits) - 1))
             key = key.clip(*to_sort_keys(np.array([np.finfo(np.float64).min, np.finfo(np.float64).max])))
-            ended, remainder = True, remainder + _NO_REMAINDER
+            ended = True
+            remainder = remainder + _NO_REMAINDER
         elif (
             digits == _KEY_DIGITS
             and not ((np.abs(from_sort_keys(key)) >= 2**53) & (np.abs(from_sort_keys(key)) <= 2**63)).any()
         ):
-            ended, remainder = True, remainder + _NO_REMAINDER
+            ended = True
+            remainder = remainder + _NO_REMAINDER
+
         return {"key": key, "remainder": remainder, "digits": np.array(digits), "ended": np.array(ended)}
 
     def _compute_ranks(self, total: Sums) -> tuple[Array, Array]:
         """Return the cumulative weight that each search must reach, and the interpolation weights of ``"linear"``."""
         rows = np.rint(total["rows"])[:, None]
-        weight, shares = get_weighted(total, "rows")[:, None] if "weight" in total else rows, np.array(self.shares)
+        weight = get_weighted(total, "rows")[:, None] if "weight" in total else rows
+        shares = np.array(self.shares)
         if self.method == "inverted_cdf":
             return weight * shares, np.zeros((len(rows), len(shares)))
+
         with np.errstate(divide="ignore", invalid="ignore"):
             unit = np.where(weight < 2, weight / rows, 1)  # as in Statistics
             position = (weight / unit - 1) * shares
+
         lower = np.floor(position + 1e-9)
         ranks = np.minimum(np.hstack([lower + 1, lower + 2]) * unit, weight)
         return ranks, np.where(position - lower > 1e-9, position - lower, 0)
@@ -166,9 +183,11 @@ class Quantiles(Query):
     def _build_answer(self, state: State, total: Sums, fractions: Array) -> Answer:
         hidden = np.isnan(total["below"] + total["above"]) | ~(total["rows"][:, None] > 0.5)
         located = np.where(hidden, np.nan, from_sort_keys(state["key"]))
-        values, upper = located[:, : len(self.shares)], located[:, -len(self.shares) :]
+        values = located[:, : len(self.shares)]
+        upper = located[:, -len(self.shares) :]
         with np.errstate(invalid="ignore"):
             values = np.where(fractions > 0, values + fractions * (upper - values), values)
+
         texts = np.full(values.shape, "", object)
         for at in np.ndindex(values.shape):
             if "dates" in total and total["dates"][at[0]]:
@@ -177,20 +196,25 @@ class Quantiles(Query):
                 ends = (at, (at[0], at[1] + len(self.shares)) if fractions[at] else at)
                 low, high = (int(located[end]) + int(state["remainder"][end]) - _NO_REMAINDER for end in ends)
                 texts[at] = str(low + round(float(fractions[at]) * (high - low)))
+
         names = [f"{share:g}" for share in self.shares]
         columns = dict(zip(names, values.T.tolist(), strict=True))
-        return Answer.of([*self.columns], columns, texts=dict(zip(names, texts.T.tolist(), strict=True)))
+        return Answer.of(list(self.columns), columns, texts=dict(zip(names, texts.T.tolist(), strict=True)))
 
 
 def _list_thresholds(state: State) -> tuple[Array, Array]:
     """Return the keys and remainders up to which the parties count: the largest under each next digit, or the result."""
-    key, remainder, digits = state["key"], state["remainder"], int(state["digits"]) + 1
+    key = state["key"]
+    remainder = state["remainder"]
+    digits = int(state["digits"]) + 1
     if state["ended"]:
         return key, remainder
+
     if digits > _KEY_DIGITS:
         step = 16 ** (_KEY_DIGITS + _REMAINDER_DIGITS - digits)
         remainders = remainder[..., None] + step * np.arange(1, _THRESHOLDS + 1) - 1
         return np.broadcast_to(key[..., None], remainders.shape), remainders
+
     keys = (
         key[..., None]
         + np.uint64(16 ** (_KEY_DIGITS - digits)) * np.arange(1, _THRESHOLDS + 1, dtype=np.uint64)
@@ -203,20 +227,26 @@ class _SortedColumn:
     """A column's values with positive weight, sorted, as float64 sort keys and the remainders of large integers."""
 
     def __init__(self, table: Table, name: str) -> None:
-        column, (values,), weights = table.read_column(name), table.columns([name]).T, get_weights(table)
+        column = table.read_column(name)
+        (values,) = table.columns([name]).T
+        weights = get_weights(table)
         kept = np.flatnonzero(~np.isnan(values) & (weights > 0))
         kept = kept[np.argsort((column.values if column.kind == "integer" else values)[kept])]
-        self.keys, self.remainders = to_sort_keys(values[kept]), np.full(len(kept), _NO_REMAINDER)
+        self.keys = to_sort_keys(values[kept])
+        self.remainders = np.full(len(kept), _NO_REMAINDER)
         if column.kind == "integer":  # modulo 2^64, since the largest int64 rounds to 2^63
             nearest = np.where(values[kept] < 2.0**63, values[kept], -(2.0**63)).astype(np.int64)
             self.remainders += column.values[kept] - nearest
+
         self.cumulative = np.concatenate([[0.0], np.cumsum(weights[kept])])
 
     def count_up_to(self, keys: Array, remainders: Array) -> Array:
         """Count the values that are at most each threshold."""
-        start, counts = np.searchsorted(self.keys, keys), np.searchsorted(self.keys, keys, side="right")
+        start = np.searchsorted(self.keys, keys)
+        counts = np.searchsorted(self.keys, keys, side="right")
         for at in zip(*np.nonzero(counts > start), strict=True):
             counts[at] = start[at] + np.searchsorted(
                 self.remainders[start[at] : counts[at]], remainders[at], side="right"
             )
+
         return counts

@@ -70,14 +70,22 @@ class Answer(Message, frozen=True, omit_defaults=True):
         texts: Mapping[str, Sequence[str]] | None = None,
     ) -> Answer:
         """Build an answer from named columns."""
-        values = [[*map(float, column)] for column in columns.values()]
-        shown = {name: [*column] for name, column in (texts or {}).items() if any(column)}
-        return Answer([*rows], [*columns], values, dict(notes or {}), [*remarks] or UNSET, shown or UNSET)
+        values = [list(map(float, column)) for column in columns.values()]
+        shown = {name: list(column) for name, column in (texts or {}).items() if any(column)}
+
+        return Answer(
+            rows=list(rows),
+            names=list(columns),
+            values=values,
+            notes=dict(notes or {}),
+            remarks=list(remarks) or UNSET,
+            texts=shown or UNSET,
+        )
 
     @property
     def sentences(self) -> list[str]:
         """The remarks; empty if there are none."""
-        return [*(self.remarks or ())]
+        return list(self.remarks or ())
 
     def with_remarks(self, *remarks: str) -> Answer:
         """Return the answer with further remarks."""
@@ -103,6 +111,7 @@ class Answer(Message, frozen=True, omit_defaults=True):
             table[name] = np.array(
                 [text or value for text, value in zip(texts, self.columns[name], strict=True)], object
             )
+
         return table
 
     def __str__(self) -> str:
@@ -115,6 +124,7 @@ class Answer(Message, frozen=True, omit_defaults=True):
             "  ".join([cells[0].ljust(widths[0]), *map(str.rjust, cells[1:], widths[1:])]).rstrip()
             for cells in zip(*cell_columns, strict=True)
         ]
+
         return "\n".join(
             [*lines, *(f"{name}: {_format_cell(value)}" for name, value in self.notes.items()), *self.sentences]
         )
@@ -249,7 +259,7 @@ def require_columns(query: Query, columns: Sequence[str], minimum: int = 1) -> N
     """
     if len(columns) < minimum:
         raise ConfigError(f"{type(query).__name__}: columns must name at least {minimum}, not {len(columns)}")
-    if len({*columns}) < len(columns):
+    if len(set(columns)) < len(columns):
         raise ConfigError(f"{type(query).__name__}: duplicate name in columns {list(columns)}; name each once")
 
 
@@ -280,12 +290,16 @@ def select_weighted_rows(table: Table, names: Sequence[str], complete: bool = Fa
     Raises:
         DataError: a value is infinite. Under DP noise it counts as missing instead.
     """
-    rows, weights = table.columns(names), get_weights(table)
-    if (infinite := np.isinf(rows)).any():
+    rows = table.columns(names)
+    weights = get_weights(table)
+
+    infinite = np.isinf(rows)
+    if infinite.any():
         if not table.noisy:
             name = names[int(infinite.any(axis=0).argmax())]
             raise DataError(f"the column '{name}' holds an infinite value; correct it, or add it to na_values")
         rows[infinite] = np.nan
+
     kept = (weights > 0) & ~(complete & np.isnan(rows).any(axis=1))
     return rows[kept], weights[kept]
 

@@ -57,7 +57,9 @@ class Table:
     """
 
     def __init__(self, shard: Shard, *, noisy: bool = False) -> None:
-        self._shard, self._noisy, self._table = shard, noisy, shard.table
+        self._shard = shard
+        self._noisy = noisy
+        self._table = shard.table
         self._read: set[str] = set()
         self._columns: dict[str, Column] = {}
         self._orders: dict[str, tuple[str, ...]] = {}
@@ -82,7 +84,9 @@ class Table:
         return table.resolve(name) == table.target or (name == TARGET and name not in table)
 
     def __len__(self) -> int:
-        return len(self._shard.train) + len(self._shard.test) if self._table is None else len(self._table)
+        if self._table is None:
+            return len(self._shard.train) + len(self._shard.test)
+        return len(self._table)
 
     def without_rows(self) -> Table:
         """Return a table with the same columns and no rows."""
@@ -101,6 +105,7 @@ class Table:
             return weights_of([self._shard.train, self._shard.test])
         if not self._table.weight:
             return None
+
         self._read.add(self._table.weight)
         weights = self._to_numbers(self._table.weight, self._table[self._table.weight])
         if not (np.isfinite(weights) & (weights >= 0)).all():
@@ -129,17 +134,22 @@ class Table:
             return self._read_feature(name)
         if name in table:
             return self._read_own(name)
+
         if name == TARGET and name not in table and table.target:
             target = self._read_own(table.target)
             if table.threshold is None:
                 return target
             return Column("integer", (target.values > table.threshold).astype(np.int64), target.valid)
+
         if name.startswith(f"{TARGET}=") and TARGET not in table and table.target and table.threshold is None:
             name = table.target + name.removeprefix(TARGET)
+
         base = next((name[:i] for i, char in enumerate(name) if char == "=" and table.resolve(name[:i]) in table), "")
         if table.resolve(name) in table or not base:
             return self._read_own(name)
-        valid, category = self._read_own(base).valid, name[len(base) + 1 :]
+
+        valid = self._read_own(base).valid
+        category = name[len(base) + 1 :]
         if category == "missing":
             return Column.from_numbers(~valid | self.matches(base, category))
         return Column("integer", self.matches(base, category).astype(np.int64), valid)
@@ -151,6 +161,7 @@ class Table:
             raise ColumnError(
                 f"the column {name!r} is this node's party, weight or split column, which no query may read"
             )
+
         column = self._table[name]
         self._read.add(name)
         return column
@@ -166,11 +177,14 @@ class Table:
                     f"the column '{name}' is kept only in float32, which has rounded its values above 2^24; query the"
                     " source itself, or write a stored population again with hansa partition"
                 )
-            return (
-                Column("real", values, ~np.isnan(values)) if values.dtype == np.float32 else Column.from_numbers(values)
-            )
+            if values.dtype == np.float32:
+                return Column("real", values, ~np.isnan(values))
+
+            return Column.from_numbers(values)
+
         if name != TARGET or not shard.train.labelled:
             raise ColumnError(f"the table has no column {name!r}", nearest(name, [*shard.features, TARGET]))
+
         y = np.concatenate([part.y for part in parts])
         if not shard.classes:
             return Column.from_numbers(y)
@@ -195,11 +209,13 @@ class Table:
             raise ColumnError(
                 f"the column {name!r} holds no dates, but the query's edges are dates", "set parse_dates="
             )
+
         if column.kind == "integer":  # float64 cannot tell integers above 2^53 apart
             bounds = [max(math.ceil(number), -(2**63)) for number in numbers if number < 2**63]
             bins = np.searchsorted(np.array(bounds, np.int64), column.values, side="right")
         else:
             bins = np.searchsorted(self.round(numbers, name), self._to_numbers(name, column), side="right")
+
         return np.where(column.valid, bins, -1)
 
     def matches(self, name: str, value: str | float) -> Array:
@@ -215,12 +231,14 @@ class Table:
             if column.kind == "integer" and float(number).is_integer():
                 number = int(number)
             mask = column.values == (number if self._table is not None else np.float32(number))
+
         return mask & column.valid
 
     def _find_categories(self, column: Column, value: str) -> list[int]:
         """Return the codes of the categories that ``value`` names. Case matters only among categories that differ in it."""
         key = value.casefold()
         similar = [code for code, text in enumerate(column.categories) if text.casefold() == key]
+
         # Under DP, one row's spelling must not decide whether other rows match.
         if key in ("true", "false", "yes", "no") or (len(similar) == 1 and not self._noisy):
             return similar
@@ -240,12 +258,15 @@ class Table:
     def _to_numbers(self, name: str, column: Column) -> Array:
         if column.kind != "string" or not column.categories:
             return column.to_float64()
+
         words = [text.lower() for text in column.categories]
-        if {*words} <= {"false", "true"} and not self._noisy:  # under DP one other word must not decide the type
+        if set(words) <= {"false", "true"} and not self._noisy:  # under DP one other word must not decide the type
             return np.where(column.valid, np.array([word == "true" for word in words])[column.values], np.nan)
+
         order = self._find_order(name, column)
         if not order:
             return np.where(column.valid, np.array(column.categories, np.float64)[column.values], np.nan)
+
         self._orders[name] = order
         codes = {text: code for code, text in enumerate(order)}
         numbers = np.where(
@@ -253,13 +274,16 @@ class Table:
         )
         if not self._noisy and (np.isnan(numbers) & column.valid).any():
             raise DataError(f"the column '{name}' holds a category that its classes or codebook do not list; add it")
+
         return numbers
 
     def _find_order(self, name: str, column: Column) -> tuple[str, ...]:
         """Return the categories of a string column in code order; empty if they are numbers and stand for themselves."""
-        table, is_target = self._table, self.is_target(name)
+        table = self._table
+        is_target = self.is_target(name)
         if table is None:
             return () if _parse_numbers(self._shard.classes) is not None else self._shard.classes
+
         name = table.target if is_target else name
         declared = table.ordinal.get(name, ())
         if (is_target or not declared) and _parse_numbers([*declared, *column.categories]) is not None:
@@ -270,6 +294,7 @@ class Table:
             raise ColumnError(
                 f"the column '{name}' holds strings, not numbers; for one category, write '{name}=CATEGORY'"
             )
+
         counts = table.count_categories(name)
         self.inferred[name] = min(counts.values())
         return tuple(sorted(counts))

@@ -39,17 +39,20 @@ def encode_values(column: Column) -> tuple[Array, Array]:
     """Return each row's kind and uint64 key; both are arbitrary where the value is missing."""
     values = np.where(column.valid, column.values, 0).astype(column.values.dtype)
     if column.kind == "string":
-        pairs = np.array([*map(encode_text, column.categories)] or [(TEXT, 0)], np.uint64)[values]
+        pairs = np.array(list(map(encode_text, column.categories)) or [(TEXT, 0)], np.uint64)[values]
         return pairs[:, 0].astype(np.int64), pairs[:, 1]
+
     if column.kind == "integer":
         return np.full(len(column), INTEGER), values.view(np.uint64) ^ _SIGN
     if column.kind == "date":
         return np.full(len(column), DATE), to_sort_keys(values)
+
     is_whole = (values == np.floor(values)) & (np.abs(values) < 2.0**63)
     integers = np.where(is_whole, values, 0).astype(np.int64).view(np.uint64) ^ _SIGN
     if values.dtype == np.float32:  # 0.1 in float32 stands for 0.1, not for 0.10000000149
         distinct, inverse = np.unique(values, return_inverse=True)
         values = distinct.astype(str).astype(np.float64)[inverse]
+
     return np.where(is_whole, INTEGER, REAL), np.where(is_whole, integers, to_sort_keys(values))
 
 
@@ -62,7 +65,8 @@ def encode_text(text: str) -> tuple[int, int]:
     try:
         if text.lstrip("-").isdecimal() and str(int(text)) == text and -(2**63) <= int(text) < 2**63:
             return INTEGER, int(text) + 2**63
-        if repr(number := float(text)) == text and math.isfinite(number) and not number.is_integer():
+        number = float(text)
+        if repr(number) == text and math.isfinite(number) and not number.is_integer():
             return REAL, int(to_sort_keys(np.array([number]))[0])
     except ValueError:
         pass

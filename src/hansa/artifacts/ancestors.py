@@ -42,17 +42,22 @@ def fingerprint_source(settings: Mapping[str, Any]) -> tuple[str, ...]:
     sources = (data.get("source") or data.get("roles")) if isinstance(data, Mapping) else None
     if isinstance(data, Mapping) and data.get("sites"):
         sources = [sources, data["sites"]]
-    return (f"source:{sha256(json.dumps(sources, sort_keys=True).encode()).hexdigest()[:16]}",) if sources else ()
+
+    if sources:
+        return (f"source:{sha256(json.dumps(sources, sort_keys=True).encode()).hexdigest()[:16]}",)
+    return ()
 
 
 def trace_file(path: Path, runs: Path) -> tuple[Ancestor, ...]:
     """Return the lineage of the run that wrote a model file: from its folder, beside the file or below ``runs``, or else from the file."""
-    content, size = content_of(path), path.stat().st_size
+    content = content_of(path)
+    size = path.stat().st_size
     for folder in (path.parent, *_list_folders(runs)):
         for model in (folder / model_file.FILE, folder / model_file.BEST):
             with contextlib.suppress(OSError, ConfigError):
                 if model.stat().st_size == size and content_of(model) == content and _read(folder) is not None:
                     return trace_run(folder)
+
     with path.open("rb") as file:
         return load_lineage(model_file.read_lineage(file), content)
 
@@ -65,6 +70,7 @@ def trace_input(plan: Plan, name: str, runs: Path) -> tuple[Ancestor, ...]:
             return trace_file(plan.files[name], runs)
         if not reference.startswith(SCHEME):
             return trace_run(party_states.find_run_folder(runs, reference.removeprefix("run:")))
+
     return (make_unknown(reference),)
 
 
@@ -84,9 +90,11 @@ def trace_selection(plan: Plan, runs: Path) -> list[Ancestor]:
     """Return the trials of each search, below ``runs`` or around the plan file, that tried this plan's settings."""
     if plan.protocol.allowance is None and not plan.protocol.dp_claims:  # a search accepts no other noise
         return []
+
     searches = {best.parent.resolve() for best in runs.glob("*/best.toml")}
     if plan.data is not None and plan.data.folder is not None and (plan.data.folder / "best.toml").is_file():
         searches.add(plan.data.folder.resolve())
+
     settings = _select_tuned(plain(plan, defaults=True)) if searches else ""
     return [
         ancestor for search in sorted(searches) if _has_tried(search, settings) for ancestor in trace_trials(search)

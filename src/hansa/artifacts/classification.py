@@ -78,6 +78,7 @@ def measure_central(learner: Any, params: Params, test: Examples) -> Classificat
         return None
     if not (isinstance(learner, SupportsPredict) and isinstance(learner, SupportsOutputScale)):
         return Classification("central", obstacle=f"{type(learner).__name__} does not expose the model's class scores")
+
     try:
         return _measure(learner, params, test)
     except Exception as error:  # a user's model may raise anything, and the trained model must not be lost for a plot
@@ -89,23 +90,29 @@ def _measure(learner: Any, params: Params, test: Examples) -> Classification | N
     scale = learner.scale(params, sample)
     if scale == "numbers":
         return None
+
     k = max(2, int(np.asarray(learner.predict(params, sample))[0].size))
     if k > MAX_CLASSES:
         return Classification("central", obstacle=f"the model has more than {MAX_CLASSES} classes")
+
     batches = (test.subset(np.arange(s, min(s + _BATCH_SIZE, len(test)))).x for s in range(0, len(test), _BATCH_SIZE))
     output = np.concatenate([np.asarray(learner.predict(params, x)) for x in batches])
     if not np.isfinite(output).all():
         return Classification("central", obstacle="the model's outputs are not finite")
-    labels, predicted = test.y.astype(np.int64), prediction.predict_classes(learner, params, sample, output)
+
+    labels = test.y.astype(np.int64)
+    predicted = prediction.predict_classes(learner, params, sample, output)
     scores = output.reshape(len(output), -1)
     if scale != "scores":
         scores = prediction.probabilities(learner, params, sample, output)
+
     weights = np.ones(len(labels)) if test.weights is None else test.weights.astype(np.float64)
     curves = []
     for label in list_tasks(k):
         ranks = np.unique(scores[:, min(label, scores.shape[1] - 1)], return_inverse=True)[1]
         negatives, positives = (np.bincount(ranks, weights * rows) for rows in (labels != label, labels == label))
         curves += _trace(label, negatives, positives)
+
     matrix = np.bincount(labels * k + predicted, weights, k * k).astype(np.float64).reshape(k, k)
     return Classification("central", matrix.tolist(), curves)
 
@@ -115,6 +122,7 @@ def read_pooled(progress: PooledProgress) -> Classification | None:
     parts = split_counts(np.array(progress.counts))
     if parts is None:
         return None
+
     confusion, histograms = parts
     tasks = zip(list_tasks(len(confusion)), histograms, strict=True)
     curves = [curve for label, counts in tasks for curve in _trace(label, counts[0], counts[1], binned=True)]
@@ -126,14 +134,24 @@ def _trace(label: int, negatives: Array, positives: Array, binned: bool = False)
     rates = trace_roc(negatives, positives)
     if rates is None:
         return []
+
     fpr, tpr = rates
+
     # A pair in one bin counts as half, but is really ordered one way or the other.
     error = float(np.diff(fpr) @ np.diff(tpr)) / 2 if binned else 0.0
+
     # Keep the first point of each step of 2 / _MAX_POINTS along the curve, and the one before, so that corners stay.
     firsts = np.unique(np.floor((fpr + tpr) * _MAX_POINTS / 4), return_index=True)[1]
     kept = np.unique(np.concatenate([firsts, firsts[1:] - 1, [len(fpr) - 1]]))
+
     return [
-        Curve(label, fpr[kept].round(5).tolist(), tpr[kept].round(5).tolist(), float(np.trapezoid(tpr, fpr)), error)
+        Curve(
+            label=label,
+            fpr=fpr[kept].round(5).tolist(),
+            tpr=tpr[kept].round(5).tolist(),
+            auc=float(np.trapezoid(tpr, fpr)),
+            error=error,
+        )
     ]
 
 

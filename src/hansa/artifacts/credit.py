@@ -40,6 +40,7 @@ def total_credits(records: Sequence[RoundRecord]) -> list[TotalCredit]:
     for record in records:
         for party, credit in record.credits.items():
             by_party.setdefault(party, []).append(credit)
+
     totals = [
         TotalCredit(
             party, len(per_round), sum(entry.value for entry in per_round), hypot(*(entry.error for entry in per_round))

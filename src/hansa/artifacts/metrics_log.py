@@ -102,12 +102,22 @@ def _parse_line(line: bytes) -> RoundRecord | None:
         entry = _line_decoder.decode(line)
     except (msgspec.MsgspecError, UnicodeError, RecursionError):
         return _parse_leniently(line)
+
     formats.METRICS.check(entry.format, "metrics.jsonl")
     metrics = {name: math.nan if value is None else value for name, value in entry.metrics.items()}
+
     return RoundRecord(
-        entry.round, metrics, _lazy_table(entry.parties, _decode_party_metrics), entry.note, entry.time, entry.seconds, _lazy_table(entry.verdicts, _decode_verdicts),
-        _lazy_table(entry.invited, _decode_invited), _lazy_table(entry.credits, _decode_credits), entry.pace,
-    )  # fmt: skip
+        round=entry.round,
+        metrics=metrics,
+        parties=_lazy_table(entry.parties, _decode_party_metrics),
+        note=entry.note,
+        time=entry.time,
+        seconds=entry.seconds,
+        verdicts=_lazy_table(entry.verdicts, _decode_verdicts),
+        invited=_lazy_table(entry.invited, _decode_invited),
+        credits=_lazy_table(entry.credits, _decode_credits),
+        pace=entry.pace,
+    )
 
 
 def _parse_leniently(line: bytes) -> RoundRecord | None:
@@ -117,28 +127,32 @@ def _parse_leniently(line: bytes) -> RoundRecord | None:
         data = {name: msgspec.json.decode(raw) for name, raw in fields.items()}
     except (msgspec.MsgspecError, UnicodeError, RecursionError):
         return None
+
     formats.METRICS.check(data.get("format"), "metrics.jsonl")
     number = finite(data.get("round"))
     if number is None:
         return None
+
     return RoundRecord(
-        int(number),
-        _parse_metrics(data.get("metrics")),
-        _lazy_table(tables["parties"], _decode_party_metrics),
-        str(data.get("note") or ""),
-        finite(data.get("time")) or 0.0,
-        finite(data.get("seconds")) or 0.0,
-        _lazy_table(tables["verdicts"], _decode_verdicts),
-        _lazy_table(tables["invited"], _decode_invited),
-        _lazy_table(tables["credits"], _decode_credits),
-        _decode_timing(data.get("pace")),
+        round=int(number),
+        metrics=_parse_metrics(data.get("metrics")),
+        parties=_lazy_table(tables["parties"], _decode_party_metrics),
+        note=str(data.get("note") or ""),
+        time=finite(data.get("time")) or 0.0,
+        seconds=finite(data.get("seconds")) or 0.0,
+        verdicts=_lazy_table(tables["verdicts"], _decode_verdicts),
+        invited=_lazy_table(tables["invited"], _decode_invited),
+        credits=_lazy_table(tables["credits"], _decode_credits),
+        pace=_decode_timing(data.get("pace")),
     )
 
 
 def _decode_party_metrics(raw: msgspec.Raw) -> dict[str, Mapping[str, float]]:
     """Decode the per-party metrics."""
     data = msgspec.json.decode(raw)
-    return {name: _parse_metrics(metrics) for name, metrics in data.items()} if isinstance(data, dict) else {}
+    if isinstance(data, dict):
+        return {name: _parse_metrics(metrics) for name, metrics in data.items()}
+    return {}
 
 
 def _decode_invited(raw: msgspec.Raw) -> dict[str, str]:
@@ -147,7 +161,9 @@ def _decode_invited(raw: msgspec.Raw) -> dict[str, str]:
         return _reasons_decoder.decode(raw)
     except msgspec.ValidationError:
         data = msgspec.json.decode(raw)
-        return {name: str(reason or "") for name, reason in data.items()} if isinstance(data, dict) else {}
+        if isinstance(data, dict):
+            return {name: str(reason or "") for name, reason in data.items()}
+        return {}
 
 
 def _decode_verdicts(raw: msgspec.Raw) -> dict[str, Verdict]:

@@ -81,7 +81,9 @@ class ModelArtifact:
         It takes the features of :meth:`transform`, and its outputs follow ``signature.classes``.
         """
         learner = self.learner
-        return learner.restored(self.params) if isinstance(learner, SupportsNativeModel) else self.params.tensors()
+        if isinstance(learner, SupportsNativeModel):
+            return learner.restored(self.params)
+        return self.params.tensors()
 
     def transform(self, table: Any, *, scale: bool = True) -> Array:
         """Return a table's features, in the order of ``signature.features``, without rows that ``missing=drop`` skips.
@@ -122,6 +124,7 @@ class ModelArtifact:
                 f"the dataset is not encoded as the training data of {self.source} was: its columns, categories, classes,"
                 " their order or their scales differ; name a dataset with the columns and options of the training data"
             )
+
         return replace(self, signature=signature, party=party if "parties" in signature.recipe else "")
 
     def save(self, path: Path) -> None:
@@ -131,11 +134,13 @@ class ModelArtifact:
             signature = structs.replace(signature, recipe=dict(self.recipe))
         elif "parties" in signature.recipe:
             signature = signature.without_statistics()
+
         metadata = {**self.metadata, **model_file.serialize_signature(signature)}
         model_file.write(path, self.params, self.learner, metadata=metadata)
 
     def _require_recipe(self) -> Mapping[str, Any]:
-        if not (recipe := self.recipe):
+        recipe = self.recipe
+        if not recipe:
             raise prediction.make_no_recipe_error(self.source)
         return recipe
 
@@ -167,6 +172,7 @@ def _to_source(table: Any) -> Any:
 def _remove_scales(recipe: Mapping[str, Any]) -> Mapping[str, Any]:
     if not Affine.of(recipe).scales:
         return recipe
+
     reading = recipe.get("reading", {})
     codebook = {
         name: {key: value for key, value in code.items() if key not in ("mean", "deviation")}
@@ -190,10 +196,13 @@ def read_model(file: str | Path, learner: Learner | None = None, *, trust_code: 
     path = Path(file)
     if not path.is_file():
         raise ConfigError(f"the model file {path} does not exist")
-    params, metadata = model_file.read(path), model_file.read_metadata(path)
+
+    params = model_file.read(path)
+    metadata = model_file.read_metadata(path)
     signature = model_file.read_signature(path) or UNKNOWN
     learner = learner or _build_learner(path, metadata.get(model_file.LEARNER, ""), trust_code)
     variant = "personal" if model_file.PARTY in metadata else "global"
+
     return ModelArtifact(learner, params, signature, path, variant=variant, metadata=model_file.select_facts(metadata))
 
 
@@ -203,16 +212,19 @@ def _build_learner(path: Path, settings: str, trust_code: bool) -> Learner:
             f"{path} names no learner: it is of an earlier release, or some of its layers stay with the parties; use its"
             " run folder instead"
         )
+
     errors: list[str] = []
     try:
         table = json.loads(settings)
     except (ValueError, RecursionError):
         raise ConfigError(f"{path} is not a valid Hansa model file: its learner is damaged") from None
+
     untrusted = [place for place in _list_references(table) if not registry.is_listed(place, _TRUSTED_CODE)]
     if untrusted and not trust_code:
         raise ConfigError(
             f"the learner of {path} needs {untrusted[0]!r}; to import that code, pass --trust-code (trust_code=True)"
         )
+
     learner: Learner = schema.read(Learner, table, "learner", lambda _, message: errors.append(message))
     if errors:
         raise ConfigError(f"the learner of {path} cannot be built: {'; '.join(errors)}")

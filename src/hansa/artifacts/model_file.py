@@ -42,9 +42,14 @@ _MAX_HEADER_BYTES: Final = 16 << 20
 
 
 def write(
-    path: Path, params: Params, learner: Learner | None = None, *, lineage: str = "", unshared: Mapping[str, Array] = {},
+    path: Path,
+    params: Params,
+    learner: Learner | None = None,
+    *,
+    lineage: str = "",
+    unshared: Mapping[str, Array] = {},
     metadata: Mapping[str, str] = {},
-) -> None:  # fmt: skip
+) -> None:
     """Write a model, replacing any existing file atomically.
 
     Args:
@@ -65,15 +70,18 @@ def serialize_signature(signature: Signature) -> dict[str, str]:
         formats_by_file = [entry["columns"] for entry in signature.recipe["detected"].values() if "columns" in entry]
         detected = {str(index): {"columns": columns} for index, columns in enumerate(formats_by_file)}
         signature = msgspec.structs.replace(signature, recipe=signature.recipe | {"detected": detected})
+
     text = msgspec.json.encode(signature).decode()
-    return {} if signature == UNKNOWN or len(text) > _MAX_HEADER_BYTES // 4 else {_SIGNATURE: text}
+    if signature == UNKNOWN or len(text) > _MAX_HEADER_BYTES // 4:
+        return {}
+    return {_SIGNATURE: text}
 
 
 def serialize_learner(plan_tables: Mapping[str, Any]) -> dict[str, str]:
     """Return the metadata entry of the learner in a plan's tables."""
-    return (
-        {LEARNER: json.dumps(plan_tables["learner"], sort_keys=True, default=str)} if "learner" in plan_tables else {}
-    )
+    if "learner" in plan_tables:
+        return {LEARNER: json.dumps(plan_tables["learner"], sort_keys=True, default=str)}
+    return {}
 
 
 def select_facts(metadata: Mapping[str, str]) -> dict[str, str]:
@@ -122,7 +130,10 @@ def read_lineage(file: IO[bytes] | mmap) -> str:
         lineage = json.loads(file.read(size))["__metadata__"][_LINEAGE] if size <= _MAX_HEADER_BYTES else ""
     except (ValueError, KeyError, TypeError, RecursionError):
         return ""
-    return lineage if isinstance(lineage, str) and lineage.encode(errors="replace").decode() == lineage else ""
+
+    if isinstance(lineage, str) and lineage.encode(errors="replace").decode() == lineage:
+        return lineage
+    return ""
 
 
 def replace_lineage(path: Path, lineage: str) -> None:
@@ -140,6 +151,7 @@ def update_metadata(path: Path, entries: Mapping[str, str]) -> None:
         text += b" " * (-len(text) % 8)  # keeps the tensors aligned
         target.write(len(text).to_bytes(8, "little") + text)
         shutil.copyfileobj(source, target)
+
     replace_file(temporary, path)
 
 
@@ -155,11 +167,11 @@ def build_params(layout_json: Mapping[str, Any], tensors: Sequence[Array]) -> Pa
     """
     shapes = tuple(tuple(shape) for shape in layout_json["shapes"])
     layout = Layout(
-        tuple(layout_json["names"]),
-        shapes,
-        layout_json["dtype"],
-        frozenset(layout_json["buffers"]),
-        bytes.fromhex(layout_json["frozen"]),
+        names=tuple(layout_json["names"]),
+        shapes=shapes,
+        dtype=layout_json["dtype"],
+        buffers=frozenset(layout_json["buffers"]),
+        frozen=bytes.fromhex(layout_json["frozen"]),
         groups={group: tuple(names) for group, names in dict(layout_json.get("groups", {})).items()},
     )
     flat = np.concatenate([np.ravel(tensor) for tensor in tensors]) if tensors else np.zeros(0, np.float32)
@@ -238,6 +250,7 @@ def load_initial_model(path: Path, display_name: str = "") -> InitialModel:
             f"[inputs] {display_name or path} is not a valid safetensors file, or has a dtype that NumPy does not support ({error});"
             " save a PyTorch state_dict with safetensors.torch.save_file"
         ) from None
+
     if native:
         try:
             return InitialModel(read(path))
@@ -245,8 +258,10 @@ def load_initial_model(path: Path, display_name: str = "") -> InitialModel:
             raise ConfigError(
                 f"[inputs] {display_name or path} has tensors that do not match its recorded layout"
             ) from None
+
     if len(tensors) < len(dtypes):
         tensors |= _read_bfloat16(path)
+
     has_float64 = any(tensor.dtype == np.float64 for tensor in tensors.values())
     return InitialModel(Params.of(tensors, dtype="float64" if has_float64 else "float32"))
 
@@ -255,7 +270,8 @@ def _read_bfloat16(path: Path) -> dict[str, Array]:
     """Read the bfloat16 tensors, which safetensors cannot load into NumPy, as float32. The file must be validated first."""
     with path.open("rb") as file:
         size = int.from_bytes(file.read(8), "little")
-        header, tensors = json.loads(file.read(size)), dict[str, Array]()
+        header = json.loads(file.read(size))
+        tensors = dict[str, Array]()
         for name, info in header.items():
             if info.get("dtype") == "BF16":
                 start, end = info["data_offsets"]

@@ -61,15 +61,26 @@ def path(folder: Path, party: str) -> Path:
 
 def write(folder: Path, party: str, state: Message) -> Path | None:
     """Write a party's model part to the run folder and return its path, or None if ``state`` is not a finished part."""
-    if not (model_digest := get_model_digest(state)):
+    model_digest = get_model_digest(state)
+    if not model_digest:
         return None
+
     tensors = dict[str, Array]()
     text = msgspec.json.encode(_to_jsonable(state, "", tensors)).decode()
     written = path(folder, party)
-    model_file.save(written, tensors, {
-        "format": "pt", "hansa.party": party, "hansa.whole": model_digest.hex(), "hansa.kind": type(state).tag, "hansa.part": text,
-        TENSORS_KEY: formats.PART.marker,
-    })  # fmt: skip
+    model_file.save(
+        written,
+        tensors,
+        {
+            "format": "pt",
+            "hansa.party": party,
+            "hansa.whole": model_digest.hex(),
+            "hansa.kind": type(state).tag,
+            "hansa.part": text,
+            TENSORS_KEY: formats.PART.marker,
+        },
+    )
+
     return written
 
 
@@ -88,7 +99,9 @@ def read(file: Path, kinds: Iterable[type[Message]]) -> tuple[str, Message]:
             metadata = opened.metadata() or {}
             formats.PART.check(metadata.get(TENSORS_KEY), file)
             tensors = {name: opened.get_tensor(name) for name in opened.keys()}  # noqa: SIM118 - no mapping
-        party, kind = metadata["hansa.party"], {kind.tag: kind for kind in kinds}[metadata["hansa.kind"]]
+
+        party = metadata["hansa.party"]
+        kind = {kind.tag: kind for kind in kinds}[metadata["hansa.kind"]]
         part = msgspec.json.decode(
             metadata["hansa.part"], type=kind, strict=False, dec_hook=_TensorResolver(tensors).resolve
         )
@@ -99,6 +112,7 @@ def read(file: Path, kinds: Iterable[type[Message]]) -> tuple[str, Message]:
         raise ConfigError(
             f"{file} is damaged or is not a part of this run's model ({error}); restore the run's original file"
         ) from None
+
     if file != path(file.parent, party):
         raise ConfigError(f"{file} is the part of '{party}'; rename it to {path(file.parent, party).name}")
     return party, part
@@ -110,7 +124,8 @@ def read_all(folder: Path, kinds: Iterable[type[Message]]) -> dict[str, Message]
     Raises:
         ConfigError: as for :func:`read`, or the parts belong to different models.
     """
-    parts, first = dict[str, Message](), ("", b"")
+    parts = dict[str, Message]()
+    first = ("", b"")
     for file in sorted(folder.glob(PATTERN)):
         party, part = read(file, kinds)
         first = first if parts else (party, get_model_digest(part))
@@ -119,6 +134,7 @@ def read_all(folder: Path, kinds: Iterable[type[Message]]) -> dict[str, Message]
                 f"{folder} holds parts of two models: '{first[0]}' and '{party}' were not trained together"
             )
         parts[party] = part
+
     return parts
 
 
@@ -135,16 +151,21 @@ def _to_jsonable(value: Any, name: str, tensors: dict[str, Array]) -> Any:
     if isinstance(value, Tensor):
         tensors[name] = value.array
         return name
+
     if isinstance(value, Params):
         tensors.update({f"{name}.{tensor_name}": tensor for tensor_name, tensor in value.tensors().items()})
         return {"prefix": name} | serialize_layout(value.layout)
+
     if isinstance(value, msgspec.Struct):
         value = {field: getattr(value, field) for field in value.__struct_fields__}
+
     if isinstance(value, Mapping):
         return {key: _to_jsonable(item, f"{name}.{key}".lstrip("."), tensors) for key, item in value.items()}
     if isinstance(value, list | tuple):
         return [_to_jsonable(item, f"{name}.{index}", tensors) for index, item in enumerate(value)]
+
     value = value.item() if isinstance(value, np.generic) else value
+
     # JSON has no NaN or infinity, so non-finite values such as a diverged loss are stored as strings.
     return str(value) if isinstance(value, float) and not math.isfinite(value) else value
 

@@ -38,14 +38,17 @@ def write(folder: Path, states: Mapping[str, Message]) -> None:
     states = {party: state for party, state in states.items() if part_file.write(folder, party, state) is None}
     if not states:
         return
+
     temporary = folder / f"{FILE}.new"
     with temporary.open("wb") as file:
         file.write(formats.STATES.header())
         for party, state in states.items():
-            pieces, name = parts(state), party.encode()
+            pieces = parts(state)
+            name = party.encode()
             size = sum(map(len, pieces))
             head = _ENTRY.pack(len(name), size) + name
             file.writelines((head, bytes(_padding(len(head))), *pieces, bytes(_padding(size))))
+
     replace_file(temporary, folder / FILE)
 
 
@@ -63,13 +66,16 @@ def read(folder: Path, kinds: Iterable[type[Message]]) -> SavedStates:
     states = part_file.read_all(folder, accepted)
     if states and not (folder / FILE).exists():
         return SavedStates(states, folder)
+
     try:
         view = map_file(folder / FILE)
     except (OSError, ValueError):
         raise ConfigError(
             f"{folder} holds no party states: the run has not finished, or no party saved a state"
         ) from None
-    view, offset = formats.STATES.strip_header(view, folder / FILE), 0
+
+    view = formats.STATES.strip_header(view, folder / FILE)
+    offset = 0
     try:
         while offset < len(view):
             name_size, frame_size = _ENTRY.unpack_from(view, offset)
@@ -79,6 +85,7 @@ def read(folder: Path, kinds: Iterable[type[Message]]) -> SavedStates:
             offset = start + frame_size + _padding(frame_size)
     except (struct.error, UnicodeDecodeError, MessageError) as error:
         raise ConfigError(f"{folder / FILE} is damaged: {error}") from None
+
     return SavedStates(states, folder)
 
 
@@ -98,12 +105,16 @@ def find_run_folder(runs: Path, name: str) -> Path:
         for path in runs.glob(f"{name}-*")
         if (name_match := re.fullmatch(re.escape(name) + r"-(\d+)", path.name)) and path.is_dir()
     }
-    candidates = (
-        [runs / name] if (runs / name).is_dir() else [numbered[number] for number in sorted(numbered, reverse=True)]
-    )
+    if (runs / name).is_dir():
+        candidates = [runs / name]
+    else:
+        candidates = [numbered[number] for number in sorted(numbered, reverse=True)]
+
     if not candidates:
         raise ConfigError(f"no run called {name!r} has a folder in {runs}; run it first, or pass it as inputs")
+
     for folder in candidates:
         if is_complete(folder):
             return folder
+
     raise ConfigError(f"no run called {name!r} in {runs} is complete; resume the newest, or pass it as inputs")

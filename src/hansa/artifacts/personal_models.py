@@ -47,10 +47,12 @@ def find_file(folder: Path, party: str) -> Path | None:
     """Return the file that holds a party's personalized model, if the folder has one."""
     if get_path(folder, party).is_file():
         return get_path(folder, party)
+
     # The fetched model of a peer is its own. A personalized model that 0.2.0 fetched does not name its party.
     for path, default in ((folder / FETCHED, party), (folder / model_file.FILE, "")):
         if path.is_file() and model_file.read_metadata(path).get(model_file.PARTY, default) == party:
             return path
+
     return None
 
 
@@ -61,16 +63,19 @@ def find_server_state(states: Mapping[str, Message]) -> HoldsModel | None:
 
 def assemble(roles: Iterable[Role], states: Mapping[str, Message], party: str) -> Params | None:
     """Combine the global model with a party's saved state; None if that gives no personalized model."""
-    state, server_state = states.get(party), find_server_state(states)
+    state = states.get(party)
+    server_state = find_server_state(states)
     for role in roles:
         if server_state is not None and role.personal is not None and role.saves is type(state):
             return role.personal(server_state, state)
+
     return None
 
 
 def load(folder: Path, plan: Plan, party: str) -> Params | None:
     """Return a party's personalized model from a run folder; None if it has none there."""
-    if path := find_file(folder, party):
+    path = find_file(folder, party)
+    if path:
         return model_file.read(path)
     roles = plan.protocol.roles(plan.learner, plan.aggregation).values()
     return assemble(roles, _read_states(folder, roles), party)
@@ -81,7 +86,9 @@ def has_any(folder: Path, plan: Plan) -> bool:
     roles = plan.protocol.roles(plan.learner, plan.aggregation).values()
     if (folder / FETCHED).is_file() or any(role.tuned or (role.peers and role.result is Params) for role in roles):
         return True
-    states, kinds = _read_states(folder, roles), [role.saves for role in roles if role.personal is not None]
+
+    states = _read_states(folder, roles)
+    kinds = [role.saves for role in roles if role.personal is not None]
     parties = islice((party for party, state in states.items() if type(state) in kinds), _PROBED_PARTIES)
     return any(assemble(roles, states, party) is not None for party in parties)
 

@@ -33,8 +33,11 @@ def read_plan(file: Path, changes: Sequence[str]) -> tuple[str, dict[str, Any], 
         table = tables_of(text)
     except ConfigError as error:
         raise ConfigError(f"{file}: {error}") from None
+
     apply_overrides(table, changes)
-    return (to_toml(table), table, f"{file} with --set") if changes else (text, table, str(file))
+    if changes:
+        return (to_toml(table), table, f"{file} with --set")
+    return (text, table, str(file))
 
 
 def apply_overrides(table: dict[str, Any], changes: Sequence[str]) -> None:
@@ -48,10 +51,12 @@ def _apply_override(table: dict[str, Any], change: str) -> None:
     path, separator, text = change.partition("=")
     if not separator:
         raise ConfigError(f"invalid --set {change!r}: expected TABLE.SETTING=VALUE")
+
     try:
         value = restore_none(tomllib.loads(f"value = {text}")["value"])
     except tomllib.TOMLDecodeError:
         value = text
+
     try:
         put(table, path, value)
     except ConfigError as error:

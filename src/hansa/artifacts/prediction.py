@@ -100,27 +100,39 @@ def predict(
         ConfigError: the training data was not tabular, or the learner cannot produce predictions or probabilities.
         DataError: the table does not match the training schema.
     """
-    schema = read_schema(folder) if like is None else like if isinstance(like, Mapping) else described(like)
+    schema: Mapping[str, Any]
+    if like is None:
+        schema = read_schema(folder)
+    elif isinstance(like, Mapping):
+        schema = like
+    else:
+        schema = described(like)
+
     if not schema.get("recipe") or not isinstance(learner, SupportsPredict):
         raise make_no_recipe_error(folder)
+
     recipe = inference_rows.get_party_recipe(schema["recipe"], party)
     table, x, rows = inference_rows.read(source, recipe, float64=schema.get("dtype", "float32") != "float32")
     classes: list[str] = schema["classes"]
     if with_probabilities and not classes:
         raise ConfigError(f"{folder} is a regression model, so it has no class probabilities")
+
     if not len(x):
         blank: list[Any] = [None] * len(table.origins)
         return Predictions(table, blank, {name: list(blank) for name in classes if with_probabilities})
+
     if np.dtype(schema.get("dtype", "float32")).kind in "iu" and np.array_equal(x, np.trunc(x)):
         x = x.astype(np.int64)  # token IDs
+
     output = _predict_independently(learner, params, x)
+
     # A learner may have more outputs than the data have classes; the surplus ones name no class.
     named = output[:, : len(classes)] if output.ndim == 2 and len(classes) > 1 else output
-    predictions = (
-        [classes[number] for number in predict_classes(learner, params, x, named).tolist()]
-        if classes and not _regresses_on_indices(learner, classes, output)
-        else _to_regression_values(output)
-    )
+    if classes and not _regresses_on_indices(learner, classes, output):
+        predictions = [classes[number] for number in predict_classes(learner, params, x, named).tolist()]
+    else:
+        predictions = _to_regression_values(output)
+
     by_class = (
         dict(zip(classes, probabilities(learner, params, x, output).T.tolist(), strict=False))
         if with_probabilities
@@ -164,11 +176,13 @@ def _predict_independently(learner: SupportsPredict, params: Params, x: Array) -
                 " a BatchNorm layer needs track_running_stats=True"
             ) from error
 
-    for row in {0, len(x) // 2, len(x) - 1} if len(x) > 1 else ():
-        alone = predict_row(row)[0]
-        tolerance = _BATCH_TOLERANCE * max(1.0, float(np.abs(alone).max(initial=0.0)))
-        if not np.allclose(alone, output[row], rtol=0, atol=tolerance, equal_nan=True):
-            return np.concatenate([predict_row(row) for row in range(len(x))])
+    if len(x) > 1:
+        for row in {0, len(x) // 2, len(x) - 1}:
+            alone = predict_row(row)[0]
+            tolerance = _BATCH_TOLERANCE * max(1.0, float(np.abs(alone).max(initial=0.0)))
+            if not np.allclose(alone, output[row], rtol=0, atol=tolerance, equal_nan=True):
+                return np.concatenate([predict_row(row) for row in range(len(x))])
+
     return output
 
 
@@ -188,8 +202,10 @@ def predict_classes(learner: Learner, params: Params, x: Array, output: Array) -
     if output.ndim > 1 and output.shape[1] > 1:
         best: Array = output.argmax(axis=1)
         return best
+
     if output.dtype.kind in "iub":
         return output.reshape(len(output)).astype(np.int64, copy=False)  # already a class index
+
     is_margin = _get_output_scale(learner, params, x) in ("logits", "scores")
     return (output.reshape(len(output)) > (0.0 if is_margin else 0.5)).astype(np.int64)
 
@@ -215,12 +231,15 @@ def probabilities(learner: Learner, params: Params, x: Array, output: Array) -> 
         raise ConfigError(
             f"the {scale} that {type(learner).__name__} predicts are not probabilities; train it with a probabilistic loss"
         )
+
     output = output.reshape(len(output), -1).astype(np.float64)
     if output.shape[1] == 1:
         # sigmoid(z) = softmax([0, z])[1]
         output = np.hstack([np.zeros_like(output) if scale == "logits" else 1.0 - output, output])
+
     if scale == "probabilities":
         return output
+
     exp_logits = np.exp(output - output.max(axis=1, keepdims=True))
     probs: Array = exp_logits / exp_logits.sum(axis=1, keepdims=True)
     return probs

@@ -23,14 +23,18 @@ def write(
         raise ConfigError(f"{type(learner).__name__} has no peft or transformers model; export a .safetensors file")
     if (protocol and protocol.list_personal_layers(learner, params.layout)) or has_local_statistics(learner, params):
         raise ConfigError("the global model is incomplete, because some of its layers stay with the parties")
+
     try:
         from hansa.learners.torch.model.hf_export import save_pretrained
     except ModuleNotFoundError as error:
         raise MissingExtra("save_pretrained", "lora") from error
+
     if folder.is_file():
         raise ConfigError(f"{folder} is a file; name a folder")
+
     try:
         save_pretrained(getattr(learner, "model", None), learner.restored, params, folder, merge, classes)
     except OSError as error:
         raise ConfigError(f"{folder} cannot be written: {error.strerror or error}") from None
+
     return folder

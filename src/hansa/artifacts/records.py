@@ -177,7 +177,8 @@ def mean_message_sizes(traffic: Mapping[str, tuple[int, int]]) -> tuple[float, f
         counts = [traffic[name] for name in names if name in traffic]
         return sum(nbytes for _, nbytes in counts) / max(1, sum(messages for messages, _ in counts))
 
-    update, model = mean(_UPDATES), mean(_TASKS)
+    update = mean(_UPDATES)
+    model = mean(_TASKS)
     return (update, model) if update and model else None
 
 

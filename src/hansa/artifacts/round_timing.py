@@ -79,12 +79,16 @@ class RoundClock:
         }
         for party, sent_at in self._sent_at.items():
             latency[party] = max(now - sent_at, latency.get(party, 0.0))
+
         slowest = sorted((party for party in latency if latency[party] > 0), key=lambda party: (-latency[party], party))
         pace = RoundTiming(
             {name: round(seconds, 4) for name, seconds in self._phases.items() if seconds > 0},
             {party: round(latency[party], 4) for party in slowest[:MAX_STRAGGLERS]},
         )
-        self._phases, self._sent_at, self._slowest_response = {}, {}, {}
+        self._phases = {}
+        self._sent_at = {}
+        self._slowest_response = {}
+
         return pace
 
     def _advance(self, phase: str, now: float) -> None:

@@ -31,10 +31,12 @@ def read_json_object(path: Path) -> dict[str, Any]:
     text = read_text(path)
     if not text.strip():
         return {}
+
     try:
         value = json.loads(text)
     except (ValueError, RecursionError):
         raise ConfigError(f"{path} is not valid JSON; the run folder is damaged") from None
+
     if not isinstance(value, dict):
         raise ConfigError(f"{path} is not a JSON object; the run folder is damaged")
     return value

@@ -89,10 +89,12 @@ class SavedRun:
                 f"{self.folder} holds a model split into {len(parts)} parts, one per party; to predict with them, run "
                 f'joint_prediction with [inputs] model = "run:{self.folder.resolve().name}"'
             )
+
         params = model_file.read(path)
         if not model_file.has_layout(path):
             with contextlib.suppress(ConfigError):  # a plan that names a lambda gives no learner
                 return run_folder.order_for(self.learner, params)
+
         return params
 
     @property
@@ -102,25 +104,30 @@ class SavedRun:
         Raises:
             ConfigError: the file is damaged, or the data of a run of 0.1.0 have changed.
         """
-        schema, model = read_schema(self.folder), self.folder / model_file.FILE
+        schema = read_schema(self.folder)
+        model = self.folder / model_file.FILE
         if schema or not model.is_file():
             return schema
         if model_file.has_layout(model):
             return {} if self.virtual else self._read_fetched_signature().to_dict()
+
         try:
             plan = self.parse_plan()
         except ConfigError:
             return {}
+
         last = self.records[-1].metrics if self.records else {}
         return run_folder.recover_features(self.folder, plan, self.params, self.number("parties"), last)
 
     def _read_fetched_signature(self) -> Signature:
         """Return what the hub knows of the signature. A hub of 0.2.0 records nothing, but the plan may show scales."""
-        if (recorded := self.status.get("signature")) is not None:
+        recorded = self.status.get("signature")
+        if recorded is not None:
             try:
                 return parse_signature(recorded)
             except (msgspec.ValidationError, TypeError) as error:
                 raise ConfigError(f"{self.folder / 'status.json'} is damaged: {error}") from None
+
         codes = tables_of(self.plan).get("codebook", {}).values()
         has_scales = any(code.keys() - {"categories"} for code in codes)
         return structs.replace(UNKNOWN, withheld="the hub does not know the order of its columns" * has_scales)
@@ -147,6 +154,7 @@ class SavedRun:
         """
         if not self.plan:
             raise ConfigError(f"{self.folder} has no plan.toml; the run folder is damaged")
+
         try:
             plan = plans.parse(self.plan, {}, str(self.folder / "plan.toml"), Path())[0]
         except PlanError:
@@ -157,6 +165,7 @@ class SavedRun:
                 f"the protocol of {self.folder} is an unregistered class: declare it as an entry point, or pass the learner in"
                 f" Python: hansa.read_run({str(self.folder)!r}).predict(TABLE, learner=...)"
             ) from None
+
         if not (plan.code and self.trust_code):
             return plan
         return replace(plan, bundle=read_bundle(self.folder, str(plan.code)))
@@ -167,8 +176,10 @@ class SavedRun:
         Raises:
             ConfigError: it is not, the folder holds no model, or the plan cannot be read.
         """
-        params, plan = self.params, self.parse_plan()
-        protocol, learner = plan.protocol, plan.learner
+        params = self.params
+        plan = self.parse_plan()
+        protocol = plan.protocol
+        learner = plan.learner
         personal_layers = protocol.list_personal_layers(learner, params.layout)
         if personal_layers or has_local_statistics(learner, params):
             description = ", ".join(sorted(personal_layers)) or "the running statistics"
@@ -188,26 +199,34 @@ class SavedRun:
         Raises:
             ConfigError: the folder does not hold that model, or the model does not predict by itself.
         """
-        plan, signature = self._parse_plan_with(learner), self.signature
+        plan = self._parse_plan_with(learner)
+        signature = self.signature
         require_example_inputs(plan)
         resolved = learner or self.learner
+
         is_personalized = plan is not None and personal_models.has_any(self.folder, plan)
         personal = None
         if party and plan is not None and is_personalized:
             if best:
                 raise ConfigError(f"{self.folder} keeps the personalized models of the last round only; omit --best")
             personal = personal_models.load(self.folder, plan, party)
+
         if personal is None and party and is_personalized and party not in signature.recipe.get("parties", ()):
             self._require_member(party)
         if personal is None and learner is None:
             self.require_whole()
+
         path = self._find_best_file() if best else self.folder / model_file.FILE
         if personal is None:
-            params, variant = self._read_params(path, learner), "best" if best else "global"
+            params = self._read_params(path, learner)
+            variant = "best" if best else "global"
         else:
-            params, variant, path = personal, "personal", personal_models.find_file(self.folder, party) or path
+            params = personal
+            variant = "personal"
+            path = personal_models.find_file(self.folder, party) or path
             if not self.virtual:  # a node's file also has the party's own statistics
                 signature = model_file.read_signature(path) or signature
+
         # The lineage carries the run's DP guarantee, which does not cover a personalized model.
         is_global = personal is None
         metadata = model_file.select_facts(model_file.read_metadata(path)) if is_global else {model_file.PARTY: party}
@@ -215,15 +234,28 @@ class SavedRun:
         notice = self._explain_choice(plan, party, best, is_personalized and is_global)
         scaled_by = party if "parties" in signature.recipe or not is_personalized else ""
         digest = str(self.status.get("digest") or "")
-        return ModelArtifact(resolved, params, signature, self.folder, scaled_by, variant, notice, metadata, digest)
+
+        return ModelArtifact(
+            learner=resolved,
+            params=params,
+            signature=signature,
+            source=self.folder,
+            party=scaled_by,
+            variant=variant,
+            notice=notice,
+            metadata=metadata,
+            plan_digest=digest,
+        )
 
     def _parse_plan_with(self, learner: Learner | None) -> plans.Plan | None:
         """Return the plan, with ``learner`` if one is given; then None if the rest of it cannot be read either."""
         if learner is None:
             return self.parse_plan()
+
         with contextlib.suppress(ConfigError):
             tables = {**tables_of(self.plan), "learner": {"name": "mlp"}}  # the plan's own may name a lambda
             return replace(plans.parse(plans.to_toml(tables), {}, "plan.toml", Path())[0], learner=learner)
+
         return None
 
     def _require_member(self, party: str) -> None:
@@ -238,10 +270,12 @@ class SavedRun:
             return "the best round was selected by metrics without noise, which the DP guarantee does not cover"
         if plan is None or not omits_personal:
             return ""
+
         if not any(role.peers for role in plan.protocol.roles(plan.learner, plan.aggregation).values()):
             model = "the global model"
         else:
             model = "the first peer's model" if self.virtual else "this node's own model"
+
         if party:
             return f"this is {model}: the folder has no personalized model of {party!r}"
         return f"this is {model}; choose a party's personalized model with --party"
@@ -250,6 +284,7 @@ class SavedRun:
         """Return the file of the best round's model, which is the final model's if no earlier round was better."""
         if (self.folder / model_file.BEST).is_file():
             return self.folder / model_file.BEST
+
         best_round = self.metrics.get("best_round")
         if best_round is None:
             raise ConfigError(f"{self.folder} has no best model, because the run evaluated none")
@@ -257,11 +292,14 @@ class SavedRun:
             raise ConfigError(
                 f"{self.folder} lacks the model of its best round, {best_round:.0f}; it is kept only with evaluation.keep_best"
             )
+
         return self.folder / model_file.FILE
 
     def _read_params(self, path: Path, learner: Learner | None) -> Params:
         params = self.params if path.name == model_file.FILE else model_file.read(path)
-        return params if learner is None or model_file.has_layout(path) else run_folder.order_for(learner, params)
+        if learner is None or model_file.has_layout(path):
+            return params
+        return run_folder.order_for(learner, params)
 
     def personal(self, party: str, learner: Learner | None = None) -> Params:
         """Return a party's personalized model, as :meth:`hansa.simulation.run.Run.personal` does.
@@ -289,8 +327,12 @@ class SavedRun:
         """
         if party or best:
             return self.artifact(learner, party=party, best=best).model()
-        params, resolved = self.params, learner or self.learner
-        return resolved.restored(params) if isinstance(resolved, SupportsNativeModel) else params.tensors()
+
+        params = self.params
+        resolved = learner or self.learner
+        if isinstance(resolved, SupportsNativeModel):
+            return resolved.restored(params)
+        return params.tensors()
 
     def save_pretrained(
         self,
@@ -371,9 +413,11 @@ class SavedRun:
             statement: Statement | None = msgspec.convert(self.status.get("statement"), Statement | None)
         except (msgspec.ValidationError, UnicodeEncodeError):  # the latter for a lone surrogate
             return None
+
         inputs = select_data_inputs(self.table("inputs"))
         if statement is None or statement.ancestors or not inputs:
             return statement
+
         # 0.2.0 recorded the inputs, but not their origin.
         return statement.with_lineage((make_unknown(str(source)) for source in inputs.values()), statement.fingerprints)
 
@@ -422,9 +466,11 @@ class IncrementalReader:
     """
 
     def __init__(self, folder: Path, tail_bytes: int | None = None) -> None:
-        self._folder, self._tail_bytes = folder, tail_bytes
+        self._folder = folder
+        self._tail_bytes = tail_bytes
         self.passes = 0
-        self._offset, self._last_line = 0, b""
+        self._offset = 0
+        self._last_line = b""
         self._records: list[RoundRecord] = []
         self._malformed = 0
 
@@ -437,9 +483,11 @@ class IncrementalReader:
         folder = self._folder
         if not folder.is_dir():
             raise ConfigError(f"{folder} is not a run folder: it does not exist{_suggest_runs(folder.parent)}")
+
         if not _holds_run(folder):
             reason = "it has neither status.json nor metrics.jsonl"
             raise ConfigError(f"{folder} is not a run folder: {reason}{_suggest_runs(folder)}")
+
         status = formats.RUN.unmark(read_json_object(folder / "status.json"), folder / "status.json")
         trailing, malformed = read_lines([self._read_new_lines()])
         traffic = {
@@ -447,15 +495,18 @@ class IncrementalReader:
             for kind, counts in read_json_object(folder / "messages.json").items()
             if isinstance(counts, Mapping)
         }
+
         return SavedRun(
-            folder,
-            read_text(folder / "plan.toml"),
-            status,
-            [*self._records, *trailing],
-            traffic,
-            formats.ENVIRONMENT.unmark(read_json_object(folder / "environment.json"), folder / "environment.json"),
-            self._malformed + malformed,
-            {
+            folder=folder,
+            plan=read_text(folder / "plan.toml"),
+            status=status,
+            records=[*self._records, *trailing],
+            traffic=traffic,
+            environment=formats.ENVIRONMENT.unmark(
+                read_json_object(folder / "environment.json"), folder / "environment.json"
+            ),
+            unread=self._malformed + malformed,
+            models={
                 name: (folder / name).stat().st_size
                 for name in (model_file.FILE, model_file.BEST)
                 if (folder / name).is_file()
@@ -475,14 +526,17 @@ class IncrementalReader:
                     self._offset = 0 if self._tail_bytes is None else _find_tail_offset(file, self._tail_bytes)
                 file.seek(self._offset)
                 content = file.read()
+
             *lines, rest = content.split(b"\n")
             if not content.isascii():
                 content[: len(content) - len(rest)].decode()
+
             records, malformed = read_lines(lines)
             self._offset += len(content) - len(rest)
             self._last_line = lines[-1] + b"\n" if lines else self._last_line
             self._records += records
             self._malformed += malformed
+
             return rest
         except FileNotFoundError:
             if self._offset:
@@ -495,7 +549,10 @@ class IncrementalReader:
 
     def _reset(self) -> None:
         self.passes += 1
-        self._offset, self._last_line, self._records, self._malformed = 0, b"", [], 0
+        self._offset = 0
+        self._last_line = b""
+        self._records = []
+        self._malformed = 0
 
 
 def _find_tail_offset(file: BinaryIO, window: int) -> int:
@@ -508,6 +565,7 @@ def _find_tail_offset(file: BinaryIO, window: int) -> int:
         if b"\n" in file.read():
             return offset
         window *= 2
+
     return 0
 
 
@@ -544,6 +602,7 @@ def select_primary_metric(records: Sequence[RoundRecord]) -> str:
         ]
         if candidates:
             return min(candidates, key=lambda name: (smaller_is_better(name), not name.endswith("roc_auc")))
+
     return ""
 
 
@@ -562,5 +621,6 @@ def _suggest_runs(folder: Path) -> str:
         mtimes = {run_dir: run_dir.stat().st_mtime for run_dir in folder.iterdir() if _holds_run(run_dir)}
     except OSError:  # missing folder or permission denied
         return ""
+
     last = sorted(mtimes, key=lambda run_dir: mtimes[run_dir], reverse=True)[:_MAX_SUGGESTIONS]
     return f"; recent runs there: {', '.join(map(str, last))}" if last else ""

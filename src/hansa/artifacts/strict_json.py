@@ -28,10 +28,12 @@ def finite(value: object) -> float | None:
         return value if math.isfinite(value) else None
     if isinstance(value, bool) or not isinstance(value, int | float):
         return None
+
     try:
         number = float(value)
     except OverflowError:
         return None
+
     return number if math.isfinite(number) else None
 
 

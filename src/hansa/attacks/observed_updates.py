@@ -87,9 +87,19 @@ def single_updates(
     for sender, message in view.messages:
         if not isinstance(message, Contribution | Coded) or message.round not in models:
             continue
+
         params = models[message.round]
         delta = _decode_contribution(message, params, pipeline)[: params.layout.trained]
-        updates.append(ObservedUpdate((sender,), message.round, params, delta, max(1, round(message.weight))))
+        updates.append(
+            ObservedUpdate(
+                parties=(sender,),
+                round=message.round,
+                params=params,
+                delta=delta,
+                examples=max(1, round(message.weight)),
+            )
+        )
+
     return updates
 
 
@@ -99,6 +109,7 @@ def _decode_contribution(message: Contribution | Coded, params: Params, pipeline
     lengths = [layout.trained]
     for stage in () if pipeline is None else pipeline.projections:
         lengths.append(stage.length(lengths[-1]))
+
     n_statistics = layout.size - layout.trained
     if isinstance(message, Contribution):
         delta = message.delta.array - params.flat if message.is_model else message.delta.array
@@ -106,8 +117,10 @@ def _decode_contribution(message: Contribution | Coded, params: Params, pipeline
         assert pipeline is not None
         size = lengths[-1] + n_statistics + (pipeline.adaptive is not None)
         delta = pipeline.decoded(message.parts, Expected(size, layout.dtype, n_statistics, message.round, layout)).array
+
     delta = delta[: lengths[-1]]
     if pipeline is not None:
         for stage, size in zip(reversed(pipeline.projections), reversed(lengths[:-1]), strict=True):
             delta, _ = stage.restore(delta, size, message.round, NOTHING)
+
     return delta

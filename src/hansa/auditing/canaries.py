@@ -47,9 +47,11 @@ class CanaryStage(ClientStage[Update, Update]):
     effect = "replaces some parties' updates by random directions"
 
     def on_client(self, value: Update, turn: StageContext, memory: StageState) -> tuple[Update, StageState]:
-        flat, party = turn.occasion.params.flat, turn.draws.party.name
+        flat = turn.occasion.params.flat
+        party = turn.draws.party.name
         if not self.is_canary(party):
             return value, memory
+
         delta = _CANARY_NORM * self.is_included(party) * self.direction(party, flat.size)
         return Update(Tensor(delta.astype(flat.dtype)), value.weight, value.scalars), memory
 
@@ -112,23 +114,27 @@ def audit_run(
         ConfigError: the plan adds no noise, has no fixed number of rounds or cannot run, or there are too few canaries.
         MissingExtra: the ``privacy`` extra is not installed.
     """
-    terms, canaries = plan.protocol.terms(), CanaryStage(seed, share)
+    terms = plan.protocol.terms()
+    canaries = CanaryStage(seed, share)
     names = [name for name in data.names if canaries.is_canary(name)]
     if terms.rounds is None or len(names) < _MIN_CANARIES:
         raise ConfigError(
             f"audit_run needs a fixed number of rounds and at least {_MIN_CANARIES} canaries, not {len(names)};"
             " use more parties or increase share"
         )
+
     claim = account(
         accounting_terms(terms, plan.aggregation).event(get_noise_event(plan.aggregation), len(data)), delta
     )
     run = simulate(replace(plan, aggregation=canaries | plan.aggregation), data, progress=False).raise_if_failed()
     if run.params is None:
         raise ConfigError("audit_run: this protocol ends without a model")
+
     change = run.params.flat.astype(np.float64) - check(plan, data).flat
     scores = np.array([canaries.direction(name, change.size) @ change for name in names])
     included = np.array([canaries.is_included(name) for name in names])
-    order, n_guesses = np.argsort(scores), max(len(names) // 10, min(len(names) // 2, _MIN_GUESSES))
+    order = np.argsort(scores)
+    n_guesses = max(len(names) // 10, min(len(names) // 2, _MIN_GUESSES))
     correct = int(included[order[-n_guesses:]].sum() + (~included[order[:n_guesses]]).sum())
     max_epsilon = one_run_bound(len(names), 2 * n_guesses, 2 * n_guesses, delta, confidence)
     unseen = (
@@ -137,4 +143,5 @@ def audit_run(
         COLLUSION,
         PREDICTABLE_NOISE,
     )
+
     return check_claim(one_run_bound(len(names), 2 * n_guesses, correct, delta, confidence), claim, confidence, unseen)

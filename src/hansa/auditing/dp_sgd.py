@@ -73,6 +73,7 @@ def audit_examples(
     """
     if not uses_dp_sgd(learner) or not isinstance(learner, SupportsGradients):
         raise ConfigError(f"{type(learner).__name__} adds no noise to its training, so there is no claim to audit")
+
     settings: Any = learner
     privacy = DPSGDConfig(_NOISE_MULTIPLIER, settings.private.bound)
     audited: Any = replace(settings, private=privacy, batch_size=1, epochs=1, optimizer=SGD(_LEARNING_RATE))
@@ -85,10 +86,11 @@ def audit_examples(
     direction = non_private.gradient(start, Examples(with_canary.x[-1:], with_canary.y[-1:]))
     direction /= -np.linalg.norm(direction)
     scores_in, scores_out = (
-        _run_trials(audited, start, data, direction, key.child(name), draws)
+        _run_trials(learner=audited, start=start, data=data, direction=direction, key=key.child(name), draws=draws)
         for name, data in (("with", with_canary), ("without", without_canary))
     )
     claim = account(release, delta)
+
     return check_claim(two_sample_bound(scores_in, scores_out, delta, confidence), claim, confidence, _LIMITATIONS)
 
 
@@ -96,12 +98,12 @@ def _build_adjacent_datasets(
     learner: Any, start: Params, example: Examples, bound: float, key: Key
 ) -> tuple[Examples, Examples]:
     """Return adjacent datasets: one with small gradients, and a copy whose last example is a large-gradient canary."""
-    x, y = (
-        np.zeros((_DATASET_SIZE, *example.shape), np.float32),
-        np.zeros((_DATASET_SIZE, *example.y.shape[1:]), example.y.dtype),
-    )
-    canary_x, canary_y = x.copy(), y.copy()
+    x = np.zeros((_DATASET_SIZE, *example.shape), np.float32)
+    y = np.zeros((_DATASET_SIZE, *example.y.shape[1:]), example.y.dtype)
+    canary_x = x.copy()
+    canary_y = y.copy()
     canary_x[-1] = key.child("example").generator().normal(size=example.shape)
+
     for _ in range(_MAX_RESCALINGS):
         for label in (1, 0):  # the model may already fit one of the labels, giving a small gradient
             canary_y[-1] = label
@@ -111,6 +113,7 @@ def _build_adjacent_datasets(
             ):
                 return Examples(x, y), Examples(canary_x, canary_y)
         canary_x[-1] *= 10.0
+
     raise ConfigError(
         f"cannot audit clipping: no canary's gradient norm exceeds {_CANARY_NORM_RATIO:g} times the clip norm"
         f" {bound:g}; lower 'bound'"
@@ -126,4 +129,5 @@ def _run_trials(learner: BatchLearner, start: Params, data: Examples, direction:
         scores += [
             float(update.delta.array @ direction) for update in learner.fit_many(start, [data] * len(keys), work, keys)
         ]
+
     return np.array(scores)

@@ -115,6 +115,7 @@ def audit_end_to_end(
     """
     if runs < _MIN_RUNS or not 0 < confidence < 1:
         raise ConfigError(f"audit_end_to_end: runs must be at least {_MIN_RUNS}, and confidence between 0 and 1")
+
     worlds = [split_for_audit(plan, world) for world in (data, neighbour)]
     claim, claimed, delta, adjacency = _select_claim(plan, *worlds)
     _check_stability(claim.unit, "learner" in plan.protocol.uses, *worlds)
@@ -123,13 +124,15 @@ def audit_end_to_end(
         for index, world in enumerate(worlds)
     ]
     names, owners, features = _tabulate([*observations[0], *observations[1]])
-    one, other = features[:runs], features[runs:]
+    one = features[:runs]
+    other = features[runs:]
     exact = np.flatnonzero((np.ptp(one, axis=0) == 0) & (np.ptp(other, axis=0) == 0) & (one[0] != other[0]))
     if len(exact):
-        differing = "; ".join([*dict.fromkeys(names[owner] for owner in owners[exact])][:3])
+        differing = "; ".join(list(dict.fromkeys(names[owner] for owner in owners[exact]))[:3])
         raise AuditError(
             f"privacy claim refuted: without noise, these outputs tell the datasets apart in all {2 * runs} runs: {differing}"
         )
+
     train = runs // 3
     weights = _train_attack(one[:train], other[:train])
     threshold = (one[:train] + other[:train]).mean(axis=0) @ weights / 2
@@ -141,8 +144,18 @@ def audit_end_to_end(
             f"privacy claim refuted: the empirical epsilon is at least {epsilon:.3g}, but {claimed:.3g} is claimed for "
             f"this pair {format_scope(delta, claim.unit, adjacency)}; the attack relies most on {strongest}"
         )
+
     ceiling = two_sample_bound(np.ones(runs - train), np.zeros(runs - train), delta, confidence)
-    return EndToEndFinding(epsilon, claimed, delta, ceiling, len(names), _BLIND_SPOTS, claim.unit, adjacency)
+    return EndToEndFinding(
+        epsilon=epsilon,
+        claimed=claimed,
+        delta=delta,
+        ceiling=ceiling,
+        outputs=len(names),
+        unseen=_BLIND_SPOTS,
+        unit=claim.unit,
+        adjacency=adjacency,
+    )
 
 
 def _select_claim(plan: Plan, data: FederatedData, neighbour: FederatedData) -> tuple[DPClaim, float, float, Adjacency]:
@@ -153,6 +166,7 @@ def _select_claim(plan: Plan, data: FederatedData, neighbour: FederatedData) -> 
         raise ConfigError("the plan states no example-level or client-level epsilon, so there is no claim to audit")
     if list(data.names) != list(neighbour.names):
         raise ConfigError("the datasets have different parties; change rows of one party instead of removing it")
+
     changes = np.abs(_count_rows(data) - _count_rows(neighbour))
     if np.count_nonzero(changes) > 1 or (claim.unit == "example" and changes.sum() > 1):
         raise ConfigError(f"the datasets are not neighbours: the sizes of their parties differ by {changes.sum()} rows")
@@ -160,6 +174,7 @@ def _select_claim(plan: Plan, data: FederatedData, neighbour: FederatedData) -> 
         return claim, claim.epsilon, claim.delta, claim.adjacency
     if claim.replace_epsilon is not None:
         return claim, claim.replace_epsilon, claim.delta, "replace-one"
+
     # A replacement is a removal and an addition, so group privacy applies (Dwork and Roth, 2014, section 2.3).
     return claim, 2 * claim.epsilon, min(1.0, (1 + math.exp(min(claim.epsilon, 100.0))) * claim.delta), "replace-one"
 
@@ -174,11 +189,16 @@ def _check_stability(unit: str, trains: bool, data: FederatedData, neighbour: Fe
     Raises:
         AuditError: they differ in more than one example, or at more than one client.
     """
-    lost, gained, parties = 0, 0, 0
+    lost = 0
+    gained = 0
+    parties = 0
     for party in range(len(data)):
         shards = data.shard(party), neighbour.shard(party)
         one, other = (_count_examples([shard.train] if trains else [shard.train, shard.test]) for shard in shards)
-        lost, gained, parties = lost + (one - other).total(), gained + (other - one).total(), parties + (one != other)
+        lost = lost + (one - other).total()
+        gained = gained + (other - one).total()
+        parties = parties + (one != other)
+
     if parties > 1 or (unit == "example" and max(lost, gained) > 1):
         raise AuditError(
             f"privacy claim refuted: after preprocessing, {lost + gained} examples at {parties} of {len(data)} parties "
@@ -198,10 +218,12 @@ def _observe(plan: Plan, data: FederatedData, claim: DPClaim) -> Observation:
     trusted = claim.mechanism.startswith(("central", "DP-FTRL"))
     outputs: dict[str, Any] = {"status": run.status, "cause": run.cause, "model": run.params}
     outputs |= {f"result of {name}": run.results.get(name) for name in servers}
+
     for record in run.history:
         metrics = {name: value for name, value in record.metrics.items() if not name.startswith(_TEST_METRICS)}
         fields = ("note", "verdicts", "invited", "credits")
         outputs[f"round {record.round}"] = metrics | {name: getattr(record, name) for name in fields}
+
     counts = Counter[str]()
     for receiver in run.journals:
         for sender, message in run.view(receiver).messages:
@@ -210,8 +232,10 @@ def _observe(plan: Plan, data: FederatedData, claim: DPClaim) -> Observation:
                 counts[link] += 1
                 if counts[link] <= _MESSAGES_PER_LINK:
                     outputs[f"{link} #{counts[link]}"] = message
+
     outputs["number of"] = counts
     public = {*data.sizes.tolist(), int(data.sizes.sum())} if uses_dp_sgd(plan.learner) else set()
+
     return {
         path: values
         for name, output in outputs.items()
@@ -256,14 +280,17 @@ def _tabulate(observations: Sequence[Observation]) -> tuple[list[str], npt.NDArr
         values = np.array([observation.get(name, np.zeros(size)) for observation in observations], np.float64)
         present = np.array([[name in observation] for observation in observations], np.float64)
         blocks.append(np.hstack([present, values, np.log(np.abs(values) + 1e-30)]))
+
     return list(sizes), np.repeat(np.arange(len(blocks)), [block.shape[1] for block in blocks]), np.hstack(blocks)
 
 
 def _train_attack(one: Floats, other: Floats) -> Floats:
     """Return the weights of a diagonal linear discriminant, on all features or only on the significant ones."""
-    difference, variance = one.mean(axis=0) - other.mean(axis=0), one.var(axis=0) + other.var(axis=0)
+    difference = one.mean(axis=0) - other.mean(axis=0)
+    variance = one.var(axis=0) + other.var(axis=0)
     variance = np.maximum(variance, np.maximum(1e-4 * difference**2, 1e-60))
     t = np.abs(difference) / np.sqrt(variance / len(one))
+
     # Among d features without signal, the largest t statistic is near sqrt(2 ln d).
     significant = t > 1.5 * math.sqrt(2 * math.log(len(t)))
     weights: Floats = difference / variance

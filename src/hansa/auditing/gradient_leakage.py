@@ -123,6 +123,7 @@ class Leak:
         shape = infer_image_shape(self.best[0].original.shape) if self.best and self.psnr else None
         if shape is None:
             return None
+
         rows = [
             [reconstruction.original for reconstruction in self.best],
             *([reconstruction.found[attack] for reconstruction in self.best] for attack in self.psnr),
@@ -137,14 +138,17 @@ class Leak:
             lines = [f"the server sees no single update, only the sum of {self.together}, with {behind} it"]
         else:
             lines = [f"the server sees every update; {self.updates} were attacked, with {behind} them"]
+
         for attack, ratios in self.psnr.items():
             index = int((ratios - self.blind).argmax())
             summary = f"best PSNR {ratios[index]:.0f} dB (mean-example baseline {self.blind[index]:.0f} dB)"
             best_ssim = self._compute_best_ssim(attack)
             summary += "" if best_ssim is None else f"; SSIM {best_ssim:.2f}"
             lines.append(f"{attack}: {self.shows(attack).sum():,} examples recovered, {summary}")
+
         if self.labels is not None:
             lines.append(f"last layer: {self.labels:.0%} of the labels recovered (uniform baseline {self.guessed:.0%})")
+
         return "\n".join([*lines, *(f"not seen: {sentence}" for sentence in self.unseen)])
 
     def _compute_best_ssim(self, attack: str) -> float | None:
@@ -152,6 +156,7 @@ class Leak:
         shape = infer_image_shape(self.best[0].original.shape)
         if shape is None:
             return None
+
         pairs = [
             (reconstruction.original.reshape(shape), reconstruction.found[attack].reshape(shape))
             for reconstruction in self.best
@@ -199,24 +204,40 @@ def audit_leak(
         ConfigError: the plan cannot run or has no synchronous server rounds, or the model does not admit an imprint.
     """
     data = split_for_audit(plan, data)
-    model, unseen = None, _LIMITATIONS
+    model = None
+    unseen = _LIMITATIONS
     if altered:
-        model, inversions, unseen = _build_imprinted_model(plan, data), {"imprint": read_imprint}, _LIMITATIONS[1:]
-    attacker, indices = (
-        _Attacker(plan.learner, data, inversions, unseen),
-        {name: n for n, name in enumerate(data.names)},
-    )
+        model = _build_imprinted_model(plan, data)
+        inversions = {"imprint": read_imprint}
+        unseen = _LIMITATIONS[1:]
+
+    attacker = _Attacker(plan.learner, data, inversions, unseen)
+    indices = {name: n for n, name in enumerate(data.names)}
+
     try:
         observed = observe_first_round(plan, data, model)[:updates]
     except QuorumNotReached as error:
         if model is None or MessageRefused.__name__ not in str(error):
             raise
-        return Leak(1, 0, {}, np.zeros(0), [], 1.0, None, None, unseen, refused=True)
+        return Leak(
+            together=1,
+            updates=0,
+            psnr={},
+            blind=np.zeros(0),
+            best=[],
+            span=1.0,
+            labels=None,
+            guessed=None,
+            unseen=unseen,
+            refused=True,
+        )
+
     for number, update in enumerate(observed):
         shards = [(name, data.shard(indices[name]).train) for name in update.parties]
         # The server knows the example counts; under secure aggregation only approximately.
         update = replace(update, examples=sum(len(part) for _, part in shards))
         attacker.attack(update, shards, Key.root(seed).child("leak", number))
+
     return attacker.summarize(observed)
 
 
@@ -234,6 +255,7 @@ def _build_imprinted_model(plan: Plan, data: FederatedData) -> Params:
         raise ConfigError(
             "audit_leak: the imprint attack (altered=True) needs a model whose first two layers are dense"
         )
+
     return model
 
 
@@ -252,17 +274,19 @@ class _Attacker:
         self, learner: Learner, data: FederatedData, inversions: Mapping[str, Inversion], unseen: Sequence[str]
     ) -> None:
         features = data.example.base[0]
-        self.learner, self.inversions, self.classes = learner, inversions, data.example.base[1].dtype.kind in "iu"
-        self.low, self.high, self.mean = (
-            float(features.min()),
-            float(features.max()),
-            features.mean(0, dtype=np.float64),
-        )
+        self.learner = learner
+        self.inversions = inversions
+        self.classes = data.example.base[1].dtype.kind in "iu"
+        self.low = float(features.min())
+        self.high = float(features.max())
+        self.mean = features.mean(0, dtype=np.float64)
         self.psnr: dict[str, list[Array]] = {name: [] for name in inversions}
-        self.blind, self.best = list[Array](), list[Reconstruction]()
+        self.blind = list[Array]()
+        self.best = list[Reconstruction]()
         self.labels = np.zeros(3, np.int64)
         """Label counts: recovered, matched by the uniform baseline, and total."""
-        self.tried, self.limitations = set[str](), dict.fromkeys(unseen)
+        self.tried = set[str]()
+        self.limitations = dict.fromkeys(unseen)
 
     @property
     def span(self) -> float:
@@ -273,8 +297,9 @@ class _Attacker:
         labels = _infer_labels(self.learner, seen, self.mean.shape) if self.classes else None
         if labels is not None:
             truth = np.concatenate([part.y for _, part in shards])
-            baseline = np.arange(seen.examples) % len([*seen.slopes().values()][-1])
+            baseline = np.arange(seen.examples) % len(list(seen.slopes().values())[-1])
             self.labels += _count_common_labels(truth, labels), _count_common_labels(truth, baseline), seen.examples
+
         knowledge = Knowledge(self.learner, self.mean.shape, labels)
         candidates = {name: self._run(name, seen, knowledge, key.child(name)) for name in self.inversions}
         for name, part in shards:
@@ -288,9 +313,13 @@ class _Attacker:
         except (ConfigError, MissingExtra) as error:
             self.limitations[str(error)] = None
             candidates = np.zeros(0)
+
         if len(candidates):
             self.tried.add(name)
-        return np.nan_to_num(candidates).clip(self.low, self.high) if len(candidates) else self.mean[None]
+
+        if len(candidates):
+            return np.nan_to_num(candidates).clip(self.low, self.high)
+        return self.mean[None]
 
     def _compare(self, party: str, originals: Array, candidates: Mapping[str, Array]) -> None:
         """Record each attack's PSNR on each of a party's examples."""
@@ -299,11 +328,13 @@ class _Attacker:
         psnr_by_attack = {name: psnr(originals, closest, self.span) for name, closest in nearest.items()}
         for name, ratios in psnr_by_attack.items():
             self.psnr[name].append(ratios)
+
         self.blind.append(baseline)
         gain = np.max([ratios - baseline for ratios in psnr_by_attack.values()], axis=0)
         for index in np.argsort(-gain)[:_MAX_SHOWN].tolist():
             closest = {name: results[index] for name, results in nearest.items()}
             self.best.append(Reconstruction(party, originals[index], closest, float(gain[index])))
+
         self.best = sorted(self.best, key=lambda reconstruction: -reconstruction.gain)[:_MAX_SHOWN]
 
     def summarize(self, seen: Sequence[ObservedUpdate]) -> Leak:
@@ -318,7 +349,7 @@ class _Attacker:
             span=self.span,
             labels=n_correct / n_labels if n_labels else None,
             guessed=n_baseline / n_labels if n_labels else None,
-            unseen=[*self.limitations],
+            unseen=list(self.limitations),
         )
 
 
@@ -327,9 +358,11 @@ def _infer_labels(learner: Learner, seen: ObservedUpdate, shape: tuple[int, ...]
     *_, last = seen.slopes().values()
     if not isinstance(learner, SupportsPredict) or last.ndim != 1 or len(last) < 2:
         return None
+
     scores = learner.predict(seen.params, np.zeros((1, *shape), np.float32))
     if scores.shape != (1, len(last)):
         return None
+
     exp_logits = np.exp(scores[0].astype(np.float64) - scores.max())
     return recover_labels(seen, exp_logits / exp_logits.sum())
 

@@ -31,7 +31,9 @@ from hansa.simulation.simulate import simulate
 
 Mask = npt.NDArray[np.bool_]
 
-THRESHOLD, COSINE, RATIO = "loss threshold", "gradient cosine", "likelihood ratio"
+THRESHOLD = "loss threshold"
+COSINE = "gradient cosine"
+RATIO = "likelihood ratio"
 _MAX_CANDIDATES: Final = 2000
 """The maximum number of candidate examples."""
 _MIN_RUNS: Final = 4
@@ -87,8 +89,10 @@ class Membership:
 
     def rate(self, attack: str, false: float = 0.01) -> float:
         """Return an attack's true positive rate at the false positive rate ``false``."""
-        positives, negatives = self.scores[attack][self.members[attack]], self.scores[attack][~self.members[attack]]
+        positives = self.scores[attack][self.members[attack]]
+        negatives = self.scores[attack][~self.members[attack]]
         threshold = np.sort(negatives)[::-1][math.floor(false * len(negatives))]
+
         # Break ties at the threshold at random, to meet the false positive rate exactly.
         remaining_fpr = false - (negatives > threshold).mean()
         return float(
@@ -143,11 +147,14 @@ def audit_membership(
     data = split_for_audit(plan, data)
     if runs < _MIN_RUNS:
         raise ConfigError(f"audit_membership: runs must be at least {_MIN_RUNS}, not {runs}")
+
     require_synchronous(plan)
     key = Key.root(seed).child("membership")
     parties = _sample_parties(data, key)
+
     halves = [RandomHalf(data, key.child("half", number)) for number in range(runs)]
-    losses, cosines = [], []
+    losses = []
+    cosines = []
     for number, half in enumerate(halves):
         # Simulations are deterministic, so each run needs its own seed to get independent noise.
         reseeded = replace(plan, seed=int(key.child("run", number).generator().integers(2**31)))
@@ -156,18 +163,19 @@ def audit_membership(
             raise ConfigError("audit_membership: this protocol ends without a model")
         losses.append(compute_example_losses(plan.learner, params, [data.shard(party).train for party in parties]))
         cosines.append(_score_by_cosine(reseeded, half, _MAX_CANDIDATES // runs))
+
     members = np.array([np.concatenate([half.get_members(party) for party in parties]) for half in halves])
     confidences = log_odds(np.array(losses)) if data.example.y.dtype.kind in "iu" else -np.array(losses)
     ratios = likelihood_ratio(confidences, members)
-    scores, memberships = (
-        {THRESHOLD: confidences.ravel(), RATIO: ratios.ravel()},
-        {THRESHOLD: members.ravel(), RATIO: members.ravel()},
-    )
+
+    scores = {THRESHOLD: confidences.ravel(), RATIO: ratios.ravel()}
+    memberships = {THRESHOLD: members.ravel(), RATIO: members.ravel()}
     unseen = [sentence.format(runs=runs - 1) for sentence in _LIMITATIONS]
     if isinstance(plan.learner, SupportsGradients):
         scores[COSINE], memberships[COSINE] = (np.concatenate(part) for part in zip(*cosines, strict=True))
     else:
         unseen.append(f"leakage through gradients: {type(plan.learner).__name__} does not expose them")
+
     claim = _derive_claim(plan, halves[0].population, delta)
     finding = None if claim is None else _test_claim(ratios[0], members[0], claim, confidence)
     return Membership(scores, memberships, finding, unseen)
@@ -175,7 +183,8 @@ def audit_membership(
 
 def _sample_parties(data: FederatedData, key: Key) -> list[int]:
     """Sample the parties whose examples are the candidates, up to :data:`_MAX_CANDIDATES` examples."""
-    parties, count = list[int](), 0
+    parties = list[int]()
+    count = 0
     for party in key.child("parties").generator().permutation(len(data)).tolist():
         size = len(data.shard(party).train)
         if not parties or count + size <= _MAX_CANDIDATES:
@@ -183,6 +192,7 @@ def _sample_parties(data: FederatedData, key: Key) -> list[int]:
             count += size
         if count >= _MAX_CANDIDATES or len(parties) >= _MAX_CANDIDATES:
             break
+
     return parties
 
 
@@ -193,14 +203,18 @@ def compute_example_losses(learner: Learner, params: Params, parts: Sequence[Exa
         results = learner.evaluate_many(params, singles)
     else:
         results = [learner.evaluate(params, single) for single in singles]
+
     return np.array([metrics["loss"] for metrics in results])
 
 
 def _score_by_cosine(plan: Plan, half: RandomHalf, limit: int) -> tuple[Array, Mask]:
     """Return gradient cosine scores from the first round and the membership mask, stopping after ``limit`` examples."""
-    scores, members, learner = list[Array](), list[Mask](), plan.learner
+    scores = list[Array]()
+    members = list[Mask]()
+    learner = plan.learner
     if getattr(learner, "private", None) is not None:
         learner = replace(learner, private=None)  # type: ignore[type-var]  # the attacker's gradients have no DP noise
+
     indices = {name: index for index, name in enumerate(half.data.names)}
     if isinstance(learner, SupportsGradients):
         for seen in observe_first_round(plan, half.population):
@@ -208,14 +222,17 @@ def _score_by_cosine(plan: Plan, half: RandomHalf, limit: int) -> tuple[Array, M
                 if sum(map(len, scores)) < limit:
                     scores.append(gradient_cosine(seen, learner, half.data.shard(party).train))
                     members.append(half.get_members(party))
+
     return np.concatenate([[], *scores]), np.concatenate([np.zeros(0, bool), *members])
 
 
 def _derive_claim(plan: Plan, data: FederatedData, delta: float) -> Guarantee | None:
     """Return the tightest example-level DP guarantee that the plan implies, or None if it has none."""
-    terms, guarantees = plan.protocol.terms(), list[Guarantee]()
+    terms = plan.protocol.terms()
+    guarantees = list[Guarantee]()
     if terms.rounds is None:
         return None
+
     for stage in stages(plan.aggregation):
         if isinstance(stage, Mechanism):
             client_level = account(accounting_terms(terms, plan.aggregation).event(stage.guarantee(), len(data)), delta)
@@ -225,11 +242,13 @@ def _derive_claim(plan: Plan, data: FederatedData, delta: float) -> Guarantee | 
                 # Group privacy with k = 2: remove the party, then add it back without the example.
                 group_delta = min(delta * (1 + math.exp(client_level.epsilon)), 0.5)
                 guarantees.append(Guarantee(2 * client_level.epsilon, group_delta, "add or remove", "example"))
-    releases = [entry for size in {*data.sizes.tolist()} if size and (entry := example_release(plan.learner, size))]
+
+    releases = [entry for size in set(data.sizes.tolist()) if size and (entry := example_release(plan.learner, size))]
     if releases:
         # Epsilon grows with q sqrt(T).
         worst = max(releases, key=lambda entry: entry.probability * entry.steps**0.5)
         guarantees.append(account(terms.event(worst, len(data)), delta))
+
     return min(guarantees, key=lambda entry: entry.epsilon, default=None)
 
 
@@ -239,6 +258,7 @@ def _test_claim(scores: Array, members: Mask, claim: Guarantee, confidence: floa
     Raises:
         AuditError: the bound refutes the claim.
     """
-    order, decile = np.argsort(scores), max(1, len(scores) // 10)
+    order = np.argsort(scores)
+    decile = max(1, len(scores) // 10)
     correct = int(members[order[-decile:]].sum() + (~members[order[:decile]]).sum())
     return check_claim(one_run_bound(len(scores), 2 * decile, correct, claim.delta, confidence), claim, confidence)

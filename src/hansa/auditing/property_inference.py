@@ -52,6 +52,7 @@ class PropertyLeak:
         from_updates = "the server sees no single update"
         if self.view is not None:
             from_updates = f"AUC {self.view:.0%}; chance reaches {compute_chance_auc(self.parties):.0%}"
+
         from_model = f"AUC {self.model:.0%} after {self.runs} runs; chance reaches {compute_chance_auc(self.runs):.0%}"
         return "\n".join(
             [
@@ -97,26 +98,38 @@ def audit_property(plan: Plan, data: FederatedData, *, runs: int = 16, seed: int
         )
     if data.example.y.dtype.kind not in "iu":
         raise ConfigError("audit_property needs a classification task, but the data have no classes")
+
     label, common = _choose_label(data)
-    view, cohort = None, min(len(data), _MAX_PARTIES)
+    view = None
+    cohort = min(len(data), _MAX_PARTIES)
     if not plan.aggregation.hides:
         updates = observe_first_round(replace(plan, protocol=replace(protocol, cohort=cohort)), data)
         indices = {name: index for index, name in enumerate(data.names)}
         has_property = np.array([common[indices[update.parties[0]]] for update in updates])
         view = _cross_validate_auc(np.array([update.delta for update in updates]), has_property)
-    key, models = Key.root(seed).child("property"), list[Array]()
+
+    key = Key.root(seed).child("property")
+    models = list[Array]()
     for number in range(runs):
         reseeded = replace(plan, seed=int(key.child("run", number).generator().integers(2**31)))
-        population = (
-            data
-            if number % 2
-            else TransformedData(data, partial(_halve_class, label, key.child("half", number)), resized=True)
-        )
+        if number % 2:
+            population = data
+        else:
+            population = TransformedData(data, partial(_halve_class, label, key.child("half", number)), resized=True)
+
         params = simulate(reseeded, population, progress=False).raise_if_failed().params
         if params is None:
             raise ConfigError("audit_property: this protocol ends without a model")
+
         models.append(params.flat[: params.layout.trained])
-    return PropertyLeak(label, view, _cross_validate_auc(np.array(models), np.arange(runs) % 2 == 1), runs, cohort)
+
+    return PropertyLeak(
+        label=label,
+        view=view,
+        model=_cross_validate_auc(np.array(models), np.arange(runs) % 2 == 1),
+        runs=runs,
+        parties=cohort,
+    )
 
 
 def _halve_class(label: int, key: Key, party: int, examples: Examples) -> Examples:
@@ -131,19 +144,24 @@ def _choose_label(data: FederatedData) -> tuple[int, Array]:
     classes = 1 + max(int(y.max(initial=0)) for y in labels)
     prevalence = np.array([np.bincount(y, minlength=classes) / max(len(y), 1) for y in labels])
     common = prevalence > np.median(prevalence, axis=0)
+
     # Each side needs one party to train the discriminant on and one to test it on.
     eligible = np.minimum(common.sum(0), (~common).sum(0)) >= 2
     if not eligible.any():
         raise ConfigError("audit_property: no class is more common in at least 2 parties than in 2 others")
+
     label = int(np.where(eligible, prevalence.std(0), -1).argmax())
     return label, common[:, label]
 
 
 def _cross_validate_auc(vectors: Array, has_property: Array) -> float:
     """Return the discriminant's AUC under stratified two-fold cross-validation."""
-    scores, fold = np.zeros(len(vectors)), np.zeros(len(vectors), bool)
+    scores = np.zeros(len(vectors))
+    fold = np.zeros(len(vectors), bool)
     for side in (has_property, ~has_property):
         fold[np.flatnonzero(side)[::2]] = True
+
     for train in (fold, ~fold):
         scores[~train] = property_scores(vectors[~train], vectors[train & has_property], vectors[train & ~has_property])
+
     return float(np.mean([hit_rate(scores[test], has_property[test]) for test in (fold, ~fold)]))

@@ -134,20 +134,25 @@ def audit_attacks(
         raise ConfigError(
             "audit_attacks: the data have no test examples; provide a test split to compare the models on"
         )
+
     yield AttackOutcome("none", metric, {name: run.metrics[f"test_{metric}"] for name, run in clean_runs.items()})
     clean_params = next(iter(clean_runs.values())).params
     for title, attack in (select_attacks(plan, data) if attacks is None else attacks).items():
         backdoor = attack if isinstance(attack, BackdoorAttack) else None
-        scores, success_rates = dict[str, float](), dict[str, float]()
+        scores = dict[str, float]()
+        success_rates = dict[str, float]()
         for name, variant in plans.items():
             run = simulate(variant, data, attacks=(attack,), progress=False)
             scores[name] = run.metrics[f"test_{metric}"] if run.status == "completed" else math.nan
             if backdoor is not None:
                 success_rates[name] = _measure_backdoor(backdoor, plan, run.params, data)
+
         baseline_rate = None if backdoor is None else _measure_backdoor(backdoor, plan, clean_params, data)
-        yield AttackOutcome(title, metric, scores, success_rates, baseline_rate)
+        yield AttackOutcome(attack=title, metric=metric, scores=scores, opened=success_rates, untaught=baseline_rate)
 
 
 def _measure_backdoor(attack: BackdoorAttack, plan: Plan, params: Params | None, data: FederatedData) -> float:
     """Return a backdoor's attack success rate on the test set, or NaN if there is no model."""
-    return math.nan if params is None else attack.success(plan.learner, params, data.central_test)
+    if params is None:
+        return math.nan
+    return attack.success(plan.learner, params, data.central_test)

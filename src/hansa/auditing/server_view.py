@@ -67,12 +67,16 @@ def observe_first_round(plan: Plan, data: FederatedData, model: Params | None = 
     Raises:
         ConfigError: the plan cannot run, has no synchronous server rounds, or no party contributed.
     """
-    protocol, aggregation, hides = require_synchronous(plan), plan.aggregation, plan.aggregation.hides
-    if (size := aggregation.group_size) is not None:
+    protocol = require_synchronous(plan)
+    aggregation = plan.aggregation
+    hides = plan.aggregation.hides
+    size = aggregation.group_size
+    if size is not None:
         raise ConfigError(
             f"cannot audit secure_groups, where the server sees the mean of each group of {size} or more parties;"
             f" audit the plan with 'secure_sum' and a cohort of {size} instead"
         )
+
     one_round = replace(
         plan,
         protocol=replace(protocol, rounds=1),
@@ -81,8 +85,10 @@ def observe_first_round(plan: Plan, data: FederatedData, model: Params | None = 
     inputs = {} if model is None else {"model": ForgedRun({SERVER: AlteredModel(model)})}
     run = simulate(one_round, data, inputs=inputs, record=(SERVER,), progress=False).raise_if_failed()
     first = next(journal.saved for journal in run.journals[SERVER] if isinstance(journal.saved, RoundState))
-    view, last = run.view(SERVER), run.states[SERVER]
+    view = run.view(SERVER)
+    last = run.states[SERVER]
     assert isinstance(last, RoundState)
+
     if not hides:
         updates = single_updates(view, {1: first.params}, aggregation)
     else:
@@ -90,7 +96,8 @@ def observe_first_round(plan: Plan, data: FederatedData, model: Params | None = 
         senders = dict.fromkeys(sender for sender, message in view.messages if isinstance(message, kinds))
         parties = tuple(name for name in senders if name in data.names)  # skips the second server of a two-server sum
         delta = last.memory[f"{len(stages(aggregation))}/delta"].array[: first.params.layout.trained]
-        updates = [ObservedUpdate(parties, 1, first.params, delta, 1)]
+        updates = [ObservedUpdate(parties=parties, round=1, params=first.params, delta=delta, examples=1)]
+
     if not updates:
         raise ConfigError("no party contributed to the first round; increase the cohort")
     return updates

@@ -99,10 +99,12 @@ class VerticalLeak:
     def __str__(self) -> str:
         lines = [f"defence: {self.defence}"]
         lines += [f"{'weaker' if rank else 'strongest'}: {attack}" for rank, attack in enumerate(self.attacks)]
+
         if self.exact_metrics is not None:
             lines.append(
                 f"metrics that hosts can fetch: {'' if self.exact_metrics else 'not '}those of the true test labels"
             )
+
         lines += [f"refuted: {claim}" for claim in self.refuted]
         return "\n".join([*lines, *(f"not seen: {caveat}" for caveat in self.unseen)])
 
@@ -127,14 +129,19 @@ def audit_vertical(plan: Plan, data: Mapping[str, Any]) -> VerticalLeak:
         raise ConfigError(
             "the vertical audit needs tables that hold only the selected columns; remove [inputs] columns"
         )
+
     by_role = assign_for_plan(plan, data)
     hosts = {name: by_role["host"].shard(index).train for index, name in enumerate(by_role["host"].names)}
     run: Any = simulate(plan, data, record=("guest", *hosts), progress=False).raise_if_failed()
     rows = run.results[next(iter(hosts))].alignment.common
     guest = run.results["guest"]
     aligned = (guest.own if isinstance(protocol, SecureBoost) else guest).alignment.rows.array
-    y, n_train = by_role["guest"].shard(0).train.y[aligned], count_train_rows(rows, protocol.test)
-    attacks, refuted, unseen = list[VerticalAttack](), list[str](), ["parties that deviate from the protocol"]
+    y = by_role["guest"].shard(0).train.y[aligned]
+    n_train = count_train_rows(rows, protocol.test)
+    attacks = list[VerticalAttack]()
+
+    refuted = list[str]()
+    unseen = ["parties that deviate from the protocol"]
     binary = set(y[:n_train].tolist()) == {0, 1}
     if isinstance(protocol, SecureBoost):
         defence = f"bin_noise = {protocol.bin_noise:g}"
@@ -143,6 +150,7 @@ def audit_vertical(plan: Plan, data: Mapping[str, Any]) -> VerticalLeak:
     elif isinstance(protocol, SplitLearning):
         defence = f"hide_labels = {protocol.hide_labels}"
         unseen.append("model completion, and the guest's inversion of the embeddings")
+
         if binary and len(set(y[: _count_known(n_train)].tolist())) == 2 == len(
             set(y[_count_known(n_train) : n_train].tolist())
         ):
@@ -153,7 +161,8 @@ def audit_vertical(plan: Plan, data: Mapping[str, Any]) -> VerticalLeak:
     else:
         defence = "target noise"
         batch = n_train if protocol.batch_size is None else n_train // max(1, n_train // protocol.batch_size)
-        if reason := _explain_no_lattice(protocol, y[:batch]):
+        reason = _explain_no_lattice(protocol, y[:batch])
+        if reason:
             unseen.append(f"the lattice attack: {reason}")
         else:
             assert isinstance(protocol, VerticalRegression)
@@ -162,6 +171,7 @@ def audit_vertical(plan: Plan, data: Mapping[str, Any]) -> VerticalLeak:
             )
             if attacks[-1].score == 1:
                 refuted.append("hosts cannot solve their gradients for all labels")
+
     weights = by_role["guest"].shard(0).train.weights
     test_weights = None if weights is None else weights[aligned[n_train:]]
     exact = _has_exact_metrics(run, data, aligned[n_train:], y[n_train:], test_weights) if n_train < rows else None
@@ -169,8 +179,11 @@ def audit_vertical(plan: Plan, data: Mapping[str, Any]) -> VerticalLeak:
         refuted.append("label_epsilon covers the metrics")
     if protocol.label_epsilon is not None:
         defence += f", label_epsilon = {protocol.label_epsilon:g}"
+
     ranked = sorted(attacks, key=lambda attack: attack.baseline - attack.score)
-    return VerticalLeak(defence, tuple(ranked), exact, tuple(refuted), tuple(unseen))
+    return VerticalLeak(
+        defence=defence, attacks=tuple(ranked), exact_metrics=exact, refuted=tuple(refuted), unseen=tuple(unseen)
+    )
 
 
 def attack_gradients(view: View, part: NetworkPart, y: Array) -> list[VerticalAttack]:
@@ -183,26 +196,41 @@ def attack_gradients(view: View, part: NetworkPart, y: Array) -> list[VerticalAt
         view, part: the host's view and result of a split learning run.
         y: the true binary labels of the training rows, in the aligned order.
     """
-    names, count = ("norm", "direction", "unsigned direction", "spectral"), _count_known(len(y))
-    known, totals, aucs = np.arange(count), np.zeros((len(names), 1)), []
+    names = ("norm", "direction", "unsigned direction", "spectral")
+    count = _count_known(len(y))
+    known = np.arange(count)
+
+    totals = np.zeros((len(names), 1))
+    aucs = []
     contrast = np.where(y[known] == 1, 1 / y[known].sum(), -1 / (1 - y[known]).sum())
     for epoch in range(1, part.epoch + 1):
         rows, gradients = map(np.concatenate, zip(*observed_gradients(view, part, epoch=epoch), strict=True))
         gradients = gradients[np.argsort(rows)].astype(np.float64)
         spectral = label_inference.spectral_attack(gradients)
-        scores = np.stack([
-            label_inference.norm_attack(gradients),
-            contrast @ np.stack([label_inference.direction_attack(gradients, row) for row in range(count)]),
-            label_inference.unsigned_direction_attack(gradients, known, y[known]),
-            spectral * np.copysign(1, contrast @ spectral[known]),
-        ])  # fmt: skip
+        scores = np.stack(
+            [
+                label_inference.norm_attack(gradients),
+                contrast @ np.stack([label_inference.direction_attack(gradients, row) for row in range(count)]),
+                label_inference.unsigned_direction_attack(gradients, known, y[known]),
+                spectral * np.copysign(1, contrast @ spectral[known]),
+            ]
+        )
         totals = totals + scores
         both = np.array(
             [[roc_auc(y[count:], ranking[count:]) for ranking in rankings] for rankings in (scores, totals)]
         )
         aucs.append(np.maximum(both, 1 - both).max(axis=0))
+
     return [
-        VerticalAttack(name, view.party, "the labels", "AUC", float(auc.max()), 0.5, int(auc.argmax()) + 1)
+        VerticalAttack(
+            attack=name,
+            attacker=view.party,
+            target="the labels",
+            metric="AUC",
+            score=float(auc.max()),
+            baseline=0.5,
+            epoch=int(auc.argmax()) + 1,
+        )
         for name, auc in zip(names, np.array(aucs).T, strict=True)
     ]
 
@@ -225,7 +253,12 @@ def _reconstruct_bins(run: Any, hosts: Mapping[str, Examples], n_train: int) -> 
         recovered = (estimate == true[:, : estimate.shape[1]]).sum() / true.size
         fullest = sum(np.bincount(column).max() for column in true) / true.size
         yield VerticalAttack(
-            "bin reconstruction", "guest", f"the bins of {host}", "accuracy", float(recovered), float(fullest)
+            attack="bin reconstruction",
+            attacker="guest",
+            target=f"the bins of {host}",
+            metric="accuracy",
+            score=float(recovered),
+            baseline=float(fullest),
         )
 
 
@@ -261,7 +294,15 @@ def _attack_first_gradient(
     guess = lattice_attack(np.hstack(columns), weights * 2 * batch * 2**FEATURE_FRAC_BITS)
     majority = float(max(y.mean(), 1 - y.mean()))
     score = majority if guess is None else max(majority, float((guess == y).mean()))
-    return VerticalAttack("lattice", "the hosts", f"the {batch} labels of the first batch", "accuracy", score, majority)
+
+    return VerticalAttack(
+        attack="lattice",
+        attacker="the hosts",
+        target=f"the {batch} labels of the first batch",
+        metric="accuracy",
+        score=score,
+        baseline=majority,
+    )
 
 
 def _has_exact_metrics(
@@ -279,6 +320,7 @@ def _has_exact_metrics(
     )
     if is_network and "test_log_loss" in exact and getattr(part.network.top, "loss", None) == "cross_entropy":
         exact["test_loss"] = exact["test_log_loss"]
+
     shared = exact.keys() & run.metrics.keys()
     if shared <= {"test_accuracy"}:  # equal accuracies may be a coincidence
         return None

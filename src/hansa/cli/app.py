@@ -92,14 +92,17 @@ class Panels(TyperGroup):
         location = next((commands[cmd_name][0] for commands in PANELS.values() if cmd_name in commands), "")
         if not location:
             return None
+
         module, _, attribute = location.rpartition(".")
         target = getattr(import_module(f"hansa.cli.{module}"), attribute)
         if isinstance(target, typer.Typer):
             return get_command(target)
+
         app = typer.Typer(add_completion=False, rich_markup_mode=None)
         app.command(cmd_name)(target)
         command = get_command(app)
         add_former_flags(command)
+
         return command
 
 
@@ -134,6 +137,7 @@ def application() -> typer.Typer:
     for commands in PANELS.values():
         for name in commands:
             app.command(name)(_placeholder)
+
     return app
 
 
@@ -146,7 +150,8 @@ def _run(arguments: list[str]) -> None:
     except ModuleNotFoundError as error:
         from hansa.config.extras import extra_of
 
-        if extra := extra_of(error):
+        extra = extra_of(error)
+        if extra:
             raise MissingExtra(f"hansa {arguments[0]}", extra) from error
         raise
 
@@ -179,6 +184,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         for stream in (sys.stdout, sys.stderr):
             if isinstance(stream, io.TextIOWrapper):
                 stream.reconfigure(encoding="utf-8")
+
     try:
         with _format_warnings():
             _run(args)

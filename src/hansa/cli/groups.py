@@ -26,6 +26,7 @@ class CommandGroup(FlatFormGroup):
         width = max(map(len, commands))
         for name, command in commands.items():
             sections[command.rich_help_panel].append((name.ljust(width), command.help.partition("\n")[0]))
+
         for title, rows in sections.items():
             with formatter.section(title):
                 formatter.write_dl(rows)
@@ -61,4 +62,5 @@ def build_group(name: str, description: str, sections: Sections) -> typer.Typer:
     for title, commands in sections.items():
         for subcommand, function in commands.items():
             group.command(subcommand, rich_help_panel=title)(function)
+
     return group

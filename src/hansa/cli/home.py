@@ -62,7 +62,9 @@ def read_text(path: Path) -> str:
         ConfigError: it cannot be read.
     """
     try:
-        return sys.stdin.read().removeprefix("\ufeff") if str(path) == "-" else decode_text(path.read_bytes())
+        if str(path) == "-":
+            return sys.stdin.read().removeprefix("\ufeff")
+        return decode_text(path.read_bytes())
     except OSError as error:
         raise ConfigError(f"{path} cannot be read: {error.strerror}") from None
     except UnicodeDecodeError:
@@ -82,7 +84,9 @@ def date(seconds: float | None) -> str:
     >>> date(0.0), date(None)
     ('1970-01-01 00:00:00', '')
     """
-    return "" if seconds is None else time.strftime("%Y-%m-%d %H:%M:%S", time.gmtime(seconds))
+    if seconds is None:
+        return ""
+    return time.strftime("%Y-%m-%d %H:%M:%S", time.gmtime(seconds))
 
 
 def terminal() -> int:
@@ -108,6 +112,7 @@ def table(rows: Sequence[tuple[str, ...]], heads: tuple[str, ...], width: int = 
         rows = [
             (*row[:-1], row[-1] if len(row[-1]) <= last_width else row[-1][: last_width - 3] + "...") for row in rows
         ]
+
     widths = [max(len(row[i]) for row in [heads, *rows]) for i in range(len(heads))]
     return "\n".join(
         "  ".join(f"{cell:<{w}}" for cell, w in zip(row, widths, strict=True)).rstrip() for row in [heads, *rows]

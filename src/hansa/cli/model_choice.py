@@ -37,12 +37,14 @@ def choose_model(
         if party or data or best:
             raise ConfigError(f"--party, --data and --best need a run folder, but {run} is a file")
         return read_model(run, trust_code=trust_code)
+
     saved = read_run(run, trust_code=trust_code)
     artifact = saved.artifact(party=party, best=best)
     if data:
         artifact = artifact.with_data(*_load_node_dataset(home_of(home, f"{command} --data"), data, saved))
     if artifact.notice:
         hint(f"hansa: {artifact.notice}")
+
     return artifact
 
 
@@ -54,5 +56,6 @@ def _load_node_dataset(home: Path, name: str, run: SavedRun) -> tuple[FederatedD
     datasets = load_node(home / "node.toml").data
     if name not in datasets:
         raise ConfigError(f"{home / 'node.toml'} has no dataset {name!r}; {nearest(name, datasets)}")
+
     data, party = population(read(datasets[name].plain(tables_of(run.plan).get("codebook", {}))))
     return convert_form(data, choose_form(run.parse_plan())), party

@@ -45,6 +45,7 @@ def simulation_needs(table: Mapping[str, Any], on: str, trackers: Sequence[str],
     yield from plan_needs(table)
     if str(on or subtable(table, "simulation").get("on")).partition(":")[0] == "ray":
         yield Need("ray")
+
     yield from (Need(name) for name in trackers if name in MODULES)
     if console:
         yield Need("console")
@@ -61,14 +62,17 @@ def daemon_needs(file: Path) -> Iterator[Need]:
         "s3": store.get("objects"),
     }
     yield from (Need(extra) for extra, value in used.items() if value)
+
     # Data and learners are loaded for a run, so the daemon starts without their libraries.
     data = subtable(settings, "data")
     for name in data:
         yield from optional(source_needs(subtable(data, name).get("source")))
+
     learners = subtable(settings, "policy").get("learners")
-    for name in learners if isinstance(learners, list) else ():
-        if name in MODULES:
-            yield Need(name, optional=True)
+    if isinstance(learners, list):
+        for name in learners:
+            if name in MODULES:
+                yield Need(name, optional=True)
 
 
 def model_needs(run: Path) -> Iterator[Need]:

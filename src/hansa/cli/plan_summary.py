@@ -49,6 +49,7 @@ class Explanation:
         disclosures = [msgspec.structs.asdict(disclosure) for disclosure in self.disclosures]
         data = asdict(self) | {"disclosures": disclosures}
         del data["display_protocol"], data["display_settings"], data["privacy"]
+
         return data | {
             "dp": [msgspec.structs.asdict(claim) for claim in self.privacy.dp],
             "constructions": [msgspec.structs.asdict(used) for used in self.privacy.constructions],
@@ -64,11 +65,13 @@ class Explanation:
         lines += [f"  {key} = {value}" for key, value in self.display_settings.items() if key != "name"]
         if self.waits:
             lines += ["", "each round", *(f"  {sentence}" for sentence in self.waits)]
+
         receivers = dict.fromkeys(d.receiver for d in self.disclosures)
         for receiver in receivers:
             lines += ["", f"{receiver} receives"]
             for d in (d for d in self.disclosures if d.receiver == receiver):
                 lines.append(f"  {d.message} from {d.senders}{self._size(d)}: {d.discloses}")
+
         lines += ["", "aggregation stages"]
         lines += [f"  {registry.standard_name('stages', name)}: {effect}" for name, effect in self.protections] or [
             "  none: this protocol has no aggregation"
@@ -90,7 +93,12 @@ def explanation(plan: Plan) -> Explanation:
     Raises:
         ConfigError: the plan's data configuration invalidates the guarantee.
     """
-    size, population, remark, sizes, data = None, None, "", list[int](), None
+    size = None
+    population = None
+
+    remark = ""
+    sizes = list[int]()
+    data = None
     try:
         if "learner" in plan.protocol.uses:
             data = split_for_plan(plan, select_form(plan, load_data(plan)))
@@ -100,32 +108,37 @@ def explanation(plan: Plan) -> Explanation:
             remark = "\n".join([*check_support(plan, data), *list_size_warnings(plan, params.layout.size)])
     except ConfigError as error:
         remark = f"sizes are not known: {error}"
+
     if data is not None:
         require_stable_preprocessing(plan, data)
+
     for program in () if plan.code else list_programs(plan.learner):
         note = (
             f"each party runs its own program {program!r}: determinism is up to that script, and the guarantees cover"
             " only what it sends through hansa.client"
         )
         remark = "\n".join(filter(None, [remark, note]))
+
     fingerprints = fingerprint_data(plan, [] if data is None else [data])
     privacy = statement(plan, population, sizes).with_lineage(trace_plan(plan, Path("runs")), fingerprints)
-    kind, settings = type(plan.protocol), _get_settings(plan.protocol)
+    kind = type(plan.protocol)
+    settings = _get_settings(plan.protocol)
+
     return Explanation(
-        plan.name,
-        str(plan.digest),
-        spellings.renames_of(kind).class_name or kind.__name__,
-        settings,
-        _describe_round(plan, plan.protocol.terms(), population, size),
-        list(privacy.disclosures),
-        list(privacy.protections),
-        list(privacy.threats),
-        privacy.guarantee,
-        size,
-        remark,
-        kind.__name__,
-        to_standard({"protocol": {**settings, "name": schema.type_name(kind)}})["protocol"],
-        privacy,
+        name=plan.name,
+        digest=str(plan.digest),
+        protocol=spellings.renames_of(kind).class_name or kind.__name__,
+        settings=settings,
+        waits=_describe_round(plan, plan.protocol.terms(), population, size),
+        disclosures=list(privacy.disclosures),
+        protections=list(privacy.protections),
+        threat_models=list(privacy.threats),
+        guarantee=privacy.guarantee,
+        model_bytes=size,
+        remark=remark,
+        display_protocol=kind.__name__,
+        display_settings=to_standard({"protocol": {**settings, "name": schema.type_name(kind)}})["protocol"],
+        privacy=privacy,
     )
 
 
@@ -157,9 +170,11 @@ def _describe_round(plan: Plan, terms: Terms, population: int | None, size: int 
         lines.append(forecast)
     if terms.wait is not None:
         lines.append(f"timeout: {terms.wait:g} s")
+
     cohort_size = population if terms.cohort is None and terms.named is None else terms.cohort or len(terms.named or ())
     if "aggregation" not in plan.protocol.uses or cohort_size is None:
         return lines
+
     fallback = "the round is skipped" if terms.skips else "the run fails and names the missing parties"
     quorum = share_of(cohort_size, terms.quorum)
     if terms.reports is None:
@@ -168,9 +183,11 @@ def _describe_round(plan: Plan, terms: Terms, population: int | None, size: int 
         lines.append(
             f"cohort {cohort_size} and quorum {quorum} per aggregate; an aggregate below the quorum is dropped"
         )
+
     updates = [kind.__name__ for kind in plan.aggregation.messages if models_in(kind, plan)]
     if size is not None and updates:
         lines.append(
             f"uplink: at least {_format_bytes(cohort_size * size)} of {' and '.join(updates)}; downlink: the model to every sampled party"
         )
+
     return lines

@@ -30,7 +30,25 @@ from hansa.client.tracking import AnalyticsDataType, log
 from hansa.client.trainers import patch
 
 __all__ = [
-    "AnalyticsDataType", "FLModel", "MetaKey", "ParamsType", "Task", "get_config", "get_job_id", "get_site_name", "get_task_name", "init",
-    "is_evaluate", "is_running", "is_submit_model", "is_train", "log", "patch", "receive", "rounds", "send", "shutdown",
+    "AnalyticsDataType",
+    "FLModel",
+    "MetaKey",
+    "ParamsType",
+    "Task",
+    "get_config",
+    "get_job_id",
+    "get_site_name",
+    "get_task_name",
+    "init",
+    "is_evaluate",
+    "is_running",
+    "is_submit_model",
+    "is_train",
+    "log",
+    "patch",
+    "receive",
+    "rounds",
+    "send",
+    "shutdown",
     "system_info",
-]  # fmt: skip
+]

@@ -53,4 +53,5 @@ def read_header(file: Any) -> dict[str, Any]:
         raise ValueError(
             "the script's hansa.client and the node's differ; uninstall Hansa from the script's environment"
         )
+
     return header

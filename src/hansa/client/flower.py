@@ -107,6 +107,7 @@ def call_app(
     uses_client_fn = getattr(app, "_call", None) is not None
     if request.kind == "evaluate" and not uses_client_fn and "evaluate.default" not in app._registered_funcs:
         return Reply({}, 0.0, {})
+
     state_file = state / _STATE_FILE if state and (state / _STATE_FILE).exists() else None
     records, counters = (RecordDict(), {}) if state_file is None else _read_state(state_file)
     arrays = {name: counters.get(name, array) for name, array in arrays.items()}
@@ -118,19 +119,23 @@ def call_app(
     content = _pack_instructions(request, arrays) if uses_client_fn else _pack_records(request, arrays)
     with seed_globals(request.seed):
         message = app(Message(content=content, metadata=metadata), context)
+
     if not isinstance(message, Message):
         raise ClientAppError(f"the ClientApp returned {type(message).__name__}, not a Message")
     if message.has_error():
         raise ClientAppError(f"the ClientApp replied with an error: {message.error.reason}")
+
     if uses_client_fn:
         reply = _unpack_result(request, message.content, list(arrays))
     else:
         reply = _unpack_records(request, message.content, arrays)
+
     if open_state is not None:
         returned = [name for name in request.counters if name in reply.arrays]
         counters = {name: reply.arrays[name].astype(arrays[name].dtype) for name in returned}
         if context.state or counters or state_file:
             _write_state(open_state() / _STATE_FILE, context.state, counters)
+
     return reply
 
 
@@ -140,14 +145,17 @@ def seed_globals(seed: int | None) -> Iterator[None]:
     if seed is None:
         yield
         return
+
     torch = sys.modules.get("torch")
     states = random.getstate(), np.random.get_state(), torch and torch.get_rng_state()  # noqa: NPY002
     random.seed(seed)
     np.random.seed(seed % 2**32)  # noqa: NPY002 - the app draws from this generator
+
     if torch:
         # manual_seed formats a stack trace for each absent accelerator, which costs as much as a small app's training.
         is_cpu_only = hasattr(torch, "accelerator") and not torch.accelerator.is_available()
         (torch.default_generator if is_cpu_only else torch).manual_seed(seed)
+
     try:
         yield
     finally:
@@ -163,7 +171,8 @@ def _describe_array(dtype: np.dtype[Any], shape: tuple[int, ...]) -> tuple[str, 
 
     Formatting and parsing that header for every array would be a large part of a small app's round.
     """
-    header, fields = io.BytesIO(), {"descr": dtype.str, "fortran_order": False, "shape": shape}
+    header = io.BytesIO()
+    fields = {"descr": dtype.str, "fortran_order": False, "shape": shape}
     np.lib.format.write_array_header_1_0(header, fields)
     return str(dtype), header.getvalue()
 
@@ -181,6 +190,7 @@ def _unpack_array(array: Any, sent: npt.NDArray[Any] | None) -> npt.NDArray[Any]
         header = _describe_array(sent.dtype, sent.shape)[1]
         if array.data[: len(header)] == header and len(array.data) == len(header) + sent.nbytes:
             return np.frombuffer(array.data, sent.dtype, offset=len(header)).reshape(sent.shape)
+
     result: npt.NDArray[Any] = array.numpy()
     return result
 
@@ -193,18 +203,21 @@ def _pack_records(request: Request, arrays: Arrays) -> Any:
 
 
 def _unpack_records(request: Request, content: Any, sent: Arrays) -> Reply:
-    models, metric_records = list(content.array_records.values()), list(content.metric_records.values())
+    models = list(content.array_records.values())
+    metric_records = list(content.metric_records.values())
     if len(metric_records) != 1 or (request.kind == "train" and len(models) != 1):
         raise ClientAppError(
             f"the ClientApp's {request.kind} reply has {len(models)} ArrayRecords and {len(metric_records)}"
             " MetricRecords; it needs one MetricRecord and, in training, one ArrayRecord"
         )
+
     metrics = _select_scalars(metric_records[0])
     if request.weight_key not in metrics:
         raise ClientAppError(
             f"the ClientApp's {request.kind} reply has no metric {request.weight_key!r}; report it, or set the"
             f" learner's weight_key to one of {sorted(metrics)}"
         )
+
     returned = models[0] if request.kind == "train" else {}
     arrays = {name: _unpack_array(array, sent.get(name)) for name, array in returned.items()}
     return Reply(arrays, metrics.pop(request.weight_key), metrics)
@@ -221,7 +234,8 @@ def _import_compat() -> Any:
 def _pack_instructions(request: Request, arrays: Arrays) -> Any:
     from flwr.common import EvaluateIns, FitIns, ndarrays_to_parameters
 
-    parameters, config = ndarrays_to_parameters(list(arrays.values())), dict(request.config)
+    parameters = ndarrays_to_parameters(list(arrays.values()))
+    config = dict(request.config)
     if request.kind == "train":
         return _import_compat().fitins_to_recorddict(FitIns(parameters, config), keep_input=False)
     return _import_compat().evaluateins_to_recorddict(EvaluateIns(parameters, config), keep_input=False)
@@ -230,7 +244,8 @@ def _pack_instructions(request: Request, arrays: Arrays) -> Any:
 def _unpack_result(request: Request, content: Any, names: list[str]) -> Reply:
     from flwr.common import Code, parameters_to_ndarrays
 
-    compat, training = _import_compat(), request.kind == "train"
+    compat = _import_compat()
+    training = request.kind == "train"
     result = compat.recorddict_to_fitres(content, False) if training else compat.recorddict_to_evaluateres(content)
     if result.status.code == Code.EVALUATE_NOT_IMPLEMENTED:
         return Reply({}, 0.0, {})
@@ -238,6 +253,7 @@ def _unpack_result(request: Request, content: Any, names: list[str]) -> Reply:
         raise ClientAppError(f"the ClientApp replied with {result.status.code.name}: {result.status.message}")
     if not training:
         return Reply({}, float(result.num_examples), _select_scalars({**result.metrics, "loss": result.loss}))
+
     arrays = parameters_to_ndarrays(result.parameters)
     if len(arrays) != len(names):
         raise ClientAppError(f"the ClientApp received {len(names)} arrays but returned {len(arrays)}")
@@ -257,6 +273,7 @@ def _write_state(path: Path, state: Any, counters: Arrays) -> None:
     def encode(value: Any) -> Any:
         if isinstance(value, Array):
             return {"array": [value.dtype, list(value.shape), value.stype, encode(value.data)]}
+
         if isinstance(value, bytes):
             tensors[key := f"bytes/{len(tensors)}"] = np.frombuffer(value, np.uint8)
             return {"bytes": key}
@@ -280,6 +297,7 @@ def _read_state(path: Path) -> tuple[Any, Arrays]:
             if isinstance(node, dict) and "array" in node:
                 dtype, shape, stype, data = node["array"]
                 return Array(dtype, tuple(shape), stype, decode(data))
+
             if isinstance(node, dict):
                 return file.get_tensor(node["bytes"]).tobytes()
             return [decode(item) for item in node] if isinstance(node, list) else node
@@ -287,6 +305,7 @@ def _read_state(path: Path) -> tuple[Any, Arrays]:
         state = RecordDict()
         for name, kind, values in json.loads(file.metadata()["records"]):
             state[name] = kinds[kind]({key: decode(node) for key, node in values.items()})
+
         keys = [key for key in file.keys() if key.startswith("counter/")]  # noqa: SIM118 - not a mapping
         return state, {key.removeprefix("counter/"): file.get_tensor(key) for key in keys}
 
@@ -294,7 +313,8 @@ def _read_state(path: Path) -> tuple[Any, Arrays]:
 def serve(reference: str) -> None:
     """Answer the node's tasks with the ``ClientApp`` ``"package.module:name"``, until the run ends."""
     module, _, attributes = reference.partition(":")
-    app, session = functools.reduce(getattr, attributes.split("."), importlib.import_module(module)), get_session()
+    app = functools.reduce(getattr, attributes.split("."), importlib.import_module(module))
+    session = get_session()
     while (task := session.fetch()) is not None:
         open_state = functools.partial(Path, task.state) if task.kind == "train" else None
         reply = call_app(app, Request(**task.header["flower"]), task.tensors, task.state, open_state)

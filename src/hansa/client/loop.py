@@ -20,7 +20,8 @@ from hansa.client.tensors import ModelView, save_initial_model, to_array
 
 SAVE_VARIABLE: Final = "HANSA_SAVE_MODEL"
 ROUNDS_VARIABLE: Final = "HANSA_ROUNDS"
-_LOCAL_TENSORS, _KEPT_OBJECTS = "local-tensors.safetensors", "kept-objects.pt"
+_LOCAL_TENSORS = "local-tensors.safetensors"
+_KEPT_OBJECTS = "kept-objects.pt"
 
 
 def receive(timeout: float | None = None) -> Task | None:
@@ -56,20 +57,27 @@ def send(
     Raises:
         TypeError: ``examples`` is missing.
     """
-    session, is_delta = get_session(), False
+    session = get_session()
+    is_delta = False
     tensors = model if tensors is None else tensors
     if isinstance(tensors, FLModel):
-        message, tensors = tensors, tensors.params or {}
-        is_delta, metrics = message.params_type == ParamsType.DIFF, message.metrics
+        message = tensors
+        tensors = tensors.params or {}
+        is_delta = message.params_type == ParamsType.DIFF
+        metrics = message.metrics
         examples = message.weight if examples is None else examples
+
     if examples is None:
         raise TypeError("send() needs examples=, the number of examples behind this answer")
+
     if not isinstance(tensors, Mapping):
         view = session.model if tensors is None else ModelView(tensors)
         tensors = {} if view is None else view.get_all() if session.model else view.get_exchanged()[0]
+
     task = session.task
     if task is not None and task.header["kind"] == "train" and session.model is not None and not get_rank():
         _save_state(task, session.model)
+
     session.answer(tensors, examples, metrics or {}, is_delta=is_delta)
 
 
@@ -94,6 +102,7 @@ def rounds(model: Any, *, evaluate: Callable[[], Any] | None = None, keep: Seque
     if session.folder is None:
         yield from _yield_local_tasks()
         return
+
     session.kept = keep
     while (task := session.fetch(advance=True)) is not None:
         load_task(task)
@@ -110,11 +119,14 @@ def load_task(task: Task) -> None:
     """Load the global model into the declared one; in a new process, also what an earlier one saved."""
     session = get_session()
     assert session.model is not None
+
     if not session.is_restored:
-        if (path := task.state / _LOCAL_TENSORS).exists():
+        path = task.state / _LOCAL_TENSORS
+        if path.exists():
             session.model.load(load_file(str(path)))
         restore_objects(task, session.kept)
         session.is_restored = True
+
     session.model.load(task.tensors)
 
 
@@ -135,6 +147,7 @@ def declare_model(model: Any) -> ModelView:
             save_initial_model(path, session.model)
             sys.stderr.write(f'hansa.client: wrote the initial model; use it as [inputs] model = "file:{path}"\n')
         raise SystemExit(0)
+
     return session.model
 
 
@@ -150,6 +163,7 @@ def isolate_evaluation(model: Any) -> Iterator[None]:
     with contextlib.ExitStack() as stack:
         stack.callback(random.setstate, random.getstate())
         stack.callback(np.random.set_state, np.random.get_state())  # noqa: NPY002 - the script may use the global one
+
         if not isinstance(model, Mapping):
             torch = sys.modules["torch"]
             devices = [torch.cuda.current_device()] if torch.cuda.is_initialized() else []
@@ -157,6 +171,7 @@ def isolate_evaluation(model: Any) -> Iterator[None]:
             for module in model.modules():
                 stack.callback(setattr, module, "training", module.training)
             model.eval()
+
         yield
 
 

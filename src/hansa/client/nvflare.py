@@ -28,7 +28,9 @@ def get_task_name() -> str:
     """Return ``"train"`` or ``"validate"``; empty when the run is over."""
     session = get_session()
     task = session.last or session.fetch()
-    return "" if task is None else "train" if task.kind == "train" else "validate"
+    if task is None:
+        return ""
+    return "train" if task.kind == "train" else "validate"
 
 
 def is_train() -> bool:

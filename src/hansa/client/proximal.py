@@ -36,6 +36,7 @@ def _before_step(optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) 
     task = get_session().task
     if task is None or not task.header.get("proximal_mu"):
         return None
+
     closure = args[1] if len(args) > 1 else kwargs.get("closure")
     if closure is None:
         _correct_gradients(optimizer, task)
@@ -55,7 +56,9 @@ def _before_step(optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) 
 
 def _correct_gradients(optimizer: Any, task: Task) -> Iterator[Any]:
     """Add the term to the gradients that lack it; return ``w - w0`` of their parameters, lazily."""
-    torch, origins = sys.modules["torch"], task.origins
+    torch = sys.modules["torch"]
+    origins = task.origins
+
     # Nested steps, as of a subclass or of an optimizer that is patched twice, see the same gradient again.
     parameters = [
         parameter
@@ -65,6 +68,7 @@ def _correct_gradients(optimizer: Any, task: Task) -> Iterator[Any]:
         and (parameter.grad is None or getattr(parameter.grad, _CORRECTED, None) != parameter.grad._version)
     ]
     scale = getattr(optimizer, "grad_scale", None)  # GradScaler leaves the unscaling to a fused optimizer
+
     mu = task.proximal_mu if scale is None else task.proximal_mu * scale
     with torch.no_grad():
         for parameter in parameters:
@@ -72,6 +76,8 @@ def _correct_gradients(optimizer: Any, task: Task) -> Iterator[Any]:
                 origins[parameter] = parameter.detach().clone()
             gradient = torch.zeros_like(parameter) if parameter.grad is None else parameter.grad.to_dense()
             parameter.grad = gradient.add_(mu * (parameter - origins[parameter]))
+
     for parameter in parameters:  # afterwards, because the views of a DDP bucket share their version
         setattr(parameter.grad, _CORRECTED, parameter.grad._version)
+
     return (parameter.detach() - origins[parameter] for parameter in parameters)

@@ -36,7 +36,9 @@ class Task:
     """
 
     def __init__(self, header: Mapping[str, Any], tensors: dict[str, Any], state: Path) -> None:
-        self.header, self.tensors, self.state = header, tensors, state
+        self.header = header
+        self.tensors = tensors
+        self.state = state
         self.round: int = header["round"]
         self.total_rounds: int | None = header["total_rounds"]
         self.seed: int = header["seed"]
@@ -45,10 +47,14 @@ class Task:
         self.options: dict[str, Any] = header["options"]
         self.kind_was_read = self.proximal_was_read = False
         self.origins: dict[Any, Any] = {}  # w0 of the proximal term, by parameter
+
         # The remaining attributes of NVFlare's FLModel. Its rounds count from 0.
-        self.current_round, self.start_round = max(self.round - 1, 0), 0
+        self.current_round = max(self.round - 1, 0)
+        self.start_round = 0
         self.meta: dict[str, Any] = dict(self.config)
-        self.params_type, self.metrics, self.optimizer_params = "FULL", None, None
+        self.params_type = "FULL"
+        self.metrics = None
+        self.optimizer_params = None
         as_torch = "torch" in sys.modules and self.config.get("params_format") != "numpy"
         self.params = to_torch(tensors) if as_torch else tensors
 
@@ -121,12 +127,15 @@ class Session:
             raise RuntimeError(
                 f"{NOT_LAUNCHED}, so it has no task to receive; run it with hs.learners.Script, in a simulation or on a node"
             )
+
         if advance and get_rank():
             self.task = None
+
         while self.task is None and (task := self._wait(self.folder)) is not None:
             self.task = self.last = task
             if task.header["kind"] == "initialize":
                 self._send_initial_model()
+
         return self.task
 
     def answer(self, tensors: Mapping[str, Any], examples: float, metrics: Mapping[str, Any], **header: Any) -> None:
@@ -135,15 +144,18 @@ class Session:
         Raises:
             RuntimeError: there is none.
         """
-        task, self.task = self.task, None
+        task = self.task
+        self.task = None
         if self.folder is None or get_rank():
             return
         if task is None:
             raise RuntimeError("send() has no task to answer; call it once after each receive()")
+
         if task.header["kind"] == "evaluate":
             tensors = {}
         elif self.model is not None and task.header["kind"] == "train":
             tensors = _drop_unexchanged(tensors, self.model, task)
+
         converted = {name: to_array(tensor) for name, tensor in tensors.items()}
         header = {
             "examples": float(examples),
@@ -160,16 +172,19 @@ class Session:
     def _wait(self, folder: Path) -> Task | None:
         while True:
             stopped = (folder / exchange.STOP).exists()  # read first: the last task is written before it
-            if numbers := [number for number in _list_tasks(folder) if number > self._number]:
+            numbers = [number for number in _list_tasks(folder) if number > self._number]
+            if numbers:
                 break
             if stopped:
                 return None
             time.sleep(exchange.POLL_INTERVAL)
+
         self._number = min(numbers)
         (folder / f"{self._number}.taken").touch()
         with exchange.open_message(folder / f"{self._number}.task") as file:
             header = exchange.read_header(file)
             tensors = {name: file.get_tensor(name) for name in header["names"]}
+
         return Task(header, tensors, folder / f"{self._number}.state")
 
     def _send_initial_model(self) -> None:
@@ -178,6 +193,7 @@ class Session:
                 "the run has no initial model, and only rounds() and patch() can supply one; set the learner's initial,"
                 " or the plan's [inputs] model"
             )
+
         tensors, statistics = self.model.get_exchanged()
         self.answer(tensors, 0, {}, names=list(tensors), statistics=statistics)
 
@@ -204,14 +220,17 @@ def _drop_unexchanged(tensors: Mapping[str, Any], model: ModelView, task: Task) 
 
 def _exit_with_node(folder: Path) -> None:
     """End this process when the node is gone. In a container or on a cluster, no signal from the node reaches it."""
-    heartbeat, changed = "", time.monotonic()
+    heartbeat = ""
+    changed = time.monotonic()
     while time.monotonic() - changed < _MAX_SILENCE:
         try:
-            if (current := (folder / exchange.HEARTBEAT).read_text()) != heartbeat:
+            current = (folder / exchange.HEARTBEAT).read_text()
+            if current != heartbeat:
                 heartbeat, changed = current, time.monotonic()
         except FileNotFoundError:
             break
         except OSError:
             pass  # a network file system may recover
         time.sleep(1.0)
+
     os._exit(1)

@@ -17,6 +17,7 @@ def to_array(tensor: Any) -> tuple[Any, str]:
         dtype = str(tensor.dtype).removeprefix("torch.")
         tensor = (tensor.full_tensor() if hasattr(tensor, "full_tensor") else tensor).detach().cpu()
         return np.asarray((tensor.float() if dtype == "bfloat16" else tensor).numpy(), order="C"), dtype
+
     array = np.asarray(tensor, order="C")
     return array.astype(np.float32) if array.dtype.name == "bfloat16" else array, array.dtype.name
 
@@ -67,7 +68,9 @@ class ModelView:
 
     def get_mutable(self) -> dict[str, Any]:
         """Return the tensors that training may change, including counters."""
-        return {**self._get_trainable(), **self._get_buffers()} if self.is_module else dict(self._model)
+        if self.is_module:
+            return {**self._get_trainable(), **self._get_buffers()}
+        return dict(self._model)
 
     def load(self, arrays: Mapping[str, Any]) -> None:
         """Copy arrays into the model, keeping each tensor's dtype and device.
@@ -79,11 +82,13 @@ class ModelView:
         for name, array in arrays.items():
             if name not in own:
                 raise ValueError(f"the run's model has the tensor {name!r}, which the script's model lacks")
+
             target = own[name]
             if tuple(target.shape) != array.shape:
                 raise ValueError(
                     f"{name!r} has shape {array.shape} in the run, but {tuple(target.shape)} in the script"
                 )
+
             if hasattr(target, "detach"):
                 target.data.copy_(sys.modules["torch"].from_numpy(array))
             elif isinstance(target, np.ndarray) and target.flags.writeable:

@@ -44,10 +44,12 @@ def patch(
     Raises:
         TypeError: the trainer or an option is not supported.
     """
-    if unknown := options.keys() - _IGNORED_OPTIONS:
+    unknown = options.keys() - _IGNORED_OPTIONS
+    if unknown:
         raise TypeError(f"patch() does not support the option {min(unknown)!r}")
     if isinstance(getattr(trainer, "hansa_adapter", None), _Adapter):
         return
+
     libraries = {base.__module__.partition(".")[0] for base in type(trainer).__mro__ if base.__name__ == "Trainer"}
     if "transformers" in libraries:
         trainer.hansa_adapter = _HuggingFaceAdapter(trainer, restore_state, local_epochs, local_steps)
@@ -71,32 +73,39 @@ class _Adapter:
     """
 
     def __init__(self, trainer: Any, restore_state: bool) -> None:
-        self.trainer, self.restore_state = trainer, restore_state
+        self.trainer = trainer
+        self.restore_state = restore_state
         self.task: Task | None = None
         self.progress = {"epochs": 0, "steps": 0}
 
     def serve(self, model: Any, train: Callable[[], tuple[Any, int, float]], evaluate: Callable[[], Any] | None) -> Any:
         """Serve all tasks, or under ``is_running`` the current one; return the last result of ``train``."""
-        session, result = get_session(), None
+        session = get_session()
+        result = None
         loop.declare_model(model)
         if session.folder is None:
             loop.announce_local_training()
             return train()[0]
+
         while (task := session.task if session.polls else session.fetch()) is not None:
             loop.load_task(task)
             task.kind_was_read |= evaluate is not None
             if task.header["kind"] == "evaluate":
                 loop.answer_evaluation(model, evaluate)
                 continue
+
             path = task.state / _PROGRESS
             self.progress = json.loads(path.read_text()) if path.exists() else {"epochs": 0, "steps": 0}
             self.task = task
             with proximal.patch_all_optimizers(task):
                 result, examples, loss = train()
+
             self.task = None
             if not get_rank():
                 path.write_text(json.dumps(self.progress))
+
             loop.send(examples=examples, metrics={"loss": loss})
+
         return result
 
     def serve_evaluation(self, model: Any, evaluate: Callable[[], Any], summarize: Callable[[Any], Any]) -> Any:
@@ -105,18 +114,23 @@ class _Adapter:
         task = session.task
         if task is None or not session.polls or self.task is not None:
             return evaluate()
+
         loop.declare_model(model)
         loop.load_task(task)
         with loop.isolate_evaluation(model):
             result = evaluate()
+
         if task.kind == "evaluate":
             examples, metrics = summarize(result)
             loop.send(examples=examples, metrics=metrics)
+
         return result
 
     def count_scheduled_rounds(self) -> int:
         """Return the number of rounds that a learning-rate schedule spans."""
-        return (self.task.total_rounds or 1) if self.task is not None and self.restore_state else 1
+        if self.task is not None and self.restore_state:
+            return self.task.total_rounds or 1
+        return 1
 
     def restore(self, objects: list[Any]) -> None:
         if self.task is not None and self.restore_state:
@@ -142,11 +156,18 @@ class _HuggingFaceAdapter(_Adapter):
             raise TypeError(
                 "patch() does not support DeepSpeed, FSDP or model_init; call receive() and send() yourself"
             )
+
         if epochs or steps:
-            trainer.args.num_train_epochs, trainer.args.max_steps = epochs or 1, steps or -1
-        self._train, self._evaluate, self._create_scheduler = trainer.train, trainer.evaluate, trainer.create_scheduler
+            trainer.args.num_train_epochs = epochs or 1
+            trainer.args.max_steps = steps or -1
+
+        self._train = trainer.train
+        self._evaluate = trainer.evaluate
+        self._create_scheduler = trainer.create_scheduler
         self._owns_optimizer = trainer.optimizer is None
-        trainer.train, trainer.evaluate, trainer.create_scheduler = self.train, self.evaluate, self.create_scheduler
+        trainer.train = self.train
+        trainer.evaluate = self.evaluate
+        trainer.create_scheduler = self.create_scheduler
         trainer.add_callback(self.make_callback(sys.modules["transformers"].TrainerCallback))
         loop.declare_model(trainer.model)
 
@@ -159,10 +180,12 @@ class _HuggingFaceAdapter(_Adapter):
             if trainer.args.world_size > 1 and trainer.model_wrapped is trainer.model:
                 # An earlier evaluation marks the model as prepared, and accelerate would then not wrap it in DDP.
                 vars(trainer.model).pop("_is_accelerate_prepared", None)
+
             output = self._train(*args, **kwargs)
             self.progress["epochs"] += math.ceil(trainer.state.epoch or 0)
             batch_size = trainer.args.train_batch_size * trainer.args.gradient_accumulation_steps
             streamed = output.global_step * batch_size * trainer.args.world_size
+
             return output, _count(trainer.train_dataset) or streamed, output.training_loss
 
         has_test_set = trainer.eval_dataset is not None
@@ -178,10 +201,12 @@ class _HuggingFaceAdapter(_Adapter):
 
     def on_train_begin(self, *_: Any, train_dataloader: Any = None, **__: Any) -> None:
         self.restore([self.trainer.optimizer, self.trainer.lr_scheduler])
+
         # Each call of train() counts epochs from 0, which would repeat one shuffle in every round.
         sampler = train_dataloader
         while (inner := getattr(sampler, "batch_sampler", None) or getattr(sampler, "sampler", None)) is not None:
             sampler = inner
+
         if hasattr(sampler, "set_epoch"):
             sampler.set_epoch = lambda epoch: type(sampler).set_epoch(sampler, epoch + self.progress["epochs"])
 
@@ -204,9 +229,11 @@ class _LightningAdapter(_Adapter):
         self._epochs = epochs or (0 if steps else max(trainer.max_epochs or 0, 0))
         self._steps = steps or (0 if epochs else max(trainer.max_steps, 0))
         self._epochs = self._epochs or int(not self._steps)
-        self._fit, self._validate = trainer.fit, trainer.validate
+        self._fit = trainer.fit
+        self._validate = trainer.validate
         self._losses: list[Any] = []
-        trainer.fit, trainer.validate = self.fit, self.validate
+        trainer.fit = self.fit
+        trainer.validate = self.validate
         base = next(kind for kind in reversed(type(trainer).__mro__) if kind.__name__ == "Trainer")
         trainer.callbacks.append(self.make_callback(sys.modules[base.__module__.partition(".trainer")[0]].Callback))
 
@@ -221,14 +248,17 @@ class _LightningAdapter(_Adapter):
         def train_once() -> tuple[None, int, float]:
             if self.task is not None:
                 self._resume()
+
             self._losses = []
             self._fit(model, train_dataloaders, val_dataloaders, datamodule, **kwargs)
             self.progress = {"epochs": self.trainer.current_epoch, "steps": self.trainer.global_step}
             loss = float(sum(self._losses)) / max(len(self._losses), 1)
+
             return None, _count(self.trainer.train_dataloader) or 1, loss
 
         if datamodule is None and hasattr(train_dataloaders, "prepare_data"):
             train_dataloaders, datamodule = None, train_dataloaders
+
         validates = _overrides(model, "validation_step") and (
             val_dataloaders is not None
             or _overrides(model, "val_dataloader")
@@ -265,9 +295,13 @@ class _LightningAdapter(_Adapter):
         """Set the trainer's counters to the committed progress, and its limits to the end of the schedule."""
         if not self.restore_state:
             self.progress = {"epochs": 0, "steps": 0}
-        fit_loop, epochs, steps = self.trainer.fit_loop, self.progress["epochs"], self.progress["steps"]
+
+        fit_loop = self.trainer.fit_loop
+        epochs = self.progress["epochs"]
+        steps = self.progress["steps"]
         for counter in ("ready", "started", "processed", "completed"):
             setattr(fit_loop.epoch_progress.current, counter, epochs)
+
         fit_loop.epoch_loop.automatic_optimization.optim_progress.optimizer.step.total.completed = steps
         fit_loop.epoch_loop.manual_optimization.optim_step_progress.total.completed = steps
         rounds = self.count_scheduled_rounds()
@@ -295,6 +329,7 @@ def _count(data: Any) -> int:
     parts = list(data.values()) if isinstance(data, Mapping) else data
     if isinstance(data, Mapping) or (isinstance(data, (list, tuple)) and data and hasattr(data[0], "dataset")):
         return sum(_count(part) for part in parts)
+
     try:
         return len(data.dataset if hasattr(data, "batch_sampler") else data)
     except TypeError:

@@ -25,11 +25,14 @@ def accepts_former_spellings(cls: type[T]) -> type[T]:
     setattr(cls, "__hansa_renames__", renames)  # noqa: B010 - the class does not declare it
     for standard, former in renames.methods.items():
         setattr(cls, former, getattr(cls, standard))
+
     if renames.values:
         _accept_values(cls, renames)
+
     if renames.settings:
         _rename_fields(cls, renames)
         _accept_keywords(cls, renames)
+
     return cls
 
 
@@ -51,6 +54,7 @@ def _rename_fields(cls: Any, renames: Renames) -> None:
     fields = [copy.copy(field) for field in cls.__dataclass_fields__.values()]
     for field in fields:
         field.name = renames.former(field.name)
+
     cls.__dataclass_fields__ = {field.name: field for field in fields}
     for standard, former in renames.settings.items():
         cls.__annotations__[former] = cls.__annotations__[standard]
@@ -68,6 +72,7 @@ def _accept_keywords(cls: Any, renames: Renames) -> None:
         for standard, former in renames.settings.items():
             if standard in kwargs and former in kwargs and not _added_by_replace(former, list(kwargs), fields):
                 raise ConfigError(f"{cls.__name__}: {given_twice(standard, former)}")
+
         aliased = {renames.standard(name): value for name, value in kwargs.items() if name in renames.settings.values()}
         direct = {name: value for name, value in kwargs.items() if name not in renames.settings.values()}
         generated(self, *args, **(aliased | direct))
@@ -93,6 +98,7 @@ def _accept_values(cls: Any, renames: Renames) -> None:
     """Widen the annotations, and compare by canonical value. An attribute keeps the spelling that it was given."""
     for setting, values in renames.values.items():
         cls.__annotations__[setting] += f" | Literal{list(values.values())!r}"
+
     compared = [field.name for field in dataclasses.fields(cls) if field.compare]
 
     def key(self: object) -> tuple[Any, ...]:

@@ -119,25 +119,31 @@ def plan_needs(table: Mapping[str, Any]) -> Iterator[Need]:
     yield from part_needs("protocols", protocol.get("name"))
     yield from part_needs("queries", subtable(protocol, "query").get("name"))
     stages = table.get("aggregation")
-    for stage in stages if isinstance(stages, list) else ():
-        yield from part_needs("stages", stage.get("name") if isinstance(stage, Mapping) else None)
+    if isinstance(stages, list):
+        for stage in stages:
+            yield from part_needs("stages", stage.get("name") if isinstance(stage, Mapping) else None)
+
     # Without the schema, a nested name may also be that of something else.
     for nested in _walk_tables([protocol, learner, stages]):
         yield from optional([*part_needs("stages", nested.get("name")), *part_needs("learners", nested.get("name"))])
         if nested.get("row_noise") or nested.get("private"):
             yield _ACCOUNTANT
+
     if subtable(learner, "model").get("name") == "lora":
         yield Need("lora")
         if subtable(learner, "model").get("quantized"):
             yield Need("qlora", ("bitsandbytes",), optional=True)  # a hub does not quantize
     elif any(str(value).startswith(registry.PRETRAINED) for value in learner.values()):
         yield Need("lora", ("transformers",))
+
     module, _, name = _get_import_path("protocols", protocol.get("name")).partition(":")
     if module == "hansa.vertical":
         yield Need("vertical", optional=True)
         yield Need("vertical", ("rbcl",), optional=name in _WITHOUT_PSI or "alignment" in subtable(table, "inputs"))
+
     if "privacy" in table:
         yield from (CRYPTOGRAPHY, _ACCOUNTANT)
+
     data = subtable(table, "data")
     sources = [data.get("source"), simulation.get("server"), simulation.get("public")]
     for source in sources + [value for roles in _walk_tables(data.get("roles")) for value in roles.values()]:
@@ -149,12 +155,14 @@ def part_needs(group: str, name: object) -> Iterator[Need]:
     import_path = _get_import_path(group, name)
     if not import_path:
         return
+
     try:
         registry.find(group, str(name))
     except MissingExtra as error:
         yield Need(error.extra)
     except ConfigError:
         return
+
     yield from _RUN_TIME.get(import_path.partition(":")[2], ())
 
 
@@ -170,7 +178,9 @@ def source_needs(source: object) -> Iterator[Need]:
 def subtable(table: Mapping[str, Any], key: str) -> Mapping[str, Any]:
     """Return the TOML table at ``key``. A string is shorthand for ``{"name": string}``; anything else gives an empty table."""
     value = table.get(key)
-    return value if isinstance(value, Mapping) else {"name": value} if isinstance(value, str) else {}
+    if isinstance(value, Mapping):
+        return value
+    return {"name": value} if isinstance(value, str) else {}
 
 
 def _get_import_path(group: str, name: object) -> str:

@@ -69,8 +69,11 @@ def list_constructions(
     used = list(_list_for_protocol(protocol, inputs))
     if "learner" in protocol.uses and uses_dp_sgd(learner):
         used += (c.DP_SGD, *_NOISE)
-    for stage in stages(aggregation) if "aggregation" in protocol.uses else ():
-        used += _list_for_stage(stage)
+
+    if "aggregation" in protocol.uses:
+        for stage in stages(aggregation):
+            used += _list_for_stage(stage)
+
     return tuple(dict.fromkeys(used))
 
 
@@ -78,10 +81,13 @@ def find_key_level(protocol: Protocol) -> tuple[str, KeyLevel] | None:
     """Return the name and value of the setting for the protocol's HE key size, or None if it generates no such keys."""
     if getattr(protocol, "scheme", None) == "oblivious_transfer":
         return None
+
     for setting in ("level", "encryption"):
         for level in KEY_LEVELS:
-            if isinstance(value := getattr(protocol, setting, None), str) and value == level:
+            value = getattr(protocol, setting, None)
+            if isinstance(value, str) and value == level:
                 return setting, level
+
     return None
 
 
@@ -113,10 +119,12 @@ def select_published(component: Any) -> Any:
         changes["method"] = "ecdh"
     if protocol_name and hasattr(component, "align"):
         changes["align"] = select_published(component.align)
+
     if protocol_name and any(
         item.name == "scheme" and component.scheme in (item.default, "paillier") for item in fields(component)
     ):
         changes["scheme"] = "textbook-paillier"
+
     return replace(component, **changes) if changes else component
 
 
@@ -142,8 +150,10 @@ def _list_for_stage(stage: Any) -> Iterator[Construction]:
         yield from _STAGES[name]
     elif isinstance(stage, Mechanism) or getattr(stage, "hides", False):
         yield from _list_undeclared(stage)
+
     if name == "secure_sum" and not stage.complete_graph:
         yield c.SPARSE_GRAPH
+
     if name == "secure_groups":
         max_complete = c.SPARSE_GRAPH.min_parties - 1
         yield structs.replace(
@@ -159,10 +169,13 @@ def _list_for_protocol(protocol: Any, inputs: Collection[str]) -> Iterator[Const
         yield from protocol.constructions
     elif not name and "aggregation" not in protocol.uses:
         yield from _list_undeclared(protocol)
+
     if not name:
         return
+
     if name == "psi" or hasattr(protocol, "align"):
         yield from _list_for_psi(protocol if name == "psi" else protocol.align, inputs)
+
     yield from _PROTOCOLS.get(name, ())
     if hasattr(protocol, "scheme"):
         yield from _SCHEMES[protocol.scheme]
@@ -172,6 +185,7 @@ def _list_for_protocol(protocol: Any, inputs: Collection[str]) -> Iterator[Const
         yield c.ADDITIVE_NOISE
     if name == "vertical_regression" and protocol.family in ("exponential", "poisson"):
         yield c.HE_REGRESSION_FAMILIES
+
     if name == "mpc_regression":
         if protocol.encryption is not None:
             yield structs.replace(
@@ -181,6 +195,7 @@ def _list_for_protocol(protocol: Any, inputs: Collection[str]) -> Iterator[Const
             yield c.SECURE_COMPARISON
         if protocol.family == "poisson":
             yield c.SECURE_EXPONENTIAL
+
     if name == "split_learning":
         if protocol.hide_labels != "none":
             yield c.GRADIENT_PERTURBATION
@@ -194,6 +209,7 @@ def _list_for_psi(psi: Any, inputs: Collection[str]) -> Iterator[Construction]:
     if "ids" in inputs:
         yield c.UNBALANCED_PSI
         return
+
     if psi.method != "oblivious_transfer":
         yield c.ECDH_PSI
     if psi.may_use_kkrt:

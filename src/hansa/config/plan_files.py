@@ -46,6 +46,7 @@ def open_modules(folder: Path, plan: Mapping[str, Any]) -> None:
     directory = str(folder.resolve())
     if directory not in sys.path:
         sys.path.append(directory)
+
     importlib.invalidate_caches()
     for name in dict.fromkeys(_modules([plan.get(part) for part in ("protocol", "learner", "aggregation", "data")])):
         local_files = [path for path in (folder / f"{name}.py", folder / name / "__init__.py") if path.is_file()]
@@ -58,7 +59,7 @@ def open_modules(folder: Path, plan: Mapping[str, Any]) -> None:
 
 def _modules(tables: Sequence[Any]) -> Iterator[str]:
     """Yield the top-level package of each ``module:object`` reference in a plan."""
-    stack = [*tables]
+    stack = list(tables)
     while stack:
         value = stack.pop()
         if isinstance(value, Mapping):
@@ -75,7 +76,10 @@ def _origin(name: str) -> Path | None:
         spec = find_spec(name)
     except (ImportError, ValueError):
         return None
-    return None if spec is None or not spec.has_location or spec.origin is None else Path(spec.origin)
+
+    if spec is None or not spec.has_location or spec.origin is None:
+        return None
+    return Path(spec.origin)
 
 
 def replace_files_by_digest(inputs: Mapping[str, str], folder: Path) -> tuple[dict[str, str], dict[str, Path]]:
@@ -120,9 +124,11 @@ def resolve_source_paths(source: str, folder: Path) -> str:
     scheme, location, query = split_source(source)
     if not location and ":" not in source:
         return source
+
     prefix, path = split_path(scheme, location) if scheme in FILES else ("", location)
     if scheme in LAZY:
         return resolve_lazy_source(source, folder, search_cwd=True)
+
     options = [
         f"{key}={_quote(_resolve_path(unquote_plus(value), folder, scheme))}"
         if key in FILE_OPTIONS and scheme in FILES
@@ -138,6 +144,7 @@ def resolve_option_paths(source: str, options: Mapping[str, Any], folder: Path) 
     scheme = split_source(source)[0]
     if scheme in LAZY:
         return resolve_lazy_options(scheme, options, folder, search_cwd=True)
+
     return {
         key: _resolve_path(value, folder, scheme)
         if key in FILE_OPTIONS and scheme in FILES and isinstance(value, str)
@@ -152,6 +159,7 @@ def resolve_lazy_source(source: str, folder: Path, search_cwd: bool = False) -> 
     location, mark, query = rest.partition("?")
     if scheme in LAZY_PATHS:
         location = resolve_lazy_options(scheme, {"path": location}, folder, search_cwd)["path"]
+
     pairs = parse_qsl(query, keep_blank_values=True)
     resolved = [
         pair for key, value in pairs for pair in resolve_lazy_options(scheme, {key: value}, folder, search_cwd).items()
@@ -176,12 +184,14 @@ def resolve_lazy_options(
     def resolve(key: str, value: Any) -> Any:
         if not isinstance(value, str) or not value or os.path.isabs(value):
             return value
+
         is_path = value.startswith(("./", "../")) or (key == "path" and scheme in LAZY_PATHS and "://" not in value)
         is_declared = scheme in ("folder", "text") and key in ("test", "tokenizer")
         if is_path or is_declared or "/" in value or _PATH_OPTION.search(key):
             for base in (folder, Path()) if search_cwd else (folder,):
                 if os.path.exists(base / value) or (scheme == "text" and glob.glob(value, root_dir=base)):
                     return os.path.abspath(base / value)
+
         return os.path.abspath(folder / value) if is_path else value
 
     return {key: resolve(key, value) for key, value in options.items()}
@@ -195,8 +205,10 @@ def _quote(path: str) -> str:
 def _resolve_path(path: str, folder: Path, scheme: str) -> str:
     if not path or Path(path).is_absolute() or folder == Path():
         return path
+
     escaped = glob.escape(str(folder))
     if glob.glob(f"{escaped}/{path}"):
         return f"{escaped if glob.has_magic(path) else folder}/{path}"
+
     # If the file exists in neither location, the eventual error should show the path next to the plan.
     return f"{folder}/{path}" if scheme in FILES and not glob.glob(path) else path

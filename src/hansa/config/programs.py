@@ -59,7 +59,8 @@ class Program:
         if not self.command or isinstance(self.command, str):
             raise ConfigError('command must be a list of arguments, such as ["python", "train.py"]')
         for name in ("timeout", "start_timeout", "retries"):
-            if not (math.isfinite(value := getattr(self, name)) and value >= 0):
+            value = getattr(self, name)
+            if not (math.isfinite(value) and value >= 0):
                 raise ConfigError(f"{name} must be at least 0, not {value:g}")
 
     def resolve_paths(self, base: Path) -> Program:
@@ -88,6 +89,7 @@ def read_program(name: str, value: Program | Mapping[str, Any] | Sequence[Any]) 
 
     if isinstance(value, Program):
         return value
+
     table = value if isinstance(value, Mapping) else {"command": value}
     program: Program = schema.build(
         Program, {key: convert_paths(item) for key, item in table.items()}, f"programs.{name}", reject

@@ -378,6 +378,7 @@ def find(group: str, name: str) -> Any:
     if import_path is None:
         hint = f"register your own class with an entry point in the group 'hansa.{group}' of its package"
         raise ConfigError(f"no {_singular(group)} is named {name!r}; {hint if ':' in name else suggest(group, name)}")
+
     module, _, attribute = import_path.partition(":")
     try:
         loaded = importlib.import_module(module) if is_built_in(group, name) else module_of(import_path)
@@ -388,6 +389,7 @@ def find(group: str, name: str) -> Any:
             raise  # a bug in Hansa keeps its traceback; another package's module may raise anything
         cause = str(error) if isinstance(error, ImportError) else f"{type(error).__name__}: {error}"
         raise ConfigError(f"the {_singular(group)} {name!r} at {import_path} cannot be imported: {cause}") from error
+
     try:
         return getattr(loaded, attribute)
     except AttributeError as error:
@@ -415,9 +417,11 @@ def names(group: str) -> dict[str, str]:
     """Map the standard names in ``group`` to import paths, built-in entries first and then plugins."""
     if group not in BUILT_IN:
         raise ConfigError(f"no group is named {group!r}; {nearest(group, BUILT_IN)}")
+
     entries = dict(BUILT_IN[group])
     for point in _entry_points(group):
         entries.setdefault(_normalize_name(point.name), point.value)
+
     return _Names(group, entries)
 
 
@@ -457,11 +461,13 @@ def name_of(group: str, kind: type) -> str | None:
     for name, entry_path in entries.items():
         if entry_path == import_path:
             return canonical_name(group, name)
+
     for name in entries:
         canonical = canonical_name(group, name)
         name_matches = kind.__name__.lower() in (name.replace("_", ""), canonical.replace("_", ""))
         if name_matches and may_find(group, name) and find(group, name) is kind:
             return canonical
+
     return None
 
 

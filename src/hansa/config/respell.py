@@ -80,12 +80,15 @@ def _respell(key: str, value: Any, standard: bool) -> Any:
         return value
     if isinstance(value, list):
         return [_respell(key, item, standard) for item in value]
+
     rename = registry.standard_name if standard else registry.canonical_name
     if not isinstance(value, Mapping):
         return rename(group, value) if group and isinstance(value, str) else value
+
     name = str(value.get("name"))
     if group and not registry.is_built_in(group, name):
         return value
+
     renames = _renames(key, value)
     respell_key = renames.standard if standard else renames.former
     respell_value = renames.standard_value if standard else renames.former_value
@@ -94,7 +97,9 @@ def _respell(key: str, value: Any, standard: bool) -> Any:
         # A setting in both spellings stays as it is, so that the reader reports it.
         respelled = setting if respell_key(setting) in value else respell_key(setting)
         table[respelled] = _respell(setting, respell_value(setting, item), standard)
+
     if isinstance(table.get("name"), str):
         # Outside a group, the only table with a renamed name is that of the PSI protocol within another.
         table["name"] = rename(group or "protocols", name)
+
     return table

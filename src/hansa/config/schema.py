@@ -59,13 +59,15 @@ def read(hint: Any, data: Any, place: str, note: Note) -> Any:
     Returns:
         The value, or :data:`MISSING` if the data is invalid.
     """
-    origin, arguments = get_origin(hint), get_args(hint)
+    origin = get_origin(hint)
+    arguments = get_args(hint)
     if hint in (Any, object) or origin is Callable or hint is Callable:
         return data
     if origin is Annotated:
         return _read_annotated(arguments, data, place, note)
     if origin in (Union, types.UnionType):
         return _read_union(arguments, data, place, note)
+
     group = registry.ABSTRACT.get(f"{getattr(hint, '__module__', '')}:{getattr(hint, '__qualname__', '')}")
     if group is not None:
         return _read_named(data, place, note, lambda name: registry.find(group, name))
@@ -73,12 +75,14 @@ def read(hint: Any, data: Any, place: str, note: Note) -> Any:
         return _read_dataclass(hint, data, place, note)
     if origin is tuple:
         return _read_tuple(arguments, data, place, note)
+
     if origin in (Mapping, dict) or (isinstance(origin, type) and issubclass(origin, Mapping)):
         if not isinstance(data, Mapping):
             note(place, f"expected a table, got {_describe_type(data)}")
             return MISSING
         values = {key: read(arguments[1], value, f"{place}.{key}", note) for key, value in data.items()}
         return MISSING if any(value is MISSING for value in values.values()) else values
+
     try:
         if origin is Literal and isinstance(data, str) and data not in arguments:
             note(place, f"invalid value {data!r}; {nearest(data, map(str, arguments))}")
@@ -101,12 +105,15 @@ def write(value: Any, defaults: bool = False) -> Any:
         name = type_name(type(value))
         if name is not None:
             table["name"] = name
+
         renames = spellings.renames_of(type(value))
         for field in dataclasses.fields(value):
             item = renames.former_value(field.name, getattr(value, field.name))
             if field.init and not field.metadata.get(ASIDE) and (defaults or not _is_default(field, item)):
                 table[field.name] = write(item, defaults)
+
         return table
+
     if isinstance(value, Mapping):
         return {str(key): write(item, defaults) for key, item in value.items()}
     if isinstance(value, tuple | list):
@@ -115,6 +122,7 @@ def write(value: Any, defaults: bool = False) -> Any:
         return value
     if callable(value) and getattr(value, "__qualname__", None):
         return f"{value.__module__}:{value.__qualname__}"
+
     return f"{type(value).__module__}:{type(value).__qualname__}"
 
 
@@ -137,12 +145,17 @@ def _type_name(kind: Hashable) -> str | None:
         name = registry.name_of(group, kind)
         if name is not None:
             return name
-    return kind.__name__.lower() if kind.__module__.startswith("hansa.learners.") else None
+
+    if kind.__module__.startswith("hansa.learners."):
+        return kind.__name__.lower()
+    return None
 
 
 def build(kind: Any, table: Mapping[str, Any], place: str, note: Note) -> Any:
     """Construct the dataclass ``kind`` from ``table``, whose keys may use standard or former spellings."""
-    hints, renames = _hints(kind), spellings.renames_of(kind)
+    hints = _hints(kind)
+    renames = spellings.renames_of(kind)
+
     fields = {field.name: field for field in dataclasses.fields(kind) if field.init and not field.metadata.get(ASIDE)}
     values: dict[str, Any] = {}
     valid = True
@@ -153,18 +166,23 @@ def build(kind: Any, table: Mapping[str, Any], place: str, note: Note) -> Any:
             note(key_path, f"{_describe_target(kind, place)} has no setting '{key}'; {renames.suggest(key, fields)}")
             valid = False
             continue
+
         if name in values:
             note(key_path, spellings.given_twice(renames.standard(name), name))
             valid = False
+
         value = read(hints[name], item, key_path, note)
         valid = valid and value is not MISSING
         values[name] = value
+
     for name, field in fields.items():
         if name not in values and field.default is dataclasses.MISSING and field.default_factory is dataclasses.MISSING:
             note(place, f"{_describe_target(kind, place)} needs the setting '{renames.standard(name)}'")
             valid = False
+
     if not valid:
         return MISSING
+
     try:
         return kind(**values)
     except ConfigError as error:
@@ -182,9 +200,11 @@ def _read_annotated(arguments: tuple[Any, ...], data: Any, path: str, note: Note
     text = next((extra for extra in arguments[1:] if isinstance(extra, Text)), None)
     if text is None or not (text.example or isinstance(data, str)):
         return read(arguments[0], data, path, note)
+
     if not isinstance(data, str):
         note(path, f"expected a string such as {text.example!r}, got {_describe_type(data)}")
         return MISSING
+
     try:
         return text.convert(data)
     except ConfigError as error:
@@ -202,23 +222,28 @@ def _read_dataclass(kind: Any, data: Any, path: str, note: Note) -> Any:
 def _read_named(data: Any, path: str, note: Note, find: Callable[[str], Any]) -> Any:
     if isinstance(data, str):
         data = {"name": data}
+
     if not isinstance(data, Mapping) or not isinstance(data.get("name"), str):
         note(path, "expected a name, or a table with a name and settings")
         return MISSING
+
     try:
         kind = find(data["name"])
     except ConfigError as error:
         note(f"{path}.name", str(error))
         return MISSING
+
     return build(kind, {key: value for key, value in data.items() if key != "name"}, path, note)
 
 
 def _read_union(arguments: tuple[Any, ...], data: Any, path: str, note: Note) -> Any:
     if data is None and type(None) in arguments:
         return None
+
     choices = [a for a in arguments if a is not type(None)]
     if len(choices) == 1:
         return read(choices[0], data, path, note)
+
     tables = {a.__name__.lower(): a for a in choices if isinstance(a, type) and dataclasses.is_dataclass(a)}
     if tables and (isinstance(data, Mapping) or len(tables) == len(choices)):
 
@@ -229,6 +254,7 @@ def _read_union(arguments: tuple[Any, ...], data: Any, path: str, note: Note) ->
             return tables[plain]
 
         return _read_named(data, path, note, find)
+
     problems: list[str] = []
     for choice in choices:
         if dataclasses.is_dataclass(choice):
@@ -236,6 +262,7 @@ def _read_union(arguments: tuple[Any, ...], data: Any, path: str, note: Note) ->
         value = read(choice, data, path, lambda _, message: problems.append(message))
         if value is not MISSING:
             return value
+
     note(path, problems[0] if problems else f"cannot use {_describe_type(data)} here")
     return MISSING
 
@@ -244,6 +271,7 @@ def _read_tuple(arguments: tuple[Any, ...], data: Any, path: str, note: Note) ->
     if not isinstance(data, list | tuple):
         note(path, f"expected a list, got {_describe_type(data)}")
         return MISSING
+
     if len(arguments) == 2 and arguments[1] is Ellipsis:
         hints = [arguments[0]] * len(data)
     elif len(arguments) == len(data):
@@ -251,6 +279,7 @@ def _read_tuple(arguments: tuple[Any, ...], data: Any, path: str, note: Note) ->
     else:
         note(path, f"expected {len(arguments)} items, got {len(data)}")
         return MISSING
+
     values = [read(hint, item, f"{path}[{i}]", note) for i, (hint, item) in enumerate(zip(hints, data, strict=True))]
     return MISSING if any(value is MISSING for value in values) else tuple(values)
 

@@ -55,7 +55,8 @@ def settings(part: Any) -> list[Setting]:
     Args:
         part: a dataclass, or a function whose first parameter is not a setting.
     """
-    descriptions, standard = _parse_descriptions(part), renames_of(part).standard
+    descriptions = _parse_descriptions(part)
+    standard = renames_of(part).standard
     if dataclasses.is_dataclass(part):
         entries = [
             Setting(standard(field.name), _default(field), descriptions.get(standard(field.name), ""))
@@ -69,9 +70,10 @@ def settings(part: Any) -> list[Setting]:
                 REQUIRED if field.default is field.empty else field.default,
                 descriptions.get(field.name, ""),
             )
-            for field in [*inspect.signature(part).parameters.values()][1:]
+            for field in list(inspect.signature(part).parameters.values())[1:]
             if field.kind is not field.VAR_KEYWORD
         ]
+
     return sorted(entries, key=lambda field: field.default is not REQUIRED)
 
 
@@ -92,6 +94,7 @@ def coerce_fields(part: Any, *names: str) -> None:
     for name, hint in _hints(kind):
         if names and name not in names and renames_of(kind).former(name) not in names:
             continue
+
         original = getattr(part, name)
         try:
             value = _coerce(hint, original)
@@ -101,6 +104,7 @@ def coerce_fields(part: Any, *names: str) -> None:
             raise ConfigError(
                 f"{kind.__name__}.{name} must be {mismatch.expected}, not {shown(original)}{meaning}"
             ) from None
+
         if value is not original:
             object.__setattr__(part, name, value)
 
@@ -115,6 +119,7 @@ def shown(value: object) -> str:
         return f"the class {value.__name__}"
     if inspect.isroutine(value):
         return f"the function {value.__name__}"
+
     text = " ".join(repr(value).split())
     return text if len(text) <= 80 else f"{text[:77]}..."
 
@@ -132,27 +137,33 @@ def _coerce(hint: Any, value: Any) -> Any:
     Raises:
         _Unfit: the value has an incompatible type.
     """
-    origin, arguments = get_origin(hint), get_args(hint)
+    origin = get_origin(hint)
+    arguments = get_args(hint)
     if hint in _SCALARS:
         plain, numpy_type, expected = _SCALARS[hint]
         if not isinstance(value, plain | numpy_type) or (hint is not bool and isinstance(value, bool | np.bool_)):
             raise _TypeMismatch(expected)
         return value if type(value) is hint else hint(value)
+
     if origin is Annotated:
         return _coerce(arguments[0], value)
+
     if origin is Literal:
         if type(value) not in {type(literal) for literal in arguments}:  # the component validates the value itself
             raise _TypeMismatch(" or ".join(map(repr, arguments)))
         return value
+
     if origin in (Union, types.UnionType):
         return _coerce_union(arguments, value)
     if origin is tuple:
         return _coerce_tuple(arguments, value)
+
     if origin is Mapping:
         if not isinstance(value, Mapping):
             raise _TypeMismatch("a table")
         coerced = {key: _coerce(arguments[1], item) for key, item in value.items()}
         return value if all(coerced[key] is item for key, item in value.items()) else coerced
+
     is_component = isinstance(hint, type) and (dataclasses.is_dataclass(hint) or inspect.isabstract(hint))
     if is_component and not isinstance(value, hint):
         suggestion = f": write {value.__name__}(...)" if isinstance(value, type) and issubclass(value, hint) else ""
@@ -163,6 +174,7 @@ def _coerce(hint: Any, value: Any) -> Any:
 def _coerce_union(choices: tuple[Any, ...], value: Any) -> Any:
     if sum(map(dataclasses.is_dataclass, choices)) > 1:
         return value  # the component checks the union itself and gives a better error
+
     expected = []
     for choice in choices:
         if choice is type(None):
@@ -173,15 +185,18 @@ def _coerce_union(choices: tuple[Any, ...], value: Any) -> Any:
             return _coerce(choice, value)
         except _TypeMismatch as mismatch:
             expected.append(mismatch.expected)
+
     raise _TypeMismatch(" or ".join(dict.fromkeys(expected)))
 
 
 def _coerce_tuple(hints: tuple[Any, ...], value: Any) -> Any:
     if isinstance(value, np.ndarray) and value.ndim:
         value = value.tolist()
+
     variadic = len(hints) == 2 and hints[1] is Ellipsis
     if not isinstance(value, list | tuple) or not (variadic or len(value) == len(hints)):
         raise _TypeMismatch("a list" if variadic else f"a list of {len(hints)}")
+
     hints = (hints[0],) * len(value) if variadic else hints
     coerced = tuple(_coerce(hint, item) for hint, item in zip(hints, value, strict=True))
     unchanged = isinstance(value, tuple) and all(
@@ -199,7 +214,9 @@ def _hints(kind: Hashable) -> tuple[tuple[str, Any], ...]:
 
 
 def _default(field: dataclasses.Field[Any]) -> Any:
-    return field.default if field.default_factory is dataclasses.MISSING else field.default_factory()
+    if field.default_factory is dataclasses.MISSING:
+        return field.default
+    return field.default_factory()
 
 
 @lru_cache(maxsize=256)
@@ -212,6 +229,7 @@ def _parse_descriptions(part: Hashable) -> Mapping[str, str]:
             descriptions |= (
                 _parse_descriptions(other) if callable(other := vars(sys.modules[owner.__module__]).get(name)) else {}
             )
+
         args_section = re.search(r"^Args:\n((?:[ ]{4}.*\n?|\n)+)", text, re.MULTILINE)
         for names, description in re.findall(
             r"^ {4}(\w[\w, ]*): (.*(?:\n {8}.*)*)", args_section[1] if args_section else "", re.MULTILINE
@@ -220,6 +238,7 @@ def _parse_descriptions(part: Hashable) -> Mapping[str, str]:
                 descriptions[name.strip()] = " ".join(
                     re.sub(r":\w+:`~?([^`]*)`", r"\1", description).replace("``", "").split()
                 )
+
     return descriptions
 
 
@@ -231,6 +250,7 @@ def plain_value(place: str, value: Any) -> Any:
     """
     if isinstance(value, np.ndarray | np.generic):
         value = value.tolist()
+
     if isinstance(value, Mapping):
         return {str(key): plain_value(place, item) for key, item in value.items()}
     if isinstance(value, list | tuple):

@@ -119,6 +119,7 @@ def has_password(value: object) -> bool:
     """Return whether a source, or any string in nested lists and mappings, is a connection string with a password."""
     if isinstance(value, Mapping | list):
         return any(map(has_password, value.values() if isinstance(value, Mapping) else value))
+
     scheme, location, query = split_source(str(value))
     if scheme.startswith("postgres") or scheme == "sql":
         return redact(location) != location or "&password=" in f"&{query}"

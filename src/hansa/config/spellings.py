@@ -46,11 +46,15 @@ class Renames:
 
     def former_value(self, setting: str, value: Any) -> Any:
         """Return the former spelling of a setting's value."""
-        return self.values.get(self.standard(setting), {}).get(value, value) if isinstance(value, str) else value
+        if isinstance(value, str):
+            return self.values.get(self.standard(setting), {}).get(value, value)
+        return value
 
     def standard_value(self, setting: str, value: Any) -> Any:
         """Return the standard spelling of a setting's value."""
-        return _standard(self.values.get(self.standard(setting), {}), value) if isinstance(value, str) else value
+        if isinstance(value, str):
+            return _standard(self.values.get(self.standard(setting), {}), value)
+        return value
 
     def suggest(self, setting: str, known: Iterable[str]) -> str:
         """Return the end of an error about an unknown setting; a typo in a former spelling suggests the standard one."""

@@ -92,6 +92,7 @@ def check_options(protocol: object, learner: object | None, names: Iterable[str]
             if not option.is_harmless:
                 raise ConfigError(f"{subject} does not support {option.setting}; {option.remedy}")
             warnings.append(f"{subject} does not use {option.setting}; {option.remedy}")
+
     return warnings
 
 

@@ -49,14 +49,18 @@ def decode_text(content: bytes) -> str:
     encoding = next((name for mark, name in _BYTE_ORDER_MARKS if content.startswith(mark)), "")
     if not encoding and content[:2].count(0) == 1 and len(content) % 2 == 0:
         encoding = "utf-16-le" if content[0] else "utf-16-be"
+
     try:
         text = content.decode(encoding) if encoding else content.decode("utf-8", "surrogateescape")
     except UnicodeDecodeError:
         raise ConfigError("is not valid UTF-8 or UTF-16; save it as UTF-8") from None
+
     text = re.sub("(?m)^\ufeff+", "", re.sub(r"\r\r?\n|\r", "\n", text)).removesuffix("\x1a")
     if _UNDECODED.search(text):
         text = STRING_OR_COMMENT.sub(lambda match: _decode_comment(match[0]), text)
-    if invalid := _UNDECODED.search(text):
+
+    invalid = _UNDECODED.search(text)
+    if invalid:
         line = text.count("\n", 0, invalid.start()) + 1
         raise ConfigError(f"is not valid UTF-8 in line {line}; save it with the encoding UTF-8")
     return text
@@ -77,6 +81,7 @@ def explain_syntax_error(text: str, line: int) -> str:
     content = "".join(text.split("\n")[line - 1 : line])
     if content.lstrip().startswith("```"):
         return f"; line {line} is a Markdown code fence: delete it and the closing one"
+
     code = STRING_OR_COMMENT.sub(lambda match: match[0] if _is_unterminated(match[0]) else "", content)
     for character in code:
         prefix = f"; line {line} has"
@@ -88,6 +93,7 @@ def explain_syntax_error(text: str, line: int) -> str:
             return f"{prefix} a non-breaking space (U+{ord(character):04X}): replace it with a plain space"
         if unicodedata.category(character) == "Cf":
             return f"{prefix} an invisible character (U+{ord(character):04X}): delete it"
+
     return f"; {_describe_backslash(line)}" if re.search(r'"[^"]*\\', content) else ""
 
 

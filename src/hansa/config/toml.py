@@ -43,9 +43,11 @@ def tables_of(text: str) -> dict[str, Any]:
     """
     if len(text) > MOST:
         raise ConfigError(f"has {len(text):,} characters, but the limit is {MOST:,}")
+
     text = text.removeprefix("\ufeff")
     if _LONG_KEY.search(STRING_OR_COMMENT.sub("_", text)):
         raise ConfigError(f"has a key of more than {_MAX_KEY_SEGMENTS} parts; quote it if its dots are not separators")
+
     try:
         text = _NULL.sub(lambda match: f"= {_NULL_FLOAT}" if match[0].startswith("=") else match[0], text)
         tables = tomllib.loads(text, parse_float=lambda number: None if number == _NULL_FLOAT else float(number))
@@ -117,18 +119,22 @@ class Lines:
                     counts[name] = index + 1
                     numbers.setdefault(name, number)
                     name = f"{name}[{index}]"
+
                 prefix = f"{name}."
                 numbers.setdefault(name, number)
                 continue
+
             assignment = _ASSIGNMENT.match(line)
             if assignment:
                 numbers.setdefault(prefix + assignment[1].strip().replace('"', "").replace("'", ""), number)
+
         # Errors name a setting by its standard spelling, whichever one the file has.
         for path, number in list(numbers.items()):
             table, _, key = path.rpartition(".")
             for renames in COMPONENTS.values():
                 if renames.table == table and key != renames.standard(key):
                     numbers.setdefault(f"{table}.{renames.standard(key)}", number)
+
         return Lines(source, numbers)
 
     def find(self, place: str) -> int:
@@ -159,10 +165,12 @@ def put(data: dict[str, Any], path: str, value: Any) -> None:
     *tables, key = [part.strip() for part in path.split(".")]
     if not key or not all(tables):
         raise ConfigError(f"{path!r} names no setting; expected TABLE.SETTING")
+
     for name in tables:
         data = data.setdefault(name, {})
         if not isinstance(data, dict):
             raise ConfigError(f"{path}: {name!r} is not a table; write the setting in the plan")
+
     data[existing_key(tables[-1] if tables else "", data, key)] = value
 
 
@@ -174,6 +182,7 @@ def to_toml(table: Mapping[str, Any]) -> str:
             blocks.append(f"[{key}]\n" + "".join(f"{k} = {inline(v)}\n" for k, v in value.items()))
         elif not _is_scalar(value):
             blocks += [f"[[{key}]]\n" + "".join(f"{k} = {inline(v)}\n" for k, v in item.items()) for item in value]
+
     return "\n".join(block for block in blocks if block)
 
 
@@ -187,10 +196,12 @@ def inline(value: Any) -> str:
     """Format plain data as an inline TOML value."""
     if value is None:
         return NONE
+
     if isinstance(value, Mapping):
         if not value:
             return "{}"
         return "{ " + ", ".join(f"{_format_key(k)} = {inline(v)}" for k, v in value.items()) + " }"
+
     if isinstance(value, list | tuple):
         return "[" + ", ".join(inline(item) for item in value) + "]"
     if isinstance(value, bool):
@@ -199,6 +210,7 @@ def inline(value: Any) -> str:
         return {"inf": "inf", "-inf": "-inf", "nan": "nan"}.get(repr(value), repr(value))
     if isinstance(value, int):
         return str(value)
+
     return _quote(value)
 
 

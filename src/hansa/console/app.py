@@ -132,15 +132,21 @@ class Console:
         *,
         oidc: OidcLogins | None = None,
     ) -> None:
-        self._sessions, self._secure, self._guests = sessions, secure, guests
-        self._show_link, self._owner_view = show_link, MemberView(source, member)
-        self._oidc, self._exclusive = oidc, oidc is not None and oidc.settings.exclusive
+        self._sessions = sessions
+        self._secure = secure
+        self._guests = guests
+        self._show_link = show_link
+        self._owner_view = MemberView(source, member)
+        self._oidc = oidc
+        self._exclusive = oidc is not None and oidc.settings.exclusive
         self._views = lru_cache(_VIEW_CACHE_SIZE)(self._open_view)
+
         oidc_routes: list[Route] = []
         if oidc is not None:
             from hansa.console.oidc.routes import OidcRoutes
 
             oidc_routes = OidcRoutes(oidc, self._owner_view.federation, secure, self._start_oidc_session).routes
+
         protected = [routing.Route("/logout", self._logout, methods=["POST"], scriptable=True), *ROUTES]
         app = Starlette(
             routes=[
@@ -165,6 +171,7 @@ class Console:
             if request.url.path == "/":
                 return redirect("/login")
             raise
+
         context = await to_thread.run_sync(self._authenticate, request)
         if request.method == "POST":
             context = replace(context, form=dict(parse_qsl((await _read_body(request)).decode("ascii", "replace"))))
@@ -173,8 +180,10 @@ class Console:
             token = context.form.get(pages.CSRF_FIELD, "").encode()
             if not exempt and not secrets.compare_digest(token, context.csrf_token.encode()):
                 return context.error("missing or invalid CSRF token: reload the page and try again", 403)
+
         if iscoroutinefunction(route.handler):
             return await cast(Awaitable[Response], route.handler(context))
+
         result = cast(str | Response, await to_thread.run_sync(route.handler, context))
         return HTMLResponse(result) if isinstance(result, str) else result
 
@@ -212,16 +221,20 @@ class Console:
             except (IdentityError, NotAuthorized):
                 self._sessions.close(token)
                 raise
+
         return session
 
     async def _login(self, request: Request) -> Response:
         if request.method == "GET":
             self._offer_link()
             provider = "" if self._oidc is None else urlsplit(self._oidc.settings.issuer).netloc
-            guests, federation = self._guests is not None, self._owner_view.federation
+            guests = self._guests is not None
+            federation = self._owner_view.federation
             return HTMLResponse(pages.login(guests, federation, provider=provider, exclusive=self._exclusive))
+
         if self._exclusive:
             return PlainTextResponse("this console accepts only single sign-on", 403)
+
         text = (await _read_body(request)).decode("ascii", "replace")
         if self._guests is not None and len(text) > _MAX_SECRET_CHARS:
             try:
@@ -229,11 +242,13 @@ class Console:
             except HansaError as error:
                 return PlainTextResponse(str(error), 403)
             return self._start_session(request, self._sessions.begin(guest))
+
         try:
             session = self._sessions.open(text)
         except TrustError as error:
             self._offer_link()
             return PlainTextResponse(f"{error}; the console's terminal shows a valid one", 403)
+
         return self._start_session(request, session)
 
     def _start_session(self, request: Request, session: str) -> Response:
@@ -259,7 +274,8 @@ class Console:
 
     def _handle_error(self, request: Request, error: Exception) -> Response:
         if isinstance(error, HTTPException):
-            status, message = error.status_code, "there is no such page" if error.status_code == 404 else error.detail
+            status = error.status_code
+            message = "there is no such page" if error.status_code == 404 else error.detail
         else:
             status = next((status for kind, status in _ERROR_STATUSES if isinstance(error, kind)), 500)
             message = str(error)
@@ -272,11 +288,13 @@ class Console:
             session = self._sessions.require(_session_token(request))
         except TrustError:
             return pages.header({"Log in": "/login"}, view.federation)
+
         principal: Principal = session.principal or view.owner
         is_at_node = principal.user is not None and view.owner.role == "node"
         links = view.links
         if session.principal is not None and not is_at_node:
             links = view.member.list_links(principal.role, owner=False)
+
         return pages.header(links, view.federation, principal, session.csrf_token)
 
 
@@ -285,7 +303,9 @@ class _SecurityMiddleware:
     """Middleware that checks the Host header and the Origin header, and adds security headers to responses."""
 
     def __init__(self, app: ASGIApp, hosts: frozenset[str], scheme: str) -> None:
-        self._app, self._hosts, self._scheme = app, hosts, scheme
+        self._app = app
+        self._hosts = hosts
+        self._scheme = scheme
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] != "http":
@@ -341,4 +361,5 @@ async def _read_body(request: Request) -> bytes:
         body += chunk
         if len(body) > _MAX_BODY_BYTES:
             break
+
     return body[:_MAX_BODY_BYTES]

@@ -119,13 +119,22 @@ class AuditFiles:
         head = self.head()  # first: concurrent appends only make the log longer than its head
         with self._lock:
             self._refresh()
-            index, missing = self._index, max(0, head.size - len(self._tree))
-            positions, opening = index.select(wanted), b"".join(self._read_lines(0, 1))
+            index = self._index
+            missing = max(0, head.size - len(self._tree))
+            positions = index.select(wanted)
+            opening = b"".join(self._read_lines(0, 1))
+
             return LogView(
-                head, not missing and self._tree.root(head.size) == head.root, missing,
-                "continues_sha256" in parse_record(opening).fields, positions[positions < head.size],
-                index.sum_transfers(wanted), dict(index.runs), index.list_receivers(), *index.list_kinds(),
-            )  # fmt: skip
+                head,
+                not missing and self._tree.root(head.size) == head.root,
+                missing,
+                "continues_sha256" in parse_record(opening).fields,
+                positions[positions < head.size],
+                index.sum_transfers(wanted),
+                dict(index.runs),
+                index.list_receivers(),
+                *index.list_kinds(),
+            )
 
     def records(self, first: int, most: int) -> list[bytes]:
         """Return up to ``most`` raw records of the last :meth:`view`, starting at the zero-based index ``first``."""
@@ -142,14 +151,18 @@ class AuditFiles:
         match = _TILE.fullmatch(path)
         if match is None:
             raise ConfigError("the audit log has no such file")
-        index, width = int(re.sub(r"[x/]", "", match[2])), int(match[3] or TILE_WIDTH)
+
+        index = int(re.sub(r"[x/]", "", match[2]))
+        width = int(match[3] or TILE_WIDTH)
         level = 0 if match[1] == "entries" else int(match[1])
         with self._lock:
             if (index * TILE_WIDTH + width) * TILE_WIDTH**level > len(self._tree):  # not covered by the page's view
                 self._refresh()
+
             if match[1] == "entries":
                 entries = self._read_lines(index * TILE_WIDTH, width)
                 return b"".join(len(line).to_bytes(2, "big") + line for line in entries)
+
             try:
                 return self._tree.tile(level, index, width)
             except AuditError as error:
@@ -171,6 +184,7 @@ class AuditFiles:
             state = self._path.stat()
             if (state.st_size, state.st_mtime_ns) == self._file_state:
                 return
+
             with self._path.open("rb") as file:
                 if _hash_prefix(file, self._offsets[-1]) != self._digest.digest():
                     self._reset()
@@ -183,6 +197,7 @@ class AuditFiles:
                     record = parse_record(entry)
                     self._tree.append(entry)
                     self._index.add(record.kind, record.time, record.fields)
+
             self._file_state = (state.st_size, state.st_mtime_ns)
         except OSError as error:
             raise store_error(self._path, error) from error

@@ -33,7 +33,9 @@ class CachedValue(Generic[T]):
     def __init__(
         self, make: Callable[[], T], now: Callable[[], float], busy: Callable[[], float] = time.thread_time
     ) -> None:
-        self._make, self._now, self._cpu_time = make, now, busy
+        self._make = make
+        self._now = now
+        self._cpu_time = busy
         self._lock = threading.Lock()
         self._cached: tuple[T, float] | None = None
 
@@ -48,9 +50,12 @@ class CachedValue(Generic[T]):
         cached = self._cached
         if cached is not None and self._now() < cached[1]:
             return cached[0]
+
         with self._lock:
             if self._cached is None or self._now() >= self._cached[1]:
-                cpu_start, first, value = self._cpu_time(), self._cached is None, self._make()
+                cpu_start = self._cpu_time()
+                first = self._cached is None
+                value = self._make()
                 # Later reads are incremental, so the first one's cost does not predict theirs.
                 cost = 0.0 if first else _TTL_FACTOR * (self._cpu_time() - cpu_start)
                 self._cached = value, self._now() + max(PERIOD, cost)

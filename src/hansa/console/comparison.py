@@ -37,14 +37,17 @@ def render_comparison(header: str, runs: Sequence[SavedRun]) -> str:
         _render_charts(runs[: svg_charts.STYLES], names, len(runs)),
         f'<div class="{"grid" * (len(runs) <= 3)} tables">{"".join(_render_tables(runs, names))}</div></main>',
     ]
+
     return frame("Comparison", content, styles=["runs.css"])
 
 
 def _render_tables(runs: Sequence[SavedRun], names: Sequence[str]) -> list[str]:
     comparison = compare_runs(runs, names=names)
     head, *rows = comparison.lines()
+
     panels: dict[str, list[list[str]]] = {"Results": []}
-    title, sentences = "Results", []
+    title = "Results"
+    sentences = []
     for index, row in enumerate(rows):
         if len(row) > 1:
             label = row[0].replace("  ", "\N{NO-BREAK SPACE}" * 4) if title == "Results" else row[0].strip()
@@ -53,8 +56,10 @@ def _render_tables(runs: Sequence[SavedRun], names: Sequence[str]) -> list[str]:
             panels[title := row[0].capitalize()] = []
         elif row:
             sentences.append(f"{row[0].strip()}.")
+
     if not all(run.virtual for run in runs):
         sentences.append("For a networked run, messages and bytes count only what passed through the hub.")
+
     experiments = comparison.experiment_lines()
     return [
         *(panel(title, table(head, panels[title])) for title in sorted(panels, key=lambda t: "differ" not in t)),
@@ -65,8 +70,9 @@ def _render_tables(runs: Sequence[SavedRun], names: Sequence[str]) -> list[str]:
 
 def _render_charts(runs: Sequence[SavedRun], names: Sequence[str], total: int) -> str:
     """Render a chart of each metric: the quality metrics and epsilon in view, the rest folded."""
-    primary = [*filter(None, (saved_run.select_primary_metric(run.records) for run in runs))]
+    primary = list(filter(None, (saved_run.select_primary_metric(run.records) for run in runs)))
     metrics = dict.fromkeys([*primary, *(name for run in runs for name in saved_run.names(run.records))])
+
     curves: list[str] = []
     finals: list[str] = []
     others: list[str] = []
@@ -77,7 +83,9 @@ def _render_charts(runs: Sequence[SavedRun], names: Sequence[str], total: int) -
             if (points := saved_run.series(run.records, metric))
         ]
         is_main = saved_run.is_quality_metric(metric) and not metric.endswith(("_mean", "_median", "_worst_decile"))
-        title, is_curve = metric.replace("_", " "), any(len(line.points) > 1 for line in series)
+
+        title = metric.replace("_", " ")
+        is_curve = any(len(line.points) > 1 for line in series)
         if is_curve:
             chart = svg_charts.lines(title, series, "round", whole=True)
         else:
@@ -85,7 +93,9 @@ def _render_charts(runs: Sequence[SavedRun], names: Sequence[str], total: int) -
             chart = svg_charts.bars(
                 f"{title}, evaluated once", values, format_value=partial(format_metric, strip_split(metric))
             )
+
         (others if not is_main and metric != "epsilon" else curves if is_curve else finals).append(chart)
+
     note = f"Only the first {len(runs)} of {total} runs are plotted." * (total > len(runs))
     folded = collapsible(f"{len(others)} other metrics", _arrange(others))
     return panel("Metrics", paragraph(note, "faint"), _arrange([*curves, *_draw_roc(runs, names), *finals]), folded)
@@ -94,7 +104,7 @@ def _render_charts(runs: Sequence[SavedRun], names: Sequence[str], total: int) -
 def _draw_roc(runs: Sequence[SavedRun], names: Sequence[str]) -> list[str]:
     """Return one chart with the ROC curves of the binary classifiers; nothing if there are none."""
     series = [
-        Series(f"{name}: AUC {curve.auc:.3f}", [*zip(curve.fpr, curve.tpr, strict=True)], style)
+        Series(f"{name}: AUC {curve.auc:.3f}", list(zip(curve.fpr, curve.tpr, strict=True)), style)
         for style, (run, name) in enumerate(zip(runs, names, strict=False))
         if (result := select_result(run)) is not None and len(result.confusion) == 2
         for curve in result.curves
@@ -105,4 +115,6 @@ def _draw_roc(runs: Sequence[SavedRun], names: Sequence[str]) -> list[str]:
 
 
 def _arrange(charts: Sequence[str]) -> str:
-    return f'<div class="charts">{"".join(f"<div>{chart}</div>" for chart in charts)}</div>' if charts else ""
+    if charts:
+        return f'<div class="charts">{"".join(f"<div>{chart}</div>" for chart in charts)}</div>'
+    return ""

@@ -218,11 +218,13 @@ class Feed:
         snapshot = self.refresh()
         if cursor == snapshot.cursor:
             return b"", cursor
+
         events = snapshot.sent.get(cursor)
         if events is None:
             events = _encode_delta(snapshot, cursor)
             if len(snapshot.sent) < _MAX_CACHED_DELTAS:
                 snapshot.sent[cursor] = events
+
         return events, snapshot.cursor
 
 
@@ -240,6 +242,7 @@ def _encode_delta(snapshot: Snapshot, cursor: Cursor) -> bytes:
         events.append(_encode_event("curves", {}))
     elif new := snapshot.run.records[cursor.rounds : current.rounds]:
         events.append(_encode_event("rounds", points(new)))
+
     # Only the last event carries the ID, so a viewer that gets a partial delta reconnects with its old cursor.
     return b"".join([*events[:-1], *(f"id: {current}\n".encode() + last for last in events[-1:])])
 
@@ -250,6 +253,7 @@ def _build_snapshot(run: SavedRun, previous: Snapshot | None) -> Snapshot:
         previous = Snapshot(run, {}, Cursor(secrets.token_hex(4)))
     elif _state(run) == _state(previous.run):
         return replace(previous, run=run)
+
     cursor = Cursor(previous.cursor.feed, previous.cursor.change + 1, len(run.records))
     changes = dict(previous.changes)
     for name, html in report.render_sections(
@@ -257,6 +261,7 @@ def _build_snapshot(run: SavedRun, previous: Snapshot | None) -> Snapshot:
     ).items():
         if name not in changes or changes[name][1] != html:
             changes[name] = (cursor.change, html)
+
     same_baselines = run.table("baselines") == previous.run.table("baselines")
     return Snapshot(run, changes, cursor, previous.levels if same_baselines else cursor.change)
 
@@ -265,11 +270,13 @@ def curves(run: SavedRun) -> dict[str, Any]:
     """Return the curves of a run: the charts with their lines, and the points of at most :data:`MAX_POINTS` rounds."""
     step = -(-len(run.records) // MAX_POINTS) or 1
     sampled = [*run.records[:-1:step], *run.records[-1:]]
-    charts, series = curve_groups(run), points(sampled)
+    charts = curve_groups(run)
+    series = points(sampled)
     for title, lines in charts.items():
         for name, value in baseline_levels(run, lines).items():  # one horizontal line per baseline
             lines[name] = f"{title}: {name}"
             series["values"][lines[name]] = [value] * len(sampled)
+
     return {"charts": charts, "every": step, **series}
 
 

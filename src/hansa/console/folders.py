@@ -30,6 +30,7 @@ class Folders:
     def __init__(self, folder: Path) -> None:
         if holds_run(folder):
             raise ConfigError(f"{folder} is a single run; pass its parent folder instead: {folder.resolve().parent}")
+
         self._folder = folder
         self._rows: dict[str, tuple[object, RunRow]] = {}
         self._readers: dict[str, IncrementalReader] = {}
@@ -39,20 +40,25 @@ class Folders:
     def list_rows(self) -> list[RunRow]:
         """Return a row for each run, reading only the files that have changed. A corrupt run is listed as damaged."""
         with self._lock:
-            rows, readers = {}, {}
+            rows = {}
+            readers = {}
             for modified, name in self._scan():
                 stamp = [_stamp(os.path.join(self._folder, name, file)) for file in ("status.json", "metrics.jsonl")]
-                reader, cached = self._readers.get(name), self._rows.get(name)
+                reader = self._readers.get(name)
+                cached = self._rows.get(name)
                 if cached is None or cached[0] != stamp:
                     reader = reader or IncrementalReader(self._folder / name)
                     try:
                         cached = stamp, make_row(reader.read(), modified)
                     except ConfigError as error:
-                        cached = stamp, RunRow(name, name, "damaged", str(error), modified)
+                        cached = stamp, RunRow(key=name, name=name, status="damaged", note=str(error), began=modified)
+
                 rows[name] = cached
                 if reader is not None and cached[1].status == "running":
                     readers[name] = reader
-            self._rows, self._readers = rows, readers
+
+            self._rows = rows
+            self._readers = readers
         return [row for _, row in rows.values()]
 
     def _scan(self) -> list[tuple[float, str]]:
@@ -62,6 +68,7 @@ class Folders:
             for entry in entries:
                 with suppress(OSError):
                     candidates.append((os.stat(os.path.join(entry.path, "status.json")).st_mtime, entry.name))
+
         return sorted(candidates, reverse=True)
 
     def newest(self, first: int, most: int, words: str = "") -> tuple[list[SavedRun], int]:
@@ -91,12 +98,22 @@ class Folders:
             ConfigError: as :meth:`open`.
         """
         run = self.open(name).read()
-        events = [RunEvent(None, "note", "", record.round, record.note) for record in run.records if record.note]
-        events += [
-            RunEvent(None, "trouble", party, None, str(reason)) for party, reason in run.table("failures").items()
+        events = [
+            RunEvent(time=None, kind="note", party="", round=record.round, text=record.note)
+            for record in run.records
+            if record.note
         ]
-        status, cause = get_status(run), str(run.status.get("cause") or "")
-        return [*events, RunEvent(None, "status", "", None, f"{status}: {cause}" if cause else status)]
+        events += [
+            RunEvent(time=None, kind="trouble", party=party, round=None, text=str(reason))
+            for party, reason in run.table("failures").items()
+        ]
+        status = get_status(run)
+        cause = str(run.status.get("cause") or "")
+
+        return [
+            *events,
+            RunEvent(time=None, kind="status", party="", round=None, text=f"{status}: {cause}" if cause else status),
+        ]
 
     def model(self, name: str, file: str) -> BinaryIO:
         """Return a model of a run, open for reading.
@@ -122,4 +139,12 @@ def _read_summary(folder: Path) -> SavedRun:
     try:
         return read_tail(folder)
     except ConfigError as error:
-        return SavedRun(folder, "", {"status": "damaged", "cause": str(error)}, [], {}, {}, 0)
+        return SavedRun(
+            folder=folder,
+            plan="",
+            status={"status": "damaged", "cause": str(error)},
+            records=[],
+            traffic={},
+            environment={},
+            unread=0,
+        )

@@ -43,7 +43,8 @@ class HubRuns:
     """
 
     def __init__(self, credentials: Callable[[], Credentials], *, models: bool = True) -> None:
-        self._credentials, self._models = credentials, models
+        self._credentials = credentials
+        self._models = models
         self._rows = HubRows(credentials)
 
     @property
@@ -111,7 +112,9 @@ class HubRun:
     """
 
     def __init__(self, credentials: Callable[[], Credentials], run: str, view: RunView | None = None) -> None:
-        self._credentials, self._run, self._view = credentials, run, view
+        self._credentials = credentials
+        self._run = run
+        self._view = view
         self._timeline = Timeline()
         self._saved: SavedRun | None = None
         self._changed = threading.Event()
@@ -132,12 +135,14 @@ class HubRun:
         """
         if self._saved is not None and monotonic() - self._checked_at >= POLL_INTERVAL:
             # No event says that a run was deleted, or that an invited node has disconnected.
-            view, self._checked_at = client.find_run(self._credentials(), self._run), monotonic()
+            view = client.find_run(self._credentials(), self._run)
+            self._checked_at = monotonic()
             if view.status != self._saved.status.get("status") or _list_answers(view) != _list_answers(
                 self._view or view
             ):
                 self._changed.set()
             self._view = view
+
         if self._changed.is_set():
             self._changed.clear()  # clear first: the status may change again during the fetch
             try:
@@ -149,12 +154,16 @@ class HubRun:
             except BaseException:
                 self._changed.set()
                 raise
+
         assert self._saved is not None
         if not self._has_ended() and not self._watcher.is_alive():
             self._watcher = threading.Thread(target=self._watch, daemon=True)
             self._watcher.start()
+
         records = list(self._records)
-        return replace(self._saved, records=records) if len(records) > len(self._saved.records) else self._saved
+        if len(records) > len(self._saved.records):
+            return replace(self._saved, records=records)
+        return self._saved
 
     def _has_ended(self) -> bool:
         return self._saved is not None and self._saved.status.get("status") in TERMINAL
@@ -177,7 +186,8 @@ class HubRun:
 
     def _on_event(self, event: Event) -> None:
         self._last_event = event.number
-        if (record := self._timeline.add(event)) is not None:
+        record = self._timeline.add(event)
+        if record is not None:
             self._records.append(record)
         elif event.kind == "status":
             self._changed.set()

@@ -40,8 +40,11 @@ class Member:
     ) -> None:
         from hansa.console.audit_files import AuditFiles
 
-        self._home, self._credentials, self._guest = home, credentials, guest
-        self._files, self._officer = AuditFiles(home), officer
+        self._home = home
+        self._credentials = credentials
+        self._guest = guest
+        self._files = AuditFiles(home)
+        self._officer = officer
 
     @property
     def credentials(self) -> Credentials:
@@ -104,9 +107,11 @@ class Member:
         except NotAuthorized:
             if self._guest is None:
                 raise
+
             hub = client.ask(self.credentials, api.Greet(packets.SOFTWARE, packets.PROTOCOL), api.Greeting)
             if hub.protocol > 1 or isinstance(request, api.ListMembers):
                 raise
+
             raise VersionMismatch(
                 f"the hub runs Hansa {hub.software}, where a console can only read for its members; upgrade the hub to"
                 " 0.3.0, or use the command line"
@@ -164,6 +169,7 @@ class Member:
             raise NotAuthorized("an auditor may read requests, but not approve or refuse them")
         if answer not in ("approve", "refuse"):
             raise ConfigError("the answer must be 'approve' or 'refuse'")
+
         if self._officer is not None:
             owner_socket.ask(self._home, owner_socket.Decide(run, self._officer, answer == "approve", reason), api.Done)
         elif answer == "approve":

@@ -38,7 +38,9 @@ class MemberLogins:
     def __init__(
         self, home: Path, credentials: Callable[[], Credentials], clock: Callable[[], float] = time.time
     ) -> None:
-        self._home, self._credentials, self._clock = home, credentials, clock
+        self._home = home
+        self._credentials = credentials
+        self._clock = clock
         self._tokens = LoginTokenVerifier(credentials().authority_pem, clock)
         self._kinds: dict[str, tuple[float, str]] = {}
 
@@ -71,6 +73,7 @@ class MemberLogins:
             self._kinds = {
                 certificate: entry for certificate, entry in self._kinds.items() if now - entry[0] < MEMBERSHIP_TTL
             } | {guest: (now, kind)}
+
         return kind
 
     def is_cached(self, guest: str) -> bool:

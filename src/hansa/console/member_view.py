@@ -33,7 +33,8 @@ class MemberView:
     """
 
     def __init__(self, source: Source, member: Member | None) -> None:
-        self.source, self._member = source, member
+        self.source = source
+        self._member = member
         self.links = {} if member is None else member.links
         identity = None if member is None else member.credentials.identity
         self.federation = "" if identity is None else identity.federation

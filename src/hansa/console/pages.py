@@ -36,6 +36,7 @@ def frame(
     links = "".join(f'<link rel="stylesheet" href="/static/{name}">' for name in sheets)
     script_tags = "".join(f'<script src="/static/{name}" defer></script>' for name in scripts)
     body_attributes = "".join(f' {name}="{text(value)}"' for name, value in attributes.items())
+
     return (
         '<!doctype html>\n<html lang="en"><head><meta charset="utf-8">'
         '<meta name="viewport" content="width=device-width, initial-scale=1"><link rel="icon" href="data:,">'
@@ -71,6 +72,7 @@ def header(
     if principal is not None:
         name = f"<span><small>{text(principal.role or 'user')}</small>{text(principal.name or 'owner')}</span>"
         user = form("/logout", csrf_token, name, "<button>Log out</button>", kind="user")
+
     navigation = f'<nav aria-label="Console">{anchors}</nav>' if anchors else ""
     brand = f'<div class="brand"><a href="/">Hansa</a><span>{scope}</span></div>'
     return f'<header class="top">{brand}{navigation}{user}</header>'
@@ -87,7 +89,9 @@ def panel(title: str, *content: str, kind: str = "", level: int = 2) -> str:
     """Render HTML content as a titled card; empty if there is no content."""
     inside = "\n".join(filter(None, content))
     heading = f"<h{level}>{text(title)}</h{level}>" if title else ""
-    return f'<section class="{f"panel {kind}".strip()}">{heading}{inside}</section>' if inside else ""
+    if inside:
+        return f'<section class="{f"panel {kind}".strip()}">{heading}{inside}</section>'
+    return ""
 
 
 def badge(label: str, tone: str = "") -> str:
@@ -156,11 +160,13 @@ def login(guests: bool, federation: str = "", *, provider: str = "", exclusive: 
         message = "To get a login link, run: hansa console --home HOME --login URL, where URL is this page's address."
     if exclusive:
         message = "This console accepts only single sign-on."
+
     status = f'<p id="live" role="status">{text(message)}</p>'
     content = panel("", status)
     if provider:
         sso = paragraph(f"Log in with your account at {provider}.") + render_oidc_buttons("Log in with single sign-on")
         content = panel("", status, sso) if exclusive else panel("", sso) + panel("Without single sign-on", status)
+
     return frame(
         "Login", [header({}, federation), f'<main class="narrow"><h1>Log in</h1>{content}</main>'], ["login.js"]
     )

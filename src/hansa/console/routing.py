@@ -61,7 +61,9 @@ class Context:
     def page_number(self) -> int:
         """The requested page number, starting at 1."""
         text = self.query("page")
-        return max(1, int(text)) if text.isascii() and text.isdecimal() and len(text) < 9 else 1
+        if text.isascii() and text.isdecimal() and len(text) < 9:
+            return max(1, int(text))
+        return 1
 
     def query(self, name: str) -> str:
         """Return a query parameter, or "" if it is absent."""

@@ -46,8 +46,9 @@ def render_run_list(top: str, rows: Sequence[RunRow], notice: str, selection: Se
         matches = select_rows(rows, selection)
     except ConfigError as error:
         matches, notice = [], str(error)
+
     varying = list_varying_settings(matches)
-    extra = [*dict.fromkeys(key for key in selection.columns if ":" in key)][:_MAX_CHOICES]
+    extra = list(dict.fromkeys(key for key in selection.columns if ":" in key))[:_MAX_CHOICES]
     extra = extra or choose_columns(matches, varying)
     sort_key = selection.sort.removeprefix("-").replace("best:", "final:", 1)
     extra += [sort_key] * (":" in sort_key and sort_key not in extra)
@@ -57,11 +58,12 @@ def render_run_list(top: str, rows: Sequence[RunRow], notice: str, selection: Se
     columns = [*fixed, *extra]
     page = min(page, max(1, -(-len(matches) // size)))
     shown = matches[(page - 1) * size : page * size]
-    empty = (
-        "No run matches."
-        if rows
-        else "No runs yet. Start one with: hansa simulate plan.toml, or hansa submit plan.toml"
-    )
+
+    if rows:
+        empty = "No run matches."
+    else:
+        empty = "No runs yet. Start one with: hansa simulate plan.toml, or hansa submit plan.toml"
+
     listing = _render_table(shown, columns, selection) if shown else paragraph(empty, "lead")
     bar = _render_bar(len(matches), len(rows), selection, page, size) if shown else ""
     content = [
@@ -83,7 +85,9 @@ def _label(key: str) -> str:
     kind, _, name = key.partition(":")
     if not name:
         return FIELDS.get(key, key)
-    return name if kind == "setting" else f"{'best ' * (kind == 'best')}{name.replace('_', ' ')}"
+    if kind == "setting":
+        return name
+    return f"{'best ' * (kind == 'best')}{name.replace('_', ' ')}"
 
 
 def _render_select(name: str, label: str, options: Sequence[tuple[str, str]], chosen: str, kind: str = "") -> str:
@@ -105,10 +109,11 @@ def _render_filters(
     controls = [f'<label class="query">Search{search}</label>']
     for name in FACETS:
         chosen = selection.facets.get(name, "")
-        values = sorted({*[*dict.fromkeys(getattr(row, name) for row in rows)][:_MAX_CHOICES], chosen} - {""})
+        values = sorted({*list(dict.fromkeys(getattr(row, name) for row in rows))[:_MAX_CHOICES], chosen} - {""})
         if values:
             options = [("", "all"), *((value, value) for value in values)]
             controls.append(_render_select(name, FIELDS[name].capitalize(), options, chosen))
+
     orders = [(sign + key, f"{_label(key)} {arrow}") for key in columns for sign, arrow in (("-", "↓"), ("", "↑"))]
     orders += [(selection.sort, _label(selection.sort.removeprefix("-")))] * (selection.sort not in dict(orders))
     controls.append(_render_select("sort", "Sort by", orders, selection.sort, "narrow-only"))
@@ -125,6 +130,7 @@ def _render_filters(
         + "</fieldset>"
         for legend, prefix in (("Metrics", "final:"), ("Settings that differ", "setting:"))
     )
+
     # A chooser that the user has not touched is not submitted, so that the columns keep following the filter.
     chooser = f'<details id="columns"{" data-chosen" * bool(selection.columns)}><summary>Columns</summary><div>{groups}</div></details>'
     reset = '<a href="/">Reset</a>' * (selection != Selection())
@@ -132,10 +138,12 @@ def _render_filters(
 
 
 def _render_bar(matches: int, total: int, selection: Selection, page: int, size: int) -> str:
-    first, last = (page - 1) * size + 1, min(matches, page * size)
+    first = (page - 1) * size + 1
+    last = min(matches, page * size)
     span = f"{first:,}–{last:,} of " * (matches > size)
     links = [f'<a href="{_make_url(selection, page - 1)}" rel="prev">Previous</a>'] * (page > 1)
     links += [f'<a href="{_make_url(selection, page + 1)}" rel="next">Next</a>'] * (last < matches)
+
     return (
         '<div class="bar"><button id="compare" class="primary">Compare selected runs</button>'
         '<button id="unselect" type="button" hidden>Clear selection</button>'
@@ -151,22 +159,27 @@ def _render_sort_link(key: str, label: str, selection: Selection) -> str:
     descending = arrow == "↑" if arrow else descending
     url = _make_url(replace(selection, sort="-" * descending + key))
     breakable = text(label).replace(".", ".<wbr>")
+
     return f'<a href="{url}" aria-label="Sort by {text(_label(key))}">{breakable}{f"&nbsp;{arrow}" * bool(arrow)}</a>'
 
 
 def _get_class(key: str) -> str:
-    return "number" if key in _NUMERIC or key.startswith("final:") else "setting" if ":" in key else key
+    if key in _NUMERIC or key.startswith("final:"):
+        return "number"
+    return "setting" if ":" in key else key
 
 
 def _render_table(rows: Sequence[RunRow], columns: Sequence[str], selection: Selection) -> str:
     head = ['<th scope="col" class="pick"><span class="hidden">compare</span></th>']
     for key in columns:
-        best, links = key.replace("final:", "best:", 1), _render_sort_link(key, _label(key), selection)
+        best = key.replace("final:", "best:", 1)
+        links = _render_sort_link(key, _label(key), selection)
         if best != key and any(get_value(row, best) is not None for row in rows):
             links += f"<small>{_render_sort_link(best, 'best', selection)}</small>"
         order = "descending" if selection.sort.startswith("-") else "ascending"
         sorted_by = f' aria-sort="{order}"' * (selection.sort.removeprefix("-") in (key, best))
         head.append(f'<th scope="col" class="{_get_class(key)}"{sorted_by}>{links}</th>')
+
     body = "".join(_render_row(row, columns) for row in rows)
     return (
         '<div class="wide" tabindex="0" role="region" aria-label="Runs"><table class="runs">'
@@ -182,26 +195,32 @@ def _render_row(row: RunRow, columns: Sequence[str]) -> str:
         for key in columns[1:]
     )
     box = f'<input type="checkbox" name="run" value="{text(row.key)}" aria-label="compare {text(row.name)}">'
+
     return (
         f'<tr data-run="{text(row.key)}"><td class="pick">{box}</td><th scope="row">{link}{identifier}</th>{cells}</tr>'
     )
 
 
 def _render_cell(row: RunRow, key: str) -> str:
-    value, (kind, _, name) = get_value(row, key), key.partition(":")
+    value = get_value(row, key)
+    kind, _, name = key.partition(":")
     if key == "status":
         note = f'<small title="{text(row.note[:1000])}">{text(row.note[:300])}</small>' * bool(row.note)
         return badge(row.status, STATUS_CLASSES.get(row.status, "" if row.status == "stopped" else "open")) + note
+
     if kind == "final" and name in row.final:
         shown = "not finite" if value is None else format_metric(strip_split(name), value)
         best = format_metric(strip_split(name), row.best[name]) if name in row.best else shown
         return f"<strong>{text(shown)}</strong>" + f"<small>best {text(best)}</small>" * (best != shown)
+
     if value is None:
         return ""
+
     if key == "round":
         planned = None if row.protocol == "analysis" else row.rounds
         bar = progress(value, planned, "rounds done") * (row.status == "running")
         return f"{value:,}" if planned is None else f"{value:,} of {planned:,.0f}{bar}"
+
     if key == "epsilon":
         return f"{'≤ ' * ('epsilon' not in row.final and row.status != 'completed')}{value:.3g}"
     if key in ("seconds", "began"):

@@ -46,6 +46,7 @@ def render_log(header: str, name: str, events: Sequence[RunEvent], kind: str, qu
     )
     run_url = f"/runs/{quote(name, safe='', errors='replace')}"
     truncation_note = f"; showing the newest {MAX_EVENTS}" if len(matches) > MAX_EVENTS else ""
+
     return frame(
         f"Events of {name}",
         [
@@ -56,7 +57,9 @@ def render_log(header: str, name: str, events: Sequence[RunEvent], kind: str, qu
             paragraph(f"{count(len(matches), 'event')} of {len(events):,}{truncation_note}.", "faint"),
             panel(
                 "",
-                table(["time, UTC", "kind", "round", "party", "message"], ([*map(text, row)] for row in rows), "log"),
+                table(
+                    ["time, UTC", "kind", "round", "party", "message"], (list(map(text, row)) for row in rows), "log"
+                ),
             ),
             "</main>",
         ],
@@ -67,6 +70,8 @@ def render_log(header: str, name: str, events: Sequence[RunEvent], kind: str, qu
 def _format_time(seconds: float | None) -> str:
     """Format a POSIX timestamp in UTC; return an empty string if it is missing or out of range."""
     try:
-        return "" if seconds is None else f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%d %H:%M:%S}"
+        if seconds is None:
+            return ""
+        return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%d %H:%M:%S}"
     except (ValueError, OverflowError, OSError):
         return ""

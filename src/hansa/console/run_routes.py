@@ -41,7 +41,9 @@ def _list_runs(context: Context) -> str:
     facets = {name: value for name in FACETS if (value := context.query(name))}
     columns = tuple(context.request.query_params.getlist("column"))
     selection = Selection(context.query("text"), facets, context.query("sort") or Selection.sort, columns)
-    rows, notice = context.view.list_rows(), context.view.source.notice
+    rows = context.view.list_rows()
+    notice = context.view.source.notice
+
     return run_list.render_run_list(context.top, rows, notice, selection, context.page_number, PAGE_SIZE)
 
 
@@ -66,13 +68,16 @@ async def _stream_events(context: Context) -> Response:
     async def changes() -> AsyncIterator[bytes]:
         events, place = first
         yield b"retry: 2000\n\n"
+
         idle_seconds = 0.0
         while not context.request.app.state.closing():
             if events or idle_seconds >= _KEEPALIVE_INTERVAL:
                 yield events or b":\n\n"
                 idle_seconds = 0.0
+
             await sleep(PERIOD)
             idle_seconds += PERIOD
+
             try:
                 cached = context.is_cached() and feed.is_fresh  # a cached poll cannot block, so it needs no thread
                 events, place = since(place) if cached else await to_thread.run_sync(since, place)
@@ -87,7 +92,8 @@ def _get_curves(context: Context) -> Response:
 
 
 def _show_detail(context: Context) -> str:
-    name, part = context.path["name"], context.path["part"]
+    name = context.path["name"]
+    part = context.path["part"]
     return run_page.render_detail(context.top, name, part, context.view.feed(name).detail(part))
 
 
@@ -120,7 +126,7 @@ def _download_model(context: Context) -> Response:
 
 
 def _compare(context: Context) -> str | Response:
-    names = [*dict.fromkeys(context.request.query_params.getlist("run"))]
+    names = list(dict.fromkeys(context.request.query_params.getlist("run")))
     if not names:
         return context.error("no runs to compare: select some in the list", 400)
     if len(names) > PAGE_SIZE:

@@ -83,28 +83,36 @@ def flatten_settings(settings: Mapping[str, Any]) -> dict[str, Any]:
 
 def select_primary(final: Mapping[str, float | None], best: Mapping[str, float]) -> str:
     """Return the primary metric, as the run's report selects it."""
-    return saved_run.select_primary_metric([RoundRecord(0, {m: best[m] for m in final if m in best}, {}, "", 0.0, 0.0)])
+    return saved_run.select_primary_metric(
+        [
+            RoundRecord(
+                round=0, metrics={m: best[m] for m in final if m in best}, parties={}, note="", time=0.0, seconds=0.0
+            )
+        ]
+    )
 
 
 def make_row(run: SavedRun, modified: float) -> RunRow:
     """Return the row of a run folder; ``modified`` stands in for a start time that it does not record."""
-    summary, started = summarize_run(run, None), facts.has_started(run)
+    summary = summarize_run(run, None)
+    started = facts.has_started(run)
     claims = run.table("statement").get("dp")
     claim = claims[0] if started and isinstance(claims, list) and claims and isinstance(claims[0], Mapping) else {}
+
     return RunRow(
-        run.folder.name,
-        display_name(run),
-        summary.status,
-        str(run.status.get("cause") or run.table("deployment").get("waiting") or ""),
-        run.number("began") or modified,
-        str(run.table("settings").get("owner") or ""),
-        summary.rounds if run.records else None,
-        run.number("rounds"),
-        ", ".join(facts.list_datasets(run)),
-        summary.seconds if started else None,
-        finite(claim.get("epsilon")),
-        summary.final,
-        summary.best,
-        select_primary(summary.final, summary.best),
-        flatten_settings(facts.read_settings(run)),
+        key=run.folder.name,
+        name=display_name(run),
+        status=summary.status,
+        note=str(run.status.get("cause") or run.table("deployment").get("waiting") or ""),
+        began=run.number("began") or modified,
+        owner=str(run.table("settings").get("owner") or ""),
+        round=summary.rounds if run.records else None,
+        rounds=run.number("rounds"),
+        data=", ".join(facts.list_datasets(run)),
+        seconds=summary.seconds if started else None,
+        epsilon_bound=finite(claim.get("epsilon")),
+        final=summary.final,
+        best=summary.best,
+        primary=select_primary(summary.final, summary.best),
+        settings=flatten_settings(facts.read_settings(run)),
     )

@@ -23,9 +23,13 @@ if TYPE_CHECKING:
     from hansa.console.oidc.logins import OidcLogins
 
 _SETTINGS: Final[dict[str, Any]] = {
-    "log_level": "error", "access_log": False, "server_header": False, "lifespan": "off", "ws": "none",
+    "log_level": "error",
+    "access_log": False,
+    "server_header": False,
+    "lifespan": "off",
+    "ws": "none",
     "timeout_graceful_shutdown": 3,  # seconds for open streams to close
-}  # fmt: skip
+}
 
 
 @final
@@ -90,32 +94,38 @@ class Server:
                 f"{address} is not a loopback address, so the console requires TLS: pass --certificate, --key and --address, "
                 f"or listen on loopback and forward the port: ssh -L {port}:127.0.0.1:{port} HOST"
             )
+
         try:
             self._listening = bound(address)
         except ConfigError as error:
             raise ConfigError(f"the console cannot listen on {address}: {error}; choose another --listen") from None
+
         port = self._listening.getsockname()[1]
-        hosts = (
-            local_hosts(address.host, port) if certificate is None else [certificate.name.lower().removesuffix(":443")]
-        )
+        if certificate is None:
+            hosts = local_hosts(address.host, port)
+        else:
+            hosts = [certificate.name.lower().removesuffix(":443")]
+
         scheme = "http" if certificate is None else "https"
         self._sessions = Sessions(time.monotonic)
 
         def show_secret(secret: str) -> None:
             show_link(f"{scheme}://{hosts[0]}/login#{secret}".removesuffix("#"))
 
-        self._show_link, self._exclusive = show_secret, oidc is not None and oidc.settings.exclusive
+        self._show_link = show_secret
+        self._exclusive = oidc is not None and oidc.settings.exclusive
         console = Console(
-            source,
-            self._sessions,
-            frozenset(hosts),
-            self._show_link,
-            lambda: self._server.should_exit,
-            member,
+            source=source,
+            sessions=self._sessions,
+            hosts=frozenset(hosts),
+            show_link=self._show_link,
+            closing=lambda: self._server.should_exit,
+            member=member,
             secure=certificate is not None,
             guests=guests,
             oidc=oidc,
         )
+
         config = uvicorn.Config(
             console.app,
             **_SETTINGS,
@@ -127,6 +137,7 @@ class Server:
         except OSError as error:  # includes ssl.SSLError
             self._listening.close()
             raise ConfigError(f"the console's certificate or key cannot be used: {error.strerror or error}") from None
+
         self._server = uvicorn.Server(config)
 
     def run(self) -> None:
@@ -158,12 +169,12 @@ def serve_behind(
 
     scheme, name = split_origin(url)
     console = Console(
-        source,
-        Sessions(time.monotonic),
-        frozenset({name}),
-        lambda _: None,
-        lambda: server.should_exit,
-        member,
+        source=source,
+        sessions=Sessions(time.monotonic),
+        hosts=frozenset({name}),
+        show_link=lambda _: None,
+        closing=lambda: server.should_exit,
+        member=member,
         secure=scheme == "https",
         guests=guests,
         oidc=oidc,

@@ -85,7 +85,8 @@ class Sessions:
 
     def __init__(self, now: Callable[[], float]) -> None:
         self._now = now
-        self._link, self._link_expiry = b"", 0.0
+        self._link = b""
+        self._link_expiry = 0.0
         self._sessions: dict[bytes, Session] = {}
 
     @property
@@ -112,12 +113,16 @@ class Sessions:
 
     def begin(self, principal: Principal | None, *, ttl: float = SESSION_TTL) -> str:
         """Create a session and return its token. ``principal`` is None for the console's owner."""
-        token, now = secrets.token_urlsafe(32), self._now()
+        token = secrets.token_urlsafe(32)
+        now = self._now()
         self._sessions = {digest: session for digest, session in self._sessions.items() if self._is_valid(session)}
         user_sessions = [digest for digest, session in self._sessions.items() if session.principal == principal]
         for digest in user_sessions[: max(0, len(user_sessions) + 1 - MAX_SESSIONS_PER_USER)]:
             del self._sessions[digest]
-        self._sessions[_hash(token)] = Session(principal, secrets.token_urlsafe(32), now, now, ttl)
+
+        self._sessions[_hash(token)] = Session(
+            principal=principal, csrf_token=secrets.token_urlsafe(32), created_at=now, last_used=now, ttl=ttl
+        )
         return token
 
     def require(self, name: str) -> Session:

@@ -34,7 +34,9 @@ def printable_lines(text: str) -> str:
     >>> printable_lines("a\n\tb\x1b[2J\r")
     'a\n\tb\\x1b[2J\\r'
     """
-    return text if text.isprintable() else "".join(c if c.isprintable() or c in "\n\t" else _escape(c) for c in text)
+    if text.isprintable():
+        return text
+    return "".join(c if c.isprintable() or c in "\n\t" else _escape(c) for c in text)
 
 
 def unmistakable(text: str, longest: int = LONGEST) -> str:
@@ -53,6 +55,7 @@ def unmistakable(text: str, longest: int = LONGEST) -> str:
     ]
     if all(c.isascii() or not c.isprintable() for c in letters):
         return escaped
+
     scripts = sorted({unicodedata.name(c, "UNKNOWN").split(" ")[0].split("-")[0] for c in letters if c.isalpha()})
     spelled = escaped.encode("ascii", "backslashreplace").decode()
     script_note = f": {' and '.join(scripts)} letters" if scripts else ""

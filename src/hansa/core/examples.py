@@ -97,7 +97,9 @@ class Examples:
     @property
     def weights(self) -> Array | None:
         """Sample weights, gathered: shape (n,); None if uniform."""
-        return self._weights if self._weights is None or self.rows is None else self._weights[self.rows]
+        if self._weights is None or self.rows is None:
+            return self._weights
+        return self._weights[self.rows]
 
     @property
     def total(self) -> float:
@@ -151,7 +153,7 @@ class Examples:
         [6, 4]
         """
         rows = np.arange(len(self)) if self.rows is None else self.rows
-        return Examples(self._x, self._y, rows[places], None, self._ids, self._weights)
+        return Examples(x=self._x, y=self._y, rows=rows[places], ref=None, ids=self._ids, weights=self._weights)
 
     def drop_zero_weights(self) -> Examples:
         """Return the examples without those of weight 0, unless that is all of them.
@@ -160,7 +162,9 @@ class Examples:
         2
         """
         weights = self.weights
-        return self if weights is None or weights.all() or not weights.any() else self.subset(weights > 0)
+        if weights is None or weights.all() or not weights.any():
+            return self
+        return self.subset(weights > 0)
 
     def make_placeholder(self) -> Examples:
         """Return up to two all-zero examples of the same shapes and dtypes, for checks that must not depend on a row."""
@@ -177,7 +181,9 @@ class Examples:
             features: maps the base feature array and ``rows`` to a new array of the same length. Only the entries at
                 ``rows`` are read.
         """
-        return Examples(features(self._x, self.rows), self._y, self.rows, None, self._ids, self._weights)
+        return Examples(
+            x=features(self._x, self.rows), y=self._y, rows=self.rows, ref=None, ids=self._ids, weights=self._weights
+        )
 
     def named(self, ref: tuple[int, int]) -> Examples:
         """Return the same examples with this ``ref``."""
@@ -227,7 +233,8 @@ class LocalData(Examples):
     ) -> None:
         super().__init__(np.zeros(0, np.float32))
         self._load = load
-        self._shape, self.has_dicts = shape, has_dicts
+        self._shape = shape
+        self.has_dicts = has_dicts
         self._size: list[int | None] = [] if size is None else [size]  # shared with copies, which thus count once
         self.options = options or {}
 
@@ -311,6 +318,7 @@ def count_examples(source: Any) -> int | None:
     """Return the number of examples that one pass over a loader or dataset reads; None if it has no length."""
     if hasattr(source, "num_batches") and hasattr(source, "on_epoch_end"):  # a Keras PyDataset's length is in batches
         return None
+
     batch_sampler = getattr(source, "batch_sampler", None)
     samplers = (getattr(batch_sampler, "sampler", None), getattr(source, "dataset", source))
     for sized in samplers:
@@ -318,16 +326,15 @@ def count_examples(source: Any) -> int | None:
             return len(sized)  # type: ignore[arg-type]
         except TypeError:
             continue
+
     return None
 
 
 def make_empty_like(examples: Examples) -> Examples:
     """Return no examples, of the same kind and shape."""
-    return (
-        LocalData.empty(examples.shape)
-        if isinstance(examples, LocalData)
-        else Examples(*examples.base, np.zeros(0, np.int64))
-    )
+    if isinstance(examples, LocalData):
+        return LocalData.empty(examples.shape)
+    return Examples(*examples.base, np.zeros(0, np.int64))
 
 
 def weights_of(parts: Sequence[Examples]) -> Array | None:
@@ -374,7 +381,7 @@ def attach_site(shard: Shard, site: Site) -> Shard:
 
 def has_index_names(classes: Sequence[str]) -> bool:
     """Return whether the class names are their own indices: 0, 1, 2 and so on."""
-    return [*classes] == [str(index) for index in range(len(classes))]
+    return list(classes) == [str(index) for index in range(len(classes))]
 
 
 def has_integer_names(classes: Sequence[str]) -> bool:
@@ -399,6 +406,7 @@ def require_numbers(classes: Sequence[str]) -> None:
     integers = has_integer_names(classes)
     if has_index_names(classes) or (len(classes) == 2 and not integers):
         return
+
     hint = "add task=real to the source" if integers else "write numbers, or choose a model of classes, such as softmax"
     preview = f"{', '.join(classes[:3])}{', ...' if len(classes) > 3 else ''}"
     raise ConfigError(f"the targets are read as the classes {preview}, and this model predicts numbers; {hint}")
@@ -431,4 +439,5 @@ def suggest_remedy(step: str) -> str:
         return "list the classes in classes=, or as the target's categories in a codebook"
     if step.startswith("categories inferred"):
         return "list the column's categories in a codebook"
+
     return "remove it, or take the columns' scales and fill values from a codebook"

@@ -63,6 +63,7 @@ class FileFormat:
         """
         if marker is None or marker == self.marker:
             return
+
         name, _, version = str(marker).partition("/")
         if name != self.name or not (version.isascii() and version.isdecimal() and len(version) < 10):
             raise self.error(f"{file} is damaged or of another kind: expected format {self.name}, found {marker!a:.60}")
@@ -89,9 +90,11 @@ class FileFormat:
         """Return a binary file's content after its header, after :meth:`check`; all of an unmarked file."""
         if bytes(content[: len(MAGIC)]) != MAGIC:
             return content
+
         start = bytes(content[: HEADER_SIZE - _CRC_SIZE])
         if content[len(start) : HEADER_SIZE] != _crc(start):
             raise self.error(f"{file} is damaged: its header fails the checksum")
+
         self.check(start.removeprefix(MAGIC).rstrip(b"\0").decode("ascii", "replace"), file)
         return content[HEADER_SIZE:]
 

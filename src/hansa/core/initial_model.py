@@ -30,9 +30,13 @@ _PEFT_PREFIX: Final = "base_model.model."
 def serialize_layout(layout: Layout) -> dict[str, Any]:
     """Convert a layout to JSON-compatible data for :func:`hansa.artifacts.model_file.build_params`."""
     return {
-        "names": layout.names, "shapes": layout.shapes, "dtype": layout.dtype, "buffers": sorted(layout.buffers),
-        "frozen": layout.frozen.hex(), **({"groups": dict(layout.groups)} if layout.groups else {}),
-    }  # fmt: skip
+        "names": layout.names,
+        "shapes": layout.shapes,
+        "dtype": layout.dtype,
+        "buffers": sorted(layout.buffers),
+        "frozen": layout.frozen.hex(),
+        **({"groups": dict(layout.groups)} if layout.groups else {}),
+    }
 
 
 def files_of(inputs: Mapping[str, str]) -> dict[str, str]:
@@ -97,13 +101,17 @@ def load_into_layout(learner: Learner, fresh: Params, given: Params) -> Params:
     """
     if fresh.layout.omits_base and given.layout.frozen:
         return load_trained_tensors(learner, fresh, given)
-    loaded, layout = given.tensors(), fresh.layout
+
+    loaded = given.tensors()
+    layout = fresh.layout
     peft_names = [_to_peft_name(name) for name in layout.names]
     is_adapter = layout.omits_base and all(name.startswith(_PEFT_PREFIX) for name in loaded)
     if is_adapter and not loaded.keys() >= set(layout.names):
-        if odd := sorted(loaded.keys() ^ set(peft_names)):
+        odd = sorted(loaded.keys() ^ set(peft_names))
+        if odd:
             raise _make_mismatch_error(f"only one of them trains {odd[0]!r}")
         loaded = {name: loaded[peft_name] for name, peft_name in zip(layout.names, peft_names, strict=True)}
+
     for name, tensor in fresh.tensors().items():
         if name not in loaded:
             raise _make_mismatch_error(f"it has no {name!r}; its first tensor is {next(iter(loaded), '')!r}")
@@ -111,16 +119,20 @@ def load_into_layout(learner: Learner, fresh: Params, given: Params) -> Params:
             raise _make_mismatch_error(f"{name!r} has the shape {loaded[name].shape} there and {tensor.shape} here")
         if not np.isfinite(loaded[name]).all():
             raise ConfigError(f"[inputs] model: {name!r} has values in the file that are no finite numbers")
+
     model = fresh.replaced(np.concatenate([np.ravel(loaded[name]) for name in layout.names]))
     if (is_adapter or layout.frozen == given.layout.frozen) and set(loaded) == set(layout.names):
         return model
+
     if given.layout.frozen:
-        if extra := sorted(loaded.keys() - given.layout.buffers - set(layout.names)):
+        extra = sorted(loaded.keys() - given.layout.buffers - set(layout.names))
+        if extra:
             raise _make_mismatch_error(f"it trains {extra[0]!r}, which is frozen or missing here")
         adopted = adopt_frozen(learner, model, given.layout.frozen)
         if adopted is None:
             raise _make_mismatch_error("the parts that are frozen here were others when it was trained")
         return adopted
+
     _check_unsent_tensors(
         loaded, learner.complete(model) if isinstance(learner, SupportsUnsharedTensors) else {}, model
     )
@@ -141,11 +153,13 @@ def adopt_frozen(learner: Learner, model: Params, fingerprint: bytes) -> Params 
         return model
     if not (fingerprint and model.layout.frozen and isinstance(learner, SupportsNativeModel)):
         return None
+
     adopted = Params(model.flat, replace(model.layout, frozen=fingerprint))
     try:
         learner.restored(adopted)  # rebuilds the frozen parameters and verifies them
     except ConfigError:
         return None
+
     return adopted
 
 
@@ -155,17 +169,24 @@ def load_trained_tensors(learner: Learner, fresh: Params, given: Params) -> Para
     Raises:
         ConfigError: its trained tensors or its base differ from the plan's.
     """
-    layout, count = given.layout, len(fresh.layout.names)
+    layout = given.layout
+    count = len(fresh.layout.names)
     if (layout.omits_base and len(layout.names) != count) or layout.shapes[:count] != fresh.layout.shapes:
         raise _make_mismatch_error(f"it trains {given!r}, and the plan {fresh!r}")
+
     # Release 0.2.0 stored the base after the trained tensors.
     names = layout.names[:count]
     trained = Layout(
-        names, layout.shapes[:count], layout.dtype, layout.buffers.intersection(names), mark_base_omitted(layout.frozen)
+        names=names,
+        shapes=layout.shapes[:count],
+        dtype=layout.dtype,
+        buffers=layout.buffers.intersection(names),
+        frozen=mark_base_omitted(layout.frozen),
     )
     model = require_finite(Params(given.flat[: trained.size].copy(), trained))
     if isinstance(learner, SupportsNativeModel):
         learner.restored(model)  # verifies the names and the base
+
     return model
 
 

@@ -175,6 +175,7 @@ def check_weights(learner: Learner, example: Examples) -> None:
             f"the examples have weights, but the learner {type(learner).__name__} does not support sample weights; remove them, or"
             " use Linear, Softmax, MLP, Sklearn, Torch or BoostedTrees"
         )
+
     learner.check_weights()
 
 
@@ -198,7 +199,8 @@ def check_device(learner: Learner) -> None:
     Raises:
         ConfigError: this machine does not have the learner's device.
     """
-    if (check := getattr(learner, "check_device", None)) is not None:
+    check = getattr(learner, "check_device", None)
+    if check is not None:
         check()
 
 
@@ -244,6 +246,7 @@ def get_initial_values(params: Params | Sequence[Params]) -> tuple[Params, Array
         raise ConfigError(
             "the parties' models differ in layout, so they cannot be trained in one batch; train each alone"
         )
+
     return params[0], stacked([model.flat for model in params])
 
 
@@ -277,18 +280,23 @@ def apply_start_values(
     """
     if all(work.start is None for work in works):
         return params, works
-    models = [params] * len(works) if isinstance(params, Params) else [*params]
-    folded = [*works]
+
+    models = [params] * len(works) if isinstance(params, Params) else list(params)
+    folded = list(works)
     for i, (model, work) in enumerate(zip(models, works, strict=True)):
         if work.start is None:
             continue
         if work.start.shape != model.flat.shape:
             raise ConfigError(f"LocalWork.start has shape {work.start.shape}, but the model has {model.flat.shape}")
-        models[i], linear = model.replaced(work.start), work.linear
+
+        models[i] = model.replaced(work.start)
+        linear = work.linear
         if work.proximal:
             offset = work.proximal * (models[i].flat - model.flat)
             linear = offset if linear is None else linear + offset
+
         folded[i] = replace(work, linear=linear, start=None)
+
     return models, folded
 
 
@@ -303,12 +311,15 @@ def make_frozen_mask(layout: Layout, trains: frozenset[str] | None) -> Array | N
     """
     if trains is None:
         return None
+
     for name in sorted(trains):
         if name not in layout.names:
             raise ConfigError(f"the model has no tensor {name!r} to train; {nearest(name, layout.names)}")
+
     mask = np.ones(layout.size, np.bool_)
     for name, part in layout.views(mask).items():
         part[...] = name not in trains
+
     return mask[: layout.trained]
 
 
@@ -549,8 +560,12 @@ def get_full_model(learner: Learner, params: Params, example: Examples) -> Param
     """Return the full model, including its frozen parts unless the layout omits them."""
     if params.layout.omits_base or not isinstance(learner, SupportsFreezing):
         return params
-    full, groups = learner.whole(params, example), params.layout.groups
-    return Params(full.flat, dataclasses.replace(full.layout, groups=groups)) if groups else full
+
+    full = learner.whole(params, example)
+    groups = params.layout.groups
+    if groups:
+        return Params(full.flat, dataclasses.replace(full.layout, groups=groups))
+    return full
 
 
 _MEMORIZED_LOSS: Final = 0.02
@@ -571,8 +586,10 @@ def overfit(learner: Learner, params: Params, examples: Examples, key: Key) -> P
             "a model with running statistics cannot memorize a few out-of-distribution examples; use a normalization"
             " layer without them, such as GroupNorm"
         )
+
     for burst in range(_MAX_BURSTS):
         if learner.evaluate(params, examples)["loss"] <= _MEMORIZED_LOSS:
             break
         params = params + learner.fit(params, examples, _BURST, key.child("lesson", burst)).delta.array
+
     return params

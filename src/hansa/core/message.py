@@ -47,15 +47,27 @@ MAX_BODY: Final = 1 << 26
 """The size limit of a frame's body, excluding tensors: 64 MiB."""
 
 _HEADER = struct.Struct("<4sBBHIQ")
-_MAGIC, _VERSION, _TENSOR = b"HNSA", 1, 1
+_MAGIC = b"HNSA"
+_VERSION = 1
+_TENSOR = 1
 _ALIGN = 16
 _MAX_DIMENSIONS = 8
 _MAX_ELEMENTS: Final = 1 << 48
 _DTYPES: Final[dict[int, np.dtype[Any]]] = {
-    1: np.dtype("<f4"), 2: np.dtype("<f8"), 3: np.dtype("<f2"),
-    4: np.dtype("i1"), 5: np.dtype("<i2"), 6: np.dtype("<i4"), 7: np.dtype("<i8"),
-    8: np.dtype("u1"), 9: np.dtype("<u2"), 10: np.dtype("<u4"), 11: np.dtype("<u8"), 12: np.dtype("?"), 13: BFLOAT16,
-}  # fmt: skip
+    1: np.dtype("<f4"),
+    2: np.dtype("<f8"),
+    3: np.dtype("<f2"),
+    4: np.dtype("i1"),
+    5: np.dtype("<i2"),
+    6: np.dtype("<i4"),
+    7: np.dtype("<i8"),
+    8: np.dtype("u1"),
+    9: np.dtype("<u2"),
+    10: np.dtype("<u4"),
+    11: np.dtype("<u8"),
+    12: np.dtype("?"),
+    13: BFLOAT16,
+}
 _CODES: Final = {dtype: code for code, dtype in _DTYPES.items()}
 
 
@@ -112,7 +124,9 @@ def parts(message: Message) -> list[bytes | memoryview]:
             return _wire_params(value)
         if not isinstance(value, Tensor):
             return _to_python_number(value)
-        start, end = end, end + _align(value.nbytes)
+
+        start = end
+        end = end + _align(value.nbytes)
         tensors.append(value)
         return _make_extension(value, start)
 
@@ -120,16 +134,20 @@ def parts(message: Message) -> list[bytes | memoryview]:
         body = msgspec.msgpack.Encoder(enc_hook=hook, order="deterministic").encode(message)
     except (TypeError, ValueError, OverflowError, RecursionError) as error:
         raise MalformedMessage(f"cannot encode {type(message).__name__}: {error}") from None
+
     if len(body) > MAX_BODY:
         raise OversizedMessage(f"{type(message).__name__}: a body of {len(body)} bytes; at most {MAX_BODY} can be sent")
+
     head = _HEADER.pack(_MAGIC, _VERSION, len(tag), 0, len(body), end) + tag + body
     chunks: list[bytes | memoryview] = [head + bytes(_align(len(head)) - len(head))]
     for tensor in tensors:
         array = tensor.stored
         if array.size:
             chunks.append(array.data.cast("B"))
-            if padding := _align(array.nbytes) - array.nbytes:
+            padding = _align(array.nbytes) - array.nbytes
+            if padding:
                 chunks.append(bytes(padding))
+
     return chunks
 
 
@@ -139,6 +157,7 @@ def wire_size(message: Message) -> int:
         sizer = _sizers.one
     except AttributeError:
         sizer = _sizers.one = _Sizer()
+
     sizer.tensors = 0
     head = _HEADER_SIZE + len(type(message).tag) + len(sizer.encoder.encode(message))
     tensors: int = sizer.tensors
@@ -148,16 +167,19 @@ def wire_size(message: Message) -> int:
 def list_wire_sizes(messages: Sequence[Message]) -> list[int]:
     """Return the :func:`wire_size` of each message; fast if they have one class, and each holds one row of one batch."""
     values: list[Any] = []
+
     # This hook runs no Python code, and leaves one nil byte in place of each tensor.
     encode_body = msgspec.msgpack.Encoder(enc_hook=values.append).encode
     lengths = [len(body) for count, body in enumerate(map(encode_body, messages), 1) if len(values) == count]
-    if len(lengths) == len(messages) and len({*map(type, messages)}) == 1 and {*map(type, values)} == {Tensor}:
-        rows, dtype = values[0].rows, values[0].dtype
+    if len(lengths) == len(messages) and len(set(map(type, messages))) == 1 and set(map(type, values)) == {Tensor}:
+        rows = values[0].rows
+        dtype = values[0].dtype
         if rows is not None and not [value for value in values if value.rows is not rows or value.dtype is not dtype]:
             head = _HEADER_SIZE + len(messages[0].tag) + len(encode_body(_PLACEHOLDERS[1])) - 1
             tensor_bytes = _align(values[0].nbytes)
             return [-(-(head + length) // _ALIGN) * _ALIGN + tensor_bytes for length in lengths]
-    return [*map(wire_size, messages)]
+
+    return list(map(wire_size, messages))
 
 
 @overload
@@ -186,6 +208,7 @@ def decode(
         raise OversizedMessage(f"a frame of {len(view)} bytes; at most {max_bytes} are accepted here")
     if len(view) < _HEADER.size:
         raise MalformedMessage(f"a frame of {len(view)} bytes is shorter than its header")
+
     magic, version, tag_length, zero, body_length, tensor_length = _HEADER.unpack_from(view)
     if magic == _MAGIC and version > _VERSION:
         raise MalformedMessage(f"not a Hansa frame of version 1: version {version} was written by a newer Hansa")
@@ -193,6 +216,7 @@ def decode(
         raise MalformedMessage("not a Hansa frame of version 1")
     if body_length > MAX_BODY:
         raise OversizedMessage(f"a body of {body_length} bytes; at most {MAX_BODY} are accepted")
+
     body_start = _HEADER.size + tag_length
     body_end = body_start + body_length
     tensor_start = _align(body_end)
@@ -200,10 +224,12 @@ def decode(
         raise MalformedMessage(
             f"frame length mismatch or non-zero padding: header says {tensor_start + tensor_length} bytes, got {len(view)}"
         )
+
     tag = bytes(view[_HEADER.size : body_start])
     kind = _index_by_tag((kinds,) if isinstance(kinds, type) else tuple(kinds)).get(tag)
     if kind is None or not tag:
         raise UnknownMessage(f"a message tagged {tag.decode('ascii', 'replace')[:80]!r} is not accepted here")
+
     reader = _TensorReader(view[tensor_start:])
     body = view[body_start:body_end]
     try:
@@ -213,6 +239,7 @@ def decode(
             _check_canonical(body, message)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError, OverflowError, TypeError, ValueError) as error:
         raise MalformedMessage(f"{kind.tag}: {error}") from None
+
     return message
 
 
@@ -229,6 +256,7 @@ def fields_of(frame: Frame) -> dict[str, Any]:
         fields = msgspec.msgpack.decode(view[start : start + length])
     except (struct.error, msgspec.DecodeError, UnicodeDecodeError, RecursionError, ValueError) as error:
         raise MalformedMessage(f"not a Hansa frame: {error}") from None
+
     return fields if isinstance(fields, dict) else {}
 
 
@@ -252,6 +280,7 @@ def open_fields(frame: Frame) -> dict[str, Any]:
     reader = _TensorReader(view[_align(start + length) :])
     fields = msgspec.msgpack.decode(view[start : start + length], type=dict[str, Any], ext_hook=reader.read)
     reader.finish()
+
     return fields
 
 
@@ -268,12 +297,15 @@ def _check_canonical(body: memoryview, message: Message) -> None:
         nonlocal offset
         if isinstance(value, Params):
             return _wire_params(value)
-        start, offset = offset, offset + _align(value.nbytes)
+
+        start = offset
+        offset = offset + _align(value.nbytes)
         return _make_extension(value, start)
 
     canonical = msgspec.msgpack.Encoder(enc_hook=hook, order="deterministic").encode(message)
     if canonical == body:
         return
+
     untyped: Any = msgspec.msgpack.decode(body)
     if msgspec.msgpack.encode(untyped) != body or not _are_equivalent(untyped, msgspec.msgpack.decode(canonical)):
         raise MalformedMessage(f"{type(message).tag}: the body is not canonical MessagePack")
@@ -324,9 +356,11 @@ class _TensorReader:
         raw = bytes(data)
         if code != _TENSOR or len(raw) < 10 or len(raw) != 10 + 8 * raw[1] or raw[1] > _MAX_DIMENSIONS:
             raise MalformedMessage("an extension that is not a tensor")
+
         dtype = _DTYPES.get(raw[0])
         if dtype is None:
             raise MalformedMessage(f"a tensor of unknown dtype code {raw[0]}")
+
         *shape, start = struct.unpack_from(f"<{raw[1]}QQ", raw, 2)
         count = math.prod(shape)
         nbytes = count * dtype.itemsize
@@ -336,9 +370,11 @@ class _TensorReader:
             raise MalformedMessage(
                 f"invalid tensor offset or size: {nbytes} bytes at {start}, expected at {self.offset}"
             )
+
         self.offset = start + _align(nbytes)
         if any(self.section[start + nbytes : self.offset]):
             raise MalformedMessage("a tensor whose padding is not zero")
+
         array = np.frombuffer(self.section, dtype, count, start) if count else np.zeros(0, dtype)
         if dtype.kind == "b" and count and array.view(np.uint8).max() > 1:
             raise MalformedMessage("a boolean tensor with a byte other than 0 or 1")
@@ -352,6 +388,7 @@ class _TensorReader:
 def _decode_custom(expected: type, value: Any) -> Any:
     if expected in (Tensor, Params) and isinstance(value, expected):
         return value
+
     if expected is Params:
         wire = msgspec.convert(value, _WireParams, dec_hook=_decode_custom)
         if len(set(wire.names)) != len(wire.names) or not wire.buffers <= set(wire.names):
@@ -360,10 +397,12 @@ def _decode_custom(expected: type, value: Any) -> Any:
             raise MalformedMessage("parameters whose shapes do not fit their names")
         if not {name for names in wire.groups.values() for name in names} <= set(wire.names):
             raise MalformedMessage("parameters whose layer groups name unknown tensors")
+
         layout = Layout(wire.names, wire.shapes, wire.dtype, wire.buffers, wire.frozen, groups=wire.groups)
         if wire.flat.shape != (layout.size,) or wire.flat.dtype != dtype_of(wire.dtype):
             raise MalformedMessage("parameters whose values do not fit their layout")
         return Params(wire.flat.array, layout)
+
     raise MalformedMessage(f"expected a {expected.__name__}")
 
 
@@ -380,18 +419,27 @@ class _WireParams(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True
 def _wire_params(params: Params) -> _WireParams:
     layout = params.layout
     dtype: Any = layout.dtype
+
     return _WireParams(
-        params.tensor, layout.names, layout.shapes, dtype, layout.buffers, layout.frozen, {**layout.groups}
+        flat=params.tensor,
+        names=layout.names,
+        shapes=layout.shapes,
+        dtype=dtype,
+        buffers=layout.buffers,
+        frozen=layout.frozen,
+        groups={**layout.groups},
     )
 
 
 def _make_extension(tensor: Tensor, start: int) -> msgspec.msgpack.Ext:
-    dtype, shape = tensor.dtype, tensor.shape
+    dtype = tensor.dtype
+    shape = tensor.shape
     code = _CODES.get(dtype.newbyteorder("<") if dtype.byteorder == ">" else dtype)
     if code is None:
         raise MalformedMessage(f"cannot encode a tensor of dtype {dtype}")
     if len(shape) > _MAX_DIMENSIONS:
         raise MalformedMessage(f"cannot encode a tensor of {len(shape)} dimensions; the limit is {_MAX_DIMENSIONS}")
+
     return msgspec.msgpack.Ext(_TENSOR, _extension_format(len(shape)).pack(code, len(shape), *shape, start))
 
 
@@ -430,7 +478,8 @@ _PLACEHOLDERS: Final = tuple(msgspec.msgpack.Ext(_TENSOR, bytes(10 + 8 * count))
 _sizers = threading.local()
 
 
-MAX_SCALARS, MAX_SCALAR_NAME_LENGTH = 100, 100
+MAX_SCALARS = 100
+MAX_SCALAR_NAME_LENGTH = 100
 """The maximum number of scalars or metrics in one party's report, and the maximum length of their names."""
 
 

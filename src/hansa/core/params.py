@@ -64,10 +64,12 @@ class Layout:
         ends = [0]
         for shape in self.shapes:
             ends.append(ends[-1] + math.prod(shape))
+
         object.__setattr__(self, "offsets", tuple(ends))
         count = sum(name not in self.buffers for name in self.names)
         if not self.buffers.isdisjoint(self.names[:count]):
             raise ValueError(f"the buffers {sorted(self.buffers)} must follow the trained tensors")
+
         object.__setattr__(self, "trained", ends[count])
 
     @property
@@ -127,8 +129,10 @@ class Params:
     def __getitem__(self, name: str) -> Array:
         if name not in self.layout.names:
             raise KeyError(f"no tensor is named {name!r}; {nearest(name, self.layout.names)}")
+
         index = self.layout.names.index(name)
-        start, shape = self.layout.offsets[index], self.layout.shapes[index]
+        start = self.layout.offsets[index]
+        shape = self.layout.shapes[index]
         return self.flat[start : start + math.prod(shape)].reshape(shape)
 
     def tensors(self) -> dict[str, Array]:
@@ -162,4 +166,6 @@ class Params:
 
 def _cast_to_buffer(flat: Array, name: str) -> Array:
     """Cast values to the buffer representation of the dtype ``name``."""
-    return rounded(flat, HALF_DTYPES[name]) if name in HALF_DTYPES else np.ascontiguousarray(flat, dtype=name)
+    if name in HALF_DTYPES:
+        return rounded(flat, HALF_DTYPES[name])
+    return np.ascontiguousarray(flat, dtype=name)

@@ -253,6 +253,7 @@ def get_initial_model(me: Party, learner: Learner, rng: Key, example: Examples) 
         model = (learner.adopt if isinstance(learner, SupportsGivenLayout) else require_finite)(earlier.params)
     else:
         model = begun(me.name, me.inputs, learner, learner.init(rng, example))
+
     require_fits(me, model)
     return model
 
@@ -283,10 +284,15 @@ def begun(party: str, inputs: Mapping[str, Message], learner: Learner, fresh: Pa
                 " app, 'hansa import flower' writes the file, and for HuggingFace, 'hansa model init'"
             )
         return learner.adopt(earlier.params)
+
     if isinstance(earlier, HasParams) and has_added_layers(learner, earlier.params):
         return require_finite(earlier.params)  # the fresh model may lack them; the parties verify the layout instead
+
     if earlier is None:
-        return fresh if "layers" not in inputs else _copy_layers(party, inputs["layers"], learner, fresh)
+        if "layers" not in inputs:
+            return fresh
+        return _copy_layers(party, inputs["layers"], learner, fresh)
+
     if "layers" in inputs:
         raise ConfigError("[inputs] model names a whole model, so remove layers")
     if isinstance(learner, TreeLearner) and not (
@@ -299,6 +305,7 @@ def begun(party: str, inputs: Mapping[str, Message], learner: Learner, fresh: Pa
         return load_into_layout(learner, fresh, earlier.params)
     if isinstance(earlier, HasParams) and fresh.layout.omits_base and earlier.params.layout.frozen:
         return load_trained_tensors(learner, fresh, earlier.params)
+
     subject = f"[inputs] model: the state of '{party}' in the earlier run"
     if not isinstance(earlier, HasParams) or replace(earlier.params.layout, frozen=fresh.layout.frozen) != fresh.layout:
         raise ConfigError(f"{subject} holds no model of this plan's learner")
@@ -312,14 +319,17 @@ def _copy_layers(party: str, earlier: Message, learner: Learner, fresh: Params) 
     adopted = adopt_frozen(
         learner, fresh, source.layout.frozen
     )  # layers only fit the frozen parts they were trained with
-    compatible, fresh = adopted is not None, fresh if adopted is None else adopted
-    old, new = source.tensors() if compatible else {}, fresh.tensors()
+    compatible = adopted is not None
+    fresh = fresh if adopted is None else adopted
+    old = source.tensors() if compatible else {}
+    new = fresh.tensors()
     matching = {name for name, value in new.items() if name in old and old[name].shape == value.shape}
     if not matching:
         where = "the file" if isinstance(earlier, InitialModel) else f"the state of '{party}' in the earlier run"
         raise ConfigError(
             f"[inputs] layers: {where} holds no layer of this plan's model, or of one with other frozen parts"
         )
+
     parts = [np.ravel(old[name] if name in matching else value) for name, value in new.items()]
     return fresh.replaced(np.concatenate(parts))
 
@@ -387,7 +397,9 @@ class Roster(Sequence[str]):
         tail = name[len(self.prefix) + 1 :]
         if not tail.isdecimal():
             return None
+
         number = int(tail)
+
         # Accept only the canonical spelling: "client-07" is not an alias of "client-7".
         return number if number < self.total and name == f"{self.prefix}-{number}" else None
 

@@ -40,7 +40,7 @@ from hansa.core.protocol import (
 )
 from hansa.core.rng import Key
 from hansa.core.tensor import Array, Tensor
-from hansa.core.terms import Terms  # fmt: skip
+from hansa.core.terms import Terms
 from hansa.core.update import Bounded, Encoded, Noised, Randomized, Update, reclip_half, sanitize_update
 from hansa.errors import ConfigError, MessageRefused
 
@@ -331,11 +331,11 @@ class Pipeline(Aggregation[Any, Any]):
         """Return the L2 bound on every contribution in a round with the broadcast settings ``told``."""
         bound: float | None = None
         for index, stage in enumerate(self.parts[: self.place]):
-            bound = (
-                stage.bound_told(get_stage_state(told, index))
-                if isinstance(stage, Adaptive)
-                else stage.bound_after(bound)
-            )
+            if isinstance(stage, Adaptive):
+                bound = stage.bound_told(get_stage_state(told, index))
+            else:
+                bound = stage.bound_after(bound)
+
         return bound
 
     @property
@@ -403,11 +403,14 @@ class Pipeline(Aggregation[Any, Any]):
             stage.check(terms)
 
     def roles(self, protocol: Mapping[str, Role], contributor: str, collector: str) -> Mapping[str, Role]:
-        roles, orders = self.core.roles(protocol, contributor, collector), tuple[type[Message], ...]()
+        roles = self.core.roles(protocol, contributor, collector)
+        orders = tuple[type[Message], ...]()
         for stage in self.parts[: self.place]:
             orders += stage.orders
+
         if not orders:
             return roles
+
         role = roles[collector]
         return {**roles, collector: replace(role, receives={**role.receives, **sent_by(OWNER, kinds=orders)})}
 
@@ -427,17 +430,21 @@ class Pipeline(Aggregation[Any, Any]):
     ) -> StageState:
         self._check_quorum(me, occasion)
         occasion = self._with_cohort(me, me.name, occasion)
-        state, statistics = dict[str, Tensor](), occasion.params.layout.size - occasion.params.layout.trained
+        state = dict[str, Tensor]()
+        statistics = occasion.params.layout.size - occasion.params.layout.trained
         if any(map(is_mechanism, self.parts)):
             value = sanitize_update(value, occasion.scalars)
+
         for index, stage in enumerate(self.parts[: self.place]):
             context = _make_context(me, occasion, index, self.core.count_honest(occasion))
             if isinstance(value, Bounded) and is_mechanism(stage):
                 value = reclip_half(value, statistics)
             value, substate = stage.on_client(value, context, get_stage_state(memory, index))
             state |= prefix_stage_state(index, substate)
+
         if isinstance(value, Bounded) and self.hides:
             value = reclip_half(value, statistics)
+
         substate = await self.core.contribute(me, to, occasion, value, get_stage_state(memory, self.place))
         return state | prefix_stage_state(self.place, substate)
 
@@ -456,6 +463,7 @@ class Pipeline(Aggregation[Any, Any]):
         """
         if self.terms is None or not self.hides:
             return
+
         min_quorum = self.terms.fewest(next(role for role in me.roster.values() if me.name in role))
         if occasion.quorum < min_quorum:
             raise MessageRefused(
@@ -467,7 +475,9 @@ class Pipeline(Aggregation[Any, Any]):
             gathering = replace(
                 gathering, occasion=self._with_cohort(me, next(iter(gathering.invited)), gathering.occasion)
             )
-        sizes, adaptive = self._list_sizes(gathering), self.adaptive
+
+        sizes = self._list_sizes(gathering)
+        adaptive = self.adaptive
         size = sizes[-1] + (adaptive is not None)
         gathering = replace(
             gathering,
@@ -480,21 +490,26 @@ class Pipeline(Aggregation[Any, Any]):
         )
         collected = await self.core.collect(me, gathering, get_stage_state(memory, self.place))
         state = prefix_stage_state(self.place, collected.memory)
+
         value, restored = self._unproject(collected.value, sizes, gathering, memory)
-        state, occasion = state | restored, gathering.occasion
+        state = state | restored
+        occasion = gathering.occasion
         for index, stage in enumerate(self.parts[self.place + 1 :], self.place + 1):
             if occasion is None:
                 raise ConfigError(f"{_quote_name(stage)} works on rounds, and this protocol has none")
             value, substate = stage.on_server(value, _make_context(me, occasion, index), get_stage_state(memory, index))
             state |= prefix_stage_state(index, substate)
+
         if adaptive is not None and occasion is not None:
             value, mean = _split_scalar(value, gathering.statistics)
             state |= prefix_stage_state(
                 adaptive, self.parts[adaptive].learn(mean, get_stage_state(occasion.told, adaptive))
             )
+
         if occasion is not None and occasion.still:  # DP noise was added to the running statistics too
             delta = (value.mean if isinstance(value, Noised) else value).delta
             delta[delta.size - gathering.statistics :] = 0
+
         return replace(collected, value=value, memory=state)
 
     def _list_sizes(self, gathering: CollectRequest) -> list[int]:
@@ -509,7 +524,9 @@ class Pipeline(Aggregation[Any, Any]):
         """Return a function that decodes a contribution of a given round, or None without a codec."""
         if self.codec is None:
             return None
-        dtype, buffers = gathering.dtype or "float32", gathering.statistics
+
+        dtype = gathering.dtype or "float32"
+        buffers = gathering.statistics
         layout = None if gathering.occasion is None else gathering.occasion.params.layout
         return lambda parts, round: self.decoded(parts, Expected(size, dtype, buffers, round, layout))
 
@@ -524,6 +541,7 @@ class Pipeline(Aggregation[Any, Any]):
         for stage in reversed(self.parts[: self.place]):
             if isinstance(stage, Packing):
                 parts = stage.unpack(parts, _MAX_BYTES_PER_ELEMENT * (expected.size + _OVERHEAD_ELEMENTS))
+
         return codec.decode(parts, expected)
 
     def _unproject(
@@ -533,15 +551,19 @@ class Pipeline(Aggregation[Any, Any]):
         state: dict[str, Tensor] = {}
         if not self.projections:
             return value, state
+
         (round,) = set(gathering.invited.values())
-        delta, untouched = value.delta, gathering.statistics + (self.adaptive is not None)
+        delta = value.delta
+        untouched = gathering.statistics + (self.adaptive is not None)
         indices = [index for index, stage in enumerate(self.parts) if isinstance(stage, Projection)]
         for index, size in zip(reversed(indices), reversed(sizes[:-1]), strict=True):
             trained = delta.size - untouched
-            projected, size = delta[:trained], size - gathering.statistics
+            projected = delta[:trained]
+            size = size - gathering.statistics
             full, substate = self.parts[index].restore(projected, size, round, get_stage_state(memory, index))
             delta = np.concatenate([full, delta[trained:]])
             state |= prefix_stage_state(index, substate)
+
         return replace(value, delta=delta), state
 
 
@@ -572,7 +594,9 @@ def prefix_stage_state(number: int, memory: StageState) -> dict[str, Tensor]:
 
 def _concatenate(left: Any, right: Any) -> Any:
     parts = (*stages(left), *stages(right))
-    return Pipeline(parts) if any(isinstance(part, Aggregation) for part in parts) else _ClientStages(parts)
+    if any(isinstance(part, Aggregation) for part in parts):
+        return Pipeline(parts)
+    return _ClientStages(parts)
 
 
 def _quote_name(stage: Any) -> str:
@@ -581,7 +605,9 @@ def _quote_name(stage: Any) -> str:
 
 def stages(pipeline: Any) -> list[Any]:
     """Return the single stages of a pipeline, in order; ``compose(stages(p)) == p``."""
-    return list(pipeline.parts) if isinstance(pipeline, Pipeline | _ClientStages) else [pipeline]
+    if isinstance(pipeline, Pipeline | _ClientStages):
+        return list(pipeline.parts)
+    return [pipeline]
 
 
 def adds_aggregate_noise(aggregation: Aggregation[Any, Any]) -> bool:
@@ -594,6 +620,7 @@ def needs_secret_cohorts(terms: Terms, aggregation: Aggregation[Any, Any], popul
     """Return whether the server must keep cohorts secret, because epsilon relies on amplification by sampling."""
     if aggregation.hides:  # the participants of secure aggregation know each other
         return False
+
     round_terms = structs.replace(terms, rounds=None)
     mechanisms = [stage for stage in stages(aggregation) if is_mechanism(stage)]
     events = [round_terms.event(stage.guarantee(), population) for stage in mechanisms]

@@ -96,8 +96,11 @@ def compose(parts: Sequence[Any], names: Sequence[str] = ()) -> Aggregation[Any,
                 f"'{name}' cannot follow {producer}, whose sum all parties see before the noise is added; write"
                 " 'secure_sum', or use DP-SGD in the learner"
             )
+
         aggregation = part if isinstance(part, Aggregation) else aggregation
-        value, producer = _filled(output_type, bindings), f"'{name}'"
+        value = _filled(output_type, bindings)
+        producer = f"'{name}'"
+
     _check_lengths(parts, names)
     if not any(isinstance(part, Aggregation) for part in parts):
         raise ConfigError("no stage aggregates the parties' updates; end with 'mean' or another aggregation")
@@ -121,6 +124,7 @@ def _check_lengths(parts: Sequence[Any], names: Sequence[str]) -> None:
             raise ConfigError(f"'{name}' cannot follow a stage that changes the length of updates: {part.needs}")
         if isinstance(part, Projection) and adaptive:
             raise ConfigError(f"'{name}' cannot follow '{adaptive}', which appends a number to updates; write it first")
+
         adaptive = name if isinstance(part, Adaptive) else adaptive
         nonlinear = name if isinstance(part, Projection) and not part.linear else nonlinear
 
@@ -157,9 +161,11 @@ def _signature(kind: Any) -> tuple[Any, Any]:
         origin = get_origin(base) or base
         if not (isinstance(origin, type) and issubclass(origin, _STAGE_BASES)):
             continue
+
         arguments = get_args(base)
         if origin in _STAGE_BASES:
             return arguments
+
         bindings = dict(zip(getattr(origin, "__parameters__", ()), arguments, strict=bool(arguments)))
         input_type, output_type = _signature(origin)
         return _filled(input_type, bindings), _filled(output_type, bindings)
@@ -172,9 +178,11 @@ def _fits(takes: Any, value: Any, bindings: dict[Any, Any]) -> bool:
         return True
     if get_origin(takes) in _UNIONS:
         return value in get_args(takes)
+
     if isinstance(takes, TypeVar):
         bindings[takes] = value
         return not takes.__constraints__ or value in takes.__constraints__
+
     pairs = zip(get_args(takes), get_args(value), strict=False)
     same_origin = get_origin(takes) is not None and get_origin(takes) is get_origin(value)
     return same_origin and all(_fits(expected, actual, bindings) for expected, actual in pairs)
@@ -184,18 +192,26 @@ def _filled(generic: Any, bindings: Mapping[Any, Any]) -> Any:
     """Substitute ``bindings`` for the type variables in a type."""
     if isinstance(generic, TypeVar):
         return bindings.get(generic, generic)
+
     parameters = getattr(generic, "__parameters__", ())
-    return generic[tuple(bindings.get(variable, variable) for variable in parameters)] if parameters else generic
+    if parameters:
+        return generic[tuple(bindings.get(variable, variable) for variable in parameters)]
+    return generic
 
 
 def _describe(value: Any) -> str:
-    alternatives = (
-        value.__constraints__ if isinstance(value, TypeVar) else get_origin(value) in _UNIONS and get_args(value)
-    )
+    if isinstance(value, TypeVar):
+        alternatives = value.__constraints__
+    elif get_origin(value) in _UNIONS:
+        alternatives = get_args(value)
+    else:
+        alternatives = ()
+
     if alternatives:
-        return (
-            " or ".join(map(_describe, alternatives)) if len(alternatives) < _SUMMARIZE_FROM else "one party's update"
-        )
+        if len(alternatives) < _SUMMARIZE_FROM:
+            return " or ".join(map(_describe, alternatives))
+        return "one party's update"
+
     return _DESCRIPTIONS.get(value, f"a {getattr(value, '__name__', value)}")
 
 

@@ -63,12 +63,13 @@ def replace_file(source: Path, target: Path) -> None:
     Windows refuses while another process, such as the console or a virus scanner, has either file open. The rename is retried there
     for about four seconds.
     """
-    for delay in _RETRY_DELAYS if WINDOWS else ():
-        try:
-            source.replace(target)
-            return
-        except PermissionError:
-            time.sleep(delay)
+    if WINDOWS:
+        for delay in _RETRY_DELAYS:
+            try:
+                source.replace(target)
+                return
+            except PermissionError:
+                time.sleep(delay)
     source.replace(target)
 
 
@@ -83,7 +84,8 @@ def map_file(path: Path) -> memoryview:
     with path.open("rb") as file:
         if not WINDOWS:
             return memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ))
-        if not (content := file.read()):
+        content = file.read()
+        if not content:
             raise ValueError(f"{path} is empty")
         return memoryview(content)
 

@@ -380,14 +380,16 @@ class RoundContext(_PlannedRound, frozen=True, dict=True):
         hasher = blake2b(self.agreement, digest_size=32, person=b"hansa.occasion")
         layout = self.params.layout
         header: list[Any] = [self.round, self.quorum, layout.dtype, layout.names, layout.shapes]
-        header += [sorted(layout.buffers), layout.frozen, [*self.scalars], len(self.told)]
+        header += [sorted(layout.buffers), layout.frozen, list(self.scalars), len(self.told)]
         header += sorted(layout.groups.items())
         hasher.update(_length_prefix(repr(header).encode()))
         hasher.update(self.params.flat.ravel().view("u1").data)
+
         for name, tensor in sorted(self.told.items()):
             array = tensor.array
             hasher.update(_length_prefix(f"{name} {array.dtype.str} {array.shape}".encode()))
             hasher.update(array.ravel().view("u1").data)
+
         return hasher.digest()
 
 

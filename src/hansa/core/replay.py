@@ -75,6 +75,7 @@ class Replay(Generic[S]):
             if self.sent:
                 raise Diverged(f"it asks for {' or '.join(kinds)} where it had sent {self.sent} more messages")
             return None
+
         if self.steps[0].kind not in kinds:
             raise Diverged(f"where it had {self.steps[0].kind!r} it now asks for {' or '.join(kinds)}")
         return self.steps.popleft()
@@ -95,6 +96,7 @@ class Replay(Generic[S]):
             if self.trail_then and self.record(to, digest()) != self.trail_then and not self.sent and self.exact:
                 raise Diverged("it sends something else than it had sent")
             return True
+
         if self.steps:
             raise Diverged("it sends a message that it had not sent")
         return False
@@ -136,6 +138,7 @@ class Computed(Message, frozen=True):
             return Computed(array=Tensor(value))
         if isinstance(value, dict) and all(isinstance(k, str) and isinstance(v, float) for k, v in value.items()):
             return Computed(metrics=value)
+
         return None
 
     @staticmethod

@@ -19,9 +19,12 @@ from numpy.random.bit_generator import ISeedSequence
 _GOLDEN = np.uint64(0x9E3779B97F4A7C15)
 _MIX_1 = np.uint64(0xBF58476D1CE4E5B9)
 _MIX_2 = np.uint64(0x94D049BB133111EB)
-_PUBLIC_BYTES, _SECRET_BYTES = 16, 32
+_PUBLIC_BYTES = 16
+_SECRET_BYTES = 32
 """The lengths of a public and of a secret key, in bytes. The length is what distinguishes them."""
-_S30, _S27, _S31 = np.uint64(30), np.uint64(27), np.uint64(31)
+_S30 = np.uint64(30)
+_S27 = np.uint64(27)
+_S31 = np.uint64(31)
 
 
 @final
@@ -80,11 +83,13 @@ class Key(msgspec.Struct, frozen=True, gc=False):
         True
         """
         suffix = f"{label}\0{indices}" if indices else label
-        keyed, children = blake2b(digest_size=len(self.digest), key=self.digest), []
+        keyed = blake2b(digest_size=len(self.digest), key=self.digest)
+        children = []
         for prefix in prefixes:
             hasher = keyed.copy()
             hasher.update((prefix + suffix).encode())
             children.append(Key(hasher.digest()))
+
         return children
 
     def generator(self) -> np.random.Generator:

@@ -26,7 +26,8 @@ LOG_FOLDER: Final = "logs"
 """The folder beside it that holds the output of the parties' scripts."""
 EXCHANGE_FOLDER: Final = "exchange"
 """The folder in a node's home through which running scripts exchange models with it."""
-_COMMITTED, _PENDING = "round-", "pending-"
+_COMMITTED = "round-"
+_PENDING = "pending-"
 
 
 @final
@@ -105,6 +106,7 @@ class Site:
         self.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         for abandoned in self.folder.glob(f"{_PENDING}*"):
             shutil.rmtree(abandoned, ignore_errors=True)
+
         pending = Path(tempfile.mkdtemp(prefix=_PENDING, dir=self.folder))
         try:
             yield pending
@@ -117,13 +119,16 @@ class Site:
         for file in filter(Path.is_file, pending.rglob("*")):
             with file.open("ab") as stream:  # Windows cannot fsync a read-only file
                 fsync(stream.fileno())
+
         rounds = self._list_rounds()
         earlier = [other for other in rounds if other < round]
         checkpoint = (round - 1) // self.checkpoint_every * self.checkpoint_every
+
         # Keep what a replay of this round, or a resume from the last checkpoint, starts from.
         needed = {*earlier[-1:], *[other for other in earlier if other <= checkpoint][-1:]}
         for other in set(rounds) - needed:
             shutil.rmtree(self._get_path(other))
+
         os.rename(pending, self._get_path(round))
 
     def _list_rounds(self) -> list[int]:

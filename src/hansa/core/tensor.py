@@ -97,10 +97,13 @@ class Dense(Rows):
 
     def row(self, index: int, scale: float) -> Array:
         # Personalized algorithms request rows one at a time.
-        return self.matrix[index] * self.dtype.type(scale) if scale else np.zeros(self.size, self.dtype)
+        if scale:
+            return self.matrix[index] * self.dtype.type(scale)
+        return np.zeros(self.size, self.dtype)
 
     def norms(self, size: int | None = None) -> npt.NDArray[np.float64]:
         size = self.size if size is None else size
+
         # Callers ask for the norm of every row of a batch, one by one.
         if size not in self._norms:
             matrix = self.matrix[:, :size]
@@ -112,7 +115,9 @@ class Dense(Rows):
                 squares = np.concatenate(
                     [_sum_squares_per_row(part.astype(np.float64)) for part in parts] or [np.zeros(0)]
                 )
+
             self._norms[size] = np.sqrt(squares)
+
         return self._norms[size]
 
     def gram(self) -> npt.NDArray[np.float64]:
@@ -165,9 +170,11 @@ class Tensor:
             array = self.rows.row(self.index, self.scale)
             self._array = array = array if self._dtype is None else rounded(array, self._dtype)
         elif is_half(array.dtype):
-            self._dtype, writeable = array.dtype, array.flags.writeable
+            self._dtype = array.dtype
+            writeable = array.flags.writeable
             self._array = array = upcast(array)
             array.flags.writeable = writeable
+
         return array
 
     @property
@@ -178,6 +185,7 @@ class Tensor:
             array = downcast(array, self._dtype)
         if array.dtype == BFLOAT16:
             array = array["bfloat16"]
+
         return np.ascontiguousarray(array, dtype=array.dtype.newbyteorder("<"))
 
     @property
@@ -197,7 +205,9 @@ class Tensor:
         """The size of the values on the wire, in bytes."""
         if self._dtype is not None:
             return math.prod(self.shape) * self._dtype.itemsize
-        return (self.rows.size * self.rows.dtype.itemsize) if self.rows is not None else self._require_array().nbytes
+        if self.rows is not None:
+            return self.rows.size * self.rows.dtype.itemsize
+        return self._require_array().nbytes
 
     def _require_array(self) -> Array:
         assert self._array is not None
@@ -221,8 +231,9 @@ class Tensor:
             array = self.array.copy()
             array[:size] *= array.dtype.type(factor)
             return Tensor(array).cast(self.dtype)
+
         if self.rows is not None:
-            return Tensor(None, self.rows, self.index, self.scale * factor, self._dtype)
+            return Tensor(array=None, rows=self.rows, index=self.index, scale=self.scale * factor, dtype=self._dtype)
         return Tensor(self.array * self.array.dtype.type(factor)).cast(self.dtype)
 
     def cast(self, dtype: np.dtype[Any]) -> Tensor:
@@ -283,6 +294,7 @@ def downcast(array: Array, dtype: np.dtype[Any]) -> Array:
         single: Array = np.ascontiguousarray(array, dtype=np.float32)
         bits = single.view(np.uint32)
         nearest = (bits + (0x7FFF + ((bits >> 16) & 1))) >> 16
+
     nearest[np.isnan(single)] = 0x7FC0  # rounding up could turn a NaN into an infinity
     return nearest.astype("<u2").view(BFLOAT16).reshape(array.shape)
 
@@ -301,11 +313,13 @@ def stacked(rows: Sequence[Array]) -> Array:
     """
     matrix: Array | None = rows[0].base
     if matrix is not None and matrix.shape == (len(rows), *rows[0].shape) and matrix.dtype == rows[0].dtype:
-        first, stride = matrix.__array_interface__["data"][0], matrix.strides[0]
+        first = matrix.__array_interface__["data"][0]
+        stride = matrix.strides[0]
         are_views = all(row.base is matrix and row.strides == matrix.strides[1:] for row in rows)
         addresses = [row.__array_interface__["data"][0] for row in rows] if are_views else []
         if addresses == [first + stride * i for i in range(len(rows))]:
             return matrix
+
     return np.stack(rows)
 
 
@@ -340,6 +354,7 @@ def _sum_squares(flat: Array) -> float:
     if flat.dtype == np.float64:
         with np.errstate(over="ignore", invalid="ignore"):
             return float(np.dot(flat, flat))
+
     wide = np.empty(min(flat.size, _BLOCK_SIZE))
     total = 0.0
     for start in range(0, flat.size, _BLOCK_SIZE):
@@ -347,6 +362,7 @@ def _sum_squares(flat: Array) -> float:
         block = wide[: part.size]
         np.copyto(block, part)
         total += float(np.dot(block, block))
+
     return total
 
 

@@ -104,13 +104,17 @@ class Terms(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """
         separation = self.separation(population)
         if isinstance(release, Correlated):
-            release, separation = replace(release, separation=separation), 1
+            release = replace(release, separation=separation)
+            separation = 1
         elif self.cohort is not None and self.cohort < population and not isinstance(release, _CLIENT_SIDE_NOISE):
             if self.drawing == "poisson":
                 release = PoissonSampled(release, self.cohort / population)
             elif self.drawing == "uniform":
                 release = SampledWithoutReplacement(release, self.cohort, population)
-        return release if self.rounds is None else SelfComposed(release, math.ceil(self.rounds / separation))
+
+        if self.rounds is None:
+            return release
+        return SelfComposed(release, math.ceil(self.rounds / separation))
 
     def separation(self, population: int) -> int:
         """Return the minimum separation, in rounds, between a party's participations; 1 allows every round.
@@ -118,7 +122,9 @@ class Terms(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         >>> Terms(50, 600.0, cohort=10, drawing="turns").separation(45)
         4
         """
-        return max(1, population // self.cohort) if self.drawing == "turns" and self.cohort is not None else 1
+        if self.drawing == "turns" and self.cohort is not None:
+            return max(1, population // self.cohort)
+        return 1
 
 
 def share_of(count: int, share: float) -> int:

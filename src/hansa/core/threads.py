@@ -23,6 +23,7 @@ def limit_threads(count: int) -> Iterator[None]:
     previous = torch.get_num_threads() if torch is not None else 0
     if torch is not None:
         torch.set_num_threads(count)
+
     try:
         with _find_libraries(frozenset(sys.modules)).limit(limits=count):
             yield

@@ -66,9 +66,13 @@ def reclip_half(value: Bounded, statistics: int) -> Bounded:
     update = value.update
     if not is_half(update.delta.dtype):
         return value
-    delta, size = Tensor(update.delta.array), update.delta.shape[0] - statistics
-    if (norm := delta.norm(size)) > value.bound:
+
+    delta = Tensor(update.delta.array)
+    size = update.delta.shape[0] - statistics
+    norm = delta.norm(size)
+    if norm > value.bound:
         delta = delta.scaled(value.bound / norm, size)
+
     return Bounded(Update(delta, update.weight, update.scalars), value.bound)
 
 

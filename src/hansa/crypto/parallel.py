@@ -45,20 +45,25 @@ def count_cores() -> int:
     Raises:
         ConfigError: the variable is not a positive integer.
     """
-    if setting := os.environ.get(CORES_VARIABLE):
+    setting = os.environ.get(CORES_VARIABLE)
+    if setting:
         if not setting.isdecimal() or int(setting) < 1:
             raise ConfigError(f"{CORES_VARIABLE} must be a positive integer, not {setting!r}")
         return int(setting)
+
     cores = os.cpu_count() or 1
     if sys.platform == "linux":
         import resource
 
-        cores, address_space = len(os.sched_getaffinity(0)), resource.getrlimit(resource.RLIMIT_AS)[0]
+        cores = len(os.sched_getaffinity(0))
+        address_space = resource.getrlimit(resource.RLIMIT_AS)[0]
         if address_space != resource.RLIM_INFINITY:  # each thread's stack and malloc arena reserve about 72 MB of it
             cores = min(cores, max(1, address_space >> 30))
+
         with suppress(OSError, ValueError):  # no cgroup v2, or the quota is "max"
             quota, period = map(int, _CPU_QUOTA.read_text(encoding="ascii").split())
             cores = min(cores, math.ceil(quota / period))
+
     return cores
 
 
@@ -72,7 +77,9 @@ def compute_in_threads(function: Callable[[slice], Array], count: int, seconds: 
     """
     # Short slices from a common queue keep a busy core from delaying the others.
     slices = _split_rows(count, seconds / MIN_THREAD_SECONDS)
-    queue, results, threads = deque(slices), dict[int, Array](), list[threading.Thread]()
+    queue = deque(slices)
+    results = dict[int, Array]()
+    threads = list[threading.Thread]()
 
     def work() -> None:
         with suppress(Exception):  # the queue is empty, or the caller repeats the slice and raises its error
@@ -91,6 +98,7 @@ def compute_in_threads(function: Callable[[slice], Array], count: int, seconds: 
         queue.clear()
         for thread in threads:
             thread.join()
+
     return np.concatenate([results[rows.start] if rows.start in results else function(rows) for rows in slices])
 
 
@@ -109,8 +117,10 @@ def compute_in_forks(function: Callable[[slice], Array], count: int, width: int,
     first, *others = _split_rows(count, _limit_to_cores(seconds / MIN_FORK_SECONDS) if CAN_FORK else 1)
     if not others:
         return function(first)
+
     output = np.frombuffer(mmap.mmap(-1, count * width), np.uint8).reshape(count, width)
-    children, start = list[_Child](), time.monotonic()
+    children = list[_Child]()
+    start = time.monotonic()
     try:
         with suppress(OSError):  # a resource limit allows no more processes
             for rows in others:
@@ -122,9 +132,11 @@ def compute_in_forks(function: Callable[[slice], Array], count: int, width: int,
     finally:
         for child in children:
             child.close()
+
     for rows in others:
         if rows not in finished:
             output[rows] = function(rows)
+
     return output.copy()  # a later fork must not share the result
 
 
@@ -142,12 +154,15 @@ class _Child:
     """A forked process that writes ``function(rows)`` into the shared ``output``, and reports success through a pipe."""
 
     def __init__(self, function: Callable[[slice], Array], rows: slice, output: Array) -> None:
-        self.rows, self._exiting = rows, False
+        self.rows = rows
+        self._exiting = False
+
         self._pipe, child_end = os.pipe()
         try:
             with warnings.catch_warnings():
                 warnings.simplefilter("ignore")  # Python and JAX warn of the deadlock that the timeout handles
                 self._pid = os.fork()
+
                 if not self._pid:
                     try:
                         gc.disable()  # never finalize the parent's garbage

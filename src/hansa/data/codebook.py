@@ -63,6 +63,7 @@ def read(value: str | Mapping[str, Any]) -> dict[str, Code]:
     table: Any = value
     if isinstance(value, str | Path):
         table = _read_file(Path(value)) if value else {}
+
     errors: list[str] = []
     codes = schema.read(
         Mapping[str, Code], table, "codebook", lambda path, message: errors.append(f"{path}: {message}")
@@ -76,7 +77,9 @@ def _read_file(path: Path) -> Any:
     text = ""
     try:
         text = normalize("NFC", read_toml_text(path))  # as the cells of a table are
-        return json.loads(text) if text.lstrip().startswith("{") or path.suffix.lower() == ".json" else tables_of(text)
+        if text.lstrip().startswith("{") or path.suffix.lower() == ".json":
+            return json.loads(text)
+        return tables_of(text)
     except json.JSONDecodeError as error:
         raise DataError(
             f"cannot read codebook {path}: is not JSON: {error}{explain_syntax_error(text, error.lineno)}"
@@ -110,14 +113,17 @@ def codebook_of(dataset: Dataset) -> dict[str, dict[str, Any]]:
         raise DataError(
             dataset.raw.error or f"{dataset.name} is not a table; a codebook needs a table source such as csv:"
         )
+
     codebook: dict[str, dict[str, Any]] = {}
-    x, positions = dataset.raw.restore_offsets(dataset.x)[0], {name: at for at, name in enumerate(dataset.features)}
+    x = dataset.raw.restore_offsets(dataset.x)[0]
+    positions = {name: at for at, name in enumerate(dataset.features)}
     for column in dataset.codes:
         if column in dataset.mappings:
             codebook[column] = {"categories": list(dataset.mappings[column])}
         else:
             mean, std = moments(x[:, [positions[column]]])
             codebook[column] = {"fill": float(mean[0]), "mean": float(mean[0]), "deviation": float(std[0])}
+
     return codebook
 
 
@@ -129,6 +135,7 @@ def add_plan_codebook(source: str, options: Mapping[str, Any], codebook: Mapping
     """
     scheme, _, query = split_source(source)
     has_codebook = "codebook" in options or "codebook" in dict(parse_qsl(query))
+
     return {
         **options,
         **(

@@ -32,7 +32,9 @@ def is_missing(value: object) -> bool:
 def get_column_names(x: object) -> tuple[str, ...]:
     """Return a data frame's column names, or an empty tuple for any other value."""
     columns = getattr(x, "columns", None)
-    return () if columns is None or callable(columns) else tuple(str(name) for name in columns)
+    if columns is None or callable(columns):
+        return ()
+    return tuple(str(name) for name in columns)
 
 
 def find_case_collision(strings: Iterable[str]) -> tuple[str, str] | None:
@@ -63,7 +65,9 @@ def case_collision_error(pair: tuple[str, str], name: str) -> DataError:
 def to_column(values: npt.ArrayLike) -> Array:
     """Convert values to an array without NumPy's coercion of NaN and numbers to strings in a mixed list."""
     array = np.asarray(values)
-    return np.asarray(values, dtype=object) if array.dtype.kind == "U" and not isinstance(values, np.ndarray) else array
+    if array.dtype.kind == "U" and not isinstance(values, np.ndarray):
+        return np.asarray(values, dtype=object)
+    return array
 
 
 def convert_features(
@@ -90,32 +94,43 @@ def convert_features(
     """
     array = _to_numpy(x, name, "x")
     if array.ndim == 0:
-        hint = (
-            "; concatenate multiple inputs into one array and split it in the model" if isinstance(x, Mapping) else ""
-        )
+        if isinstance(x, Mapping):
+            hint = "; concatenate multiple inputs into one array and split it in the model"
+        else:
+            hint = ""
         raise DataError(f"{name}: x must be a numeric array with one row per example, not {type(x).__name__}{hint}")
+
     if array.dtype.kind == "O":
         array = _to_numeric(array, names, name)
+
     if array.dtype.kind not in "fiub":
         raise DataError(f"{name}: x must be a numeric array with one row per example, not {array.dtype}")
+
     if array.ndim == 1:
         array = array[:, None]
+
     if names and (array.ndim != 2 or array.shape[1] != len(names)):
         raise DataError(f"{name}: {len(names)} feature names for rows of shape {array.shape[1:]}")
+
     if get_column_names(x) and scale is None:
         scale = 1.0  # integers in a data frame are quantities, not pixels or tokens
+
     if array.dtype == np.uint8:
         return array.astype(np.float32) / np.float32(255 if scale is None else scale)
     if array.dtype.kind in "iu" and scale is None:
         return np.ascontiguousarray(array)
+
     with np.errstate(over="ignore"):
         converted = np.ascontiguousarray(array, dtype=np.float32)
+
     if saturate and np.isinf(converted).any() and np.isfinite(array).all():
         converted = np.nan_to_num(converted)
+
     if np.isinf(converted).any() if missing else not np.isfinite(converted).all():
         index = np.argwhere(np.isinf(converted) if missing else ~np.isfinite(converted))[0].tolist()
         where = _describe_cell(index, names)
         raise DataError(f"{name}: {where} is {converted[tuple(index)]}; remove or impute it before loading")
+
     return converted if scale is None else converted / np.float32(scale)
 
 
@@ -128,12 +143,15 @@ def convert_targets(y: npt.ArrayLike, name: str) -> Array:
     array = _to_numpy(y, name, "y")
     if array.dtype.kind == "U" and not isinstance(y, np.ndarray):
         array = to_column(y)
+
     if array.ndim == 0:
         raise DataError(f"{name}: y must have one target per row, but is a scalar")
+
     if get_column_names(y) and array.ndim == 2 and array.shape[1] == 1:
         array = array[:, 0]  # a data frame of one column
     if array.dtype.kind == "O":
         array = _unify_target_type(array, name)
+
     if array.dtype.kind in "US":
         if array.ndim != 1:
             raise DataError(f"{name}: string labels must be one per row, got shape {array.shape[1:]}")
@@ -142,6 +160,7 @@ def convert_targets(y: npt.ArrayLike, name: str) -> Array:
         if len(missing_rows):
             raise DataError(f"{name}: row {missing_rows[0]} has no label; remove the row, or label it")
         return labels
+
     if array.dtype.kind == "f":
         floats = np.ascontiguousarray(array, dtype=np.float32)
         if not np.isfinite(floats).all():
@@ -150,6 +169,7 @@ def convert_targets(y: npt.ArrayLike, name: str) -> Array:
                 f"{name}: the target of row {row[0]} is {floats[tuple(row)]}; remove or impute it before loading"
             )
         return floats
+
     if array.dtype.kind not in "iub":
         raise DataError(f"{name}: targets must be numbers or strings, not {array.dtype}")
     return np.ascontiguousarray(array, dtype=np.int64)
@@ -175,13 +195,17 @@ def encode_labels(y: Array, classes: tuple[str, ...], name: str) -> tuple[Array,
         if unknown is not None:
             raise DataError(f"{name}: target '{unknown}' is not among the classes {', '.join(labels)}")
         return np.array([class_index[label] for label in y.tolist()], dtype=np.int64), labels
+
     if y.dtype.kind == "f":
         if classes:
             raise DataError(f"{name}: classes= is set but the targets are floats; convert them to integers")
         return y, ()
+
     if y.ndim != 1 or not len(y):
         return y, ()
-    low, high = int(y.min()), int(y.max())
+
+    low = int(y.min())
+    high = int(y.max())
     if low < 0 or (classes and high >= len(classes)):
         invalid_label = low if low < 0 else high
         row = int(np.flatnonzero(y == invalid_label)[0])
@@ -191,10 +215,12 @@ def encode_labels(y: Array, classes: tuple[str, ...], name: str) -> tuple[Array,
                 "for regression"
             )
         raise DataError(f"{name}: label {invalid_label} in row {row} is out of range; expected 0 to {len(classes) - 1}")
+
     if not classes and high >= MAX_CLASSES:
         raise DataError(
             f"{name}: label {high} implies {high + 1} classes; number the classes from 0, or use float targets"
         )
+
     return y, classes or tuple(str(i) for i in range(high + 1))
 
 
@@ -208,9 +234,11 @@ def _to_numpy(value: Any, name: str, argument: str) -> Array:
                 "reduce its width, for example with max_features or TruncatedSVD"
             )
         return np.asarray(dense(), dtype=np.float32)
+
     if isinstance(value, np.ma.MaskedArray) and np.ma.is_masked(value):
         row = np.argwhere(np.ma.getmaskarray(value))[0].tolist()[0]
         raise DataError(f"{name}: row {row} of {argument} has a masked value; remove or impute it before loading")
+
     try:
         return np.asarray(value)
     except ValueError as error:
@@ -234,6 +262,7 @@ def _to_numeric(array: Array, names: Sequence[str], name: str) -> Array:
     stacked = _stack_rows(array)
     if stacked.dtype.kind != "O":
         return stacked
+
     values = array.reshape(-1).tolist()
     for index, value in enumerate(values):
         if not is_missing(value) and not isinstance(value, int | float | np.number | np.bool_):
@@ -241,6 +270,7 @@ def _to_numeric(array: Array, names: Sequence[str], name: str) -> Array:
             raise DataError(
                 f"{name}: {where} is {str(value)[:60]!r}, but features must be numeric; encode or drop the column"
             )
+
     all_integers = all(isinstance(value, int | np.integer) and not isinstance(value, bool) for value in values)
     numbers = [np.nan if is_missing(value) else value for value in values]
     return np.array(numbers, dtype=np.int64 if all_integers else np.float64).reshape(array.shape)
@@ -251,17 +281,23 @@ def _unify_target_type(array: Array, name: str) -> Array:
     stacked = _stack_rows(array)
     if stacked.dtype.kind != "O":
         return stacked
+
     values = array.reshape(-1).tolist()
     first_missing = next((index for index, value in enumerate(values) if is_missing(value)), None)
     if first_missing is not None:
         row = first_missing * len(array) // len(values)
         raise DataError(f"{name}: row {row} has no label; remove the row, or label it")
+
     kinds: tuple[tuple[Any, Any], ...] = (
-        (str, str), (bytes, bytes), ((int, np.integer, np.bool_), np.int64), ((int, float, np.number, np.bool_), np.float64)
-    )  # fmt: skip
+        (str, str),
+        (bytes, bytes),
+        ((int, np.integer, np.bool_), np.int64),
+        ((int, float, np.number, np.bool_), np.float64),
+    )
     for kind, result in kinds:
         if all(isinstance(value, kind) for value in values):
             return np.array(values, dtype=result).reshape(array.shape)
+
     first = type(values[0])
     mismatch = next((index for index, value in enumerate(values) if type(value) is not first), 0)
     raise DataError(

@@ -159,12 +159,15 @@ class Dataset:
         """
         if parties is not None and (isinstance(parties, bool) or not isinstance(parties, int) or parties < 1):
             raise DataError(f"parties must be a positive integer, not {parties!r}")
+
         check_test_fraction(test)
         if isinstance(how, type) or not isinstance(how, Partitioner):
             raise DataError(f"expected a partitioner such as IID() or Dirichlet(alpha=0.3), got {shown(how)}")
+
         rng = Key.root(seed).child("partition")
         assignment = how.assign(self, parties, rng)
         sizes = _validate_assignment(assignment, self, parties, how)
+
         train = sizes - count_test_rows(sizes, test)
         if self.split_by != "random":
             if assignment.drawn:
@@ -172,14 +175,21 @@ class Dataset:
                     f"split_by={self.split_by} needs disjoint parties, but rows of {self.name} are sampled with replacement"
                 )
             rows, train = split_party_rows(
-                assignment.rows, assignment.offsets, self.split_by, self.columns, test, rng.child("groups")
+                assignment.rows,
+                assignment.offsets,
+                split=self.split_by,
+                columns=self.columns,
+                test_fraction=test,
+                key=rng.child("groups"),
             )
         elif assignment.drawn:
             rows = _resample_disjoint_splits(assignment, len(self), train, test, rng.child("test"))
         else:
             rows = shuffle_within_parties(assignment, rng.child("order"))
+
         rows = rows.astype(np.int32 if len(self) < 2**31 else np.int64, copy=False)
         x, central_test = standardize_features(self, rows, assignment, train)
+
         return Packed(
             x,
             self.y,
@@ -320,15 +330,19 @@ def arrays(
     inputs = _reshape_examples(converted, shape, name)
     if len(inputs) == 0:
         raise DataError(f"{name} has no rows")
+
     row_ids = None if ids is None else validate_ids(ids, len(inputs), name)
     if y is None:
         if row_ids is None:
             raise DataError(f"{name}: rows without targets need ids= to align them with the label holder's rows")
-        target, names = np.zeros((len(inputs), 0), np.float32), tuple(classes)
+        target = np.zeros((len(inputs), 0), np.float32)
+        names = tuple(classes)
     else:
         target, names = conversion.encode_labels(conversion.convert_targets(y, name), tuple(classes), name)
+
     if len(inputs) != len(target):
         raise DataError(f"{name}: x has {len(inputs)} rows and y has {len(target)}; they must be equal")
+
     extra_columns = _convert_columns(columns or {}, len(inputs), split_by, name)
     test_set = None
     if test is not None:
@@ -336,18 +350,40 @@ def arrays(
         test_x = _reshape_examples(
             conversion.convert_features(test[0], features, f"{name} (test)", scale, saturate=saturate), shape, name
         )
-        test_set, names = _encode_test_set(test_x, test[1], inputs, target, names, f"{name} (test)")
-    inferred_classes = "" if len(classes) or not names else "largest" if has_index_names(names) else "distinct"
+        test_set, names = _encode_test_set(
+            test_x, test_y=test[1], x=inputs, y=target, classes=names, where=f"{name} (test)"
+        )
+
+    if len(classes) or not names:
+        inferred_classes = ""
+    elif has_index_names(names):
+        inferred_classes = "largest"
+    else:
+        inferred_classes = "distinct"
+
     feature_names = (tuple(features) or tuple(str(i) for i in range(inputs.shape[1]))) if inputs.ndim == 2 else ()
     divisor = scale or (255.0 if np.asarray(x).dtype == np.uint8 else 1.0)
     sample_weights = None if weights is None else validate_weights(weights, len(inputs), name)
     rows = (x, y, Examples(inputs, target, weights=sample_weights))
+
     return Dataset(
-        inputs, target, feature_names, names, test_set, extra_columns, {}, name, standardize, split_by=split_by, weights=sample_weights,
-        ids=row_ids, recipe={"columns": feature_names, "scale": divisor} if feature_names else {}, inferred_classes=inferred_classes,
-        raw=keep_source(rows, test, test_set, feature_names, names, scale, divisor),
+        x=inputs,
+        y=target,
+        features=feature_names,
+        classes=names,
+        test=test_set,
+        columns=extra_columns,
+        mappings={},
+        name=name,
+        standardize=standardize,
+        split_by=split_by,
+        weights=sample_weights,
+        ids=row_ids,
+        recipe={"columns": feature_names, "scale": divisor} if feature_names else {},
+        inferred_classes=inferred_classes,
+        raw=keep_source(rows, test, test_set, features=feature_names, classes=names, scale=scale, divisor=divisor),
         options=("missing",) if missing == "keep" and np.isnan(inputs).any() else (),
-    )  # fmt: skip
+    )
 
 
 def _convert_columns(columns: Mapping[str, npt.ArrayLike], rows: int, split_by: str, name: str) -> dict[str, Array]:
@@ -355,10 +391,13 @@ def _convert_columns(columns: Mapping[str, npt.ArrayLike], rows: int, split_by: 
     for key, values in converted.items():
         if len(values) != rows:
             raise DataError(f"{name}: column '{key}' has {len(values)} values for {rows} rows")
-    if (column := get_split_column(split_by)) and column not in converted:
+
+    column = get_split_column(split_by)
+    if column and column not in converted:
         raise DataError(
             f"{name}: split_by={split_by} needs the column '{column}' in columns=; {nearest(column, converted)}"
         )
+
     return converted
 
 
@@ -382,6 +421,7 @@ def validate_ids(ids: npt.ArrayLike, rows: int, name: str) -> Array:
     values = np.asarray(ids)
     if values.dtype.kind == "O":
         values = values.astype(str)
+
     if values.dtype.kind not in "iuUT" or values.ndim not in (1, 2) or len(values) != rows:
         raise DataError(f"{name}: ids must be {rows} strings or integers, not {values.dtype} of shape {values.shape}")
     return values
@@ -396,6 +436,7 @@ def validate_weights(weights: npt.ArrayLike, rows: int, name: str) -> Array:
     raw = np.asarray(weights)
     if raw.shape != (rows,) or raw.dtype.kind not in "iufb":
         raise DataError(f"{name}: weights must be {rows} numbers, one per row, not {raw.dtype} of shape {raw.shape}")
+
     values: Array = raw.astype(np.float64)
     invalid = np.flatnonzero(~(np.isfinite(values) & (values >= 0)))
     if len(invalid):
@@ -404,6 +445,7 @@ def validate_weights(weights: npt.ArrayLike, rows: int, name: str) -> Array:
         )
     if not values.any():
         raise DataError(f"{name}: all weights are 0; at least one must be positive")
+
     return values
 
 
@@ -425,6 +467,7 @@ def _encode_test_set(
     targets = raw.astype(np.float32) if is_regression and raw.dtype.kind in "iu" else raw
     if is_regression != (targets.dtype.kind == "f"):
         raise DataError(f"{where}: test targets are {raw.dtype} but training targets are {y.dtype}")
+
     encoded, test_classes = conversion.encode_labels(
         targets, () if numbered and raw.dtype.kind == "i" else classes, where
     )
@@ -465,6 +508,7 @@ def _validate_assignment(
         raise DataError(
             f"{partitioner_name} returned {len(assignment.rows)} rows but offsets that end at {assignment.offsets[-1]}"
         )
+
     empty = np.flatnonzero(sizes < 1)
     if len(empty):
         raise DataError(
@@ -482,6 +526,7 @@ def _validate_assignment(
         raise DataError(
             f"{partitioner_name} assigned one row to two parties; set drawn=True on its Assignment if that is intended"
         )
+
     return sizes
 
 
@@ -502,11 +547,13 @@ def _resample_disjoint_splits(
     """
     if n < 2 or not np.any(train < np.diff(assignment.offsets)):
         return assignment.rows
+
     generator = rng.generator()
     permutation = generator.permutation(n)
     pools = np.split(permutation, [min(max(int(n * test_fraction + 0.5), 1), n - 1)])
     in_test_pool = np.zeros(n, bool)
     in_test_pool[pools[0]] = True
+
     rows = assignment.rows.copy()
     for first in range(0, len(train), _PARTIES_PER_BLOCK):
         offsets = assignment.offsets[first : first + _PARTIES_PER_BLOCK + 1]
@@ -515,6 +562,7 @@ def _resample_disjoint_splits(
         for pool, is_test in zip(pools, (True, False), strict=True):
             misplaced = np.flatnonzero((needs_test == is_test) & (in_test_pool[block] != is_test))
             block[misplaced] = pool[generator.integers(0, len(pool), len(misplaced))]
+
     return rows
 
 
@@ -531,24 +579,30 @@ def standardize_features(
         raise DataError(
             f"standardize='party' needs disjoint parties, but rows of {dataset.name} are sampled with replacement"
         )
+
     if dataset.standardize == "global" and assignment.names is not None and len(assignment.names) > 1:
         warnings.warn(
             f"{dataset.name}: standardize=global uses the rows of all parties, which no node can do in deployment; "
             "use standardize=party, or fix the means and standard deviations in a codebook",
             stacklevel=3,
         )
-    starts, test_set = assignment.offsets[:-1], dataset.test
+
+    starts = assignment.offsets[:-1]
+    test_set = dataset.test
     x, test_x = dataset.raw.restore_offsets(x, None if test_set is None else test_set.x)
     mean, std = moments(x[rows[~mask_test_rows(assignment.offsets, train)]])
     if test_set is not None:
         test_set = Examples(((test_x - mean) / std).astype(np.float32), test_set.y, weights=test_set.weights)
+
     if dataset.standardize == "global":
         return ((x - mean) / std).astype(np.float32), test_set
+
     scaled = dataset.x.astype(np.float32)
     for start, end, count in zip(starts, assignment.offsets[1:], train, strict=True):
         party_rows = rows[start:end]
         mean, std = moments(x[party_rows[:count]])
         scaled[party_rows] = (x[party_rows] - mean) / std
+
     return scaled, test_set
 
 
@@ -559,6 +613,7 @@ def build_recipe(dataset: Dataset, rows: Array, assignment: Assignment, train: I
     """
     if dataset.standardize == "none" or not dataset.recipe:
         return dataset.recipe
+
     x, _ = dataset.raw.restore_offsets(dataset.x)
     if dataset.standardize == "party" and len(train) > 1:
         names = Roster("client", len(train)) if assignment.names is None else assignment.names
@@ -571,7 +626,9 @@ def build_recipe(dataset: Dataset, rows: Array, assignment: Assignment, train: I
                 **_moments_for_recipe(party_x[:count]),
                 "fill": party_x.mean(axis=0, dtype=np.float64).tolist(),
             }
+
         return {**dataset.recipe, "features": list(dataset.features), "parties": scales}
+
     return {**dataset.recipe, **_moments_for_recipe(x[rows[~mask_test_rows(assignment.offsets, train)]])}
 
 
@@ -583,7 +640,9 @@ def _moments_for_recipe(x: Array) -> dict[str, list[float]]:
 def moments(x: Array) -> tuple[Array, Array]:
     """Return each column's mean and standard deviation (float64, ddof=0); the latter is 1 for a constant column."""
     with np.errstate(over="ignore", invalid="ignore"):
-        mean, std = x.mean(axis=0, dtype=np.float64), x.std(axis=0, dtype=np.float64)
+        mean = x.mean(axis=0, dtype=np.float64)
+        std = x.std(axis=0, dtype=np.float64)
+
         # Elsewhere, rounding in the mean may dominate the deviations, or their squares may overflow or underflow.
         is_reliable = np.isfinite(std) & (std > np.maximum(1e-7 * np.abs(mean), 1e-140))
         if len(x) and not is_reliable.all():

@@ -22,7 +22,8 @@ from hansa.data.raw import RawData
 from hansa.errors import DataError
 
 Array = npt.NDArray[Any]
-TRAIN, TEST = 0, 1
+TRAIN = 0
+TEST = 1
 
 
 @final
@@ -187,7 +188,8 @@ class Packed(FederatedData):
         self.classes = classes
         self.features = features
         self.codes = codes if any(codes) else ()
-        self.standardize, self.mixed_by = standardize, mixed_by
+        self.standardize = standardize
+        self.mixed_by = mixed_by
         self.weights = weights
         self._central = central
         self.recipe = recipe
@@ -201,28 +203,49 @@ class Packed(FederatedData):
 
     def with_features(self, x: Array, test_x: Array | None, *, unround_targets: bool = False) -> Packed:
         """Return the same parties with other features; ``test_x`` holds those of the predefined test set."""
-        central, raw = self._central, self.origin.raw if unround_targets else RawData()
+        central = self._central
+        raw = self.origin.raw if unround_targets else RawData()
         y = raw.unround_targets(self.y)
         if central is not None and central.rows is not None:  # pooled from the parties' test rows
             central = Examples(x, y, central.rows, weights=self.weights)
         elif central is not None:
             test_x = central.x if test_x is None else test_x
             central = Examples(test_x, raw.unround_targets(central.y, 1), weights=central.weights)
+
         return Packed(
-            x, y, self.rows, self.offsets, self.train, names=self.names, classes=self.classes, features=self.features,
-            codes=self.codes, standardize=self.standardize, mixed_by=self.mixed_by, central=central, recipe=self.recipe,
-            weights=self.weights, origin=self.origin,
-        )  # fmt: skip
+            x,
+            y,
+            self.rows,
+            self.offsets,
+            self.train,
+            names=self.names,
+            classes=self.classes,
+            features=self.features,
+            codes=self.codes,
+            standardize=self.standardize,
+            mixed_by=self.mixed_by,
+            central=central,
+            recipe=self.recipe,
+            weights=self.weights,
+            origin=self.origin,
+        )
 
     def shard(self, party: int) -> Shard:
         if not 0 <= party < len(self.train):
             raise DataError(f"party index {party} is out of range for {len(self)} parties")
+
         start = self.offsets.item(party)
         middle = start + self.train.item(party)
-        x, y, rows, weights = self.x, self.y, self.rows, self.weights
+        x = self.x
+        y = self.y
+        rows = self.rows
+        weights = self.weights
+
         return Shard(
-            Examples(x, y, rows[start:middle], (party, TRAIN), None, weights),
-            Examples(x, y, rows[middle : self.offsets.item(party + 1)], (party, TEST), None, weights),
+            Examples(x=x, y=y, rows=rows[start:middle], ref=(party, TRAIN), ids=None, weights=weights),
+            Examples(
+                x=x, y=y, rows=rows[middle : self.offsets.item(party + 1)], ref=(party, TEST), ids=None, weights=weights
+            ),
             self.features,
             classes=self.classes,
             mixed_by=self.mixed_by,
@@ -231,11 +254,19 @@ class Packed(FederatedData):
     def list_train(self, parties: Sequence[int]) -> list[Examples]:
         if not parties or min(parties) < 0 or max(parties) >= len(self.train):
             return super().list_train(parties)
+
         indices = np.array(parties)
         starts = self.offsets[indices]
-        x, y, rows, weights = self.x, self.y, self.rows, self.weights
+        x = self.x
+        y = self.y
+        rows = self.rows
+        weights = self.weights
         bounds = zip(parties, starts.tolist(), (starts + self.train[indices]).tolist(), strict=True)
-        return [Examples(x, y, rows[start:end], (party, TRAIN), None, weights) for party, start, end in bounds]
+
+        return [
+            Examples(x=x, y=y, rows=rows[start:end], ref=(party, TRAIN), ids=None, weights=weights)
+            for party, start, end in bounds
+        ]
 
     @cached_property
     def sizes(self) -> npt.NDArray[np.int64]:

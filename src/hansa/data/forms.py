@@ -44,8 +44,11 @@ def choose_form(plan: Plan) -> Form:
         return "table"
     if getattr(plan.protocol, "reads_source", False):
         return "source"
+
     readers = (plan.protocol, plan.learner if "learner" in plan.protocol.uses else None)
-    return "float64" if any(getattr(reader, "reads_float64", False) for reader in readers) else "features"
+    if any(getattr(reader, "reads_float64", False) for reader in readers):
+        return "float64"
+    return "features"
 
 
 def check_support(plan: Plan, data: FederatedData) -> list[str]:
@@ -62,6 +65,7 @@ def check_support(plan: Plan, data: FederatedData) -> list[str]:
     warnings = check_input_names(plan.protocol, plan.inputs) + check_options(plan.protocol, learner, options)
     if "missing" in options and learner is not None:
         _check_model_handles_nan(learner, data.example)
+
     return warnings
 
 
@@ -69,6 +73,7 @@ def _check_model_handles_nan(learner: Learner, example: Examples) -> None:
     """Try the user's model on a row with a missing value, if Hansa's own loop would pass it such rows."""
     if not isinstance(learner, SupportsGradients) or not isinstance(learner, SupportsPredict):
         return
+
     x = example.base[0]
     row = x[np.isnan(x).reshape(len(x), -1).any(axis=1)][:1]
     if len(row) and np.isnan(learner.predict(learner.init(Key.root(0), example), row)).any():
@@ -84,6 +89,7 @@ def _list_options(data: FederatedData) -> set[str]:
         options = {option for table in tables for option in table.options}
         options |= {"split_by" for table in tables if table.split_by != "random"}
         return options | {"weight" for table in tables if table.weights is not None}
+
     # A query's table has the weights even if there are no examples, and the query checks them.
     is_weighted = not isinstance(data, Tables) and data.example.weights is not None
     return {*data.origin.options, *(["weight"] if is_weighted else [])}
@@ -115,7 +121,10 @@ def convert_form(data: FederatedData, form: Form) -> FederatedData:
         return _attach_tables(data)
     if form != "features" and isinstance(data, Columns):
         return Columns({name: _unround_dataset(data.table(index)) for index, name in enumerate(data.names)})
-    return _unround_packed(data) if form == "float64" and isinstance(data, Packed) else data
+    if form == "float64" and isinstance(data, Packed):
+        return _unround_packed(data)
+
+    return data
 
 
 def require_form(data: FederatedData, form: Form) -> None:
@@ -138,6 +147,7 @@ def _attach_tables(data: FederatedData) -> FederatedData:
         tables = SeparateTables([data.table(party).raw for party in range(len(data))])
     if tables is None:
         _require_source_values(data)
+
     return data if tables is None or isinstance(data, Tables) else Tables(data, tables)
 
 
@@ -153,6 +163,7 @@ def detach_tables(data: FederatedData) -> FederatedData:
         raise DataError(
             "a query reads the source's table, so its examples cannot be altered; remove the attack or audit"
         )
+
     _require_source_values(data.source)
     return data.source
 
@@ -160,13 +171,15 @@ def detach_tables(data: FederatedData) -> FederatedData:
 def _require_source_values(data: FederatedData) -> None:
     """Reject features that a source option has altered, since a query on them would differ from one on the source."""
     reading = data.recipe.get("reading", {})
-    codes, missing = reading.get("codebook", {}).values(), reading.get("missing")
+    codes = reading.get("codebook", {}).values()
+    missing = reading.get("missing")
     options = {
         f"standardize={data.standardize}": data.standardize != "none",
         f"missing={missing}": missing in ("drop", "mean"),
         "a codebook's mean or deviation": any(code.get("mean", 0) or code.get("deviation", 1) != 1 for code in codes),
     }
-    if option := next(filter(options.get, options), ""):
+    option = next(filter(options.get, options), "")
+    if option:
         raise DataError(
             f"a query needs the source's own values, but these data keep only the features prepared with {option}; query "
             "the source itself, or write a stored population again with hansa partition"
@@ -179,12 +192,15 @@ def read_for_query(
     """Call ``read`` without encoding the features of a tabular ``source``, unless the caller or partitioner may need them."""
     if add_scheme(source).partition(":")[0] not in TABLE_SCHEMES:
         return read()
+
     needs_rows_only = partitioner is None or isinstance(partitioner, IID)
     if prefers_features or not needs_rows_only:
         with suppress(DataError):
             return read()
+
     with skip_features():
         dataset = read()
+
     return dataset if needs_rows_only or not isinstance(dataset, Dataset) else _add_keys(dataset, partitioner)  # type: ignore[return-value]
 
 
@@ -193,9 +209,13 @@ def _add_keys(dataset: Dataset, partitioner: Partitioner | None) -> Dataset:
     table = dataset.raw.get_table()
     if isinstance(partitioner, ByColumn):
         name = partitioner.column
-        return dataset if name in dataset.columns else replace(dataset, columns={name: np.array(table[name].to_list())})
+        if name in dataset.columns:
+            return dataset
+        return replace(dataset, columns={name: np.array(table[name].to_list())})
+
     if not table.target or table[table.target].kind not in ("string", "integer"):
         return dataset
+
     target = table[table.target]
     labels, y = np.unique(target.to_float64(), return_inverse=True)
     raw = replace(dataset.raw, derived=None)
@@ -207,6 +227,7 @@ def _unround_dataset(dataset: Dataset) -> Dataset:
     float64 = raw.float64 if dataset.standardize == "none" else None  # standardization already keeps the digits
     if (float64 is None and raw.targets is None) or (raw.has_table and not dataset.has_table):
         return dataset
+
     x = dataset.x if float64 is None else float64()[0]
     unrounded = replace(_forget_unrounded(raw, dataset.standardize), derived=None)
     return replace(dataset, x=x, y=raw.unround_targets(dataset.y), raw=unrounded)
@@ -217,6 +238,7 @@ def _unround_packed(data: Packed) -> Packed:
     float64 = raw.float64 if data.standardize == "none" else None
     if float64 is None and raw.targets is None:
         return data
+
     x, test_x = (data.x, None) if float64 is None else float64()
     unrounded = data.with_features(x, test_x, unround_targets=True)
     unrounded.origin = replace(data.origin, raw=_forget_unrounded(raw, data.standardize))
@@ -237,14 +259,21 @@ class Tables(FederatedData):
     """
 
     def __init__(self, data: FederatedData, tables: Callable[[int], Table]) -> None:
-        self.source, self._tables = data, tables
-        self.names, self.classes, self.features = data.names, data.classes, data.features
-        self.codes, self.recipe, self.origin = data.codes, data.recipe, data.origin
+        self.source = data
+        self._tables = tables
+        self.names = data.names
+        self.classes = data.classes
+        self.features = data.features
+        self.codes = data.codes
+        self.recipe = data.recipe
+        self.origin = data.origin
 
     def shard(self, party: int) -> Shard:
-        shard, table = self.source.shard(party), self._tables(party)
+        shard = self.source.shard(party)
+        table = self._tables(party)
         if self.classes and not self.origin.inferred_classes and table.target not in table.ordinal:
             table = table.with_classes(self.classes)
+
         classes = () if self.origin.raw.error else shard.classes  # else they are only a partitioner's keys
         return structs.replace(
             shard, table=table, classes=classes, mixed_by=""

@@ -58,16 +58,21 @@ def split_for_unit(data: FederatedData, unit: str, *, secret: bytes = b"") -> Fe
     """
     if not unit:
         return data
+
     data = data.as_arrays()
     if isinstance(data, LocalParties):
         return data if data.split_apart is None else data.split_apart()
     if isinstance(data, LazyFederatedData):
         return data.split_by_hash() if unit == "example" else data
+
     packed = data.packed if isinstance(data, Stored) else data
     if not isinstance(packed, Packed) or not _needs_split(packed.origin, unit):
         return data
+
     result = _split_packed(packed, unit, derive_key(packed.origin.seed, secret))
-    return data.with_split(result, partial(split_for_unit, unit=unit)) if isinstance(data, Stored) else result
+    if isinstance(data, Stored):
+        return data.with_split(result, partial(split_for_unit, unit=unit))
+    return result
 
 
 def _needs_split(origin: Origin, unit: str) -> bool:
@@ -79,7 +84,9 @@ def _needs_split(origin: Origin, unit: str) -> bool:
 
 
 def _split_packed(data: Packed, unit: str, key: bytes) -> Packed:
-    origin, sizes = data.origin, np.diff(data.offsets)
+    origin = data.origin
+    sizes = np.diff(data.offsets)
+
     owner = np.repeat(np.arange(len(sizes)), sizes)
     x = data.x if origin.unscaled is None else origin.unscaled.x
     salts = hash_names(key, data.names)[owner]
@@ -89,12 +96,16 @@ def _split_packed(data: Packed, unit: str, key: bytes) -> Packed:
     else:  # duplicates are numbered per side, so that their order in storage does not matter
         is_test = score_groups(key, origin.groups[data.rows]) < origin.test
         score = score_rows(key, x, data.y, data.rows, 2 * owner + is_test, salts)
+
     was_test = mask_test_rows(data.offsets, data.train)
     fixed = np.isin(owner, origin.fixed)
     is_test = np.where(fixed, was_test, is_test)
+
     # Descending scores put the training rows first, in an order that does not depend on the other rows.
     order = np.lexsort((np.where(fixed, 0.0, -score), is_test, owner))
-    rows, train = data.rows[order], data.train.astype(np.int64)
+    rows = data.rows[order]
+
+    train = data.train.astype(np.int64)
     if unit == "example":
         train = np.bincount(owner[~is_test], minlength=len(sizes))
         if origin.groups is not None and not train.all():
@@ -103,20 +114,37 @@ def _split_packed(data: Packed, unit: str, key: bytes) -> Packed:
                 "or use split_by=column:COLUMN"
             )
         train = np.maximum(train, 1)
-    x, central, recipe = data.x, data.predefined_test, data.recipe
+
+    x = data.x
+    central = data.predefined_test
+    recipe = data.recipe
     if origin.unscaled is not None:
         assignment = Assignment(rows, data.offsets, tuple(data.names))
         x, central = standardize_features(origin.unscaled, rows, assignment, train)
         recipe = build_recipe(origin.unscaled, rows, assignment, train)
+
     if central is None or central.rows is not None:  # pooled from the parties' test rows
         # Party order, unlike row indices, is the same in memory and in a stored population.
         tests = rows[mask_test_rows(data.offsets, train)]
         central = Examples(x, data.y, tests[np.sort(np.unique(tests, return_index=True)[1])], weights=data.weights)
+
     return Packed(
-        x, data.y, rows, data.offsets, train.astype(np.int32), names=data.names, classes=data.classes,
-        features=data.features, codes=data.codes, standardize=data.standardize, mixed_by=data.mixed_by, central=central,
-        recipe=recipe, weights=data.weights, origin=replace(origin, unit=unit, examples=data.source_examples),
-    )  # fmt: skip
+        x,
+        data.y,
+        rows,
+        data.offsets,
+        train.astype(np.int32),
+        names=data.names,
+        classes=data.classes,
+        features=data.features,
+        codes=data.codes,
+        standardize=data.standardize,
+        mixed_by=data.mixed_by,
+        central=central,
+        recipe=recipe,
+        weights=data.weights,
+        origin=replace(origin, unit=unit, examples=data.source_examples),
+    )
 
 
 def find_dependence(data: FederatedData, unit: str, *, trains: bool = True, counts_classes: bool = True) -> str:
@@ -134,6 +162,7 @@ def find_dependence(data: FederatedData, unit: str, *, trains: bool = True, coun
     """
     if not unit:
         return ""
+
     data = data.as_arrays()
     origin = data.origin
     if unit == "example":
@@ -144,13 +173,16 @@ def find_dependence(data: FederatedData, unit: str, *, trains: bool = True, coun
             step = step or "standardize=party in a stored population"
     else:
         return ""
+
     packed = data.packed if isinstance(data, Stored) else data
     if step or not isinstance(packed, Packed):
         return step
+
     for name, values, only_largest in _list_vocabularies(packed):
         holder = unit if origin.natural and name != _INFERRED_CLASSES else "example"
         if (counts_classes or not only_largest) and _has_rare_value(packed, values, holder, only_largest):
             return name
+
     return ""
 
 
@@ -186,6 +218,7 @@ def _list_vocabularies(data: Packed) -> Iterator[tuple[str, Array, bool]]:
     for column, start, end in origin.inferred_categories:
         codes = x[:, start:end] @ np.arange(1, end - start + 1, dtype=np.float32)
         yield f"categories inferred from column '{column}'", codes, False
+
     if origin.inferred_classes:
         yield _INFERRED_CLASSES, data.y, origin.inferred_classes == "largest"
 
@@ -200,14 +233,19 @@ def _has_rare_value(data: Packed, values: Array, unit: str, only_largest: bool) 
         rows: Array = np.arange(count)
         holders = rows
         if unit == "client":
-            rows, holders = data.rows[:count], np.searchsorted(data.offsets, holders, side="right")
+            rows = data.rows[:count]
+            holders = np.searchsorted(data.offsets, holders, side="right")
+
         codes = np.searchsorted(distinct, values[rows])
-        first, last = np.full(len(distinct), np.iinfo(np.int64).max), np.full(len(distinct), -1)
+        first = np.full(len(distinct), np.iinfo(np.int64).max)
+        last = np.full(len(distinct), -1)
         np.minimum.at(first, codes, holders)
         np.maximum.at(last, codes, holders)
         if (first < last)[watched].all():
             return False
+
         is_rare = bool((first == last)[watched].any())
+
     return is_rare
 
 

@@ -13,7 +13,13 @@ Names = str | Sequence[str]
 
 def parse_list(value: Names) -> tuple[str, ...]:
     """Return comma-separated names, or a sequence, as a tuple of strings."""
-    parts = value.split(",") if isinstance(value, str) else [value] if isinstance(value, int | float) else value
+    parts: Sequence[object]
+    if isinstance(value, str):
+        parts = value.split(",")
+    elif isinstance(value, int | float):
+        parts = [value]
+    else:
+        parts = value
     return tuple(text for part in parts if (text := str(part).strip()))
 
 
@@ -46,13 +52,16 @@ def import_function(kind: str, path: str) -> Callable[..., Any]:
     module, _, attribute = path.partition(":")
     if not (module and attribute):
         raise DataError(f"the {kind} {path!r} must be named as package.module:function")
+
     try:
         members = vars(importlib.import_module(module))
     except ImportError as error:
         raise DataError(f"the {kind} {path} cannot be imported: {error}") from error
+
     functions = {name: value for name, value in members.items() if callable(value)}
     if attribute not in functions:
         raise DataError(f"module {module} has no function '{attribute}': {nearest(attribute, functions)}")
+
     function: Callable[..., Any] = functions[attribute]
     return function
 

@@ -39,14 +39,17 @@ class IID:
 
     def assign(self, dataset: Dataset, parties: int | None, rng: Key) -> Assignment:
         """Split a random permutation of the rows evenly, or sample ``examples`` rows per party."""
-        n, generator = len(dataset), rng.generator()
+        n = len(dataset)
+        generator = rng.generator()
         count = _require_parties(parties, "IID")
         if self.examples is None:
             _require_enough_rows(dataset, count, 1, "IID")
             return Assignment(generator.permutation(n), split_evenly(n, count))
+
         offsets = np.arange(count + 1, dtype=np.int64) * self.examples
         if count * self.examples <= n:
             return Assignment(generator.permutation(n)[: count * self.examples], offsets)
+
         dtype = np.int32 if n < 2**31 else np.int64
         return Assignment(generator.integers(0, n, count * self.examples, dtype=dtype), offsets, drawn=True)
 
@@ -79,6 +82,7 @@ class Dirichlet:
         count = _require_parties(parties, "Dirichlet")
         labels = dataset.labels
         _require_enough_rows(dataset, count, self.least, "Dirichlet")
+
         generator = rng.generator()
         owner = np.empty(len(labels), np.int64)
         for rows in rows_by_class(labels, len(dataset.classes), generator):
@@ -88,6 +92,7 @@ class Dirichlet:
                 proportions[generator.integers(count)] = 1.0
             cuts = np.floor(np.cumsum(proportions) * len(rows) + 0.5).astype(np.int64)
             owner[rows] = np.minimum(np.searchsorted(cuts, np.arange(len(rows)), side="right"), count - 1)
+
         return Assignment.by_owner(top_up_parties(owner, count, self.least, generator), count)
 
 
@@ -117,12 +122,14 @@ class Shards:
             raise DataError(
                 f"Shards needs one target per row to sort by, but {dataset.name} has targets of shape {dataset.y.shape[1:]}"
             )
+
         shards = count * self.per_party
         cuts = split_evenly(len(dataset), shards)
         party_of_shard = np.empty(shards, np.int64)
         party_of_shard[rng.permutation(shards)] = np.repeat(np.arange(count), self.per_party)
         owner = np.empty(len(dataset), np.int64)
         owner[np.argsort(dataset.y, kind="stable")] = np.repeat(party_of_shard, np.diff(cuts))
+
         return Assignment.by_owner(owner, count)
 
 
@@ -149,7 +156,8 @@ class LabelLimited:
     def assign(self, dataset: Dataset, parties: int | None, rng: Key) -> Assignment:
         """Choose each party's labels, then divide each class among the parties that hold it."""
         count = _require_parties(parties, "LabelLimited")
-        labels, generator = dataset.labels, rng.generator()
+        labels = dataset.labels
+        generator = rng.generator()
         present = np.unique(labels)
         n_classes = len(present)
         if self.classes > n_classes:
@@ -158,6 +166,7 @@ class LabelLimited:
             raise DataError(
                 f"LabelLimited cannot cover {n_classes} classes with {count} parties of {self.classes} classes each; use more parties"
             )
+
         _require_enough_rows(dataset, count, 1, "LabelLimited")
         if count < n_classes:
             class_order = generator.permutation(n_classes)
@@ -166,10 +175,12 @@ class LabelLimited:
             draws = generator.random((count, n_classes))
             draws[np.arange(count), np.arange(count) % n_classes] = -1.0
             party_classes = np.argsort(draws, axis=1)[:, : self.classes]
+
         owner = np.empty(len(labels), np.int64)
         for label, rows in enumerate(rows_by_class(np.searchsorted(present, labels), n_classes, generator)):
             holders = generator.permutation(np.flatnonzero((party_classes == label).any(axis=1)))
             owner[rows] = np.repeat(holders, np.diff(split_evenly(len(rows), len(holders))))
+
         return Assignment.by_owner(owner, count)
 
 
@@ -199,6 +210,7 @@ class QuantitySkew:
         if self.distribution not in ("lognormal", "power"):
             hint = nearest(str(self.distribution), ["lognormal", "power"])
             raise DataError(f"unknown QuantitySkew.distribution {self.distribution!r}: {hint}")
+
         _require_non_negative("QuantitySkew.sigma", self.sigma)
         _require_non_negative("QuantitySkew.exponent", self.exponent)
         _require_positive_int("QuantitySkew.least", self.least)
@@ -207,11 +219,13 @@ class QuantitySkew:
         """Give each party ``least`` rows and apportion the rest by sampled weights (largest remainder method)."""
         count = _require_parties(parties, "QuantitySkew")
         _require_enough_rows(dataset, count, self.least, "QuantitySkew")
+
         generator = rng.generator()
         if self.distribution == "lognormal":
             exponents = self.sigma * generator.standard_normal(count)
         else:
             exponents = -self.exponent * np.log(generator.permutation(count) + 1.0)
+
         weights = np.exp(exponents - exponents.max())
         spare = len(dataset) - count * self.least
         quotas = weights / weights.sum() * spare
@@ -219,6 +233,7 @@ class QuantitySkew:
         remainder = spare - int(sizes.sum())
         sizes[np.argsort(sizes - quotas, kind="stable")[:remainder]] += 1
         offsets = np.concatenate([[0], np.cumsum(sizes + self.least)])
+
         return Assignment(generator.permutation(len(dataset)), offsets)
 
 
@@ -248,28 +263,33 @@ class FeatureSkew:
 
     def assign(self, dataset: Dataset, parties: int | None, rng: Key) -> Assignment:
         """Sort the rows by their perturbed ranks and split them evenly."""
-        n, generator = len(dataset), rng.generator()
+        n = len(dataset)
+        generator = rng.generator()
         count = _require_parties(parties, "FeatureSkew")
         _require_enough_rows(dataset, count, 1, "FeatureSkew")
         values = self._sort_keys(dataset, generator)
         ranks = np.empty(n)
         ranks[np.argsort(values, kind="stable")] = np.arange(n) / n
         mixed = self.strength * ranks + (1 - self.strength) * generator.random(n)
+
         return Assignment(np.argsort(mixed, kind="stable"), split_evenly(n, count))
 
     def _sort_keys(self, dataset: Dataset, generator: np.random.Generator) -> npt.NDArray[Any]:
         flat = dataset.x.reshape(len(dataset), -1)
         if self.feature is None:
             return project_on_first_component(flat, generator)
+
         if isinstance(self.feature, str):
             if self.feature not in dataset.features:
                 hint = nearest(self.feature, dataset.features)
                 raise DataError(f"FeatureSkew: {dataset.name} has no feature '{self.feature}'; {hint}")
             return flat[:, dataset.features.index(self.feature)]
+
         if not 0 <= self.feature < flat.shape[1]:
             raise DataError(
                 f"FeatureSkew: feature index {self.feature} is out of range; {dataset.name} has {flat.shape[1]} features"
             )
+
         return flat[:, self.feature]
 
 
@@ -285,6 +305,7 @@ def project_on_first_component(x: npt.NDArray[Any], generator: np.random.Generat
         if norm == 0:
             return np.zeros(len(x32), np.float32)
         direction = direction / np.float32(norm)
+
     return np.asarray(x32 @ direction)
 
 
@@ -311,6 +332,7 @@ class ByColumn:
         else:
             hint = nearest(self.column, [*dataset.columns, *dataset.features])
             raise DataError(f"ByColumn: {dataset.name} has no column '{self.column}'; {hint}")
+
         values, owner = np.unique(
             _clean_party_names(column, f"column '{self.column}' of {dataset.name}"), return_inverse=True
         )
@@ -318,6 +340,7 @@ class ByColumn:
             raise DataError(
                 f"column '{self.column}' of {dataset.name} defines {len(values)} parties, not {parties}; omit parties="
             )
+
         return Assignment.by_owner(owner.reshape(-1), len(values), [str(value) for value in values.tolist()])
 
 
@@ -339,6 +362,7 @@ def _clean_party_names(column: npt.NDArray[Any], where: str) -> npt.NDArray[Any]
         return column
     if all(isinstance(value, int) for value in values):
         return np.array(values)
+
     return np.array([str(value).strip() for value in values])
 
 
@@ -359,6 +383,7 @@ def top_up_parties(owner: IntArray, parties: int, min_rows: int, generator: np.r
     deficit = int(missing.sum())
     if not deficit:
         return owner
+
     level = _find_size_cap(sizes, deficit)
     donated = np.maximum(sizes - level, 0)
     spare = int(donated.sum()) - deficit
@@ -370,18 +395,21 @@ def top_up_parties(owner: IntArray, parties: int, min_rows: int, generator: np.r
     moved = order[position < np.repeat(donated, sizes)]
     result = owner.copy()
     result[generator.permutation(moved)] = np.repeat(np.arange(parties), missing)
+
     return result
 
 
 def _find_size_cap(sizes: IntArray, deficit: int) -> int:
     """Return the largest size cap at which the parties' excess rows total at least ``deficit``."""
-    low, high = 0, int(sizes.max())
+    low = 0
+    high = int(sizes.max())
     while low < high:
         middle = (low + high + 1) // 2
         if int(np.maximum(sizes - middle, 0).sum()) >= deficit:
             low = middle
         else:
             high = middle - 1
+
     return low
 
 

@@ -86,6 +86,7 @@ def from_parties(
     _require_mapping(parties)
     if any(isinstance(value, Dataset) and value.raw.error for value in parties.values()):
         return _federate_tables(parties)
+
     read = partial(_read_parties, dict(parties), seed, test, classes, features, standardize, split_by, missing)
     needs_arrays = bool(features) or (standardize, split_by, missing) != ("none", "random", "refuse")
     lazy = None if needs_arrays else _open_parties(parties, tuple(classes))
@@ -93,6 +94,7 @@ def from_parties(
         return read()
     if any(isinstance(value, LocalDataset) for value in parties.values()):
         return federate(lazy, seed, test)
+
     return DeferredParties(read, federate(lazy, seed, test), all(map(_is_array_like, parties.values())))
 
 
@@ -101,11 +103,23 @@ def _federate_tables(parties: Mapping[str, Any]) -> FederatedData:
     error = next(value.raw.error for value in parties.values() if isinstance(value, Dataset) and value.raw.error)
     if not all(isinstance(value, Dataset) and value.has_table for value in parties.values()):
         raise DataError(error)
+
     tables = SeparateTables([value.raw for value in parties.values()])
     sizes = np.array([len(tables(party)) for party in range(len(parties))], np.int64)
-    empty, offsets = np.zeros((sizes.sum(), 0), np.float32), np.concatenate([[0], np.cumsum(sizes)])
+    empty = np.zeros((sizes.sum(), 0), np.float32)
+    offsets = np.concatenate([[0], np.cumsum(sizes)])
     origin = Origin(raw=RawData(error=error), tables=tables)
-    return Packed(empty, empty, np.arange(len(empty)), offsets, sizes, names=tuple(parties), recipe={}, origin=origin)
+
+    return Packed(
+        x=empty,
+        y=empty,
+        rows=np.arange(len(empty)),
+        offsets=offsets,
+        train=sizes,
+        names=tuple(parties),
+        recipe={},
+        origin=origin,
+    )
 
 
 def _list_tables(
@@ -127,6 +141,7 @@ def _list_tables(
             sources.append(RawData(arrays=describe_arrays(parts, pooled.features, classes, None)))
         else:
             return None
+
     return SeparateTables(sources)
 
 
@@ -138,6 +153,7 @@ def _open_parties(parties: Mapping[str, Any], classes: tuple[str, ...]) -> dict[
     """Return every party's lazy form; None if no party's data is lazy, or one party's can only be arrays."""
     if not any(isinstance(value, LocalDataset | DeferredDataset) or is_lazy(value) for value in parties.values()):
         return None
+
     opened: dict[str, LocalDataset] = {}
     for name, value in parties.items():
         data = _open_party(value, f"party '{name}'")
@@ -146,6 +162,7 @@ def _open_parties(parties: Mapping[str, Any], classes: tuple[str, ...]) -> dict[
         if classes and data.classes != classes:
             data = replace(data, classes=classes) if data.with_classes is None else data.with_classes(classes)
         opened[name] = data
+
     return opened
 
 
@@ -156,16 +173,25 @@ def _open_party(value: Any, name: str) -> LocalDataset | None:
         return open_lazily(value, name)
     if not (isinstance(value, tuple | list) and len(value) in (2, 4)):
         return None
+
     from hansa.data.lazy.samples import to_tensor_dataset
 
     parts = [to_tensor_dataset(value[i], value[i + 1], name) for i in range(0, len(value), 2)]
-    return None if any(part is None for part in parts) else open_lazily(parts if len(parts) == 2 else parts[0], name)
+    if any(part is None for part in parts):
+        return None
+    return open_lazily(parts if len(parts) == 2 else parts[0], name)
 
 
 def _read_parties(
-    parties: Mapping[str, Any], seed: int, test: float, classes: Sequence[str], features: Sequence[str], standardize: str,
-    split_by: str, missing: str,
-) -> FederatedData:  # fmt: skip
+    parties: Mapping[str, Any],
+    seed: int,
+    test: float,
+    classes: Sequence[str],
+    features: Sequence[str],
+    standardize: str,
+    split_by: str,
+    missing: str,
+) -> FederatedData:
     """Read all parties into shared arrays; the arguments are those of :func:`from_parties`."""
     parties = align_spellings({name: _convert_party(value, f"party '{name}'") for name, value in parties.items()})
     key = Key.root(seed).child("partition")
@@ -193,18 +219,19 @@ def _read_parties(
         missing="keep" if keep else missing,
         name="from_parties",
     )
-    codes, recipe = datasets[0].codes if datasets else {}, dataset.recipe
+    codes = datasets[0].codes if datasets else {}
+
+    recipe = dataset.recipe
     if datasets:
         recipes = pool_fills({name: raw for name, raw in parties.items() if isinstance(raw, Dataset)})
         recipe = merge_recipes({name: recipes.get(name, {}) for name in parties})
     elif recipe and all(map(_is_pixels, parties.values())):
         recipe = {**recipe, "scale": 255.0}
-    mixed_by, raw_data = (
-        _find_cross_row_preprocessing(parties.values()),
-        RawData(
-            _keep_unrounded(parties, splits, dataset.x),
-            targets=_keep_unrounded(parties, splits, dataset.y, targets=True),
-        ),
+
+    mixed_by = _find_cross_row_preprocessing(parties.values())
+    raw_data = RawData(
+        _keep_unrounded(parties, splits, dataset.x),
+        targets=_keep_unrounded(parties, splits, dataset.y, targets=True),
     )
     dataset = replace(dataset, codes=codes, recipe=recipe, mixed_by=mixed_by, raw=raw_data)
     sizes = np.array([sum(len(part) for part in parts) for parts in splits.values()], dtype=np.int64)
@@ -213,13 +240,16 @@ def _read_parties(
     train = np.where(has_test, [len(parts[0]) for parts in splits.values()], sizes - count_test_rows(sizes, test))
     rows = np.where(np.repeat(has_test, sizes), assignment.rows, shuffle_within_parties(assignment, key.child("order")))
     x, _ = standardize_features(dataset, rows, assignment, train)
-    origin = _describe_origin(parties, dataset, has_test, split_by, bool(classes), seed, test)
+    origin = _describe_origin(
+        parties, pooled=dataset, has_test=has_test, split_by=split_by, has_classes=bool(classes), seed=seed, test=test
+    )
+
     return Packed(
-        x,
-        dataset.y,
-        rows.astype(np.int32 if len(dataset) < 2**31 else np.int64),
-        offsets,
-        train.astype(np.int32),
+        x=x,
+        y=dataset.y,
+        rows=rows.astype(np.int32 if len(dataset) < 2**31 else np.int64),
+        offsets=offsets,
+        train=train.astype(np.int32),
         names=tuple(splits),
         classes=dataset.classes,
         features=dataset.features,
@@ -244,17 +274,24 @@ def _keep_unrounded(
             source = keep_float64_targets(value[1], value[3] if len(value) == 4 else None, splits[name][0].base[1])
         elif isinstance(value, tuple | list):
             source = keep_float64(value[0], value[2] if len(value) == 4 else None, splits[name][0].base[0])
+
         for side, part in enumerate(splits[name]):
             if source is not None:  # a temporal or grouped split selects both sides from the training features
                 parts.append(Part(source, part.rows is None and side == 1, part.rows, start))
             start += len(part)
+
     return partial(pool_float64, parts, pooled) if parts else None
 
 
 def _describe_origin(
-    parties: Mapping[str, object], pooled: Dataset, has_test: Sequence[bool], split_by: str, has_classes: bool, seed: int,
+    parties: Mapping[str, object],
+    pooled: Dataset,
+    has_test: Sequence[bool],
+    split_by: str,
+    has_classes: bool,
+    seed: int,
     test: float,
-) -> Origin:  # fmt: skip
+) -> Origin:
     datasets = [raw for raw in parties.values() if isinstance(raw, Dataset)]
     splits = [
         raw.split_by if isinstance(raw, Dataset) and split_by == "random" else split_by
@@ -263,6 +300,7 @@ def _describe_origin(
     ]
     unstable = next((split for split in splits if split.startswith(("time", "group"))), "")
     inferred = next((ds.inferred_classes for ds in datasets if ds.inferred_classes), pooled.inferred_classes)
+
     return Origin(
         test if unstable or not all(has_test) else 0.0,
         seed,
@@ -292,7 +330,9 @@ def _convert_party(value: object, name: str) -> Any:
             f"{name} is read lazily, so it cannot be combined with tables, string labels, features=, standardize=,"
             " split_by= or missing="
         )
-    return value.read() if isinstance(value, DeferredDataset) else convert_foreign(value, name)
+    if isinstance(value, DeferredDataset):
+        return value.read()
+    return convert_foreign(value, name)
 
 
 def _read_party(name: str, value: object, missing: bool) -> list[Examples]:
@@ -318,9 +358,11 @@ def _read_party(name: str, value: object, missing: bool) -> list[Examples]:
     else:
         hint = "; for data frames, use hs.data.load({name: frame}, target=...)" if is_frame(value) else ""
         raise DataError(f"{where} must be (x, y), (x, y, x_test, y_test), a Dataset or a Shard{hint}")
+
     for part in parts:
         if len(part.x) != len(part.y):
             raise DataError(f"{where}: x has {len(part.x)} rows and y has {len(part.y)}; they must be equal")
+
     if not len(parts[0]):
         raise DataError(f"{where} has no training rows; remove it")
     return parts
@@ -330,12 +372,24 @@ def _split_party(parts: list[Examples], value: object, split: str, test: float, 
     """Apply a non-random train/test split; leave predefined and random splits unchanged."""
     columns: Mapping[str, Array] = {}
     if isinstance(value, Dataset):
-        split, columns = value.split_by if split == "random" else split, value.columns
+        split = value.split_by if split == "random" else split
+        columns = value.columns
+
     if len(parts) == 2 or split == "random":
         return parts
+
     x, y = parts[0].base
-    rows, train = split_party_rows(np.arange(len(x)), np.array([0, len(x)]), split, columns, test, key.child("groups"))
-    cut, weights = int(train[0]), parts[0].weights
+    rows, train = split_party_rows(
+        rows=np.arange(len(x)),
+        offsets=np.array([0, len(x)]),
+        split=split,
+        columns=columns,
+        test_fraction=test,
+        key=key.child("groups"),
+    )
+    cut = int(train[0])
+    weights = parts[0].weights
+
     return [Examples(x, y, side, weights=weights) for side in (rows[:cut], rows[cut:])]
 
 
@@ -347,12 +401,14 @@ def _require_compatible(party_parts: Mapping[str, list[Examples]]) -> None:
             if not len(part):
                 continue
             if shape is None:
-                shape, origin = part.x.shape[1:], name
+                shape = part.x.shape[1:]
+                origin = name
             elif part.x.shape[1:] != shape:
                 raise DataError(
                     f"party '{name}' has rows of shape {part.x.shape[1:]} and party '{origin}' of shape {shape}; "
                     "all must be equal"
                 )
+
     kinds = {_describe_target_type(part.y) for parts in party_parts.values() for part in parts}
     if len(kinds) > 1:
         raise DataError(f"parties have different target types: {' and '.join(sorted(kinds))}; use one type")
@@ -363,6 +419,7 @@ def _require_same_scale(parties: Mapping[str, object], party_parts: Mapping[str,
     pixels = [name for name, value in parties.items() if _is_pixels(value)]
     if not pixels or len(pixels) == len(parties):
         return
+
     for name, parts in party_parts.items():
         x = parts[0].x
         if name not in pixels and (x.dtype.kind in "iu" or x.min() < 0 or x.max() > 1):
@@ -373,7 +430,12 @@ def _require_same_scale(parties: Mapping[str, object], party_parts: Mapping[str,
 
 
 def _is_pixels(value: object) -> bool:
-    x = value.train.x if isinstance(value, Shard) else value[0] if isinstance(value, tuple | list) and value else None
+    if isinstance(value, Shard):
+        x = value.train.x
+    elif isinstance(value, tuple | list) and value:
+        x = value[0]
+    else:
+        x = None
     return str(getattr(x, "dtype", "")).removeprefix("torch.") == "uint8"
 
 
@@ -394,6 +456,7 @@ def _resolve_features(datasets: Sequence[Dataset], frames: Mapping[str, tuple[st
             difference = ", ".join(sorted(set(features) ^ set(named[0][1]))[:5]) or "their order"
             hint = "; use a codebook= that lists all categories" if "=" in difference else ""
             raise DataError(f"{name} and {named[0][0]} differ in features: {difference}{hint}")
+
     for value in datasets[1:]:
         columns = [column for column in value.codes if value.codes[column] != datasets[0].codes.get(column, "")]
         if columns:
@@ -401,6 +464,7 @@ def _resolve_features(datasets: Sequence[Dataset], frames: Mapping[str, tuple[st
                 f"{value.name} and {datasets[0].name} differ in the categories or the scale of column '{columns[0]}', so equal "
                 "feature values would have different meanings; load both with the same codebook="
             )
+
     return named[0][1] if named else ()
 
 
@@ -428,7 +492,9 @@ def _merge_classes(class_lists: list[tuple[str, ...]]) -> tuple[str, ...]:
     merged: dict[str, None] = {}
     for names in sorted(class_lists, key=len, reverse=True):
         merged.update(dict.fromkeys(names))
-    if (pair := conversion.find_case_collision(merged)) and not any(set(pair) <= set(names) for names in class_lists):
+
+    pair = conversion.find_case_collision(merged)
+    if pair and not any(set(pair) <= set(names) for names in class_lists):
         raise conversion.case_collision_error(pair, "from_parties")
     return tuple(merged)
 
@@ -471,6 +537,7 @@ def from_function(
         names = tuple(parties)
         if not names or len(set(names)) < len(names):
             raise DataError("parties must be a non-empty list of unique names")
+
     train_sizes = None
     if sizes is not None:
         train_sizes = np.broadcast_to(np.asarray(sizes, dtype=np.int64), (len(names),)) if np.ndim(sizes) == 0 else None
@@ -478,8 +545,18 @@ def from_function(
             train_sizes = np.array(sizes, dtype=np.int64)
         if train_sizes.shape != (len(names),) or train_sizes.min() < 1:
             raise DataError(f"sizes must be a positive integer, or one for each of the {len(names)} parties")
+
     test_set = None if central_test is None else arrays(*central_test, classes=classes, name="central_test")
-    return LazyFederatedData(make, names, train_sizes, test_set, tuple(classes), tuple(features), seed, test)
+    return LazyFederatedData(
+        make=make,
+        names=names,
+        sizes=train_sizes,
+        central=test_set,
+        classes=tuple(classes),
+        features=tuple(features),
+        seed=seed,
+        test=test,
+    )
 
 
 @final
@@ -519,10 +596,12 @@ class LazyFederatedData(FederatedData):
     def shard(self, party: int) -> Shard:
         if not 0 <= party < len(self.names):
             raise DataError(f"party index {party} is out of range for {len(self)} parties")
+
         name = self.names[party]
         value = convert_foreign(self.make(party), f"party '{name}'")
         if isinstance(value, Shard):
-            train, test = value.train, value.test
+            train = value.train
+            test = value.test
             shard = Shard(
                 train.named((party, TRAIN)),
                 test.named((party, TEST)),
@@ -537,10 +616,13 @@ class LazyFederatedData(FederatedData):
             if self._hash_key is not None and self._test:
                 owner = np.zeros(len(data), np.int64)
                 salts = hash_names(self._hash_key, [name])[owner]
-                score = score_rows(self._hash_key, data.x, data.y, np.arange(len(data)), owner, salts)
+                score = score_rows(
+                    key=self._hash_key, x=data.x, y=data.y, rows=np.arange(len(data)), owner=owner, salts=salts
+                )
                 order = np.argsort(-score, kind="stable")
                 if self._sizes is None:
                     count = max(1, int((score >= self._test).sum()))
+
             shard = Shard(
                 Examples(data.x, data.y, order[:count], (party, TRAIN)),
                 Examples(data.x, data.y, order[count:], (party, TEST)),
@@ -549,12 +631,14 @@ class LazyFederatedData(FederatedData):
             )
         else:
             raise DataError(f"party '{name}': the function must return (x, y) or a Shard, not {type(value).__name__}")
+
         if not len(shard.train):
             raise DataError(f"party '{name}' has no training rows")
         if self._sizes is not None and len(shard.train) != self._sizes[party]:
             raise DataError(
                 f"party '{name}' has {len(shard.train)} training rows but sizes says {self._sizes[party]}; correct sizes"
             )
+
         return shard
 
     @cached_property
@@ -568,9 +652,12 @@ class LazyFederatedData(FederatedData):
     def central_test(self) -> Examples:
         if self._central is not None:
             return Examples(self._central.x, self._central.y)
+
         self._require_small_population("pooling a central test set", "central_test")
         tests = [self.shard(i).test for i in range(len(self))]
-        x, y = np.concatenate([part.x for part in tests]), np.concatenate([part.y for part in tests])
+        x = np.concatenate([part.x for part in tests])
+        y = np.concatenate([part.y for part in tests])
+
         return Examples(x, y, weights=weights_of(tests))
 
     @cached_property

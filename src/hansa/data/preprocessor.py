@@ -56,6 +56,7 @@ class Preprocessor:
             raise DataError(data.raw.error)
         if isinstance(data, Dataset) and data.standardize != "none":
             raise DataError(f"{data.name} is standardized when it is partitioned; pass the result of partition()")
+
         recipe = data.recipe or (
             data.read_table().recipe if isinstance(data, FederatedData) and data.read_table else {}
         )
@@ -83,9 +84,11 @@ class Preprocessor:
         """
         if not (isinstance(table, str | PathLike) or is_frame(table)):
             raise DataError(f"expected a data frame or the path of a table, not {type(table).__name__}")
+
         source = table if is_frame(table) else Path(table)
         recipe = inference_rows.get_party_recipe(self.recipe, party)
         if recipe.get("reading", {}).get("missing") == "drop":  # dropping rows would misalign the result
             recipe = {**recipe, "reading": {**recipe["reading"], "missing": "refuse"}}
+
         with report_memory_error("the table"):
             return inference_rows.read(source, recipe, float64=float64)[1]

@@ -82,22 +82,28 @@ class RawData:
     def unround_targets(self, y: Array, side: int = 0) -> Array:
         """Return the training (``side`` 0) or test (1) targets in float64, if ``y`` is still their rounding."""
         exact = None if self.targets is None else self.targets()[side]
-        return exact if exact is not None and np.array_equal(exact.astype(np.float32), y) else y
+        if exact is not None and np.array_equal(exact.astype(np.float32), y):
+            return exact
+        return y
 
     def restore_offsets(self, x: Array, test_x: Array | None = None) -> tuple[Array, Array | None]:
         """Return features in which the columns with a large offset, such as timestamps, or an extreme scale are unrounded."""
         if self.float64 is None or x.ndim != 2:
             return x, test_x
+
         large = np.abs(x.mean(axis=0, dtype=np.float64)) > MAX_OFFSET * x.std(axis=0, dtype=np.float64)
         magnitude = np.maximum(x.max(axis=0), -x.min(axis=0))
         large |= (magnitude < 1e-30) | (magnitude > 1e38)  # float32 has underflowed or saturated
         if test_x is not None:
             large |= (np.abs(test_x) > 1e38).any(axis=0)
+
         if not large.any():
             return x, test_x
+
         exact, exact_test = self.float64()
         if test_x is not None and exact_test is not None:
             test_x = np.where(large, exact_test, test_x)
+
         return np.where(large, exact, x), test_x
 
 
@@ -118,15 +124,19 @@ class PartyTables:
     names: Sequence[str] | None
 
     def __call__(self, party: int) -> Table:
-        table, kept, owners = self.raw.get_table(), self.raw.kept, self.raw.owners
+        table = self.raw.get_table()
+        kept = self.raw.kept
+        owners = self.raw.owners
         rows = np.asarray(self.rows[self.offsets[party] : self.offsets[party + 1]], np.intp)
         if kept is None:
             return table.take(rows)
+
         dropped = np.delete(np.arange(len(table)), kept)
         holders = np.arange(len(dropped)) % (len(self.offsets) - 1)  # a partitioner has assigned only complete rows
         is_own = holders == party
         if owners is not None and self.names is not None:
             is_own = np.where(np.isin(owners[dropped], self.names), owners[dropped] == self.names[party], is_own)
+
         return table.take(np.concatenate([kept[rows], dropped[is_own]]))
 
 
@@ -170,13 +180,16 @@ class SourceArrays:
         columns: dict[str, Column | Callable[[], Column]] = {
             name: partial(self._read_feature, index) for index, name in enumerate(self.features)
         }
-        sizes, (_, y, weights) = [len(x) for x, _, _ in self.parts], self.parts[0]
+        sizes = [len(x) for x, _, _ in self.parts]
+        _, y, weights = self.parts[0]
         target = TARGET if TARGET not in columns and y is not None and np.size(y) == sizes[0] else ""
         if target:
             columns[target] = self._read_target
+
         if weights is not None:
             padded = [np.ones(len(x)) if part is None else part for x, _, part in self.parts]
             columns[_WEIGHT] = Column.from_numbers(np.concatenate(padded))
+
         table = Table(columns, sum(sizes), target=target, weight="" if weights is None else _WEIGHT)
         return table.take(np.arange(sizes[0])) if len(sizes) > 1 else table
 
@@ -189,14 +202,19 @@ class SourceArrays:
         if self.classes:
             names = Column.from_strings(self.classes, np.ones(len(self.classes), bool))
             return names.take(y)
-        return Column.from_strings([*map(str, y)], np.ones(len(y), bool)) if y.dtype.kind in "UST" else _to_column(y)
+
+        if y.dtype.kind in "UST":
+            return Column.from_strings(list(map(str, y)), np.ones(len(y), bool))
+        return _to_column(y)
 
 
 def _select_column(x: Any, index: int) -> Array:
     if not hasattr(x, "iloc"):
         matrix = np.asarray(x)
         return matrix if matrix.ndim == 1 else matrix[:, index]
+
     series = x.iloc[:, index] if x.ndim == 2 else x
+
     # Nullable types hold NA, which NumPy cannot convert.
     values: Array = series.to_numpy(np.float64, na_value=np.nan) if series.hasnans else series.to_numpy()
     return values
@@ -209,12 +227,19 @@ def _to_column(values: Array) -> Column:
 
 
 def keep_source(
-    rows: tuple[Any, Any, Examples], test: Any, test_set: Examples | None, features: Sequence[str], classes: tuple[str, ...],
-    scale: float | None, divisor: float,
-) -> RawData:  # fmt: skip
+    rows: tuple[Any, Any, Examples],
+    test: Any,
+    test_set: Examples | None,
+    features: Sequence[str],
+    classes: tuple[str, ...],
+    scale: float | None,
+    divisor: float,
+) -> RawData:
     """Keep the user's arrays; ``rows`` holds x, y and their converted form."""
-    (x, y, converted), (test_x, test_y) = rows, (None, None) if test is None else test
+    x, y, converted = rows
+    test_x, test_y = (None, None) if test is None else test
     parts = [rows] if test_set is None else [rows, (test_x, test_y, test_set)]
+
     return RawData(
         keep_float64(x, test_x, converted.x) if divisor == 1 else None,
         arrays=describe_arrays(parts, features, classes, scale),
@@ -234,6 +259,7 @@ def describe_arrays(
     """
     if not features:
         return None
+
     is_exact = all(
         (hasattr(x, "columns") or isinstance(x, np.ndarray | list)) and np.shape(x) in (rows.x.shape, rows.x.shape[:1])
         for x, _, rows in parts
@@ -259,7 +285,9 @@ def keep_float64(x: Any, test_x: Any, features: Array) -> Float64Features | None
         return None
     if isinstance(x, np.ndarray) and (x.dtype != np.float64 or x.size != features.size):
         return None
-    return partial(_to_float64, x, test_x, features.shape[1]) if features.shape[1] else None
+    if features.shape[1]:
+        return partial(_to_float64, x, test_x, features.shape[1])
+    return None
 
 
 def keep_float64_targets(y: Any, test_y: Any, targets: Array) -> Float64Features | None:
@@ -295,7 +323,9 @@ def pool_float64(parts: Sequence[Part], pooled: Array) -> tuple[Array, None]:
     """Return pooled float32 features with the unrounded values of ``parts``."""
     x = pooled.astype(np.float64)
     for part in parts:
-        if (values := part.source()[part.is_test]) is not None:
+        values = part.source()[part.is_test]
+        if values is not None:
             values = values if part.rows is None else values[part.rows]
             x[part.start : part.start + len(values)] = values
+
     return x, None

@@ -45,11 +45,13 @@ def score_rows(key: bytes, x: Array, y: Array, rows: Array, owner: Array, salts:
     starts_run[1:] = (digests[order][1:] != digests[order][:-1]) | (np.diff(owner[order]) != 0)
     new_rows = np.cumsum(starts_run | (np.diff(rows[order], prepend=-1) != 0))
     occurrence = new_rows - np.maximum.accumulate(np.where(starts_run, new_rows, 0))
-    duplicates, k = order[occurrence > 0], occurrence[occurrence > 0]
+    duplicates = order[occurrence > 0]
+    k = occurrence[occurrence > 0]
     pairs = zip(digests[duplicates].tolist(), k.tolist(), strict=True)
     digests[duplicates] = _hash(key, (b"%d/%d" % pair for pair in pairs))
     if len(distinct) == len(rows):
         digests = _hash(key, (b"%d@%d" % pair for pair in zip(digests.tolist(), salts.tolist(), strict=True)))
+
     return _to_unit_interval(digests)
 
 

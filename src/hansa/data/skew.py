@@ -85,6 +85,7 @@ class SkewReport:
         """Return a table with the minimum, median, mean and maximum of each metric over the parties."""
         lines = [f"{self.parties} parties, {self.examples} training examples in {self.measured} measured"]
         lines.append(f"{'':<28}{'min':>10}{'median':>10}{'mean':>10}{'max':>10}")
+
         rows = [("training examples", self.sizes.astype(float))]
         if self.labels:
             rows += [
@@ -95,20 +96,28 @@ class SkewReport:
             ]
         if not np.isnan(self.shift).all():
             rows.append(("feature shift (std. dev.)", self.shift))
+
         for title, values in rows:
             cells = (values.min(), np.median(values), values.mean(), values.max())
             lines.append(f"{title:<28}" + "".join(f"{cell:>10.4g}" for cell in cells))
+
         if self.labels:
             global_entropy = _entropy(self.global_share[None])[0]
             lines.append(f"pooled label entropy: {global_entropy:.4g} bits over {len(self.labels)} labels")
+
         return "\n".join(lines)
 
     def svg(self) -> str:
         """Return a stacked bar chart of the label counts of at most 60 parties."""
-        bar_width, plot_height, left, top = 14, 240, 50, 30
+        bar_width = 14
+        plot_height = 240
+        left = 50
+        top = 30
         max_count = max((sum(counts) for _, counts in self.drawn), default=0) or 1
         legend = left + bar_width * len(self.drawn) + 20
-        width, height = legend + 150, max(top + plot_height + 90, top + 14 * len(self.labels) + 20)
+        width = legend + 150
+        height = max(top + plot_height + 90, top + 14 * len(self.labels) + 20)
+
         parts = [
             f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{height}" font-family="sans-serif" font-size="10">',
             f'<text x="{left}" y="18" font-size="12">Label distribution of {len(self.drawn)} of {self.parties} parties</text>',
@@ -116,7 +125,8 @@ class SkewReport:
             f'<text x="{left - 4}" y="{top + plot_height}" text-anchor="end">0</text>',
         ]
         for i, (name, counts) in enumerate(self.drawn):
-            x, y = left + bar_width * i, float(top + plot_height)
+            x = left + bar_width * i
+            y = float(top + plot_height)
             for label, count in enumerate(counts):
                 if count:
                     bar_height = count / max_count * plot_height
@@ -126,19 +136,23 @@ class SkewReport:
                         f'<rect x="{x}" y="{y:.2f}" width="{bar_width - 2}" height="{bar_height:.2f}" fill="{_colour(label)}">'
                         f"<title>{title}</title></rect>"
                     )
+
             parts.append(
                 f'<text transform="translate({x + bar_width - 5},{top + plot_height + 6}) rotate(90)">{escape(printable(name[:14]))}</text>'
             )
+
         for label, name in enumerate(self.labels[:40]):
             y = top + 14 * label
             parts.append(f'<rect x="{legend}" y="{y}" width="10" height="10" fill="{_colour(label)}"/>')
             parts.append(f'<text x="{legend + 14}" y="{y + 9}">{escape(printable(name[:20]))}</text>')
+
         return "\n".join([*parts, "</svg>"])
 
 
 def _read_targets(examples: Examples) -> npt.NDArray[Any]:
     if not isinstance(examples, LocalData):
         return examples.y
+
     from hansa.data.lazy import samples, views
 
     source = examples.open()
@@ -169,6 +183,7 @@ def measure(data: FederatedData) -> SkewReport:
         np.linspace(0, len(measured) - 1, min(len(measured), MAX_PLOTTED_PARTIES)).astype(np.int64)
     ).tolist()
     drawn = tuple((data.names[measured[i]], tuple(int(n) for n in counts[i])) for i in plotted)
+
     return SkewReport(
         parties=total,
         measured=len(measured),
@@ -191,11 +206,13 @@ def _count_labels(
     """Return the number of examples of each label at each party, and the labels' names."""
     if targets[0].ndim != 1:
         return np.zeros((len(targets), 0), np.int64), ()
+
     if targets[0].dtype.kind == "f":
         edges = np.unique(np.quantile(np.concatenate(targets), np.arange(1, BINS) / BINS))
         targets = [np.searchsorted(edges, y, side="right") for y in targets]
         bounds = [f"{edge:.4g}" for edge in edges]
         classes = tuple(f"{low} to {high}" for low, high in zip(["-inf", *bounds], [*bounds, "inf"], strict=True))
+
     n_labels = max(len(classes), 1 + max(int(y.max(initial=0)) for y in targets))
     counts = np.stack([np.bincount(y, minlength=n_labels) for y in targets])
     return counts, classes + tuple(str(i) for i in range(len(classes), n_labels))
@@ -208,7 +225,8 @@ def _entropy(p: Floats) -> Floats:
 
 
 def _measure_feature_shift(data: FederatedData, measured: list[int], sizes: npt.NDArray[np.int64]) -> Floats:
-    means, squares = [], []
+    means = []
+    squares = []
     for party in measured:
         train = data.shard(party).train
         if isinstance(train, LocalData) or (x := train.x).dtype.kind != "f":
@@ -216,6 +234,7 @@ def _measure_feature_shift(data: FederatedData, measured: list[int], sizes: npt.
         flat = x.reshape(len(x), -1)
         means.append(flat.mean(axis=0, dtype=np.float64))
         squares.append(np.einsum("ij,ij->j", flat, flat, dtype=np.float64))
+
     weights = sizes / sizes.sum()
     party_means = np.stack(means)
     global_mean = weights @ party_means
@@ -223,9 +242,12 @@ def _measure_feature_shift(data: FederatedData, measured: list[int], sizes: npt.
     varies = variance > 1e-9 * np.maximum(global_mean**2, 1e-12)
     if not varies.any():
         return np.zeros(len(measured))
+
     scaled = (party_means[:, varies] - global_mean[varies]) / np.sqrt(variance[varies])
     return np.asarray(np.sqrt(np.mean(scaled**2, axis=1)))
 
 
 def _colour(label: int) -> str:
-    return _COLOURS[label] if label < len(_COLOURS) else f"hsl({label * 137 % 360},55%,55%)"
+    if label < len(_COLOURS):
+        return _COLOURS[label]
+    return f"hsl({label * 137 % 360},55%,55%)"

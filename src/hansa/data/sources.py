@@ -70,14 +70,18 @@ def load(source: object, **options: Any) -> Dataset:
         return _to_dataset(source, type(source).__name__)
     if is_foreign(source):
         return load_foreign(source, type(source).__name__, **options)
+
     if is_frame(source) or isinstance(source, Mapping):
         _require_options("a data frame", parquet, options)
         with report_memory_error("the data frame"):
             return parquet(source, **options)
+
     if callable(source):
         return _to_dataset(source(**options), getattr(source, "__name__", "callable"))
+
     if isinstance(source, Path):
         source = str(source)
+
     if not isinstance(source, str):
         raise DataError(
             f"a source must be a string such as 'csv:table.csv', a data frame or a function, not {type(source).__name__};"
@@ -87,25 +91,27 @@ def load(source: object, **options: Any) -> Dataset:
         raise DataError(
             f"'{redact(source)}' is not a data source; use the form scheme:location, such as sklearn:digits or csv:table.csv"
         )
+
     scheme, rest, query = split_source(source)
     schemes = registry.names("sources")
     if scheme not in schemes:
         raise DataError(f"unknown data source '{scheme}': {nearest(scheme, schemes)}")
+
     pairs = parse_qsl(query.replace("+", "%2B") if scheme == "sql" else query, keep_blank_values=True)
     if (
         scheme == "sql"
         and "://" in rest
         and (parameters := [pair for pair in pairs if _LIBPQ_PARAMETER.fullmatch(pair[0])])
     ):
-        rest, pairs = (
-            f"{rest}?{urlencode(parameters, quote_via=quote)}",
-            [pair for pair in pairs if pair not in parameters],
-        )
+        rest = f"{rest}?{urlencode(parameters, quote_via=quote)}"
+        pairs = [pair for pair in pairs if pair not in parameters]
+
     merged_options: dict[str, object] = {}
     for key, value in [*pairs, *options.items()]:
         if key in merged_options:
             raise DataError(f"option '{key}' of '{redact(source)}' is given twice")
         merged_options[key] = value
+
     function: Source = registry.find("sources", scheme)
     _require_options(f"source '{scheme}'", function, merged_options)
     with report_memory_error(redact(f"{scheme}:{rest}")):
@@ -116,6 +122,7 @@ def _require_options(source_name: str, function: Source, names: Collection[str])
     parameters = list(inspect.signature(function).parameters.values())[1:]
     if any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters):
         return
+
     accepted = [parameter.name for parameter in parameters]
     for key in names:
         if key not in accepted:
@@ -141,6 +148,7 @@ def load_party(source: str, **options: Any) -> Dataset | LocalDataset:
         raise DataError(
             f"{source} is already partitioned among parties, which only a simulation's [data] accepts; use a single dataset here"
         )
+
     return dataset
 
 
@@ -156,6 +164,7 @@ def sklearn(
     """
     if rest not in BUNDLED:
         raise DataError(f"unknown scikit-learn dataset '{rest}': {nearest(rest, BUNDLED)}")
+
     bunch: Any = sklearn_datasets.read(rest) or _from_library(rest)
     return arrays(
         bunch.data,
@@ -208,6 +217,7 @@ def npz(
         loaded_file = np.load(require_file(rest), allow_pickle=False)
         if isinstance(loaded_file, np.ndarray):
             raise DataError(f"{name} is a single array; save x and y with numpy.savez")
+
         with loaded_file as archive:
             available = list(archive.files)
             key_x = x or ("x_train" if "x_train" in available else "x")
@@ -216,16 +226,19 @@ def npz(
             keys = [key_x, key_y, *extra_keys, *([weight] if weight else [])]
             tests = [x_test or "x_test", y_test or "y_test"]
             keys += tests if x_test or y_test or all(key in available for key in tests) else []
+
             for key in keys:
                 if key not in available:
                     raise DataError(
                         f"{name} has no array '{key}': {nearest(key, available)}; its keys: {', '.join(available)}"
                     )
+
             sizes = {member.filename.removesuffix(".npy"): member.file_size for member in archive.zip.infolist()}
-            check_decompressed_size(Path(rest), sum(sizes[key] for key in {*keys}))
+            check_decompressed_size(Path(rest), sum(sizes[key] for key in set(keys)))
             contents = {key: archive[key] for key in keys}
     except (ValueError, BadZipFile, EOFError, OSError) as error:
         raise DataError(f"{name} cannot be read as an archive of non-object arrays: {error}") from error
+
     rows = screen_arrays({key: contents[key] for key in (key_x, key_y, *extra_keys, weight) if key}, key_x, key_y)
     dataset = arrays(
         rows[key_x],
@@ -291,11 +304,13 @@ def _load_splits(rest: str, config: str, split: str) -> dict[str, Any]:
         import datasets
     except ImportError as error:
         raise MissingExtra(f"source {name}", "hf") from error
+
     try:
         is_saved = any(Path(rest, name).is_file() for name in ("state.json", "dataset_dict.json"))  # by save_to_disk
         dataset = datasets.load_from_disk(rest) if is_saved else datasets.load_dataset(rest, config or None)
     except (OSError, ValueError, datasets.exceptions.DatasetsError) as error:
         raise DataError(f"{name} cannot be loaded: {str(error).splitlines()[0]}") from error
+
     return dict(dataset) if isinstance(dataset, dict) else {split: dataset}
 
 
@@ -313,19 +328,26 @@ def python(rest: str, **options: object) -> Dataset | FederatedData:
     module, colon, attribute = rest.partition(":")
     if not (module and colon and attribute):
         raise DataError(f"'python:{rest}' must be python:package.module:function")
+
     try:
         imported = importlib.import_module(module)
     except ImportError as error:
         raise DataError(f"python:{rest} cannot be imported: {error}") from error
+
     callables = [name for name, value in vars(imported).items() if callable(value)]
     if attribute not in callables:
         raise DataError(f"module {module} has no function '{attribute}': {nearest(attribute, callables)}")
+
     value = vars(imported)[attribute](**options)
-    return value if isinstance(value, FederatedData) else _to_dataset(value, f"python:{rest}")
+    if isinstance(value, FederatedData):
+        return value
+    return _to_dataset(value, f"python:{rest}")
 
 
 def _to_dataset(value: object, name: str) -> Dataset:
-    return defer(value, name, partial(_read_dataset, value, name)) if is_lazy(value) else _read_dataset(value, name)
+    if is_lazy(value):
+        return defer(value, name, partial(_read_dataset, value, name))
+    return _read_dataset(value, name)
 
 
 def _read_dataset(value: Any, name: str) -> Dataset:

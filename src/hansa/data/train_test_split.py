@@ -75,9 +75,11 @@ def split_party_rows(
         DataError: the column is unknown or unsuitable, a party has no training row, or a group has training rows at one
             party and test rows at another.
     """
-    kind, column = split.partition(":")[0], get_split_column(split)
+    kind = split.partition(":")[0]
+    column = get_split_column(split)
     if column and column not in columns:
         raise DataError(f"split_by={split}: the data have no column '{column}'; {nearest(column, columns)}")
+
     values = columns[column] if column else np.arange(int(rows.max(initial=0)) + 1)
     if kind == "time":
         values = _parse_times(values, column)
@@ -85,11 +87,14 @@ def split_party_rows(
         values = _parse_test_flags(values, column)
     else:
         values = _rank_groups(values, column, key)
-    result, train = rows.copy(), np.diff(offsets)
+
+    result = rows.copy()
+    train = np.diff(offsets)
     for party, (start, end) in enumerate(zip(offsets[:-1].tolist(), offsets[1:].tolist(), strict=True)):
         party_rows = np.sort(rows[start:end])
         party_rows = party_rows[np.argsort(values[party_rows], kind="stable")]
         result[start:end] = party_rows
+
         if kind == "column":
             train[party] = len(party_rows) - int(values[party_rows].sum())
             if not train[party]:
@@ -97,8 +102,10 @@ def split_party_rows(
         else:
             n_train = len(party_rows) - int(count_test_rows(np.array([len(party_rows)]), test_fraction)[0])
             train[party] = _find_cut(values[party_rows], n_train)
+
     if kind == "group":
         _require_no_group_leakage(result, offsets, train, values, column)
+
     return result, train
 
 
@@ -117,6 +124,7 @@ def _parse_times(values: Array, column: str) -> Array:
         raise DataError(f"split_by=time:{column}: row {first_missing} has no time; fill it in or drop the row")
     if values.dtype.kind in "iufbM":
         return values
+
     try:
         timestamps = [datetime.fromisoformat(value) if isinstance(value, str) else value for value in values.tolist()]
         return np.unique(np.array(timestamps, dtype=object), return_inverse=True)[1].reshape(-1)
@@ -133,6 +141,7 @@ def _parse_test_flags(values: Array, column: str) -> npt.NDArray[np.int64]:
     invalid = next((row for row, flag in enumerate(flags) if flag not in spellings), None)
     if invalid is not None:
         raise DataError(f"split_by=column:{column}: row {invalid} holds '{flags[invalid]}', expected train or test")
+
     return np.array([spellings[flag] for flag in flags], dtype=np.int64)
 
 
@@ -142,6 +151,7 @@ def _rank_groups(values: Array, column: str, key: Key) -> IntArray:
     first_missing = next((row for row, value in enumerate(values.tolist()) if is_missing(value) or value == ""), None)
     if first_missing is not None:
         raise DataError(f"split_by=group:{column}: row {first_missing} has no group; fill it in or drop the row")
+
     ranks = {name: rank for rank, name in enumerate(sorted(set(names), key=lambda name: key.child(name).digest))}
     return np.array([ranks[name] for name in names], dtype=np.int64)
 

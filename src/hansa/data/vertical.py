@@ -38,6 +38,7 @@ class Columns(FederatedData):
     def __init__(self, parties: Mapping[str, Dataset]) -> None:
         if not parties:
             raise DataError("Columns needs at least one party")
+
         for name, table in parties.items():
             if table.ids is None:
                 raise DataError(
@@ -47,11 +48,14 @@ class Columns(FederatedData):
                 raise DataError(
                     f"'{name}' has a predefined test set, but a vertical protocol splits the intersection itself; remove test="
                 )
+
         self._tables = tuple(parties.values())
         self.names = tuple(parties)
         first = self._tables[0]
-        self.classes, self.features = first.classes, first.features
-        self.codes, self.standardize = tuple(filter(None, first.codes.values())), first.standardize
+        self.classes = first.classes
+        self.features = first.features
+        self.codes = tuple(filter(None, first.codes.values()))
+        self.standardize = first.standardize
         self.mixed_by = next((table.mixed_by for table in self._tables if table.mixed_by), "")
         rows, assignment, train = self._as_single_party(first)
         self.recipe = build_recipe(first, rows, assignment, train)
@@ -63,9 +67,12 @@ class Columns(FederatedData):
     def shard(self, party: int) -> Shard:
         if not 0 <= party < len(self):
             raise DataError(f"party index {party} is out of range for {len(self)} parties")
-        table, (x, y) = self._tables[party], self._arrays[party]
+
+        table = self._tables[party]
+        x, y = self._arrays[party]
         rows = Examples(x, y, ids=table.ids, weights=table.weights)
         no_rows = Examples(x, y, np.zeros(0, np.int64), ids=table.ids, weights=table.weights)
+
         # A one-hot feature needs no code, because its name includes the category.
         codes = [table.codes.get(name, "") for name in table.features]
         if table.standardize != "none":  # the moments are table-specific, so they are part of the encoding
@@ -73,13 +80,14 @@ class Columns(FederatedData):
                 f"{code} {mean} {scale}"
                 for code, mean, scale in zip(codes, *moments(table.raw.restore_offsets(table.x)[0]), strict=True)
             ]
+
         return Shard(
-            rows,
-            no_rows,
-            table.features,
-            tuple(codes),
-            table.classes,
-            table.mixed_by,
+            train=rows,
+            test=no_rows,
+            features=table.features,
+            codes=tuple(codes),
+            classes=table.classes,
+            mixed_by=table.mixed_by,
             scaling=_find_scaling(table),
             dataset=table,
         )
@@ -94,7 +102,8 @@ class Columns(FederatedData):
 
     @cached_property
     def example(self) -> Examples:
-        (x, y), sample_rows = self._arrays[0], np.arange(min(8, len(self._tables[0])))
+        x, y = self._arrays[0]
+        sample_rows = np.arange(min(8, len(self._tables[0])))
         return Examples(x, np.zeros(len(x), np.float32) if y is None else y, sample_rows)
 
     @cached_property
@@ -122,5 +131,9 @@ def _find_scaling(table: Dataset) -> tuple[tuple[float, float], ...]:
     scale = np.array([code.get("deviation", 1.0) for code in codes]) * table.recipe.get("scale", 1.0)
     if table.standardize != "none" and codes:
         mean, std = moments(table.raw.restore_offsets(table.x)[0])
-        center, scale = center + mean * scale, std * scale
-    return tuple(zip(center.tolist(), scale.tolist(), strict=True)) if center.any() or (scale != 1).any() else ()
+        center = center + mean * scale
+        scale = std * scale
+
+    if center.any() or (scale != 1).any():
+        return tuple(zip(center.tolist(), scale.tolist(), strict=True))
+    return ()

@@ -112,6 +112,7 @@ class Choco(Gossip):
         Gossip.__post_init__(self)
         if not isinstance(self.codec, Codec):
             raise ConfigError(f"Choco.codec must be a codec such as quantize, not {type(self.codec).__name__}")
+
         validation.positive("Choco.pace", self.pace)
         if self.pace > 1:
             raise ConfigError(f"Choco.pace must be at most 1, not {self.pace}")
@@ -145,18 +146,21 @@ async def _run_peer(protocol: Choco, learner: Learner, me: Party) -> Params:
         params = init_shared_model(protocol, learner, me)
         state = ChocoState(0, params, places=await assign_vertices(protocol, me), sent=Broadcast(params))
         await me.save(state)
+
     state = await rejoin(protocol, me, state)
     while state.round < protocol.rounds:
-        round, params = state.round + 1, state.params
+        round = state.round + 1
+        params = state.params
         neighbourhood = get_neighbourhood(protocol, me, round, state.places)
         previous = state.sent or Broadcast(params)
         sent = previous.advance(protocol.codec, me, params, round)
         for name in neighbourhood.targets:
             await me.send(name, _make_message(name, round, sent, state.copies))
         update = await train_locally(protocol, learner, me, params, round)
-        received, state = await receive(protocol, me, neighbourhood, state, CodedModel, {})
+        received, state = await receive(protocol, me, neighbourhood, state, kind=CodedModel, like={})
 
-        copies, versions = dict(state.copies), {**sent.held, **dict.fromkeys(neighbourhood.targets, round)}
+        copies = dict(state.copies)
+        versions = {**sent.held, **dict.fromkeys(neighbourhood.targets, round)}
         for name, message in received.messages.items():
             # A neighbour that missed a message cannot apply this round's delta either.
             if message.has != previous.held.get(name, 0):
@@ -178,13 +182,21 @@ async def _run_peer(protocol: Choco, learner: Learner, me: Party) -> Params:
             state, round=round, params=params.replaced(flat), sent=replace(sent, held=versions), copies=copies
         )
         state = await finish_round(protocol, learner, me, state, update, received, mean_distance(params.flat, models))
+
     return get_full_model(learner, state.params, me.data.train)
 
 
 def _make_message(name: str, round: int, sent: Broadcast, copies: Mapping[str, Copy]) -> CodedModel:
     ack_round = copies[name].round if name in copies else 0
-    changes = [*sent.get_missing_changes(name)]
-    return CodedModel(round, ack_round, hash_model(sent.params), changes, None if changes else sent.params.tensor)
+    changes = list(sent.get_missing_changes(name))
+
+    return CodedModel(
+        round=round,
+        has=ack_round,
+        digest=hash_model(sent.params),
+        changes=changes,
+        model=None if changes else sent.params.tensor,
+    )
 
 
 def _update_replica(protocol: Choco, local: Params, copy: Copy | None, message: CodedModel) -> Copy | None:
@@ -193,10 +205,13 @@ def _update_replica(protocol: Choco, local: Params, copy: Copy | None, message: 
     if full_model is not None:
         compatible = full_model.shape == local.tensor.shape and full_model.dtype == local.tensor.dtype
         return Copy(message.round, local.replaced(full_model.array)) if compatible else None
+
     if copy is None:
         return None
+
     try:
         params = apply_changes(protocol.codec, copy.params, copy.round, message.changes, message.digest)
     except MessageRefused:
         return None
+
     return Copy(message.round, params)

@@ -64,7 +64,9 @@ class D2(Gossip):
                 f"D2 checks the weights of at most {_MAX_PEERS:,} peers, not {parties:,}; "
                 "use ExactDiffusion, which needs no check"
             )
-        if (lambda_min := min_eigenvalue(self.topology, parties)) <= _MIN_EIGENVALUE:
+
+        lambda_min = min_eigenvalue(self.topology, parties)
+        if lambda_min <= _MIN_EIGENVALUE:
             raise ConfigError(
                 f"D2: the smallest eigenvalue of this topology's weights for {parties} peers is {lambda_min:.2f}, and must"
                 " be above -1/3; use ExactDiffusion, or Ring(reach=2), which suits any number of peers"

@@ -91,6 +91,7 @@ class DPSGD(Gossip):
         Gossip.__post_init__(self)
         if self.radius is not None:
             validation.positive("DPSGD.radius", self.radius)
+
         validation.count("DPSGD.byzantine", self.byzantine, least=0)
         if self.byzantine and self.radius is not None:
             raise ConfigError("DPSGD: radius and byzantine are two defences; set only one of them")
@@ -116,29 +117,34 @@ async def _run_peer(protocol: DPSGD, learner: Learner, me: Party) -> Params:
     if not isinstance(state, PeerState):
         state = PeerState(0, init_model(protocol, learner, me), places=await assign_vertices(protocol, me))
         await me.save(state)
+
     state = await rejoin(protocol, me, state)
     while state.round < protocol.rounds:
-        round, params = state.round + 1, state.params
-        neighbourhood, local_statistics = (
-            get_neighbourhood(protocol, me, round, state.places),
-            has_local_statistics(learner, params),
-        )
+        round = state.round + 1
+        params = state.params
+        neighbourhood = get_neighbourhood(protocol, me, round, state.places)
+        local_statistics = has_local_statistics(learner, params)
         await broadcast(
             me,
             neighbourhood.targets,
             PeerModel(round, (_with_statistics(params, 0.0) if local_statistics else params).tensor),
         )
         update = await train_locally(protocol, learner, me, params, round)
-        received, state = await receive(protocol, me, neighbourhood, state, PeerModel, {"model": params.tensor})
+        received, state = await receive(
+            protocol, me, neighbourhood, state, kind=PeerModel, like={"model": params.tensor}
+        )
         models = {name: message.model.array for name, message in received.messages.items()}
         if local_statistics:
             statistics = params.flat[params.layout.trained :]
             models = {name: _with_statistics(params.replaced(model), statistics).flat for name, model in models.items()}
+
         flat, disagreement = _mix(protocol, params, models, neighbourhood)
         if update is not None:
             flat = flat + update.delta.array
+
         state = replace(state, round=round, params=params.replaced(flat))
         state = await finish_round(protocol, learner, me, state, update, received, disagreement)
+
     return get_full_model(learner, state.params, me.data.train)
 
 
@@ -153,13 +159,16 @@ def _mix(
     protocol: DPSGD, params: Params, models: Mapping[str, Array], neighbourhood: Neighbourhood
 ) -> tuple[Array, float]:
     """Return the mixed model, and the mean distance to the neighbours' models (the median, with a defence)."""
-    local, n_trainable = params.flat, params.layout.trained
+    local = params.flat
+    n_trainable = params.layout.trained
     if not protocol.byzantine and protocol.radius is None:
         return neighbourhood.mix(local, models), mean_distance(local, models)
+
     # Report the median: a Byzantine neighbour could set the mean distance to any value.
     disagreement = float(np.median([float(np.linalg.norm(model - local)) for model in models.values()] or [0.0]))
     if protocol.radius is None:
         return nearest_mean(local, models, protocol.byzantine, n_trainable), disagreement
+
     weights = {
         neighbourhood.names[j]: weight for j, weight in neighbourhood.meeting.weights(neighbourhood.vertex).items()
     }

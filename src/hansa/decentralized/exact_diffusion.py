@@ -120,10 +120,13 @@ async def diffuse(protocol: Gossip, learner: Learner, me: Party, *, pace: float)
             0, params, places=await assign_vertices(protocol, me), agreement=me.agreement, adapted=Tensor(params.flat)
         )
         await me.save(state)
+
     state = await rejoin(protocol, me, skip_released_round(learner, me, state))
     while state.round < protocol.rounds:
-        round, params = state.round + 1, state.params
-        neighbourhood, n_trainable = get_neighbourhood(protocol, me, round, state.places), params.layout.trained
+        round = state.round + 1
+        params = state.params
+        neighbourhood = get_neighbourhood(protocol, me, round, state.places)
+        n_trainable = params.layout.trained
         update = await train_locally(protocol, learner, me, params, round)
 
         adapted = params.flat if update is None else params.flat + update.delta.array
@@ -133,7 +136,7 @@ async def diffuse(protocol: Gossip, learner: Learner, me: Party, *, pace: float)
         )  # running statistics need no correction
         await broadcast(me, neighbourhood.targets, CorrectedModel(round, Tensor(corrected)))
         received, state = await receive(
-            protocol, me, neighbourhood, state, CorrectedModel, {"model": Tensor(corrected)}
+            protocol, me, neighbourhood, state, kind=CorrectedModel, like={"model": Tensor(corrected)}
         )
         models = {name: message.model.array for name, message in received.messages.items()}
         average = neighbourhood.mix(corrected, models)
@@ -141,4 +144,5 @@ async def diffuse(protocol: Gossip, learner: Learner, me: Party, *, pace: float)
 
         state = replace(state, round=round, params=params.replaced(flat), adapted=Tensor(adapted))
         state = await finish_round(protocol, learner, me, state, update, received, mean_distance(corrected, models))
+
     return get_full_model(learner, state.params, me.data.train)

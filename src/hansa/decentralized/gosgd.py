@@ -120,7 +120,9 @@ class GoSGD(Gossip):
 
 
 async def _run_peer(protocol: GoSGD, learner: Learner, me: Party) -> Params:
-    state, names = me.saved, me.roster["peer"]
+    state = me.saved
+    names = me.roster["peer"]
+
     if not isinstance(state, FreeState):
         params = init_shared_model(protocol, learner, me)
         state = FreeState(
@@ -131,8 +133,10 @@ async def _run_peer(protocol: GoSGD, learner: Learner, me: Party) -> Params:
             mass=Tensor(np.append(params.flat.astype(np.float64), 1.0)),
         )
         await me.save(state)
+
     if state.last and me.has_lost_messages_since(state.agreement):
         await broadcast(me, [name for name in names if name != me.name], Withdraw(protocol.rounds, RESUMED))
+
     state = await resume(learner, me, state)
     while state.round < protocol.rounds and len(state.ended) < share_of(len(names), protocol.quorum):
         round = state.round + 1
@@ -140,13 +144,17 @@ async def _run_peer(protocol: GoSGD, learner: Learner, me: Party) -> Params:
         mass = state.mass.array.copy()
         if update is not None:
             mass[:-1] += mass[-1] * update.delta.array
-        state, models = _with_mass(replace(state, round=round), mass), dict[str, Array]()
+
+        state = _with_mass(replace(state, round=round), mass)
+        models = dict[str, Array]()
         with contextlib.suppress(DeadlineExpired):
             while True:
                 state, name, model = await _merge_next(protocol, me, state, 0.0)
                 if model is not None:
                     models[name] = model
+
         state = replace(state, owed=await receive_acks(me, state.owed))
+
         # A push still unacknowledged after the deadline may be lost, so its target becomes eligible again.
         in_flight = {name for name, owed in state.owed.items() if me.now() - owed.time < protocol.deadline}
         targets = [
@@ -154,17 +162,22 @@ async def _run_peer(protocol: GoSGD, learner: Learner, me: Party) -> Params:
         ]
         if targets and state.mass.array[-1] > _MIN_WEIGHT:
             target = targets[int(me.rng("target", round).generator().integers(len(targets)))]
-            mass, state = await push_mass(protocol, me, state, state.mass.array, [target], round)
+            mass, state = await push_mass(protocol, me, state, mass=state.mass.array, targets=[target], round=round)
             state = _with_mass(state, mass)
+
         if round < protocol.rounds:
             disagreement = mean_distance(state.params.flat, models)
             state = await finish_round(protocol, learner, me, state, update, Received(models, {}, ""), disagreement)
         else:
             await me.save(state)
+
     if not state.last:
         state = await _wait_for_peers(protocol, me, state)
         state = replace(state, round=protocol.rounds, last=True)
-        state = await finish_round(protocol, learner, me, state, None, Received({}, {}, ""), None)
+        state = await finish_round(
+            protocol, learner, me, state, update=None, received=Received({}, {}, ""), disagreement=None
+        )
+
     return get_full_model(learner, state.params, me.data.train)
 
 
@@ -183,13 +196,16 @@ async def _merge_next(
             scores = waive_scores(protocol, me, state.scores, sender, protocol.rounds)
             state = replace(state, ended=sorted({*state.ended, sender}), scores=scores)
         return state, sender, None
+
     if isinstance(message, RoundsMade):
         return replace(state, ended=sorted({*state.ended, sender})), sender, None
     if not is_usable(message, {"total": state.mass}):
         return state, sender, None
+
     shares, state = await accept_mass(me, state, {sender: message})
     if sender not in shares:
         return state, sender, None
+
     share = shares[sender]
     return _with_mass(state, state.mass.array + share), sender, share[:-1] / share[-1]
 
@@ -198,12 +214,16 @@ async def _wait_for_peers(protocol: GoSGD, me: Party, state: FreeState) -> FreeS
     """Wait until all peers have stopped, answering each push from an active peer with half of the local mass."""
     others = [name for name in me.roster["peer"] if name != me.name]
     await broadcast(me, others, RoundsMade(state.round))
+
     with contextlib.suppress(DeadlineExpired):
         while len(state.ended) < len(others):
             state, name, model = await _merge_next(protocol, me, state, protocol.deadline)
             if model is not None and name not in state.ended:
-                mass, state = await push_mass(protocol, me, state, state.mass.array, [name], protocol.rounds)
+                mass, state = await push_mass(
+                    protocol, me, state, mass=state.mass.array, targets=[name], round=protocol.rounds
+                )
                 state = _with_mass(state, mass)
+
     return state
 
 

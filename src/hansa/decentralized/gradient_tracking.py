@@ -95,14 +95,22 @@ async def _run_peer(protocol: GradientTracking, learner: Learner, me: Party) -> 
         zeros = Tensor(np.zeros_like(params.flat[: params.layout.trained]))
         state = TrackingState(0, params, places=await assign_vertices(protocol, me), tracker=zeros, step=zeros)
         await me.save(state)
+
     state = await rejoin(protocol, me, state)
     while state.round < protocol.rounds:
-        round, params, previous = state.round + 1, state.params, state
+        round = state.round + 1
+        params = state.params
+        previous = state
         neighbourhood = get_neighbourhood(protocol, me, round, state.places)
         await broadcast(me, neighbourhood.targets, TrackedModel(round, params.tensor, state.tracker))
         update = await train_locally(protocol, learner, me, params, round)
         received, state = await receive(
-            protocol, me, neighbourhood, state, TrackedModel, {"model": params.tensor, "tracker": state.tracker}
+            protocol,
+            me,
+            neighbourhood,
+            state,
+            kind=TrackedModel,
+            like={"model": params.tensor, "tracker": state.tracker},
         )
         models = {name: message.model.array for name, message in received.messages.items()}
         trackers = {name: message.tracker.array for name, message in received.messages.items()}
@@ -116,4 +124,5 @@ async def _run_peer(protocol: GradientTracking, learner: Learner, me: Party) -> 
 
         state = replace(state, round=round, params=params.replaced(flat), tracker=Tensor(tracker), step=Tensor(step))
         state = await finish_round(protocol, learner, me, state, update, received, mean_distance(params.flat, models))
+
     return get_full_model(learner, state.params, me.data.train)

@@ -78,12 +78,16 @@ async def place_by_latency(me: Party, topology: Topology, seconds: float) -> lis
     """
     names = me.roster["peer"]
     get_period(topology, len(names))
-    deadline, local_rtts = me.now() + 2 * seconds, await _measure_rtts(me, names, seconds)
+    deadline = me.now() + 2 * seconds
+    local_rtts = await _measure_rtts(me, names, seconds)
     if me.name != names[0]:
         await me.send(names[0], PeerLinks(Tensor(local_rtts)))
         return await _receive_placement(me, names, deadline + seconds)
-    links, missing = np.full((len(names), len(names)), math.inf), {*names[1:]}
+
+    links = np.full((len(names), len(names)), math.inf)
+    missing = set(names[1:])
     links[0] = local_rtts
+
     with suppress(DeadlineExpired):
         while missing:
             sender, message = await _receive_echoing(me, PeerLinks, deadline)
@@ -91,6 +95,7 @@ async def place_by_latency(me: Party, topology: Topology, seconds: float) -> lis
                 missing.discard(sender)
                 if is_valid_report(message.seconds.array, len(names)):
                     links[names.index(sender)] = message.seconds.array
+
     places = await me.compute(optimize_placement, topology, links)
     await broadcast(me, names[1:], PeerPlaces(places))
     return places
@@ -107,10 +112,13 @@ async def _receive_echoing(me: Party, kind: type[Message], deadline: float) -> t
 
 async def _measure_rtts(me: Party, names: Sequence[str], seconds: float) -> Array:
     """Measure round-trip times to this peer's half of the others, sequentially so that probes do not queue."""
-    index, count = names.index(me.name), len(names)
+    index = names.index(me.name)
+    count = len(names)
+
     # Measure each pair once: a peer probes the half of the roster that follows it cyclically.
     targets = [(index + step) % count for step in range(1, count // 2 + 1) if 2 * step < count or 2 * index < count]
-    probe, rtts = PeerProbe(make_payload(me)), np.full(count, math.inf)
+    probe = PeerProbe(make_payload(me))
+    rtts = np.full(count, math.inf)
 
     async def receive_echo(peer: str, sent_at: float) -> None:
         while (await _receive_echoing(me, PeerProbe, sent_at + seconds / 2 / len(targets)))[0] != peer:
@@ -119,6 +127,7 @@ async def _measure_rtts(me: Party, names: Sequence[str], seconds: float) -> Arra
     for target in targets:
         # Two attempts, because the first may wait until the other peer has started.
         rtts[target] = await measure_round_trip(me, names[target], probe, receive_echo, attempts=2)
+
     return rtts
 
 
@@ -132,7 +141,8 @@ async def _receive_placement(me: Party, names: Sequence[str], deadline: float) -
         raise RunError(
             f"timed out waiting for the peer placement from {names[0]}", party=me.name, remedy="raise deadline"
         ) from None
-    if sender != names[0] or sorted(message.places) != [*range(len(names))]:
+
+    if sender != names[0] or sorted(message.places) != list(range(len(names))):
         raise MessageRefused(f"{sender} sent places in the topology that are not one for each peer")
     return message.places
 
@@ -148,12 +158,14 @@ def get_period(topology: Topology, peers: int) -> Sequence[RoundGraph]:
     Raises:
         ConfigError: the topology is aperiodic or complete, so no placement is better than another.
     """
-    reason, meetings = "", [get_meeting(topology, peers, round) for round in range(1, 2 * _MAX_PERIOD + 1)]
+    reason = ""
+    meetings = [get_meeting(topology, peers, round) for round in range(1, 2 * _MAX_PERIOD + 1)]
     period = next((period for period in range(1, _MAX_PERIOD + 1) if meetings[period:] == meetings[:-period]), 0)
     if not period:
         reason = f"{type(topology).__name__} draws other neighbours in each round"
     elif all(len(targets) == peers - 1 for meeting in meetings[:period] for targets in meeting.targets):
         reason = f"with {type(topology).__name__} each of {peers} peers sends to all others"
+
     if reason:
         raise ConfigError(f"{reason}, so latency-aware placement has no effect; remove places")
     return meetings[:period]
@@ -175,7 +187,8 @@ def optimize_placement(topology: Topology, links: Array) -> list[int]:
         links: pairwise latencies in seconds, shape (peers, peers). The smaller of a pair's two entries is used; if
             both are infinite, the link is unmeasured and treated as slow.
     """
-    latency, peers = np.minimum(links, links.T), len(links)
+    latency = np.minimum(links, links.T)
+    peers = len(links)
     measured = latency < _UNMEASURED
     latency = np.where(measured, latency, 10 * latency[measured].max(initial=1.0))
     rounds = [
@@ -190,26 +203,34 @@ def optimize_placement(topology: Topology, links: Array) -> list[int]:
         return round(float(np.maximum.reduceat(seconds, round_starts).sum()), 9), round(float(seconds.sum()), 9)
 
     best = min(np.arange(peers), _greedy_order(latency), key=cost)
-    best_cost, attempts, previous_cost = cost(best), 0, (math.inf, math.inf)
+    best_cost = cost(best)
+    attempts = 0
+    previous_cost = (math.inf, math.inf)
     while best_cost < previous_cost and attempts < _MAX_MOVES:
         previous_cost = best_cost
         for i, j in combinations(range(peers), 2):
-            swapped, two_opt = best.copy(), best.copy()
+            swapped = best.copy()
+            two_opt = best.copy()
             swapped[[i, j]] = swapped[[j, i]]
             two_opt[i : j + 1] = two_opt[i : j + 1][::-1]
             candidate = min(swapped, two_opt, key=cost)
             if cost(candidate) < best_cost:
-                best, best_cost = candidate, cost(candidate)
+                best = candidate
+                best_cost = cost(candidate)
+
             attempts += 1
             if attempts == _MAX_MOVES:
                 break
+
     return [int(peer) for peer in best]
 
 
 def _greedy_order(latency: Array) -> Array:
     """Order the peers by the greedy nearest-neighbour heuristic."""
-    order, rest = [0], {*range(1, len(latency))}
+    order = [0]
+    rest = set(range(1, len(latency)))
     while rest:
         order.append(min(rest, key=lambda peer: (latency[order[-1], peer], peer)))
         rest.discard(order[-1])
+
     return np.array(order)

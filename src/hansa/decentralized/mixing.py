@@ -54,6 +54,7 @@ class RoundGraph:
                 "no doubly stochastic mixing weights: some peers of this topology receive more models than they send,"
                 " so averaging would change the mean; use push_sum, or another topology"
             )
+
         degree = len(self.targets[peer])
         weights = {j: 1.0 / (1.0 + max(degree, len(self.targets[j]))) for j in self.sources[peer]}
         weights[peer] = 1.0 - sum(weights.values())
@@ -99,6 +100,7 @@ def _metropolis_matrix(meeting: RoundGraph) -> npt.NDArray[np.float64]:
     for i in range(peers):
         weights = meeting.weights(i)
         matrix[i, list(weights)] = list(weights.values())
+
     return matrix
 
 
@@ -154,8 +156,12 @@ def consensus_error(topology: Topology, peers: int, *, push: bool = False, pace:
         push: whether the peers average by push-sum.
         pace: the consensus step size; the effective mixing matrix is ``(1 - pace) I + pace W``.
     """
-    mean, matrix = np.full((peers, peers), 1 / peers), _push_sum_matrix if push else _metropolis_matrix
-    product, residual, round = np.eye(peers), mean, 0
+    mean = np.full((peers, peers), 1 / peers)
+    matrix = _push_sum_matrix if push else _metropolis_matrix
+    product = np.eye(peers)
+
+    residual = mean
+    round = 0
     horizon = _HORIZON if push or not is_static(topology, peers) else 1
     while round < horizon:
         round += 1
@@ -164,6 +170,7 @@ def consensus_error(topology: Topology, peers: int, *, push: bool = False, pace:
         residual = product / product.sum(axis=1, keepdims=True) - mean
         if np.abs(residual).max() < _TOLERANCE:
             return round, 0.0
+
     return round, float(np.linalg.norm(residual, 2))
 
 
@@ -199,12 +206,15 @@ def describe_consensus_rate(topology: Topology, peers: int, *, push: bool = Fals
         if not push:
             meeting.weights(0)
         return ""
+
     rounds, residual = consensus_error(topology, peers, push=push, pace=pace)
     if not residual:
         after = f"{rounds} rounds" if rounds > 1 else "each round"
         return f"without training, {peers} peers agree on the exact mean of their models after {after}"
+
     rate = 1 - residual ** (1 / rounds)
     if rate < _TOLERANCE:
         return f"the {peers} peers never agree: the graph is disconnected"
+
     percentage = f"at least {100 * rate:.2g} %" + (" on average" if rounds > 1 else "")
     return f"without training, a round removes {percentage} of the disagreement of {peers} peers"

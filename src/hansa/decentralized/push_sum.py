@@ -132,9 +132,11 @@ async def _run_peer(protocol: PushSum, learner: Learner, me: Party) -> Params:
             mass=Tensor(np.append(params.flat.astype(np.float64), 1.0)),
         )
         await me.save(state)
+
     state = await rejoin(protocol, me, skip_released_round(learner, me, state))
     while state.round < protocol.rounds:
-        round, params = state.round + 1, state.params
+        round = state.round + 1
+        params = state.params
         neighbourhood = get_neighbourhood(protocol, me, round, state.places)
         update = await train_locally(protocol, learner, me, params, round)
         mass = state.mass.array.copy()
@@ -142,7 +144,7 @@ async def _run_peer(protocol: PushSum, learner: Learner, me: Party) -> Params:
             mass[:-1] += update.delta.array
 
         retained, state = await push_mass(protocol, me, state, mass, neighbourhood.targets, round)
-        received, state = await receive(protocol, me, neighbourhood, state, RunningSum, {"total": state.mass})
+        received, state = await receive(protocol, me, neighbourhood, state, kind=RunningSum, like={"total": state.mass})
         shares, state = await accept_mass(me, state, {**received.late, **received.messages})
         mass = sum(shares.values(), retained)
 
@@ -156,6 +158,7 @@ async def _run_peer(protocol: PushSum, learner: Learner, me: Party) -> Params:
         state = await finish_round(
             protocol, learner, me, state, update, received, mean_distance(state.params.flat, models)
         )
+
     return get_full_model(learner, state.params, me.data.train)
 
 
@@ -163,7 +166,8 @@ async def push_mass(
     protocol: Gossip, me: Party, state: M, mass: Array, targets: Sequence[str], round: int
 ) -> tuple[Array, M]:
     """Split ``mass`` among the responsive ``targets`` and this peer; return the retained part and the new state."""
-    owed, given = await receive_acks(me, state.owed), dict(state.given)
+    owed = await receive_acks(me, state.owed)
+    given = dict(state.given)
     responsive = [name for name in targets if name not in owed or me.now() - owed[name].time < protocol.deadline]
     share = mass / (1 + len(responsive))
     for name in targets:
@@ -172,17 +176,21 @@ async def push_mass(
             given[name] = Tensor(running_sum + share)
             owed.setdefault(name, Owed(round, me.now()))
         await me.send(name, RunningSum(round, given.get(name, Tensor(running_sum))))
+
     return share, replace(state, given=given, owed=owed)
 
 
 async def accept_mass(me: Party, state: M, messages: Mapping[str, RunningSum]) -> tuple[dict[str, Array], M]:
     """Acknowledge the neighbours' running sums; return the new mass in each, and the new state."""
-    taken, shares = dict(state.taken), dict[str, Array]()
+    taken = dict(state.taken)
+    shares = dict[str, Array]()
     for name, message in messages.items():
         await me.send(name, SumTaken(message.round))
         increment = message.total.array - (taken[name].array if name in taken else 0.0)
         if increment[-1] > 0:  # otherwise this is a stale or duplicate sum
-            shares[name], taken[name] = increment, message.total
+            shares[name] = increment
+            taken[name] = message.total
+
     return shares, replace(state, taken=taken)
 
 

@@ -37,6 +37,7 @@ def clipped_gossip(
         norm = Tensor(difference).norm(n_trainable)
         difference *= difference.dtype.type(weights[name] * min(1.0, radius / norm if norm else 1.0))
         mixed += difference
+
     return mixed
 
 
@@ -59,5 +60,6 @@ def nearest_mean(local: Array, neighbours: Mapping[str, Array], byzantine: int, 
     for name in neighbours:  # sum in peer order, so that rounding does not depend on the ranking
         if name in nearest:
             total += neighbours[name]
+
     total *= total.dtype.type(1 / (1 + len(nearest)))
     return total

@@ -117,10 +117,12 @@ class Gossip(Protocol):
         validation.count(f"{name}.rounds", self.rounds)
         if self.steps is not None and self.steps != "epochs":
             validation.count(f"{name}.steps", self.steps)
+
         validation.positive(f"{name}.deadline", self.deadline)
         validation.count(f"{name}.evaluate_every", self.evaluate_every, least=0)
         if not isinstance(self.topology, Topology):
             raise ConfigError(f"{name}.topology must be a topology, such as Ring(), not {self.topology!r}")
+
         validation.choice(f"{name}.places", self.places, ("order", "links"))
 
     def check_learner(self, learner: Learner) -> None:
@@ -175,6 +177,7 @@ class Neighbourhood:
         weights = self.meeting.weights(self.vertex)
         self_weight = weights[self.vertex]
         total = np.zeros_like(local)
+
         # Sum in vertex order, so that rounding does not depend on arrival order.
         for j in self.meeting.sources[self.vertex]:
             model = neighbours.get(self.names[j])
@@ -182,13 +185,16 @@ class Neighbourhood:
                 self_weight += weights[j]
             else:
                 total += model.dtype.type(weights[j]) * model
+
         total += total.dtype.type(self_weight) * local
         return total
 
 
 async def assign_vertices(protocol: Gossip, me: Party) -> list[int]:
     """Return the roster index of the peer at each vertex, or an empty list for the roster order."""
-    return [] if protocol.places == "order" else await place_by_latency(me, protocol.topology, protocol.deadline)
+    if protocol.places == "order":
+        return []
+    return await place_by_latency(me, protocol.topology, protocol.deadline)
 
 
 def get_neighbourhood(protocol: Gossip, me: Party, round: int, places: Sequence[int]) -> Neighbourhood:
@@ -215,6 +221,7 @@ def init_shared_model(protocol: Gossip, learner: Learner, me: Party) -> Params:
         raise ConfigError(
             f"{type(protocol).__name__} sends running statistics, but this learner keeps them local; use DPSGD"
         )
+
     return params
 
 
@@ -232,6 +239,7 @@ async def rejoin(protocol: Gossip, me: Party, state: S) -> S:
         targets = {name for round in recent for name in get_neighbourhood(protocol, me, round, state.places).targets}
         await broadcast(me, sorted({names[0], *targets} - {me.name}), Withdraw(state.round, RESUMED))
         await me.save(state)
+
     return state
 
 
@@ -295,7 +303,8 @@ async def receive(
         kind: the message class.
         like: a template tensor for each message field. Messages with other shapes or dtypes are ignored.
     """
-    round, expected = state.round + 1, set(neighbourhood.sources)
+    round = state.round + 1
+    expected = set(neighbourhood.sources)
     received = {
         entry.sender: _decode_buffered(entry, kind)
         for entry in state.ahead
@@ -306,11 +315,15 @@ async def receive(
     for entry in state.ahead:
         if entry.round > round:
             ahead.setdefault((entry.sender, entry.round), entry)
-    late, scores = dict[str, L](), dict(state.scores)
+
+    late = dict[str, L]()
+    scores = dict(state.scores)
     silent = set(state.silent) - {sender for sender, _ in ahead}
     if expected <= silent:
         silent = set()  # wait again, or an isolated peer would race through all remaining rounds alone
-    deadline, absent = me.now() + protocol.deadline, set[str]()
+
+    deadline = me.now() + protocol.deadline
+    absent = set[str]()
     while True:
         waiting = expected - received.keys() - silent - passed - (set() if expected <= absent else absent)
         try:
@@ -319,6 +332,7 @@ async def receive(
             sender, message = await me.recv((kind, PeerScores, Withdraw), within=within)
         except DeadlineExpired:
             break
+
         if isinstance(message, Withdraw):
             if message.round >= round and message.reason == RESUMED:
                 passed.add(sender)
@@ -327,13 +341,16 @@ async def receive(
                 absent.add(sender)
                 scores = waive_scores(protocol, me, scores, sender, round)
             continue
+
         if isinstance(message, PeerScores):
             if round <= message.round <= protocol.rounds and me.name == me.roster["peer"][0]:
                 scores[f"{message.round}/{sender}"] = message
             continue
+
         silent.discard(sender)
         if not _matches_template(message, like):
             continue
+
         if message.round == round and sender in expected:
             received.setdefault(sender, message)
         elif round < message.round <= protocol.rounds and sender in neighbourhood.names:
@@ -341,6 +358,7 @@ async def receive(
             ahead.setdefault((sender, message.round), Ahead(sender, message.round, frame))
         elif message.round < round and sender in neighbourhood.names:
             late[sender] = max(message, late.get(sender, message), key=lambda entry: entry.round)
+
     late = {name: late[name] for name in neighbourhood.names if name in late and _is_finite(late[name])} if late else {}
     invalid = [name for name in neighbourhood.sources if name in received and not _is_finite(received[name])]
     missing = [name for name in neighbourhood.sources if name not in received]
@@ -349,6 +367,7 @@ async def receive(
     valid = {name: received[name] for name in neighbourhood.sources if name in received and name not in invalid}
     for name in sorted(passed):
         scores = waive_scores(protocol, me, scores, name, round)
+
     timed_out = [name for name in missing if name not in passed]
     state = msgspec.structs.replace(state, ahead=list(ahead.values()), scores=scores, silent=timed_out)
     return Received(valid, late, "; ".join(notes)), state
@@ -359,7 +378,9 @@ def waive_scores(
 ) -> dict[str, PeerScores]:
     """Return the buffered metrics with an empty entry for an absent peer, so that the round's report does not wait for it."""
     is_awaited = me.name == me.roster["peer"][0] and _is_evaluated(protocol, round)
-    return {f"{round}/{peer}": PeerScores(round, {}, 0), **scores} if is_awaited else dict(scores)
+    if is_awaited:
+        return {f"{round}/{peer}": PeerScores(round, {}, 0), **scores}
+    return dict(scores)
 
 
 def _is_evaluated(protocol: Gossip, round: int) -> bool:
@@ -411,16 +432,23 @@ async def finish_round(
         NonFinite: the model contains NaN or infinity.
     """
     if not np.isfinite(state.params.flat).all():
-        raise NonFinite("this peer's model holds NaN or infinity", party=me.name, round=state.round,
-                        remedy="lower the learning rate")  # fmt: skip
+        raise NonFinite(
+            "this peer's model holds NaN or infinity",
+            party=me.name,
+            round=state.round,
+            remedy="lower the learning rate",
+        )
+
     metrics = {} if update is None else {f"train_{name}": value for name, value in update.scalars.items()}
     if disagreement is not None:
         metrics |= {"disagreement": disagreement, "neighbours": float(len(received.messages))}
+
     notes = [received.note] * bool(received.note)
     if state.round == 1 and me.name == me.roster["peer"][0]:
         notes += filter(None, [get_learner_note(learner, state.params, me.data.train)])
         if 0 < len(state.places) <= MAX_LISTED_PARTIES:
             notes.append("places by measured links: " + ", ".join(me.roster["peer"][i] for i in state.places))
+
     state = await _report(protocol, learner, me, state, metrics, "; ".join(notes))
     await me.save(state)
     return state
@@ -428,16 +456,19 @@ async def finish_round(
 
 async def _report(protocol: Gossip, learner: Learner, me: Party, state: S, metrics: dict[str, float], note: str) -> S:
     """Evaluate the model if that is due; the first peer gathers all metrics and reports to the observer."""
-    round, names = state.round, me.roster["peer"]
+    round = state.round
+    names = me.roster["peer"]
     due = _is_evaluated(protocol, round)
     local_scores = PeerScores(round, {}, 0)
     if due and me.data.test.total:
         result = await me.compute(learner.evaluate, state.params, me.data.test.after_round(round))
         local_scores = PeerScores(round, *split_count(add_total_weight(result, me.data.test), me.data.test))
+
     if me.name != names[0]:
         if due:
             await me.send(names[0], local_scores)
         return state
+
     parties: dict[str, dict[str, float]] = {}
     if due:
         state, peer_scores = await _gather_scores(protocol, me, names, state)
@@ -446,6 +477,7 @@ async def _report(protocol: Gossip, learner: Learner, me: Party, state: S, metri
             for name, scores in {me.name: local_scores, **peer_scores}.items()
             if scores.examples > 0
         }
+
     per_party = {name: values(result) for name, result in parties.items()}
     metrics |= distribution(parties, own_metrics(learner))
     await me.send(OBSERVER, attach_counts(Progress(round, metrics, per_party, note), pool_counts(parties.values())))
@@ -458,6 +490,7 @@ async def _gather_scores(
     """Gather the other peers' metrics for this round; return them with a state that buffers only later ones."""
     gathered = {name.partition("/")[2]: scores for name, scores in state.scores.items() if scores.round == state.round}
     waiting = set(names) - gathered.keys() - {me.name}
+
     deadline = me.now() + protocol.deadline
     later: dict[str, PeerScores] = {key: scores for key, scores in state.scores.items() if scores.round > state.round}
     ahead = list(state.ahead)
@@ -477,5 +510,6 @@ async def _gather_scores(
             with contextlib.suppress(MessageError):  # drop a report with more metrics than the run's tables allow
                 check_scalar_count(values(message.metrics))
                 gathered[sender] = message
+
     state = msgspec.structs.replace(state, scores=later, ahead=ahead)
     return state, {name: gathered[name] for name in names if name in gathered}

@@ -181,9 +181,11 @@ class MixedRadix(Topology):
         factors = _prime_factors(peers)
         if not factors:
             return _make_undirected(peers, ())
+
         digit = (round - 1) % len(factors)
         stride = math.prod(factors[:digit])
         group = range(0, stride * factors[digit], stride)
+
         # Within a group, this round's digit takes every value and the other digits are fixed.
         group_starts = [i - i // stride % factors[digit] * stride for i in range(peers)]
         return tuple(tuple(start + j for j in group if start + j != i) for i, start in enumerate(group_starts))
@@ -270,6 +272,7 @@ class ErdosRenyi(Topology):
             graph = _make_undirected(peers, zip(first[chosen].tolist(), second[chosen].tolist(), strict=True))
             if self.redraw or connected(graph):
                 return graph
+
         suggested = min(1.0, 1.5 * math.log(max(2, peers)) / peers)
         raise ConfigError(
             f"ErdosRenyi: {_MAX_ATTEMPTS} graphs of {peers} peers with probability {self.probability:g} are all disconnected;"
@@ -309,6 +312,7 @@ class SmallWorld(Topology):
             graph = _make_undirected(peers, self._edges(peers, key.child("edges", attempt).generator()))
             if connected(graph):
                 return graph
+
         raise ConfigError(
             f"SmallWorld: {_MAX_ATTEMPTS} graphs of {peers} peers are all disconnected; raise reach or lower rewire"
         )
@@ -322,16 +326,19 @@ class SmallWorld(Topology):
                 if end != i and rewired not in edges:
                     edges.discard((i, j))
                     edges.add(rewired)
+
         return [(i, j) for i, j in edges]
 
 
 def connected(graph: Graph) -> bool:
     """Return whether an undirected graph is connected."""
-    seen, frontier = {0}, [0]
+    seen = {0}
+    frontier = [0]
     while frontier:
         new = [j for i in frontier for j in graph[i] if j not in seen]
         frontier = list(dict.fromkeys(new))
         seen.update(frontier)
+
     return len(seen) >= len(graph)
 
 
@@ -341,17 +348,20 @@ def _make_undirected(peers: int, edges: Iterable[tuple[int, int]]) -> Graph:
         if i != j:
             neighbours[i].add(j)
             neighbours[j].add(i)
+
     return tuple(tuple(sorted(adjacent)) for adjacent in neighbours)
 
 
 def _prime_factors(number: int) -> list[int]:
     """Return the prime factors of ``number`` in ascending order, with multiplicity."""
-    factors, factor = [], 2
+    factors = []
+    factor = 2
     while factor * factor <= number:
         while number % factor == 0:
             factors.append(factor)
             number //= factor
         factor += 1
+
     return factors + [number] * (number > 1)
 
 

@@ -21,12 +21,14 @@ def record_backup(home: Path) -> None:
     Raises:
         HansaError: the daemon is running but unreachable, or the log cannot be written.
     """
-    path, credentials = home / LOG_FILE, Credentials.load(home, time.time(), even_expired=True)
+    path = home / LOG_FILE
+    credentials = Credentials.load(home, time.time(), even_expired=True)
     recover_upgrade(home, credentials.identity.kind)
     if not path.exists():
         return  # a user's home, or a machine that never ran
     if is_legacy(path):
         return  # a backup must leave a home of 0.1.0 usable by that release
+
     try:
         with AuditLog(path, time.time, key=credentials.sealing.sign) as audit:
             audit.append("backed-up", by="the owner of the home")

@@ -80,6 +80,7 @@ class BlockingCall:
         with _SHARED.use() as loop:
             future = asyncio.run_coroutine_threadsafe(coroutine, loop)
             future.add_done_callback(lambda _: self._callbacks.put(lambda: None))
+
             try:
                 while not (future.done() and self._callbacks.empty()):
                     remaining = _POLL_INTERVAL if deadline is None else deadline - time.monotonic()

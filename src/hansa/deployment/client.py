@@ -57,18 +57,22 @@ def credentials_at(home: Path) -> Credentials:
                 f"the local time is {date(now)}; correct the clock, or start the hub to renew it: hansa hub --home "
                 f"{home}"
             )
+
         credentials.certificate.require_valid(now)
         local_address = listens_at(home)
         if local_address is None:
             return credentials
+
         # A proxy would take a loopback address for one of its own.
         route = Route(no_proxy=(str(local_address),) if local_address.loopback else ())
         return replace(credentials, addresses=(str(local_address), *credentials.addresses), route=route)
+
     if not has_identity(home):
         raise IdentityError(
             f"no federation was joined in {home}; join with: hansa join -, or pass the home that you joined with "
             "as --home"
         )
+
     return apply_node_network(Credentials.load(home, now))
 
 
@@ -117,6 +121,7 @@ async def _renew_if_due(credentials: Credentials, hub: hub_client.Caller) -> Non
         or not credentials.renew_due(now)
     ):
         return
+
     with contextlib.suppress(HansaError):  # the next command tries again
         key = make_tls_key()
         request = make_request(credentials.identity.name, key, credentials.sealing)
@@ -155,13 +160,16 @@ def find_run(credentials: Credentials, prefix: str) -> api.RunView:
     matches = api.RunList(())
     if 0 < len(prefix) <= _RUN_ID_LENGTH:
         matches = ask(credentials, api.ListRuns(most=5, begins=prefix), api.RunList)
+
     if not matches.runs and prefix.strip("0123456789abcdef"):  # a mistyped ID is not worth listing all runs
         named = [view for view in list_runs(credentials)[0] if view.name == prefix]
         matches = api.RunList(tuple(named[:5]), len(named[5:]))
+
     if not matches.runs:
         raise ConfigError(
             f"no run that you may see has the name or ID prefix {prefix[: 2 * _RUN_ID_LENGTH]!r}; see: hansa runs --all"
         )
+
     if len(matches.runs) > 1:
         run_ids = ", ".join(view.run for view in matches.runs)
         raise ConfigError(f"ambiguous run ID: {prefix!r} matches {len(matches.runs) + matches.more} runs: {run_ids}")
@@ -205,10 +213,12 @@ def list_nodes(credentials: Credentials) -> list[NodeEntry]:
         nodes: list[NodeEntry] = []
         async with hub_client.calling(credentials) as hub:
             greeting = await hub.ask(api.Greet(packets.SOFTWARE, packets.PROTOCOL), api.Greeting)
-            if (peer := versions.Peer(greeting.software, greeting.protocol)).protocol < 2:
+            peer = versions.Peer(greeting.software, greeting.protocol)
+            if peer.protocol < 2:
                 raise VersionMismatch(
                     f"the hub runs Hansa {peer.release}, and the data catalogue needs 0.3.0; upgrade the hub"
                 )
+
             while True:
                 page = await hub.ask(ListNodes(nodes[-1].name if nodes else ""), NodeList)
                 nodes += page.nodes
@@ -249,26 +259,34 @@ def watch(
     each, lost = call.relay(each), None if lost is None else call.relay(lost)
 
     async def stream_events() -> None:
-        last, backoff, lost_at = after, 0.1, 0.0
+        last = after
+        backoff = 0.1
+        lost_at = 0.0
         while True:
             connected_at = math.inf
             try:
                 async with hub_client.calling(credentials) as hub:
                     connected_at = asyncio.get_running_loop().time()
                     async for event in hub.events(run, last, follow):
-                        last, backoff, lost_at = event.number, 0.1, 0.0
+                        last = event.number
+                        backoff = 0.1
+                        lost_at = 0.0
                         each(event)
                     return
             except (Unreachable, LinkError) as error:
                 now = asyncio.get_running_loop().time()
                 if now - connected_at > _STABLE_AFTER:
-                    backoff, lost_at = 0.1, 0.0
+                    backoff = 0.1
+                    lost_at = 0.0
+
                 if isinstance(error, VersionMismatch) or not follow or (lost_at and now - lost_at > RECONNECT_TIMEOUT):
                     raise
+
                 if not lost_at:
                     lost_at = now
                     if lost is not None:
                         lost(str(error))
+
             await asyncio.sleep(backoff)
             backoff = min(2.0, backoff * 2)
 

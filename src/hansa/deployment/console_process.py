@@ -65,6 +65,7 @@ async def supervise_console(home: Path, health: Address | None, url: str, log: L
     if not url:
         yield
         return
+
     socket = get_socket_path(home, health)
     with local_socket(socket) as listener:
         listener.listen()
@@ -80,13 +81,15 @@ async def supervise_console(home: Path, health: Address | None, url: str, log: L
 async def _run(home: Path, url: str, listener: int, log: Log) -> None:
     """Run the console, restarting it with exponential backoff whenever it exits."""
     command = (sys.executable, "-m", "hansa.console", str(home), url, str(listener), str(os.getpid()))
-    backoff, now = INITIAL_BACKOFF, asyncio.get_running_loop().time
+    backoff = INITIAL_BACKOFF
+    now = asyncio.get_running_loop().time
     while True:
         start_time = now()
         try:
             status: int | str = await _run_once(command, listener)
         except OSError as error:  # the system cannot spawn another process
             status = str(error)
+
         backoff = backoff if now() - start_time < STABLE_AFTER else INITIAL_BACKOFF
         log.warning("console exited; restarting", status=status, seconds=backoff)
         await asyncio.sleep(backoff)

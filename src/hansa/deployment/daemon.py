@@ -63,7 +63,8 @@ from hansa.errors import ConfigError, HansaError, IdentityError, StoreError, Una
 from hansa.monitoring.app import PATHS, App
 from hansa.monitoring.spans import AddSpan, SpanExporter
 
-HUB_FILE, NODE_FILE = "hub.toml", "node.toml"
+HUB_FILE = "hub.toml"
+NODE_FILE = "node.toml"
 SHUTDOWN_TIMEOUT: Final = 20.0
 """Timeout for a graceful shutdown, in seconds."""
 REELECTION_DELAY: Final = 1.0
@@ -112,12 +113,15 @@ def hub_settings(home: Path, listen: str = "", address: str = "", *, tunnel: str
     }
     if address:
         overrides["address"] = parse_hub_address(address)
+
     file = home / HUB_FILE
     if not file.exists():
         return parse(HubSettings, _hub_text(overrides), file)
+
     settings = load_hub(file)
     if tunnel:
         overrides["tunnel"] = replace(settings.tunnel, listen=overrides["tunnel"])
+
     return replace(settings, **overrides) if overrides else settings
 
 
@@ -128,6 +132,7 @@ def _hub_text(overrides: Mapping[str, object]) -> str:
         line = {"listen": 'listen = "127.0.0.1:7400"', "address": 'address = ""', "tunnel": 'listen = ""'}[name]
         assert line in text
         text = text.replace(line, f'{line.split()[0]} = "{value}"', 1)
+
     return text
 
 
@@ -146,13 +151,16 @@ def found_federation(home: Path, federation: str, operator: str, settings: HubSe
             raise ConfigError(
                 f"{home} has no federation; create one with: hansa hub --federation NAME --operator YOUR-NAME"
             )
+
         party_name(federation, "federation")
         party_name(operator or "operator", "operator's name")
+
         with lock_bootstrap(home):
             if not has_identity(home):
                 _write_hub_file(home, settings)
                 create(home, federation, operator or "operator", settings, time.time())
                 return True
+
     if operator and has_identity(home / "operator"):
         existing = Credentials.load(home / "operator", time.time(), even_expired=True).identity.name
         if existing != operator:
@@ -160,6 +168,7 @@ def found_federation(home: Path, federation: str, operator: str, settings: HubSe
                 f"the operator in {home} is '{existing}', not '{operator}'; omit --operator, and add another with: "
                 f"hansa invite {operator} --kind operator"
             )
+
     _write_hub_file(home, settings)
     return False
 
@@ -187,7 +196,8 @@ def run_hub(
     Raises:
         HansaError: the hub cannot start, or its storage failed.
     """
-    log, leading = Log("hub"), list[Hub]()
+    log = Log("hub")
+    leading = list[Hub]()
     reloader = SettingsReloader(home / HUB_FILE, settings, log)
     require_console(home, settings)
 
@@ -196,25 +206,31 @@ def run_hub(
         credentials = Credentials.load(home, time.time(), even_expired=True)
         if federation and credentials.identity.federation != federation:
             raise ConfigError(f"{home} belongs to federation '{credentials.identity.federation}', not '{federation}'")
+
         if upgrade_home(home, time.time()):
             log.info("home upgraded from Hansa 0.1.0")
+
         workers = Workers(groups=groups, inherit=list_inherited(settings))
         if settings.store.url:
             workers.warm()  # a standby that takes over has runs to resume
+
         try:
             database = await lead(home, settings, credentials.authority_pem, log)
         except BaseException:
             await workers.close()
             raise
+
         try:
             hub = Hub(home, reloader.settings, workers, log, Metrics(), add_span=add_span, database=database)
         except BaseException:
             database.close()
             raise
+
         leading[:] = [hub]
         try:
             notifier = Notifier(hub, home)
             await hub.start()
+
             port = await asyncio.to_thread(_choose_listen_address, home, settings.listen)
             async with _run_maintenance(hub), serving(hub, port) as address:
                 _write(home / ADDRESS, str(address))
@@ -287,17 +303,24 @@ def run_node(home: Path, settings: NodeSettings, on_start: OnStart, ready: Path 
     """
 
     async def serve() -> Ending:
-        log, metrics = Log("node"), Metrics()
+        log = Log("node")
+        metrics = Metrics()
         reloader = SettingsReloader(home / NODE_FILE, settings, log)
         gpus = select_gpus(settings.limits.gpus)
         log.info("GPUs of the workers", gpus=str(gpus))
         if gpus.warning:
             log.warning("check the GPU settings", reason=gpus.warning)
-        workers = Workers(modules=_modules_to_preload(settings), environment=gpus.environment,
-                          groups=set_up_memory_groups(home, settings.limits.memory, log), inherit=list_inherited(settings))  # fmt: skip
+
+        workers = Workers(
+            modules=_modules_to_preload(settings),
+            environment=gpus.environment,
+            groups=set_up_memory_groups(home, settings.limits.memory, log),
+            inherit=list_inherited(settings),
+        )
         _warn(settings, log)
         node = Node(home, settings, workers, log, metrics, add_span=add_span)
         node.offers.settle_settings = reloader.settle
+
         try:
             remove_tree(home / EXCHANGE_FOLDER)  # left by a power failure
             notifier = Notifier(node, home)
@@ -345,6 +368,7 @@ def _traces(address: str, service: str) -> Iterator[AddSpan | None]:
     if not address:
         yield None
         return
+
     exporter = SpanExporter(address, service)
     try:
         yield exporter.add
@@ -354,14 +378,21 @@ def _traces(address: str, service: str) -> Iterator[AddSpan | None]:
 
 def _warn(settings: NodeSettings, log: Log) -> None:
     """Warn if the policy allows no run or data are missing. The node starts anyway, since data may be mounted later."""
-    if empty := find_empty_allowlists(settings.policy):
+    empty = find_empty_allowlists(settings.policy)
+    if empty:
         log.warning("this node allows no run", reason=f"[policy] {', '.join(empty)} in {NODE_FILE} lists nothing")
+
     for warning in describe_unbound(settings.policy, settings.data):
         log.warning("check the policy", reason=warning)
+
     for name, binding in settings.data.items():
-        if missing := missing_files(binding):
-            log.warning("data are missing; runs that need them are refused until they are there", data=name,
-                        files=", ".join(missing))  # fmt: skip
+        missing = missing_files(binding)
+        if missing:
+            log.warning(
+                "data are missing; runs that need them are refused until they are there",
+                data=name,
+                files=", ".join(missing),
+            )
 
 
 async def _first(work: Awaitable[None], failure: Awaitable[None], *background: Awaitable[None]) -> None:
@@ -408,6 +439,7 @@ async def _renew_periodically(hub: Hub) -> None:
             except Exception as error:
                 failed = True
                 hub.log.failed("certificate not renewed", error)
+
         if failed:
             await asyncio.sleep(RETRY_DELAY)
 
@@ -416,6 +448,7 @@ async def _publish_periodically(hub: Hub) -> None:
     """Periodically have the external witnesses cosign the audit log's checkpoint, then publish it to the nodes."""
     if not hub.settings.witnesses.quorum:
         return
+
     witnesses = WitnessClient(hub.settings.witnesses, hub.audit.consistency, hub.log)
     while True:
         delay = RETRY_DELAY
@@ -426,14 +459,18 @@ async def _publish_periodically(hub: Hub) -> None:
             hub.log.warning("audit log checkpoint not published", reason=str(error))
         except Exception as error:
             hub.log.failed("audit log checkpoint not published", error)
+
         await asyncio.sleep(delay)
 
 
 @contextlib.asynccontextmanager
 async def _health(
-    address: Address | None, unready: Callable[[], list[str]], measured: Callable[[], str], log: Log,
+    address: Address | None,
+    unready: Callable[[], list[str]],
+    measured: Callable[[], str],
+    log: Log,
     relay: Relay | None = None,
-) -> AsyncIterator[str]:  # fmt: skip
+) -> AsyncIterator[str]:
     """Serve health and metrics at ``address``, if any, for the duration of the context. Yield the bound address."""
     if address is None:
         yield ""
@@ -450,10 +487,13 @@ def _scrape(machine: Hub | Node) -> str:
     metrics.waiting.set(machine.mailbox.count())
     metrics.spool_bytes.set(machine.mailbox.spooled())
     metrics.spool_limit.set(machine.settings.limits.spool)
+
     if isinstance(machine, Node):
         for data in machine.settings.data:
-            if (limit := machine.settings.policy.limit_of(data)) is not None:
+            limit = machine.settings.policy.limit_of(data)
+            if limit is not None:
                 metrics.privacy_spent.set(machine.budgets.spent(data) / limit, data)
+
     return metrics.text()
 
 
@@ -478,7 +518,9 @@ def _choose_listen_address(home: Path, listen: Address) -> Address:
     last = listens_at(home)
     if listen.port or last is None:
         return listen
-    return Address(listen.host, last.port) if is_free(Address(listen.host, last.port)) else listen
+    if is_free(Address(listen.host, last.port)):
+        return Address(listen.host, last.port)
+    return listen
 
 
 def _write(path: Path, text: str) -> None:

@@ -87,13 +87,16 @@ def diagnose(home: Path) -> Iterator[Finding]:
     yield from _check_home(home)
     if not home.is_dir():
         return
+
     yield _check_disk(home, MIN_FREE_BYTES)
     if needs_upgrade(home):
         text = "written by Hansa 0.1.0; the next start of its hub or node upgrades it, so run first: hansa backup FILE"
         yield Finding("warning", "home", text)
+
     is_hub = has_identity(home / "operator") or (home / "authority").exists()
     if is_hub:
         yield from _check_local_hub(home)
+
     try:
         credentials = credentials_at(home)
     except ConfigError:  # node.toml is invalid, so the route to the hub is unknown
@@ -104,6 +107,7 @@ def diagnose(home: Path) -> Iterator[Finding]:
         if not is_hub:
             yield from _check_clock_via_hub(home, str(error))
         return
+
     yield _check_certificate(credentials)
     if credentials.identity.kind == "node":
         yield from _check_node(home)
@@ -143,25 +147,30 @@ def _check_disk(home: Path, min_bytes: int) -> Finding:
         return Finding(
             "problem", "disk", f"{free / 1e6:,.0f} MB are free at {home}; free up disk space before starting"
         )
+
     return Finding("ok", "disk", f"{free / 1e9:,.1f} GB are free")
 
 
 def _check_spool(home: Path, limit: int, default: int) -> Iterator[Finding]:
     """Yield a warning if free disk space is below the configured spool limit, or by default too low for small runs."""
-    free, customized = shutil.disk_usage(home).free, limit != default
+    free = shutil.disk_usage(home).free
+    customized = limit != default
     required = limit if customized else min(limit, RECOMMENDED_FREE_BYTES)
     if free >= required:
         return
+
     figures = f"{free / 1e9:,.1f} GB are free at {home}"
     if customized:
         text = f"{figures}, and [limits] spool is {limit / 1e9:,.1f} GB; lower it or free up disk space"
     else:
         text = f"{figures}, and in-flight messages need {required / 1e9:,.1f} GB; free up disk space"
+
     yield Finding("warning", "disk", text)
 
 
 def _check_certificate(credentials: Credentials) -> Finding:
-    identity, until = credentials.identity, credentials.certificate.not_after
+    identity = credentials.identity
+    until = credentials.certificate.not_after
     if credentials.renew_due(time.time()):
         renewal_hints = {
             "node": "it is renewed while the node runs",
@@ -171,6 +180,7 @@ def _check_certificate(credentials: Credentials) -> Finding:
             identity.kind, "ask the operator for a new invitation once it has expired, and join with the same home"
         )
         return Finding("warning", "certificate", f"{identity}, until {date(until)}: {hint}")
+
     return Finding("ok", "certificate", f"{identity}, until {date(until)}")
 
 
@@ -181,6 +191,7 @@ def _check_node(home: Path) -> Iterator[Finding]:
         for line in str(error).splitlines():
             yield Finding("problem", "settings", line)
         return
+
     yield Finding("ok", "settings", f"{home / 'node.toml'}")
     yield from _check_spool(home, settings.limits.spool, NodeLimits().spool)
     yield from _check_memory_limit(home, settings.limits.memory)
@@ -189,14 +200,18 @@ def _check_node(home: Path) -> Iterator[Finding]:
     yield from _check_oidc(settings.oidc, home, settings.route)
     code = dict.fromkeys(reference for variant in settings.policy.variants for reference in variant.code)
     yield from check_code([reference for reference in code if not reference.endswith("*")], "[policy] code")
+
     if (home / OTHER).exists():
         yield Finding(
             "problem",
             "the hub's audit log",
             "split view: the hub has shown two inconsistent logs; see: hansa audit hub",
         )
-    if restores := explain_restores(home):
+
+    restores = explain_restores(home)
+    if restores:
         yield Finding("warning", "the hub's audit log", restores)
+
     yield from _check_data(
         {name: bound.plain() for name, bound in settings.data.items()}, True, settings.limits.reading
     )
@@ -206,14 +221,17 @@ def _check_node(home: Path) -> Iterator[Finding]:
 def _check_memory_limit(home: Path, memory: int) -> Iterator[Finding]:
     if not memory or sys.platform != "linux":
         return
-    limit, reason = f"{memory / 1e9:,.3g} GB per worker", cgroups.read_fallback_reason(home)
+
+    limit = f"{memory / 1e9:,.3g} GB per worker"
+    reason = cgroups.read_fallback_reason(home)
     if reason:
         text = f"{limit} limited address space (RLIMIT_AS) at the last start, because {reason}. {cgroups.REMEDY}"
         yield Finding("warning", "memory", text)
     else:
-        how = (
-            "; the next start shows whether cgroups enforce it" if reason is None else ", by cgroups at the last start"
-        )
+        if reason is None:
+            how = "; the next start shows whether cgroups enforce it"
+        else:
+            how = ", by cgroups at the last start"
         yield Finding("ok", "memory", limit + how)
 
 
@@ -223,6 +241,7 @@ def _check_oidc(
     """Check the provider's metadata and keys, and the client's credentials. ``console`` is its URL, if known."""
     if not settings.issuer:
         return
+
     redirect_uri = (console.rstrip("/") or "http://127.0.0.1:8080") + CALLBACK_PATH
     try:
         settings.require_usable(home)
@@ -234,32 +253,39 @@ def _check_oidc(
     except HansaError as error:
         yield Finding("problem", "single sign-on", str(error))
         return
+
     target = redirect_uri if console else f"{CALLBACK_PATH} at the console's address"
     yield Finding("ok", "single sign-on", f"{settings.issuer} answers; the redirect URI to register there is {target}")
 
 
 def _check_gpus(gpus: Sequence[int | str]) -> Finding:
-    selection, installed = select_gpus(gpus), list_installed_gpus()
+    selection = select_gpus(gpus)
+    installed = list_installed_gpus()
     text = f"workers use {selection}; nvidia-smi lists {'; '.join(installed) or 'none'}"
-    if missing := find_missing_gpus(selection, installed):
+    missing = find_missing_gpus(selection, installed)
+    if missing:
         return Finding("warning", "GPUs", f"{text}, so {', '.join(missing)} is unknown; check [limits] gpus")
     if selection.warning:
         return Finding("warning", "GPUs", f"{text}; {selection.warning}")
+
     return Finding("ok", "GPUs", text)
 
 
 def _check_budgets(home: Path, settings: NodeSettings) -> Iterator[Finding]:
     """Report each dataset's cumulative privacy loss against its limit."""
-    policy, file = settings.policy, home / "node.db"
+    policy = settings.policy
+    file = home / "node.db"
     for name in settings.data:
         limit = policy.limit_of(name)
         if limit is None or not file.exists():
             continue
+
         try:
             balance = compute_balance(policy, stored_expenses(file, name), count_stored_unbudgeted(file, name))
         except StoreError as error:
             yield Finding("warning", f"privacy.{name}", str(error))
             continue
+
         level: Verdict = "ok" if balance.epsilon < limit and not balance.unbudgeted else "warning"
         total = f"cumulative epsilon {balance.epsilon:.3g}, budget {limit:g}"
         yield Finding(level, f"privacy.{name}", ", ".join(filter(None, (total, balance.qualify()))))
@@ -268,19 +294,21 @@ def _check_budgets(home: Path, settings: NodeSettings) -> Iterator[Finding]:
 def _check_policy(settings: NodeSettings) -> Iterator[Finding]:
     policy = settings.policy
     yield from (Finding("warning", "policy", text) for text in describe_unbound(policy, settings.data))
-    if empty := find_empty_allowlists(policy):
+    empty = find_empty_allowlists(policy)
+    if empty:
         yield Finding("warning", "policy", f"allows no run: [policy] {', '.join(empty)} in node.toml lists nothing")
         return
+
     for variant in policy.variants:
-        approval_text = (
-            "each run waits for hansa approve"
-            if variant.approval == "manual"
-            else "allowed runs start without approval"
-        )
+        if variant.approval == "manual":
+            approval_text = "each run waits for hansa approve"
+        else:
+            approval_text = "allowed runs start without approval"
         if variant.approvers:
             approval_text = f"each run waits for {' and '.join(variant.approvers)}: hansa approve"
         datasets = f" {', '.join(variant.protocols)} on {', '.join(variant.data)}" if policy.rules else ""
         yield Finding("ok", "policy", f"{', '.join(variant.submitters)} may submit{datasets}; {approval_text}")
+
     for name in dict.fromkeys(name for variant in policy.variants for name in variant.learners):
         try:
             if name != ANY:
@@ -299,9 +327,11 @@ def examine_plan(file: Path) -> Iterator[Finding]:
     references = summary_of(plan).code
     if plan.code:
         yield Finding("ok", "code", f"the learner's code is the bundle {plan.code}; each node needs [bundles] enabled")
+
     if not references:
         yield Finding("ok", "code", f"the plan references no {'other' if plan.code else 'custom'} code")
         return
+
     yield from check_code(references, "code", file.parent)
     listed = ", ".join(json.dumps(reference) for reference in references)
     yield Finding("ok", "nodes", f"each node needs the modules installed, and [policy] code = [{listed}]")
@@ -327,14 +357,20 @@ def _run_in_subprocess(request: Mapping[str, Any], timeout: float | None = LOAD_
     try:
         process = subprocess.run(
             [sys.executable, "-m", "hansa.deployment.doctor"],
-            input=json.dumps(request), capture_output=True, text=True, timeout=timeout, check=False,
-        )  # fmt: skip
+            input=json.dumps(request),
+            capture_output=True,
+            text=True,
+            timeout=timeout,
+            check=False,
+        )
     except subprocess.TimeoutExpired:
         return {"failed": True, "text": f"loading timed out after {timeout:g} s; a run would stall on it too"}
+
     lines = process.stdout.strip().splitlines()
     if not lines:
         last_line = (process.stderr.strip().splitlines() or [f"status {process.returncode}"])[-1]
         return {"failed": True, "text": f"the loader process exited: {last_line[:300]}"}
+
     answer: Mapping[str, Any] = json.loads(lines[-1])
     return answer
 
@@ -357,10 +393,12 @@ def _check_local_hub(home: Path) -> Iterator[Finding]:
         for line in str(error).splitlines():
             yield Finding("problem", "settings", line)
         return
+
     yield Finding("ok", "settings", f"{home / 'hub.toml'}")
     yield from _check_spool(home, settings.limits.spool, HubLimits().spool)
     yield from _check_memory_limit(home, settings.limits.memory)
     yield from _check_oidc(settings.oidc, home, console=settings.console)
+
     if not credentials.certificate.not_before <= time.time() <= credentials.certificate.not_after:
         text = f"not valid at {date(time.time())}; if the clock is right, the hub reissues it at startup"
         yield Finding("warning", "hub certificate", text)
@@ -368,6 +406,7 @@ def _check_local_hub(home: Path) -> Iterator[Finding]:
         yield Finding(
             "ok", "hub certificate", f"until {date(credentials.certificate.not_after)}; the hub renews it automatically"
         )
+
     advertised = settings.address or settings.listen
     if advertised.loopback:
         text = (
@@ -375,6 +414,7 @@ def _check_local_hub(home: Path) -> Iterator[Finding]:
             "hub.toml"
         )
         yield Finding("warning", "address", text)
+
     yield from _check_port(home, settings)
     yield from _check_data({name: bound.plain() for name, bound in settings.data.items()}, many=False)
 
@@ -386,12 +426,14 @@ def _check_port(home: Path, settings: HubSettings) -> Iterator[Finding]:
     if not address.port or is_free(address):
         yield Finding("ok", "port", f"the hub is not running, and {settings.listen} is free")
         return
+
     local_address = address.local
     try:
         credentials = credentials_at(home)
     except HansaError:  # reported by a separate finding
         yield Finding("ok", "port", f"{address} is in use, possibly by this hub")
         return
+
     try:
         greeting = asyncio.run(_greet(credentials, str(local_address)))
     except VersionMismatch as error:
@@ -400,6 +442,7 @@ def _check_port(home: Path, settings: HubSettings) -> Iterator[Finding]:
     except HansaError as error:
         yield Finding("problem", "port", f"{address} is in use by something other than this hub: {error}")
         return
+
     yield Finding("ok", "port", f"this hub is running at {local_address} and accepts {greeting.kind} '{greeting.name}'")
     for url in (settings.address, *settings.others):
         if isinstance(url, TunnelUrl):
@@ -426,6 +469,7 @@ def _check_remote_hub(credentials: Credentials) -> Iterator[Finding]:
             )
             yield Finding("problem", f"hub {address}", text)
             continue
+
         proxy = Dialer(address, credentials.route).proxy
         yield Finding(
             "ok",
@@ -465,6 +509,7 @@ async def _greet(credentials: Credentials, address: str) -> api.Greeting:
             return greeting
         except (Unreachable, rpc.DeadlineExceeded):
             pass
+
     raise await diagnose_member(credentials, address)
 
 
@@ -477,6 +522,7 @@ def _check_greeting(greeting: api.Greeting) -> Iterator[Finding]:
         yield Finding("warning", "clock", f"{text}; synchronize both with NTP")
     else:
         yield Finding("ok", "clock", f"within {MAX_CLOCK_SKEW:g} s of the hub's")
+
     release = Peer(greeting.software, greeting.protocol).release
     versions_text = f"the hub has Hansa {release} and speaks {greeting.oldest} to {greeting.protocol}"
     missing = " and ".join(feature for protocol, (feature, _) in FEATURES.items() if protocol > greeting.protocol)
@@ -511,16 +557,21 @@ def post_mortem(run: api.RunView, events: Sequence[api.Event]) -> Iterator[Findi
             yield Finding("warning", seat.party, f"the run started without it; {explain_late_join(run.run)}")
         elif run.ended and not seat.answer:
             yield Finding("warning", seat.party, seat.reason or "did not answer; on that node, run: hansa doctor")
-    advice = {"approval": f"its owner has not answered; on that node, run: hansa approve {run.run}",
-              "offline": "it is not connected; on that node, run: hansa doctor"}  # fmt: skip
+
+    advice = {
+        "approval": f"its owner has not answered; on that node, run: hansa approve {run.run}",
+        "offline": "it is not connected; on that node, run: hansa doctor",
+    }
     for wait in find_waits(run):
         yield from (Finding("warning", node, advice[wait.reason]) for node in wait.nodes if wait.reason in advice)
+
     for event in events:
         if event.kind in ("trouble", "refused"):
             location = f"{event.party}{'' if event.round is None else f', round {event.round}'}"
             yield Finding("warning", location or run.run, event.text)
         elif event.kind == "round" and event.text:
             yield Finding("warning", f"round {event.round}", event.text)
+
     if run.status in ("failed", "stopped"):
         where = f"{name_party(run, run.party)}: " if run.party else ""
         remedy = run.remedy or f"resume from its last checkpoint with: hansa resume {run.run}"
@@ -539,10 +590,13 @@ def _load(request: Mapping[str, Any]) -> dict[str, Any]:
             return _describe_lazy(shard)
     except HansaError as error:
         return {"failed": True, "text": " ".join(str(error).split())}
-    train, test = shard.train, shard.test
+
+    train = shard.train
+    test = shard.test
     examples = train if len(train) else test
     if not len(examples):
         return {"failed": True, "text": "no examples; check the file and the test fraction"}
+
     shape = "x".join(str(size) for size in examples.x.shape[1:]) or "1"
     return {"failed": False, "text": f"{len(train):,} training and {len(test):,} test examples of {shape} features"}
 
@@ -553,16 +607,20 @@ def _describe_lazy(shard: Shard) -> dict[str, Any]:
     for split, data in (("training", shard.train), ("test", shard.test)):
         if not isinstance(data, LocalData):
             continue
+
         if not data.has_loader:
             path = data.options.get("path", "")
             if os.path.isabs(path) and not os.path.exists(path):
                 return {"failed": True, "text": f"{path} does not exist"}
             return {"failed": False, "text": "options for your own program, which reads the data itself"}
+
         try:
             next(iter(data.open()), None)
         except Exception as error:  # the user's loader may raise anything
             return {"failed": True, "text": f"reading {split} data raised {type(error).__name__}: {error}"}
+
         counts.append(f"{len(data):,} {split}" if data.has_size else f"a stream of {split}")
+
     classes = f" of {len(shard.classes)} classes" if shard.classes else ""
     return {
         "failed": not len(shard.train) + len(shard.test),
@@ -579,14 +637,17 @@ def _import(request: Mapping[str, Any]) -> dict[str, Any]:
             return {"failed": False, "text": f"found, a model of kind {LoRA(base=request['code']).kind()}"}
         except HansaError as error:
             return {"failed": True, "text": " ".join(str(error).split())}
+
     if request["folder"] is not None:
         sys.path.append(request["folder"])
+
     module, _, name = request["code"].partition(":")
     try:
         loaded = importlib.import_module(module)
     except Exception as error:
         text = f"{type(error).__name__}: {' '.join(str(error).split())}"
         return {"failed": True, "text": f"its module cannot be imported: {text}; install it, or correct the name"}
+
     if name not in vars(loaded):
         return {"failed": True, "text": f"{module} has no such name; {nearest(name, [*vars(loaded)])}"}
     return {"failed": False, "text": f"imported from {loaded.__file__ or 'Python itself'}"}

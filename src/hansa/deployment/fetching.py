@@ -51,6 +51,7 @@ def fetch(
     try:
         if folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
             raise ConfigError(f"{folder} already exists; choose another with --out")
+
         staging.mkdir(parents=True, exist_ok=True)
 
         async def download() -> list[Path]:
@@ -62,16 +63,19 @@ def fetch(
             names += [path.name for path in local_models.write(local_params, staging, unshared=unshared)]
             if local_params and "status.json" in names:
                 record_lineage(staging)
+
         names += [path.name for path in local_models.write_results(tables, staging)]
         if "status.json" in names and (csv := result_table.get_answer(saved_run.read_tail(staging).status, "csv")):
             answer = result_table.path(staging, "server")
             answer.write_text(csv, encoding="utf-8", newline="")
-            names = [*dict.fromkeys([*names, answer.name])]
+            names = list(dict.fromkeys([*names, answer.name]))
+
         staging.rename(folder)
     except OSError as error:
         raise StoreError(f"{folder} cannot be written: {error.strerror or error}") from None
     finally:
         _remove_folder(staging)
+
     return [folder / name for name in names]
 
 

@@ -40,6 +40,7 @@ def build_request(credentials: Credentials, training: api.RunView, data: str) ->
     """
     if training.status != "completed":
         raise ConfigError(f"run {training.run} is {training.status}; only a completed run has a model")
+
     results = locate_results(credentials, training.run)
     if not results:
         raise ConfigError(
@@ -53,6 +54,7 @@ def build_request(credentials: Credentials, training: api.RunView, data: str) ->
         )
     if not is_split_model(results):
         raise ConfigError(f"only the submitter of run {training.run}, or an operator, can start a prediction with it")
+
     roles = {
         result.role: api.RolePlacement(result.hosts, data if result.role == "guest" else result.data)
         for result in results
@@ -62,6 +64,7 @@ def build_request(credentials: Credentials, training: api.RunView, data: str) ->
     with TemporaryDirectory(prefix="hansa-") as scratch:
         fetching.fetch(credentials, training.run, Path(scratch, "run"), model=False)
         trained = tables_of(read_text(Path(scratch, "run", "plan.toml")))
+
     return api.Submit(plans.to_toml(_derive_plan(trained, name, training.run)), name, data, roles=roles)
 
 
@@ -71,4 +74,5 @@ def _derive_plan(trained: dict[str, Any], name: str, run: str) -> dict[str, Any]
     protocol = {"name": "joint_prediction"} | ({"align": align} if align else {})
     protocol |= {key: settings[key] for key in ("deadline", "label_epsilon") if key in settings}
     codebook = {"codebook": trained["codebook"]} if trained.get("codebook") else {}
+
     return {"name": name, "protocol": protocol, "inputs": {"model": f"run:{run}"}, **codebook}

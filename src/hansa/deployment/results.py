@@ -46,15 +46,18 @@ def describe_remainder(results: Sequence[RoleResult], run: str, here: str = "") 
         run: the run ID.
         here: the node whose own results were just written, if any.
     """
-    sentences, nodes_by_kind = list[str](), dict[str, list[str]]()
+    sentences = list[str]()
+    nodes_by_kind = dict[str, list[str]]()
     for result in results:
         if result.holds and HUB not in result.hosts:
             nodes_by_kind.setdefault(result.holds, []).extend(result.hosts)
         elif result.holds and not result.fetchable:
             sentences.append(f"the {result.holds} stays on the hub: you are not authorized to fetch it")
+
     for kind, nodes in nodes_by_kind.items():
         others = [node for node in dict.fromkeys(nodes) if node != here]
         where = f"{kind}{' stays' if len(others) == 1 else 's stay'} on {join_names(others)}" if others else ""
         if where:
             sentences.append(f"the other {where}" if here in nodes else f"the {where}: run hansa fetch {run[:6]} there")
+
     return sentences

@@ -107,6 +107,7 @@ async def run_client(method: Method, learner: Learner, aggregation: Aggregation[
     saved = me.saved if isinstance(me.saved, OwnModel) else None
     if saved is not None and saved.agreement == me.agreement and task.round <= saved.round:
         return  # already answered this round or a later one
+
     try:
         await _handle_task(method, learner, aggregation, me, server, task, saved)
     except Exception as error:
@@ -130,21 +131,25 @@ async def _handle_task(
         DataError: the client's public dataset or number of classes differs from the server's, or it has no training
             data.
     """
-    local_learner, x = method.learners.get(me.name, learner), load_public_dataset(me, method.generated)
+    local_learner = method.learners.get(me.name, learner)
+    x = load_public_dataset(me, method.generated)
     if hash_dataset(x) != task.public:
         raise DataError(
             f"public dataset mismatch between '{me.name}' and the server; use the same data and read options on all machines"
         )
+
     if task.round > method.rounds:
         examined = Examined(task.round, {}, 0)
         with conceal_failure(aggregation, me):
             examined = await _evaluate_final_model(method, local_learner, me, saved, task, x)
         await me.send(server, examined)
         return
+
     context = make_round_context(me, learner, task, len(x))
     update = Update(Tensor(np.zeros_like(context.params.flat)), 1.0, {})
     with conceal_failure(aggregation, me):
         update = await _compute_contribution(method, local_learner, me, saved, task, x)
+
     contribution = Update(update.delta.cast(context.params.flat.dtype), update.weight, update.scalars)
     await aggregation.contribute(me, server, context, contribution, NOTHING)
 
@@ -159,6 +164,7 @@ async def _evaluate_final_model(
         params, _ = await _distil_average(method, learner, me, saved, task, x)
     elif params is None or method.clients_distil:
         params, _ = await _train_round(method, learner, me, saved, task, x)
+
     await me.save(OwnModel(task.round, params, me.agreement))
     metrics = dict(await me.compute(learner.evaluate, params, me.data.test)) if me.data.test.total else {}
     return Examined(task.round, add_total_weight(metrics, me.data.test), len(me.data.test))
@@ -176,6 +182,7 @@ async def _compute_contribution(
             f"class count mismatch: the model of '{me.name}' has {logits.shape[1]} classes, but the run has "
             f"{task.classes}; set the number of classes on each learner"
         )
+
     vector = _pack_contribution(update.delta.array if method.has_global_model else logits[:0, 0], logits)
     return Update(Tensor(vector), update.weight, update.scalars)
 
@@ -190,6 +197,7 @@ async def _train_round(
     """
     if not len(me.data.train):
         raise DataError(f"'{me.name}' has no training examples, so its logits would be uninformative")
+
     params, epochs = await _distil_average(method, learner, me, saved, task, x)
     work = LocalWork(task.round, epochs=epochs, statistics=has_local_statistics(learner, params))
     update = await me.compute(learner.fit, params, me.data.train, work, fit_key(me, learner, task.round))
@@ -206,10 +214,13 @@ async def _distil_average(
     elif saved is not None:
         params = saved.params
     else:
-        params, epochs = get_initial_model(me, learner, me.rng("init"), me.data.train), method.first_epochs
+        params = get_initial_model(me, learner, me.rng("init"), me.data.train)
+        epochs = method.first_epochs
+
     if task.scores is not None:
         key = me.rng("distil", task.round)
         params = await me.compute(distil, method.distillation, learner, params, x, task.scores.array, key)
+
     return params, epochs
 
 
@@ -224,6 +235,7 @@ def make_round_context(me: Party, learner: Learner, task: Lesson, rows: int) -> 
     hints = {**task.told, "public": Tensor(np.frombuffer(task.public, np.uint8))}
     scalars = () if uses_dp_sgd(learner) else ("loss",)
     params = Params.of({**global_tensors, _LOGITS_TENSOR: logits}, dtype=dtype)
+
     return RoundContext(task.round, me.agreement, params, task.seconds, task.quorum, scalars, hints)
 
 

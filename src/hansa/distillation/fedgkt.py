@@ -193,15 +193,18 @@ def _get_personal_model(global_model: Any, state: Any) -> Params:
 
 async def _run_server(protocol: FedGKT, learner: Learner, me: Party) -> Params:
     """Run the server's program."""
-    parties, state = me.roster["client"], me.saved
+    parties = me.roster["client"]
+    state = me.saved
     labels = me.data.test.base[1]  # for the number of classes
     template = Examples(np.zeros((len(labels), protocol.width), np.float32), labels)
     if not isinstance(state, LargeHead):
         state = LargeHead(0, get_initial_model(me, learner, me.rng("init"), template))
         await me.save(state)
+
     classes = compute_logits(learner, state.params, template.x[:1]).shape[1]
     while state.round < protocol.rounds:
-        round, received = state.round + 1, dict[str, Features]()
+        round = state.round + 1
+        received = dict[str, Features]()
         for name in parties:
             await me.send(name, ServerScores(round, state.scores.get(name)))
 
@@ -209,7 +212,8 @@ async def _run_server(protocol: FedGKT, learner: Learner, me: Party) -> Params:
             received[party] = reply  # noqa: B023 - the wait ends before the next round begins
             return _validate_features(reply, protocol.width, classes)
 
-        until, quorum = me.now() + protocol.deadline, share_of(len(parties), protocol.quorum)
+        until = me.now() + protocol.deadline
+        quorum = share_of(len(parties), protocol.quorum)
         arrived = await gather(me, Features, parties, round=round, until=until, take=take, has_quorum=at_least(quorum))
         if len(arrived.parties) < quorum:
             missing = {**dict.fromkeys(arrived.silent, "no answer in time"), **arrived.refused}
@@ -218,6 +222,7 @@ async def _run_server(protocol: FedGKT, learner: Learner, me: Party) -> Params:
                 party=me.name,
                 round=round,
             )
+
         accepted = {name: received[name] for name in parties if name in arrived.parties}
         params, logits = await me.compute(
             _train_server, protocol, learner, state.params, accepted, me.rng("lessons", round)
@@ -227,21 +232,25 @@ async def _run_server(protocol: FedGKT, learner: Learner, me: Party) -> Params:
         await me.send(OBSERVER, Progress(round, metrics, note=note))
         state = LargeHead(round, params, {**state.scores, **logits})
         await me.save(state)
+
     return state.params
 
 
 def _validate_features(reply: Features, width: int, classes: int) -> str | None:
     """Return the reason to reject a client's features, or None if they are valid."""
-    rows, tests = len(reply.labels.array), len(reply.test_labels.array)
+    rows = len(reply.labels.array)
+    tests = len(reply.test_labels.array)
     if reply.features.shape != (rows, width) or reply.test_features.shape != (tests, width):
         return f"feature shape mismatch: expected one vector of width {width} per label"
     if reply.scores.shape != (rows, classes):
         return f"logit shape mismatch: expected {(rows, classes)}, got {reply.scores.shape}"
     if not all(tensor.finite() for tensor in (reply.features, reply.scores, reply.test_features)):
         return "its features or logits are not finite"
+
     for labels in (reply.labels.array, reply.test_labels.array):
         if labels.ndim != 1 or labels.dtype.kind not in "iu" or ((labels < 0) | (labels >= classes)).any():
             return f"its labels are not integers in [0, {classes})"
+
     return None
 
 
@@ -253,7 +262,10 @@ def _train_server(
         np.concatenate([getattr(reply, name).array for reply in replies.values()])
         for name in ("features", "scores", "labels")
     )
-    (params,) = train_chain(protocol.lessons, [learner], [params], x, logits, y, rng)
+    (params,) = train_chain(
+        settings=protocol.lessons, learners=[learner], models=[params], x=x, logits=logits, y=y, rng=rng
+    )
+
     return params, {
         name: Tensor(compute_logits(learner, params, reply.features.array)) for name, reply in replies.items()
     }
@@ -275,12 +287,16 @@ async def _run_client(protocol: FedGKT, me: Party) -> None:
     saved = me.saved if isinstance(me.saved, SmallNetwork) else None
     if saved is not None and saved.agreement == me.agreement and task.round <= saved.round:
         return  # already answered this round or a later one
+
     try:
         train = me.data.train
         if saved is None:
             saved = await me.compute(_init_client, protocol, train, me.rng("init"))
+
         logits = None if task.scores is None else task.scores.array
-        learners, models, key = [protocol.body, protocol.head], [saved.body, saved.head], me.rng("lessons", task.round)
+        learners = [protocol.body, protocol.head]
+        models = [saved.body, saved.head]
+        key = me.rng("lessons", task.round)
         body, head = await me.compute(train_chain, protocol.lessons, learners, models, train.x, logits, train.y, key)
         await me.save(SmallNetwork(task.round, body, head, me.agreement))
         await me.send(server, await me.compute(_build_features, protocol, body, head, train, me.data.test, task.round))
@@ -298,6 +314,7 @@ def _init_client(protocol: FedGKT, train: Examples, rng: Key) -> SmallNetwork:
     """
     if not len(train):
         raise DataError("a party without training examples has no features to send")
+
     template = Examples(train.x[:1], np.zeros((1, protocol.width), np.float32))
     body = protocol.body.init(rng.child("body"), template)
     features = _extract_features(protocol, body, train.x[:1])
@@ -305,6 +322,7 @@ def _init_client(protocol: FedGKT, train: Examples, rng: Key) -> SmallNetwork:
         raise ConfigError(
             f"FedGKT.body returns shape {features.shape[1:]} per example, but width is {protocol.width}; make them equal"
         )
+
     labels = train.base[1]  # for the number of classes
     template = Examples(np.zeros((len(labels), protocol.width), np.float32), labels)
     return SmallNetwork(0, body, protocol.head.init(rng.child("head"), template))

@@ -31,6 +31,7 @@ def load_public_dataset(me: Party, generated: int) -> Array:
     local = me.data.train if len(me.data.train) else me.data.test
     if generated:
         return _SYNTHETIC_KEY.generator().standard_normal((generated, *local.shape), np.float32)
+
     public = me.data.public
     if public is None or not len(public):
         raise DataError(
@@ -40,6 +41,7 @@ def load_public_dataset(me: Party, generated: int) -> Array:
         raise DataError(
             f"public dataset shape mismatch: its examples have shape {public.shape}, but '{me.name}' has {local.shape}"
         )
+
     return public.x
 
 

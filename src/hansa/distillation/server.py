@@ -134,13 +134,15 @@ class Distilling(Protocol):
     reads_rows: ClassVar[str] = "computes logits of individual examples"
 
     def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:
-        name, method = type(self).__name__, self.method
+        name = type(self).__name__
+        method = self.method
         for candidate in (learner, *method.learners.values()):
             require_distillable(name, candidate)
             if not have_same_privacy(candidate, learner):
                 raise ConfigError(
                     f"{name}: the privacy statement has one epsilon for all parties; give all learners the same 'private', batch_size and epochs"
                 )
+
         if uses_dp_sgd(learner) and method.first_epochs is not None:
             raise ConfigError(
                 f"{name}: the accountant for 'private' assumes the learner's own epochs; remove first_epochs"
@@ -205,10 +207,13 @@ class _Server:
 
     async def run(self) -> Params | AverageScores:
         """Run all rounds, and return the server's model, or the last average logits if it has none."""
-        me, parties = self.me, self.me.roster["client"]
+        me = self.me
+        parties = self.me.roster["client"]
         self.aggregation.admit(parties)
-        if unknown := [name for name in self.method.learners if name not in parties]:
+        unknown = [name for name in self.method.learners if name not in parties]
+        if unknown:
             raise ConfigError(f"{type(self.protocol).__name__}.learners: no party is named {unknown[0]!r}")
+
         x = load_public_dataset(me, self.method.generated)
         state = me.saved
         if not isinstance(state, AverageScores):
@@ -217,6 +222,7 @@ class _Server:
         elif state.agreement != me.agreement:
             state = self._resume(state)
             await me.save(state)
+
         while state.round < self.method.rounds:
             task = self._make_task(state, x)
             await broadcast(me, parties, task)
@@ -226,7 +232,10 @@ class _Server:
             metrics["contributors"] = mean.count
             await self._report(state, x, metrics, collected)
             await me.save(state)
-        return get_full_model(self.learner, state.params, me.data.test) if self.method.server_distils else state
+
+        if self.method.server_distils:
+            return get_full_model(self.learner, state.params, me.data.test)
+        return state
 
     def _init_state(self, x: Array) -> AverageScores:
         """Return the state before the first round."""
@@ -234,10 +243,12 @@ class _Server:
             params = get_initial_model(self.me, self.learner, self.me.rng("init"), self.me.data.test)
         else:  # needed only for the number of classes; the clients load their own models
             params = self.learner.init(self.me.rng("init"), self.me.data.test)
+
         if self.method.has_global_model and params.layout.buffers:
             raise ConfigError(
                 f"{type(self.protocol).__name__}: a model's running statistics cannot be sent along with logits; use layers without them, such as GroupNorm"
             )
+
         classes = compute_logits(self.learner, params, x[:1]).shape[1]
         server_params = params if self.method.server_distils else Params.of({})
         return AverageScores(0, classes, None, server_params, agreement=self.me.agreement)
@@ -257,22 +268,24 @@ class _Server:
                 "the run was interrupted in its last round, which cannot be repeated: two aggregates would leak more than one",
                 remedy="submit the plan again",
             )
+
         return replaced(state, round=state.round + protected, agreement=self.me.agreement)
 
     def _make_task(self, state: AverageScores, x: Array) -> Lesson:
         return Lesson(
-            state.round + 1,
-            state.classes,
-            hash_dataset(x),
-            state.scores if self.method.clients_distil else None,
-            state.params if self.method.has_global_model else None,
-            self.protocol.deadline,
-            share_of(len(self.me.roster["client"]), self.protocol.quorum),
-            dict(self.aggregation.tell(state.memory)),
+            round=state.round + 1,
+            classes=state.classes,
+            public=hash_dataset(x),
+            scores=state.scores if self.method.clients_distil else None,
+            params=state.params if self.method.has_global_model else None,
+            seconds=self.protocol.deadline,
+            quorum=share_of(len(self.me.roster["client"]), self.protocol.quorum),
+            told=dict(self.aggregation.tell(state.memory)),
         )
 
     async def _collect(self, task: Lesson, rows: int, state: AverageScores) -> Collected[Any]:
-        parties, context = self.me.roster["client"], make_round_context(self.me, self.learner, task, rows)
+        parties = self.me.roster["client"]
+        context = make_round_context(self.me, self.learner, task, rows)
         request = CollectRequest(
             invited=dict.fromkeys(parties, task.round),
             deadline=self.me.now() + task.seconds,
@@ -289,11 +302,13 @@ class _Server:
         self, task: Lesson, state: AverageScores, collected: Collected[Any], x: Array
     ) -> tuple[AverageScores, Mean[Any]]:
         """Apply a round's aggregate, and return the new state and the mean."""
-        me, params = self.me, state.params
+        me = self.me
+        params = state.params
         mean: Mean[Any] = collected.value.mean if isinstance(collected.value, Noised) else collected.value
         delta, logits = unpack_contribution(mean.delta, len(x), state.classes)
         if self.method.has_global_model:
             params = params + delta
+
         if self.method.server_distils:
             key = me.rng("distil", task.round)
             params = await me.compute(distil, self.protocol.distillation, self.learner, params, x, logits, key)
@@ -304,6 +319,7 @@ class _Server:
                     round=task.round,
                     remedy="lower the learning rate",
                 )
+
         new_state = replaced(
             state, round=task.round, scores=Tensor(logits), params=params, memory=dict(collected.memory)
         )
@@ -313,15 +329,19 @@ class _Server:
         self, state: AverageScores, x: Array, metrics: dict[str, float], collected: Collected[Any]
     ) -> None:
         """Run the evaluations that are due, and report the round's progress to the run's owner."""
-        me, parties, method = self.me, self.me.roster["client"], self.method
+        me = self.me
+        parties = self.me.roster["client"]
+        method = self.method
         client_metrics: dict[str, dict[str, float]] = {}
         if state.round == self.method.rounds:
             client_metrics = await self._collect_metrics(replaced(self._make_task(state, x), told={}))
             metrics |= distribution(client_metrics, own_metrics(self.learner))
+
         if method.server_distils and len(me.data.test):
             test_metrics = values(await me.compute(self.learner.evaluate, state.params, me.data.test))
             metrics |= {f"test_{name}": value for name, value in test_metrics.items()}
-        contributors = {*collected.contributors}
+
+        contributors = set(collected.contributors)
         invited = {
             name: "" if name in contributors else collected.refused.get(name, "no answer in time")
             for name in (parties if len(parties) <= MAX_LISTED_PARTIES else ())
@@ -329,20 +349,32 @@ class _Server:
         note = "; ".join(f"{name}: {reason}" for name, reason in {**collected.refused, **collected.notes}.items())
         model = sha256(state.params.tensor.stored.data.cast("B")).hexdigest() if method.server_distils else ""
         per_client = {name: values(raw) for name, raw in client_metrics.items()}
-        progress = Progress(state.round, metrics, per_client, note, dict(collected.verdicts), invited, model)
+        progress = Progress(
+            round=state.round,
+            metrics=metrics,
+            parties=per_client,
+            note=note,
+            verdicts=dict(collected.verdicts),
+            invited=invited,
+            model=model,
+        )
         await me.send(OBSERVER, attach_counts(progress, pool_counts(client_metrics.values())))
 
     async def _collect_metrics(self, task: Lesson) -> dict[str, dict[str, float]]:
         """Send the final task, and collect each client's test metrics."""
-        me, parties, metrics = self.me, self.me.roster["client"], dict[str, dict[str, float]]()
+        me = self.me
+        parties = self.me.roster["client"]
+        metrics = dict[str, dict[str, float]]()
 
         def take(party: str, reply: Examined) -> str | None:
             try:
                 check_scalar_count(values(reply.metrics))
             except MessageError as error:  # too many metrics for the run's tables
                 return str(error)
+
             if reply.examples > 0:
                 metrics[party] = {**reply.metrics, "examples": float(reply.examples)}
+
             return None
 
         await broadcast(me, parties, task)

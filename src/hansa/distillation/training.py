@@ -95,7 +95,7 @@ def distil(settings: Distillation, learner: Learner, params: Params, x: Array, l
         logits: the teacher's logits, shape (n, classes).
         rng: seeds shuffling and dropout.
     """
-    return train_chain(settings, [learner], [params], x, logits, None, rng)[0]
+    return train_chain(settings, learners=[learner], models=[params], x=x, logits=logits, y=None, rng=rng)[0]
 
 
 def train_chain(
@@ -115,36 +115,38 @@ def train_chain(
         logits: the teacher's logits; None trains on labels alone.
         y: the labels, for the last learner's loss; None trains on logits alone.
     """
-    networks, flats, t, step = (
-        [*map(_without_dp, learners)],
-        [model.flat.copy() for model in models],
-        settings.temperature,
-        0,
-    )
+    networks = list(map(_without_dp, learners))
+    flats = [model.flat.copy() for model in models]
+    t = settings.temperature
+
+    step = 0
     targets = None if logits is None else softmax(logits / t)
     slots = [optimizer_step.start(settings.optimizer, flat[None]) for flat in flats]
     for epoch in range(settings.epochs):
         for rows in np.array_split(rng.permutation(len(x), epoch), -(-len(x) // settings.batch_size)):
-            parts, key = (
-                [model.replaced(flat) for model, flat in zip(models, flats, strict=True)],
-                rng.child("step", step),
-            )
+            parts = [model.replaced(flat) for model, flat in zip(models, flats, strict=True)]
+            key = rng.child("step", step)
             activations = [x[rows]]
             for network, part in zip(networks, parts, strict=True):
                 activations.append(network.forward(part, activations[-1], key))
+
             output = activations.pop()
             output_grad = np.zeros(output.shape) if y is None else loss_and_grad(networks[-1], output, y[rows])[1]
             if targets is not None:
                 output_grad = output_grad + t * (softmax(output / t) - targets[rows]) / len(rows)
+
             rate = learning_rate(settings.optimizer, LocalWork(), epoch, step)
             for i in reversed(range(len(parts))):
                 output_grad = output_grad.astype(output.dtype)
                 gradient, output_grad = networks[i].backward(parts[i], activations[i], output_grad, key)
-                state, flat = slots[i], flats[i]
+                state = slots[i]
+                flat = flats[i]
                 optimizer_step.step(
                     settings.optimizer, flat[None], gradient.astype(flat.dtype)[None], state, rate, step
                 )
+
             step += 1
+
     return [model.replaced(flat) for model, flat in zip(models, flats, strict=True)]
 
 

@@ -59,7 +59,9 @@ def model_card(run: SavedRun, license: str = "") -> str:
 
 
 def _yaml(value: object) -> str:
-    return f"[{', '.join(map(str, value))}]" if isinstance(value, list) else f'"{str(value).translate(_QUOTED)}"'
+    if isinstance(value, list):
+        return f"[{', '.join(map(str, value))}]"
+    return f'"{str(value).translate(_QUOTED)}"'
 
 
 _QUOTED: Final = str.maketrans({'"': "", "\\": "", "\n": " "})
@@ -79,7 +81,9 @@ def _section(title: str, lines: Iterable[str]) -> str:
 def _parties(run: SavedRun) -> str:
     hidden = run.statement is not None and run.statement.hides_participation
     count = (not hidden and len(facts.list_contributors(run) or ())) or run.number("parties")
-    return "" if not count else f" among {count:,.0f} {'party' if count == 1 else 'parties'}"
+    if not count:
+        return ""
+    return f" among {count:,.0f} {'party' if count == 1 else 'parties'}"
 
 
 def _signature(run: SavedRun) -> list[str]:
@@ -101,6 +105,7 @@ def _results(run: SavedRun) -> list[str]:
     ]
     if not rows:
         return ["No test results were recorded."]
+
     has_distribution = any(name.endswith(_DISTRIBUTION_SUFFIXES) for name in last)
     caveat = "" if has_distribution else "\nPer-party results were not recorded."
     return ["| metric | measured | value |", "|---|---|---|", *rows, caveat]
@@ -108,15 +113,18 @@ def _results(run: SavedRun) -> list[str]:
 
 def _data(run: SavedRun) -> list[str]:
     statement = run.statement
+
     # A Hugging Face id is owner/name, not a local path.
     names = [name if name.startswith("hf:") else _FOLDERS.sub("", name) for name in facts.list_datasets(run)]
     source = ", ".join(names) if run.virtual and names else facts.describe_data(run)
     contributors = facts.list_contributors(run)
     joined = [name for name, reason in run.table("members").items() if not reason]
+
     # Client-level DP protects participation, which a list of names would reveal.
     members = [] if statement is not None and statement.hides_participation else contributors or joined
     listed = ", ".join(_escape_markdown(facts.name_party(run, name)) for name in members[:20])
     label = "Parties" if contributors else "Parties that joined the run"
+
     return [
         f"Source: {_escape_markdown(source)}.\n" if source else "",
         f"{label}: {listed}{' and others' * (len(members) > 20)}.\n" if members else "",
@@ -127,8 +135,11 @@ def _privacy(run: SavedRun) -> list[str]:
     statement = run.statement
     if statement is None:
         return ["Not recorded."]
+
     epsilons = [value for _, value in saved_run.series(run.records, "epsilon") if value is not None]
-    composed, scope = statement.model_guarantees, f" {statement.budget_scope}".rstrip()
+    composed = statement.model_guarantees
+    scope = f" {statement.budget_scope}".rstrip()
+
     return [
         *(f"Guarantee of the model: {_escape_markdown(guarantee, _MAX_PROSE)}.\n" for guarantee in composed),
         f"Guarantee{' of this run alone' * bool(composed)}: {_escape_markdown(statement.own_guarantee, _MAX_PROSE)}.",
@@ -153,6 +164,7 @@ def _lineage(run: SavedRun, params: Params) -> list[str]:
         ),
     }
     ancestors = () if run.statement is None else run.statement.ancestors
+
     return [
         *(f"- {name}: {_escape_markdown(value)}" for name, value in entries.items() if value),
         *(f"- derived from: {_escape_markdown(ancestor.describe())}" for ancestor in ancestors),
@@ -169,5 +181,6 @@ def _limits(run: SavedRun) -> list[str]:
     early = "" if status == "completed" else f"The run's status is {status}; the model is from its last round."
     if any(name.startswith("party_") for name in run.metrics) and facts.get_kind(run).layout == "decentralized":
         early += " Each peer was evaluated with its own model; this file holds one peer's."
+
     simulated = "The parties were simulated on one machine." if run.virtual else ""
     return [early.strip(), simulated, "Known failure modes and affected groups: not stated."]

@@ -76,11 +76,13 @@ def to_onnx(
         import onnx
     except ImportError:
         raise MissingExtra("an ONNX file", "export") from None
+
     model = _build_checked_graph(learner, params, tuple(shape), np.dtype(dtype).kind in "iu")
     del model.metadata_props[:]
     onnx.helper.set_model_props(model, dict(sorted((facts or {}).items())))
     if recipe:
         _prepend_preprocessing(model, Affine.of(recipe))
+
     onnx.checker.check_model(model, full_check=True)
     return model.SerializeToString(deterministic=True)
 
@@ -88,26 +90,32 @@ def to_onnx(
 def _build_checked_graph(learner: Learner, params: Params, shape: tuple[int, ...], are_integers: bool) -> Any:
     is_dense = isinstance(learner, Linear | Softmax | MLP)
     restored = learner.restored(params) if isinstance(learner, SupportsNativeModel) else None
-    torch, sklearn = sys.modules.get("torch"), sys.modules.get("sklearn.base")
+    torch = sys.modules.get("torch")
+    sklearn = sys.modules.get("sklearn.base")
     if torch is not None and isinstance(restored, torch.nn.Module):
         _require_size(sum(tensor.nbytes for tensor in (*restored.parameters(), *restored.buffers())))
         return _build_torch_graph(learner, params, restored, shape, are_integers)
+
     if not isinstance(learner, SupportsPredict):
         raise ConfigError(f"{type(learner).__name__} does not support prediction, so it cannot be exported")
+
     if not is_dense and not (sklearn is not None and isinstance(restored, sklearn.BaseEstimator)):
         formats = ".json, .txt or .safetensors" if isinstance(learner, GrowsTrees) else ".safetensors"
         raise ConfigError(f"{type(learner).__name__} cannot be converted to ONNX; export a {formats} file instead")
+
     _require_shape(shape)
     _require_size(4 * params.size)
-    model = (
-        _convert_dense(learner, params)
-        if isinstance(learner, Linear | Softmax | MLP)
-        else _convert_sklearn(restored, shape)
-    )
+
+    if isinstance(learner, Linear | Softmax | MLP):
+        model = _convert_dense(learner, params)
+    else:
+        model = _convert_sklearn(restored, shape)
+
     x = Key.root(0).child("export").generator().normal(size=(_PARITY_SAMPLES, *shape)).astype(_get_input_dtype(model))
     expected = np.asarray(learner.predict(params, x))
     is_classical = any(node.domain == "ai.onnx.ml" for node in model.graph.node)
     _check_parity(model, {"features": x}, _probabilities(expected) if is_classical else expected)
+
     return model
 
 
@@ -119,10 +127,12 @@ def _build_torch_graph(
     is_text_model = torch_onnx.is_text_model(module)
     if not is_text_model and not isinstance(learner, SupportsPredict):
         raise ConfigError(f"{type(learner).__name__} does not support prediction, so it cannot be exported")
+
     shape = shape or ((_TRACED_LENGTH,) if any(map(torch_onnx.is_text_model, module.modules())) else ())
     _require_shape(shape)
     model = torch_onnx.convert(module.cpu(), shape, are_integers)
     dims = model.graph.input[0].type.tensor_type.shape.dim
+
     other_shape = (max(shape[0] - 3, 2),) if len(dims) == 2 and dims[1].dim_param else shape
     for rows, example_shape in ((_PARITY_SAMPLES, shape), (1, other_shape)):
         inputs = torch_onnx.make_inputs(module, example_shape, rows, are_integers)
@@ -130,6 +140,7 @@ def _build_torch_graph(
             _check_parity(model, inputs, np.asarray(learner.predict(params, inputs["features"])))
         else:
             _check_parity(model, inputs, torch_onnx.run(module, inputs))
+
     return model
 
 
@@ -160,7 +171,10 @@ def _convert_dense(learner: Linear | Softmax | MLP, params: Params) -> Any:
     network = learner.network(params)
     layers = network.layers(params.flat[None])
     elem_type = helper.np_dtype_to_tensor_dtype(params.flat.dtype)
-    nodes, tensors, value = [], [], "features"
+
+    nodes = []
+    tensors = []
+    value = "features"
     for index, (weight, bias) in enumerate(layers):
         last = index == len(layers) - 1
         names = [f"weight_{index}", f"bias_{index}"]
@@ -169,11 +183,13 @@ def _convert_dense(learner: Linear | Softmax | MLP, params: Params) -> Any:
             for array, name in zip((weight, bias), names, strict=True)
         ]
         nodes.append(helper.make_node("Gemm", [value, *names], ["output" if last else f"sum_{index}"], transB=1))
+
         if not last:
             value = f"value_{index}"
             nodes.append(
                 helper.make_node({"relu": "Relu", "tanh": "Tanh"}[network.activation], [f"sum_{index}"], [value])
             )
+
     io_infos = [
         helper.make_tensor_value_info(name, elem_type, ["rows", width])
         for name, width in (("features", network.widths[0]), ("output", network.widths[-1]))
@@ -187,17 +203,20 @@ def _convert_sklearn(estimator: Any, shape: tuple[int, ...]) -> Any:
         from skl2onnx import to_onnx as convert
     except ImportError:
         raise MissingExtra("ONNX export of a scikit-learn estimator", "export") from None
+
     example = np.zeros((1, *shape), np.float32)
     classifies = "classes_" in vars(estimator)
     model = convert(estimator, example, options={"zipmap": False} if classifies else None, target_opset=_OPSET)
     graph = model.graph
     while len(graph.output) > 1:  # drop the predicted label: the learner returns scores only
         del graph.output[0]
+
     for old, new in ((graph.input[0], "features"), (graph.output[0], "output")):
         for node in graph.node:
             node.input[:] = [new if name == old.name else name for name in node.input]
             node.output[:] = [new if name == old.name else name for name in node.output]
         old.name = new
+
     return model
 
 
@@ -212,6 +231,7 @@ def _check_parity(model: Any, inputs: Mapping[str, Array], expected: Array) -> N
     outputs: Any = ReferenceEvaluator(model).run(["output"], dict(inputs))
     actual: Array = np.asarray(outputs[0])
     magnitude = max(1.0, float(np.abs(expected).max(initial=0.0)))
+
     # Compare flattened: a single output is (n, 1) in ONNX but may be (n,) in the learner.
     if actual.size != expected.size or not np.allclose(
         actual.ravel(), expected.ravel(), rtol=0, atol=_PARITY_TOLERANCE * magnitude
@@ -232,6 +252,7 @@ def _prepend_preprocessing(model: Any, affine: Affine) -> None:
 
     if not (affine.scales or affine.imputes):
         return
+
     graph = model.graph
     graph_input = graph.input[0]
     nodes = [helper.make_node("Cast", ["table" if affine.scales else "features"], ["table_0"], to=TensorProto.DOUBLE)]
@@ -246,15 +267,19 @@ def _prepend_preprocessing(model: Any, affine: Affine) -> None:
     if affine.imputes:
         append("IsNaN", "table_0")
         append("Where", "table_1", add_constant("fill", affine.fill), "table_0")
+
     if affine.scales:
         append("Sub", nodes[-1].output[0], add_constant("mean", affine.mean))
         append("Div", nodes[-1].output[0], add_constant("deviation", affine.deviation))
+
     append("Cast", nodes[-1].output[0], to=graph_input.type.tensor_type.elem_type)
     for node in graph.node:
         node.input[:] = [nodes[-1].output[0] if name == graph_input.name else name for name in node.input]
+
     graph_input.name = nodes[0].input[0]
     if affine.needs_float64 or _get_input_dtype(model).kind != "f":
         graph_input.type.tensor_type.elem_type = TensorProto.DOUBLE
+
     model_nodes = list(graph.node)
     del graph.node[:]
     graph.node.extend([*nodes, *model_nodes])

@@ -23,9 +23,14 @@ EXTENSIONS = (".onnx", ".skops", ".json", ".txt", ".md", ".safetensors")
 
 
 def export(
-    run: SavedRun | ModelArtifact, file: Path, shape: Sequence[int] = (), license: str = "", party: str = "", *,
+    run: SavedRun | ModelArtifact,
+    file: Path,
+    shape: Sequence[int] = (),
+    license: str = "",
+    party: str = "",
+    *,
     best: bool = False,
-) -> None:  # fmt: skip
+) -> None:
     """Export a run's model or its model card.
 
     For tabular models, the ONNX, skops, XGBoost and LightGBM files include the imputation and the scaling, so they take
@@ -47,6 +52,7 @@ def export(
     """
     file = Path(file)
     check_extension(file)
+
     try:
         if isinstance(run, SavedRun) and file.suffix == ".md":
             file.write_bytes(model_card(run, license).encode())
@@ -67,9 +73,11 @@ def check_extension(file: Path) -> None:
 
 
 def _write(artifact: ModelArtifact, file: Path, shape: Sequence[int]) -> None:
-    learner, params = artifact.learner, artifact.params
+    learner = artifact.learner
+    params = artifact.params
     if file.suffix == ".md":
         raise ConfigError("a model card describes a whole run, so it needs the run folder")
+
     if file.suffix == ".safetensors":
         artifact.save(file)
     elif file.suffix == ".onnx":
@@ -82,7 +90,8 @@ def _write(artifact: ModelArtifact, file: Path, shape: Sequence[int]) -> None:
 
 
 def _export_onnx(artifact: ModelArtifact, shape: Sequence[int]) -> bytes:
-    signature, recipe = artifact.signature, artifact.recipe
+    signature = artifact.signature
+    recipe = artifact.recipe
     metadata = {
         "columns": json.dumps(signature.features or recipe.get("columns") or []),
         "classes": json.dumps(signature.classes),
@@ -90,4 +99,5 @@ def _export_onnx(artifact: ModelArtifact, shape: Sequence[int]) -> bytes:
         "model": artifact.variant,
     }
     shape = tuple(shape) or tuple(signature.shape)
+
     return to_onnx(artifact.learner, artifact.params, shape, recipe=recipe, facts=metadata, dtype=signature.dtype)

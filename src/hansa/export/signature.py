@@ -76,16 +76,19 @@ def sign_export(run: SavedRun, file: Path, signer: Signer) -> Path:
     }
     if signer.certificate:
         lines["certificate"] = base64.b64encode(signer.certificate).decode()
+
     for name, value in lines.items():
         # The run folder is untrusted: a line break could inject a field that names another file.
         if len(f"{value}.".splitlines()) != 1:
             raise ConfigError(f"the signature field '{name}' must not contain a line break: {value!a}")
+
     text = "\n".join([_HEADER, *(f"{name}: {value}" for name, value in FORMAT.mark(lines).items())]) + "\n"
     signature_path = file.with_name(file.name + SIGNATURE)
     try:
         signature_path.write_text(sign_note(text, signer.name, signer.key), encoding="utf-8")
     except OSError as error:
         raise ConfigError(f"{signature_path} cannot be written: {error.strerror or error}") from None
+
     return signature_path
 
 
@@ -105,6 +108,7 @@ def verify_export(file: Path, name: str, key: bytes) -> Mapping[str, str]:
         text = open_note(_read_note(file), name, Ed25519PublicKey.from_public_bytes(key))
     except AuditError as error:
         raise SealError(f"{file} is not signed by {name}: {error}") from None
+
     head, *lines = text.splitlines()
     fields = dict(line.split(": ", 1) for line in lines if ": " in line)
     fields = FORMAT.unmark(fields, f"the signature of {file}")
@@ -112,6 +116,7 @@ def verify_export(file: Path, name: str, key: bytes) -> Mapping[str, str]:
         raise SealError(f"the note signed by {name} is not an export signature")
     if not hmac.compare_digest(fields["sha256"].encode(), _digest(file).encode()):
         raise SealError(f"{file} was changed, or the signature belongs to another file: {fields.get('file')!a}")
+
     return fields
 
 
@@ -136,6 +141,7 @@ def verify_member_export(file: Path, member: str, authority_pem: bytes) -> Mappi
         certificate = read_undated(base64.b64decode(certificate_line.partition(": ")[2]), authority_pem)
     except (HansaError, ValueError) as error:
         raise SealError(f"{file} has no valid certificate from this federation: {error}") from None
+
     if certificate.identity.uri != member or certificate.sealing is None:
         raise SealError(f"{file} is signed by {certificate.identity.uri}, not by {member}")
     return verify_export(file, member, certificate.sealing.sign)

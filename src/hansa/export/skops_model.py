@@ -40,14 +40,17 @@ def to_skops(learner: Learner, params: Params, recipe: Mapping[str, Any] | None 
         from skops import io
     except ImportError:
         raise MissingExtra("a skops file", "export") from None
+
     estimator = learner.restored(params) if isinstance(learner, SupportsNativeModel) else None
     sklearn = sys.modules.get("sklearn.base")
     if sklearn is None or not isinstance(estimator, sklearn.BaseEstimator):
         raise ConfigError(
             f"skops export needs a scikit-learn estimator, but {type(learner).__name__} has none; use .onnx or .safetensors"
         )
+
     content: bytes = io.dumps(_prepend_preprocessing(estimator, Affine.of(recipe or {})))
-    if untrusted := io.get_untrusted_types(data=content):
+    untrusted = io.get_untrusted_types(data=content)
+    if untrusted:
         raise ConfigError(f"the estimator contains types that skops does not trust, such as {untrusted[0]}; use .onnx")
     return content
 
@@ -62,9 +65,14 @@ def _prepend_preprocessing(estimator: Any, affine: Affine) -> Any:
     if affine.imputes:
         # With one row to copy from, this imputes constants. SimpleImputer holds a dtype, which skops does not trust.
         steps.append(("impute", KNNImputer(n_neighbors=1).fit(np.nan_to_num(affine.fill)[None])))
+
     if affine.scales:
-        scaler, ones = StandardScaler(), np.ones(estimator.n_features_in_)
-        scaler.scale_, scaler.mean_ = affine.deviation * ones, affine.mean * ones
-        scaler.var_, scaler.n_features_in_ = scaler.scale_**2, len(ones)
+        scaler = StandardScaler()
+        ones = np.ones(estimator.n_features_in_)
+        scaler.scale_ = affine.deviation * ones
+        scaler.mean_ = affine.mean * ones
+        scaler.var_ = scaler.scale_**2
+        scaler.n_features_in_ = len(ones)
         steps.append(("scale", scaler))
+
     return Pipeline([*steps, ("model", estimator)]) if steps else estimator

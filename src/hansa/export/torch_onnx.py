@@ -45,14 +45,18 @@ def make_inputs(module: torch.nn.Module, shape: tuple[int, ...], rows: int, are_
     layers = [layer for layer in module.modules() if isinstance(layer, torch.nn.Embedding | torch.nn.EmbeddingBag)]
     if not layers or (not are_integers and not is_text_model(module) and _accepts(module, reals)):
         return {"features": reals}
+
     # A transformer's first embedding is its vocabulary. Elsewhere, each column may have a smaller one of its own.
     is_transformer = any(is_text_model(layer) for layer in module.modules())
     size = layers[0].num_embeddings if is_transformer else min(layer.num_embeddings for layer in layers)
     tokens = rng.integers(0, size, (rows, *shape))
-    if isinstance(padding := getattr(module, "padding", None), int) and shape[-1] > 1:
+    padding = getattr(module, "padding", None)
+    if isinstance(padding, int) and shape[-1] > 1:
         tokens[0, ..., -1] = padding
+
     if not is_text_model(module):
         return {"features": tokens}
+
     mask = np.ones_like(tokens)
     mask[0, -1] = shape[-1] == 1
     return {"input_ids": tokens, "attention_mask": mask}
@@ -65,6 +69,7 @@ def _accepts(module: torch.nn.Module, x: Array) -> bool:
             module(torch.from_numpy(np.zeros_like(x)))
     except (RuntimeError, TypeError, ValueError, IndexError):
         return False
+
     x[:] = np.minimum(np.abs(x), 0.99)  # such a column becomes index 0, which every embedding has
     return True
 
@@ -91,25 +96,33 @@ def convert(module: torch.nn.Module, shape: tuple[int, ...], are_integers: bool)
         import onnxscript as _  # noqa: F401
     except ImportError:
         raise MissingExtra("ONNX export of a PyTorch module", "export") from None
+
     logging.getLogger("torch.onnx").setLevel(logging.ERROR)  # silence warnings about missing vision packages
     inputs = make_inputs(module, shape, _TRACED_ROWS, are_integers)
     examples = tuple(map(torch.from_numpy, inputs.values()))
     axes = {0: torch.export.Dim.DYNAMIC}
     if not examples[0].is_floating_point() and len(shape) == 1 and _takes_shorter(module, inputs):
         axes[1] = torch.export.Dim.AUTO
+
     try:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # warnings about PyTorch internals
             program = torch.onnx.export(
-                _wrap(module), examples, dynamo=True, dynamic_shapes=(axes,) * len(examples), input_names=list(inputs),
-                output_names=["output"], verbose=False,
-            )  # fmt: skip
+                _wrap(module),
+                examples,
+                dynamo=True,
+                dynamic_shapes=(axes,) * len(examples),
+                input_names=list(inputs),
+                output_names=["output"],
+                verbose=False,
+            )
     except Exception as error:
         cause = error.__cause__ or error  # the outer error is only ANSI-coloured debugging advice
         reason = printable((str(cause).strip().splitlines() or [type(cause).__name__])[0])
         raise ConfigError(
             f"PyTorch cannot export this module to ONNX for features of shape {shape} and type {examples[0].dtype}: {reason}"
         ) from error
+
     assert program is not None
     model = program.model_proto
     _name_axes(model.graph)

@@ -57,12 +57,16 @@ def _route_missing(trees: Trees, recipe: Mapping[str, Any] | None) -> Trees:
     """Send a missing value where its imputed value goes, if the recipe has a ``fill`` per feature (NaN for none)."""
     if not recipe or "fill" not in recipe:
         return trees
+
     fills = (np.array(recipe["fill"]) - recipe.get("mean", 0.0)) / recipe.get("deviation", 1.0)
-    codes, routed = trees.bins.codes(fills[None])[:, 0], []
+    codes = trees.bins.codes(fills[None])[:, 0]
+    routed = []
     for tree in trees.trees:
-        nodes, left = np.flatnonzero((tree.column >= 0) & ~np.isnan(fills[tree.column])), tree.left.copy()
+        nodes = np.flatnonzero((tree.column >= 0) & ~np.isnan(fills[tree.column]))
+        left = tree.left.copy()
         left[nodes, -1] = left[nodes, codes[tree.column[nodes]]]
         routed.append(replace(tree, left=left))
+
     return replace(trees, trees=routed)
 
 

@@ -112,8 +112,10 @@ class CrossSiteTable(Message, frozen=True):
         result = dict[str, float]()
         for name, metric in self.metrics.items():
             for group, mask in (("own", own_site), ("other", ~own_site & ~is_global), (COMMON, is_global)):
-                if (entries := metric.array[mask & np.isfinite(metric.array)]).size:
+                entries = metric.array[mask & np.isfinite(metric.array)]
+                if entries.size:
                     result[f"{group}_{name}"] = float(entries.mean())
+
         return result
 
 
@@ -167,7 +169,8 @@ class CrossSiteEvaluation(Protocol):
 
 
 async def _serve(protocol: CrossSiteEvaluation, learner: Learner, me: Party) -> CrossSiteTable:
-    clients, models = me.roster["client"], dict[str, Params]()
+    clients = me.roster["client"]
+    models = dict[str, Params]()
     fresh = learner.init(me.rng("init"), me.data.test)
 
     def accept_model(party: str, answer: TrainedAlone) -> str | None:
@@ -184,7 +187,9 @@ async def _serve(protocol: CrossSiteEvaluation, learner: Learner, me: Party) -> 
     _check_quorum(protocol, me, len(clients), arrived.parties, "trained")
     if "model" in me.inputs:
         models[COMMON] = begun(me.name, {"model": me.inputs["model"]}, learner, fresh)
+
     results = dict[tuple[str, str], dict[str, float]]()
+
     # Shuffle with a server secret, so that a model's position does not reveal its owner.
     secret = me.secret("order")
     for number, name in enumerate(sorted(models, key=lambda owner: blake2b(owner.encode(), key=secret).digest()), 2):
@@ -203,6 +208,7 @@ async def _serve(protocol: CrossSiteEvaluation, learner: Learner, me: Party) -> 
             has_quorum=has_quorum,
         )
         _check_quorum(protocol, me, len(clients), arrived.parties, "evaluated a model")
+
     table = _build_table(sorted(models, key=lambda name: (name == COMMON, name)), clients, results)
     await me.send(OBSERVER, Progress(1, table.means()))
     return table
@@ -228,7 +234,7 @@ def _build_table(
         )
         for name in names
     }
-    return CrossSiteTable([*models], parties, metrics)
+    return CrossSiteTable(list(models), parties, metrics)
 
 
 async def _run_client(learner: Learner, me: Party) -> None:
@@ -244,4 +250,5 @@ async def _run_client(learner: Learner, me: Party) -> None:
     except Exception as error:
         await me.send(server, Withdraw(task.round, type(error).__name__))
         raise
+
     await me.send(server, answer)

@@ -64,11 +64,13 @@ class FedEraser(Synchronous):
             return LocalWork(round=local.round, epochs=self.epochs)
 
         def report(local: ClientRound, update: Update) -> tuple[Update, Slots]:
-            trained, norms = local.params.layout.trained, local.own.get(_NORMS, np.zeros(0))
+            trained = local.params.layout.trained
+            norms = local.own.get(_NORMS, np.zeros(0))
             norm = update.delta.norm(trained)
             if local.round <= len(norms):
                 factor = float(norms[local.round - 1]) / norm if norm else 1.0
                 return Update(update.delta.scaled(factor, trained), update.weight, update.scalars), local.own
+
             missed = np.zeros(local.round - 1 - len(norms))
             return update, {**local.own, _NORMS: np.concatenate([norms, missed, [norm]])}
 

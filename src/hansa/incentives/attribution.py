@@ -152,6 +152,7 @@ class Attribution:
             raise ConfigError(
                 "attribution: credits would reveal the contributions that this plan's DP noise hides; remove one of the two"
             )
+
         for stage in stages(aggregation):
             if isinstance(stage, Projection | Adaptive):
                 raise ConfigError(
@@ -179,7 +180,9 @@ class Attribution:
         groups = sorted(seen)  # the result must be bitwise independent of arrival order
         vectors = Vectors([seen[group][0] for group in groups], trained)
         weights = np.array([seen[group][1] for group in groups])
-        ungrouped, names = all(len(group) == 1 for group in groups), [party for party, *_ in groups]
+        ungrouped = all(len(group) == 1 for group in groups)
+
+        names = [party for party, *_ in groups]
         try:
             if self.invites_all:
                 valuation = update_valuation(before, names, self._make_utility(vectors, weights, evaluated))
@@ -192,10 +195,12 @@ class Attribution:
                 valuation, estimate = None, self._compute_values(vectors, weights, evaluated, rng)
         except NonFinite as error:
             return {}, {"attribution": f"no credits in this round, because {error.what}"}, before
+
         notes = free_riders(names, vectors) if ungrouped else {}
         if valuation is not None:
             late = [party for party in names if party not in valuation.parties]
             notes |= dict.fromkeys(late, "has no credit, because it missed the first round")
+
         return (
             {
                 party: Credit(float(value) / len(group), float(error) / len(group))
@@ -207,10 +212,12 @@ class Attribution:
         )
 
     def _compute_values(self, vectors: Vectors, weights: Floats, evaluated: Evaluator | None, rng: Key) -> Estimate:
-        players, zero_errors = len(weights), np.zeros(len(weights))
+        players = len(weights)
+        zero_errors = np.zeros(len(weights))
         if self.method in _GRAM_METHODS:
             values = (inner_products if self.method == "inner_product" else cosines)(vectors.gram, weights)
             return Estimate(values, zero_errors)
+
         utility = self._make_utility(vectors, weights, evaluated)
         if evaluated is None and self.method == "shapley":
             return Estimate(linear_shapley(vectors.gram @ weights / weights.sum(), weights), zero_errors)
@@ -218,6 +225,7 @@ class Attribution:
             return Estimate(leave_one_out(players, utility), zero_errors)
         if self.method == "shapley" or players <= _MAX_PLAYERS_FOR_EXACT:
             return Estimate(shapley(players, utility), zero_errors)
+
         return (gtg_shapley if self.method == "gtg_shapley" else tmc_shapley)(players, utility, rng)
 
     def _make_utility(self, vectors: Vectors, weights: Floats, evaluated: Evaluator | None) -> Utility:
@@ -233,7 +241,9 @@ def _make_alignment_utility(alignments: Floats, weights: Floats) -> Utility:
 
     def utility(coalition: frozenset[int]) -> float:
         members = sorted(coalition)
-        return float(weights[members] @ alignments[members] / weights[members].sum()) if members else 0.0
+        if members:
+            return float(weights[members] @ alignments[members] / weights[members].sum())
+        return 0.0
 
     return utility
 
@@ -246,9 +256,11 @@ def _make_metric_utility(metric: str, vectors: Vectors, weights: Floats, evaluat
         model = evaluated.before
         if coalition:
             model = evaluated.model(vectors.weighted_sum(weights * members / weights[members].sum()))
+
         metrics = evaluated.evaluate(model)
         if metric not in metrics:
             raise ConfigError(f"attribution: the learner has no metric {metric!r}; {nearest(metric, metrics)}")
+
         better = direction(metric, evaluated.known)
         if better is None:
             raise ConfigError(
@@ -258,6 +270,7 @@ def _make_metric_utility(metric: str, vectors: Vectors, weights: Floats, evaluat
             raise NonFinite(
                 f"the {metric} of a model of {len(coalition)} of {len(weights)} updates is {metrics[metric]}"
             )
+
         return metrics[metric] if better == "larger" else -metrics[metric]
 
     return utility

@@ -57,6 +57,7 @@ def update_valuation(before: Valuation | None, present: Sequence[str], utility: 
         members = frozenset(indices[player] for player in coalition)
         if -1 not in members:
             row[0, column] = utility(members)
+
     table = row if before is None else np.concatenate([before.utilities.array, row])
     return Valuation(players, Tensor(table), _compute_values(table, rank=1, passes=50).tolist())
 
@@ -104,12 +105,14 @@ def _compute_values(table: Floats, rank: int, passes: int) -> Floats:
 def _complete_matrix(table: Floats, observed: npt.NDArray[np.bool_], rank: int, passes: int) -> Floats:
     """Fit a matrix of the given rank to the observed entries by ALS."""
     scale = float(np.abs(table).max()) or 1.0
-    values, mask = table / scale, observed.astype(float)
+    values = table / scale
+    mask = observed.astype(float)
     rounds = np.linalg.svd(values, full_matrices=False)[0][:, :rank]
     columns = _fit_factors(rounds, values.T, mask.T)
     for _ in range(passes):
         rounds = _fit_factors(columns, values, mask)
         columns = _fit_factors(rounds, values.T, mask.T)
+
     return scale * rounds @ columns.T
 
 

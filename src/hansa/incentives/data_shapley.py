@@ -40,13 +40,17 @@ def tmc_shapley(players: int, utility: Utility, rng: Key, *, orders: int = 100, 
 
 def compute_marginals(order: Sequence[int], utility: Utility, truncation: float) -> Floats:
     """Return each player's marginal contribution in the permutation ``order``, shape (players,); 0 once truncated."""
-    total, before = utility(frozenset(order)), utility(frozenset())
-    tolerance, contributions = truncation * abs(total - before), np.zeros(len(order))
+    total = utility(frozenset(order))
+    before = utility(frozenset())
+    tolerance = truncation * abs(total - before)
+    contributions = np.zeros(len(order))
     for position, player in enumerate(order):
         if truncation and abs(total - before) <= tolerance:
             break
         after = utility(frozenset(order[: position + 1]))
-        contributions[player], before = after - before, after
+        contributions[player] = after - before
+        before = after
+
     return contributions
 
 

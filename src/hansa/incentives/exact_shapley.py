@@ -96,7 +96,8 @@ def build_membership_matrix(players: int) -> npt.NDArray[np.bool_]:
 
 def shapley_from_table(utilities: Floats) -> Floats:
     """Return the exact Shapley values from the utilities of all coalitions, indexed by bitmask."""
-    players, bitmasks = len(utilities).bit_length() - 1, np.arange(len(utilities))
+    players = len(utilities).bit_length() - 1
+    bitmasks = np.arange(len(utilities))
     sizes = np.bitwise_count(bitmasks) if players else bitmasks
     values = np.zeros(players)
     for player in range(players):
@@ -104,6 +105,7 @@ def shapley_from_table(utilities: Floats) -> Floats:
         # The fraction of permutations in which exactly this coalition precedes the player.
         weights = 1 / (players * np.array([comb(players - 1, size) for size in range(players)]))[sizes[without]]
         values[player] = weights @ (utilities[without | 1 << player] - utilities[without])
+
     return values
 
 

@@ -31,13 +31,17 @@ def free_riders(parties: Sequence[str], vectors: Vectors) -> dict[str, str]:
         parties: the parties' names.
         vectors: their updates.
     """
-    norms, distances = vectors.norms, np.sqrt(vectors.squared_distances)
+    norms = vectors.norms
+    distances = np.sqrt(vectors.squared_distances)
     np.fill_diagonal(distances, np.inf)
-    median_norm, evidence = float(np.median(norms)), {}
+
+    median_norm = float(np.median(norms))
+    evidence = {}
     for i, party in enumerate(parties):
         nearest = int(distances[i].argmin())
         if norms[i] < MIN_RELATIVE_NORM * median_norm:
             evidence[party] = f"its update has {norms[i] / median_norm:.1%} of the median norm"
         elif distances[i, nearest] < MIN_RELATIVE_DISTANCE * norms[i]:
             evidence[party] = f"its update duplicates {parties[nearest]}"
+
     return evidence

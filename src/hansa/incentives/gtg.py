@@ -41,9 +41,11 @@ def gtg_shapley(
     utility = cache(utility)
     if abs(utility(frozenset(range(players))) - utility(frozenset())) <= between:
         return Estimate(np.zeros(players), np.zeros(players))
+
     permutations = []
     for i in range(passes):
         for leader in range(players):
             rest = rng.child("led by", leader).permutation(players, i).tolist()
             permutations.append([leader, *(player for player in rest if player != leader)])
+
     return average_marginals(compute_marginals(order, utility, within) for order in permutations)

@@ -41,8 +41,11 @@ def payouts(
     for name, amount in amounts.items():
         if not 0 <= amount < 1e13:
             raise ConfigError(f"payouts: {name} must be an amount from 0 to below 1e13, not {amount}")
-    if non_finite := [party for party, credit in credits.items() if not math.isfinite(credit)]:
+
+    non_finite = [party for party, credit in credits.items() if not math.isfinite(credit)]
+    if non_finite:
         raise ConfigError(f"payouts: the credit of {non_finite[0]!r} is {credits[non_finite[0]]}")
+
     budget_cents, floor_cents, cap_cents = (round(_CENTS * amount) for amount in amounts.values())
     if cap_cents < floor_cents:
         raise ConfigError(f"payouts: the cap of {cap} is below the floor of {floor}")
@@ -50,6 +53,7 @@ def payouts(
         raise ConfigError(
             f"payouts: a floor of {floor} for {len(credits)} parties takes more than the budget of {budget}"
         )
+
     largest = max([0.0, *credits.values()])
     shares = {party: max(0.0, credits[party]) for party in sorted(credits)}
     shares = {party: share / largest if share > _NEGLIGIBLE * largest else 0.0 for party, share in shares.items()}
@@ -67,4 +71,5 @@ def payouts(
     leftover = min(budget_cents, round(math.fsum(exact.values()))) - sum(cents.values())
     for party in sorted(cents, key=lambda party: (cents[party] - exact[party], party))[:leftover]:
         cents[party] += 1
+
     return {party: cents[party] / _CENTS for party in credits}

@@ -38,11 +38,37 @@ _OBJECTIVES: Final = {
     "cox": "cox",
 }
 _SUPPORTED_PARAMS: Final = (
-    "objective", "num_class", "max_bin", "learning_rate", "num_leaves", "max_depth", "min_data_in_leaf", "min_child_samples",
-    "min_sum_hessian_in_leaf", "min_child_weight", "bagging_fraction", "subsample", "bagging_freq", "subsample_freq", "feature_fraction",
-    "colsample_bytree", "feature_fraction_bynode", "lambda_l1", "reg_alpha", "lambda_l2", "reg_lambda", "min_gain_to_split", "min_split_gain",
-    "max_delta_step", "extra_trees", "path_smooth", "scale_pos_weight", "is_unbalance", "monotone_constraints", "interaction_constraints",
-)  # fmt: skip
+    "objective",
+    "num_class",
+    "max_bin",
+    "learning_rate",
+    "num_leaves",
+    "max_depth",
+    "min_data_in_leaf",
+    "min_child_samples",
+    "min_sum_hessian_in_leaf",
+    "min_child_weight",
+    "bagging_fraction",
+    "subsample",
+    "bagging_freq",
+    "subsample_freq",
+    "feature_fraction",
+    "colsample_bytree",
+    "feature_fraction_bynode",
+    "lambda_l1",
+    "reg_alpha",
+    "lambda_l2",
+    "reg_lambda",
+    "min_gain_to_split",
+    "min_split_gain",
+    "max_delta_step",
+    "extra_trees",
+    "path_smooth",
+    "scale_pos_weight",
+    "is_unbalance",
+    "monotone_constraints",
+    "interaction_constraints",
+)
 _REJECTED_PARAMS: Final = {
     **dict.fromkeys(("num_threads", "device_type", "verbose"), PER_MACHINE),
     "early_stopping_round": "use the protocol's 'stop' for early stopping",
@@ -86,16 +112,20 @@ class LightGBM(LibraryTrees):
         self, model: Trees, codes: Array, y: Array, scores: Array, rng: Key, *, weights: Array | None = None
     ) -> Sequence[Tree]:
         """Run one LightGBM boosting round from the current ``scores`` and return the new trees."""
-        bins, outputs = model.bins.count, len(model.start)
+        bins = model.bins.count
+        outputs = len(model.start)
         if not len(y):
             return [make_leaf(bins)] * outputs
+
         gradient, hessian, unit = compute_gradients(model.loss, scores, *self._weigh_classes(model.loss, y, weights))
         if model.loss == "softmax":
             hessian = hessian * outputs / (outputs - 1)  # as in LightGBM's own objective
+
         trees = self._fit_trees(codes, bins, gradient, hessian, unit, rng) or [make_leaf(bins)] * outputs
         rate = self._get_number(0.1, "learning_rate")
         if len(y) < self._get_number(20, "min_data_in_leaf", "min_child_samples"):  # too few rows for any leaf
             return [make_leaf(bins)] * outputs
+
         # LightGBM leaves a tree without a split at 0, but a party with one class must still move the model.
         trees = [
             tree if len(tree.column) > 1 else make_leaf(bins, rate * self._fit_root(g.sum(), h.sum(), unit))
@@ -115,16 +145,27 @@ class LightGBM(LibraryTrees):
         rows, outputs = gradient.shape
         sampled = rows * self._get_number(1.0, "bagging_fraction", "subsample")
         settings = {
-            **self._rescale_params(unit), "objective": "none", "max_bin": bins, "min_data_in_bin": 1, "bin_construct_sample_cnt": rows,
-            "num_threads": 1, "verbosity": -1, "seed": derive_seed(rng), "deterministic": True, "force_col_wise": True,
-            "feature_pre_filter": False, "num_class": outputs,
-        }  # fmt: skip
+            **self._rescale_params(unit),
+            "objective": "none",
+            "max_bin": bins,
+            "min_data_in_bin": 1,
+            "bin_construct_sample_cnt": rows,
+            "num_threads": 1,
+            "verbosity": -1,
+            "seed": derive_seed(rng),
+            "deterministic": True,
+            "force_col_wise": True,
+            "feature_pre_filter": False,
+            "num_class": outputs,
+        }
         groups = settings.get("interaction_constraints")
         if isinstance(groups, tuple):  # LightGBM ignores groups unless they are lists
-            settings["interaction_constraints"] = [[*group] for group in groups]
+            settings["interaction_constraints"] = [list(group) for group in groups]
+
         dataset = lightgbm.Dataset(to_matrix(codes, bins), np.zeros(rows), params=settings).construct()  # checks them
         if sampled < 1 or not np.ptp(codes, axis=1).any():
             return []
+
         settings["objective"] = lambda *_: (gradient, hessian) if outputs > 1 else (gradient[:, 0], hessian[:, 0])
         tree_info = lightgbm.train(settings, dataset, num_boost_round=1).dump_model()["tree_info"]
         return [_parse_tree(tree["tree_structure"], bins) for tree in tree_info]
@@ -133,11 +174,12 @@ class LightGBM(LibraryTrees):
         """Return LightGBM's leaf value, before shrinkage, for these sums over all rows."""
         if hessian < max(self._get_number(1e-3, "min_sum_hessian_in_leaf", "min_child_weight"), 1e-300):
             return 0.0
-        l1, l2 = (
-            self._get_number(0.0, "lambda_l1", "reg_alpha") / unit,
-            self._get_number(0.0, "lambda_l2", "reg_lambda"),
-        )
-        step, bound = max(abs(gradient) - l1, 0.0) / (hessian + l2), self._get_number(0.0, "max_delta_step") / unit
+
+        l1 = self._get_number(0.0, "lambda_l1", "reg_alpha") / unit
+        l2 = self._get_number(0.0, "lambda_l2", "reg_lambda")
+        step = max(abs(gradient) - l1, 0.0) / (hessian + l2)
+        bound = self._get_number(0.0, "max_delta_step") / unit
+
         return float(-np.sign(gradient) * (min(step, bound) if bound > 0 else step))
 
     def restored(self, params: Params) -> Any:
@@ -151,6 +193,7 @@ def _parse_tree(root: Mapping[str, Any], bins: int) -> Tree:
     def parse_node(node: Mapping[str, Any]) -> ParsedNode:
         if "leaf_value" in node:
             return float(node["leaf_value"])
+
         # If a feature has no missing values at this party, LightGBM treats NaN as 0, the first bin.
         missing = node["missing_type"] != "NaN" or bool(node["default_left"])
         goes_left = np.append(values <= node["threshold"], missing)

@@ -44,4 +44,5 @@ def infer_class_count(name: str, labels: Array, regression_hint: str) -> int:
         raise DataError(
             f"{name}: float targets up to {count - 1} look like a regression; {regression_hint}, or if they are classes, set classes = {count}"
         )
+
     return count

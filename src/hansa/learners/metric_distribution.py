@@ -18,7 +18,9 @@ _TOTAL_WEIGHT: Final = "examples:weight"
 
 def add_total_weight(metrics: Mapping[str, float], test: Examples) -> dict[str, float]:
     """Return a party's metrics with the total weight of its test examples, if they have weights."""
-    return {**metrics} if test.weights is None else {**metrics, _TOTAL_WEIGHT: test.total}
+    if test.weights is None:
+        return {**metrics}
+    return {**metrics, _TOTAL_WEIGHT: test.total}
 
 
 def _get_weight(scores: Mapping[str, float]) -> float:
@@ -45,23 +47,28 @@ def distribution(
     """
     if not parties:
         return {}
+
     result: dict[str, float] = {"party_count": float(len(parties))}
     names = dict.fromkeys(name for scores in parties.values() for name in values(scores) if name != "examples")
     for name in names:
         reports = [s for s in parties.values() if name in s and (name == "loss" or not math.isnan(s[name]))]
         if not reports:
             continue
+
         weights = np.array([_get_weight(scores) for scores in reports])
         party_values = np.array([scores[name] for scores in reports])
         pooled = _pool_metric(name, [scores for scores in parties.values() if name in scores], custom_metrics or {})
         result[f"party_{name}"] = float(np.average(party_values, weights=weights)) if pooled is None else pooled
         result[f"party_{name}_mean"] = float(party_values.mean())
         result[f"party_{name}_median"] = float(np.median(party_values))
+
         better = direction(name, custom_metrics)
         if better is not None:
-            ordered, decile_size = np.sort(party_values), max(1, len(party_values) // 10)
+            ordered = np.sort(party_values)
+            decile_size = max(1, len(party_values) // 10)
             worst = ordered[-decile_size:] if better == "smaller" else ordered[:decile_size]
             result[f"party_{name}_worst_decile"] = float(worst.mean())
+
     return result
 
 
@@ -71,17 +78,20 @@ def _pool_metric(
     """Compute a pooled metric from the parties' sufficient statistics; None if any are missing or differ in length."""
     if f"{name}:0" not in parties[0]:
         return None
+
     rows = []
     for scores in parties:
         row: list[float] = []
         while (key := f"{name}:{len(row)}") in scores:
             row.append(scores[key])
         rows.append(row)
+
     metric = custom_metrics.get(name) or (
         registry.find("metrics", name) if registry.may_find("metrics", name) else None
     )
     if metric is None or metric.sums is None or len({len(row) for row in rows}) > 1:
         return None
+
     pooled = metric.value(np.sum(rows, axis=0))
     return pooled if math.isfinite(pooled) else None
 

@@ -71,12 +71,14 @@ class Metric:
     def __post_init__(self) -> None:
         if not (callable(self.function) or (isinstance(self.function, str) and ":" in self.function)):
             raise ConfigError(f"Metric.function must be a function or 'package.module:name', not {self.function!r}")
+
         for name, value, choices in (
             ("better", self.better, ("larger", "smaller", None)),
             ("reads", self.reads, ("predictions", "scores", "probabilities", "numbers")),
         ):
             if value not in choices:
                 raise ConfigError(f"Metric.{name} {value!r} is unknown; {nearest(str(value), filter(None, choices))}")
+
         object.__setattr__(self, "__doc__", getattr(self.function, "__doc__", None))
 
     @property
@@ -99,7 +101,9 @@ class Metric:
                 f"metric '{self.name}' got targets of shape {target.shape} and scores of shape {score.shape};"
                 f" the shapes must be equal, or the scores need one column per class"
             )
-        return self.value(target, score) if self.sums is None else self.value(self.sums(target, score))
+        if self.sums is None:
+            return self.value(target, score)
+        return self.value(self.sums(target, score))
 
     def value(self, *arguments: Array) -> float:
         """Call the function as :func:`call_metric` does."""
@@ -108,10 +112,12 @@ class Metric:
     def _load_function(self) -> Callable[..., Any]:
         if not isinstance(self.function, str):
             return self.function
+
         try:
             function: Callable[..., Any] = getattr(registry.module_of(self.function), self.function.partition(":")[2])
         except (ImportError, AttributeError) as error:
             raise ConfigError(f"the metric {self.function!r} cannot be imported: {error}") from error
+
         return function
 
 
@@ -149,15 +155,20 @@ def _is_multilabel(target: Array, score: Array) -> bool:
 def _classes(target: Array, score: Array) -> int:
     if score.ndim == 2:
         return int(score.shape[1])
-    return 2 if score.dtype.kind == "f" else max(2, int(target.max(initial=0)) + 1, int(score.max(initial=0)) + 1)
+    if score.dtype.kind == "f":
+        return 2
+    return max(2, int(target.max(initial=0)) + 1, int(score.max(initial=0)) + 1)
 
 
 def _class_counts(target: Array, score: Array) -> Array:
     """Count true positives, predicted positives and support per class; a binary label counts as two classes."""
     if _is_multilabel(target, score):
-        actual, predicted = target > 0.5, score > 0.5
-        actual, predicted = np.hstack([actual, ~actual]), np.hstack([predicted, ~predicted])
+        actual = target > 0.5
+        predicted = score > 0.5
+        actual = np.hstack([actual, ~actual])
+        predicted = np.hstack([predicted, ~predicted])
         return np.stack([(actual & predicted).sum(0), predicted.sum(0), actual.sum(0)]).astype(np.float64).ravel()
+
     target, predicted, classes = target.astype(np.int64, copy=False), decided(score), _classes(target, score)
     counted = (target[target == predicted], predicted, target)
     return np.concatenate([np.bincount(labels, minlength=classes) for labels in counted]).astype(np.float64)
@@ -271,7 +282,9 @@ def average_precision(target: Array, score: Array) -> float:
         order = np.argsort(-column, kind="stable")
         cumulative_tp = np.cumsum(positive[order])
         last = np.append(np.diff(column[order]) != 0, True)  # equal scores share one threshold
-        tp, predicted = cumulative_tp[last], np.flatnonzero(last) + 1
+        tp = cumulative_tp[last]
+        predicted = np.flatnonzero(last) + 1
+
         return float((np.diff(tp, prepend=0) * tp / predicted).sum() / cumulative_tp[-1])
 
     return _macro_average(target, score, binary_metric)
@@ -332,6 +345,7 @@ def log_loss(target: Array, score: Array) -> float:
         true = score[np.arange(len(target)), target.astype(np.int64, copy=False)]
     else:
         true = np.where(target > 0.5, score, 1.0 - score)
+
     eps = np.finfo(np.float64).eps
     return float(-np.log(np.clip(true, eps, 1.0 - eps)).mean())
 
@@ -393,7 +407,10 @@ def r2(moments: Array) -> float:
     count, total, sum_squares, rss = moments.reshape(4, -1)
     tss = sum_squares - np.square(total) / count
     varies = tss > 1e-12 * sum_squares
-    return float((1.0 - rss[varies] / tss[varies]).mean()) if varies.any() else float("nan")
+    if varies.any():
+        return float((1.0 - rss[varies] / tss[varies]).mean())
+
+    return float("nan")
 
 
 def of_numbers(names: Iterable[str]) -> bool:
@@ -406,8 +423,12 @@ def of_numbers(names: Iterable[str]) -> bool:
     return any(registry.find("metrics", name).reads == "numbers" for name in names if name in built_in)
 
 
-auc, mse, mae, rmse = roc_auc, mean_squared_error, mean_absolute_error, root_mean_squared_error
-mape, cross_entropy = mean_absolute_percentage_error, log_loss
+auc = roc_auc
+mse = mean_squared_error
+mae = mean_absolute_error
+rmse = root_mean_squared_error
+mape = mean_absolute_percentage_error
+cross_entropy = log_loss
 
 
 # Names, directions, and the metrics of a learner's settings.
@@ -437,15 +458,19 @@ def direction(name: str, known: Mapping[str, Metric] | None = None) -> Better | 
     stem = name.removeprefix("test_").removeprefix("party_").removeprefix("train_")
     for suffix in ("_worst_decile", "_median", "_mean"):
         stem = stem.removesuffix(suffix)
+
     metric = (known or {}).get(stem)
     if metric is None and stem in registry.names("metrics"):
         metric = registry.find("metrics", stem)
+
     if metric is not None and metric.better is not None:
         return metric.better
+
     words = stem.lower().replace("c_index", "concordance").split("_")
     is_loss = any(part in stem.lower() for part in _SMALLER_PARTS) or any(map(_SMALLER.fullmatch, words))
     if not is_loss and not any(map(_LARGER.fullmatch, words)):
         return None
+
     # A negated loss is better when larger, a negated likelihood when smaller.
     negated = words[0] == "neg" or stem.startswith("negative_log")
     return "smaller" if is_loss != negated else "larger"
@@ -474,24 +499,30 @@ def resolved(
                     f"{place} {spec!r} is not a metric; {nearest(spec, names)} (hansa list metrics shows all);"
                     f" a function (targets, predictions) -> number is also accepted"
                 )
-            name, metric = spec, registry.find("metrics", spec)
+            name = spec
+            metric = registry.find("metrics", spec)
         elif isinstance(spec, Metric):
-            name, metric = spec.name, spec
+            name = spec.name
+            metric = spec
         elif callable(spec) or isinstance(spec, str):
             metric = Metric(spec)
             name = metric.name
         else:
             raise ConfigError(f"{place} must be names or functions (targets, predictions) -> number, not {spec!r}")
+
         if name in by_name or name == "loss":
             raise ConfigError(f"{place} lists {name!r} twice; names must be unique, and 'loss' is always reported")
+
         _check_task(place, name, metric, numbers, sure)
         by_name[name] = metric
+
     return by_name
 
 
 def _check_task(setting: str, name: str, metric: Metric, is_regression: bool | None, has_probabilities: bool) -> None:
     if is_regression is None or _is_applicable(metric, is_regression, has_probabilities):
         return
+
     reason = "is a classifier" if metric.reads == "numbers" else "outputs no probabilities"
     built_in = {key: registry.find("metrics", key) for key in registry.BUILT_IN["metrics"]}
     applicable = ", ".join(
@@ -541,15 +572,19 @@ def measure(metrics: Mapping[str, Metric], target: Array, score: Array, *, numbe
         if numbers and metric.reads == "scores" and not ((target == 0) | (target == 1)).all():
             invalid = target[(target != 0) & (target != 1)].flat[0]
             raise DataError(f"metric {name!r} needs targets of 0 and 1, got {invalid:g}; for regression, use r2 or mae")
+
         if metric.reads == "predictions" and not numbers:
             metric_input = (score > 0.5).astype(np.int64) if _is_multilabel(target, score) else decided(score)
+
         if metric.sums is None:
             results[name] = metric(target, metric_input)
             continue
+
         sums = metric.sums(target, metric_input)
         results[name] = metric.value(sums)
         if len(sums) <= MOST_SUMS:
             results |= {f"{name}:{index}": float(part) for index, part in enumerate(sums)}
+
     return results
 
 

@@ -14,7 +14,10 @@ from hansa.core.learner import LocalWork
 from hansa.core.rng import Key, permutations
 from hansa.learners.optimizers import Optimizer, learning_rate
 
-_MAX_ROWS, _MAX_ELEMENTS, _SMALL_ELEMENTS, _MAX_BATCHES = 4096, 2**22, 2**19, 32
+_MAX_ROWS = 4096
+_MAX_ELEMENTS = 2**22
+_SMALL_ELEMENTS = 2**19
+_MAX_BATCHES = 32
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,6 +72,7 @@ def minibatches(
         total = work.epochs * per_epoch
     if total is None:
         total = steps if steps is not None else epochs * per_epoch
+
     return Minibatches(examples, batch, per_epoch, total)
 
 
@@ -102,8 +106,10 @@ def batches(schedule: Minibatches, rng: Key) -> list[npt.NDArray[np.int64]]:
     orders = [rng.permutation(schedule.examples, epoch) for epoch in range(schedule.epochs)]
     indices = []
     for step in range(schedule.steps):
-        epoch, start = step // schedule.per_epoch, (step % schedule.per_epoch) * schedule.batch
+        epoch = step // schedule.per_epoch
+        start = (step % schedule.per_epoch) * schedule.batch
         indices.append(orders[epoch][start : start + schedule.size(step)])
+
     return indices
 
 
@@ -115,10 +121,11 @@ def padded_batches(schedules: Sequence[Minibatches], rngs: Sequence[Key], width:
     max_steps = max([schedule.steps for schedule in schedules])
     groups: dict[Minibatches, list[int]] = {}
     if _are_identical(schedules):
-        groups[schedules[0]] = [*range(len(schedules))]
+        groups[schedules[0]] = list(range(len(schedules)))
     else:
         for index, schedule in enumerate(schedules):
             groups.setdefault(schedule, []).append(index)
+
     table = np.full((len(schedules), max_steps, width), -1, np.int64)
     for schedule, members in groups.items():
         keys = [rngs[index] for index in members]
@@ -127,6 +134,7 @@ def padded_batches(schedules: Sequence[Minibatches], rngs: Sequence[Key], width:
             used = min(schedule.examples, schedule.per_epoch * schedule.batch)
             padded = np.full((len(members), schedule.per_epoch * schedule.batch), -1, np.int64)
             padded[:, :used] = order[:, :used]
+
             first = epoch * schedule.per_epoch
             last = min(first + schedule.per_epoch, schedule.steps)
             block = padded.reshape(len(members), schedule.per_epoch, schedule.batch)[:, : last - first]
@@ -134,6 +142,7 @@ def padded_batches(schedules: Sequence[Minibatches], rngs: Sequence[Key], width:
                 table[:, first:last, : schedule.batch] = block
             else:
                 table[np.asarray(members)[:, None], np.arange(first, last), : schedule.batch] = block
+
     return table
 
 
@@ -152,6 +161,7 @@ def rate_table(
     """Return each party's learning rate per step, shape (parties, ``steps``), padded with 0."""
     if _are_identical(works) and _are_identical(schedules):
         return np.tile(np.asarray(rates(optimizer, works[0], schedules[0])), (len(works), 1))
+
     table = np.zeros((len(works), steps))
     cache: dict[tuple[int, Minibatches], npt.NDArray[np.float64]] = {}
     for index, (work, schedule) in enumerate(zip(works, schedules, strict=True)):
@@ -159,6 +169,7 @@ def rate_table(
         if key not in cache:
             cache[key] = np.asarray(rates(optimizer, work, schedule))
         table[index, : schedule.steps] = cache[key]
+
     return table
 
 

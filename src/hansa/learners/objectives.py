@@ -128,4 +128,5 @@ def _sum(left: Array | None, right: Array | None) -> Array | None:
         raise ConfigError(
             f"linear term shape mismatch: cannot add {left.shape} and {right.shape}; both must be the model's (size,)"
         )
+
     return left + right

@@ -54,6 +54,7 @@ class SGD:
         validation.not_negative("SGD.weight_decay", self.weight_decay)
         if self.nesterov and self.momentum == 0:
             raise ConfigError("SGD.nesterov needs a momentum above 0; set SGD.momentum, for example to 0.9")
+
         _check_schedule("SGD", self.schedule)
 
 
@@ -147,8 +148,10 @@ def _check_adam(name: str, optimizer: Adam | AdamW) -> None:
     validation.positive(f"{name}.learning_rate", optimizer.learning_rate)
     if not isinstance(optimizer.betas, tuple | list) or len(optimizer.betas) != 2:
         raise ConfigError(f"{name}.betas must be two numbers, such as (0.9, 0.999), not {optimizer.betas!r}")
+
     for index, beta in enumerate(optimizer.betas):
         validation.in_unit(f"{name}.betas[{index}]", beta, one=False)
+
     validation.positive(f"{name}.eps", optimizer.eps)
     validation.not_negative(f"{name}.weight_decay", optimizer.weight_decay)
     _check_schedule(name, optimizer.schedule)

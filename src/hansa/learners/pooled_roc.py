@@ -44,10 +44,13 @@ def count_scores(target: Array, score: Array) -> Array:
     k = probs.shape[1]
     if target.ndim != 1 or not 2 <= k <= MAX_CLASSES:
         raise DataError(f"pooled_roc_auc needs one of at most {MAX_CLASSES} classes per example; use roc_auc")
-    labels, p = target.astype(np.int64), np.nan_to_num(probs.astype(np.float64), nan=0.5).clip(1e-12, 1 - 1e-12)
+
+    labels = target.astype(np.int64)
+    p = np.nan_to_num(probs.astype(np.float64), nan=0.5).clip(1e-12, 1 - 1e-12)
     position = (np.arcsinh(2 * np.log(p / (1 - p))) / _RANGE + 1) / 2
     bins = (position * BINS).astype(np.int64).clip(0, BINS - 1)
     histograms = [np.bincount((labels == c) * BINS + bins[:, c], minlength=2 * BINS) for c in list_tasks(k)]
+
     return np.concatenate([np.bincount(labels * k + decided(score), minlength=k * k), *histograms]).astype(np.float64)
 
 
@@ -78,7 +81,9 @@ def _pooled_roc_auc(counts: Array) -> float:
     """Return the macro-averaged ROC AUC of binned scores; two scores in one bin count as a tie."""
     parts = split_counts(counts)
     curves = [] if parts is None else [curve for task in parts[1] if (curve := trace_roc(*task)) is not None]
-    return float(np.mean([np.trapezoid(tpr, fpr) for fpr, tpr in curves])) if curves else float("nan")
+    if curves:
+        return float(np.mean([np.trapezoid(tpr, fpr) for fpr, tpr in curves]))
+    return float("nan")
 
 
 _pooled_roc_auc.__name__ = "pooled_roc_auc"
@@ -95,6 +100,7 @@ def pool_counts(parties: Iterable[Mapping[str, float]]) -> list[float]:
         if split_counts(np.array(row)) is None:
             return []
         rows.append(row)
+
     return np.sum(rows, axis=0).tolist() if len({len(row) for row in rows}) == 1 else []
 
 

@@ -102,6 +102,7 @@ class Pretrained:
         coerce_fields(self, "device")
         if not isinstance(self.head, Head):
             raise ConfigError(f"Pretrained.head must be Softmax, Linear, MLP or Torch, not {type(self.head).__name__}")
+
         head: Any = self.head
         object.__setattr__(self, "private", self.private or head.private)
         object.__setattr__(self, "head", replace(head, private=None))
@@ -149,10 +150,14 @@ class Pretrained:
         """Train the heads of many parties together."""
         if not datas:
             return []
+
         shape = datas[0].shape
-        heads = (
-            self._head(params, shape) if isinstance(params, Params) else [self._head(model, shape) for model in params]
-        )
+        heads: Params | list[Params]
+        if isinstance(params, Params):
+            heads = self._head(params, shape)
+        else:
+            heads = [self._head(model, shape) for model in params]
+
         return self.trained.fit_many(heads, [self._with_features(data) for data in datas], works, rngs)
 
     def release(self, examples: int) -> NoisySteps | None:
@@ -240,6 +245,7 @@ class Pretrained:
                 f"base model mismatch: the local weights or config of {self.base!r} differ from those that these parameters"
                 " were trained with; copy the same files to every party"
             )
+
         return Params(params.flat, replace(params.layout, frozen=digests[:-_DIGEST_BYTES]))
 
     def _with_features(self, data: Examples) -> Examples:
@@ -284,6 +290,7 @@ class _FeatureCache:
             block_rows = slice(block * _BLOCK_ROWS, (block + 1) * _BLOCK_ROWS)
             self.values[block_rows] = features(x[block_rows])
             self._computed[block] = True
+
         return self.values
 
 

@@ -90,6 +90,7 @@ class ServerSGD:
         change = delta.astype(params.dtype, copy=False)
         if not self.momentum:
             return params + self.learning_rate * change, {}
+
         buffer = self.momentum * slots["momentum"] + change
         return params + self.learning_rate * buffer, {"momentum": buffer}
 
@@ -203,6 +204,7 @@ def _check(name: str, params: Array, delta: Array, slots: Slots, names: tuple[st
         raise ConfigError(
             f"{name} got parameters of shape {params.shape} and an update of shape {delta.shape}; both must be flat, (size,)"
         )
+
     shapes = {slot: array.shape for slot, array in slots.items()}
     if shapes != dict.fromkeys(names, params.shape):
         raise ConfigError(

@@ -97,15 +97,18 @@ class Sklearn:
         coerce_fields(self, "classes", "epochs")
         _serialize_estimator(self)
         validation.count("Sklearn.epochs", self.epochs)
+
         if self.classes is not None:
             validation.count("Sklearn.classes", self.classes, least=2)
             if not sklearn.base.is_classifier(_make_estimator(self)):
                 raise ConfigError(f"Sklearn.classes does not apply to the regressor {_name(self)}; remove it")
+
         estimator = _make_estimator(self)
         try:
             estimator._validate_params()
         except ValueError as error:
             raise ConfigError(f"invalid parameter for scikit-learn's {_name(self)}: {error}") from error
+
         if isinstance(estimator, _SOLVER_MODELS) and self.epochs != 1:
             raise ConfigError(f"{_name(self)} trains with a single call of fit; set Sklearn.epochs to 1")
         if isinstance(estimator, _NETWORKS) and estimator.solver == "lbfgs":
@@ -121,6 +124,7 @@ class Sklearn:
             raise ConfigError(f"{_name(self)}(average=...) keeps a running mean that cannot be aggregated; remove it")
         if isinstance(estimator, LogisticRegression) and estimator.solver == "liblinear":
             raise ConfigError("LogisticRegression cannot warm-start with solver 'liblinear'; use 'lbfgs'")
+
         _metrics(self, estimator)
 
     @property
@@ -145,10 +149,18 @@ class Sklearn:
         y = _column(example.base[1])
         if isinstance(estimator, _NETWORKS):
             return _initial_network(estimator, features, classes, y, rng)
+
         flat_output = classes is None and y.ndim == 1
         if classes is None and not flat_output and isinstance(estimator, _SGD_MODELS):
             raise DataError(f"{_name(self)} has a single output, but the targets have shape {y.shape}; use shape (n,)")
-        outputs = y.shape[-1] if classes is None else 1 if classes == 2 else classes
+
+        if classes is None:
+            outputs = y.shape[-1]
+        elif classes == 2:
+            outputs = 1
+        else:
+            outputs = classes
+
         shape = (features,) if flat_output else (outputs, features)
         tensors = {"coef_": np.zeros(shape), "intercept_": np.zeros(1 if flat_output else shape[0])}
         return Params.of(tensors, dtype="float64")
@@ -168,16 +180,19 @@ class Sklearn:
             )
         if len(data) == 0 or epochs == 0:
             return Update(Tensor(np.zeros_like(params.flat)), float(len(data)), {"loss": 0.0, "steps": 0.0})
+
         with warnings.catch_warnings():
             # Local training stops before convergence by design.
             warnings.simplefilter("ignore", ConvergenceWarning)
             if isinstance(estimator, _SOLVER_MODELS):
-                fitted, steps = _fit_with_solver(estimator, params, x, y, classes, rng, sample_weight), 1
+                fitted = _fit_with_solver(estimator, params, x, y, classes, rng, sample_weight)
+                steps = 1
             else:
                 examples_seen = 0 if self.restarts_schedule else max(work.round - 1, 0) * epochs * len(x)
                 fitted, steps = _fit_incrementally(
                     estimator, params, x, y, classes, epochs, rng, examples_seen, sample_weight
                 )
+
         delta = _coefficients(fitted, params.layout) - params.flat
         loss = _measure(fitted, x, y, classes, {}, sample_weight)["loss"]
         return Update(Tensor(delta), data.total, {"loss": loss, "steps": float(steps)})
@@ -199,11 +214,18 @@ class Sklearn:
         """
         if len(data) == 0:
             raise DataError(f"{_name(self)} has no examples to evaluate on; exclude parties with an empty test set")
+
         classes, features = _shape(self, params)
         x, y = _validate_examples(_name(self), data, features, classes)
         estimator = _make_estimator(self)
+
         return _measure(
-            _load_coefficients(estimator, params, classes), x, y, classes, _metrics(self, estimator), data.shares()
+            fitted=_load_coefficients(estimator, params, classes),
+            x=x,
+            y=y,
+            classes=classes,
+            metrics=_metrics(self, estimator),
+            sample_weight=data.shares(),
         )
 
     def evaluate_many(self, params: Params, datas: Sequence[Examples]) -> list[Metrics]:
@@ -223,19 +245,18 @@ class Sklearn:
             return fitted.predict(x)
         if _has_probabilities(fitted):
             return np.log(np.maximum(_probabilities(fitted, x), np.finfo(np.float64).tiny))
+
         scores: Array = fitted.decision_function(x)
         return scores if scores.ndim == 2 else np.stack([-scores, scores], axis=1)
 
     def scale(self, params: Params, x: Array) -> Scale:
         """Return whether the estimator outputs regression values, logits or uncalibrated scores."""
         estimator = _make_estimator(self)
-        return (
-            "numbers"
-            if not sklearn.base.is_classifier(estimator)
-            else "logits"
-            if _has_probabilities(estimator)
-            else "scores"
-        )
+        if not sklearn.base.is_classifier(estimator):
+            return "numbers"
+        if _has_probabilities(estimator):
+            return "logits"
+        return "scores"
 
     def check_weights(self) -> None:
         """Reject explicit metrics, which ignore sample weights, and estimators without ``sample_weight``."""
@@ -243,6 +264,7 @@ class Sklearn:
             raise ConfigError(
                 "Sklearn.metrics do not support sample weights; remove metrics to get the weighted defaults"
             )
+
         estimator = _make_estimator(self)
         train = estimator.fit if isinstance(estimator, _SOLVER_MODELS) else estimator.partial_fit
         if "sample_weight" not in inspect.signature(train).parameters:
@@ -271,7 +293,8 @@ def _path(kind: type) -> str:
 
 def _serialize_estimator(learner: Sklearn) -> None:
     """Replace an instance by its name and its settings, so that a plan holds them and its digest covers them."""
-    estimator, params = learner.estimator, dict(learner.params)
+    estimator = learner.estimator
+    params = dict(learner.params)
     if not isinstance(estimator, str):
         if type(estimator) not in _ESTIMATORS.values():
             raise _unsupported_error(type(estimator).__name__)
@@ -279,6 +302,7 @@ def _serialize_estimator(learner: Sklearn) -> None:
             raise ConfigError(
                 "Sklearn.params needs an estimator given by import path; set them on the instance instead"
             )
+
         parameters = inspect.signature(type(estimator)).parameters
         params = {
             name: value
@@ -287,23 +311,29 @@ def _serialize_estimator(learner: Sklearn) -> None:
             and not (type(value) is type(parameters[name].default) and value == parameters[name].default)
         }
         object.__setattr__(learner, "estimator", _path(type(estimator)))
+
     settings = {name: plain_value(f"{_name(learner)}({name}=...)", value) for name, value in params.items()}
     object.__setattr__(learner, "params", settings)
 
 
 def _make_estimator(learner: Sklearn) -> Any:
     """Return a fresh, unfitted estimator."""
-    path, params = learner.estimator, dict(learner.params)
+    path = learner.estimator
+    params = dict(learner.params)
     kind = _ESTIMATORS.get(_name(learner))
+
     # 0.1.0 stored an instance by its private module, without settings. A linear model predicts without them.
     if kind is None or (path != _path(kind) and (kind in _NETWORKS or path != f"{kind.__module__}:{kind.__name__}")):
         raise _unsupported_error(path)
+
     parameters = inspect.signature(kind).parameters
     for key in params:
         if key not in parameters:
             raise ConfigError(f"{_name(learner)} has no setting {key!r}; {nearest(key, parameters)}")
+
     if isinstance(params.get("class_weight"), Mapping):
         params["class_weight"] = _class_weight(_name(learner), params["class_weight"])
+
     return kind(**params)
 
 
@@ -336,6 +366,7 @@ def _classes(learner: Sklearn, example: Examples) -> int | None:
         return None
     if learner.classes is not None:
         return learner.classes
+
     labels = _column(example.base[1])
     check_labels(_name(learner), labels, None)
     return max(int(labels.max(initial=0)) + 1, 2)
@@ -348,6 +379,7 @@ def _shape(learner: Sklearn, params: Params) -> tuple[int | None, int]:
     is_mlp = isinstance(estimator, _NETWORKS)
     if not names or names[0] != ("coefs_.0" if is_mlp else "coef_"):
         raise ConfigError(f"the parameters do not match {_name(learner)}: {', '.join(names)}")
+
     first = params.layout.shapes[0]
     outputs, features = (params.layout.shapes[-1][0], first[0]) if is_mlp else (first[0], first[-1])
     if not sklearn.base.is_classifier(estimator):
@@ -356,11 +388,13 @@ def _shape(learner: Sklearn, params: Params) -> tuple[int | None, int]:
 
 
 def _validate_examples(name: str, data: Examples, features: int, classes: int | None) -> tuple[Array, Array]:
-    x, y = _features(name, data.x, features), _column(data.y)
+    x = _features(name, data.x, features)
+    y = _column(data.y)
     if classes is None:
         if y.dtype.kind not in "biuf" or not np.isfinite(y).all():
             raise DataError(f"{name} needs finite numeric targets; impute or drop invalid ones before training")
         return x, y
+
     check_labels(name, y, classes)
     return x, y.astype(np.int64, copy=False)
 
@@ -377,11 +411,13 @@ def _features(name: str, raw: Array, features: int) -> Array:
         raise DataError(f"{name} needs numeric features, got {x.dtype}; encode them first")
     if x.shape[1] != features:
         raise DataError(f"{name} expects {features} features but the examples have {x.shape[1]}")
+
     if not np.isfinite(x).all():
         index = np.argwhere(~np.isfinite(x))[0].tolist()
         raise DataError(
             f"{name} found a NaN or an infinite value in feature {index[1]} of example {index[0]}; impute it first"
         )
+
     return x.astype(np.float64, copy=False)
 
 
@@ -396,9 +432,13 @@ def _initialize_mlp(estimator: Any, features: int, outputs: int, classes: int | 
     y = np.arange(classes) if classes is not None else np.zeros((2, outputs) if outputs > 1 else 2)
     estimator.partial_fit(np.zeros((len(y), features)), y, **_labels(classes))
     estimator.set_params(**settings)
+
     # Force the next partial_fit to create a new optimizer over the weights that are loaded by then.
     del estimator._optimizer
-    estimator.t_, estimator._no_improvement_count, estimator.best_loss_ = 0, 0, np.inf
+    estimator.t_ = 0
+    estimator._no_improvement_count = 0
+    estimator.best_loss_ = np.inf
+
     return estimator
 
 
@@ -413,20 +453,25 @@ def _load_coefficients(estimator: Any, params: Params, classes: int | None) -> A
     """Return the estimator with the coefficients of ``params``, as if it had been fitted."""
     tensors = {name: tensor.astype(np.float64) for name, tensor in params.tensors().items()}
     if isinstance(estimator, _NETWORKS):
-        features, outputs = params.layout.shapes[0][0], params.layout.shapes[-1][0]
+        features = params.layout.shapes[0][0]
+        outputs = params.layout.shapes[-1][0]
         estimator = _initialize_mlp(estimator, features, outputs, classes, 0)
         groups = [estimator.coefs_, estimator.intercepts_]
         if [part.shape for group in groups for part in group] != list(params.layout.shapes):
             raise ConfigError(f"the parameters do not match {estimator}: their shapes are {params.layout.shapes}")
+
         estimator.coefs_ = [tensors[f"coefs_.{i}"] for i in range(len(estimator.coefs_))]
         estimator.intercepts_ = [tensors[f"intercepts_.{i}"] for i in range(len(estimator.intercepts_))]
         return estimator
-    estimator.coef_, estimator.intercept_ = tensors["coef_"], tensors["intercept_"]
+
+    estimator.coef_ = tensors["coef_"]
+    estimator.intercept_ = tensors["intercept_"]
     estimator.n_features_in_ = estimator.coef_.shape[-1]
     if classes is not None:
         estimator.classes_ = np.arange(classes)
     if isinstance(estimator, _SGD_MODELS):
         estimator.t_ = 1.0
+
     return estimator
 
 
@@ -444,10 +489,12 @@ def _fit_incrementally(
     """Run the local epochs; return the estimator and its step count. ``examples_seen`` advances the rate schedule."""
     estimator = _resolve_balanced_weights(_load_coefficients(estimator, params, classes), y)
     estimator.t_ += examples_seen
+
     batch_size = 1
     if isinstance(estimator, _NETWORKS):
         batch_size = min(200 if estimator.batch_size == "auto" else estimator.batch_size, len(x))
         estimator.set_params(batch_size=batch_size)
+
         if estimator.solver == "sgd" and estimator.learning_rate == "invscaling" and examples_seen:
             parts = [*estimator.coefs_, *estimator.intercepts_]
             estimator._optimizer = SGDOptimizer(
@@ -459,11 +506,13 @@ def _fit_incrementally(
                 estimator.power_t,
             )
             estimator._optimizer.iteration_ends(estimator.t_)
+
     for epoch in range(epochs):
         estimator.set_params(random_state=seed(rng, epoch))
         estimator.partial_fit(
             x, y, **_labels(classes), **({} if sample_weight is None else {"sample_weight": sample_weight})
         )
+
     return estimator, epochs * -(-len(x) // batch_size)
 
 
@@ -473,6 +522,7 @@ def _fit_with_solver(
     if isinstance(estimator, LogisticRegression):
         estimator = _resolve_balanced_weights(_load_coefficients(estimator, params, classes), y)
         estimator.set_params(warm_start=True, random_state=seed(rng))
+
         # The solver needs an example of every class, so pad absent classes with zero-weight rows.
         absent = np.setdiff1d(estimator.classes_, y)
         if len(absent):
@@ -514,6 +564,7 @@ def _metrics(learner: Sklearn, estimator: Any) -> dict[str, measures.Metric]:
     is_regression = not sklearn.base.is_classifier(estimator)
     if learner.metrics is None:
         return measures.resolved("", ("mse", "mae") if is_regression else ("accuracy",), numbers=is_regression)
+
     specs = (learner.metrics,) if isinstance(learner.metrics, str) else learner.metrics
     return measures.resolved(
         "Sklearn.metrics", specs, numbers=is_regression, sure=is_regression or _has_probabilities(estimator)
@@ -530,13 +581,16 @@ def _measure(
 ) -> Metrics:
     if sample_weight is not None:
         return _measure_weighted(fitted, x, y, classes, sample_weight)
+
     if classes is None:
         predictions = fitted.predict(x).reshape(y.shape)
         return {"loss": measures.mse(y, predictions), **measures.measure(metrics, y, predictions, numbers=True)}
+
     if _has_probabilities(fitted):
         score = _probabilities(fitted, x)
         score = score[:, 1] if classes == 2 else score
         return {"loss": measures.log_loss(y, score), **measures.measure(metrics, y, score)}
+
     # These scores only rank. Map a binary score monotonically so that its threshold moves from 0 to 0.5.
     score = fitted.decision_function(x)
     score = score if score.ndim == 2 else 0.5 + np.arctan(score) / np.pi
@@ -550,9 +604,11 @@ def _measure_weighted(fitted: Any, x: Array, y: Array, classes: int | None, samp
         errors = (predicted.reshape(y.shape) - y).reshape(len(y), -1)
         mse = float(np.average(np.square(errors).mean(axis=1), weights=sample_weight))
         return {"loss": mse, "mse": mse, "mae": float(np.average(np.abs(errors).mean(axis=1), weights=sample_weight))}
+
     accuracy = float(np.average(predicted == y, weights=sample_weight))
     if not _has_probabilities(fitted):
         return {"loss": 1.0 - accuracy, "accuracy": accuracy}
+
     eps = np.finfo(np.float64).eps
     true = np.clip(fitted.predict_proba(x)[np.arange(len(y)), y], eps, 1.0 - eps)
     return {"loss": float(np.average(-np.log(true), weights=sample_weight)), "accuracy": accuracy}

@@ -45,10 +45,29 @@ _OBJECTIVES: Final = {
 }
 _SUBSAMPLE_PARAMS: Final = ("subsample", "colsample_bytree", "colsample_bylevel", "colsample_bynode")
 _SUPPORTED_PARAMS: Final = (
-    "objective", "num_class", "max_bin", "num_parallel_tree", *_SUBSAMPLE_PARAMS, "eta", "learning_rate", "gamma", "min_split_loss", "max_depth",
-    "min_child_weight", "max_delta_step", "lambda", "reg_lambda", "alpha", "reg_alpha", "tree_method", "scale_pos_weight", "grow_policy",
-    "max_leaves", "monotone_constraints", "interaction_constraints",
-)  # fmt: skip
+    "objective",
+    "num_class",
+    "max_bin",
+    "num_parallel_tree",
+    *_SUBSAMPLE_PARAMS,
+    "eta",
+    "learning_rate",
+    "gamma",
+    "min_split_loss",
+    "max_depth",
+    "min_child_weight",
+    "max_delta_step",
+    "lambda",
+    "reg_lambda",
+    "alpha",
+    "reg_alpha",
+    "tree_method",
+    "scale_pos_weight",
+    "grow_policy",
+    "max_leaves",
+    "monotone_constraints",
+    "interaction_constraints",
+)
 _REJECTED_PARAMS: Final = {
     "base_score": "the base score is computed from the data of all parties",
     **dict.fromkeys(("nthread", "device"), PER_MACHINE),
@@ -101,9 +120,12 @@ class XGBoost(LibraryTrees):
         self, model: Trees, codes: Array, y: Array, scores: Array, rng: Key, *, weights: Array | None = None
     ) -> Sequence[Tree]:
         """Run one XGBoost boosting round from the current ``scores`` and return the new trees."""
-        form, bins, outputs = self.form, model.bins.count, len(model.start)
+        form = self.form
+        bins = model.bins.count
+        outputs = len(model.start)
         if not len(y):
             return [make_leaf(bins)] * (outputs * form.forest)
+
         positive_weight = self._get_number(1.0, "scale_pos_weight")
         gradient, hessian, unit = compute_gradients(model.loss, scores, y, weights, positive_weight)
         settings = {
@@ -119,19 +141,32 @@ class XGBoost(LibraryTrees):
         elif model.loss == "poisson":
             settings["max_delta_step"] = self._get_number(POISSON_MAX_STEP, "max_delta_step")
             hessian = hessian * np.exp(settings["max_delta_step"] - POISSON_MAX_STEP)
+
         if form.numbers:
             settings["objective"] = "reg:squarederror"  # the others would refit the leaves to the absent labels
+
         groups = settings.get("interaction_constraints")
         if isinstance(groups, tuple):  # XGBoost reads sequences as feature names; indices need a JSON string
             settings["interaction_constraints"] = json.dumps(groups)
+
         dmatrix = xgboost.DMatrix(to_matrix(codes, bins), np.zeros(len(y)), nthread=1)
         booster = xgboost.train(settings, dmatrix, num_boost_round=1, obj=lambda *_: (gradient, hessian))
         trees = json.loads(booster.save_raw("json"))["learner"]["gradient_booster"]["model"]["trees"]
+
         # XGBoost groups its trees by class; interleave them.
         order = np.arange(len(trees)).reshape(outputs, -1).T.ravel()
         parsed = [_parse_tree(trees[index], bins) for index in order.tolist()]
         rate = self._get_number(0.3, "eta", "learning_rate") / form.forest
-        return finish_trees(parsed, unit, model.loss, codes, y - scores[:, 0], weights, rate)
+
+        return finish_trees(
+            trees=parsed,
+            unit=unit,
+            loss=model.loss,
+            codes=codes,
+            residuals=y - scores[:, 0],
+            weights=weights,
+            rate=rate,
+        )
 
     def restored(self, params: Params) -> Any:
         """Return an ``xgboost.Booster`` with these trees."""

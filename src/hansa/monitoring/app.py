@@ -62,6 +62,7 @@ class App:
         """
         if scope["type"] != "http":
             raise NotImplementedError(f"this application handles only HTTP requests, not {scope['type']!r}")
+
         status, text, content_type = self._respond(scope["method"], scope["path"])
         body = (text or f"{status.phrase}\n").encode("utf-8", "backslashreplace")
         headers = [
@@ -72,6 +73,7 @@ class App:
         ]
         if status is HTTPStatus.METHOD_NOT_ALLOWED:
             headers.append((b"allow", b"GET"))
+
         await send({"type": "http.response.start", "status": status.value, "headers": headers})
         await send({"type": "http.response.body", "body": body})
 
@@ -84,7 +86,9 @@ class App:
             return HTTPStatus.OK, self._metrics(), METRICS
         if path == "/healthz":
             return HTTPStatus.OK, "alive\n", _PLAIN
-        if reasons := self._unready():
+
+        reasons = self._unready()
+        if reasons:
             lines = "".join(f"{reason.encode('unicode_escape').decode()}\n" for reason in reasons)
             return HTTPStatus.SERVICE_UNAVAILABLE, lines, _PLAIN
         return HTTPStatus.OK, "ready\n", _PLAIN

@@ -30,7 +30,8 @@ def create_tracker(name: str, experiment: str, folder: Path) -> Tracker:
         ConfigError: the name is unknown, or its library is missing.
     """
     require_known(name)
-    module, experiment = import_module(f"hansa.monitoring.{name}"), experiment or "hansa"
+    module = import_module(f"hansa.monitoring.{name}")
+    experiment = experiment or "hansa"
     if name == "tensorboard":
         tracker: Tracker = module.TensorBoard(folder / "tensorboard")
     elif name == "mlflow":
@@ -39,4 +40,5 @@ def create_tracker(name: str, experiment: str, folder: Path) -> Tracker:
         tracker = module.OpenTelemetry()
     else:
         tracker = module.WandB(experiment, folder=folder)
+
     return tracker

@@ -29,20 +29,22 @@ _STYLE: Final = """
 
 def render_summary(run: SavedRun) -> str:
     """Render a run's status, learning curves and metrics as an HTML fragment for a notebook."""
-    status, seconds = str(run.status.get("status", "")), run.number("seconds")
+    status = str(run.status.get("status", ""))
+    seconds = run.number("seconds")
     rounds = max((record.round for record in run.records), default=0)
     head = f"<strong>{text(run.name)}</strong>: {text(status)} after {rounds} rounds"
     head += "" if seconds is None else f" in {seconds:,.1f} s"
     notes = [str(run.status.get("cause") or ""), *(run.statement.summarize() if run.statement else ())]
     head += "".join(f"<br>{text(note)}" for note in notes if note)
+
     metric = saved_run.select_primary_metric(run.records)
     baselines = headline.get_baselines(metric, run.table("baselines"))
     points = [(record.round, value) for record, value in saved_run.series(run.records, metric)]
-    comparison = (
-        f'<div style="max-width: 34rem">{headline.render_result_chart(metric, points, baselines)}</div>'
-        if baselines
-        else ""
-    )
+    if baselines:
+        comparison = f'<div style="max-width: 34rem">{headline.render_result_chart(metric, points, baselines)}</div>'
+    else:
+        comparison = ""
+
     return (
         f'<div class="hansa-run"><style>{svg_charts.STYLE}{_STYLE}</style><p>{head}</p>'
         f"{comparison}{details.curves(run)}{details.metrics(run)}</div>"
@@ -58,19 +60,23 @@ class Notebook:
     """
 
     def __init__(self, show: Callable[[str], Callable[[str], Any]]) -> None:
-        self._show, self._rounds, self._name = show, 0, ""
+        self._show = show
+        self._rounds = 0
+        self._name = ""
         self._replace: Callable[[str], Any] = show
         self._last = -REDRAW_INTERVAL
 
     def begin(self, info: RunInfo) -> None:
         """Show the empty bar."""
-        self._name, self._rounds = info.name or "run", info.rounds or 0
+        self._name = info.name or "run"
+        self._rounds = info.rounds or 0
         self._replace = self._show(self._bar(info.first_round, f"{info.parties:,} parties" * bool(info.parties)))
 
     def round(self, record: RoundRecord) -> None:
         """Update the bar, at most once every :data:`REDRAW_INTERVAL` seconds."""
         if monotonic() - self._last < REDRAW_INTERVAL:
             return
+
         from hansa.monitoring.progress import format_metrics
 
         self._replace(self._bar(record.round, format_metrics(record.metrics)))
@@ -116,6 +122,7 @@ def _display() -> Callable[[str], Callable[[str], Any]] | None:
     shell = None if ipython is None else ipython.get_ipython()
     if getattr(shell, "kernel", None) is None:  # terminal IPython has no kernel
         return None
+
     module = importlib.import_module("IPython.display")
 
     def show(page: str) -> Callable[[str], Any]:

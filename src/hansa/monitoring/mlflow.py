@@ -50,9 +50,11 @@ class MLflow:
             from mlflow.tracking import MlflowClient
         except ImportError:
             raise MissingExtra("the MLflow tracker", "mlflow") from None
+
         uri = uri or os.environ.get("MLFLOW_TRACKING_URI") or Path("mlruns").absolute().as_uri()
         if uri.startswith("file:") or "://" not in uri:
             os.environ.setdefault(_FILE_STORE, "true")
+
         self._secrets = _list_secrets(uri)
         self._metric: Any = Metric
         self._param: Any = Param
@@ -63,6 +65,7 @@ class MLflow:
         self._names: dict[str, str] = {}  # by key
         self._logged = -1  # the last round that an earlier tracker logged
         self._is_remote = self._has_traffic = False
+
         try:
             self._client: Any = MlflowClient(tracking_uri=uri)
             existing = self._client.get_experiment_by_name(experiment)
@@ -94,9 +97,12 @@ class MLflow:
             self._begin(info)
 
     def _begin(self, info: RunInfo) -> None:
-        self._is_remote, self._logged, self._has_traffic = bool(info.run_id), -1, False
+        self._is_remote = bool(info.run_id)
+        self._logged = -1
+        self._has_traffic = False
         if info.run_id and self._reopen(info.run_id):
             return
+
         identity = {"hansa.run": info.run_id} if info.run_id else None
         run = self._client.create_run(self._experiment, tags=identity, run_name=info.name or None)
         self._run = run.info.run_id
@@ -105,6 +111,7 @@ class MLflow:
         tags = [self._tag("hansa.digest", info.digest), self._tag("hansa.first_round", str(info.first_round))]
         for start in range(0, len(params), _BATCH):
             self._client.log_batch(self._run, params=params[start : start + _BATCH])
+
         self._client.log_batch(self._run, tags=tags)
         self._client.log_text(self._run, info.plan, "plan.toml")
 
@@ -113,6 +120,7 @@ class MLflow:
         found = self._client.search_runs([self._experiment], f"tags.`hansa.run` = {run_id!r}", max_results=1)
         if not found:
             return False
+
         self._run = found[0].info.run_id
         self._logged = max(
             (point.step for point in self._client.get_metric_history(self._run, "real_seconds")), default=-1
@@ -120,23 +128,28 @@ class MLflow:
         self._last = max(self._logged, 0)
         self._has_traffic = any(name.startswith("traffic/") for name in found[0].data.metrics)
         self._client.update_run(self._run, status="RUNNING")
+
         return True
 
     def round(self, record: RoundRecord) -> None:
         """Log a round's metrics."""
         if record.round <= self._logged:
             return
-        self._last, self._has_traffic = record.round, False
+        self._last = record.round
+        self._has_traffic = False
         self._log({**record.metrics, "virtual_seconds": record.time, "real_seconds": record.seconds}, record.round)
 
     def end(self, end: RunEnd) -> None:
         """Log traffic, baselines and the cause, and end the run with its status."""
         if self._is_remote and end.status == "interrupted":
             return  # only the client stopped following it
+
         for kind, counts in () if self._has_traffic else end.traffic.items():
             self._log({f"traffic/{kind}/{unit}": float(count) for unit, count in counts.items()}, self._last)
+
         for name, metrics in end.baselines.items():
             self._log({f"baseline/{name}/{metric}": value for metric, value in metrics.items()}, self._last)
+
         with self._masking_errors():
             self._client.set_tag(self._run, "hansa.status", end.status)
             if end.cause or self._logged >= 0:  # a resumed run no longer has its earlier cause
@@ -166,12 +179,14 @@ def _list_secrets(uri: str) -> list[str]:
     """
     if "://" not in uri or uri.startswith(("file:", "sqlite:")):
         return []
+
     rest = uri.partition("://")[2]
     user, colon, password = rest.rpartition("@")[0].partition(":")
     query = rest.partition("?")[2]
     values = [value for pair in query.split("&") if len(value := pair.partition("=")[2]) >= 8]  # not ssl=1
     parts = [password if colon else user if uri.startswith("http") else "", query, *values]
     spellings = {form for part in parts for form in (part, unquote(part), quote(unquote(part), safe="=&")) if form}
+
     return sorted(spellings, key=lambda form: (-len(form), form))
 
 

@@ -49,14 +49,33 @@ class OpenTelemetry:
 
     def round(self, record: RoundRecord) -> None:
         """Send the spans of a round."""
-        now, trace = self._clock(), trace_of(self._run, 1, record.round)
+        now = self._clock()
+        trace = trace_of(self._run, 1, record.round)
         attributes: dict[str, str | float] = {"hansa.run": self._run, "hansa.round": record.round}
         for number, (name, parties, start, end) in enumerate(self._batches):
-            self._exporter.add(Span(trace, (str(number),), name, start, end, {**attributes, "hansa.count": parties}))
+            self._exporter.add(
+                Span(
+                    trace=trace,
+                    path=(str(number),),
+                    name=name,
+                    start=start,
+                    end=end,
+                    attributes={**attributes, "hansa.count": parties},
+                )
+            )
+
         self._exporter.add(
-            Span(trace, (), "round", self._last, now, {**attributes, "hansa.virtual_seconds": record.time})
+            Span(
+                trace=trace,
+                path=(),
+                name="round",
+                start=self._last,
+                end=now,
+                attributes={**attributes, "hansa.virtual_seconds": record.time},
+            )
         )
-        self._last, self._batches = now, []
+        self._last = now
+        self._batches = []
 
     def end(self, end: RunEnd) -> None:
         """Flush the remaining spans."""

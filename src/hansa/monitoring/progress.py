@@ -36,7 +36,8 @@ class Lines:
     """
 
     def __init__(self, stream: TextIO, *, epsilon: bool = False) -> None:
-        self.stream, self._epsilon = stream, epsilon
+        self.stream = stream
+        self._epsilon = epsilon
         self._rounds: int | None = None
 
     def begin(self, info: RunInfo) -> None:
@@ -137,4 +138,5 @@ def format_metrics(metrics: Mapping[str, float], limit: int = 3, *, epsilon: boo
     if epsilon and "epsilon" in metrics:
         budget = f" of {metrics['epsilon_limit']:g}" if "epsilon_limit" in metrics else ""
         parts.append(f"epsilon {metrics['epsilon']:.3g}{budget}")
+
     return "  ".join(parts)

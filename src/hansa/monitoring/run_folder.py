@@ -84,20 +84,24 @@ class RunFolder:
                 f"{path} already holds a run: pass replace=True to overwrite it, folder='{path}-*' for a new numbered"
                 f" folder, or resume=True to continue it"
             )
+
         try:
             path.mkdir(parents=True, exist_ok=True)
         except OSError as error:
             raise ConfigError(f"{path} cannot be created: {error.strerror}") from None
+
         self._records: list[RoundRecord] = []
         self._checkpoint_prefix = b""
-        self._hash, self._size = _hash(b""), 0
+        self._hash = _hash(b"")
+        self._size = 0
         self._status: dict[str, Any] = {}
         self._lineage = ""
 
     def begin(self, info: RunInfo) -> None:
         """Write the plan, environment and initial status."""
         if not self._resumes:
-            tables, parts = self.path.glob(result_table.PATTERN), self.path.glob(part_file.PATTERN)
+            tables = self.path.glob(result_table.PATTERN)
+            parts = self.path.glob(part_file.PATTERN)
             written = (
                 *tables,
                 *parts,
@@ -106,10 +110,12 @@ class RunFolder:
             )
             for old in (*(self.path / name for name in _RESULTS), *written):
                 old.unlink(missing_ok=True)
+
         self._lineage = "" if info.statement is None else info.statement.dump_lineage(info.name)
         self._replace("plan.toml", info.plan.encode())
         if info.bundle:
             self._replace(BUNDLE_FILE, info.bundle)
+
         self._replace("environment.json", _encode_json(formats.ENVIRONMENT.mark(environment())))
         self._status = {
             "status": "running",
@@ -130,6 +136,7 @@ class RunFolder:
             key: value for key, value in (("examples", info.examples), ("signature", info.signature)) if value
         }
         self._status = formats.RUN.mark(self._status)
+
         # A resumed run repeats the rounds after its checkpoint.
         self._rewrite(self._checkpoint_prefix)
         self._checkpoint_prefix = b""
@@ -176,13 +183,21 @@ class RunFolder:
         self._replace(prediction.FILE, prediction.serialize_schema(data))
 
     def write_model(
-        self, params: Params, learner: Learner | None = None, *, best: bool = False, unshared: Mapping[str, Array] = {},
-        party: str = "", metadata: Mapping[str, str] = {},
-    ) -> None:  # fmt: skip
+        self,
+        params: Params,
+        learner: Learner | None = None,
+        *,
+        best: bool = False,
+        unshared: Mapping[str, Array] = {},
+        party: str = "",
+        metadata: Mapping[str, str] = {},
+    ) -> None:
         """Write the final model, the best one, or a party's own; see :func:`hansa.artifacts.model_file.write`."""
         path = self.path / (model_file.BEST if best else model_file.FILE)
         if party:
-            path, metadata = personal_models.get_path(self.path, party), {**metadata, model_file.PARTY: party}
+            path = personal_models.get_path(self.path, party)
+            metadata = {**metadata, model_file.PARTY: party}
+
         lineage = "" if party else self._lineage  # the run's DP guarantee does not cover a personalized model
         model_file.write(path, params, learner, lineage=lineage, unshared=unshared, metadata=metadata)
 
@@ -199,8 +214,10 @@ class RunFolder:
         if len(history) != len(self._records):
             self._records = list(history)
             self._rewrite(b"".join(_encode_record(record) for record in history))
+
         with (self.path / "metrics.jsonl").open("ab") as lines:  # Windows cannot fsync a read-only file
             fsync(lines.fileno())
+
         content = [self._size.to_bytes(_LENGTH_BYTES, "little"), self._hash.digest(), *snapshot]
         content = [formats.CHECKPOINT.header(), _hash(*content).digest(), *content]
         self._replace(CHECKPOINT, *content)
@@ -217,32 +234,38 @@ class RunFolder:
             raw = memoryview((self.path / CHECKPOINT).read_bytes())
         except OSError:
             raise ResumeError(f"{self.path} holds no checkpoint to resume from; restart the run from scratch") from None
+
         raw = formats.CHECKPOINT.strip_header(raw, self.path / CHECKPOINT)
-        checksum, content = raw[:_CHECKSUM_BYTES], raw[_CHECKSUM_BYTES:]
+        checksum = raw[:_CHECKSUM_BYTES]
+        content = raw[_CHECKSUM_BYTES:]
         if len(content) < _LENGTH_BYTES + _CHECKSUM_BYTES or checksum != _hash(content).digest():
             raise ResumeError(f"the checkpoint in {self.path} is damaged; restart the run from scratch")
+
         if is_version_1(raw):
             content = _upgrade(content, self.path)
-        size, lines_checksum = (
-            int.from_bytes(content[:_LENGTH_BYTES], "little"),
-            content[_LENGTH_BYTES:][:_CHECKSUM_BYTES],
-        )
+
+        size = int.from_bytes(content[:_LENGTH_BYTES], "little")
+        lines_checksum = content[_LENGTH_BYTES:][:_CHECKSUM_BYTES]
+
         try:
             with (self.path / "metrics.jsonl").open("rb") as lines:
                 prefix = lines.read(size)
         except OSError:
             prefix = b""
+
         if _hash(prefix).digest() != lines_checksum:
             raise ResumeError(
                 f"metrics.jsonl in {self.path} does not match the checkpoint; restore the file, or restart the run from scratch"
             )
+
         self._checkpoint_prefix = prefix
         self._records = [_decode_record(line) for line in prefix.splitlines()]
         return content[_LENGTH_BYTES + _CHECKSUM_BYTES :], list(self._records)
 
     def _rewrite(self, lines: bytes) -> None:
         """Replace the content of ``metrics.jsonl`` with ``lines``."""
-        self._hash, self._size = _hash(lines), len(lines)
+        self._hash = _hash(lines)
+        self._size = len(lines)
         self._replace("metrics.jsonl", lines)
 
     def _replace(self, name: str, *content: bytes | memoryview) -> None:
@@ -252,6 +275,7 @@ class RunFolder:
             out.writelines(content)
             out.flush()
             fsync(out.fileno())
+
         replace_file(temporary, self.path / name)
 
 
@@ -263,6 +287,7 @@ def _upgrade(content: memoryview, folder: Path) -> memoryview:
         snapshot = upgrade_snapshot(content[8 + _CHECKSUM_BYTES :])
     except MessageError as error:
         raise ResumeError(f"the checkpoint in {folder} is damaged: {error}; restart the run from scratch") from None
+
     return memoryview(b"".join([content[:8], bytes(_LENGTH_BYTES - 8), content[8:][:_CHECKSUM_BYTES], snapshot]))
 
 
@@ -284,6 +309,7 @@ def add_ancestors(folder: Path, ancestors: Iterable[Ancestor]) -> None:
     statement = read_tail(folder).statement
     if statement is None:
         return
+
     linked = statement.with_lineage([*statement.ancestors, *ancestors], statement.fingerprints)
     if linked != statement:
         status = json.loads((folder / "status.json").read_text(encoding="utf-8"))
@@ -303,9 +329,17 @@ def record_lineage(folder: Path) -> None:
 
 
 _RESULTS = (
-    "status.json", "metrics.csv", "parties.csv", "model.safetensors", "best.safetensors", "states.bin", "messages.json", "report.html",
-    CHECKPOINT, BUNDLE_FILE,
-)  # fmt: skip
+    "status.json",
+    "metrics.csv",
+    "parties.csv",
+    "model.safetensors",
+    "best.safetensors",
+    "states.bin",
+    "messages.json",
+    "report.html",
+    CHECKPOINT,
+    BUNDLE_FILE,
+)
 """Files that a new run must delete because it does not overwrite them at the start."""
 
 
@@ -352,6 +386,7 @@ def environment() -> dict[str, Any]:
             packages[name] = version(name)
         except ModuleNotFoundError:
             continue
+
     return {
         "python": platform.python_version(),
         "implementation": sys.implementation.name,
@@ -371,7 +406,9 @@ def _decode_record(line: bytes) -> RoundRecord:
     parties = {name: _decode_metrics(values) for name, values in data.pop("parties").items()}
     verdicts = msgspec.convert(data.pop("verdicts", {}), dict[str, Verdict])
     credits = msgspec.convert(data.pop("credits", {}), dict[str, Credit])
-    metrics, pace = _decode_metrics(data.pop("metrics")), msgspec.convert(data.pop("pace", {}), RoundTiming)
+    metrics = _decode_metrics(data.pop("metrics"))
+    pace = msgspec.convert(data.pop("pace", {}), RoundTiming)
+
     return RoundRecord(metrics=metrics, parties=parties, verdicts=verdicts, credits=credits, pace=pace, **data)
 
 

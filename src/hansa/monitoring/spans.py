@@ -102,9 +102,11 @@ def read_endpoint(environment: Mapping[str, str]) -> str:
     Raises:
         ConfigError: the URL is invalid.
     """
-    if exact := environment.get("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT"):
+    exact = environment.get("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT")
+    if exact:
         parts = _split_address(exact)
         return parts._replace(path=parts.path or "/").geturl()
+
     parts = _split_address(environment.get("OTEL_EXPORTER_OTLP_ENDPOINT") or DEFAULT_ENDPOINT)
     return parts._replace(path=f"{parts.path.rstrip('/')}/v1/traces").geturl()
 
@@ -136,7 +138,8 @@ def _check_headers(environment: Mapping[str, str]) -> None:
 
 def _hide_path(record: logging.LogRecord) -> bool:
     """Remove the request's path and query, which may contain an API key, from a connection error of the SDK."""
-    record.msg, record.args = re.sub(r"(url: )\S+", r"\1(hidden)", record.getMessage()), None
+    record.msg = re.sub(r"(url: )\S+", r"\1(hidden)", record.getMessage())
+    record.args = None
     return True
 
 
@@ -160,12 +163,14 @@ class SpanExporter:
         address = _split_address(address).geturl() if exact else traces_address(address)
         _check_headers(os.environ)
         logging.getLogger(_EXPORTER_LOGGER).addFilter(_hide_path)
+
         try:
             from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
             from opentelemetry.sdk.resources import Resource
             from opentelemetry.sdk.trace.export import BatchSpanProcessor
         except ImportError:
             raise MissingExtra("tracing", "otel") from None
+
         # Resource.create would add attributes detected from the environment.
         self._resource = Resource({"service.name": service})
         self._processor = BatchSpanProcessor(OTLPSpanExporter(endpoint=address, timeout=TIMEOUT))

@@ -35,6 +35,7 @@ class TensorBoard:
             from tensorboard.util import tensor_util
         except ImportError:
             raise MissingExtra("the TensorBoard tracker", "tensorboard") from None
+
         self._events: Any = event_pb2
         self._summaries: Any = summary_pb2
         self._text: Any = metadata
@@ -50,12 +51,14 @@ class TensorBoard:
 
     def begin(self, info: RunInfo) -> None:
         """Open an event file and write the plan and run metadata."""
-        self._is_remote, suffix = bool(info.run_id), f".{info.run_id}" if info.run_id else ""
+        self._is_remote = bool(info.run_id)
+        suffix = f".{info.run_id}" if info.run_id else ""
         self._earlier = self._read_steps(suffix) if suffix else {}
         self._writer = self._open(str(self._folder), filename_suffix=suffix)
         if info.first_round:
             log = self._events.SessionLog(status=self._events.SessionLog.START)
             self._add(info.first_round + 1, session_log=log)
+
         self._last = info.first_round
         self._add_text("plan", f"```toml\n{info.plan}\n```", 0)
         metadata = {"digest": info.digest, "parties": info.parties, "parameters": info.parameters}
@@ -69,6 +72,7 @@ class TensorBoard:
         )
         if record.note:
             self._add_text("notes", record.note, record.round)
+
         self._writer.flush()
 
     def end(self, end: RunEnd) -> None:
@@ -76,11 +80,14 @@ class TensorBoard:
         if self._is_remote and end.status == "interrupted":  # only the client stopped following it
             self._writer.close()
             return
+
         self._add_text("end", f"{end.status}{': ' if end.cause else ''}{end.cause}", self._last)
         for kind, counts in end.traffic.items():
             self._add_scalars({f"traffic/{kind}/{unit}": float(count) for unit, count in counts.items()}, self._last)
+
         for name, metrics in end.baselines.items():
             self._add_scalars({f"baseline/{name}/{metric}": value for metric, value in metrics.items()}, self._last)
+
         self._writer.close()
 
     def _read_steps(self, suffix: str) -> dict[str, int]:
@@ -105,6 +112,7 @@ class TensorBoard:
     def _add_text(self, tag: str, content: str, step: int) -> None:
         if step <= self._earlier.get(tag, -1):
             return
+
         value = self._summaries.Summary.Value(
             tag=tag,
             metadata=self._text.create_summary_metadata(display_name=tag, description=""),

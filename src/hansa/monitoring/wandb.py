@@ -38,10 +38,12 @@ class WandB:
     ) -> None:
         if mode not in {"offline", "online", "disabled"}:
             raise ConfigError(f"WandB: mode must be 'offline', 'online' or 'disabled', not {mode!r}")
+
         try:
             import wandb
         except ImportError:
             raise MissingExtra("the Weights & Biases tracker", "wandb") from None
+
         self._library: Any = wandb
         self._project = project
         self._mode = mode
@@ -54,6 +56,7 @@ class WandB:
         """Start a run in Weights & Biases, with the plan as its configuration."""
         if self._folder is not None:
             self._folder.mkdir(parents=True, exist_ok=True)
+
         settings = self._library.Settings(
             silent=True,
             console="off",
@@ -70,6 +73,7 @@ class WandB:
             "parameters": info.parameters,
             "first_round": info.first_round,
         }
+
         self._cursor, self._logged, identity = None, -1, dict[str, str]()
         if info.run_id and self._mode != "disabled":
             name = sha256(f"{self._project}/{self._mode}/{info.run_id}".encode()).hexdigest()[:16]
@@ -77,6 +81,7 @@ class WandB:
             with contextlib.suppress(OSError, ValueError):
                 self._logged = int(self._cursor.read_text(encoding="ascii"))
             identity = {"id": info.run_id} | ({"resume": "allow"} if self._mode == "online" else {})
+
         self._run = self._library.init(
             project=self._project,
             name=info.name or None,
@@ -92,10 +97,12 @@ class WandB:
         """Log a round's metrics."""
         if record.round <= self._logged:
             return
+
         values = {**record.metrics, "virtual_seconds": record.time, "real_seconds": record.seconds}
         if self._cursor is None:
             self._run.log(values, step=record.round)
             return
+
         self._run.log(values, step=record.round, commit=True)  # else the round would show only when the next one ends
         self._cursor.parent.mkdir(parents=True, exist_ok=True)
         self._cursor.write_text(str(record.round), encoding="ascii")

@@ -39,7 +39,8 @@ _MAX_PLD_EPSILON: Final = 25.0
 """The RDP epsilon from which the PLD accountant is skipped."""
 _MIN_PLD_DELTA: Final = 1e-12
 """Below this delta, the tail mass that the PLD truncates loosens its bound, up to infinity, so RDP is tried too."""
-_MIN_INTERVAL, _MAX_INTERVAL = 1e-4, 1e-3
+_MIN_INTERVAL = 1e-4
+_MAX_INTERVAL = 1e-3
 """The range of the PLD discretization interval."""
 INTEGER_ORDERS: Final = (*range(2, 65), 80, 96, 128, 192, 256, 512)
 
@@ -94,27 +95,32 @@ def account(event: Event, delta: float = 1e-5, method: Literal["pld", "rdp"] = "
     """
     if not 0 < delta < 1:
         raise ConfigError(f"account: delta must lie between 0 and 1, not {delta}")
+
     try:
         import dp_accounting as dp
         from dp_accounting import rdp
     except ModuleNotFoundError:
         raise MissingExtra("the privacy accountant", "privacy") from None
+
     release = _unwrap_mechanism(event)
     mechanism, local = (release.event, True) if isinstance(release, Local) else (release, isinstance(release, Pure))
     if isinstance(mechanism, Pure) and method == "pld":
         return Guarantee(_compose_pure(mechanism.epsilon, _count_releases(event), delta), delta, "replace")
     if isinstance(mechanism, Skellam) and mechanism.rdp_only:
         return Guarantee(_compute_skellam_epsilon(event, delta), delta, "add or remove")
+
     if _samples_without_replacement(event):
         accountant = rdp.RdpAccountant(neighboring_relation=dp.NeighboringRelation.REPLACE_ONE)
         return Guarantee(
             _compute_epsilon(accountant, _to_rdp_event(event, accountant, dp, 0.5), delta), delta, "replace"
         )
+
     factor = 0.5 if local else 1.0
     epsilon = _compute_tightest_epsilon(event, _to_dp_event(event, dp, factor), delta, method)
     if delta < _MIN_PLD_DELTA:
         accountant = rdp.RdpAccountant()
         epsilon = min(epsilon, _compute_epsilon(accountant, _to_rdp_event(event, accountant, dp, factor), delta))
+
     unit: Literal["party", "example"] = "example" if isinstance(release, NoisySteps) else "party"
     return Guarantee(epsilon, delta, "replace" if local else "add or remove", unit)
 
@@ -135,12 +141,15 @@ def account_replacement(event: Event, delta: float = 1e-5) -> Guarantee:
     guarantee = account(event, delta)
     if guarantee.relation == "replace":
         return guarantee
+
     import dp_accounting as dp
     from dp_accounting import pld, rdp
 
-    if isinstance(noise := _unwrap_mechanism(event), Skellam) and noise.rdp_only:
+    noise = _unwrap_mechanism(event)
+    if isinstance(noise, Skellam) and noise.rdp_only:
         doubled = replace(noise, multiplier=noise.multiplier / 2, steps=2 * noise.steps)
         return replace(account(SelfComposed(doubled, _count_releases(event)), delta), relation="replace")
+
     release = event.event if isinstance(event, SelfComposed) else event
     sampled = isinstance(release, PoissonSampled) and isinstance(release.event, Gaussian)
     dp_event = _to_dp_event(remove_sampling(event), dp, 0.5)
@@ -149,8 +158,10 @@ def account_replacement(event: Event, delta: float = 1e-5) -> Guarantee:
         epsilon = _compute_epsilon(accountant, _to_dp_event(event, dp, 1.0), delta)
     else:
         epsilon = _compute_tightest_epsilon(event, dp_event, delta, "pld")
+
     if delta < _MIN_PLD_DELTA:
         epsilon = min(epsilon, _compute_epsilon(rdp.RdpAccountant(), dp_event, delta))
+
     return Guarantee(epsilon, delta, "replace")
 
 
@@ -161,7 +172,9 @@ def reduce_to_gaussian(event: Event) -> GaussianReleases | None:
     GaussianReleases(multiplier=2.0, count=10, probability=1.0, rdp_only=False)
     """
     release, count = (event.event, event.times) if isinstance(event, SelfComposed) else (event, 1)
-    probability, rdp_only = 1.0, isinstance(release, Skellam) and release.rdp_only
+    probability = 1.0
+    rdp_only = isinstance(release, Skellam) and release.rdp_only
+
     match release:
         case Gaussian(multiplier):
             pass
@@ -172,11 +185,15 @@ def reduce_to_gaussian(event: Event) -> GaussianReleases | None:
         case Skellam() | DiscreteGaussian():
             multiplier = _equivalent_gaussian_multiplier(release)
         case Correlated():
-            multiplier, count = release.multiplier / release.correlation.sensitivity(count, release.separation), 1
+            multiplier = release.multiplier / release.correlation.sensitivity(count, release.separation)
+            count = 1
         case _:
             return None
+
     usable = 1e-9 <= multiplier <= 1e12 and probability >= 1e-9 and count > 0
-    return GaussianReleases(float(multiplier), count, float(probability), rdp_only) if usable else None
+    if usable:
+        return GaussianReleases(float(multiplier), count, float(probability), rdp_only)
+    return None
 
 
 def account_sampled(releases: Sequence[tuple[float, float, int]], delta: float, replace: bool) -> float:
@@ -192,6 +209,7 @@ def account_sampled(releases: Sequence[tuple[float, float, int]], delta: float, 
         from dp_accounting import pld, rdp
     except ModuleNotFoundError:
         raise MissingExtra("the privacy accountant", "privacy") from None
+
     total = SelfComposed(Gaussian(1.0), sum(count for _, _, count in releases))
     composed = dp.ComposedDpEvent(
         [dp.SelfComposedDpEvent(dp.PoissonSampledDpEvent(q, dp.GaussianDpEvent(z)), n) for z, q, n in releases]
@@ -200,6 +218,7 @@ def account_sampled(releases: Sequence[tuple[float, float, int]], delta: float, 
         return math.inf
     if _compute_epsilon(rdp.RdpAccountant(range(2, 65)), composed, delta) >= _MAX_PLD_EPSILON:
         return math.inf
+
     relation = dp.NeighboringRelation.REPLACE_ONE if replace else dp.NeighboringRelation.ADD_OR_REMOVE_ONE
     return _compute_epsilon(pld.PLDAccountant(relation, _choose_interval(total)), composed, delta)
 
@@ -212,7 +231,9 @@ def remove_sampling(event: Event) -> Event:
     """
     if isinstance(event, SelfComposed):
         return SelfComposed(remove_sampling(event.event), event.times)
-    return remove_sampling(event.event) if isinstance(event, PoissonSampled | SampledWithoutReplacement) else event
+    if isinstance(event, PoissonSampled | SampledWithoutReplacement):
+        return remove_sampling(event.event)
+    return event
 
 
 def divergences(event: Event, orders: Sequence[int]) -> tuple[float, ...]:
@@ -226,16 +247,20 @@ def divergences(event: Event, orders: Sequence[int]) -> tuple[float, ...]:
         from dp_accounting import rdp
     except ModuleNotFoundError:
         raise MissingExtra("the privacy accountant", "privacy") from None
+
     release = _unwrap_mechanism(event)
     mechanism = release.event if isinstance(release, Local) else release
     if isinstance(mechanism, Pure):  # Bun and Steinke, "Concentrated Differential Privacy", TCC 2016
         return tuple(
             _count_releases(event) * min(mechanism.epsilon, order * mechanism.epsilon**2 / 2) for order in orders
         )
-    local, without_replacement = isinstance(release, Local), _samples_without_replacement(event)
+
+    local = isinstance(release, Local)
+    without_replacement = _samples_without_replacement(event)
     relation = dp.NeighboringRelation.REPLACE_ONE if without_replacement else dp.NeighboringRelation.ADD_OR_REMOVE_ONE
     accountant = rdp.RdpAccountant(orders, relation)
     accountant.compose(_to_rdp_event(event, accountant, dp, 0.5 if local or without_replacement else 1.0))
+
     return tuple(float(divergence) for divergence in accountant.rdp)
 
 
@@ -261,17 +286,20 @@ def _compute_tightest_epsilon(event: Event, dp_event: Any, delta: float, method:
     from dp_accounting import pld, rdp
 
     epsilon = 0.0
+
     # Integer orders cost a tenth of the default orders and usually suffice for this screening.
     coarse = rdp.RdpAccountant(range(2, 65))
     rdp_supported = coarse.supports(dp_event)
     if method == "rdp" and not rdp_supported:
         raise ConfigError(f"account: the RDP accountant does not support {event}; use method = 'pld'")
+
     if method == "rdp" or (rdp_supported and _compute_epsilon(coarse, dp_event, delta) >= _MAX_PLD_EPSILON):
         epsilon = _compute_epsilon(rdp.RdpAccountant(), dp_event, delta)
     if method == "pld" and epsilon < _MAX_PLD_EPSILON:  # the PLD accountant's memory grows with epsilon
         epsilon = _compute_epsilon(
             pld.PLDAccountant(value_discretization_interval=_choose_interval(event)), dp_event, delta
         )
+
     return epsilon
 
 
@@ -280,6 +308,7 @@ def _compute_epsilon(accountant: Any, event: Any, delta: float) -> float:
     log = logging.getLogger("absl")
     level = log.level
     log.setLevel(logging.ERROR)
+
     try:
         return float(accountant.compose(event).get_epsilon(delta))
     finally:
@@ -320,17 +349,17 @@ def _samples_without_replacement(event: Event) -> bool:
 
 def _unwrap_mechanism(event: Event) -> Event:
     """Return the base mechanism of ``event``, without subsampling and composition."""
-    return (
-        _unwrap_mechanism(event.event)
-        if isinstance(event, SelfComposed | PoissonSampled | SampledWithoutReplacement)
-        else event
-    )
+    if isinstance(event, SelfComposed | PoissonSampled | SampledWithoutReplacement):
+        return _unwrap_mechanism(event.event)
+    return event
 
 
 def _to_rdp_event(event: Event, accountant: Any, dp: Any, factor: float) -> Any:
     """Convert ``event`` for an RDP accountant, giving up amplification by sampling where it has no bound, as for Laplace."""
     dp_event = _to_dp_event(event, dp, factor)
-    return dp_event if accountant.supports(dp_event) else _to_dp_event(remove_sampling(event), dp, factor)
+    if accountant.supports(dp_event):
+        return dp_event
+    return _to_dp_event(remove_sampling(event), dp, factor)
 
 
 def _to_dp_event(event: Event, dp: Any, factor: float) -> Any:

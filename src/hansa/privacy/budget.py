@@ -106,10 +106,13 @@ class Privacy(Budget):
                 "learner": _enable_dp_sgd(self, plan),
                 "protocol": protocol.within(_make_example_allowance(self, protocol.terms())),
             }
+
         population = self.population
         if population is None and plan.data is not None:
             population = plan.data.population
-        budget, aggregation = replace(self, population=population), plan.aggregation
+
+        budget = replace(self, population=population)
+        aggregation = plan.aggregation
         has_noise = bool(_list_noise_events(aggregation))
         if not has_noise:
             aggregation = _choose_aggregation(aggregation, protocol.terms())
@@ -117,6 +120,7 @@ class Privacy(Budget):
             protocol = _choose_sampling(protocol, aggregation, population or 0)
         if not has_noise:
             aggregation = _add_calibrated_noise(budget, aggregation, protocol.terms(), plan.published_only)
+
         allowance = _fit_rounds(budget, aggregation, protocol.terms())
         return {"privacy": budget, "protocol": protocol.within(allowance), "aggregation": aggregation}
 
@@ -139,6 +143,7 @@ def _enable_dp_sgd(budget: Privacy, plan: Plan) -> Learner:
         )
     if _list_noise_events(plan.aggregation):
         raise ConfigError("privacy: with unit 'example' the learner adds the noise; remove the noise stage")
+
     config = learner.private if isinstance(learner.private, DPSGDConfig) else DPSGDConfig()
     example_budget = ExampleBudget(budget.epsilon, budget.delta, plan.protocol.terms().rounds or 1)
     return replace(learner, private=replace(config, budget=example_budget))  # type: ignore[type-var]
@@ -165,6 +170,7 @@ def spent(allowance: Allowance, rounds: int) -> float:
     """
     if allowance.release is None:
         return allowance.epsilon
+
     step = max(1, allowance.rounds // _EPSILON_EVALUATIONS)
     return _compute_epsilon(
         allowance.after(min(-(-rounds // step) * step, max(rounds, allowance.rounds))), allowance.delta
@@ -187,28 +193,26 @@ def _fit_rounds(budget: Privacy, aggregation: Aggregation[Any, Any], terms: Term
     Raises:
         ConfigError: a single round exceeds the budget.
     """
-    round_terms, population = (
-        structs.replace(accounting_terms(terms, aggregation), rounds=None),
-        _get_population(budget, terms),
-    )
+    round_terms = structs.replace(accounting_terms(terms, aggregation), rounds=None)
+    population = _get_population(budget, terms)
     rounds = terms.rounds or 1
     allowances = [
         Allowance(
-            budget.epsilon,
-            budget.delta,
-            round_terms.event(candidate, population),
-            rounds,
-            population,
-            round_terms.separation(population),
+            epsilon=budget.epsilon,
+            delta=budget.delta,
+            release=round_terms.event(candidate, population),
+            rounds=rounds,
+            population=population,
+            separation=round_terms.separation(population),
         )
         for candidate in _list_noise_events(aggregation)
     ]
+
     # Each mechanism gives DP by itself, whatever the others add, so the smallest epsilon applies.
-    allowance = (
-        allowances[0]
-        if len(allowances) == 1
-        else min(allowances, key=lambda candidate: _compute_epsilon(candidate.after(rounds), candidate.delta))
-    )
+    if len(allowances) == 1:
+        allowance = allowances[0]
+    else:
+        allowance = min(allowances, key=lambda candidate: _compute_epsilon(candidate.after(rounds), candidate.delta))
 
     def fits_budget(count: int) -> bool:
         return _compute_epsilon(allowance.after(count), budget.delta) <= budget.epsilon
@@ -217,12 +221,14 @@ def _fit_rounds(budget: Privacy, aggregation: Aggregation[Any, Any], terms: Term
     while high - low > 1:
         middle = (low + high) // 2
         low, high = (middle, high) if fits_budget(middle) else (low, middle)
+
     if not low:
         first = account(allowance.after(1), budget.delta)
         raise ConfigError(
             f"privacy: a single round spends {first.format()}, which exceeds the budget of {budget.epsilon:g}; remove the"
             " noise stage to have the noise calibrated to the budget"
         )
+
     return replace(allowance, rounds=low)
 
 
@@ -235,11 +241,13 @@ def _choose_aggregation(aggregation: Aggregation[Any, Any], terms: Terms) -> Agg
     plain = registry.find("stages", "mean")()
     if aggregation != plain:
         return aggregation
+
     secure: Aggregation[Any, Any] = registry.find("stages", "secure_sum")()
     try:
         secure.check(terms, before=[registry.find("stages", "skellam")(1.0)])
     except ConfigError:  # the cohort is too small or too large for secure aggregation
         return aggregation
+
     return secure
 
 
@@ -268,11 +276,13 @@ def _add_calibrated_noise(
         noise = _make_rdp_skellam
     if not aggregation.hides and (separation := terms.separation(population)) > 1:
         noise = _make_blt_factory(separation)
+
     multiplier = _calibrate(budget.epsilon, noise, accounting_terms(terms, aggregation), population, budget.delta)
     index = next(position for position, part in enumerate(parts) if isinstance(part, Aggregation))
     parts.insert(index + (not aggregation.hides), noise(_round_up(multiplier)))
     if Pipeline(tuple(parts)).bound is None:
         parts.insert(0, registry.find("stages", "clip")(_DEFAULT_CLIP_NORM))
+
     try:
         return compose(parts, [schema.display_name(type(part)) for part in parts])
     except ConfigError as error:

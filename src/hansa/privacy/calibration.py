@@ -54,18 +54,24 @@ def noise_multiplier(
         """Return log(achieved epsilon / target epsilon)."""
         return math.log(account(terms.event(release(multiplier), population), delta).epsilon / epsilon)
 
-    previous, current = 1.0, 1.1
+    previous = 1.0
+    current = 1.1
     previous_excess = excess(previous)
     for _ in range(_MAX_ITERATIONS):
         current_excess = excess(current)
         if -_LOG_TOLERANCE <= current_excess <= 0:
             return current
+
         exponent = (previous_excess - current_excess) / math.log(current / previous)
+
         # Aim at the middle of the tolerance, and limit the step because the power law is only approximate.
         step = (current_excess + _LOG_TOLERANCE / 2) / max(exponent, 0.1)
-        previous, previous_excess, current = current, current_excess, current * math.exp(min(max(step, -3.0), 3.0))
+        previous = current
+        previous_excess = current_excess
+        current = current * math.exp(min(max(step, -3.0), 3.0))
         if current > _MAX_MULTIPLIER:
             break
+
     raise ConfigError(
         f"noise_multiplier: cannot calibrate noise to epsilon {epsilon:g} at delta {delta:g}; increase either"
     )

@@ -63,6 +63,7 @@ def list_claims(plan: Plan, population: int | None = None, sizes: Collection[int
     )
     if not plan.dp_unit:
         return claims
+
     exclusions = (*_list_metric_exclusions(plan), _INFERRED_NAMES)
     return tuple(structs.replace(claim, exclusions=(*claim.exclusions, *exclusions)) for claim in claims)
 
@@ -84,6 +85,7 @@ def _list_metric_exclusions(plan: Plan) -> tuple[str, ...]:
         return ()
     if not needs_client_metrics(plan):
         return (_EXPERIMENTER_METRICS,)
+
     has_settings = hasattr(plan.protocol, "evaluation")
     remedy = "remove evaluation.parties_every, unseen and compare" if has_settings else "give the clients no test rows"
     return (f"{_CLIENT_METRICS}; to prevent this, {remedy}",)
@@ -94,12 +96,16 @@ def _list_client_claims(plan: Plan, terms: Terms, population: int | None) -> lis
     releases = [stage.guarantee() for stage in parts if isinstance(stage, events.Mechanism)]
     if not releases:
         return []
-    clip_norm, allowance = Pipeline(tuple(parts)).bound, plan.protocol.allowance
+
+    clip_norm = Pipeline(tuple(parts)).bound
+    allowance = plan.protocol.allowance
     if allowance is not None and allowance.release is not None:
-        planned, rounds = plan.protocol.within(None).terms().rounds, terms.rounds or 1
+        planned = plan.protocol.within(None).terms().rounds
+        rounds = terms.rounds or 1
         claim = _account_clients(allowance.after(rounds), allowance.delta, clip_norm, rounds)
         early = f"the budget ends the run after {rounds} of {planned} rounds" if rounds != planned else ""
         return [structs.replace(claim, budget=allowance.epsilon, note=claim.note or early)]
+
     # Without the population, account as if every party took part in every round: an upper bound.
     claims = [
         _account_clients(terms.event(release, population or 1), _DEFAULT_DELTA, clip_norm, terms.rounds)
@@ -114,34 +120,50 @@ def _list_client_claims(plan: Plan, terms: Terms, population: int | None) -> lis
 @lru_cache(maxsize=256)
 def _account_clients(event: events.Event, delta: float, clip_norm: float | None, rounds: int | None) -> DPClaim:
     """Return the client-level claim of a whole run's event."""
-    release, sampling, replaces = event, "", False
+    release = event
+    sampling = ""
+    replaces = False
+
     if isinstance(release, events.SelfComposed):
         if rounds is not None and release.times < rounds:
             sampling = f"round-robin, each client in at most {release.times} of the rounds"
         release = release.event
+
     if isinstance(release, events.PoissonSampled):
         sampling = f"Poisson, rate {release.probability:g}"
         release = release.event
     elif isinstance(release, events.SampledWithoutReplacement):
         sampling = f"{release.cohort} of {release.population} clients, without replacement"
-        release, replaces = release.event, True
+        release = release.event
+        replaces = True
     elif isinstance(release, events.Correlated) and release.separation > 1:
         sampling = f"round-robin, minimum separation {release.separation}"
+
     replaces = replaces or isinstance(release, events.Local | events.Pure)
     multiplier = getattr(release.event if isinstance(release, events.Local) else release, "multiplier", None)
+
     claim = DPClaim(
-        "client", "replace-one" if replaces else "add/remove", _name_mechanism(release), None, delta,
-        noise_multiplier=multiplier, clip_norm=clip_norm, rounds=rounds, sampling=sampling,
+        unit="client",
+        adjacency="replace-one" if replaces else "add/remove",
+        mechanism=_name_mechanism(release),
+        epsilon=None,
+        delta=delta,
+        noise_multiplier=multiplier,
+        clip_norm=clip_norm,
+        rounds=rounds,
+        sampling=sampling,
         assumptions=(_REAL_PEERS,) if isinstance(release, events.Skellam | events.DiscreteGaussian) else (),
-    )  # fmt: skip
+    )
     try:
         epsilon = account(event, delta).epsilon
     except MissingExtra as missing:
         return structs.replace(claim, note=missing.reason)
+
     if not replaces:
         claim = structs.replace(claim, replace_epsilon=account_replacement(event, delta).epsilon)
     if remove_sampling(event) != event:
         claim = structs.replace(claim, assumptions=(_describe_secret_cohorts(claim, release),))
+
     note = "" if rounds else "per round; the run has no round limit"
     return structs.replace(claim, epsilon=epsilon, note=note, releases=reduce_to_gaussian(event) if rounds else None)
 
@@ -150,6 +172,7 @@ def _describe_secret_cohorts(claim: DPClaim, release: events.Event) -> str:
     """Describe what amplification by sampling assumes, with the epsilon that is left if the assumption fails."""
     accountant = account if claim.adjacency == "add/remove" else account_replacement
     once, always = (accountant(events.SelfComposed(release, n), claim.delta).epsilon for n in (1, claim.rounds or 1))
+
     return (
         "the cohorts stay secret, but the network and the hub can see who is sampled; against them there is no"
         f" amplification, and epsilon is {once:.3g} for a client sampled once and {always:.3g} for one sampled in every"
@@ -175,28 +198,40 @@ def _name_mechanism(release: events.Event) -> str:
 
 def _list_example_claims(plan: Plan, terms: Terms, sizes: Collection[int]) -> list[DPClaim]:
     """Return the claim of DP-SGD, for the party with the largest epsilon."""
-    learner, allowance = plan.learner, plan.protocol.allowance
+    learner = plan.learner
+    allowance = plan.protocol.allowance
     if "learner" not in plan.protocol.uses or not uses_dp_sgd(learner):
         return []
+
     claim = DPClaim(
-        "example", "add/remove", "DP-SGD", None, _DEFAULT_DELTA, rounds=terms.rounds, sampling="Poisson batches",
+        unit="example",
+        adjacency="add/remove",
+        mechanism="DP-SGD",
+        epsilon=None,
+        delta=_DEFAULT_DELTA,
+        rounds=terms.rounds,
+        sampling="Poisson batches",
         assumptions=(_PUBLIC_SIZES,),
-    )  # fmt: skip
+    )
     if isinstance(learner, SupportsDP) and isinstance(learner.private, DPSGDConfig):
         multiplier = None if learner.private.budget else learner.private.noise_multiplier
         claim = structs.replace(claim, noise_multiplier=multiplier, clip_norm=learner.private.bound)
+
     if allowance is not None and allowance.release is None:
         note = "each party calibrates its noise to its number of examples"
         epsilon = allowance.epsilon
         return [structs.replace(claim, epsilon=epsilon, delta=allowance.delta, budget=epsilon, note=note)]
-    releases = {size: release for size in {*sizes} - {0} if (release := example_release(learner, size))}
+
+    releases = {size: release for size in set(sizes) - {0} if (release := example_release(learner, size))}
     if not releases:
         return [structs.replace(claim, note="ε depends on each party's number of examples")]
+
     # Epsilon grows with q sqrt(steps), which is not monotone in the dataset size because steps is an integer.
     size = max(sorted(releases), key=lambda size: releases[size].probability * releases[size].steps ** 0.5)
     try:
         epsilon = account(terms.event(releases[size], len(sizes))).epsilon
     except MissingExtra as missing:
         return [structs.replace(claim, note=missing.reason)]
+
     note = f"for the least protected party, which has {size} examples, if it trains in every round"
     return [structs.replace(claim, epsilon=epsilon, note=note)]

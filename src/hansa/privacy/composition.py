@@ -36,6 +36,7 @@ def compose_releases(runs: Iterable[GaussianReleases], delta: float, *, replace:
     for run in runs:
         counts[run.multiplier, run.probability] += run.count
         rdp_only |= run.rdp_only
+
     return _compose(tuple(sorted((z, q, count) for (z, q), count in counts.items())), delta, replace, rdp_only)
 
 
@@ -46,10 +47,14 @@ def _compose(releases: tuple[tuple[float, float, int], ...], delta: float, repla
             return math.inf if rdp_only else account_sampled(releases, delta, replace)
         except MissingExtra:
             return math.inf
+
     mu = (2 if replace else 1) * math.sqrt(sum(count / z**2 for z, _, count in releases))
+
     # Canonne, Kamath and Steinke, "The Discrete Gaussian for Differential Privacy", NeurIPS 2020, proposition 12.
     by_rdp = max(0.0, min(a * mu**2 / 2 + math.log1p(-1 / a) - math.log(delta * a) / (a - 1) for a in INTEGER_ORDERS))
-    return by_rdp if rdp_only or by_rdp > 100 else _invert_gaussian_profile(mu, delta, by_rdp)
+    if rdp_only or by_rdp > 100:
+        return by_rdp
+    return _invert_gaussian_profile(mu, delta, by_rdp)
 
 
 def _invert_gaussian_profile(mu: float, delta: float, high: float) -> float:
@@ -62,4 +67,5 @@ def _invert_gaussian_profile(mu: float, delta: float, high: float) -> float:
         epsilon = (low + high) / 2
         first, second = (math.erfc((epsilon / mu + shift) / math.sqrt(2)) / 2 for shift in (-mu / 2, mu / 2))
         low, high = (low, epsilon) if first - math.exp(epsilon) * second <= delta else (epsilon, high)
+
     return high

@@ -81,16 +81,20 @@ def _sample(key: bytes, size: int, table: _CDFTable) -> npt.NDArray[np.int64]:
     for start in range(0, size, _BLOCK_SIZE):
         block = words[start : start + _BLOCK_SIZE]
         indices = table.guide[block >> np.uint64(48)]
+
         # Most intervals are wider than 2^-16, so one step past the guide usually suffices.
         indices += table.high.take(indices, mode="clip") <= block
         unresolved = np.flatnonzero(table.high.take(indices, mode="clip") <= block)
         indices[unresolved] = np.searchsorted(table.high, block[unresolved], side="right")
+
         # The low 64 bits are drawn only when the high 64 bits tie with a CDF entry.
         for i in np.flatnonzero(table.high[indices - 1] == block).tolist():
             low_word = np.frombuffer(subkey(key, "second", start + i)[:8], "<u8")
             first_tie = np.searchsorted(table.high, block[i])
             indices[i] = first_tie + np.searchsorted(table.low[first_tie : indices[i]], low_word[0], side="right")
+
         samples[start : start + _BLOCK_SIZE] = indices
+
     return samples - table.high.size // 2
 
 
@@ -100,10 +104,9 @@ def _build_table(masses: Callable[[Fraction, int], list[int]], variance: float) 
     half = masses(Fraction(variance), math.ceil(_TAIL_STDDEVS * math.sqrt(variance)) + 20)
     factor = 2**768 // (2 * sum(half) - half[0])
     lower_cdf = [max(mass * factor >> 640, 1) for mass in accumulate(half[:0:-1])]
-    tops, rests = (
-        np.array([entry >> 64 for entry in lower_cdf], np.uint64),
-        np.array([entry % 2**64 for entry in lower_cdf], np.uint64),
-    )
+    tops = np.array([entry >> 64 for entry in lower_cdf], np.uint64)
+    rests = np.array([entry % 2**64 for entry in lower_cdf], np.uint64)
+
     # By symmetry, the upper half of the CDF is 2^128 minus the lower half, reversed.
     return _add_guide(np.append(tops, (~tops + (rests == 0))[::-1]), np.append(rests, -rests[::-1]))
 
@@ -117,10 +120,12 @@ def _gaussian_masses(variance: Fraction, reach: int) -> list[int]:
     with localcontext(prec=70):
         precision = Decimal(variance.denominator) / Decimal(variance.numerator)
         ratio, decay = (int((-exponent).exp() * 2**_FRAC_BITS) for exponent in (precision / 2, precision))
+
     masses = [2**_FRAC_BITS]
     for _ in range(reach):
         masses.append(masses[-1] * ratio >> _FRAC_BITS)
         ratio = ratio * decay >> _FRAC_BITS
+
     return masses
 
 

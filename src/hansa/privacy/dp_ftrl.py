@@ -64,24 +64,33 @@ class Tree(Correlation):
         # The state is a binary counter: the noise of each maximal complete subtree, keyed by its height.
         heights = {} if (round - 1) % self.restart == 0 else dict(state)
         previous = list(heights.values())
-        noise, height, variance = next(fresh), 0, 1.0
+
+        noise = next(fresh)
+        height = 0
+        variance = 1.0
         while str(height) in heights:
             children = heights.pop(str(height)) + noise
             # Honaker's estimator: combine the node with the sum of its children by inverse-variance weighting.
             weight = 2 * variance / (2 * variance + 1)
-            noise, height, variance = weight * next(fresh) + (1 - weight) * children, height + 1, weight
+            noise = weight * next(fresh) + (1 - weight) * children
+            height = height + 1
+            variance = weight
+
         heights[str(height)] = noise
         return sum(heights.values()) - sum(previous, np.zeros_like(noise)), heights
 
 
 def _bound_squared_sensitivity(leaves: int, separation: int) -> int:
     """Bound one tree's squared sensitivity: the sum over complete subtrees of (the party's leaves in it)^2."""
-    participations, size, squared_sensitivity = -(-leaves // separation), 1, 0
+    participations = -(-leaves // separation)
+    size = 1
+    squared_sensitivity = 0
     while size <= leaves:
         per_subtree = -(-size // separation)
         full, rest = divmod(min(participations, leaves // size * per_subtree), per_subtree)
         squared_sensitivity += full * per_subtree**2 + rest**2
         size *= 2
+
     return squared_sensitivity
 
 

@@ -92,6 +92,7 @@ class DPSGDConfig:
         for name, value in (("noise_multiplier", self.noise_multiplier), ("bound", self.bound)):
             if value is not None and not 0 < value < math.inf:
                 raise ConfigError(f"DPSGDConfig.{name} must be a positive number, not {value}")
+
         if self.bound < _MIN_CLIP_NORM:
             raise ConfigError(f"DPSGDConfig.bound must be at least {_MIN_CLIP_NORM:g}, not {self.bound}")
         if self.noise_multiplier is not None and self.budget is not None:
@@ -124,9 +125,11 @@ class PrivateSteps:
         Raises:
             ConfigError: the learner's setting has no noise.
         """
-        probability, multiplier = min(1.0, self.batch_size / max(self.examples, 1)), self.privacy.noise_multiplier
+        probability = min(1.0, self.batch_size / max(self.examples, 1))
+        multiplier = self.privacy.noise_multiplier
         if self.privacy.budget is not None:
             multiplier = _calibrate(self.privacy.budget, _round_up(probability), max(self.steps, 1))
+
         require_noise(self.privacy)
         return NoisySteps(multiplier or 0.0, probability, self.steps)
 
@@ -134,6 +137,7 @@ class PrivateSteps:
         """Return the indices of one step's Poisson-sampled batch, which may be empty."""
         if self.batch_size >= self.examples:
             return np.arange(self.examples)
+
         from hansa.crypto.primitives.prg import keystream, subkey
 
         draws = np.frombuffer(keystream(subkey(key, "batch", step), 8 * self.examples), "<u8")
@@ -184,6 +188,7 @@ def require_noise(privacy: DPSGDConfig | None) -> None:
         raise ConfigError(
             "private has no noise; set its noise_multiplier, or give the plan a [privacy] table with unit = 'example'"
         )
+
     try:
         import hansa.crypto.primitives.prg  # noqa: F401
     except ModuleNotFoundError:
@@ -220,9 +225,11 @@ def training_key(name: str, start: Array, data: Examples, work: LocalWork, rng: 
         raise ConfigError(
             f"{name}.private needs a secret key, because the holder of a public one can subtract the noise; take it from hansa.core.party.fit_key"
         )
+
     hasher = blake2b(f"{work.round}/{work.proximal!r}/{work.learning_rate!r}".encode(), digest_size=32, key=rng.digest)
     for array in (start, work.linear):
         hasher.update(b"" if array is None else np.ascontiguousarray(array).data)
+
     return hasher.digest()
 
 
@@ -230,8 +237,10 @@ def log_invalid_examples(valid: npt.NDArray[np.bool_]) -> None:
     """Tell the party's owner, and nobody else, which training examples DP-SGD skips."""
     _log.warning(
         "DP-SGD skips %d of %d training examples with an invalid label or feature (first: example %d)",
-        np.count_nonzero(~valid), len(valid), np.argmin(valid),
-    )  # fmt: skip
+        np.count_nonzero(~valid),
+        len(valid),
+        np.argmin(valid),
+    )
 
 
 def refuse_private(name: str, privacy: DPSGDConfig | None) -> None:

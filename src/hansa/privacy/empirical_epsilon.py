@@ -105,6 +105,7 @@ def audit_mechanism(
     """
     if draws < 10 or not 0 < confidence < 1:
         raise ConfigError("audit_mechanism: draws must be at least 10, and confidence lie between 0 and 1")
+
     release = get_noise_event(pipeline)
     claim = account(SelfComposed(release, _ROUNDS), delta)
     scores_a, scores_b = _run_trials(pipeline, release, draws, Key.root(seed))
@@ -165,15 +166,20 @@ def one_run_bound(canaries: int, guesses: int, correct: int, delta: float = 1e-5
         )
     if not (0 <= delta < 1 and 0 < confidence < 1):
         raise ConfigError("one_run_bound: delta and confidence must lie between 0 and 1")
-    low, high = 0.0, 1.0
+
+    low = 0.0
+    high = 1.0
     while _p_value(canaries, guesses, correct, high, delta) < 1 - confidence:
-        low, high = high, 2 * high
+        low = high
+        high = 2 * high
+
     for _ in range(_BISECTION_STEPS):
         middle = (low + high) / 2
         if _p_value(canaries, guesses, correct, middle, delta) < 1 - confidence:
             low = middle
         else:
             high = middle
+
     return low
 
 
@@ -181,6 +187,7 @@ def _p_value(canaries: int, guesses: int, correct: int, epsilon: float, delta: f
     """Bound the probability of ``correct`` or more correct guesses under (epsilon, delta)-DP (Steinke et al., 2023)."""
     if not correct:
         return 1.0
+
     log_p = -math.log1p(math.exp(-epsilon))
     counts = np.arange(guesses + 1)
     log_binomials = [
@@ -188,6 +195,7 @@ def _p_value(canaries: int, guesses: int, correct: int, epsilon: float, delta: f
     ]
     pmf = np.exp(np.array(log_binomials) + counts * log_p + (guesses - counts) * (log_p - epsilon))
     window_means = np.cumsum(pmf[:correct][::-1]) / np.arange(1, correct + 1)
+
     return min(1.0, float(pmf[correct:].sum() + 2 * canaries * delta * window_means.max()))
 
 
@@ -205,6 +213,7 @@ def _run_trials(pipeline: Aggregation[Any, Any], release: Event, draws: int, key
         # Secure aggregation needs at least three parties.
         others = {f"other-{number}": updates for number in range(3 if pipeline.hides else 1)}
         cohorts = others | {"audited": -updates}, others
+
     size = max(map(len, cohorts))
 
     def score(cohort: int, draw: int) -> float:
@@ -233,13 +242,15 @@ def two_sample_bound(one: Floats, other: Floats, delta: float = 0.1, confidence:
     Raises:
         MissingExtra: the extra ``privacy`` is not installed.
     """
-    split, alpha = len(one) // 4, (1 - confidence) / 2
+    split = len(one) // 4
+    alpha = (1 - confidence) / 2
     attacks = []
     for positives, negatives in ((one, other), (other, one), (-one, -other), (-other, -one)):
         thresholds = np.sort(negatives[:split])
         bounds = _bound_epsilon(positives[:split], negatives[:split], thresholds, delta, alpha)
         best = int(bounds.argmax())
         attacks.append((float(bounds[best]), thresholds[best : best + 1], positives[split:], negatives[split:]))
+
     _, threshold, positives, negatives = max(attacks, key=lambda attack: attack[0])
     return float(_bound_epsilon(positives, negatives, threshold, delta, alpha)[0])
 
@@ -250,8 +261,10 @@ def _bound_epsilon(positives: Floats, negatives: Floats, thresholds: Floats, del
         from scipy.special import betaincinv
     except ModuleNotFoundError:
         raise MissingExtra("an audit", "privacy") from None
+
     tp, fp = (scores.size - np.searchsorted(np.sort(scores), thresholds, "right") for scores in (positives, negatives))
     tpr_lower = np.where(tp > 0, betaincinv(np.maximum(tp, 1), positives.size - tp + 1, alpha), 0.0)
     tn = negatives.size - fp
     fpr_upper = np.where(tn > 0, betaincinv(fp + 1, np.maximum(tn, 1), 1 - alpha), 1.0)
+
     return np.log(np.maximum((tpr_lower - delta) / fpr_upper, 1.0))

@@ -86,6 +86,7 @@ class ModelGuarantee(msgspec.Struct, frozen=True):
                 f"void: the model has no {self.unit}-level DP guarantee ({self.adjacency}), because it derives from "
                 f"{_join(self.voided_by)}, which used the same data without one"
             )
+
         text = format_epsilon(self.epsilon, self.delta, self.unit, self.adjacency)
         if self.composed:
             text += f", composed with {_join(self.composed)}"
@@ -93,6 +94,7 @@ class ModelGuarantee(msgspec.Struct, frozen=True):
             text += f"; at most {self.replace_epsilon:.3g} for one record of a known member (replace-one)"
         if self.not_covered:
             text += f"; not covered: {_join(self.not_covered)}, so no guarantee holds for any data used there"
+
         return text
 
 
@@ -119,7 +121,13 @@ def dump_lineage(ancestors: Iterable[Ancestor]) -> str:
         return msgspec.structs.replace(claim, assumptions=(), note="per round" if "per round" in claim.note else "")
 
     entries = [
-        Ancestor(item.name, "", item.claims and tuple(map(shorten, item.claims)), item.fingerprints, item.code)
+        Ancestor(
+            name=item.name,
+            key="",
+            claims=item.claims and tuple(map(shorten, item.claims)),
+            fingerprints=item.fingerprints,
+            code=item.code,
+        )
         for item in ancestors
     ]
     return msgspec.json.encode(entries).decode()
@@ -135,9 +143,11 @@ def load_lineage(text: str, reference: str) -> tuple[Ancestor, ...]:
         entries = msgspec.json.decode(text, type=list[Ancestor]) if len(text) <= 1 << 20 else []
     except (msgspec.DecodeError, RecursionError):
         entries = []
+
     claims = [claim for entry in entries for claim in entry.claims or ()]
     if not entries or any(not 0 <= c.delta <= 1 or min(c.epsilon or 0, c.replace_epsilon or 0) < 0 for c in claims):
         return (make_unknown(reference),)
+
     return tuple(
         msgspec.structs.replace(
             entry,
@@ -166,7 +176,11 @@ def compose(claim: DPClaim, ancestors: Sequence[Ancestor], fingerprints: Collect
         fingerprints: identify the run's data.
     """
     target = Relation(claim.unit, claim.adjacency)
-    claims, composed, voided_by, not_covered = [claim], list[str](), list[str](), list[str]()
+    claims = [claim]
+
+    composed = list[str]()
+    voided_by = list[str]()
+    not_covered = list[str]()
     for ancestor in ancestors:
         bounds = {own: bound for own in ancestor.claims or () if (bound := _convert(own, target))}
         if bounds and math.isfinite(min(bounds.values())[0]):
@@ -175,10 +189,14 @@ def compose(claim: DPClaim, ancestors: Sequence[Ancestor], fingerprints: Collect
         elif ancestor.claims is not None and not bounds and not set(ancestor.fingerprints).isdisjoint(fingerprints):
             voided_by.append(ancestor.name)
         else:
-            reason = (
-                "origin unknown" if ancestor.claims is None else "epsilon unknown" if bounds else "no such guarantee"
-            )
+            if ancestor.claims is None:
+                reason = "origin unknown"
+            elif bounds:
+                reason = "epsilon unknown"
+            else:
+                reason = "no such guarantee"
             not_covered.append(f"{ancestor.name} ({reason})")
+
     epsilon, delta, replace_epsilon = (math.inf, claim.delta, math.inf) if voided_by else compose_claims(claims, target)
     total, record = (value if math.isfinite(value) else None for value in (epsilon, replace_epsilon))
     return ModelGuarantee(*target, total, delta, tuple(composed), tuple(voided_by), tuple(not_covered), record)
@@ -201,10 +219,12 @@ def compose_claims(claims: Sequence[DPClaim], target: Relation) -> tuple[float, 
     if len(gaussian) > 1:
         epsilons, deltas, replace_epsilons = zip(*(terms[index] for index in gaussian), strict=True)
         delta = max(deltas)
-        if (epsilon := compose_releases(gaussian.values(), delta)) < sum(epsilons):
+        epsilon = compose_releases(gaussian.values(), delta)
+        if epsilon < sum(epsilons):
             known = math.isfinite(sum(replace_epsilons))
             tight = epsilon, delta, compose_releases(gaussian.values(), delta, replace=True) if known else math.inf
             terms = [tight, *(term for index, term in enumerate(terms) if index not in gaussian)]
+
     epsilon, delta, replace_epsilon = (sum(column) for column in zip(*terms, strict=True))
     return epsilon, min(1.0, delta), replace_epsilon if math.isfinite(epsilon) else math.inf
 
@@ -218,7 +238,10 @@ def _convert(claim: DPClaim, target: Relation) -> tuple[float, float] | None:
         return math.inf, claim.delta
     if steps == 2 and claim.replace_epsilon is not None:
         return claim.replace_epsilon, claim.delta
-    return (claim.epsilon, claim.delta) if steps == 1 else apply_group_privacy(claim.epsilon, claim.delta)
+    if steps == 1:
+        return (claim.epsilon, claim.delta)
+
+    return apply_group_privacy(claim.epsilon, claim.delta)
 
 
 def _join(names: Sequence[str]) -> str:

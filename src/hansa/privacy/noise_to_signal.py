@@ -39,6 +39,7 @@ def describe_excess_noise(stages: Sequence[Any], parties: int | None) -> str:
     ratios = [ratio for event in events if parties and (ratio := noise_ratio(event, parties)) is not None]
     if not ratios or max(ratios) <= MAX_HARMLESS_RATIO:
         return ""
+
     return (
         f"the noise on the mean of {parties} parties has a standard deviation of {max(ratios):.2g} times the clip norm per"
         f" coordinate, and accuracy usually drops above {MAX_HARMLESS_RATIO:g}: increase the cohort size or epsilon"

@@ -47,19 +47,27 @@ def run_pipeline(pipeline: Aggregation[Any, Any], changes: Mapping[str, Array], 
     """
     if isinstance(pipeline, Pipeline):
         pipeline = replace(pipeline, terms=None)  # the audit's cohort is smaller than the plan's terms allow
+
     room = _Network(key, {"server": (_AGGREGATOR,), "client": tuple(changes)})
     members = {name: _LocalParty(name, room) for name in (_AGGREGATOR, *changes)}
     states: dict[str, StageState] = dict.fromkeys(members, NOTHING)
     aggregates = []
-    for index, updates in enumerate(np.stack([*changes.values()], axis=1)):
+    for index, updates in enumerate(np.stack(list(changes.values()), axis=1)):
         params = Params.of({"weight": np.zeros(updates.shape[1], np.float32)})
         broadcast = pipeline.tell(states[_AGGREGATOR])
         context = RoundContext(
-            index + 1, key.digest * 2, params, _TIMEOUT, max(1, cohort - 1), told=broadcast, cohort=cohort
+            round=index + 1,
+            agreement=key.digest * 2,
+            params=params,
+            seconds=_TIMEOUT,
+            quorum=max(1, cohort - 1),
+            told=broadcast,
+            cohort=cohort,
         )
         aggregates.append(
             _run_round(pipeline, context, members, dict(zip(changes, updates, strict=True)), cohort, states)
         )
+
     return np.stack(aggregates)
 
 
@@ -79,6 +87,7 @@ def run_alone(program: Callable[[Party], Coroutine[Any, Any, R]], name: str, exa
         coroutine.send(None)
     except StopIteration as stop:
         return stop.value
+
     coroutine.close()
     raise Deadlock("the program is waiting, but no message is in flight")
 
@@ -101,11 +110,11 @@ def _run_round(
     async def collect() -> None:
         invited = dict.fromkeys(changes, context.round)
         request = CollectRequest(
-            invited,
-            _TIMEOUT,
-            context.quorum,
-            len(changes),
-            context.params.size,
+            invited=invited,
+            deadline=_TIMEOUT,
+            quorum=context.quorum,
+            enough=len(changes),
+            size=context.params.size,
             dtype="float32",
             occasion=context,
             cohort=cohort,
@@ -168,8 +177,12 @@ class _LocalParty(Party):
     """An in-memory party whose secrets and signatures are keyed hashes."""
 
     def __init__(self, name: str, room: _Network, examples: Examples = _NO_ROWS) -> None:
-        self.name, self.room, self.roster = name, room, room.roster
-        self.data, self.saved, self.inputs = Shard(examples, _NO_ROWS), None, {}
+        self.name = name
+        self.room = room
+        self.roster = room.roster
+        self.data = Shard(examples, _NO_ROWS)
+        self.saved = None
+        self.inputs = {}
         self.agreement = room.key.digest * 2
         room.inboxes[name] = []
 

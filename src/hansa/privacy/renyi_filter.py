@@ -86,18 +86,30 @@ def expense(allowance: Allowance) -> Expense:
     answers = allowance.answers(allowance.rounds)
     if allowance.release is None:
         return Expense(allowance.epsilon, allowance.delta, answers, (), whole=True)
+
     event = allowance.after(allowance.rounds)
     whole = allowance.drawn or isinstance(allowance.release, Correlated)
     charged_event = event if whole else allowance.release
     guarantee = account(event, allowance.delta)
     adjacency: Adjacency = "replace-one" if guarantee.relation == "replace" else "add/remove"
     curve = divergences(charged_event, ORDERS)
-    loss = Expense(guarantee.epsilon, allowance.delta, answers, curve, whole, allowance.drawn, adjacency, "central")
+
+    loss = Expense(
+        epsilon=guarantee.epsilon,
+        delta=allowance.delta,
+        answers=answers,
+        divergences=curve,
+        whole=whole,
+        drawn=allowance.drawn,
+        adjacency=adjacency,
+        noise="central",
+    )
     match remove_sampling(allowance.release):
         case Local() | Pure():
             return msgspec.structs.replace(loss, noise="local")
         case Skellam() | DiscreteGaussian():
             return msgspec.structs.replace(loss, noise="distributed")
+
     return loss
 
 
@@ -119,6 +131,7 @@ def _convert(loss: Expense, target: Relation) -> Expense:
         return msgspec.structs.replace(loss, epsilon=math.inf, divergences=())
     if steps == 1:
         return loss
+
     # A divergence grows with its order, so the next stored order bounds it.
     rho = (*loss.divergences, math.inf)
     curve = tuple(
@@ -151,16 +164,17 @@ def lifetime(spent: Iterable[tuple[Expense, int]], delta: float = 1e-5, *, relat
     charges = list_charges(spent)
     target = relation or find_relation(charges) or RELATIONS[-1]
     runs = [(_convert(loss, target), times) for loss, times in charges]
-    non_rdp_epsilon, rdp_runs = (
-        sum(loss.epsilon for loss, _ in runs if not loss.divergences),
-        [run for run in runs if run[0].divergences],
-    )
+    non_rdp_epsilon = sum(loss.epsilon for loss, _ in runs if not loss.divergences)
+    rdp_runs = [run for run in runs if run[0].divergences]
     if not rdp_runs:
         return non_rdp_epsilon
+
     orders = np.array(ORDERS, np.float64)
     total = sum(times * np.array(loss.divergences) for loss, times in rdp_runs)
     composed = float((total + np.log1p(-1 / orders) - np.log(delta * orders) / (orders - 1)).min())
+
     # Basic composition also applies. It wins for a single run, whose own accountant is tighter than RDP.
     if sum(loss.delta for loss, _ in rdp_runs) <= delta:
         composed = min(composed, sum(loss.epsilon for loss, _ in rdp_runs))
+
     return non_rdp_epsilon + max(composed, 0.0)

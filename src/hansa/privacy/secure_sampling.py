@@ -80,11 +80,14 @@ def laplace(key: bytes, size: int) -> npt.NDArray[np.float64]:
     magnitudes = np.full(size, _GRID / 2)
     for digit in range(1, _GRID_BITS + 1):
         magnitudes += 2.0**-digit * _flip_coins(subkey(key, "digit", digit), size, 1 / (1 + math.exp(2.0**-digit)))
-    growing, trial = np.arange(size), 0
+
+    growing = np.arange(size)
+    trial = 0
     while growing.size:
         trial += 1
         growing = growing[_flip_coins(subkey(key, "integer", trial), growing.size, math.exp(-1))]
         magnitudes[growing] += 1
+
     return np.where(_flip_coins(subkey(key, "sign"), size, 0.5), magnitudes, -magnitudes)
 
 

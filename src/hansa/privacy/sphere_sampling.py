@@ -33,14 +33,22 @@ def sample_direction(direction: Floats, epsilon: float, cap_fraction: float, key
     coin, side, u = (_draw_uniform(subkey(key, label)) for label in ("cap", "hemisphere", "height"))
     outside = coin < (1 - cap_fraction) / (1 + cap_fraction * math.expm1(epsilon))  # 1 - p would round to 0
     opposite = outside and side < 0.5 / (1 - cap_fraction)
+
     # The fraction of the sphere that is closer to the nearer pole than the sample is.
-    tail = u / 2 if opposite else cap_fraction + u * (0.5 - cap_fraction) if outside else u * cap_fraction
+    if opposite:
+        tail = u / 2
+    elif outside:
+        tail = cap_fraction + u * (0.5 - cap_fraction)
+    else:
+        tail = u * cap_fraction
+
     # height / radius * sqrt(size - 1) is Student's t, which gives both to full precision at the poles and the equator.
     slope = -float(_import_special().stdtrit(direction.size - 1, tail)) / math.sqrt(direction.size - 1)
     radius = 1 / math.hypot(1, slope)
     height = (-slope if opposite else slope) * radius
     orthogonal = normal(subkey(key, "across"), direction.size)
     orthogonal -= (orthogonal @ direction) * direction
+
     return height * direction + radius / float(np.linalg.norm(orthogonal)) * orthogonal
 
 

@@ -160,11 +160,14 @@ class Statement(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
     def with_lineage(self, ancestors: Iterable[Ancestor], fingerprints: Collection[str]) -> Statement:
         """Return the statement of a run with these ancestors, on the data with these fingerprints."""
         unique = deduplicate(ancestors)
+
         # A hash of the rows is an output without noise, so a DP run keeps only those that an ancestor has released.
         released = {fingerprint for ancestor in unique for fingerprint in ancestor.fingerprints}
         kept = tuple(item for item in fingerprints if not (self.dp and item.startswith("rows:")) or item in released)
         linked = msgspec.structs.replace(self, ancestors=unique, fingerprints=kept)
-        own, composed = self.own_guarantee, "; ".join(map(str, linked.model_guarantees))
+        own = self.own_guarantee
+        composed = "; ".join(map(str, linked.model_guarantees))
+
         return msgspec.structs.replace(linked, guarantee=own + _LINEAGE_MARKER + composed if composed else own)
 
     def pass_on(self, name: str, key: str, fingerprints: Collection[str] = ()) -> tuple[Ancestor, ...]:
@@ -174,7 +177,13 @@ class Statement(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
             name, key: this run's name and :attr:`Ancestor.key`.
             fingerprints: identify this run's data if the statement is of 0.2.0, which has none.
         """
-        own = Ancestor(f"run {name}", key, self._claims, self.fingerprints or tuple(fingerprints), self.code)
+        own = Ancestor(
+            name=f"run {name}",
+            key=key,
+            claims=self._claims,
+            fingerprints=self.fingerprints or tuple(fingerprints),
+            code=self.code,
+        )
         return (*self.ancestors, own)
 
     def dump_lineage(self, name: str) -> str:
@@ -207,13 +216,16 @@ class Statement(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
         ]
         if self.dp and self.visibility:
             rows.append(("Visibility", self.visibility))
+
         rows = rows or [("guarantee", self.guarantee)]
         for maturity, label in MATURITY_LABELS.items():
             listed = [used for used in self.constructions if used.maturity == maturity]
             if listed:
                 rows.append(("Constructions", f"{label}: {'; '.join(used.name for used in listed)}"))
-            if paths := [used.specification for used in listed if used.specification and not used.published]:
+            paths = [used.specification for used in listed if used.specification and not used.published]
+            if paths:
                 rows.append(("  specified in", f"{', '.join(paths)} (in the source distribution)"))
+
         lineage = [
             *(("Model guarantee", str(guarantee)) for guarantee in self.model_guarantees),
             *(("Derived from", ancestor.describe()) for ancestor in self.ancestors),
@@ -246,11 +258,13 @@ def statement(plan: Plan, population: int | None = None, sizes: Collection[int] 
     >>> first.receiver, first.discloses
     ('server', "one party's model update, its number of examples and its training metrics")
     """
-    terms, parts = accounting_terms(plan.protocol.terms(), plan.aggregation), _list_stages(plan)
+    terms = accounting_terms(plan.protocol.terms(), plan.aggregation)
+    parts = _list_stages(plan)
     fixed_point_sums = (
         plan.protocol.sums and plan.aggregation.hides and not any(isinstance(stage, Mechanism) for stage in parts)
     )
-    claims, disclosures = list_claims(plan, population, sizes), _list_disclosures(plan)
+    claims = list_claims(plan, population, sizes)
+    disclosures = _list_disclosures(plan)
     guarantee = _describe_guarantee(plan, terms, parts, population, _describe_example_dp(plan, terms, sizes))
     assumptions = [_BUNDLE_ASSUMPTION] if plan.code and not guarantee.startswith("none") else []
     parties = population or (plan.data and plan.data.population)
@@ -290,6 +304,7 @@ def statement(plan: Plan, population: int | None = None, sizes: Collection[int] 
         ),
         constructions=tuple(used for used in plan.constructions if not parties or parties >= used.min_parties),
     )
+
     # The plan only names its inputs; a runtime that knows their origin replaces these.
     return _flag_toy_keys(result, plan).with_lineage(map(make_unknown, select_data_inputs(plan.inputs).values()), ())
 
@@ -299,6 +314,7 @@ def _flag_toy_keys(result: Statement, plan: Plan) -> Statement:
     key_level = find_key_level(plan.protocol)
     if key_level is None or key_level[1] != "toy":
         return result
+
     warning = (
         f'{key_level[0]} = "toy" uses insecure 768-bit keys, for tests only. Whoever receives a ciphertext can break its'
         " key and read the labels, gradients or features in it."
@@ -344,12 +360,14 @@ def _summarize(part: Any, group: str) -> str:
     """
     name = type(part).__name__
     registered = registry.standard_name(group, schema.type_name(type(part)) or "")
+
     _, summary = catalog.describe(group).get(registered, ("", ""))
     if not summary:
         summary, code, _ = " ".join((inspect.getdoc(type(part)) or "").partition("\n\n")[0].split()).partition("``")
         if code:
             summary = summary[: max(summary.rfind(mark) for mark in ":;.,") + 1]
         summary = summary.rstrip(":;., ")
+
     return summary if name in summary else ": ".join(filter(None, (name, summary)))
 
 
@@ -361,8 +379,11 @@ def _describe_fidelity(plan: Plan, stage: Any, population: int | None) -> str:
     """Return sentences on how a secure sum differs from ``mean()``; empty for other stages and for exact sums."""
     if plan.protocol.sums or not hasattr(stage, "describe_rounding"):
         return ""
-    terms, parts = plan.protocol.terms(), stages(plan.aggregation)
+
+    terms = plan.protocol.terms()
+    parts = stages(plan.aggregation)
     cohort = len(terms.named) if terms.named is not None else terms.cohort or population
+
     cohort, means = getattr(plan.protocol, "leaf_means", (cohort, 0))
     rounding = stage.describe_rounding(cohort, parts[: parts.index(stage)])
     if rounding and means:
@@ -370,6 +391,7 @@ def _describe_fidelity(plan: Plan, stage: Any, population: int | None) -> str:
             f". That covers every region's mean; a server round adds up {means} of them per region, and the weighted"
             " means of the higher levels do not enlarge the error"
         )
+
     sentences = rounding, getattr(stage, "weighting", "")
     return "".join(f". {text[0].upper()}{text[1:]}" for text in sentences if text)
 
@@ -378,14 +400,14 @@ def _list_disclosures(plan: Plan) -> tuple[Disclosure, ...]:
     roles = plan.protocol.roles(plan.learner, plan.aggregation)
     disclosures = [
         Disclosure(
-            name,
-            " or ".join(f"other {other}s" if other == name else other for other in senders),
-            kind.__name__,
-            disclosed(kind, plan),
-            models_in(kind, plan),
-            role.several,
-            kind.tag,
-            not any(
+            receiver=name,
+            senders=" or ".join(f"other {other}s" if other == name else other for other in senders),
+            message=kind.__name__,
+            discloses=disclosed(kind, plan),
+            models=models_in(kind, plan),
+            several=role.several,
+            tag=kind.tag,
+            small=not any(
                 container.__name__ in str(hint) for container in (Tensor, Params) for hint in _get_field_types(kind)
             ),
         )
@@ -394,7 +416,16 @@ def _list_disclosures(plan: Plan) -> tuple[Disclosure, ...]:
     ]
     reporters = " or ".join(name for name, role in roles.items() if role.starts)
     reports = REPORTS if plan.sends_histograms else (Progress,)
-    return (*disclosures, *(Disclosure(OBSERVER, reporters, r.__name__, r.discloses, 0, tag=r.tag) for r in reports))
+
+    return (
+        *disclosures,
+        *(
+            Disclosure(
+                receiver=OBSERVER, senders=reporters, message=r.__name__, discloses=r.discloses, models=0, tag=r.tag
+            )
+            for r in reports
+        ),
+    )
 
 
 def _format_settings(stage: Any) -> dict[str, Any]:
@@ -408,6 +439,7 @@ def _format_value(value: Any) -> Any:
         table = schema.write(value)
         del table["name"]
         return f"{schema.display_name(type(value))} ({_format_value(table)})"
+
     if isinstance(value, Mapping):
         return ", ".join(f"{key} = {item}" for key, item in value.items())
     return "none" if value is None else value
@@ -420,31 +452,38 @@ def _describe_guarantee(plan: Plan, terms: Terms, parts: Sequence[Any], populati
     """
     if plan.protocol.promise:
         return plan.protocol.promise
+
     secure = bool(parts) and plan.aggregation.hides
     releases = [stage.guarantee() for stage in parts if isinstance(stage, Mechanism)]
     if "learner" not in plan.protocol.uses and not releases:
         view = "each role sees only the messages listed for it, and can infer what the threat model describes"
-        if label := next((claim for claim in plan.protocol.dp_claims if claim.unit == "label"), None):
+        label = next((claim for claim in plan.protocol.dp_claims if claim.unit == "label"), None)
+        if label:
             return (
                 f"{view}; label differential privacy by {label.mechanism}: epsilon"
                 f" {label.epsilon:g} at delta {label.delta:g}, when one label is replaced; {label.note}"
             )
         return f"{view}. No noise is added, so no differential privacy holds"
+
     if not secure and not releases and not examples:
         trusted = "the aggregating party is trusted" if parts else "every receiver sees its messages unprotected"
         return f"none. No noise is added, so no differential privacy holds; no secure aggregation, so {trusted}"
+
     visibility = _describe_aggregator_view(plan, parts)
     if not releases and not examples:
         return f"{visibility}. No noise is added, so no differential privacy holds"
+
     if not releases:
         visibility = visibility if secure else "the aggregating party sees every update"
         return f"{visibility}. {examples}. There is no client-level guarantee"
+
     if plan.protocol.allowance is not None:
         text = f"{visibility}. Differential privacy by {_describe_budget(plan, plan.protocol.allowance)}"
     else:
         text = f"{visibility}. Differential privacy by " + "; ".join(
             _describe_mechanism(event, terms, population) for event in releases
         )
+
     noise_warning = describe_excess_noise(parts, terms.cohort)
     return ". ".join(filter(None, (text, examples, noise_warning and noise_warning[0].upper() + noise_warning[1:])))
 
@@ -458,6 +497,7 @@ def _qualify_claims(claims: Sequence[DPClaim]) -> Iterator[str]:
                 " one party has its data replaced"
             )
         yield from (f"This assumes that {assumption}" for assumption in claim.assumptions)
+
     exclusions = dict.fromkeys(exclusion for claim in claims for exclusion in claim.exclusions)
     yield from (f"The guarantee excludes {exclusion}" for exclusion in exclusions)
 
@@ -471,6 +511,7 @@ def _describe_aggregator_view(plan: Plan, parts: Sequence[Any]) -> str:
         view += (
             f", but the aggregating party sees the mean of each group of at least {plan.aggregation.group_size} parties"
         )
+
     return view
 
 
@@ -478,6 +519,7 @@ def _describe_visibility(plan: Plan, parts: Sequence[Any], claims: Sequence[DPCl
     """Describe who sees individual updates, and whether the DP guarantees trust that party."""
     if not parts:
         return ""
+
     central = any(claim.mechanism.startswith(("central", "DP-FTRL")) for claim in claims)
     if plan.aggregation.hides or plan.protocol.exposes:
         return _describe_aggregator_view(plan, parts) + "; the aggregating party is trusted to add the noise" * central
@@ -488,7 +530,8 @@ def _describe_visibility(plan: Plan, parts: Sequence[Any], claims: Sequence[DPCl
 
 def _describe_budget(plan: Plan, allowance: Allowance) -> str:
     """Describe the mechanism and the epsilon of a budgeted run, and the round at which the budget stops it."""
-    planned, rounds = plan.protocol.within(None).terms().rounds, plan.protocol.terms().rounds or 1
+    planned = plan.protocol.within(None).terms().rounds
+    rounds = plan.protocol.terms().rounds or 1
     event = allowance.after(rounds)
     early = f"; the run ends there, after {rounds} of {planned} rounds" if rounds != planned else ""
     return f"{event}: {account(event, allowance.delta)}. The budget is epsilon {allowance.epsilon:g}{early}"
@@ -498,6 +541,7 @@ def _describe_mechanism(release: Event, terms: Terms, population: int | None) ->
     """Describe one mechanism over a run, with its epsilon if the population is known and the accountant installed."""
     if population is None:
         return str(release)
+
     event = terms.event(release, population)
     try:
         return f"{event}: {account(event)}"
@@ -509,26 +553,32 @@ def _describe_example_dp(plan: Plan, terms: Terms, sizes: Collection[int]) -> st
     """Describe the learner's example-level guarantee with its range of epsilon across parties; empty without DP-SGD."""
     if "learner" not in plan.protocol.uses or not uses_dp_sgd(plan.learner):
         return ""
-    prefix, allowance = "Example-level differential privacy by DP-SGD at each party", plan.protocol.allowance
+
+    prefix = "Example-level differential privacy by DP-SGD at each party"
+    allowance = plan.protocol.allowance
     if allowance is not None and allowance.release is None:
         return (
             f"{prefix}: epsilon {allowance.epsilon:g} at most for each party, at delta {allowance.delta:g}, when one example is added or"
             " removed; a party trains no more often than the budget allows"
         )
-    events = {size: release for size in sorted({*sizes} - {0}) if (release := example_release(plan.learner, size))}
+
+    events = {size: release for size in sorted(set(sizes) - {0}) if (release := example_release(plan.learner, size))}
     if not events:
         return prefix
+
     # Epsilon grows with q sqrt(steps), which is not monotone in the dataset size because steps is an integer.
     ranked = sorted(events, key=lambda size: events[size].probability * events[size].steps ** 0.5)
     try:
         guarantees = {size: account(terms.event(events[size], len(sizes))) for size in (ranked[0], ranked[-1])}
     except MissingExtra as missing:
         return f"{prefix}; {missing.reason}"
+
     epsilons = " to ".join(
         f"{guarantee.epsilon:.3g} for a party with {size} examples" for size, guarantee in guarantees.items()
     )
     if len({f"{guarantee.epsilon:.3g}" for guarantee in guarantees.values()}) == 1:
         epsilons = f"{guarantees[ranked[0]].epsilon:.3g} for each party"
+
     return (
         f"{prefix}: epsilon {epsilons}, at delta {guarantees[ranked[0]].delta:g}, when one example is added or removed and the party trains in"
         " each round"
@@ -545,10 +595,14 @@ def threat_model(module: str) -> list[str]:
     declared = getattr(imported, "THREAT_MODEL", None)
     if not isinstance(declared, ThreatModel):
         declared = _parse_threat_model(inspect.getdoc(imported) or "")
+
     if declared is None:
         raise ValueError(f"{module} must state its threat model: declare THREAT_MODEL = ThreatModel(...)")
+
     inherited = threat_model(declared.extends) if declared.extends else []
-    return [*inherited, declared.text[0].upper() + declared.text[1:]] if declared.text else inherited
+    if declared.text:
+        return [*inherited, declared.text[0].upper() + declared.text[1:]]
+    return inherited
 
 
 def _parse_threat_model(docstring: str) -> ThreatModel | None:
@@ -556,9 +610,12 @@ def _parse_threat_model(docstring: str) -> ThreatModel | None:
     paragraph = THREAT_MODEL.search(docstring)
     if paragraph is None:
         return None
+
     body = " ".join(paragraph[1].split())
     reference = re.match(r"that of :mod:`([\w.]+)`[.;]?\s*(.*)", body)
-    return ThreatModel(reference[2], extends=reference[1]) if reference else ThreatModel(body)
+    if reference:
+        return ThreatModel(reference[2], extends=reference[1])
+    return ThreatModel(body)
 
 
 def _find_threat_model(part: Any) -> list[str]:

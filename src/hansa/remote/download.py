@@ -52,14 +52,17 @@ def download(home: Path, credentials: Credentials, run: str, folder: Path, notif
     """
     local_params: Mapping[str, Params] = {}
     tables: Mapping[str, Message] = {}
+
     unshared: Mapping[str, Mapping[str, Array]] = {}
-    is_node, here = credentials.identity.kind == "node", ""
+    is_node = credentials.identity.kind == "node"
+    here = ""
     if is_node:
         try:
             local_params, tables = local_models.models(home, run), local_models.tables(home, run)
             unshared, here = local_models.read_unshared(home, run), credentials.identity.name
         except Unreachable as error:
             notify(f"fetching from the hub only: {error}")
+
     files = fetching.fetch(credentials, run, folder, local_params, tables, unshared=unshared)
     files += _write_local_files(home, run, folder, notify) if is_node else _complete_signature(credentials, folder)
     return Download(files, tables, here)
@@ -78,6 +81,7 @@ def _write_local_files(home: Path, run: str, folder: Path, notify: Callable[[str
             notify(f"{name} not fetched: {error}")
             if isinstance(error, Unreachable):
                 break
+
     return [path for path in written if path is not None]
 
 
@@ -85,12 +89,14 @@ def _complete_signature(credentials: Credentials, folder: Path) -> list[Path]:
     """Take the model's columns from the data catalogue, if a published table has the digest that the parties reported."""
     if not (folder / model_file.FILE).is_file():
         return []
+
     try:
         saved = read_tail(folder)
         signature, codebook = saved.signature, tables_of(saved.plan).get("codebook", {})
         nodes = client.list_nodes(credentials) if signature.digest and not signature.recipe else []
     except HansaError:  # an older hub, or a member who may not list the data
         return []
+
     schemas = {
         (tuple(column for column in dataset.columns if column.role == "feature"), dataset.classes)
         for node in nodes
@@ -100,6 +106,7 @@ def _complete_signature(credentials: Credentials, folder: Path) -> list[Path]:
     for columns, declared in schemas:
         if any(column.type == "date" for column in columns):  # the catalogue lacks their format
             continue
+
         found = reconstruct_from_columns(codebook, [column.name for column in columns], [declared], signature.digest)
         if found is not None:
             signature = structs.replace(signature, features=found[0], classes=found[1], recipe=found[2], withheld="")
@@ -108,6 +115,7 @@ def _complete_signature(credentials: Credentials, folder: Path) -> list[Path]:
                     model_file.update_metadata(model, model_file.serialize_signature(signature))
             (folder / prediction.FILE).write_bytes(prediction.serialize_schema(signature))
             return [folder / prediction.FILE]
+
     return []
 
 

@@ -41,6 +41,7 @@ class Nodes(list[NodeEntry]):
     def __getitem__(self, key: Any) -> Any:
         if not isinstance(key, str):
             return super().__getitem__(key)
+
         by_name = {node.name: node for node in self}
         if key not in by_name:
             raise KeyError(f"no node is named {key!r}; {nearest(key, by_name)}")
@@ -86,7 +87,10 @@ class Federation:
 
     def __init__(self, home: Path) -> None:
         greeting = client.ask(client.credentials_at(home), api.Greet(packets.SOFTWARE, packets.PROTOCOL), api.Greeting)
-        self.home, self.name, self.member, self.kind = home, greeting.federation, greeting.name, greeting.kind
+        self.home = home
+        self.name = greeting.federation
+        self.member = greeting.name
+        self.kind = greeting.kind
 
     def __repr__(self) -> str:
         return printable(f"<Federation {self.name!r} as {self.kind} {self.member!r}>")
@@ -179,9 +183,12 @@ class Federation:
                 join_timeout=join_timeout,
                 roles=roles,
             )
-            for warning in check_source(credentials, source) if check else ():
-                warnings.warn(warning, stacklevel=2)
+            if check:
+                for warning in check_source(credentials, source):
+                    warnings.warn(warning, stacklevel=2)
+
             run = submit_source(credentials, source, build_model, notify)
+
         return Job(self.home, client.find_run(credentials, run), source.plan)
 
     def ask(
@@ -211,6 +218,7 @@ class Federation:
         """
         if not isinstance(query, Query):
             raise ConfigError(f"ask needs a query such as Statistics(columns=...), not {shown(query)}; submit a plan")
+
         protocol = Analysis(query=query, row_noise=row_noise, min_rows=min_rows)
         plan = Plan(protocol, aggregation=aggregation or clip(1.0) | secure_sum(), name=type(query).__name__.lower())
         try:
@@ -221,12 +229,14 @@ class Federation:
                     f"{error}. Secure aggregation sets this minimum; aggregation=hs.mean() shows the hub each node's sums"
                 ) from None
             raise
+
         return job.result(timeout=timeout, progress=progress).answer
 
 
 def _read(plan: Plan | str | Path, overrides: Mapping[str, Any] | None, code: str | Path | None) -> PlanSource:
     if not isinstance(plan, Plan | str | Path):
         raise ConfigError(f"expected a plan or its path, not {shown(plan)}" + "; use ask" * isinstance(plan, Query))
+
     changes = [
         f"{key}={inline(str(value) if isinstance(value, Path) else value)}" for key, value in (overrides or {}).items()
     ]
@@ -238,13 +248,16 @@ def _to_reference(value: Input, scratch: Path) -> str:
     """Return an input as a plan file spells it. A simulated run's model is written to the file ``scratch``."""
     if isinstance(value, Job | RemoteRun):
         return f"run:{value.id}"
+
     if isinstance(value, Run):
         if value.params is None:
             raise ConfigError("a simulated run can be an input only if it ended with a model")
-        lineage, signature = value.statement.dump_lineage(value.plan.name), value.signature.without_statistics()
+        lineage = value.statement.dump_lineage(value.plan.name)
+        signature = value.signature.without_statistics()
         metadata = model_file.serialize_signature(signature)
         model_file.write(scratch, value.params, value.plan.learner, lineage=lineage, metadata=metadata)
         return f"file:{scratch}"
+
     if not isinstance(value, str | Path):
         raise ConfigError(f"an input must be a run or the path of a model file, not {shown(value)}")
     if isinstance(value, str) and value.startswith("run:"):

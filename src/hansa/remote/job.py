@@ -50,8 +50,11 @@ class Job:
     """
 
     def __init__(self, home: Path, view: api.RunView, plan: Plan | None = None, *, trust_code: bool = False) -> None:
-        self._home, self._plan, self._trust_code = home, plan, trust_code
-        self.id, self.view = view.run, view
+        self._home = home
+        self._plan = plan
+        self._trust_code = trust_code
+        self.id = view.run
+        self.view = view
 
     @property
     def _credentials(self) -> Credentials:
@@ -139,6 +142,7 @@ class Job:
         if credentials.identity.kind == "node" and not (trackers or on_event):
             self._poll(timeout)
             return
+
         feed = TrackerFeed(credentials, self.view, trackers)
         with progress_trackers(progress) as bars:
             display = _Display(self, bars)
@@ -169,7 +173,8 @@ class Job:
         Args:
             folder: where to keep the files, as for :meth:`RemoteRun.save`; None keeps them as long as the result lives.
         """
-        credentials, view = self._credentials, self.refresh()
+        credentials = self._credentials
+        view = self.refresh()
         scratch = Path(tempfile.mkdtemp(prefix="hansa-")) if folder is None else None
         target = numbered(Path(folder or "")) if scratch is None else scratch / view.run
         try:
@@ -180,14 +185,17 @@ class Job:
             elsewhere = [printable(sentence, 1000) for sentence in describe_remainder(located, view.run, fetched.here)]
             if joint_prediction.is_split_model(located):
                 elsewhere.append("Job.predict(NAME) predicts the rows that the guest binds as NAME")
+
             saved = read_run(target.absolute(), trust_code=self._trust_code)
             run = RemoteRun(view, saved, fetched=fetched, elsewhere=elsewhere, is_kept=not scratch, plan=self._plan)
         except BaseException:
             if scratch is not None:
                 shutil.rmtree(scratch, ignore_errors=True)
             raise
+
         if scratch is not None:
             weakref.finalize(saved, shutil.rmtree, scratch, True)
+
         return run
 
     def result(
@@ -226,7 +234,13 @@ class Job:
     def to_row(self) -> tuple[str, ...]:
         """Return :attr:`view` as a row of a table of runs."""
         view = self.view
-        progress = "" if view.round is None else f"{view.round}/{view.rounds}" if view.rounds else str(view.round)
+        if view.round is None:
+            progress = ""
+        elif view.rounds:
+            progress = f"{view.round}/{view.rounds}"
+        else:
+            progress = str(view.round)
+
         cells = (view.run, view.name, view.status, progress, view.owner, view.cause or describe_wait(view))
         return tuple(printable(cell, 1000) for cell in cells)
 
@@ -243,21 +257,26 @@ class _Display:
     """Shows whom a run waits for, and then its rounds. It does nothing without a progress bar."""
 
     def __init__(self, job: Job, bars: Sequence[Tracker]) -> None:
-        self._job, self._bars = job, bars
-        self._shown, self._has_begun = "", False
+        self._job = job
+        self._bars = bars
+        self._shown = ""
+        self._has_begun = False
         self._previous_time = job.view.started or job.view.created
         self._show(describe_wait(job.view))
 
     def event(self, event: api.Event) -> None:
         if not self._bars:
             return
+
         if event.progress is None:
             if event.kind in ("status", "answer") and self._job.view.status not in ENDINGS:
                 self._show(self._job.waiting_for)
             return
+
         self._begin()
         started = self._job.view.started or self._job.view.created
-        duration, self._previous_time = max(0.0, event.time - max(started, self._previous_time)), event.time
+        duration = max(0.0, event.time - max(started, self._previous_time))
+        self._previous_time = event.time
         for bar in self._bars:
             bar.round(build_round_record(decode_progress(event.progress), event.time - started, duration))
 
@@ -274,7 +293,7 @@ class _Display:
     def _begin(self) -> None:
         view = self._job.view
         for bar in () if self._has_begun else self._bars:
-            bar.begin(RunInfo(view.name, "", view.digest, view.rounds, 0, 0))
+            bar.begin(RunInfo(name=view.name, plan="", digest=view.digest, rounds=view.rounds, parties=0, parameters=0))
         self._has_begun = True
 
     def _show(self, line: str) -> None:

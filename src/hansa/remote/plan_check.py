@@ -75,20 +75,24 @@ def check_plan(plan: Plan | None, request: Submit, nodes: Sequence[NodeEntry], *
     named = [*request.parties, request.server, *(name for role in request.roles.values() for name in role.nodes)]
     if nodes and (unknown := [name for name in dict.fromkeys(named) if name not in by_name and name != HUB]):
         return Findings([f"unknown node {name!r}; {nearest(name, by_name)}" for name in unknown])
+
     seats = _assign_seats(plan, request, by_name)
     faults = list(_check_names(seats, is_default_data))
     tables = [(seat, seat.dataset) for seat in seats if seat.dataset is not None and seat.dataset.columns]
     if plan is not None:
         faults += _check_tables(plan, tables)
+
     # With min_parties, the run can start without some of the nodes that would refuse it.
     refusing = {seat.node.name: seat.role for seat, _, is_certain in faults if is_certain}
     is_tolerated = 0 < request.least <= len(seats) - len(refusing) and len({seat.role for seat in seats}) == 1
     grouped: dict[tuple[str, bool], list[str]] = {}
     for seat, message, is_certain in faults:
         grouped.setdefault((message, is_certain and not is_tolerated), []).append(seat.node.name)
+
     findings = Findings()
     for (message, is_error), names in grouped.items():
         (findings.errors if is_error else findings.warnings).append(printable(f"{join_names(names)}: {message}", 2000))
+
     return findings
 
 
@@ -100,14 +104,17 @@ def _assign_seats(plan: Plan | None, request: Submit, nodes: Mapping[str, NodeEn
         return [
             _Seat(nodes[name], "", request.data, False) for name in unassigned if name in nodes and not request.roles
         ]
+
     seats = []
     for name, role in plan.protocol.roles(plan.learner, plan.aggregation).items():
         placement = request.roles.get(name, RolePlacement())
         hosts = list(dict.fromkeys(placement.nodes))
         if role.several and not hosts:
-            hosts, unassigned = unassigned, []
+            hosts = unassigned
+            unassigned = []
         data = placement.data or request.data
         seats += [_Seat(nodes[host], name, data, bool(placement.data)) for host in hosts if role.owns and host in nodes]
+
     return seats
 
 
@@ -121,12 +128,14 @@ def _check_names(seats: Sequence[_Seat], is_default_data: bool) -> Iterator[_Fau
         names = set.intersection(*peers) or published[seat.node.name]
         fault = f"no {'' if seat.node.complete else 'published '}dataset {seat.data!r}"
         option = f"data in [deployment.roles] {seat.role}" if seat.is_named_in_role else "--data (data= in Python)"
+
         remedy = f"name one with {option}; {nearest(seat.data, names)}"
         if is_default_data and not seat.is_named_in_role:
             fault += " (the plan's name, which is the default)"
             if len(names) == 1:
                 (name,) = names
                 remedy = f"the only one that fits is {name!r}: pass --data {name} (data={name!r} in Python)"
+
         yield seat, f"{fault}; {remedy}", seat.node.complete
 
 
@@ -142,6 +151,7 @@ def _check_tables(plan: Plan, tables: Sequence[tuple[_Seat, DatasetEntry]]) -> I
             yield from ((seat, fault, True) for fault in _check_query(plan, dataset))
         elif trains and not dataset.target:
             yield seat, f"{dataset.name!r} has no target column; its owner must set the option target", not dataset.ids
+
     if trains:
         yield from _compare_features(plan, [(seat, dataset) for seat, dataset in tables if dataset.target])
 
@@ -151,8 +161,10 @@ def _check_vertical(plan: Plan, role: str, dataset: DatasetEntry) -> Iterator[st
 
     if not dataset.ids:
         yield f"{dataset.name!r} has no ID column, on which vertical FL aligns rows; its owner must set the option ids"
+
     if getattr(plan.protocol, "reads_source", False) or isinstance(plan.protocol, JointCorrelation):
         return
+
     if role == "guest" and not dataset.target:
         yield f"{dataset.name!r} has no target column, but the guest must hold the labels; choose another guest"
     if role == "host" and dataset.target:
@@ -177,6 +189,7 @@ def _check_query(plan: Plan, dataset: DatasetEntry) -> Iterator[str]:
     """Run the query's own check, which a node runs too, on an empty table with the published columns."""
     coded = {fold(name) for name, code in plan.codebook.items() if code.get("categories")}
     readable = [column for column in dataset.columns if column.role != "id"]
+
     columns = {
         column.name: _make_column("category" if fold(column.name) in coded else column.type) for column in readable
     }
@@ -204,11 +217,14 @@ def _compare_features(plan: Plan, tables: Sequence[tuple[_Seat, DatasetEntry]]) 
     ]
     if not schemas:
         return
+
     usual = Counter(schemas).most_common(1)[0][0]
-    reference, expected = tables[schemas.index(usual)][0].node.name, dict(usual)
+    reference = tables[schemas.index(usual)][0].node.name
+    expected = dict(usual)
     coded = {fold(name) for name in plan.codebook}
     for (seat, dataset), schema in zip(tables, schemas, strict=True):
-        types, prefix = dict(schema), f"{dataset.name!r} differs from that of {reference}"
+        types = dict(schema)
+        prefix = f"{dataset.name!r} differs from that of {reference}"
         differences = [
             f"{what} {_list_columns(names)}"
             for what, names in (
@@ -222,6 +238,7 @@ def _compare_features(plan: Plan, tables: Sequence[tuple[_Seat, DatasetEntry]]) 
             yield seat, f"{prefix}: it {', and '.join(differences)}; {remedy}", True
         elif list(types) != list(expected):
             yield seat, f"{prefix} in the order of its columns", False
+
         for name in (name for name in types if name in expected and name not in coded and not dataset.has_codebook):
             if {types[name], expected[name]} == {"number", "string"}:
                 yield seat, f"{prefix}: its column {name!r} holds {types[name]}s, not {expected[name]}s", True

@@ -73,18 +73,24 @@ class PlanSource:
         """
         if not isinstance(data, str | None):
             raise ConfigError(f"data must be the name under which the nodes bind their dataset, not {shown(data)}")
+
         given = {
-            "data": data, "parties": None if parties is None else _list_names(parties), "min_parties": min_parties,
-            "server": server, "join_timeout": join_timeout,
-        }  # fmt: skip
+            "data": data,
+            "parties": None if parties is None else _list_names(parties),
+            "min_parties": min_parties,
+            "server": server,
+            "join_timeout": join_timeout,
+        }
         table = {key: value for key, value in given.items() if value is not None}
         parsed: Deployment = schema.read(Deployment, table, "deployment", _reject_setting)
+
         placed = dict(self.deployment.roles)
         for role, value in (roles or {}).items():
             fields = dict(value) if isinstance(value, Mapping) else {"nodes": value}
             fields |= {"nodes": _list_names(fields["nodes"])} if "nodes" in fields else {}
             read: Placement = schema.read(Placement, fields, f"roles.{role}", _reject_setting)
             placed[role] = replace(placed.get(role, read), **{key: getattr(read, key) for key in fields})
+
         settings = {key: getattr(parsed, key) for key in table}
         return replace(self, deployment=replace(self.deployment, roles=placed, **settings))
 
@@ -111,17 +117,24 @@ def read_source(given: Plan | Path, overrides: Sequence[str], notify: Notify) ->
         ConfigError: the plan is invalid.
     """
     if isinstance(given, Plan):
-        table, label = _to_tables(given), "the plan"
+        table = _to_tables(given)
+        label = "the plan"
         apply_overrides(table, overrides)
-        text, folder, name = plans.to_toml(table), (given.data and given.data.folder) or Path(), ""
+        text = plans.to_toml(table)
+        folder = (given.data and given.data.folder) or Path()
+        name = ""
     else:
-        (text, table, label), folder, name = read_plan(given, overrides), given.parent, given.stem
+        text, table, label = read_plan(given, overrides)
+        folder = given.parent
+        name = given.stem
 
     def reject(key: str, message: str) -> None:
         raise ConfigError(f"{label}: [{key}] {message}")
 
     deployment: Deployment = schema.read(Deployment, table.get("deployment", {}), "deployment", reject)
-    plan, others, missing = None, dict[str, Any](), None
+    plan = None
+    others = dict[str, Any]()
+    missing = None
     try:
         plan, others = plans.parse(text, {"simulation": Simulation} if table.get("code") else {}, label, folder)
     except PlanError:
@@ -135,8 +148,10 @@ def read_source(given: Plan | Path, overrides: Sequence[str], notify: Notify) ->
             missing = error
         else:
             raise
+
     if isinstance(given, Plan) and plan is not None and plan.code and plan.code == given.code:
         plan = replace(plan, bundle=given.bundle)
+
     schema.read(dict[str, str], table.get("inputs", {}), "inputs", reject)
     name = str(table.get("name") or name)
     return PlanSource(text, table, label, folder, name, deployment, plan, build_settings(others), missing)
@@ -149,13 +164,16 @@ def _to_tables(plan: Plan) -> dict[str, Any]:
         ConfigError: the plan names code that no other machine can import.
     """
     table = tables_of(plan.to_toml())
-    if local := next(_find_main_references([table.get(key) for key in ("protocol", "learner", "aggregation")]), ""):
+    local = next(_find_main_references([table.get(key) for key in ("protocol", "learner", "aggregation")]), "")
+    if local:
         raise ConfigError(
             f"the plan uses {local!r} from this notebook or script, which no node can import; move it into a module, and"
             " install that at the nodes or attach its folder with code="
         )
+
     if plan.files:
         table["inputs"] |= {name: f"file:{Path(path).absolute()}" for name, path in plan.files.items()}
+
     return table
 
 
@@ -178,7 +196,10 @@ def pack(source: PlanSource, scratch: Path | None, build_model: bool, notify: No
     """
     if build_model and source.missing is not None:
         raise source.missing
-    plan, inputs, bundled = source.plan, dict(source.table.get("inputs", {})), dict[str, Path]()
+
+    plan = source.plan
+    inputs = dict(source.table.get("inputs", {}))
+    bundled = dict[str, Path]()
     if plan and plan.code and scratch:
         bundled = _write_bundle(plan, source.settings, scratch, notify)
         inputs |= {"model": f"file:{bundled.pop('model')}"} if "model" in bundled else {}
@@ -188,15 +209,18 @@ def pack(source: PlanSource, scratch: Path | None, build_model: bool, notify: No
         notify("building the initial model")
         save_initial_model(plan, source.label, scratch / "initial.safetensors")
         inputs["model"] = f"file:{scratch / 'initial.safetensors'}"
+
     inputs, files = replace_files_by_digest(inputs, source.folder)
     for path in files.values():
         model_file.load_initial_model(path)
+
     # A hub of an older release reads only the canonical spelling.
     canonical = to_canonical(source.table) | ({"inputs": inputs} if files else {})
     if plan and plan.code:
         canonical["code"] = plan.code
     if "programs" in canonical.get("simulation", {}):  # command lines and their environment stay on this machine
         canonical["simulation"] = {key: value for key, value in canonical["simulation"].items() if key != "programs"}
+
     return source.text if canonical == source.table else plans.to_toml(canonical), files | bundled
 
 
@@ -204,12 +228,15 @@ def _write_bundle(plan: Plan, settings: Simulation, scratch: Path, notify: Notif
     """List a plan's bundle, and write it and the initial model that it builds. Return the files by upload name."""
     if plan.bundle is None:
         raise ConfigError("the plan has only the digest of its code bundle; name the folder with --code")
+
     notify("\n".join(describe_bundle(plan.bundle)))
     files = {UPLOAD: scratch / "code.bundle"}
     files[UPLOAD].write_bytes(plan.bundle.encoded)
+
     # Only a wrapped learner converts a model file; a script or a Flower app takes it as it is.
     if "model" not in plan.inputs or ("model" in plan.files and hasattr(plan.learner, "table")):
         notify("building the initial model")
         files["model"] = scratch / "initial.safetensors"
         save_bundle_model(plan, settings, files["model"])
+
     return files

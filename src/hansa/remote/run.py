@@ -99,19 +99,38 @@ class RemoteRun(Run):
         is_kept: bool,
         plan: Plan | None = None,
     ) -> None:
-        statement, seconds = saved.statement, saved.number("seconds") or 0.0
-        lineage = Provenance() if statement is None else Provenance(
-            tuple(statement.ancestors), tuple(statement.fingerprints), int(saved.number("parties") or 0) or None,
-            began=saved.number("began") or 0.0,
-        )  # fmt: skip
+        statement = saved.statement
+        seconds = saved.number("seconds") or 0.0
+
+        if statement is None:
+            lineage = Provenance()
+        else:
+            lineage = Provenance(
+                tuple(statement.ancestors),
+                tuple(statement.fingerprints),
+                int(saved.number("parties") or 0) or None,
+                began=saved.number("began") or 0.0,
+            )
+
         # The base class is frozen.
         vars(self).update(
-            id=view.run, saved=saved, status=saved.status.get("status", view.status), cause=view.cause,
-            history=saved.records, seconds=seconds, time=seconds, baselines={}, provenance=lineage,
-            error=build_error(view) if view.status == "failed" else None, folder=saved.folder if is_kept else None,
-            _view=view, _tables=fetched.tables, _here=fetched.here,
-            _elsewhere=elsewhere, **({} if plan is None else {"plan": plan}),
-        )  # fmt: skip
+            id=view.run,
+            saved=saved,
+            status=saved.status.get("status", view.status),
+            cause=view.cause,
+            history=saved.records,
+            seconds=seconds,
+            time=seconds,
+            baselines={},
+            provenance=lineage,
+            error=build_error(view) if view.status == "failed" else None,
+            folder=saved.folder if is_kept else None,
+            _view=view,
+            _tables=fetched.tables,
+            _here=fetched.here,
+            _elsewhere=elsewhere,
+            **({} if plan is None else {"plan": plan}),
+        )
 
     @cached_property
     def plan(self) -> Plan:
@@ -126,9 +145,12 @@ class RemoteRun(Run):
     @cached_property
     def best(self) -> Params | None:
         """The model of the best round, or None if it was not kept or not fetched."""
-        if (path := self.saved.folder / model_file.BEST).is_file():
+        path = self.saved.folder / model_file.BEST
+        if path.is_file():
             return model_file.read(path)
-        return self.params if self.history and self.metrics.get("best_round") == self.history[-1].round else None
+        if self.history and self.metrics.get("best_round") == self.history[-1].round:
+            return self.params
+        return None
 
     @cached_property
     def results(self) -> Mapping[str, Any]:
@@ -146,7 +168,8 @@ class RemoteRun(Run):
         Raises:
             RunError: the run asked no query, or its answer was not fetched.
         """
-        if not isinstance(answer := self.results.get("server"), Answer):
+        answer = self.results.get("server")
+        if not isinstance(answer, Answer):
             raise RunError(f"run {self.id} has no answer here", remedy=self._location)
         return answer
 
@@ -201,6 +224,7 @@ class RemoteRun(Run):
                 remedy="put all categories and scales into the plan's codebook and have a node publish the dataset, fetch"
                 " the run on a node, or pass data with the same encoding: run.artifact().with_data(data).predict(table)",
             )
+
         return artifact.predict(table)
 
     def personal(self, party: str, examples: Examples | None = None) -> Params:
@@ -224,10 +248,12 @@ class RemoteRun(Run):
         target = numbered(Path(folder))
         if target.exists() and (not target.is_dir() or any(target.iterdir())):
             raise ConfigError(f"{target} already exists; choose another folder")
+
         try:
             shutil.copytree(self.saved.folder, target, dirs_exist_ok=True)
         except OSError as error:
             raise ConfigError(f"{target} cannot be written: {error.strerror or error}") from None
+
         return target
 
     states = _simulation_only("states", _STATES)
@@ -244,7 +270,8 @@ class RemoteRun(Run):
 
     def summary(self) -> str:
         """Return a short summary of the run's status, metrics, answer and guarantee. It imports none of the plan's code."""
-        rounds, sent = max((record.round for record in self.history), default=0), total(self.traffic.values())
+        rounds = max((record.round for record in self.history), default=0)
+        sent = total(self.traffic.values())
         lines = [f"cause: {self.cause}"] * bool(self.cause)
         lines += [f"{name:<24} {value:.4f}" for name, value in self.saved.metrics.items() if _is_headline(name)]
         lines += result_table.get_answer(self.saved.status, "text").splitlines()
@@ -252,6 +279,7 @@ class RemoteRun(Run):
         lines += [*self._elsewhere, f"{sent.messages:,} messages, {sent.nbytes / 1e6:,.1f} MB through the hub"]
         lines += [] if self.folder is None else [f"report: {self.folder / 'report.html'}"]
         head = f"{printable(self._view.name)} ({self.id}): {self.status} after {rounds} rounds in {self.seconds:.1f} s"
+
         return printable_lines("\n  ".join([head, *lines]))
 
     def _repr_html_(self) -> str:

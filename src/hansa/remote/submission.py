@@ -21,12 +21,14 @@ def check_source(credentials: Credentials, source: PlanSource) -> list[str]:
         PlanError: nodes would refuse the plan, or fail on it.
     """
     nodes = _list_nodes(credentials)
-    request, is_default_data = _build_request(source, source.text, nodes), not source.deployment.data
+    request = _build_request(source, source.text, nodes)
+    is_default_data = not source.deployment.data
     findings = check_plan(source.plan, request, nodes, is_default_data=is_default_data)
     if findings.errors:
         offline = [node.name for node in nodes if node.datasets and not node.connected]
         stale = f"the entries of offline nodes may be out of date ({join_names(offline)}); --no-check (check=False) skips this check"
         raise PlanError([*findings.errors, *([stale] if offline else [])], source.label)
+
     return findings.warnings
 
 
@@ -58,7 +60,14 @@ def _build_request(source: PlanSource, text: str, nodes: list[NodeEntry]) -> api
         names = sorted({dataset.name for node in nodes for dataset in node.datasets})
         published = f"; published: {join_names(map(repr, names))}" if names else ""
         raise ConfigError(f"the plan has no name, so data= must name the dataset that the nodes bind{published}")
+
     return api.Submit(
-        text, source.name or data, data, deployment.parties, deployment.min_parties, deployment.server,
-        deployment.join_timeout, roles,
-    )  # fmt: skip
+        text,
+        source.name or data,
+        data,
+        deployment.parties,
+        deployment.min_parties,
+        deployment.server,
+        deployment.join_timeout,
+        roles,
+    )

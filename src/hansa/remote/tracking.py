@@ -31,11 +31,14 @@ def check_names(trackers: Sequence[Tracker | str]) -> None:
     """
     if isinstance(trackers, str):
         raise ConfigError(f"trackers must be a list, such as [{trackers!r}]")
+
     names = [name for name in trackers if isinstance(name, str)]
     for name in names:
         require_known(name)
+
     if "otel" in names:
         raise ConfigError("the hub exports a networked run's spans itself: set traces in hub.toml")
+
     require("the tracker", map(Need, names))
 
 
@@ -61,7 +64,8 @@ class TrackerFeed:
 
     def __init__(self, credentials: Credentials, view: RunView, trackers: Sequence[Tracker | str]) -> None:
         check_names(trackers)
-        self._credentials, self._run = credentials, view.run
+        self._credentials = credentials
+        self._run = view.run
         self._waiting = [
             create_tracker(tracker, view.name, get_tracker_folder(view)) if isinstance(tracker, str) else tracker
             for tracker in trackers
@@ -75,15 +79,20 @@ class TrackerFeed:
         """Pass on an event if it reports a new round. Peers report the same round, and a resumed run repeats some."""
         if event.progress is None or not (self._waiting or self._begun):
             return
+
         if self._waiting:
             self._begin(self._read_state())
             self._start_time = self._previous_time = min(self._start_time or event.time, event.time)
+
         progress = decode_progress(event.progress)
-        if progress.round < self._round or (progress.round == self._round and self._reported >= {*progress.metrics}):
+        if progress.round < self._round or (progress.round == self._round and self._reported >= set(progress.metrics)):
             return
-        self._reported = {*progress.metrics} | (self._reported if progress.round == self._round else set())
-        elapsed, duration = event.time - self._start_time, event.time - self._previous_time
-        self._round, self._previous_time = progress.round, event.time
+
+        self._reported = set(progress.metrics) | (self._reported if progress.round == self._round else set())
+        elapsed = event.time - self._start_time
+        duration = event.time - self._previous_time
+        self._round = progress.round
+        self._previous_time = event.time
         for tracker in self._begun:
             tracker.round(build_round_record(progress, elapsed, duration, decode_timing(event.pace)))
 
@@ -91,6 +100,7 @@ class TrackerFeed:
         """Tell the trackers how the run ended."""
         if not (self._waiting or self._begun):
             return
+
         state = self._read_state()
         self._begin(state)
         status = ENDINGS.get(view.status, "interrupted")
@@ -112,13 +122,25 @@ class TrackerFeed:
     def _begin(self, state: SavedRun) -> None:
         if not self._waiting:
             return
-        view, self._start_time = client.find_run(self._credentials, self._run), state.number("began") or 0.0
+
+        view = client.find_run(self._credentials, self._run)
+        self._start_time = state.number("began") or 0.0
         parties, parameters = (int(state.number(name) or 0) for name in ("parties", "parameters"))
+
         info = RunInfo(
-            view.name, state.plan, view.digest, view.rounds, parties, parameters,
-            settings={"run": view.run, "owner": view.owner}, statement=state.statement, members=state.table("members"),
-            virtual=False, began=self._start_time, inputs=state.table("inputs"),
-        )  # fmt: skip
+            view.name,
+            state.plan,
+            view.digest,
+            view.rounds,
+            parties,
+            parameters,
+            settings={"run": view.run, "owner": view.owner},
+            statement=state.statement,
+            members=state.table("members"),
+            virtual=False,
+            began=self._start_time,
+            inputs=state.table("inputs"),
+        )
         while self._waiting:
             tracker = self._waiting.pop(0)
             tracker.begin(info)

@@ -73,7 +73,7 @@ class Answer(msgspec.Struct, frozen=True):
 
     def get_matrix(self, names: Sequence[str] | None = None) -> list[tuple[float, ...]]:
         """Return the values of the named columns, or of all, by row."""
-        columns = [*map(self.get_column, self.names if names is None else names)]
+        columns = list(map(self.get_column, self.names if names is None else names))
         return [tuple(column[row] for column in columns) for row in range(len(self.rows))]
 
 
@@ -91,13 +91,16 @@ def describe_question(name: str, settings: Mapping[str, Any]) -> str:
     """
     fields = defaultdict(lambda: "…", {key: format_setting(value) for key, value in settings.items()})
     fields["grouping"] = f", by {settings['by']}" if settings.get("by") else ""
-    return QUESTIONS[name].format_map(fields) if name in QUESTIONS else f"The query {name or 'of the plan'}."
+    if name in QUESTIONS:
+        return QUESTIONS[name].format_map(fields)
+    return f"The query {name or 'of the plan'}."
 
 
 def format_setting(value: object) -> str:
     """Format a query's setting for a sentence."""
     if isinstance(value, Mapping):
         return "; ".join(f"{key}: {format_setting(item)}" for key, item in value.items())
+
     if isinstance(value, list | tuple):
         items = [*map(format_setting, value[:12]), *([f"{len(value) - 12} more"] * (len(value) > 12))]
         return " and ".join(filter(None, (", ".join(items[:-1]), *items[-1:])))
@@ -118,11 +121,13 @@ def render_answer(run: SavedRun, at: str) -> str:
     except (msgspec.MsgspecError, UnicodeError):
         printed = result_table.get_answer(run.status, "text")
         return question + (f"<pre>{text(printed)}</pre>" if printed else paragraph(_explain_absence(run)))
+
     plots = PLOTS.get(name, _plot_columns)(answer, settings)[:_MAX_PLOTS] if answer.rows else []
     notes = [(key.replace("_", " "), _format_cell(value), "") for key, value in answer.notes.items()]
     csv = result_table.get_answer(run.status, "csv")
     url = at + CSV if at else f"data:text/csv;charset=utf-8,{quote(csv, errors='replace')}"
     link = f'<p class="above screen"><a href="{text(url)}" download="{CSV}">Download as CSV</a></p>'
+
     return (
         question
         + figures(notes)
@@ -143,13 +148,17 @@ def _explain_absence(run: SavedRun) -> str:
 
 def _render_table(answer: Answer) -> str:
     columns = [
-        [label or _format_cell(value) for value, label in zip(values, answer.texts.get(name, [""] * len(values)), strict=True)]
+        [
+            label or _format_cell(value)
+            for value, label in zip(values, answer.texts.get(name, [""] * len(values)), strict=True)
+        ]
         for name, values in zip(answer.names, answer.values, strict=True)
-    ]  # fmt: skip
-    rows = [*zip(answer.rows, *columns, strict=True)]
+    ]
+    rows = list(zip(answer.rows, *columns, strict=True))
     notes = ["A dash marks a value that is suppressed as a small cell, or undefined."] * any("–" in row for row in rows)
     notes += [f"The first {MAX_ROWS} of {len(rows):,} rows; the CSV file has all."] * (len(rows) > MAX_ROWS)
     head = ["", *(name.replace("_", " ") for name in answer.names)]
+
     return table(head, rows[:MAX_ROWS]) + paragraph(" ".join(notes), "faint")
 
 
@@ -183,6 +192,7 @@ def _plot_statistics(answer: Answer, _: Mapping[str, Any]) -> list[str]:
             draw_columns(f"Histogram of {row}", bins, counts, "bin, from low to high")
             for row, counts in zip(answer.rows, answer.get_matrix(bins), strict=True)
         ]
+
     return [
         draw_intervals(f"{row}: mean ± standard deviation", {row: (mean - std, mean, mean + std)}, _get_unit(answer, i))
         for i, (row, (mean, std)) in enumerate(zip(answer.rows, answer.get_matrix(["mean", "deviation"]), strict=True))
@@ -190,7 +200,9 @@ def _plot_statistics(answer: Answer, _: Mapping[str, Any]) -> list[str]:
 
 
 def _get_unit(answer: Answer, row: int) -> str:
-    return "days since 1970" if any("-" in texts[row][1:] for texts in answer.texts.values()) else ""
+    if any("-" in texts[row][1:] for texts in answer.texts.values()):
+        return "days since 1970"
+    return ""
 
 
 def _plot_quantiles(answer: Answer, _: Mapping[str, Any]) -> list[str]:
@@ -217,6 +229,7 @@ def _plot_contingency(answer: Answer, _: Mapping[str, Any]) -> list[str]:
 def _plot_components(answer: Answer, _: Mapping[str, Any]) -> list[str]:
     *loadings, ratios = answer.get_matrix()
     names = [name.replace("component ", "PC") for name in answer.names]
+
     return [
         svg_charts.bars("Explained variance", dict(zip(names, ratios, strict=True)), format_value="{:.1%}".format),
         draw_heatmap("Loadings", answer.rows[:-1], names, loadings, "{:.2f}".format, full=1),
@@ -257,12 +270,15 @@ def _plot_survival(answer: Answer, settings: Mapping[str, Any]) -> list[str]:
         times = [float(row) for row in answer.rows]
     except ValueError:
         return []
+
     groups = [name.removesuffix("survival") for name in answer.names if name.endswith("survival")]
-    series, bands = [], []
+    series = []
+    bands = []
     for group in groups[: svg_charts.STYLES]:
         curve, low, high = (_make_steps(times, answer.get_column(group + name)) for name in ("survival", "low", "high"))
         series.append(Series(group.strip(" :_") or "all rows", curve))
         bands.append([*low, *reversed(high)])
+
     title = "Kaplan-Meier estimate with 95% confidence band"
     return [draw_probabilities(title, series, (str(settings.get("time", "time")), "survival probability"), bands)]
 

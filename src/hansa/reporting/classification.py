@@ -30,31 +30,45 @@ def draw_classification(run: SavedRun) -> list[str]:
     result = select_result(run)
     if result is None:
         return []
-    signature, k = read_signature(run), len(result.confusion)
+
+    signature = read_signature(run)
+    k = len(result.confusion)
     known = [] if signature is None else [str(name) for name in signature.classes]
     classes = known if len(known) == k else [f"class {label}" for label in range(k)]
     where = "the central test set" if result.source == "central" else "the parties' test sets, pooled"
     if result.source == "central" and facts.get_kind(run).layout == "vertical":
         where = "the guest's test rows"
+
     model = "final model" if result.round in (None, facts.count_rounds(run)) else f"model of round {result.round}"
     total = number(sum(map(sum, result.confusion)))
-    matrix = draw_heatmap("Confusion matrix", classes, classes, result.confusion, number, ("true", "predicted"))
+    matrix = draw_heatmap(
+        title="Confusion matrix",
+        rows=classes,
+        columns=classes,
+        cells=result.confusion,
+        format_value=number,
+        axes=("true", "predicted"),
+    )
     caption = f"The {model} on {total} examples of {where}."
+
     return [_draw_roc(result, classes), matrix + paragraph(f"{caption} {_describe_rates(result, classes)}", "faint")]
 
 
 def _draw_roc(result: Classification, classes: Sequence[str]) -> str:
     if not result.curves:
         return paragraph("There is no ROC curve, because all test examples have the same class.", "faint")
+
     worst = sorted(result.curves, key=lambda curve: curve.auc)[: svg_charts.STYLES]
     series = [
-        Series(f"{classes[curve.label]}: AUC {curve.auc:.3f}", [*zip(curve.fpr, curve.tpr, strict=True)])
+        Series(f"{classes[curve.label]}: AUC {curve.auc:.3f}", list(zip(curve.fpr, curve.tpr, strict=True)))
         for curve in result.curves
         if curve in worst
     ]
     notes = [f"The {len(worst)} classes with the lowest AUC are shown."] * (len(worst) < len(result.curves))
-    if error := max(curve.error for curve in result.curves):
+    error = max(curve.error for curve in result.curves)
+    if error:
         notes.append(f"The scores are binned, which changes an AUC by at most {error:.2g}.")
+
     title = "ROC curve" if len(classes) == 2 else "ROC curves, one class against the rest"
     return draw_probabilities(title, series, ROC_AXES, diagonal=True) + paragraph(" ".join(notes), "faint")
 
@@ -68,11 +82,15 @@ def _describe_rates(result: Classification, classes: Sequence[str]) -> str:
 
 def explain_absence(run: SavedRun) -> str:
     """Return why a classifier has no ROC curve and confusion matrix; empty if it has them, or is no classifier."""
-    metrics, kind, statement = run.metrics, facts.get_kind(run), run.statement
+    metrics = run.metrics
+    kind = facts.get_kind(run)
+    statement = run.statement
     if select_result(run) is not None or not _CLASSIFIER_METRICS & set(map(strip_split, metrics)):
         return ""
+
     central = any(name.startswith("test_") for name in metrics)
-    if obstacle := next((result.obstacle for result in read_results(run.status) if result.obstacle), ""):
+    obstacle = next((result.obstacle for result in read_results(run.status) if result.obstacle), "")
+    if obstacle:
         reason = obstacle
     elif kind.layout == "vertical":
         reason = "the guest keeps the labels and scores of its test rows, and reports only their metrics"
@@ -89,4 +107,5 @@ def explain_absence(run: SavedRun) -> str:
             'the parties report only their metrics. Add "pooled_roc_auc" to the learner\'s metrics to have them send'
             " score histograms" + ", or give the server a test set" * (kind.layout == "horizontal")
         )
+
     return f"There is no ROC curve or confusion matrix: {reason}."

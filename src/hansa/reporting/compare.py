@@ -136,12 +136,13 @@ class Comparison:
         groups: dict[str, list[Row]] = {}
         for index, row in enumerate(self.rows):
             groups.setdefault(repr([values[index] for values in non_seed]), []).append(row)
-        return [*groups.values()]
+        return list(groups.values())
 
     def data(self) -> dict[str, Any]:
         """Return plain data, for JSON."""
         metrics = {name: self.spread([row.final.get(name) for row in self.rows]) for name in self._metrics()}
         credits = {party: self.spread(values) for party, values in self._credits().items()}
+
         return {
             "runs": [asdict(row) for row in self.rows],
             "spread": {
@@ -171,12 +172,14 @@ class Comparison:
         ]
         if any(row.time for row in rows):
             lines.append(["virtual seconds", *(f"{row.time:,.1f}" for row in rows)])
+
         lines += [
             ["messages", *(_format_count(row.messages) for row in rows)],
             ["bytes", *(_format_count(row.bytes) for row in rows)],
         ]
         if self.target is not None:
             lines += self._target_lines(*self.target)
+
         for metric in self._metrics():
             spread = (
                 self._spread_cell([row.final.get(metric) for row in rows])
@@ -186,6 +189,7 @@ class Comparison:
             lines.append([metric, *(_format_metric(row.final, metric) for row in rows), *spread])
             if any(metric in row.best and row.best[metric] != row.final.get(metric) for row in rows):
                 lines.append(["  best", *(_format_metric(row.best, metric) for row in rows)])
+
         lines += self._credit_lines()
         if self.settings:
             lines.append([])
@@ -194,11 +198,13 @@ class Comparison:
             lines += [[f"  {key}", *("-" if v is None else str(v) for v in values)] for key, values in shown.items()]
         elif len(rows) > 1:
             lines += [[], ["the plans have identical settings"]]
+
         return [*lines, [], *([text] for text in self.privacy)] if self.privacy else lines
 
     def text(self) -> str:
         """Render a plain-text table with one column per run, followed by one with a column per experiment."""
-        text, below = _align_columns(self.lines()), self.experiment_lines()
+        text = _align_columns(self.lines())
+        below = self.experiment_lines()
         return f"{text}\n\n{_align_columns(below)}" if below else text
 
     def experiment_lines(self) -> list[list[str]]:
@@ -206,12 +212,15 @@ class Comparison:
         experiments = self.experiments()
         if len(experiments) in (1, len(self.rows)):
             return []
-        spreads, names = [_final_spreads(runs) for runs in experiments], _headings([runs[0] for runs in experiments])
+
+        spreads = [_final_spreads(runs) for runs in experiments]
+        names = _headings([runs[0] for runs in experiments])
         heads = [f"{name} x {len(runs)}" for name, runs in zip(names, experiments, strict=True)]
         below = [
             [f"  {m}", *(str(by_metric.get(m, "-")) for by_metric in spreads)]
             for m in filter(saved_run.is_quality_metric, self._metrics())
         ]
+
         return [["mean ± std", *heads], *below]
 
     def _metrics(self) -> list[str]:
@@ -230,11 +239,13 @@ class Comparison:
         by_party = self._credits()
         if not by_party:
             return []
+
         lines = [[], ["party credits"]]
-        for party, values in [*by_party.items()][:MAX_CREDITS]:
+        for party, values in list(by_party.items())[:MAX_CREDITS]:
             lines.append(
                 [f"  {party}", *("-" if v is None else f"{v:,.4f}" for v in values), *self._spread_cell(values)]
             )
+
         more = len(by_party) - MAX_CREDITS
         return lines + ([[f"  and {more:,} more"]] if more > 0 else [])
 
@@ -250,6 +261,7 @@ class Comparison:
         lines.append(["  wall-clock seconds", *("-" if r is None else f"{r.seconds:,.1f}" for r in reached)])
         if any(row.time for row in self.rows):
             lines.append(["  virtual seconds", *("-" if r is None else f"{r.time:,.1f}" for r in reached)])
+
         return lines
 
 
@@ -284,9 +296,11 @@ def compare_runs(
         if target[0] not in available:
             hint = nearest(target[0], available) if available else "they have no recorded rounds"
             raise ConfigError(f"none of these runs has the metric {target[0]!r}; {hint}")
+
     canonical, standard = (_differences([_settings(run, spell) for run in runs]) for spell in (dict, to_standard))
     rows = tuple(summarize_run(run, target) for run in runs)
     rows = tuple(replace(row, name=name) for row, name in zip(rows, names, strict=True)) if names else rows
+
     # A plan that omits a setting ran with its default, which says more than a dash.
     effective = [flat(to_standard(facts.read_settings(run))) for run in runs]
     standard = {
@@ -307,13 +321,16 @@ def _describe_privacy(runs: Sequence[SavedRun], rows: Sequence[Row]) -> tuple[st
     if first is not None and len({lineage[-1].key for lineage in lineages}) > 1:
         others = deduplicate(item for lineage in lineages for item in lineage if item.key != first.key)
         lines += [f"all runs together: {compose(c, others, first.fingerprints)}" for c in first.claims or ()]
+
     return tuple(printable(line, 4000) for line in lines)
 
 
 def _mean_and_std(values: Sequence[float | None]) -> MeanStd | None:
     """Return the mean and standard deviation; None for fewer than two values, or if any is missing."""
     present = [value for value in values if value is not None]
-    return MeanStd(fmean(present), stdev(present)) if len(present) == len(values) > 1 else None
+    if len(present) == len(values) > 1:
+        return MeanStd(fmean(present), stdev(present))
+    return None
 
 
 def _final_spreads(runs: Sequence[Row]) -> dict[str, MeanStd]:
@@ -333,6 +350,7 @@ def summarize_run(run: SavedRun, target: tuple[str, float] | None) -> Row:
             if value is not None and saved_run.is_quality_metric(metric):
                 better = min if smaller_is_better(metric) else max
                 best[metric] = better(best.get(metric, value), value)
+
     seconds = run.number("seconds")
     return Row(
         folder=str(run.folder),
@@ -358,6 +376,7 @@ def _find_target_round(run: SavedRun, metric: str, goal: float) -> TimeToTarget 
         value = finite(record.metrics.get(metric))
         if value is not None and (value <= goal if minimize else value >= goal):
             return TimeToTarget(record.round, record.time if run.virtual else 0.0, seconds)
+
     return None
 
 
@@ -367,6 +386,7 @@ def _settings(run: SavedRun, spell: Callable[[Mapping[str, Any]], Mapping[str, A
         plan = tables_of(run.plan)
     except ConfigError as error:
         raise ConfigError(f"{run.folder / 'plan.toml'} is not TOML: {error}; the run folder is damaged") from None
+
     # The worker count affects only wall-clock time, and deployed runs have no simulation settings.
     simulation = {key: value for key, value in run.table("settings").items() if key != "workers" and run.virtual}
     datasets = {} if run.virtual else {"deployment.data": ", ".join(facts.list_datasets(run)) or None}
@@ -388,6 +408,7 @@ def flat(table: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
                 flattened |= flat(item, f"{prefix}{key}[{index}].")
         else:
             flattened[f"{prefix}{key}"] = value
+
     return flattened
 
 
@@ -397,7 +418,7 @@ def diff_settings(first: str, second: str) -> list[str]:
     >>> diff_settings("seed = 1\\n[protocol]\\nrounds = 5", "seed = 1\\n[protocol]\\nrounds = 6")
     ['protocol.rounds']
     """
-    return [*_differences([flat(to_standard(tables_of(text))) for text in (first, second)])]
+    return list(_differences([flat(to_standard(tables_of(text))) for text in (first, second)]))
 
 
 def _differences(settings: Sequence[Mapping[str, Any]]) -> dict[str, tuple[Any, ...]]:
@@ -411,7 +432,9 @@ def _to_json(value: Any) -> Any:
     """Make a value JSON-compatible, converting dates and non-finite numbers to strings."""
     if isinstance(value, list):
         return [_to_json(item) for item in value]
-    return value if value is None or isinstance(value, str | bool) or finite(value) is not None else str(value)
+    if value is None or isinstance(value, str | bool) or finite(value) is not None:
+        return value
+    return str(value)
 
 
 def _headings(rows: Sequence[Row]) -> list[str]:
@@ -427,6 +450,7 @@ def _format_count(value: int | None) -> str:
 def _format_metric(values: Mapping[str, float | None], metric: str) -> str:
     if metric not in values:
         return "-"
+
     value = values[metric]
     if value is None:
         return "not finite"
@@ -447,6 +471,7 @@ def _align_columns(lines: Sequence[Sequence[str]]) -> str:
     widths = [
         max((len(line[column]) for line in cells if len(line) > max(column, 1)), default=0) for column in range(columns)
     ]
+
     return "\n".join(
         "  ".join(
             cell.ljust(widths[column]) if column == 0 else cell.rjust(widths[column])

@@ -77,6 +77,7 @@ def render_party_charts(run: SavedRun, only: str = "", skip: str = "") -> list[s
     last = next((record for record in reversed(run.records) if record.parties), None)
     if last is None:
         return []
+
     names = dict.fromkeys(metric for values in last.parties.values() for metric in values if metric != "examples")
     selected = [name for name in names if (name == strip_split(only) if only else name != strip_split(skip))]
     return [_party_chart(last, metric) for metric in selected]
@@ -84,7 +85,9 @@ def render_party_charts(run: SavedRun, only: str = "", skip: str = "") -> list[s
 
 def _party_chart(last: RoundRecord, metric: str) -> str:
     values = {party: party_metrics[metric] for party, party_metrics in last.parties.items() if metric in party_metrics}
-    minimize, is_quality_metric = smaller_is_better(metric), saved_run.is_quality_metric(f"party_{metric}")
+    minimize = smaller_is_better(metric)
+    is_quality_metric = saved_run.is_quality_metric(f"party_{metric}")
+
     # The worst first; a value that is not finite counts as worse than any number.
     ordered = sorted(values, key=lambda party: _badness(values[party], minimize), reverse=True)
     worst = ordered[: max(1, len(ordered) // 10)] if is_quality_metric else []
@@ -93,13 +96,16 @@ def _party_chart(last: RoundRecord, metric: str) -> str:
         bars = {party: values[party] for party in ordered}
         title = f"{name[:1].upper()}{name[1:]} by party, round {last.round}"
         return svg_charts.bars(title, bars, frozenset(worst), lambda value: format_metric(metric, value))
+
     title = f"Distribution of {name} over parties, round {last.round}"
     return svg_charts.histogram(title, list(values.values()), [values[party] for party in worst], name)
 
 
 def _badness(value: float, small_is_better: bool) -> float:
     number_value = finite(value)
-    return float("inf") if number_value is None else number_value if small_is_better else -number_value
+    if number_value is None:
+        return float("inf")
+    return number_value if small_is_better else -number_value
 
 
 def metrics(run: SavedRun) -> str:
@@ -114,6 +120,7 @@ def metrics(run: SavedRun) -> str:
             record, value = pick(finite, key=lambda point: point[1])
             best = (number(value), str(record.round))
         rows.append([metric.replace("_", " "), _number(points[0][1]), _number(points[-1][1]), *best])
+
     return table(["metric", "first", "last", "best", "best round"], rows)
 
 
@@ -136,11 +143,10 @@ def _render_verdicts(run: SavedRun) -> str:
     ]
     caption = "A score is the distance of an update to the aggregate, as a multiple of the round's median distance."
     html = table(["party", "rounds", "excluded", "median score", "maximum score", "last exclusion reason"], rows)
-    return (
-        paragraph(caption, "faint") + html + _truncation_note(len(summaries), len(rows), "metrics.jsonl")
-        if summaries
-        else ""
-    )
+    if summaries:
+        return paragraph(caption, "faint") + html + _truncation_note(len(summaries), len(rows), "metrics.jsonl")
+
+    return ""
 
 
 def _render_credits(run: SavedRun) -> str:
@@ -154,15 +160,17 @@ def _render_credits(run: SavedRun) -> str:
         "only the sampling of party permutations; compare runs with other seeds for the remaining variance."
     )
     html = table(["party", "rounds", "credit", "standard error"], rows)
-    return (
-        paragraph(caption, "faint") + html + _truncation_note(len(totals), len(rows), "metrics.jsonl") if totals else ""
-    )
+    if totals:
+        return paragraph(caption, "faint") + html + _truncation_note(len(totals), len(rows), "metrics.jsonl")
+
+    return ""
 
 
 def _render_baselines(run: SavedRun) -> str:
     baselines = {name: values for name, values in run.table("baselines").items() if isinstance(values, Mapping)}
     if not baselines:
         return ""
+
     metrics = list(dict.fromkeys(metric for values in baselines.values() for metric in values))
     final = {metric: points[-1][1] for metric in metrics if (points := saved_run.series(run.records, f"test_{metric}"))}
     compared: dict[str, Mapping[str, Any]] = {"this run": final, **baselines}
@@ -170,14 +178,17 @@ def _render_baselines(run: SavedRun) -> str:
         [name, *(_number(finite(values[metric])) if metric in values else "–" for metric in metrics)]
         for name, values in sorted(compared.items(), key=lambda pair: pair[0] != "this run")
     ]
+
     return paragraph("Baselines, evaluated on the same test set:", "above") + table(["training", *metrics], lines)
 
 
 def curves(run: SavedRun) -> str:
     """Return a chart of each metric over the rounds, and over virtual time where there is one."""
-    records, groups = run.records, curve_groups(run)
+    records = run.records
+    groups = curve_groups(run)
     if not groups:
         return ""
+
     charts = [_render_curve(run, stem, metrics, virtual=False) for stem, metrics in groups.items()]
     if run.virtual and len({record.time for record in records}) > 1:
         goals = {
@@ -186,13 +197,15 @@ def curves(run: SavedRun) -> str:
             if any(saved_run.is_quality_metric(metric) for metric in group.values())
         }
         charts += [_render_curve(run, stem, metrics, virtual=True) for stem, metrics in goals.items()]
+
     return f'<div class="charts">{"".join(charts)}</div>'
 
 
 def curve_groups(run: SavedRun) -> dict[str, dict[str, str]]:
     """Group the plottable metrics as {chart: {line label: metric}}."""
     groups: dict[str, dict[str, str]] = {}
-    records, vertical = run.records, facts.get_kind(run).layout == "vertical"
+    records = run.records
+    vertical = facts.get_kind(run).layout == "vertical"
     for metric in saved_run.names(records):
         stem, line = _chart_and_line(metric)
         line = _VERTICAL_LINES.get(line, line) if vertical else line
@@ -200,6 +213,7 @@ def curve_groups(run: SavedRun) -> dict[str, dict[str, str]]:
         # Skip constant counters, unless they are a limit drawn in an existing chart.
         if line and len(values) > 1 and (saved_run.is_quality_metric(metric) or len(set(values)) > 1 or stem in groups):
             groups.setdefault(stem, {})[line] = metric
+
     return groups
 
 
@@ -229,6 +243,7 @@ def _render_curve(run: SavedRun, stem: str, metrics: Mapping[str, str], virtual:
     series += [Series(name, [(end, value) for end in ends]) for name, value in baseline_levels(run, metrics).items()]
     title = f"{stem.replace('_', ' ')} over {'virtual time' if virtual else 'rounds'}"
     chart = svg_charts.lines(title, series, "seconds of virtual time" if virtual else "round", whole=not virtual)
+
     return f"<div>{chart}{paragraph(remark, 'faint')}</div>"
 
 
@@ -240,6 +255,7 @@ def _chart_and_line(metric: str) -> tuple[str, str]:
     """
     if metric in _PRIVACY_LINES:
         return "epsilon", _PRIVACY_LINES[metric]
+
     for prefix, line in _SPLIT_LINES:
         if metric.startswith(prefix):
             stem = metric.removeprefix(prefix)
@@ -250,12 +266,14 @@ def _chart_and_line(metric: str) -> tuple[str, str]:
                     if stem.endswith(suffix):
                         return stem.removesuffix(suffix), part
             return stem, line
+
     return metric, metric
 
 
 def _render_traffic(traffic: Mapping[str, Mapping[str, int]]) -> str:
     if not traffic:
         return ""
+
     total_bytes = sum(counts["bytes"] for counts in traffic.values())
     rows = [
         [
@@ -292,11 +310,14 @@ def _render_notes(run: SavedRun) -> str:
     if run.unread:
         lines = "One line" if run.unread == 1 else f"{run.unread} lines"
         parts.append(paragraph(f"{lines} of metrics.jsonl could not be parsed.", "faint"))
+
     return "".join(parts)
 
 
 def _truncation_note(total: int, n_shown: int, file: str) -> str:
-    return paragraph(f"The first {n_shown} of {total:,}; all are in {file}.", "faint") if total > n_shown else ""
+    if total > n_shown:
+        return paragraph(f"The first {n_shown} of {total:,}; all are in {file}.", "faint")
+    return ""
 
 
 def _defaults(run: SavedRun) -> list[tuple[str, Any]]:
@@ -304,10 +325,12 @@ def _defaults(run: SavedRun) -> list[tuple[str, Any]]:
     statement = run.statement
     if statement is None:
         return []
+
     try:
         explicit = flat(to_standard(tables_of(run.plan)))
     except ConfigError:
         explicit = {}
+
     return [
         (name, "none" if value is None else value)
         for name, value in flat(to_standard(facts.drop_unused_data(run, statement.settings))).items()

@@ -22,22 +22,31 @@ def render_disclosures(run: SavedRun) -> str:
     statement = run.statement
     if statement is None:
         return ""
-    started, ended = facts.has_started(run), facts.get_status(run) in facts.ENDED
+
+    started = facts.has_started(run)
+    ended = facts.get_status(run) in facts.ENDED
     if started is False and ended:
         return paragraph("The run never started, so no party sent a message.")
+
     sent = [disclosure for disclosure in statement.disclosures if _was_sent(run, disclosure)]
     possible = [disclosure for disclosure in statement.disclosures if _was_sent(run, disclosure) is None]
     if started is False:
-        lead, verb = "Nothing has been sent. If the run starts, only these messages can leave a party.", "would receive"
+        lead = "Nothing has been sent. If the run starts, only these messages can leave a party."
+        verb = "would receive"
     elif not ended:
-        lead, verb = "Only these messages can leave a party. They are counted when the run ends.", "can receive"
+        lead = "Only these messages can leave a party. They are counted when the run ends."
+        verb = "can receive"
     elif possible:
         reason = "nodes can exchange messages directly, or sealed" if run.traffic else "the run has no message counts"
-        lead, verb = f"Only these messages could leave a party. Not all are counted: {reason}.", "may have received"
+        lead = f"Only these messages could leave a party. Not all are counted: {reason}."
+        verb = "may have received"
     else:
-        lead, verb = "Only these messages left a party." if sent else "No party sent a message.", ""
+        lead = "Only these messages left a party." if sent else "No party sent a message."
+        verb = ""
+
     cards = _render_cards(run, sent, "received") + _render_cards(run, possible, verb)
     effects = "".join(f"<li>{text(effect)}</li>" for _, effect in statement.protections)
+
     return (
         paragraph(f"{lead} Each is described by what its receiver learns." if cards else lead)
         + (f'<div class="cards">{cards}</div>' if cards else "")
@@ -56,22 +65,26 @@ def _was_sent(run: SavedRun, disclosure: Disclosure) -> bool | None:
         return True
     if not run.traffic:
         return None
+
     # A hub knows the class of only those messages that one of its own programs sends or receives.
     at_hub = any(_list_machines(run, role) == [_HUB] for role in (disclosure.receiver, disclosure.senders))
     return False if run.virtual or at_hub else None
 
 
 def _list_machines(run: SavedRun, role: str) -> list[str]:
-    hosts, members = facts.get_placement(run, "hosts"), run.table("members")
+    hosts = facts.get_placement(run, "hosts")
+    members = run.table("members")
     parties = [party for party, own in facts.get_placement(run, "roles").items() if own == role]
     started = facts.has_started(run)
-    return [*dict.fromkeys(hosts.get(party, party) for party in parties if not (started and members.get(party)))]
+    return list(dict.fromkeys(hosts.get(party, party) for party in parties if not (started and members.get(party))))
 
 
 def _name_role(run: SavedRun, role: str) -> str:
     """Return a role's name with its machines, if they are few."""
     machines = _list_machines(run, role)
-    return f"{role} ({', '.join(machines)})" if 0 < len(machines) <= _MAX_MACHINES else role
+    if 0 < len(machines) <= _MAX_MACHINES:
+        return f"{role} ({', '.join(machines)})"
+    return role
 
 
 def _render_cards(run: SavedRun, disclosures: Sequence[Disclosure], verb: str) -> str:
@@ -85,8 +98,10 @@ def _render_cards(run: SavedRun, disclosures: Sequence[Disclosure], verb: str) -
             name = f"run's owner ({owner})" if owner else "run's owner"
         elif received[0].several:  # the counts do not show that every party of the role got every message
             name = f"{receiver}s{name.removeprefix(receiver)}"
+
         items = "".join(_render_item(run, item, receivers[item.message] > 1) for item in received)
         cards.append(f"<div><h3>The {text(name)} {verb}</h3><ul>{items}</ul></div>")
+
     return "".join(cards)
 
 
@@ -96,6 +111,7 @@ def _render_item(run: SavedRun, disclosure: Disclosure, shared: bool) -> str:
     volume = f": {count(sent['messages'], 'message')}, {bytes_sent}{' to all roles' * shared}" if sent else ""
     machines = _list_machines(run, disclosure.senders)
     senders = f"{disclosure.senders} ({machines[0]})" if len(machines) == 1 else disclosure.senders
+
     return f"<li>{text(disclosure.discloses)}<small>from {text(senders + volume)}</small></li>"
 
 
@@ -111,5 +127,6 @@ def _render_guarantee(statement: Statement, label: str) -> str:
     if not statement.dp:
         warnings = "".join(f" {text(warning)}" for warning in statement.warnings)
         return f'<p class="guarantee {kind}"><strong>{label}:</strong> {text(statement.guarantee)}.{warnings}</p>'
+
     rows = key_value_table([(name.strip(), value) for name, value in statement.rows()])
     return f'<div class="guarantee {kind}"><h3>{label}</h3>{rows}</div>'

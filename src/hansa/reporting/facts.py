@@ -59,6 +59,7 @@ def read_settings(run: SavedRun) -> Mapping[str, Any]:
             settings = tables_of(run.plan)
         except ConfigError:
             return {}
+
     return drop_unused_data(run, settings)
 
 
@@ -69,7 +70,9 @@ def reads_plan_data(run: SavedRun) -> bool:
 
 def drop_unused_data(run: SavedRun, settings: Mapping[str, Any]) -> Mapping[str, Any]:
     """Return a plan's tables without ``[data]``, unless the run read it."""
-    return settings if reads_plan_data(run) else {key: value for key, value in settings.items() if key != "data"}
+    if reads_plan_data(run):
+        return settings
+    return {key: value for key, value in settings.items() if key != "data"}
 
 
 def look_up(group: str, name: object) -> tuple[str, str, str]:
@@ -89,9 +92,10 @@ def get_kind(run: SavedRun) -> Kind:
     name, family, _ = look_up("protocols", protocol.get("name"))
     if family:
         return _BY_PROTOCOL.get(name) or _BY_FAMILY.get(family, _TRAINING)
-    return (
-        _TRAINING if "learner" in settings or run.number("parameters") else Kind("Federated run", "horizontal", "other")
-    )
+    if "learner" in settings or run.number("parameters"):
+        return _TRAINING
+
+    return Kind("Federated run", "horizontal", "other")
 
 
 def get_status(run: SavedRun) -> str:
@@ -134,12 +138,15 @@ def list_datasets(run: SavedRun) -> dict[str, list[str]]:
         hosts = get_placement(run, "hosts")
         for party, dataset in get_placement(run, "datasets").items():
             holders.setdefault(dataset, []).append(hosts.get(party, party))
+
     data = get_table(read_settings(run), "data")
     for role, sources in get_table(data, "roles").items():
         for party, source in (sources if isinstance(sources, Mapping) else {role: sources}).items():
             holders.setdefault(str(source), []).append(str(party))
+
     if data.get("source"):
         holders[str(data["source"])] = []
+
     return {name: [] for name in holders} if len(holders) == 1 else holders
 
 
@@ -147,7 +154,10 @@ def describe_data(run: SavedRun) -> str:
     """Describe the data of a run in one phrase."""
     named = "; ".join(f"{name} at {', '.join(at)}" if at else name for name, at in list_datasets(run).items())
     if not run.virtual:
-        return f"{named} (as requested from the nodes)" if named else "the nodes' own; the hub did not record its name"
+        if named:
+            return f"{named} (as requested from the nodes)"
+        return "the nodes' own; the hub did not record its name"
+
     return named or ("passed in Python" if run.plan else "")
 
 
@@ -166,7 +176,8 @@ def list_contributors(run: SavedRun, recent: int | None = None) -> list[str] | N
         contributors.update((party, None) for party, reason in record.invited.items() if not reason)
         if len(contributors) == run.number("parties"):
             break
-    return [*contributors] if rounds else None
+
+    return list(contributors) if rounds else None
 
 
 def list_compression_stages(run: SavedRun) -> list[str]:

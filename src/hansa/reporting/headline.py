@@ -127,12 +127,14 @@ def render_result_chart(
         return svg_charts.lines(
             f"{name} by round{direction}", [Series(describe_split(metric, vertical), points)], "round", whole=True
         )
+
     values = {FEDERATED: final, **baselines}
     bars: dict[str, float] = {
         label: values[label]
         for label in (LOCAL_ONLY, GUEST_ONLY, GLOBAL_MODEL, FEDERATED, CENTRALIZED)
         if label in values
     }
+
     return svg_charts.contrast(
         f"{name} {describe_split(metric, vertical)}{direction}",
         bars,
@@ -158,6 +160,7 @@ def describe_result(result: float, initial: float | None, baselines: Mapping[str
     """
     if initial is not None and _describe_difference(result, initial, minimize) == "worse than":
         return "That is worse than before training."
+
     labels = (
         (LOCAL_ONLY, "local-only training"),
         (GUEST_ONLY, "training on the guest's features only"),
@@ -171,6 +174,7 @@ def describe_result(result: float, initial: float | None, baselines: Mapping[str
     ]
     if len(clauses) == 2 and clauses[0][0] == clauses[1][0]:  # "better than one, and than the other"
         clauses[1] = clauses[1][0].split()[-1], clauses[1][1]
+
     return f"That is {', and '.join(map(' '.join, clauses))}." if clauses else ""
 
 

@@ -102,13 +102,17 @@ def page(title: str, parts: Iterable[str]) -> str:
 def section(title: str, *content: str, kind: str = "part") -> str:
     """Render a titled section; empty if it has no content."""
     inside = "\n".join(filter(None, content))
-    return f'<section class="{kind}"><h2>{text(title)}</h2>\n{inside}\n</section>' if inside else ""
+    if inside:
+        return f'<section class="{kind}"><h2>{text(title)}</h2>\n{inside}\n</section>'
+    return ""
 
 
 def collapsible(title: str, *content: str) -> str:
     """Render a collapsible ``<details>`` section; empty if it has no content."""
     inside = "\n".join(filter(None, content))
-    return f"<details><summary>{text(title)}</summary><div>\n{inside}\n</div></details>" if inside else ""
+    if inside:
+        return f"<details><summary>{text(title)}</summary><div>\n{inside}\n</div></details>"
+    return ""
 
 
 def paragraph(content: str, kind: str = "") -> str:
@@ -135,6 +139,7 @@ def table(head: Sequence[str], rows: Sequence[Sequence[str]], foot: Sequence[str
     """Return a table; the first cell of each row is its heading."""
     if not rows:
         return ""
+
     names = "".join(f'<th scope="col">{text(cell)}</th>' if cell else "<td></td>" for cell in head)
     top = f"<thead><tr>{names}</tr></thead>" if any(head) else ""
     end = f"<tfoot>{_row(foot)}</tfoot>" if foot else ""

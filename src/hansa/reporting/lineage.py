@@ -34,7 +34,9 @@ def read_signature(run: SavedRun) -> Signature | None:
         recorded = read_schema(run.folder) or run.status.get("signature")
         if recorded:
             return msgspec.convert(recorded, Signature)
-        return model_file.read_signature(run.folder / model_file.FILE) if run.models.get(model_file.FILE) else None
+        if run.models.get(model_file.FILE):
+            return model_file.read_signature(run.folder / model_file.FILE)
+        return None
     except (ConfigError, OSError, msgspec.ValidationError, UnicodeEncodeError):
         return None
 
@@ -69,8 +71,11 @@ def render_models(run: SavedRun, at: str = "") -> str:
         for name, about in _FILES.items()
         if name in run.models
     )
-    parameters, digest = run.number("parameters"), run.status.get("digest")
-    signature, statement, kind = read_signature(run) if files else None, run.statement, facts.get_kind(run)
+    parameters = run.number("parameters")
+    digest = run.status.get("digest")
+    signature = read_signature(run) if files else None
+    statement = run.statement
+    kind = facts.get_kind(run)
     lineage = {
         **{name: text(value) for name, value in (describe_signature(signature) if signature else {}).items()},
         "Initialized from" if facts.has_started(run) else "Planned inputs": ", ".join(
@@ -85,6 +90,7 @@ def render_models(run: SavedRun, at: str = "") -> str:
     where = ""
     if not files and kind.output == "model" and facts.get_status(run) == "completed":
         where = _WHERE[kind.layout] if kind.layout == "vertical" or not run.virtual else ""
+
     return (f"<ul>{files}</ul>" if files else paragraph(where)) + (f'<dl class="asked">{listed}</dl>' if listed else "")
 
 

@@ -36,8 +36,10 @@ def render_model_comparison(metrics: Mapping[str, float]) -> str:
     ]
     if not candidates:
         return ""
+
     metric = min(candidates, key=lambda name: (name == "loss", len(name)))  # 'accuracy' and not 'tuned_accuracy'
-    rows, ranges = [], dict[str, tuple[float, float]]()
+    rows = []
+    ranges = dict[str, tuple[float, float]]()
     for model, name in models.items():
         if f"party_{model}{metric}_mean" not in metrics:
             continue
@@ -46,17 +48,19 @@ def render_model_comparison(metrics: Mapping[str, float]) -> str:
         improved = metrics.get(f"party_{model}helped")
         percentage = "" if improved is None or model.endswith("common_") else f"{improved:.0%}"
         rows.append([name, format_metric(metric, mean), format_metric(metric, worst), percentage])
-    unseen = (
-        "; unseen parties were held out of training"
-        if any(name.endswith(_GROUPS["unseen_"]) for name in ranges)
-        else ""
-    )
+
+    if any(name.endswith(_GROUPS["unseen_"]) for name in ranges):
+        unseen = "; unseen parties were held out of training"
+    else:
+        unseen = ""
+
     label = metric.replace("_", " ")
     title = f"{label[:1].upper()}{label[1:]}: worst decile to mean over parties"
     chart = svg_charts.ranges(
         title, ranges, _MODELS[""], partial(format_metric, metric), 1.0 if is_fraction(metric) else 0.0
     )
     head = ["Model", f"{label}, mean over parties", "worst decile", "parties improved over global model"]
+
     return (
         paragraph(f"Models compared on the parties' local test sets{unseen}:")
         + f'<div class="hero">{chart}</div>'

@@ -24,34 +24,47 @@ def render_participants(run: SavedRun, recent: int | None) -> str:
     contributors = facts.list_contributors(run, recent)
     if recent is not None and len(run.records) > recent and len(contributors or ()) != run.number("parties"):
         contributors = None  # the others may have contributed earlier
+
     parts = [paragraph(_summarize(run, contributors))]
-    if failures := run.table("failures"):
+    failures = run.table("failures")
+    if failures:
         parts.append(paragraph(f"{count(len(failures), 'party', 'parties')} raised an error; see Party errors below."))
+
     parts += _render_verdicts(run, recent)
     chart = _render_quality(run)
     if facts.get_placement(run, "hosts"):
         return "".join([*parts, _render_placement(run, members, contributors), chart])
+
     present = [name for name, reason in members.items() if not reason] if contributors is None else contributors
     total = (run.number("parties") or 0) if contributors is None else len(contributors)
     more = [f"and {total - MAX_NAMES:,.0f} more"] if total > MAX_NAMES else []
     parts.append(chart or _render_names(present[:MAX_NAMES] + more))
-    if absent := [f"{name}: {reason}" for name, reason in members.items() if reason]:
+    absent = [f"{name}: {reason}" for name, reason in members.items() if reason]
+    if absent:
         parts += [paragraph("Invited, but not participating:", "above"), _render_names(absent[:MAX_NAMES])]
+
     return "".join(parts)
 
 
 def _summarize(run: SavedRun, contributors: list[str] | None) -> str:
-    joined, kind = run.number("parties"), facts.get_kind(run)
+    joined = run.number("parties")
+    kind = facts.get_kind(run)
     if joined is None:
         return ""
-    parties, ended = count(joined, "party", "parties"), facts.get_status(run) in facts.ENDED
+
+    parties = count(joined, "party", "parties")
+    ended = facts.get_status(run) in facts.ENDED
     if facts.get_status(run) == "queued" and not facts.has_started(run):
         return "The nodes will be asked when the run leaves the queue."
+
     if not facts.has_started(run):
         accepted = f"{parties} accepted" if joined else "No party accepted"
         if facts.has_started(run) is None:
             return f"{accepted} the run."
-        return f"{accepted} the run. It never started." if ended else f"{accepted} the run so far. It has not started."
+        if ended:
+            return f"{accepted} the run. It never started."
+        return f"{accepted} the run so far. It has not started."
+
     answered = run.metrics.get("parties") if kind.output == "answer" else None
     if contributors is not None or answered is not None:
         number = len(contributors) if contributors is not None else answered or 0
@@ -59,6 +72,7 @@ def _summarize(run: SavedRun, contributors: list[str] | None) -> str:
         return (
             f"{subject} {'answered' if kind.output == 'answer' else 'contributed updates'}{'' if ended else ' so far'}."
         )
+
     if kind.layout == "horizontal" and kind.output == "model" and facts.count_rounds(run):
         return f"{parties} joined the run. Its rounds do not record which of them were sampled."
     return f"{parties} {'took part' if facts.get_status(run) == 'completed' else 'joined the run'}."
@@ -67,22 +81,28 @@ def _summarize(run: SavedRun, contributors: list[str] | None) -> str:
 def _render_placement(run: SavedRun, members: dict[str, str], contributors: list[str] | None) -> str:
     """Render each party's machine, role, dataset and state in a networked run."""
     hosts, roles, datasets = (facts.get_placement(run, key) for key in ("hosts", "roles", "datasets"))
-    started, status = facts.has_started(run), facts.get_status(run)
+    started = facts.has_started(run)
+    status = facts.get_status(run)
 
     def describe_state(party: str) -> str:
         if party not in members:
             return ""
         if status == "queued":
             return "not asked yet"
-        if reason := members[party]:
+
+        reason = members[party]
+        if reason:
             return f"left out; {reason}" if started and status != "waiting" else reason
         if contributors is None or status == "waiting":
             return "joined" if started and status != "waiting" else "accepted"
-        return "contributed updates" if party in contributors else "joined; no update aggregated"
+        if party in contributors:
+            return "contributed updates"
+
+        return "joined; no update aggregated"
 
     rows = [
         [host, roles.get(party, ""), datasets.get(party, ""), describe_state(party)]
-        for party, host in [*hosts.items()][:MAX_NAMES]
+        for party, host in list(hosts.items())[:MAX_NAMES]
     ]
     more = paragraph(f"The first {MAX_NAMES} are listed.", "faint") if len(hosts) > MAX_NAMES else ""
     return table(["machine", "role", "data", "state"], rows, kind="words placement") + more
@@ -105,6 +125,7 @@ def _render_verdicts(run: SavedRun, recent: int | None) -> list[str]:
                 f"{', '.join(outliers[:_MAX_OUTLIERS])}{others}. Check with these parties."
             )
         )
+
     last = next((record for record in reversed(run.records) if record.verdicts), None)
     if last is not None and (
         excluded := [f"{party}: {entry.reason}" for party, entry in last.verdicts.items() if entry.reason]
@@ -114,6 +135,7 @@ def _render_verdicts(run: SavedRun, recent: int | None) -> list[str]:
             paragraph(f"Excluded from round {last.round}:", "above"),
             _render_names(excluded[:_MAX_OUTLIERS] + more),
         ]
+
     return parts
 
 
@@ -122,9 +144,11 @@ def _render_quality(run: SavedRun) -> str:
     charts = render_party_charts(run, only=metric) if metric else []
     if not charts:
         return ""
+
     tested = next(len(record.parties) for record in reversed(run.records) if record.parties)
     who = "each party" if tested == run.number("parties") else count(tested, "party", "parties")
     worst = "worst decile" if tested > 10 else "worst party"
+
     return (
         f'<p class="faint above">Model quality for {who}, on local test data. <span class="swatch"></span> {worst}</p>'
         f'<div class="hero">{charts[0]}</div>'
@@ -132,4 +156,6 @@ def _render_quality(run: SavedRun) -> str:
 
 
 def _render_names(names: list[str]) -> str:
-    return f'<ul class="names">{"".join(f"<li>{text(name)}</li>" for name in names)}</ul>' if names else ""
+    if names:
+        return f'<ul class="names">{"".join(f"<li>{text(name)}</li>" for name in names)}</ul>'
+    return ""

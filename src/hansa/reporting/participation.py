@@ -27,12 +27,14 @@ def render_participation(records: Sequence[RoundRecord]) -> str:
     with_cohort = [record for record in records if record.invited]
     if not with_cohort:
         return ""
+
     invited: dict[str, None] = {}
     reasons: dict[str, Counter[str]] = {}
     for record in with_cohort:
         invited.update(dict.fromkeys(record.invited))
         for party, reason in [item for item in record.invited.items() if item[1]]:
             reasons.setdefault(party, Counter())[reason] += 1
+
     missed = Counter({party: reasons[party].total() if party in reasons else 0 for party in invited})
     last = with_cohort[-MAX_ROUNDS:]
     rows = {
@@ -47,4 +49,5 @@ def render_participation(records: Sequence[RoundRecord]) -> str:
         if times
     ]
     chart = svg_charts.matrix(f"Participation by round{more}", rows, [record.round for record in last], "round")
+
     return f'{paragraph(caption, "faint")}<div class="hero">{chart}</div>{key_value_table(explanations, ("party", "dropout reason"))}'

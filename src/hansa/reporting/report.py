@@ -97,6 +97,7 @@ def render_sections(run: SavedRun, at: str = "") -> dict[str, str]:
     """
     folded = "".join(render_details(run, at and f"{at}details/"))
     about = paragraph("Click a section to expand it. Only expanded sections are printed.", "faint screen")
+
     return {
         "head": _render_header(run, live=bool(at)),
         "result": section("Result", _render_result(run, at), render_model_comparison(run.metrics)),
@@ -110,17 +111,31 @@ def render_sections(run: SavedRun, at: str = "") -> dict[str, str]:
 
 
 def _render_header(run: SavedRun, live: bool) -> str:
-    status, done = facts.get_status(run), facts.count_rounds(run)
-    cause, waiting = str(run.status.get("cause") or ""), str(run.table("deployment").get("waiting") or "")
+    status = facts.get_status(run)
+    done = facts.count_rounds(run)
+    cause = str(run.status.get("cause") or "")
+    waiting = str(run.table("deployment").get("waiting") or "")
     in_progress = live and status == "running"
     if status in {"running", "unknown"} and run.virtual and not cause and not in_progress:
         cause = _NO_END_RECORDED
+
     if status in ("queued", "waiting"):
-        line, cause = waiting or status, ""
+        line = waiting or status
+        cause = ""
     else:
-        line, cause = _describe_progress(run, status, done), cause or waiting
-    remedy, began = run.status.get("remedy"), finite(run.status.get("began"))
-    origin = "simulated" if run.virtual else "networked" if facts.has_started(run) else "submitted"
+        line = _describe_progress(run, status, done)
+        cause = cause or waiting
+
+    remedy = run.status.get("remedy")
+    began = finite(run.status.get("began"))
+
+    if run.virtual:
+        origin = "simulated"
+    elif facts.has_started(run):
+        origin = "networked"
+    else:
+        origin = "submitted"
+
     is_snapshot = not (live or run.virtual or status in facts.ENDED)
     return (
         f'<p class="faint">{facts.get_kind(run).title}, {origin}{text(_format_date(began))}</p>\n<h1>{text(run.name)}</h1>\n'
@@ -142,11 +157,14 @@ def _describe_progress(run: SavedRun, status: str, done: int) -> str:
     if done:
         is_all = planned is None or planned == done
         return f"{status} after {count(done, 'round') if is_all else f'{done:,} of at most ' + count(planned or 0, 'round')}"
+
     if facts.has_started(run) is False:
         return f"{status} before it started"
     if status == "running" and facts.has_started(run) is None:
         return "unfinished, with no round reported"
-    return status if status == "completed" or not planned else f"{status}, with no round completed"
+    if status == "completed" or not planned:
+        return status
+    return f"{status}, with no round completed"
 
 
 def _render_progress(run: SavedRun, done: int, planned: float | None) -> str:
@@ -160,6 +178,7 @@ def _render_progress(run: SavedRun, done: int, planned: float | None) -> str:
             if last
             else ""
         )
+
     hint = " If progress stalls, the process was killed and the run can be resumed." if run.virtual else ""
     return progress(done, planned, "rounds done") + paragraph(
         f"{estimate}.{hint}" if estimate else hint.strip(), "faint"
@@ -169,10 +188,12 @@ def _render_progress(run: SavedRun, done: int, planned: float | None) -> str:
 def _format_date(began: float | None) -> str:
     if not began:
         return ""
+
     try:
         day = datetime.fromtimestamp(began, UTC)
     except (ValueError, OverflowError, OSError):
         return ""
+
     return f", {day.day} {day:%B %Y}"
 
 
@@ -187,20 +208,26 @@ def _get_primary_metric(run: SavedRun) -> tuple[str, list[tuple[int, float | Non
         if has_value
         else {}
     )
+
     return metric, points, baselines
 
 
 def _render_result(run: SavedRun, at: str) -> str:
-    kind, status = facts.get_kind(run), facts.get_status(run)
+    kind = facts.get_kind(run)
+    status = facts.get_status(run)
     if kind.output == "answer" or result_table.get_answer(run.status, "text"):
         return answers.render_answer(run, at)
+
     metric, points, baselines = _get_primary_metric(run)
     counters = figures(
         (label, number(run.metrics[name]), "") for name, label in _COUNTERS.items() if name in run.metrics
     )
     if not metric:
         return counters or paragraph(_explain_no_result(run))
-    (last_round, final), name, vertical = points[-1], describe_metric(strip_split(metric)), kind.layout == "vertical"
+
+    last_round, final = points[-1]
+    name = describe_metric(strip_split(metric))
+    vertical = kind.layout == "vertical"
     if final is None:
         lead = paragraph(f"The model has diverged: its {name} is not finite.", "lead")
     else:
@@ -211,11 +238,14 @@ def _render_result(run: SavedRun, at: str) -> str:
             subject = "Before training, the model has"
         elif kind.output != "model":
             subject = "The evaluation gives"
+
         value = f"<strong>{text(format_metric(strip_split(metric), final))}</strong>"
         first = points[0][1] if points[0][0] == 0 else None
-        article, split = "an" if name[:1] in "aeiou" else "a", describe_split(metric, vertical)
+        article = "an" if name[:1] in "aeiou" else "a"
+        split = describe_split(metric, vertical)
         lead = f'<p class="lead">{subject} {article} {text(name)} of {value} {text(split)}.</p>'
         lead += paragraph(describe_result(final, first, baselines, smaller_is_better(metric)))
+
     # The console draws the learning curves itself.
     charts = (
         [render_result_chart(metric, points, baselines, vertical)] if baselines or (len(points) > 1 and not at) else []
@@ -227,30 +257,41 @@ def _render_result(run: SavedRun, at: str) -> str:
         "There is no local-only baseline. Set baselines = true in [simulation] to add one." * wants_baseline,
     )
     grid = f'<div class="charts">{"".join(f"<div>{chart}</div>" for chart in charts)}</div>' if charts else ""
+
     return lead + counters + grid + "".join(paragraph(caveat, "faint") for caveat in caveats)
 
 
 def _explain_no_result(run: SavedRun) -> str:
-    ended, statement = facts.get_status(run) in facts.ENDED, run.statement
+    ended = facts.get_status(run) in facts.ENDED
+    statement = run.statement
     if facts.has_started(run) is False:
-        return "There is no result: the run never started." if ended else "There is no result yet."
+        if ended:
+            return "There is no result: the run never started."
+        return "There is no result yet."
+
     if not ended:
         return "No evaluation metric has been reported yet."
+
     hidden = statement is not None and statement.dp and not run.virtual and facts.get_status(run) == "completed"
     hint = " Under differential privacy the parties report none; to measure the model, give the server a test set."
     return f"The run reported no evaluation metric.{hint if hidden else ''}"
 
 
 def _render_configuration(run: SavedRun) -> str:
-    statement, plan = run.statement, facts.read_settings(run)
-    protocol, learner = get_table(plan, "protocol"), get_table(plan, "learner")
+    statement = run.statement
+    plan = facts.read_settings(run)
+    protocol = get_table(plan, "protocol")
+    learner = get_table(plan, "learner")
     method, model = (
         (protocol.get("name"), learner.get("name")) if statement is None else (statement.method, statement.model)
     )
-    parameters, (query, query_settings) = run.number("parameters"), answers.get_query(run)
-    cohort, rounds = finite(protocol.get("cohort")), finite(protocol.get("rounds"))
+    parameters = run.number("parameters")
+    query, query_settings = answers.get_query(run)
+    cohort = finite(protocol.get("cohort"))
+    rounds = finite(protocol.get("rounds"))
     if cohort and facts.has_started(run):
         cohort = min(cohort, run.number("parties") or cohort)
+
     sampling = protocol.get("sampling")
     on_average = " on average" * ((sampling.get("name") if isinstance(sampling, Mapping) else sampling) == "poisson")
     rows: dict[str, list[object]] = {
@@ -281,27 +322,34 @@ def _render_configuration(run: SavedRun) -> str:
     }
     items = [(name, ", ".join(str(value_part) for value_part in values if value_part)) for name, values in rows.items()]
     listed = "".join(f"<dt>{text(name)}</dt><dd>{text(value)}</dd>" for name, value in items if value)
+
     return f'<dl class="asked">{listed}</dl>' if listed else ""
 
 
 def _render_cost(run: SavedRun) -> str:
     if facts.has_started(run) is False:
         return ""
+
     virtual = max((record.time for record in run.records), default=0.0) if run.virtual else 0.0
     rounds = facts.count_rounds(run)
     rows = _time_figures(run, rounds)
     if rounds:
         rows.append(("rounds", f"{rounds:,}", ""))
-    if epsilons := saved_run.series(run.records, "epsilon"):
+
+    epsilons = saved_run.series(run.records, "epsilon")
+    if epsilons:
         limit = saved_run.series(run.records, "epsilon_limit")[-1:]
         budget = "".join(f"of a budget of {value:g} per party" for _, value in limit if value is not None)
         if run.statement is not None and run.statement.ancestors:
             budget = f"for this run alone, without its ancestors; {budget}".removesuffix("; ")
-        scope, spent = "" if run.statement is None else run.statement.budget_scope, epsilons[-1][1]
+        scope = "" if run.statement is None else run.statement.budget_scope
+        spent = epsilons[-1][1]
         note = ", ".join(filter(None, (budget, scope)))
         rows.append(("privacy", f"epsilon {math.inf if spent is None else spent:.3g}", note))
+
     if virtual > 0:
         rows.append(("virtual time", duration(virtual), "on the simulated clock"))
+
     rows += _traffic_figures(run)
     audit_hint = "" if run.virtual or not rows else "Each party's audit log lists the messages it sent: hansa audit."
     return figures(rows) + paragraph(audit_hint, "faint")
@@ -310,12 +358,15 @@ def _render_cost(run: SavedRun) -> str:
 def _traffic_figures(run: SavedRun) -> list[tuple[str, str, str]]:
     if not run.traffic:
         return []
+
     messages, sent = (sum(counts[key] for counts in run.traffic.values()) for key in ("messages", "bytes"))
     rows = [("data sent" if run.virtual else "data through the hub", size(sent), count(messages, "message"))]
-    if (n_parties := run.number("parties")) and (run.virtual or facts.get_kind(run).layout == "horizontal"):
+    n_parties = run.number("parties")
+    if n_parties and (run.virtual or facts.get_kind(run).layout == "horizontal"):
         rows.append(
             ("per party", size(sent / n_parties), f"the total divided by {count(n_parties, 'party', 'parties')}")
         )
+
     sizes = mean_message_sizes({name: (counts["messages"], counts["bytes"]) for name, counts in run.traffic.items()})
     if sizes is not None:
         update, model = sizes
@@ -323,16 +374,20 @@ def _traffic_figures(run: SavedRun) -> list[tuple[str, str, str]]:
         compresses = facts.list_compression_stages(run) and "ChangeTask" not in run.traffic and update < 0.99 * model
         saved = f"; compression saves {1 - update / model:.0%}" if compresses else ""
         rows.append(("per update", size(update), f"{size(model)} per model download{saved}"))
+
     return rows
 
 
 def _time_figures(run: SavedRun, rounds: int) -> list[tuple[str, str, str]]:
     """Return the wall-clock time of the rounds, and the total if it is much longer, for example because of baselines."""
-    in_rounds, total = sum(record.seconds for record in run.records), run.number("seconds") or 0.0
+    in_rounds = sum(record.seconds for record in run.records)
+    total = run.number("seconds") or 0.0
     if not in_rounds:
         return [("time", duration(total), "wall-clock total")] if total else []
+
     trained = sum(record.seconds for record in run.records if record.round)  # round 0 only evaluates
     note = f"{short_duration(trained / rounds)} per round" if rounds else ""
+
     return [
         ("time", duration(in_rounds), note if total < 1.2 * in_rounds else f"in rounds; {duration(total)} in total")
     ]

@@ -46,10 +46,21 @@ def summarize_verdicts(records: Sequence[RoundRecord]) -> list[VerdictSummary]:
     for record in records:
         for party, verdict in record.verdicts.items():
             by_party.setdefault(party, []).append(verdict)
+
     summaries = []
     for party, verdicts in by_party.items():
         scores = [verdict.score for verdict in verdicts]
         reason = next((verdict.reason for verdict in reversed(verdicts) if verdict.reason), "")
         excluded = sum(not verdict.used for verdict in verdicts)
-        summaries.append(VerdictSummary(party, len(verdicts), excluded, median(scores), max(scores), reason))
+        summaries.append(
+            VerdictSummary(
+                party=party,
+                rounds=len(verdicts),
+                excluded=excluded,
+                median_score=median(scores),
+                max_score=max(scores),
+                reason=reason,
+            )
+        )
+
     return sorted(summaries, key=lambda summary: -summary.median_score)

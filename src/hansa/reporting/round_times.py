@@ -37,13 +37,18 @@ def render_timing(records: Sequence[RoundRecord], virtual: bool) -> str:
 def _render_phases(timed: Sequence[RoundRecord]) -> str:
     if not timed:
         return ""
-    total_seconds, totals = sum(record.seconds for record in timed), dict[str, float]()
+
+    total_seconds = sum(record.seconds for record in timed)
+    totals = dict[str, float]()
     for record in timed:
         for phase, seconds in record.pace.phases.items():
             totals[phase] = totals.get(phase, 0.0) + seconds
+
     longest = sorted(totals, key=lambda phase: -totals[phase])
-    if (rest := total_seconds - sum(totals.values())) > 0:
+    rest = total_seconds - sum(totals.values())
+    if rest > 0:
         totals["everything else"] = rest
+
     rows = [
         [
             phase,
@@ -59,16 +64,19 @@ def _render_phases(timed: Sequence[RoundRecord]) -> str:
     ]
     chart = svg_charts.lines("seconds per round", lines, "round", whole=True) if len(timed) > 1 else ""
     breakdown = table(["phase", "total", "per round", "fraction"], rows)
+
     return breakdown + (f'<div class="hero">{chart}</div>' if chart else "")
 
 
 def _render_stragglers(records: Sequence[RoundRecord], virtual: bool) -> str:
     if not records:
         return ""
+
     latencies: dict[str, list[float]] = defaultdict(list)
     for record in records:
         for party, seconds in record.pace.answers.items():
             latencies[party].append(seconds)
+
     slowest = sorted(latencies, key=lambda party: (-sum(latencies[party]), party))
     rows = [
         [party, f"{len(latencies[party]):,}", duration(median(latencies[party])), duration(max(latencies[party]))]
@@ -79,4 +87,5 @@ def _render_stragglers(records: Sequence[RoundRecord], virtual: bool) -> str:
         f"Stragglers over {count(len(records), 'round')}: time from request to response{clock}. "
         "A party that did not respond is counted until the end of the round."
     )
+
     return paragraph(caption, "faint above") + table(["party", "rounds among the slowest", "median", "maximum"], rows)

@@ -127,16 +127,20 @@ def lines(title: str, series: Sequence[Series], x_label: str, whole: bool = Fals
     xs, ys = ([point[index] for pieces in segments for piece in pieces for point in piece] for index in (0, 1))
     if not xs:
         return wrap_svg(title, 60, ['<text x="0" y="44" class="minor">no finite values to plot</text>'])
+
     legend, top = draw_legend(series)
     x_ticks = ticks(min(xs), max(xs), 6, whole) if max(xs) > min(xs) else xs[:1]
     y_ticks = ticks(min(ys), max(ys), 5, whole=all(float(y).is_integer() for y in ys))
     names = [number(value, y_ticks) for value in y_ticks]
     left = 12 + estimate_width(max(names, key=len))
     x_range = (min(xs), max(xs)) if max(xs) > min(xs) else (xs[0] - max(1.0, abs(xs[0])), xs[0] + max(1.0, abs(xs[0])))
-    frame = Frame(left, top + 10, WIDTH - 12, top + HEIGHT - 60, x_range, (y_ticks[0], y_ticks[-1]))
+    frame = Frame(
+        left=left, top=top + 10, right=WIDTH - 12, bottom=top + HEIGHT - 60, x=x_range, y=(y_ticks[0], y_ticks[-1])
+    )
     parts = [legend, *draw_y_axis(frame, y_ticks, names), *draw_x_axis(frame, x_ticks, x_label)]
     for style, pieces in zip(list_styles(series), segments, strict=True):
         parts += draw_line(frame, pieces, style)
+
     ends = [
         f"{curve.name}: from {number(pieces[0][0][1])} to {number(pieces[-1][-1][1])}"
         for curve, pieces in zip(series, segments, strict=True)
@@ -160,18 +164,23 @@ def bars(
         format_value: formats a finite value.
     """
     finite = [value for value in values.values() if is_plottable(value)]
-    low, high = min([0.0, *finite]), max([0.0, *finite])
+    low = min([0.0, *finite])
+    high = max([0.0, *finite])
     high = high if high > low else low + 1
     fractions = any(not float(value).is_integer() for value in finite) and 1e-3 <= max(high, -low) < 1e4
     label = min(150.0, 10 + max((estimate_width(shorten(name, 24)) for name in values), default=0.0))
-    step, room = 17, 52
-    frame = Frame(label, 24, WIDTH - room, 24 + step * len(values), (low, high), (0, 1))
-    parts, alt_text = [], []
+    step = 17
+    room = 52
+
+    frame = Frame(left=label, top=24, right=WIDTH - room, bottom=24 + step * len(values), x=(low, high), y=(0, 1))
+    parts = []
+    alt_text = []
     for row, (name, value) in enumerate(values.items()):
         middle = 24 + row * step + step / 2
         value_label = f"{value:,.4f}" if is_plottable(value) and fractions else number(value)
         if format_value is not None and is_plottable(value):
             value_label = format_value(value)
+
         parts.append(
             f'<text x="{label - 6:.1f}" y="{middle + 4:.1f}" text-anchor="end">'
             f"<title>{text(name)}</title>{text(shorten(name, 24))}</text>"
@@ -185,9 +194,11 @@ def bars(
             )
         else:
             end = frame.at(0, 0)[0]
+
         parts.append(f'<text class="minor" x="{end + 4:.1f}" y="{middle + 4:.1f}">{value_label}</text>')
         if row < _MAX_ALT_ROWS:
             alt_text.append(f"{name}: {value_label}")
+
     more = [f"and {len(values) - _MAX_ALT_ROWS} more"] if len(values) > _MAX_ALT_ROWS else []
     return wrap_svg(title, 30 + step * len(values), parts, "; ".join(alt_text + more))
 
@@ -205,32 +216,41 @@ def matrix(title: str, rows: Mapping[str, Sequence[bool | None]], columns: Seque
     1
     """
     left = min(150.0, 10 + max((estimate_width(shorten(name, 24)) for name in rows), default=0.0))
-    step, cell_width = 15, (WIDTH - 12 - left) / max(1, len(columns))
-    size, parts, alt_text = min(cell_width * 0.8, 10.0), [], []
+    step = 15
+    cell_width = (WIDTH - 12 - left) / max(1, len(columns))
+
+    size = min(cell_width * 0.8, 10.0)
+    parts = []
+    alt_text = []
     for row, (name, cells) in enumerate(rows.items()):
         middle = 30 + row * step
         parts.append(
             f'<text x="{left - 6:.1f}" y="{middle + 4:.1f}" text-anchor="end"><title>{text(name)}</title>'
             f"{text(shorten(name, 24))}</text>"
         )
+
         for column, cell in enumerate(cells):
-            x, y = left + cell_width * (column + 0.5) - size / 2, middle - size / 2
+            x = left + cell_width * (column + 0.5) - size / 2
+            y = middle - size / 2
             if cell:
                 parts.append(f'<rect class="bar" x="{x:.1f}" y="{y:.1f}" width="{size:.1f}" height="{size:.1f}"/>')
             elif cell is not None:
                 parts.append(
                     f'<path class="missed" d="M{x:.1f} {y:.1f}l{size:.1f} {size:.1f}m0 {-size:.1f}l{-size:.1f} {size:.1f}"/>'
                 )
+
         if row < _MAX_ALT_ROWS:
             alt_text.append(
                 f"{name}: {sum(cell is True for cell in cells)} of {sum(cell is not None for cell in cells)}"
             )
+
     bottom = 36 + step * len(rows)
     ends = [(0, "start"), (len(columns) - 1, "end")] if len(columns) > 1 else [(0, "start")]
     for column, anchor in ends:
         x = left if anchor == "start" else WIDTH - 12
         label = f"{x_label} {columns[column]:,}" if anchor == "start" else f"{columns[column]:,}"
         parts.append(f'<text class="minor" x="{x:.1f}" y="{bottom}" text-anchor="{anchor}">{text(label)}</text>')
+
     return wrap_svg(title, bottom + 8, parts, "; ".join(alt_text))
 
 
@@ -250,9 +270,12 @@ def contrast(
     True
     """
     finite = [value for value in values.values() if is_plottable(value)]
-    low, high = min([0.0, *finite]), max([0.0, full, *finite])
-    frame = Frame(0, 0, WIDTH, 0, (low, high if high > low else low + 1), (0, 1))
-    parts, alt_text = [], []
+    low = min([0.0, *finite])
+    high = max([0.0, full, *finite])
+
+    frame = Frame(left=0, top=0, right=WIDTH, bottom=0, x=(low, high if high > low else low + 1), y=(0, 1))
+    parts = []
+    alt_text = []
     for row, (name, value) in enumerate(values.items()):
         y = 42 + 50 * row
         highlighted = name == highlight
@@ -264,12 +287,14 @@ def contrast(
             f'<text class="large{weight}" x="{WIDTH}" y="{y}" text-anchor="end">{text(label)}</text>'
             f'<rect class="track" x="0" y="{y + 8}" width="{WIDTH}" height="14" rx="3"/>'
         )
+
         if is_plottable(value):
             start, end = sorted((frame.at(0, 0)[0], frame.at(value, 0)[0]))
             kind = "bar" if highlighted else "other"
             parts.append(
                 f'<rect class="{kind}" x="{start:.1f}" y="{y + 8}" width="{max(end - start, 2):.1f}" height="14" rx="3"/>'
             )
+
     return wrap_svg(title, 26 + 50 * len(values), parts, "; ".join(alt_text))
 
 
@@ -294,10 +319,14 @@ def ranges(
     """
     finite = {name: ends for name, ends in values.items() if all(map(is_plottable, ends))}
     high = max([0.0, full, *(end for ends in finite.values() for end in ends)])
-    frame = Frame(0, 0, WIDTH, 0, (0.0, high or 1.0), (0, 1))
-    parts, alt_text = [], []
+
+    frame = Frame(left=0, top=0, right=WIDTH, bottom=0, x=(0.0, high or 1.0), y=(0, 1))
+    parts = []
+    alt_text = []
     for row, (name, (far, marked)) in enumerate(finite.items()):
-        y, kind, weight = 34 + 32 * row, "bar" if name == highlight else "other", " strong" if name == highlight else ""
+        y = 34 + 32 * row
+        kind = "bar" if name == highlight else "other"
+        weight = " strong" if name == highlight else ""
         start, end = (frame.at(value, 0)[0] for value in sorted((far, marked)))
         label = f"{format_value(far)} to {format_value(marked)}"
         alt_text.append(f"{name}: {label}")
@@ -308,6 +337,7 @@ def ranges(
             f'<rect class="{kind}" x="{start:.1f}" y="{y + 7}" width="{end - start:.1f}" height="6" rx="3"/>'
             f'<circle class="{kind}" cx="{frame.at(marked, 0)[0]:.1f}" cy="{y + 10}" r="5"/>'
         )
+
     return wrap_svg(title, 24 + 32 * len(finite), parts, "; ".join(alt_text))
 
 
@@ -324,10 +354,14 @@ def histogram(title: str, values: Sequence[float], marked: Sequence[float], x_la
     finite = [value for value in values if is_plottable(value)]
     if not finite:
         return wrap_svg(title, 60, ['<text x="0" y="44" class="minor">no finite values to plot</text>'])
-    low, high = min(finite), max(finite)
+
+    low = min(finite)
+    high = max(finite)
     if not high > low:
         margin = max(abs(low) * 0.5, 0.5)
-        low, high = low - margin, high + margin
+        low = low - margin
+        high = high + margin
+
     width = (high - low) / bins
 
     def bin_counts(samples: Sequence[float]) -> list[int]:
@@ -337,11 +371,20 @@ def histogram(title: str, values: Sequence[float], marked: Sequence[float], x_la
                 counts[max(0, min(bins - 1, int((value - low) / width)))] += 1
         return counts
 
-    all_counts, marked_counts = bin_counts(finite), bin_counts(marked)
+    all_counts = bin_counts(finite)
+    marked_counts = bin_counts(marked)
     y_ticks = ticks(0, max(all_counts), 4, whole=True)
     names = [number(value, y_ticks) for value in y_ticks]
-    frame = Frame(12 + estimate_width(max(names, key=len)), 30, WIDTH - 12, HEIGHT - 40, (low, high), (0, y_ticks[-1]))
+    frame = Frame(
+        left=12 + estimate_width(max(names, key=len)),
+        top=30,
+        right=WIDTH - 12,
+        bottom=HEIGHT - 40,
+        x=(low, high),
+        y=(0, y_ticks[-1]),
+    )
     x_ticks = [tick for tick in ticks(low, high, 6) if low <= tick <= high]
+
     parts = [*draw_y_axis(frame, y_ticks, names), *draw_x_axis(frame, x_ticks, x_label)]
     for index, (count, marked_count) in enumerate(zip(all_counts, marked_counts, strict=True)):
         for kind, height in (("bar", count), ("marked", marked_count)):
@@ -352,6 +395,7 @@ def histogram(title: str, values: Sequence[float], marked: Sequence[float], x_la
                     f'<rect class="{kind}" x="{x + 0.5:.1f}" y="{y:.1f}" width="{across - 1:.1f}" '
                     f'height="{frame.bottom - y:.1f}"/>'
                 )
+
     return wrap_svg(title, HEIGHT, parts)
 
 
@@ -366,7 +410,8 @@ def standalone(*charts: str) -> str:
     """
     gap = 28
     heights = [int(chart.partition('viewBox="')[2].split('"')[0].split()[3]) for chart in charts]
-    width, height = gap + (WIDTH + gap) * len(charts), max(heights) + 2 * gap
+    width = gap + (WIDTH + gap) * len(charts)
+    height = max(heights) + 2 * gap
     placed = [
         chart.replace(
             "<svg ",
@@ -376,6 +421,7 @@ def standalone(*charts: str) -> str:
         )
         for index, (chart, chart_height) in enumerate(zip(charts, heights, strict=True))
     ]
+
     return (
         f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {width} {height}" width="{width}" height="{height}">\n'
         f"<style>{STYLE}{_BACKGROUND_STYLE}</style>\n"
@@ -393,13 +439,17 @@ def ticks(low: float, high: float, about: int, whole: bool = False) -> list[floa
     """
     if high - low <= 1e-9 * max(abs(low), abs(high)):  # equal, or only their last bits differ
         margin = max(abs(low) * 0.1, 1.0 if whole else 1e-3)
-        low, high = low - margin, high + margin
+        low = low - margin
+        high = high + margin
+
     rough = (high - low) / about
     power = 10.0 ** math.floor(math.log10(rough)) if rough > 1e-300 else 1e-300
     step = next(power * factor for factor in (1, 2, 5, 10) if power * factor >= rough * 0.999)
     if whole:
         step = max(1.0, float(round(step)))
-    first, last = math.floor(low / step + 1e-9), math.ceil(high / step - 1e-9)
+
+    first = math.floor(low / step + 1e-9)
+    last = math.ceil(high / step - 1e-9)
     last = max(last, first + 1)
     return [float(f"{index * step:.12g}") for index in range(first, last + 1)]
 
@@ -412,16 +462,21 @@ def number(value: float, among: Sequence[float] = ()) -> str:
     """
     if not math.isfinite(value):
         return "not finite"
+
     size = max((abs(tick) for tick in among), default=abs(value))
     if size >= 1e9 or 0 < size < 1e-3:
         return f"{value:.4g}"
+
     if among:
         gap = min((b - a for a, b in pairwise(among) if b > a), default=1.0)
         decimals = max(0, min(6, -math.floor(math.log10(gap) + 1e-9)))
         if any(abs(round(tick, decimals) - tick) > gap * 1e-3 for tick in among):
             decimals += 1
         return f"{value:,.{decimals}f}"
-    return f"{value:,.0f}" if float(value).is_integer() else f"{value:,.4f}" if size < 100 else f"{value:,.1f}"
+
+    if float(value).is_integer():
+        return f"{value:,.0f}"
+    return f"{value:,.4f}" if size < 100 else f"{value:,.1f}"
 
 
 def text(value: object) -> str:
@@ -473,17 +528,22 @@ def list_styles(series: Sequence[Series]) -> list[int]:
 
 def draw_legend(series: Sequence[Series]) -> tuple[str, float]:
     """Return the legend and the y coordinate at which the plot area starts."""
-    parts, x, y = [], 0.0, 30.0
+    parts = []
+    x = 0.0
+    y = 30.0
     for style, curve in zip(list_styles(series), series, strict=True):
         short = shorten(curve.name, 40)
         entry_width = 34 + estimate_width(short)
         if x > 0 and x + entry_width > WIDTH:
-            x, y = 0.0, y + 16
+            x = 0.0
+            y = y + 16
+
         parts.append(
             f'<line class="s{style}" x1="{x:.1f}" x2="{x + 22:.1f}" y1="{y - 4:.1f}" y2="{y - 4:.1f}"/>'
             f'<text x="{x + 27:.1f}" y="{y:.1f}">{text(short)}</text>'
         )
         x += entry_width + 8
+
     return "".join(parts), y + 4
 
 
@@ -496,6 +556,7 @@ def draw_y_axis(frame: Frame, values: Sequence[float], names: Sequence[str]) -> 
             f'<line class="grid" x1="{frame.left:.1f}" x2="{frame.right:.1f}" y1="{y:.1f}" y2="{y:.1f}"/>'
             f'<text x="{frame.left - 6:.1f}" y="{y + 4:.1f}" text-anchor="end">{name}</text>'
         )
+
     return parts
 
 
@@ -512,6 +573,7 @@ def draw_x_axis(frame: Frame, values: Sequence[float], label: str) -> list[str]:
             f'<line class="axis" x1="{x:.1f}" x2="{x:.1f}" y1="{frame.bottom:.1f}" y2="{frame.bottom + 4:.1f}"/>'
             f'<text x="{x:.1f}" y="{frame.bottom + 16:.1f}" text-anchor="middle">{number(value, values)}</text>'
         )
+
     middle = (frame.left + frame.right) / 2
     parts.append(
         f'<text class="minor" x="{middle:.1f}" y="{frame.bottom + 32:.1f}" text-anchor="middle">{text(label)}</text>'
@@ -531,6 +593,7 @@ def draw_line(frame: Frame, pieces: Sequence[Sequence[tuple[float, float]]], col
         else:
             path = " ".join(f"{x:.1f},{y:.1f}" for x, y in coordinates)
             parts.append(f'<polyline class="s{colour}" points="{path}"/>')
+
     return parts
 
 
@@ -542,6 +605,7 @@ def split_segments(points: Sequence[tuple[float, float | None]]) -> list[Sequenc
             pieces[-1].append((x, y))
         elif pieces[-1]:
             pieces.append([])
+
     return [_downsample(piece) for piece in pieces if piece]
 
 
@@ -549,9 +613,11 @@ def _downsample(points: Sequence[tuple[float, float]]) -> Sequence[tuple[float, 
     """Downsample to about :data:`MAX_POINTS` points: the endpoints and each bucket's minimum and maximum."""
     if len(points) <= MAX_POINTS:
         return points
+
     bucket_size = math.ceil(2 * len(points) / MAX_POINTS)
     selected = {points[0], points[-1]}
     for start in range(0, len(points), bucket_size):
         bucket = points[start : start + bucket_size]
         selected |= {min(bucket, key=itemgetter(1)), max(bucket, key=itemgetter(1))}
+
     return sorted(selected)

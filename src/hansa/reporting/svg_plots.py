@@ -44,11 +44,16 @@ def draw_columns(title: str, labels: Sequence[str], values: Sequence[float], x_l
     shown = [value for value in values if is_plottable(value)]
     if not shown:
         return wrap_svg(title, 60, [_NOTHING])
+
     y_ticks = ticks(min(0.0, *shown), max(1.0, *shown), 5, whole=True)
     names = [number(value, y_ticks) for value in y_ticks]
     left = 12 + estimate_width(max(names, key=len))
-    frame = Frame(left, 32, WIDTH - 12, HEIGHT - 40, (0, len(values)), (y_ticks[0], y_ticks[-1]))
-    step, zero = (frame.right - left) / len(values), frame.at(0, 0)[1]
+    frame = Frame(
+        left=left, top=32, right=WIDTH - 12, bottom=HEIGHT - 40, x=(0, len(values)), y=(y_ticks[0], y_ticks[-1])
+    )
+    step = (frame.right - left) / len(values)
+
+    zero = frame.at(0, 0)[1]
     every = math.ceil((4 + max(estimate_width(shorten(label, 18)) for label in labels)) / step)
     parts = [*draw_y_axis(frame, y_ticks, names), *draw_x_axis(frame, (), x_label)]
     for index, (label, value) in enumerate(zip(labels, values, strict=True)):
@@ -61,16 +66,21 @@ def draw_columns(title: str, labels: Sequence[str], values: Sequence[float], x_l
             )
         else:
             parts.append(f'<path class="missed" d="M{middle - 4:.1f} {zero - 12:.1f}l8 8m0 -8l-8 8"/>')
+
         if index % every == 0:
             parts.append(_draw_text(middle, frame.bottom + 15, shorten(label, 18), "middle"))
-    described = "; ".join(f"{label}: {_format(value)}" for label, value in [*zip(labels, values, strict=True)][:10])
+
+    described = "; ".join(f"{label}: {_format(value)}" for label, value in list(zip(labels, values, strict=True))[:10])
     return wrap_svg(title, HEIGHT, parts, described)
 
 
 def draw_intervals(
-    title: str, rows: Mapping[str, tuple[float, float, float]], x_label: str, reference: float | None = None,
+    title: str,
+    rows: Mapping[str, tuple[float, float, float]],
+    x_label: str,
+    reference: float | None = None,
     log: bool = False,
-) -> str:  # fmt: skip
+) -> str:
     """Render a forest plot.
 
     Args:
@@ -83,35 +93,44 @@ def draw_intervals(
     >>> draw_intervals("coefficients", {"age": (0.1, 0.3, 0.5), "sex": (math.nan,) * 3}, "", 0.0).count("<circle")
     1
     """
-    rows = dict([*rows.items()][:MAX_ROWS])
+    rows = dict(list(rows.items())[:MAX_ROWS])
     limit = 200.0 if log else math.inf  # keeps exp() finite
     values = [value for row in rows.values() for value in row if is_plottable(value) and abs(value) < limit]
     if not values:
         return wrap_svg(title, 60, [_NOTHING])
+
     values += [] if reference is None else [reference]
     x_ticks = ticks(min(values), max(values), 4)
     left = 24 + max(estimate_width(shorten(name, 22)) for name in rows)
-    frame = Frame(left, 24, WIDTH - 24, 28 + 22 * len(rows), (x_ticks[0], x_ticks[-1]), (0, 1))
-    parts, described = draw_x_axis(frame, () if log else x_ticks, x_label), []
-    for tick, label in _list_log_ticks(*frame.x) if log else ():
-        parts.append(_draw_text(frame.at(tick, 0)[0], frame.bottom + 16, label, "middle"))
+    frame = Frame(
+        left=left, top=24, right=WIDTH - 24, bottom=28 + 22 * len(rows), x=(x_ticks[0], x_ticks[-1]), y=(0, 1)
+    )
+    parts = draw_x_axis(frame, () if log else x_ticks, x_label)
+    described = []
+    if log:
+        for tick, label in _list_log_ticks(*frame.x):
+            parts.append(_draw_text(frame.at(tick, 0)[0], frame.bottom + 16, label, "middle"))
+
     if reference is not None:
         x = frame.at(reference, 0)[0]
         parts.append(
             f'<line class="axis" stroke-dasharray="3 3" x1="{x:.1f}" x2="{x:.1f}" y1="24" y2="{frame.bottom}"/>'
         )
+
     for index, (name, row) in enumerate(rows.items()):
         y = 37 + 22 * index
         parts.append(_draw_text(left - 14, y + 4, shorten(name, 22), "end"))
         low, middle, high = (frame.at(min(max(value, frame.x[0]), frame.x[1]), 0)[0] for value in row)
         if is_plottable(row[0]) and is_plottable(row[2]):
             parts.append(f'<line class="whisker" x1="{low:.1f}" x2="{high:.1f}" y1="{y}" y2="{y}"/>')
+
         if is_plottable(row[1]):
             first, estimate, last = (_format(math.exp(min(value, 700.0)) if log else value) for value in row)
             described.append(f"{name}: {estimate} ({first} to {last})")
             parts.append(
                 f'<circle class="bar" cx="{middle:.1f}" cy="{y}" r="4"><title>{text(described[-1])}</title></circle>'
             )
+
     return wrap_svg(title, int(frame.bottom + 40), parts, "; ".join(described[:10]))
 
 
@@ -125,13 +144,19 @@ def _list_log_ticks(low: float, high: float) -> list[tuple[float, str]]:
         position = math.log(ratio)
         if low <= position <= high and all(abs(position - other) > (high - low) / 8 for other, _ in kept):
             kept.append((position, f"{ratio:.3g}"))
+
     return kept
 
 
 def draw_heatmap(
-    title: str, rows: Sequence[str], columns: Sequence[str], cells: Sequence[Sequence[float]],
-    format_value: Callable[[float], str], axes: tuple[str, str] = ("", ""), full: float = 0.0,
-) -> str:  # fmt: skip
+    title: str,
+    rows: Sequence[str],
+    columns: Sequence[str],
+    cells: Sequence[Sequence[float]],
+    format_value: Callable[[float], str],
+    axes: tuple[str, str] = ("", ""),
+    full: float = 0.0,
+) -> str:
     """Render a matrix whose cells are shaded by magnitude, and coloured by sign.
 
     Args:
@@ -145,31 +170,35 @@ def draw_heatmap(
     >>> draw_heatmap("confusion", ["no", "yes"], ["no", "yes"], [[5, 1], [2, 7]], str).count("<rect")
     4
     """
-    rows, columns = rows[:MAX_ROWS], columns[:MAX_ROWS]
+    rows = rows[:MAX_ROWS]
+    columns = columns[:MAX_ROWS]
     if not rows or not columns:
         return wrap_svg(title, 60, [_NOTHING])
+
     full = full or max((abs(value) for row in cells for value in row if is_plottable(value)), default=0.0) or 1.0
     left = 10 + 18 * bool(axes[0]) + max(estimate_width(shorten(name, 18)) for name in rows)
     width = (WIDTH - 12 - left) / len(columns)
-    height, label_width = (
-        max(12.0, min(width, 220 / len(rows), 90.0)),
-        max(estimate_width(shorten(n, 18)) for n in columns),
-    )
+    height = max(12.0, min(width, 220 / len(rows), 90.0))
+    label_width = max(estimate_width(shorten(n, 18)) for n in columns)
     rotated = label_width > width
     top = 28 + 16 * bool(axes[1]) + (label_width + 4 if rotated else 16)
     parts = [_draw_text((left + WIDTH - 12) / 2, 36, axes[1], "middle", 'class="minor"')]
     middle = top + height * len(rows) / 2
     parts.append(_draw_text(10, middle, axes[0], "middle", f'class="minor" transform="rotate(-90 10 {middle:.1f})"'))
+
     for column, name in enumerate(columns):
         x = left + width * (column + 0.5) + 4 * rotated
         turn = f'transform="rotate(-90 {x:.1f} {top - 5:.1f})"' * rotated
         parts.append(_draw_text(x, top - 5, shorten(name, 18), "start" if rotated else "middle", turn))
+
     described = []
     for row, (name, values) in enumerate(zip(rows, cells, strict=False)):
         y = top + height * row
         parts.append(_draw_text(left - 6, y + height / 2 + 4, shorten(name, 18), "end"))
+
         for column, (other, value) in enumerate(zip(columns, values, strict=False)):
-            x, known = left + width * column, is_plottable(value)
+            x = left + width * column
+            known = is_plottable(value)
             label = format_value(value) if known else "–"
             shade = 0.05 + 0.5 * min(1.0, abs(value) / full) if known else 0.0
             described.append(f"{f'{axes[0]} {name}'.strip()}, {f'{axes[1]} {other}'.strip()}: {label}")
@@ -180,13 +209,17 @@ def draw_heatmap(
             if estimate_width(label) < width:
                 size = 'class="large"' * (len(columns) <= 4)
                 parts.append(_draw_text(x + width / 2, y + height / 2 + 4, label, "middle", size))
+
     return wrap_svg(title, int(top + height * len(rows) + 8), parts, "; ".join(described[:16]))
 
 
 def draw_probabilities(
-    title: str, series: Sequence[Series], axes: tuple[str, str], bands: Sequence[Sequence[tuple[float, float]]] = (),
+    title: str,
+    series: Sequence[Series],
+    axes: tuple[str, str],
+    bands: Sequence[Sequence[tuple[float, float]]] = (),
     diagonal: bool = False,
-) -> str:  # fmt: skip
+) -> str:
     """Render curves on a y-axis from 0 to 1, such as ROC or survival curves.
 
     Args:
@@ -200,10 +233,15 @@ def draw_probabilities(
     xs = [x for pieces in segments for piece in pieces for x, _ in piece]
     if not xs:
         return wrap_svg(title, 60, [_NOTHING])
-    x_ticks, y_ticks = ticks(min(xs), max(xs), 6), ticks(0.0, 1.0, 5)
+
+    x_ticks = ticks(min(xs), max(xs), 6)
+    y_ticks = ticks(0.0, 1.0, 5)
     legend, top = draw_legend(series)
-    frame = Frame(48, top + 10, WIDTH - 16, top + HEIGHT - 20, (x_ticks[0], x_ticks[-1]), (0.0, 1.0))
+    frame = Frame(
+        left=48, top=top + 10, right=WIDTH - 16, bottom=top + HEIGHT - 20, x=(x_ticks[0], x_ticks[-1]), y=(0.0, 1.0)
+    )
     middle = (frame.top + frame.bottom) / 2
+
     parts = [
         legend,
         *draw_y_axis(frame, y_ticks, [number(tick, y_ticks) for tick in y_ticks]),
@@ -214,18 +252,21 @@ def draw_probabilities(
         parts.append(
             f'<line class="axis" stroke-dasharray="3 3" x1="{frame.left}" y1="{frame.bottom}" x2="{frame.right}" y2="{frame.top}"/>'
         )
+
     for style, band in zip(list_styles(series), bands, strict=False):
         outline = " ".join("{:.1f},{:.1f}".format(*frame.at(x, y)) for x, y in band if is_plottable(x) and 0 <= y <= 1)
         parts.append(f'<polygon class="p{style}" fill-opacity="0.15" points="{outline}"/>')
+
     for style, pieces in zip(list_styles(series), segments, strict=True):
         parts += draw_line(frame, pieces, style)
+
     return wrap_svg(title, int(frame.bottom + 40), parts, "; ".join(curve.name for curve in series))
 
 
 def _draw_text(x: float, y: float, content: str, anchor: str, attributes: str = "") -> str:
-    return (
-        f'<text x="{x:.1f}" y="{y:.1f}" text-anchor="{anchor}" {attributes}>{text(content)}</text>' if content else ""
-    )
+    if content:
+        return f'<text x="{x:.1f}" y="{y:.1f}" text-anchor="{anchor}" {attributes}>{text(content)}</text>'
+    return ""
 
 
 def _format(value: float) -> str:

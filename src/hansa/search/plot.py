@@ -33,6 +33,7 @@ def plot_search(trials: Sequence[Trial], metric: str, space: Mapping[str, Range 
     completed = [(trial, trial.value) for trial in trials if trial.state == "complete" and trial.value is not None]
     name = metric.replace("_", " ")
     best = accumulate((value for _, value in completed), min if smaller_is_better(metric) else max)
+
     steps = [(trial.number, value) for (trial, _), value in zip(completed, best, strict=True)]
     order = [_scatter("trial", [(trial.number, value) for trial, value in completed]), Series("best so far", steps)]
     charts = [svg_charts.lines(name, order, "trial", whole=True)]
@@ -47,6 +48,7 @@ def plot_search(trials: Sequence[Trial], metric: str, space: Mapping[str, Range 
                     f"{name} by {label}", [_scatter("trial", points)], f"{label} (log10)" if log else label
                 )
             )
+
     return svg_charts.standalone(*charts)
 
 

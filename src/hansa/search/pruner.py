@@ -35,7 +35,8 @@ class MedianPruner:
     """
 
     def __init__(self, search: Search, curves: Sequence[Mapping[int, float]]) -> None:
-        self._search, self._curves = search, curves
+        self._search = search
+        self._curves = curves
         self._sign = -1.0 if smaller_is_better(search.metric) else 1.0
         self._best = -math.inf
         self.pruned = False
@@ -49,6 +50,7 @@ class MedianPruner:
         value = record.metrics.get(self._search.metric)
         if value is None or not math.isfinite(value):
             return
+
         self.last, self._best = value, max(self._best, self._sign * value)
         peer_values = [self._sign * curve[record.round] for curve in self._curves if record.round in curve]
         if (

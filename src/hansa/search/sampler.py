@@ -38,8 +38,11 @@ class Sampler:
             import optuna
         except ImportError:
             raise MissingExtra("hansa tune", "search") from None
+
         optuna.logging.set_verbosity(optuna.logging.WARNING)
-        self._search, self._folder, self._values = search, folder, read(search.space)
+        self._search = search
+        self._folder = folder
+        self._values = read(search.space)
         self._space = {name: _to_distribution(values) for name, values in self._values.items()}
         direction: Literal["minimize", "maximize"] = "minimize" if smaller_is_better(search.metric) else "maximize"
         self._study = optuna.create_study(direction=direction)
@@ -57,7 +60,9 @@ class Sampler:
         curve = _read_curve(self._folder / f"trial-{trial.number}", self._search.metric)
         if trial.state == "complete":
             self.curves.append(curve)
-        if (pending := self._pending.pop(trial.number, None)) is None:
+
+        pending = self._pending.pop(trial.number, None)
+        if pending is None:
             settings = {name: _to_choice(value) for name, value in trial.settings.items()}
             self._study.add_trial(
                 create_trial(
@@ -65,8 +70,10 @@ class Sampler:
                 )
             )
             return
+
         for round, score in curve.items():
             pending.report(score, round)
+
         self._study.tell(pending, value, state=state)
 
     def next(self, number: int) -> dict[str, Any]:
@@ -81,6 +88,7 @@ class Sampler:
         for name, values in self._values.items():
             if isinstance(values, tuple):
                 settings[name] = next(value for value in values if _to_choice(value) == settings[name])
+
         return settings
 
 

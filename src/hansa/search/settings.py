@@ -44,7 +44,9 @@ class Search:
         coerce_fields(self)
         if self.trials < 1:
             raise ConfigError(f"[search] trials must be at least 1, not {self.trials}")
+
         validation.count("[search] parallel", self.parallel)
         if not self.space:
             raise ConfigError("[search] space is empty; add at least one setting")
+
         read(self.space)

@@ -55,6 +55,7 @@ def _values(name: str, spec: Any) -> Range | tuple[Any, ...]:
         return spec
     if isinstance(spec, Mapping) and {"low", "high"} <= spec.keys() <= {"low", "high", "log"}:
         return Range(**spec)
+
     is_list = isinstance(spec, Sequence) and not isinstance(spec, str) and len(spec) > 0
     if is_list and all(isinstance(value, int | float | Sequence | Mapping) for value in spec):  # TOML has dates too
         return tuple(spec)

@@ -63,7 +63,15 @@ class TrialRunner:
             if number == 1:
                 raise
             return Trial(number, settings, "failed", note=str(error))
-        return Trial(number, settings, "failed", None, epsilon, delta, INTERRUPTED_NOTE)
+        return Trial(
+            number=number,
+            settings=settings,
+            state="failed",
+            value=None,
+            epsilon=epsilon,
+            delta=delta,
+            note=INTERRUPTED_NOTE,
+        )
 
     def find_claim(self, trial: Trial) -> DPClaim | None:
         """Return the DP claim that a trial is charged for; None if it has none, or its plan is invalid."""
@@ -81,8 +89,10 @@ class TrialRunner:
         """
         if provisional.note != INTERRUPTED_NOTE:
             return provisional
+
         plan, tables = self.plan(provisional.number, provisional.settings)
-        search, folder = self.search, self.folder / f"trial-{provisional.number}"
+        search = self.search
+        folder = self.folder / f"trial-{provisional.number}"
         pruner = MedianPruner(search, curves)
         try:
             run = simulate(
@@ -96,6 +106,7 @@ class TrialRunner:
             if provisional.number == 1:
                 raise
             return changed(provisional, note=str(error))
+
         spent = min(provisional.epsilon, run.metrics.get("epsilon", provisional.epsilon))
         if pruner.pruned:
             return changed(provisional, state="pruned", value=pruner.last, epsilon=spent, note="")
@@ -103,6 +114,7 @@ class TrialRunner:
             raise KeyboardInterrupt
         if run.status != "completed":
             return changed(provisional, note=run.cause)
+
         value = run.metrics[search.metric]
         if not math.isfinite(value):
             return changed(provisional, epsilon=spent, note=f"{search.metric} is not finite: training diverged")
@@ -119,13 +131,15 @@ def get_trial_budget(plan: Plan, search: Search) -> tuple[float, float]:
     Raises:
         ConfigError: the search's privacy loss would be unaccounted or unbounded, or its budget is below one trial's.
     """
-    claim, budgeted = _find_charged_claim(plan), plan.protocol.allowance is not None
+    claim = _find_charged_claim(plan)
+    budgeted = plan.protocol.allowance is not None
     if not budgeted and any(claim.unit != "label" for claim in list_claims(plan)):
         raise ConfigError(
             "this plan adds noise without a [privacy] table; add one so that each trial's privacy loss is accounted"
         )
     if claim is None:
         return 0.0, 0.0
+
     epsilon = claim.budget or claim.epsilon or 0.0
     if search.epsilon is None and budgeted:
         raise ConfigError(
@@ -135,6 +149,7 @@ def get_trial_budget(plan: Plan, search: Search) -> tuple[float, float]:
         raise ConfigError(
             f"[search] epsilon = {search.epsilon:g} does not allow one trial, which may spend {claim.format(epsilon)}"
         )
+
     return epsilon, claim.delta
 
 

@@ -102,6 +102,7 @@ def tune(
     plan, tables = plans.load(file, {**TABLES, "search": Search})
     if "search" not in tables:
         raise ConfigError(f"{file} has no [search] table; add one with the search space")
+
     search = _apply_overrides(tables["search"], change or {})
     get_trial_budget(plan, search)
     data = {name: table for name, table in tables_of(read_toml_text(file)).items() if name != "search"}
@@ -112,6 +113,7 @@ def tune(
     runner = TrialRunner(search, data, file, folder)
     if hasattr(plan.protocol, "label_epsilon"):
         trials = [_charge_labels(trial, runner) for trial in trials]
+
     sampler = Sampler(search, folder, trials)
     with ExitStack() as stack:
         stack.callback(_link_trials, folder, trials)
@@ -119,18 +121,22 @@ def tune(
         while batch := _sample_batch(trials, sampler, runner):
             if any(pending.epsilon for pending in batch):  # record the privacy spend first, in case of a crash
                 _save_trials(folder, [*trials, *batch])
+
             run_trial = partial(runner.run, curves=tuple(sampler.curves))
             for trial in parallel_map(run_trial, batch):
                 trials.append(trial)
                 sampler.learn(trial)
                 if watch is not None:
                     watch(trial)
+
             _save_trials(folder, trials)
+
     (folder / PLOT).write_text(plot_search(trials, search.metric, read(search.space)), encoding="utf-8")
     best = _select_best(trials, search.metric)
     text = plans.to_toml(with_settings(data, best.settings)) if best is not None else ""
     if text:
         (folder / BEST).write_text(text, encoding="utf-8")
+
     return SearchResult(trials, best, text, privacy=_describe_spend(trials, runner))
 
 
@@ -138,7 +144,9 @@ def _charge_labels(trial: Trial, runner: TrialRunner) -> Trial:
     """Charge a stored trial its ``label_epsilon``, which 0.2.0 did not record."""
     claim = None if trial.epsilon else runner.find_claim(trial)
     ran = holds_run(runner.folder / f"trial-{trial.number}")
-    return msgspec.structs.replace(trial, epsilon=claim.epsilon or 0.0) if claim is not None and ran else trial
+    if claim is not None and ran:
+        return msgspec.structs.replace(trial, epsilon=claim.epsilon or 0.0)
+    return trial
 
 
 def _describe_spend(trials: Sequence[Trial], runner: TrialRunner) -> str:
@@ -148,10 +156,12 @@ def _describe_spend(trials: Sequence[Trial], runner: TrialRunner) -> str:
         for trial in trials
         if trial.epsilon and (claim := runner.find_claim(trial)) is not None
     ]
-    for relation in (*RELATIONS, Relation("label", "replace-one")) if claims else ():
-        epsilon, delta, _ = compose_claims(claims, relation)
-        if math.isfinite(epsilon):
-            return format_epsilon(epsilon, delta, *relation)
+    if claims:
+        for relation in (*RELATIONS, Relation("label", "replace-one")):
+            epsilon, delta, _ = compose_claims(claims, relation)
+            if math.isfinite(epsilon):
+                return format_epsilon(epsilon, delta, *relation)
+
     return ""
 
 
@@ -159,6 +169,7 @@ def _link_trials(folder: Path, trials: Sequence[Trial]) -> None:
     """Make each DP trial an ancestor of all others: the choice of a trial's model depends on all of them."""
     if not any(trial.epsilon for trial in trials):
         return
+
     ancestors = trace_trials(folder)
     for trial in filter(holds_run, folder.glob("trial-*")):
         own = trace_run(trial)[-1].key
@@ -166,20 +177,24 @@ def _link_trials(folder: Path, trials: Sequence[Trial]) -> None:
 
 
 def _apply_overrides(search: Search, change: Mapping[str, Any]) -> Search:
-    if unknown := change.keys() - {"metric", "trials", "seed", "prune", "parallel", "epsilon"}:
+    unknown = change.keys() - {"metric", "trials", "seed", "prune", "parallel", "epsilon"}
+    if unknown:
         raise ConfigError(f"a search has no setting {min(unknown)!r}")
     return replace(search, **change)
 
 
 def _sample_batch(trials: Sequence[Trial], sampler: Sampler, runner: TrialRunner) -> list[Trial]:
     """Sample the next batch of concurrent trials; empty once the trial count or the privacy budget is exhausted."""
-    search, first = runner.search, len(trials) + 1
+    search = runner.search
+    first = len(trials) + 1
+
     # Run the first trial alone, so that an invalid search space fails fast.
     count = min(search.parallel if trials else 1, search.trials - len(trials))
     batch = [runner.prepare(number, sampler.next(number)) for number in range(first, first + count)]
     limit = math.inf if search.epsilon is None else search.epsilon
     spent = accumulate((trial.epsilon for trial in batch), initial=sum(trial.epsilon for trial in trials))
-    return [trial for trial, total in zip(batch, [*spent][1:], strict=True) if total <= limit]
+
+    return [trial for trial, total in zip(batch, list(spent)[1:], strict=True) if total <= limit]
 
 
 def _load_trials(folder: Path, key: str) -> list[Trial]:
@@ -188,17 +203,20 @@ def _load_trials(folder: Path, key: str) -> list[Trial]:
     Raises:
         ConfigError: they belong to a different search, or the file is corrupt.
     """
-    key_file, file = folder / "search.json", folder / TRIALS
+    key_file = folder / "search.json"
+    file = folder / TRIALS
     try:
         lines = file.read_bytes().splitlines() if file.exists() else []
         objects = [FORMAT.unmark(msgspec.json.decode(line, type=dict), file) for line in lines]
         trials = msgspec.convert(objects, list[Trial])
     except (msgspec.DecodeError, UnicodeDecodeError):
         raise ConfigError(f"{file} is damaged; use another folder for this search") from None
+
     if not trials:
         key_file.write_text(key, encoding="utf-8")
     elif _read_key(key_file) != json.loads(key):
         raise ConfigError(f"{folder} holds a search with another plan or space; use another folder")
+
     return trials
 
 

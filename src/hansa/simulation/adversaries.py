@@ -46,6 +46,7 @@ def apply_attacks(
         raise ConfigError(
             f"attack: {type(plan.protocol).__name__} has no server-aggregated rounds, which attacks require"
         )
+
     parties = tuple(_select_corrupt(attack, data.names, Key.root(plan.seed)) for attack in attacks)
     adversary = Adversary(plan, data)
     rounds = plan.protocol.terms().rounds
@@ -53,6 +54,7 @@ def apply_attacks(
         if rounds is not None and attack.first > rounds:
             raise ConfigError(f"{type(attack).__name__}: first={attack.first} is after the plan's last round, {rounds}")
         attack.admit(adversary.cohort, estimate_corrupt_per_round(adversary.cohort, len(names), len(data)))
+
     poison = partial(
         _poison_examples, list(zip(attacks, parties, strict=True)), data, Key.root(plan.seed).child("poison")
     )
@@ -61,6 +63,7 @@ def apply_attacks(
         # The aggregator cannot verify client momentum, so the attack replaces that stage's output, not its input.
         poisoned_stages = cast(Any, first) | Corruption(tuple(attacks), parties, adversary, first)
         return TransformedData(data, poison), reduce(or_, rest, poisoned_stages)
+
     return TransformedData(data, poison), Corruption(tuple(attacks), parties, adversary) | plan.aggregation
 
 
@@ -70,7 +73,8 @@ def _require_own_scores(attack: Attack, plan: Plan) -> None:
     Raises:
         ConfigError: the attack needs more.
     """
-    name, protocol = type(attack).__name__, type(plan.protocol).__name__
+    name = type(attack).__name__
+    protocol = type(plan.protocol).__name__
 
     def unavailable(*_: object) -> Any:
         raise ConfigError(
@@ -82,13 +86,25 @@ def _require_own_scores(attack: Attack, plan: Plan) -> None:
         raise ConfigError(
             f"{name}: with {protocol} each party keeps its model, so data poisoning applies to all rounds or none; remove first and last"
         )
-    scores, key = np.ones(2), Key.root(0)
+
+    scores = np.ones(2)
+    key = Key.root(0)
     attack.forged(
         Insight(
-            own=scores, known=unavailable, aggregate=unavailable, params=Params.of({"scores": scores}), round=1, cohort=2, corrupt=1,
-            key=key, common=key, learner=plan.learner, examples=unavailable, trained=unavailable,
+            own=scores,
+            known=unavailable,
+            aggregate=unavailable,
+            params=Params.of({"scores": scores}),
+            round=1,
+            cohort=2,
+            corrupt=1,
+            key=key,
+            common=key,
+            learner=plan.learner,
+            examples=unavailable,
+            trained=unavailable,
         )
-    )  # fmt: skip
+    )
 
 
 def _select_corrupt(attack: Attack, names: Sequence[str], key: Key) -> frozenset[str]:
@@ -98,9 +114,11 @@ def _select_corrupt(attack: Attack, names: Sequence[str], key: Key) -> frozenset
             if name not in names:
                 raise ConfigError(f"attack: no party is named {name!r}")
         return frozenset(attack.parties)
+
     count = attack.parties if isinstance(attack.parties, int) else share_of(len(names), attack.parties)
     if count > len(names):
         raise ConfigError(f"{type(attack).__name__}: parties={count} exceeds the population of {len(names)}")
+
     indices = key.child("corrupt").generator().permutation(len(names))[:count]
     return frozenset(names[index] for index in indices.tolist())
 
@@ -135,7 +153,8 @@ class Adversary:
     """
 
     def __init__(self, plan: Plan, data: FederatedData) -> None:
-        self.plan, self.data = plan, data
+        self.plan = plan
+        self.data = data
         self.cohort = min(plan.protocol.terms().cohort or len(data), len(data))
         self._local_step = plan.protocol.make_local_step(plan.learner)
         self._cached_updates: tuple[object, Array] = (None, np.zeros(0))
@@ -162,6 +181,7 @@ class Adversary:
                 np.array([self.update(name, turn.occasion, self.examples(name)) for name in names]),
             )
             self._trials.clear()
+
         return self._cached_updates[1]
 
     def aggregate(self, honest_updates: Callable[[], Array], corrupt: int, key: Key, crafted: Array) -> Array:
@@ -169,9 +189,11 @@ class Adversary:
 
         The known honest updates are repeated to fill the rest of the cohort.
         """
-        honest, trial = honest_updates(), (key, sha256(crafted.tobytes()).digest())
+        honest = honest_updates()
+        trial = (key, sha256(crafted.tobytes()).digest())
         if trial in self._trials:
             return self._trials[trial]
+
         rows = [honest[index % len(honest)] for index in range(self.cohort - corrupt)] + [crafted] * corrupt
         updates = {f"party-{index}": row[None] for index, row in enumerate(rows)}
         self._trials[trial] = run_pipeline(self.plan.aggregation, updates, self.cohort, key)[0]
@@ -206,23 +228,29 @@ class Corruption(ClientStage[Update, Update]):
 
     def on_client(self, value: Update, turn: StageContext, memory: StageState) -> tuple[Update, StageState]:
         new_state = dict(memory)
-        name, round, params = turn.draws.party.name, turn.occasion.round, turn.occasion.params
-        root, size = Key.root(self.adversary.plan.seed).child("attack"), count_attacked_coordinates(value, params)
+        name = turn.draws.party.name
+        round = turn.occasion.round
+        params = turn.occasion.params
+        root = Key.root(self.adversary.plan.seed).child("attack")
+        size = count_attacked_coordinates(value, params)
+
         active = [attack.first <= round <= (attack.last or round) for attack in self.attacks]
         if any(
             name in parties and not is_active and type(attack).poisoned is not Attack.poisoned
             for attack, parties, is_active in zip(self.attacks, self.parties, active, strict=True)
         ):
             value = self._retrain(value, turn, active, memory, new_state)
+
         for index, (attack, parties) in enumerate(zip(self.attacks, self.parties, strict=True)):
             if name not in parties or not active[index]:
                 continue
+
             known_parties = parties if attack.knows == "corrupt" else frozenset(self.adversary.data.names)
-            local_delta, common, cohort = value.delta.array, root.child("common", index), self.adversary.cohort
-            corrupt, honest = (
-                estimate_corrupt_per_round(cohort, len(parties), len(self.adversary.data)),
-                cache(partial(self._compute_honest_updates, known_parties, turn, str(index), memory, new_state)),
-            )
+            local_delta = value.delta.array
+            common = root.child("common", index)
+            cohort = self.adversary.cohort
+            corrupt = estimate_corrupt_per_round(cohort, len(parties), len(self.adversary.data))
+            honest = cache(partial(self._compute_honest_updates, known_parties, turn, str(index), memory, new_state))
             insight = Insight(
                 own=local_delta[:size].astype(np.float64),
                 known=honest,
@@ -240,6 +268,7 @@ class Corruption(ClientStage[Update, Update]):
             )
             delta = np.concatenate([attack.forged(insight), local_delta[size:]]).astype(local_delta.dtype)
             value = Update(Tensor(delta), value.weight, value.scalars)
+
         return value, new_state
 
     def _retrain(
@@ -251,7 +280,9 @@ class Corruption(ClientStage[Update, Update]):
         new_state: dict[str, Tensor],
     ) -> Update:
         """Recompute a party's update with only the data poisoning of the ``active`` attacks applied."""
-        name, data, local_delta = turn.draws.party.name, self.adversary.data, value.delta.array
+        name = turn.draws.party.name
+        data = self.adversary.data
+        local_delta = value.delta.array
         active_attacks = [
             (attack, names if is_active else frozenset[str]())
             for attack, names, is_active in zip(self.attacks, self.parties, active, strict=True)
@@ -262,6 +293,7 @@ class Corruption(ClientStage[Update, Update]):
         if self.momentum is not None:
             delta = self.momentum.apply_momentum(memory["own"].array if "own" in memory else None, delta)
             new_state["own"] = Tensor(delta)
+
         return Update(
             Tensor(np.concatenate([delta, local_delta[delta.size :]]).astype(local_delta.dtype)),
             value.weight,

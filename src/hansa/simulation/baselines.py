@@ -65,17 +65,20 @@ def baselines(
     indices = np.unique(np.linspace(0, len(data) - 1, min(MAX_LOCAL_BASELINES, len(data)), dtype=np.int64))
     if _is_read_by_programs(data):
         local_metrics = [
-            _train_program_alone(plan, data, initial, int(index), key, settings or Simulation()) for index in indices
+            _train_program_alone(plan, data, initial, index=int(index), key=key, settings=settings or Simulation())
+            for index in indices
         ]
         if not any(local_metrics):
             warnings.warn("the run has no baselines, because the parties' programs do not evaluate", stacklevel=2)
             return {}
         return {"local only": _average([(metrics, 1) for metrics in local_metrics])}
+
     test = _get_test_set(data)
 
     def train_and_evaluate(examples: Examples, key: Key) -> Mapping[str, float]:
         if train is not None:
             return train(examples)
+
         params = initial
         with open_sites(
             plan, settings or Simulation(), None, resume=False
@@ -86,6 +89,7 @@ def baselines(
             for round in range(1, rounds + 1):
                 params = _train_round(plan, params, examples, round, key)
             metrics = plan.learner.evaluate(params, test if site is None else test.at(site))
+
         return values(split_count(metrics, test)[0])
 
     alone = [train_and_evaluate(data.shard(int(index)).train, key.child("alone", int(index))) for index in indices]
@@ -103,18 +107,21 @@ def _train_program_alone(
     plan: Plan, data: FederatedData, initial: Params, index: int, key: Key, settings: Simulation
 ) -> Mapping[str, float]:
     """Train on one party's data, and return the metrics of all parties' evaluations, weighted by their examples."""
-    rounds, params = plan.protocol.terms().rounds or 1, initial
+    rounds = plan.protocol.terms().rounds or 1
+    params = initial
     with open_sites(plan, settings, None, resume=False) as sites:
         parties = data if sites is None else SitedData(data, sites)
         train = parties.shard(index).train
         for round in range(1, rounds + 1):
             params = _train_round(plan, params, train, round, key.child("alone", index))
+
         evaluations = []
         for test in (parties.shard(other).test for other in range(len(data))):
             if train.site and test.site and test.site.folder != train.site.folder and train.site.folder.exists():
                 shutil.copytree(train.site.folder, test.site.folder)  # the model includes its local tensors
             if len(test):
                 evaluations.append(split_count(plan.learner.evaluate(params, test.after_round(rounds)), test))
+
     return values(_average(evaluations))
 
 
@@ -122,8 +129,10 @@ def _average(evaluations: Sequence[tuple[Mapping[str, float], int]]) -> dict[str
     """Return each metric's weighted mean over the evaluations that report it."""
     reports: dict[str, list[tuple[float, int]]] = {}
     for metrics, weight in evaluations:
-        for name in metrics if weight else ():
-            reports.setdefault(name, []).append((metrics[name], weight))
+        if weight:
+            for name in metrics:
+                reports.setdefault(name, []).append((metrics[name], weight))
+
     return {name: sum(v * w for v, w in pairs) / sum(w for _, w in pairs) for name, pairs in reports.items()}
 
 
@@ -157,7 +166,9 @@ def zero_host_features(role_data: Mapping[str, FederatedData]) -> dict[str, Fede
 
 
 def _zero_if_unlabelled(table: Dataset) -> Dataset:
-    return replace(table, x=np.zeros_like(table.x)) if table.y.shape[1:] == (0,) else table
+    if table.y.shape[1:] == (0,):
+        return replace(table, x=np.zeros_like(table.x))
+    return table
 
 
 def get_test_metrics(run: Run) -> dict[str, float]:
@@ -175,11 +186,15 @@ def pool_examples(data: FederatedData) -> Examples:
     shards = [data.shard(index).train for index in range(len(data))]
     if isinstance(shards[0], LocalData):
         return pool_local(shards, train=True)
-    bases, weights = {(id(shard.base[0]), id(shard.base[1])) for shard in shards}, weights_of(shards)
+
+    bases = {(id(shard.base[0]), id(shard.base[1])) for shard in shards}
+    weights = weights_of(shards)
     if weights is None and len(bases) == 1 and all(shard.rows is not None for shard in shards):
         x, y = shards[0].base
         return Examples(x, y, np.concatenate([shard.rows for shard in shards if shard.rows is not None]))
-    x, y = np.concatenate([shard.x for shard in shards]), np.concatenate([shard.y for shard in shards])
+
+    x = np.concatenate([shard.x for shard in shards])
+    y = np.concatenate([shard.y for shard in shards])
     return Examples(x, y, weights=weights)
 
 

@@ -39,6 +39,7 @@ def fingerprint(plan: plans.Plan, data: FederatedData, settings: Simulation, *, 
     if tables and plan.protocol.question is not None:
         # A table's rows count, whichever of them a source would encode or hold out.
         content |= {"examples": None, "tables": digest_tables(plan, data)}
+
     return sha256(json.dumps(content, sort_keys=True).encode()).hexdigest()
 
 

@@ -33,7 +33,8 @@ def save_bundle_model(plan: Plan, settings: Simulation, file: Path) -> None:
     Raises:
         ConfigError, ProgramFailed: the model cannot be built.
     """
-    learner, data = plan.learner, None if plan.data is None else load_data(plan)
+    learner = plan.learner
+    data = None if plan.data is None else load_data(plan)
     params = learner.init(Key.root(plan.seed).child("server/init"), LocalData.empty() if data is None else data.example)
     lineage = ""
     if "model" in plan.files:
@@ -42,6 +43,7 @@ def save_bundle_model(plan: Plan, settings: Simulation, file: Path) -> None:
             lineage = model_file.read_lineage(given)
     elif not params.size:
         params = request_initial_model(plan, settings, data)
+
     model_file.write(file, params, lineage=lineage)
 
 
@@ -53,15 +55,20 @@ def _build_initial_model(plan: Plan, plan_file: Path | str) -> Params:
     """
     if "learner" not in plan.protocol.uses:
         raise ConfigError(f"{plan_file} trains no model")
-    learner, rng = plan.learner, Key.root(plan.seed).child("server/init")
+
+    learner = plan.learner
+    rng = Key.root(plan.seed).child("server/init")
     data = None if plan.data is None else load_data(plan)
     if data is None and not getattr(learner, "reads_local_data", False):
         raise ConfigError(f"{type(learner).__name__} needs the shape of an example; add a [data] table to {plan_file}")
+
     example: Examples = LocalData.empty() if data is None else data.example
     if not (isinstance(learner, SupportsAddedLayers) and isinstance(learner, SupportsGivenLayout)):
         return learner.init(rng, example)
+
     party = example if data is None else data.shard(0).train
     if data is not None and (adapted := learner.init_at_party(rng, party)) is not None:
         return adapted
+
     params = learner.init(rng, example)
     return params if params.size else learner.request_initial_model(party)

@@ -56,12 +56,15 @@ def resolve_inputs(
             files[name] = Path(source)
         else:
             inputs[name] = source
+
     for name, path in files.items():
-        content, pinned = content_of(path), plan.inputs.get(name, "")
+        content = content_of(path)
+        pinned = plan.inputs.get(name, "")
         if pinned.startswith(SCHEME) and pinned != content:
             raise ConfigError(f"[inputs] {name}: {path} does not match the digest in the plan, {pinned}")
         plan = replace(plan, inputs={**plan.inputs, name: content})
         inputs[name] = distribute_model(plan, model_file.load_initial_model(path), role_data)
+
     for name, reference in plan.inputs.items():
         if name not in inputs and reference.startswith(SCHEME):
             raise ConfigError(
@@ -70,6 +73,7 @@ def resolve_inputs(
         if name not in inputs:
             folder = party_states.find_run_folder(runs, reference.removeprefix("run:"))
             model = folder / model_file.FILE
+
             # Fetched runs and those of 0.1.0 have a model, but no states.
             if name in ("model", "layers") and model.is_file() and not (folder / party_states.FILE).exists():
                 inputs[name] = replace(
@@ -77,14 +81,18 @@ def resolve_inputs(
                 )
             else:
                 inputs[name] = _read_saved_states(folder)
+
     plan.protocol.check_inputs([name for name, source in inputs.items() if not isinstance(source, ForgedRun)])
     return plan, inputs
 
 
 def align_to_earlier(
-    plan: Plan, role_data: dict[str, FederatedData], overrides: Mapping[str, Earlier | str | Path], runs: Path,
+    plan: Plan,
+    role_data: dict[str, FederatedData],
+    overrides: Mapping[str, Earlier | str | Path],
+    runs: Path,
     resumed: str | Path | None,
-) -> dict[str, FederatedData]:  # fmt: skip
+) -> dict[str, FederatedData]:
     """Return the data in the column order, scales and class order of the model that the run resumes or starts from.
 
     Args:
@@ -97,6 +105,7 @@ def align_to_earlier(
     name = next((name for name in ("model", "history", "layers") if name in overrides or name in plan.inputs), "")
     if len(role_data) != 1 or "learner" not in plan.protocol.uses or not (name or resumed):
         return role_data
+
     ((role, data),) = role_data.items()
     signature = _read_signature(Path(resumed)) if resumed else _find_input_signature(plan, name, overrides, runs)
     try:
@@ -110,11 +119,13 @@ def align_to_earlier(
             f"[inputs] {name}: the earlier model does not fit this data: {error}. Rename them, or copy its weights"
             " regardless of their meaning with [inputs] layers"
         ) from None
+
     if aligned is not data:
         message = (
             "the data is encoded as for the earlier model: in its order of columns and classes, and with its scales"
         )
         warnings.warn(message, stacklevel=3)
+
     return {role: aligned}
 
 
@@ -124,12 +135,16 @@ def _find_input_signature(
     source = overrides.get(name) or plan.files.get(name)
     if isinstance(source, str | Path):
         return _read_signature(Path(source))
-    if isinstance(signature := getattr(source, "signature", None), Signature):
+
+    signature = getattr(source, "signature", None)
+    if isinstance(signature, Signature):
         return signature
     if source is not None:
         return UNKNOWN if source.folder is None else _read_signature(source.folder)
+
     with suppress(ConfigError):  # resolve_inputs reports a missing input
         return _read_signature(party_states.find_run_folder(runs, plan.inputs[name].removeprefix("run:")))
+
     return UNKNOWN
 
 
@@ -137,6 +152,7 @@ def _read_signature(path: Path) -> Signature:
     """Return the signature of a run folder or a model file. Whatever opens them later reports any damage."""
     if not (path.is_file() or path.is_dir()):  # opening a pipe would block
         return UNKNOWN
+
     with suppress(ConfigError):
         if path.is_file():
             signature = model_file.read_signature(path)
@@ -145,8 +161,10 @@ def _read_signature(path: Path) -> Signature:
             )
             if not is_in_run_folder or (signature is not None and not signature.withheld):
                 return signature or UNKNOWN
+
         folder = path if path.is_dir() else path.parent
         return parse_signature(read_schema(folder) or read_tail(folder).table("signature"))
+
     return UNKNOWN
 
 

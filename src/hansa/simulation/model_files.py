@@ -32,12 +32,15 @@ def write_models(folder: RunFolder, run: Run, data: FederatedData) -> None:
     A model file is made to be shared. So it holds no statistics of single parties, and under DP none at all; they stay in
     ``features.json``.
     """
-    plan, final = run.plan, run.params
+    plan = run.plan
+    final = run.params
     if final is None and run.best is None:
         return
+
     signature = run.signature
     if plan.dp_unit or "parties" in signature.recipe:
         signature = signature.without_statistics()
+
     metadata = model_file.serialize_signature(signature)
     with_learner = metadata | model_file.serialize_learner(tables_of(plan.to_toml()))
     for params, is_best in ((final, False), (run.best, True)):
@@ -45,11 +48,13 @@ def write_models(folder: RunFolder, run: Run, data: FederatedData) -> None:
             continue
         is_whole = is_self_contained(plan, params)
         folder.write_model(params, plan.learner, best=is_best, metadata=with_learner if is_whole else metadata)
+
     roles = plan.protocol.roles(plan.learner, plan.aggregation).values()
     has_peers = any(role.peers and role.result is Params for role in roles)
     fine_tunes = any(role.tuned for role in roles) and not uses_site(plan.learner)
     if run.status != "completed" or not (has_peers or fine_tunes):
         return
+
     for index, party in enumerate(islice(data.names, MAX_MEMBERS)):
         if has_peers and isinstance(own := run.results.get(party), Params):
             folder.write_model(own, plan.learner, party=party, metadata=with_learner)

@@ -33,10 +33,16 @@ class TransformedData(FederatedData):
         self, data: FederatedData, transform: Callable[[int, Examples], Examples], *, resized: bool = False
     ) -> None:
         data = detach_tables(data)
-        self.data, self.transform, self.resized = data, transform, resized
-        self.names, self.classes, self.features = data.names, data.classes, data.features
-        self.codes, self.recipe = data.codes, data.recipe
-        self.standardize, self.mixed_by = data.standardize, data.mixed_by
+        self.data = data
+        self.transform = transform
+        self.resized = resized
+        self.names = data.names
+        self.classes = data.classes
+        self.features = data.features
+        self.codes = data.codes
+        self.recipe = data.recipe
+        self.standardize = data.standardize
+        self.mixed_by = data.mixed_by
 
     def shard(self, party: int) -> Shard:
         original = self.data.shard(party)

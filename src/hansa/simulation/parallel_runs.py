@@ -38,7 +38,9 @@ def process_pool_map(count: int) -> Iterator[Callable[[Callable[[T], R], Iterabl
     if count == 1:
         yield map
         return
+
     context = get_context("spawn")
+
     # Closing this pipe interrupts the children. os.kill(pid, SIGINT) would terminate them on Windows.
     interrupted, interrupt = context.Pipe(duplex=False)
     count = min(count, _MAX_ON_WINDOWS) if WINDOWS else count
@@ -66,6 +68,7 @@ def _ignore_sigint() -> Iterator[None]:
     if current_thread() is not main_thread():  # only the main thread may set signal handlers
         yield
         return
+
     previous_handler = signal.signal(signal.SIGINT, signal.SIG_IGN)
     try:
         yield
@@ -80,10 +83,12 @@ def _follow_parent(interrupted: Connection) -> None:
     def follow() -> None:
         with suppress(EOFError, OSError):
             interrupted.recv_bytes()
+
         if WINDOWS:
             signal.raise_signal(signal.SIGINT)
         else:  # directed at the main thread, so that it also ends a blocking call there
             signal.pthread_kill(main_thread().ident or 0, signal.SIGINT)
+
         parent = parent_process()
         if parent is not None:
             parent.join()

@@ -72,7 +72,9 @@ class Federation:
 
     def list_train(self, role: str, indices: Sequence[int]) -> Sequence[Examples]:
         """Return the training examples of the parties at ``indices`` in a role's roster."""
-        return self.data[role].list_train(indices) if role in self.data else [self.central.train] * len(indices)
+        if role in self.data:
+            return self.data[role].list_train(indices)
+        return [self.central.train] * len(indices)
 
 
 def build_federation(
@@ -100,10 +102,12 @@ def build_federation(
     collisions = [name for name in single_roles for role, names in rosters.items() if role != name and name in names]
     if collisions:
         raise PlanError([f"party name {collisions[0]!r} is reserved for one of the protocol's roles; rename the party"])
+
     by_party: dict[str, dict[str, Message]] = {}
     for input_name, earlier in inputs.items():
         for party, state in earlier.states.items():
             by_party.setdefault(party, {})[input_name] = state
+
     central = _EMPTY_SHARD
     if len(data) == 1:  # with several data-owning roles, the other roles get no data, as in a deployment
         (population,) = data.values()
@@ -113,6 +117,7 @@ def build_federation(
             test,
             population.features,
         )
+
     agreement = sha256(f"{plan.digest}/simulation".encode()).digest()
     return Federation(roles, rosters, data, central, by_party, agreement, public)
 
@@ -142,10 +147,12 @@ def assign_to_roles(
         role_data = {name: _to_federated(part, name) for name, part in data.items()}
     else:
         role_data = dict.fromkeys(owners, _to_federated(data, ""))
+
     errors = [f"no data given for role '{name}'" for name in owners if name not in role_data]
     errors += [f"data given for '{name}', which is not a data-owning role" for name in role_data if name not in owners]
     if len(owners) > 1 and not isinstance(data, Mapping):
         errors = [f"roles {', '.join(owners)} each own data; pass a mapping from role to data"]
+
     errors += [
         f"role '{name}' is a single party, but its data has {len(role_data[name])} parties"
         for name in owners
@@ -171,8 +178,10 @@ def _to_federated(data: object, role: str) -> FederatedData:
         if role:
             hint = f"if '{role}' is a single party, set its id columns, as in ids=customer; otherwise {hint}"
         raise DataError(f"{data.name} is not partitioned among parties; {hint}")
+
     if isinstance(data, LocalDataset):
         raise DataError(f"{data.name} is not partitioned among parties; call data.partition(hs.data.IID(), parties=10)")
+
     if not isinstance(data, FederatedData):
         if is_frame(data):
             raise DataError(
@@ -183,6 +192,7 @@ def _to_federated(data: object, role: str) -> FederatedData:
             f"expected federated data, got {shown(data)}; build it with hs.data.from_parties({{name: (x, y)}}), or"
             f" with hs.data.arrays(x, y).partition(hs.data.IID(), parties=10)"
         )
+
     return data
 
 

@@ -43,6 +43,7 @@ def load_role_data(plan: Plan) -> FederatedData | Mapping[str, FederatedData]:
     """
     if plan.data is None or not plan.data.roles:
         return load_data(plan)
+
     loaded = {
         role: Columns(
             {party: read_source(plan, source, plan.data.options, read=load_one) for party, source in sources.items()}
@@ -52,6 +53,7 @@ def load_role_data(plan: Plan) -> FederatedData | Mapping[str, FederatedData]:
     }
     for data in loaded.values():
         data.spec = plan.data
+
     return loaded
 
 
@@ -84,6 +86,7 @@ def _read_data(plan: Plan, scratch: Path | None) -> FederatedData:
         raise ConfigError("this operation needs a single [data] source, but the plan specifies its data by role")
     if spec.sites:
         return _load_sites(plan, spec)
+
     read = partial(read_source, plan, spec.source, spec.options)
     source: Dataset | LocalDataset | FederatedData = (
         read_for_query(spec.source, spec.partition, read, prefers_features=scratch is not None)
@@ -94,6 +97,7 @@ def _read_data(plan: Plan, scratch: Path | None) -> FederatedData:
         if spec.partition is not None or spec.parties is not None:
             raise ConfigError(f"[data] {spec.source} is already partitioned; remove partition and parties")
         return source
+
     partitioner = spec.partition or (ByColumn(source.party) if isinstance(source, Dataset) and source.party else None)
     if partitioner is None:
         if isinstance(source, LocalDataset) and not source.train.has_loader and spec.parties:
@@ -104,10 +108,12 @@ def _read_data(plan: Plan, scratch: Path | None) -> FederatedData:
                 '[data] names no parties; give each its own options, as in sites.north = { path = "north" }, or add for'
                 ' example partition = "iid" and parties = 4'
             )
+
         raise ConfigError(
             '[data] has no partition; add for example partition = "iid"'
             + (", parties = 4" if spec.parties is None else "")
         )
+
     return source.partition(partitioner, parties=spec.parties, seed=spec.seed, test=spec.test)
 
 
@@ -121,6 +127,7 @@ def _load_sites(plan: Plan, spec: DataSpec) -> FederatedData:
         path = location if scheme in ("loader", "python") else options.pop("path", location)
         read = partial(read_source, plan, f"{scheme}:{path}{mark}{query}", options, read=load_party)
         parties[name] = read_for_query(spec.source, None, read) if choose_form(plan) == "table" else read()
+
     if scheme in ("loader", "site"):  # as hs.data.local: the parties' code runs only at the parties
         return LocalParties(parties)
     return from_parties(parties, seed=spec.seed, test=spec.test)
@@ -143,9 +150,11 @@ def check_query_data(plan: Plan, data: FederatedData) -> None:
     """
     readings = list(_list_readings(plan, data))
     for party, (_, reading) in enumerate(readings):
-        first, where = readings[0][1], f"parties '{data.names[0]}' and '{data.names[party]}'"
+        first = readings[0][1]
+        where = f"parties '{data.names[0]}' and '{data.names[party]}'"
         if reading.weighted != first.weighted:
             raise DataError(f"only one of the {where} has weights; set weight= for all parties or for none")
+
         for name in sorted(reading.orders.keys() | first.orders.keys()):
             if reading.orders.get(name) != first.orders.get(name):
                 raise DataError(
@@ -171,6 +180,7 @@ def digest_tables(plan: Plan, data: FederatedData) -> str:
         for column in () if shard.table is None else map(shard.table.__getitem__, sorted(reading.columns)):
             digest.update(repr((column.kind, column.categories)).encode())
             digest.update(column.valid.tobytes() + column.values[column.valid].tobytes())
+
     return digest.hexdigest()
 
 
@@ -187,7 +197,9 @@ def split_for_audit(plan: Plan, data: FederatedData) -> FederatedData:
 
 def split_for_plan(plan: Plan, data: FederatedData) -> FederatedData:
     """Return ``data`` with the train/test split that ``plan`` trains on; it differs only under differential privacy."""
-    return split_for_unit(data, plan.dp_unit) if "learner" in plan.protocol.uses else data
+    if "learner" in plan.protocol.uses:
+        return split_for_unit(data, plan.dp_unit)
+    return data
 
 
 def require_stable_preprocessing(plan: Plan, data: FederatedData) -> None:
@@ -198,8 +210,10 @@ def require_stable_preprocessing(plan: Plan, data: FederatedData) -> None:
     """
     if isinstance(data, Tables):  # a query reads no preprocessed feature, and checks inferred categories itself
         return
+
     trains = "learner" in plan.protocol.uses
     counts_classes = trains and not getattr(plan.learner, "classes", True)
+
     step = find_dependence(data, plan.dp_unit, trains=trains, counts_classes=counts_classes)
     try:
         (require_independent_rows if plan.hides_rows else require_independent_clients)(step)
@@ -226,14 +240,13 @@ def read_source(
     read: Callable[..., Any] = load,
 ) -> Any:
     """Read a data source, resolving relative paths against the plan's folder."""
-    resolved_options, folder = (
-        add_plan_codebook(source, options, plan.codebook),
-        None if plan.data is None else plan.data.folder,
-    )
+    resolved_options = add_plan_codebook(source, options, plan.codebook)
+    folder = None if plan.data is None else plan.data.folder
     if folder is not None:
         source, resolved_options = (
             resolve_source_paths(source, folder),
             resolve_option_paths(source, resolved_options, folder),
         )
+
     streamed = None if scratch is None else parquet_streaming.load(source, resolved_options, scratch)
     return read(source, **resolved_options) if streamed is None else streamed

@@ -56,7 +56,7 @@ def _hash_data(data: FederatedData) -> Iterator[str]:
     if not is_lazy:
         yield _hash_rows(data)
     if is_lazy or data.origin.identities:  # lazy rows are not read, so the descriptions of the sources identify them
-        yield sha256(json.dumps([*(data.origin.identities or data.names)]).encode()).hexdigest()[:16]
+        yield sha256(json.dumps(list(data.origin.identities or data.names)).encode()).hexdigest()[:16]
 
 
 def _hash_rows(data: FederatedData) -> str:
@@ -64,6 +64,7 @@ def _hash_rows(data: FederatedData) -> str:
     example = data.example
     x, y = example.base if example.labelled else (example.x, None)
     rows = Examples(x, y, np.linspace(0, len(x) - 1, min(len(x), _SAMPLED_ROWS), dtype=np.int64))
+
     # Standardized features change with the split, but the targets do not.
     values = rows.y if data.standardize != "none" and rows.labelled else rows.x
     return sha256(repr((len(x), data.features)).encode() + np.asarray(values).tobytes()).hexdigest()[:16]
@@ -77,15 +78,20 @@ def trace_inputs(plan: Plan, overrides: Mapping[str, Any], runs: Path) -> tuple[
             ancestors += _trace_override(overrides[name], plan.inputs.get(name, name), runs)
         else:
             ancestors += trace_input(plan, name, runs)
+
     return (*ancestors, *trace_selection(plan, runs))
 
 
 def _trace_override(source: Any, reference: str, runs: Path) -> tuple[Ancestor, ...]:
     if isinstance(source, str | Path):
         return trace_file(Path(source), runs)
+
     provenance = getattr(source, "provenance", None)
     if not isinstance(provenance, Provenance):
-        return (make_unknown(reference),) if source.folder is None else trace_run(source.folder)
+        if source.folder is None:
+            return (make_unknown(reference),)
+        return trace_run(source.folder)
+
     # A run in memory is not read from its folder, which another run may have replaced since.
     name = source.folder.resolve().name if source.folder else source.plan.name or reference.removeprefix("run:")
     return provenance.build_statement(source.plan).pass_on(name, make_key(source.plan.digest, provenance.began))

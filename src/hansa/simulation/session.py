@@ -129,6 +129,7 @@ class Session:
         self.provenance = Provenance()
         if self.folder is not None:
             self.trackers = [self.folder, *self.trackers]
+
         self.batch_trackers = [tracker for tracker in self.trackers if isinstance(tracker, BatchTracker)]
 
     def run(self, resume: bool) -> Run:
@@ -143,21 +144,29 @@ class Session:
         expected = self._expected_fits()
         if expected and "expected_fits" in getattr(learner, "__dataclass_fields__", {}):
             learner = replaced(learner, expected_fits=expected)  # type: ignore[type-var]
+
         self.origin = run_folder.find_origin(self.folder.path) if resume and self.folder is not None else ""
         if self.origin == "0.1.0":
             learner = run_folder.learner_of_0_1(learner)
-        aggregation, settings, data = self.plan.aggregation, self.settings, self.data
+
+        aggregation = self.plan.aggregation
+        settings = self.settings
+        data = self.data
         if settings.attacks:
             data, aggregation = apply_attacks(self.plan, data, settings.attacks)
             self.role_data = dict.fromkeys(self.role_data, data)
+
         role_data = self.role_data
         if sites is not None:
-            data, role_data = SitedData(data, sites), {role: SitedData(part, sites) for role, part in role_data.items()}
+            data = SitedData(data, sites)
+            role_data = {role: SitedData(part, sites) for role, part in role_data.items()}
+
         roles = self.plan.protocol.roles(learner, aggregation)
         threads = settings.threads
         ideal = settings.faults == FaultPlan() and settings.devices == Devices()
         network = None if ideal else _build_network(settings, self.plan)
         detach = not ideal or any(role.continuous for role in roles.values())
+
         pool = None
         obstacle = explain_unsafe_fork(learner) if settings.processes > 1 and not settings.on else ""
         if list_programs(learner) and (settings.on or settings.processes > 1):
@@ -167,6 +176,7 @@ class Session:
         elif obstacle or settings.workers > 1:
             reason = f", but {obstacle}" if obstacle else ", which this platform lacks"
             warnings.warn(_NO_FORK.format(reason), RuntimeWarning, stacklevel=1)
+
         try:
             with limit_threads(threads):
                 # Ray's driver may lack the workers' GPUs and memory, so it never trains in their place.
@@ -181,6 +191,7 @@ class Session:
         finally:
             if pool is not None:
                 pool.close()
+
         return self._end(scheduler, status, cause, error)
 
     def _build_scheduler(
@@ -195,9 +206,11 @@ class Session:
         for name in (*settings.record, *self.owner_requests):
             if not any(name in roster for roster in parties.rosters.values()):
                 raise ConfigError(f"{'asked' if name in self.owner_requests else 'record'}: no party is named {name!r}")
+
         _check_names(settings, parties.rosters, roles)
         if network is not None and not _is_sampling_secret(self.plan, len(self.data)):
             network.clocks = {name: RoundClock(0.0) for name, role in roles.items() if role.starts and not role.several}
+
         return Scheduler(
             roles=roles,
             rosters=parties.rosters,
@@ -227,14 +240,18 @@ class Session:
     def _restore(self, scheduler: Scheduler) -> int:
         assert self.folder is not None
         frame, self.history = self.folder.checkpoint()
-        path, rounds = self.folder.path, self.plan.protocol.terms().last
-        saved, completed_rounds = saved_run.read_run(path), self.history[-1].round if self.history else 0
+        path = self.folder.path
+        rounds = self.plan.protocol.terms().last
+        saved = saved_run.read_run(path)
+        completed_rounds = self.history[-1].round if self.history else 0
         if rounds is not None and rounds < completed_rounds:
             raise ResumeError(
                 f"the run in {path} has completed {completed_rounds} rounds, so it cannot be resumed with rounds={rounds}"
             )
+
         if saved.statement is not None and saved.statement.ancestors:  # the inputs' folders may have changed since
             self.ancestors = saved.statement.ancestors
+
         difference = self._explain_difference(saved)
         model = f"from its model: inputs={{'model': 'run:{path.name}'}}"
         mismatch_message = (
@@ -253,6 +270,7 @@ class Session:
             raise ResumeError(
                 f"parties of the run in {path} have finished, so it cannot be extended; start a new run {model}"
             )
+
         return completed_rounds
 
     def _explain_difference(self, saved: saved_run.SavedRun) -> str:
@@ -260,11 +278,14 @@ class Session:
         names = [name for name in comparing.diff_settings(saved.plan, self.plan.to_toml()) if name not in STOPPING]
         if names:
             return f"a different plan ({', '.join(names[:5])})"
-        parties, examples = saved.number("parties"), saved.status.get("examples")
+
+        parties = saved.number("parties")
+        examples = saved.status.get("examples")
         if len(self.role_data) == 1 and parties not in (None, len(self.data)):
             return f"different data ({parties:.0f} parties, not {len(self.data)})"
         if examples not in (None, self.data.source_examples):
             return f"different data ({examples} training rows, not {self.data.source_examples})"
+
         return "different data, faults or devices"
 
     def _begin(self, first_round: int) -> None:
@@ -273,18 +294,20 @@ class Session:
         parties = sum(map(len, owners))
         sizes = tuple(self.data.sizes.tolist()) if self.folder is not None or self.plan.hides_rows else ()
         fingerprints = fingerprint_data(self.plan, self.role_data.values())
-        self.provenance = Provenance(self.ancestors, fingerprints, parties, sizes, time())
+        self.provenance = Provenance(
+            ancestors=self.ancestors, fingerprints=fingerprints, population=parties, sizes=sizes, began=time()
+        )
         info = RunInfo(
-            self.plan.name,
-            self.plan.to_toml(),
-            str(self.plan.digest),
-            self.plan.protocol.terms().last,
-            parties,
-            self.params.size,
-            first_round,
-            self._settings_to_record(),
-            None if self.folder is None else self.provenance.build_statement(self.plan),
-            dict.fromkeys(islice(chain.from_iterable(owners), MAX_MEMBERS), ""),
+            name=self.plan.name,
+            plan=self.plan.to_toml(),
+            digest=str(self.plan.digest),
+            rounds=self.plan.protocol.terms().last,
+            parties=parties,
+            parameters=self.params.size,
+            first_round=first_round,
+            settings=self._settings_to_record(),
+            statement=None if self.folder is None else self.provenance.build_statement(self.plan),
+            members=dict.fromkeys(islice(chain.from_iterable(owners), MAX_MEMBERS), ""),
             began=self.provenance.began,
             bundle=b"" if self.plan.bundle is None else self.plan.bundle.encoded,
             examples=self.data.source_examples if self.folder is not None and not self.plan.dp_unit else None,
@@ -293,6 +316,7 @@ class Session:
         )
         for tracker in self.trackers:
             tracker.begin(info)
+
         if self.folder is not None:
             self.folder.write_features(self.data)
             self.folder.annotate({"plan_data": False} if self.ignores_plan_data else {})
@@ -305,7 +329,10 @@ class Session:
         }
         if self.origin:
             settings[run_folder.BEGUN_BY] = self.origin
-        return {**settings, "attacks": write(self.settings.attacks)} if self.settings.attacks else settings
+
+        if self.settings.attacks:
+            return {**settings, "attacks": write(self.settings.attacks)}
+        return settings
 
     def _run_scheduler(self, scheduler: Scheduler) -> tuple[Status, str, Exception | None]:
         try:
@@ -336,39 +363,65 @@ class Session:
         baselines: Mapping[str, Mapping[str, float]] = {}
         if self.settings.baselines and status == "completed":
             baselines = self.run_baselines()
+
         run = Run(
-            self.plan, status, cause, final, results, self.history, self.failures, perf_counter() - self.started,
-            scheduler.clock, self.log, scheduler.stale, baselines, error, dict(scheduler.states), scheduler.refused,
-            scheduler.journals(), None if self.folder is None else self.folder.path, best, scheduler.runtime.answers,
-            provenance=self.provenance, describe=defer_signature(self.data),
-        )  # fmt: skip
+            plan=self.plan,
+            status=status,
+            cause=cause,
+            params=final,
+            results=results,
+            history=self.history,
+            failures=self.failures,
+            seconds=perf_counter() - self.started,
+            time=scheduler.clock,
+            log=self.log,
+            stale=scheduler.stale,
+            baselines=baselines,
+            error=error,
+            states=dict(scheduler.states),
+            refused=scheduler.refused,
+            journals=scheduler.journals(),
+            folder=None if self.folder is None else self.folder.path,
+            best=best,
+            answers=scheduler.runtime.answers,
+            provenance=self.provenance,
+            describe=defer_signature(self.data),
+        )
         if self.folder is not None:
             write_models(self.folder, run, self.data)
             write_classification(self.folder, run, self.data, self.counted)
+
         if self.folder is not None and scheduler.states:
             party_states.write(self.folder.path, scheduler.states)
+
         if self.folder is not None:
             for name, result in results.items():
                 result_table.write(self.folder.path, name, result)
+
         traffic = {name: {"messages": t.messages, "bytes": t.nbytes} for name, t in run.traffic.items()}
         failures = {failure.party: f"{type(failure.error).__name__}: {failure.error}" for failure in self.failures}
         answer = result_table.describe_answer(results.get("server"))
         for tracker in self.trackers:
             tracker.end(RunEnd(status, cause, run.seconds, traffic, failures, baselines, answer=answer))
+
         return run
 
     def _observe(self, sender: str, message: Message) -> None:
         if not isinstance(message, Progress):
             raise RunError(f"sent {type(message).__name__} to the observer, which accepts only Progress", party=sender)
+
         now = perf_counter()
         assert self.scheduler is not None
-        time, network = self.scheduler.clock, self.scheduler.network
+        time = self.scheduler.clock
+        network = self.scheduler.network
         waited = {} if network is None or sender not in network.clocks else network.clocks[sender].end(time).answers
         pace = RoundTiming({name: round(seconds, 4) for name, seconds in self.phases.items()}, waited)
         record = build_round_record(message, time, now - self.last, pace)
-        self.last, self.phases = now, {}
+        self.last = now
+        self.phases = {}
         self.history.append(record)
         self.counted = message if isinstance(message, PooledProgress) else self.counted
+
         for tracker in self.trackers:
             try:
                 tracker.round(record)
@@ -389,7 +442,9 @@ class Session:
         every = self.settings.checkpoint_every
         if self.folder is None or not every or not self.history or self.history[-1].round % every:
             return
+
         assert self.scheduler is not None
+
         # With several self-starting parties, only the first triggers checkpoints.
         if party == next(
             name for role, r in self.scheduler.roles.items() if r.starts for name in self.scheduler.rosters[role]
@@ -418,23 +473,28 @@ def _start_workers(settings: Simulation, learner: BatchLearner, data: FederatedD
     """Start the run's workers, locally or on Ray."""
     if not settings.on:
         return Processes(settings.processes, learner, data, params, settings.threads)
+
     try:
         from hansa.simulation.workers.ray import RayWorkers
     except ImportError as error:
         raise MissingExtra(f"simulation: on = {settings.on!r}", "ray") from error
-    address, count = settings.on.removeprefix("ray").removeprefix(":"), settings.workers
+
+    address = settings.on.removeprefix("ray").removeprefix(":")
+    count = settings.workers
     return RayWorkers(address, count if count > 1 else 0, learner, data, params, settings.threads, settings.gpus)
 
 
 def _build_network(settings: Simulation, plan: Plan) -> Network:
-    epochs, batch_size = getattr(plan.learner, "epochs", 1), getattr(plan.learner, "batch_size", 0)
+    epochs = getattr(plan.learner, "epochs", 1)
+    batch_size = getattr(plan.learner, "batch_size", 0)
     key = Key.root(plan.seed).child("network")
+
     return Network(
-        settings.faults,
-        settings.devices,
-        key,
-        epochs if isinstance(epochs, int) else 1,
-        batch_size if isinstance(batch_size, int) else 0,
+        faults=settings.faults,
+        devices=settings.devices,
+        key=key,
+        epochs=epochs if isinstance(epochs, int) else 1,
+        batch_size=batch_size if isinstance(batch_size, int) else 0,
     )
 
 
@@ -456,6 +516,7 @@ def _check_names(settings: Simulation, rosters: Mapping[str, Sequence[str]], rol
         for party in names:
             if not any(party in roster for roster in rosters.values()):
                 raise ConfigError(f"{setting}: no party is named {party!r}")
+
     kinds = {kind.__name__ for role in roles.values() for kind in role.receives}
     for kind in faults.only:
         if kind not in kinds:
@@ -469,13 +530,16 @@ def _attach_cause(error: HansaError, failures: Sequence[Failure]) -> HansaError:
     """
     if not isinstance(error, QuorumNotReached):
         return error
+
     cause = next((failure for failure in reversed(failures) if type(failure.error).__name__ in error.what), None)
     if cause is None:
         return error
+
     text = " ".join(str(cause.error).split())[:MAX_ERROR_CHARS]
     hint = remedy(cause.error)
     detailed_error = QuorumNotReached(
         f"{error.what}; {cause.party}: {text}", party=error.party, round=error.round, remedy=hint
     )
     detailed_error.__cause__ = cause.error
+
     return detailed_error

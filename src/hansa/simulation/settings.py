@@ -68,8 +68,10 @@ class Simulation:
         coerce_fields(self)
         for name, program in self.programs.items():
             read_program(name, program)
+
         if self.workers < 0:
             raise ConfigError(f"simulation: workers must be 0 (one per core) or more, not {self.workers}")
+
         kind, _, address = self.on.partition(":")
         if self.on not in ("", "ray") and (kind != "ray" or not address):
             raise ConfigError(f"simulation: on must be 'ray' or 'ray:ADDRESS', not {self.on!r}")

@@ -44,8 +44,11 @@ class SitedData(FederatedData):
     """Federated data whose shards carry their party's site, in the simulator and in its workers."""
 
     def __init__(self, data: FederatedData, sites: Sites) -> None:
-        self._data, self._sites = data, sites
-        self.names, self.classes, self.features = data.names, data.classes, data.features
+        self._data = data
+        self._sites = sites
+        self.names = data.names
+        self.classes = data.classes
+        self.features = data.features
 
     def shard(self, party: int) -> Shard:
         site = replace(self._sites.make_site(self.names[party]), partition=(int(party), len(self.names)))
@@ -74,19 +77,23 @@ def open_sites(plan: Plan, settings: Simulation, run_folder: Path | None, resume
     if not (isinstance(learner, SupportsSite) and learner.uses_site):
         yield None
         return
+
     with ExitStack() as stack:
         if run_folder is None:
             root = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="hansa-", ignore_cleanup_errors=True)))
             logs = root / LOG_FOLDER
         else:
-            root, logs = run_folder.resolve() / STATE_FOLDER, run_folder.resolve() / LOG_FOLDER
+            root = run_folder.resolve() / STATE_FOLDER
+            logs = run_folder.resolve() / LOG_FOLDER
             for stale in () if resume else root.glob("party-*"):
                 remove_tree(stale)
+
         stack.callback(learner.close)
         base = (plan.data and plan.data.folder) or Path()
         programs = {name: read_program(name, table).resolve_paths(base) for name, table in settings.programs.items()}
         if plan.code:
             programs[LAUNCHER] = _choose_launcher(plan, settings).resolve_paths(base)
+
         bundle = b"" if plan.bundle is None else plan.bundle.encoded
         run = RunContext(programs=programs, logs=logs, keeps_logs=run_folder is not None, bundle=bundle)
         yield Sites(root, max(1, settings.checkpoint_every), plan.protocol.terms().rounds, run)
@@ -115,6 +122,7 @@ def _choose_launcher(plan: Plan, settings: Simulation) -> Program:
         raise ConfigError("the plan has only the digest of its code bundle; name the folder with --code, or in code")
     if len(settings.programs) > 1:
         raise ConfigError("a plan with code has one launcher, but [simulation.programs] has several tables")
+
     for name, table in settings.programs.items():
         program = read_program(name, table)
         if program.command[-3:-1] == ("-m", "hansa.client.flower"):  # as 'hansa import flower --python' writes it
@@ -124,7 +132,9 @@ def _choose_launcher(plan: Plan, settings: Simulation) -> Program:
                 f'[simulation.programs.{name}] would not run the code bundle; write command = ["python", "{ENTRY}"],'
                 " or remove the table. The script finds its party's path in the environment variable HANSA_DATA"
             )
+
         return program
+
     return Program(("{python}", ENTRY))
 
 

@@ -32,6 +32,7 @@ def check_settings(plan: Plan, role_data: Mapping[str, FederatedData], settings:
     """
     if settings.baselines and len(role_data) == 1 and "learner" not in plan.protocol.uses:
         raise ConfigError("[simulation] baselines need a model, but this plan trains none; remove baselines")
+
     sources = [name for name in ("public", "server") if getattr(settings, name)]
     texts = [text for data in role_data.values() for text in check_support(plan, data)]
     texts += check_options(plan.protocol, None, sources) + list_accuracy_warnings(plan.aggregation)
@@ -55,10 +56,12 @@ def _check_feature_scales(plan: Plan, data: FederatedData) -> list[str]:
     has_optimizer = "learner" in plan.protocol.uses and getattr(plan.learner, "optimizer", None) is not None
     if not (has_optimizer and isinstance(data, Packed) and data.features and data.x.dtype.kind == "f"):
         return []
+
     sample = data.x[:: max(1, len(data.x) // _SAMPLE_ROWS)]
     magnitudes = np.nan_to_num(np.abs(sample).mean(axis=0, dtype=np.float64))
     if magnitudes.max() <= _MAX_MAGNITUDE:
         return []
+
     text = (
         f"gradient descent can lose much accuracy, because the column '{data.features[int(magnitudes.argmax())]}' has"
         f" values near {magnitudes.max():.1g}; set standardize=party, or its mean and deviation in a codebook"
@@ -76,6 +79,7 @@ def _check_role_settings(plan: Plan) -> list[str]:
             f"the protocol {type(plan.protocol).__name__} does not support [data] test, because it splits the"
             f" intersection itself; move test = {spec.test} to [protocol]"
         )
+
     return [
         f"[data] {name} is not used, because roles names the parties; remove it"
         for name in ("partition", "parties")
@@ -87,6 +91,7 @@ def _check_codebook(plan: Plan, role_data: Mapping[str, FederatedData]) -> list[
     """Warn of codebook entries that did not encode the data, as when it was loaded without the plan."""
     if not plan.codebook or plan.protocol.question is not None:
         return []
+
     recipes = []
     for data in role_data.values():
         if isinstance(data.example, LocalData):
@@ -94,6 +99,7 @@ def _check_codebook(plan: Plan, role_data: Mapping[str, FederatedData]) -> list[
         recipes += (
             [data.table(party).recipe for party in range(len(data))] if isinstance(data, Columns) else [data.recipe]
         )
+
     applied = {
         column: recipe.get("reading", {}).get("codebook", {}).get(column, {})
         for recipe in recipes
@@ -106,6 +112,7 @@ def _check_codebook(plan: Plan, role_data: Mapping[str, FederatedData]) -> list[
     ]
     if not unused:
         return []
+
     return [
         (
             f"the data is not encoded by the plan's [codebook] entry '{unused[0]}'; load it through the plan's [data] table"
@@ -117,5 +124,5 @@ def _check_codebook(plan: Plan, role_data: Mapping[str, FederatedData]) -> list[
 def _differs(key: str, value: object, code: Mapping[str, object]) -> bool:
     stored = code.get(key, {"mean": 0, "deviation": 1}.get(key))
     if isinstance(value, list | tuple) and isinstance(stored, list | tuple):
-        return [*map(str, value)] != [*map(str, stored)]
+        return list(map(str, value)) != list(map(str, stored))
     return key in ("categories", "mean", "deviation", "fill") and value != stored

@@ -49,6 +49,7 @@ def numbers(value: object) -> set[float]:
             floats.add(leaf)
         elif isinstance(leaf, np.ndarray) and leaf.dtype.kind == "f":
             floats.update(leaf.ravel().tolist())
+
     return {number for number in floats if number % 1}
 
 

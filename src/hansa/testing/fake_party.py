@@ -93,6 +93,7 @@ class FakeParty(Party):
             coroutine.send(None)
         except StopIteration as stop:
             return stop.value
+
         coroutine.close()
         raise AssertionError(f"{self.name} awaits something that is not a party effect; await only the party's methods")
 
@@ -105,11 +106,13 @@ class FakeParty(Party):
             if isinstance(message, kind) and accepts(sender, source) and is_due(until, message):
                 del self._inbox[index]
                 return source, message
+
         kinds = format_kinds(kind)
         if within is None:
             raise AssertionError(
                 f"{self.name} would wait forever for {kinds}; add one to received=, or return one from answer="
             )
+
         self.clock += max(0.0, within)
         raise DeadlineExpired(f"no {kinds} by {self.clock:g} s", party=self.name)
 

@@ -200,7 +200,7 @@ class _PartyProxy(Party):
         self.inputs = party.inputs
 
     def _record(self, kind: Any, value: object, other: str = "") -> None:
-        self._effects.append(Effect(self._party.now(), self.name, kind, other, value))
+        self._effects.append(Effect(time=self._party.now(), party=self.name, kind=kind, other=other, value=value))
 
     async def send(self, to: str, message: Message) -> None:
         sent = message if self._rewrite is None else self._rewrite(self.name, to, message)

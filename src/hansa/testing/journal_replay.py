@@ -60,8 +60,13 @@ class _Delegate(Party):
     """A party that shares the identity, data and keys of another."""
 
     def __init__(self, party: Party) -> None:
-        self._party, self.name, self.data, self.roster = party, party.name, party.data, party.roster
-        self.saved, self.agreement, self.inputs = party.saved, party.agreement, party.inputs
+        self._party = party
+        self.name = party.name
+        self.data = party.data
+        self.roster = party.roster
+        self.saved = party.saved
+        self.agreement = party.agreement
+        self.inputs = party.inputs
 
     def rng(self, label: str, *indices: int) -> Key:
         return self._party.rng(label, *indices)
@@ -82,7 +87,9 @@ class _Recorder(_Delegate):
 
     def __init__(self, party: Party, program: Program, starts: bool, divergences: list[str]) -> None:
         super().__init__(party)
-        self._program, self._starts, self._divergences = program, starts, divergences
+        self._program = program
+        self._starts = starts
+        self._divergences = divergences
         self._restart_journal()
 
     def _restart_journal(self) -> None:
@@ -98,7 +105,8 @@ class _Recorder(_Delegate):
         for choice, skipped in _choose_skipped(entries):
             party = _Replayer(self._party, entries, skipped, self._since, self._starts)
             party.saved = _copy_message(self._checkpoint)
-            if divergence := party.run(self._program(party)):
+            divergence = party.run(self._program(party))
+            if divergence:
                 self._divergences.append(f"replayed with {choice}, '{self.name}' {divergence}")
                 return
 
@@ -112,6 +120,7 @@ class _Recorder(_Delegate):
         except DeadlineExpired as error:
             self._append("receives", error)
             raise
+
         self._append("receives", (origin, _copy_message(message)))
         return origin, _copy_message(message)
 
@@ -122,6 +131,7 @@ class _Recorder(_Delegate):
         except Exception as error:
             self._append(_describe_call(function), error)
             raise
+
         self._append(_describe_call(function), _copy_value(result))
         return result
 
@@ -129,8 +139,10 @@ class _Recorder(_Delegate):
         entry = _Entry(f"saves {type(state).__name__}", encode(state), self.now())
         if self._starts:
             self.check(entry)
+
         await self._party.save(state)
         self.saved = state
+
         if self._starts:
             self._restart_journal()
         else:
@@ -150,7 +162,10 @@ class _Replayer(_Delegate):
 
     def __init__(self, party: Party, entries: list[_Entry], skipped: set[int], since: float, starts: bool) -> None:
         super().__init__(party)
-        self._entries, self._skipped, self._now, self._starts = deque(enumerate(entries)), skipped, since, starts
+        self._entries = deque(enumerate(entries))
+        self._skipped = skipped
+        self._now = since
+        self._starts = starts
 
     def run(self, program: Coroutine[Any, Any, Any]) -> str:
         """Run the program to the end of its journal, and describe its divergence; empty if there is none."""
@@ -211,6 +226,7 @@ def _choose_skipped(entries: list[_Entry]) -> Iterator[tuple[str, set[int]]]:
     yield "all values from its journal", set(calls)
     if not calls:
         return
+
     yield "all values recomputed", set()
     if len(calls) > 1:
         for effect, index in {effect: index for index, effect in reversed(calls.items())}.items():

@@ -108,8 +108,10 @@ def equals_oracle(
             len(run.results) == 1, f"{', '.join(run.results)} all return results; pass the expected ones by party name"
         )
         expected = dict.fromkeys(run.results, expected)
+
     for name, vector in expected.items():
         np.testing.assert_allclose(outcome(run, name), vector, rtol=0, atol=atol, err_msg=f"the outcome of {name}")
+
     return run
 
 
@@ -159,6 +161,7 @@ def survives_dropouts(
     }
     baseline = _require_completed(_simulate(plan, data, **settings))
     right(baseline)
+
     aborts = 0
     for entry in [entry for entry in baseline.log.entries if entry.sender in candidates]:
         index = candidates.index(entry.sender)
@@ -169,6 +172,7 @@ def survives_dropouts(
             if run.error is None:
                 right(run)
                 continue
+
             context = f"with {', '.join(dropped)} dropping out at the {entry.kind} of {entry.sender},"
             _require(count > most, f"{context} the run aborts: {run.error}")
             _require(isinstance(run.error, errors), f"{context} the run fails with the unexpected {run.error!r}")
@@ -176,6 +180,7 @@ def survives_dropouts(
                 any(name in str(run.error) for name in dropped), f"{context} the error names none of them: {run.error}"
             )
             aborts += 1
+
     _require(aborts, f"the run also tolerates {most + 1} dropouts, so {most} is not its threshold")
     return baseline
 
@@ -214,6 +219,7 @@ def discloses_only(
     """
     timeline = Timeline()
     run = _require_completed(_simulate(replace(plan, protocol=timeline.watch(plan.protocol)), data, **settings))
+
     role_of = {name: role for role, declared in _rosters(plan, data).items() for name in declared} | {
         OBSERVER: OBSERVER
     }
@@ -223,6 +229,7 @@ def discloses_only(
         observed = {type(effect.value).__name__ for effect in sent if role_of[effect.other] == role}
         declared = {kind.__name__ for kind in received.get(role, ())} if role != OBSERVER else observed & reports
         _require(observed == declared, f"{role} received {sorted(observed)}, but declares {sorted(declared)}")
+
     owners = _index_example_values(data)
     updates = [
         (effect.party, effect.value.delta.array)
@@ -236,6 +243,7 @@ def discloses_only(
             )
         if role_of[effect.other] not in {*single_updates, OBSERVER}:
             _assert_no_update_leak(effect, [(owner, update) for owner, update in updates if owner != effect.other])
+
     return run
 
 
@@ -247,6 +255,7 @@ def _index_example_values(data: Data) -> dict[float, str]:
             shard = population.shard(index)
             values = numbers([[part.x, part.y if part.labelled else None] for part in (shard.train, shard.test)])
             owners |= dict.fromkeys(values | {float(np.float32(number)) for number in values}, name)
+
     _require(owners, "the examples hold only integers, which cannot be distinguished from counts")
     return owners
 
@@ -257,7 +266,8 @@ def _assert_no_update_leak(effect: Effect, updates: Sequence[tuple[str, Array]])
         # Masked vectors are unsigned words, but the plaintext values are signed.
         flat = (array.view(f"i{array.itemsize}") if array.dtype.kind == "u" else array).ravel().astype(np.float64)
         for owner, update in updates:
-            size, norm = update.size, float(np.linalg.norm(update))
+            size = update.size
+            norm = float(np.linalg.norm(update))
             for start in range(0, flat.size - size + 1, size):
                 block = flat[start : start + size]
                 if abs(float(block @ update)) > _COLLINEAR_COSINE * float(np.linalg.norm(block)) * norm > 0:
@@ -336,6 +346,7 @@ def resumes_identically(plan: Plan, data: Data, **settings: Any) -> Run:
         snapshots = _FolderSnapshots(folder)
         baseline = _require_completed(_simulate(plan, data, folder=folder / "whole", trackers=[snapshots], **settings))
         _require(snapshots.copies, "the run wrote no checkpoint between its first and last round")
+
         for snapshot in snapshots.copies:
             resumed = _require_completed(_simulate(plan, data, folder=snapshot, resume=True, **settings))
             context = f"interrupted before the report of round {snapshot.name} and resumed"
@@ -389,6 +400,7 @@ def survives_state_loss(plan: Plan, data: Data, **settings: Any) -> Run:
     context = "restarted at each save"
     _assert_identical(baseline, restarted, context)
     _require(baseline.log.digest() == restarted.log.digest(), f"{context}, the messages differ")
+
     return baseline
 
 
@@ -444,10 +456,12 @@ def survives_network_partitions(
         context = f"interrupted after save {cut} of {len(saves)}, by {saves[cut - 1].party}"
         for name, result in baseline.results.items():
             if result is not None:
-                actual, expected = results(retry.results[name]), results(result)
+                actual = results(retry.results[name])
+                expected = results(result)
                 np.testing.assert_allclose(
                     actual, expected, rtol=rtol, atol=atol, err_msg=f"{context}: the result of {name}"
                 )
+
     return baseline
 
 
@@ -483,9 +497,11 @@ def runs_over_a_network(
         from hansa.testing import loopback
     except ModuleNotFoundError as error:
         raise MissingExtra("an in-process federation", "net") from error
+
     earlier_run = None if earlier is None else _require_completed(_simulate(earlier, data))
     inputs = None if earlier_run is None else dict.fromkeys(plan.inputs, earlier_run)
     run = _require_completed(_simulate(plan, data, inputs=inputs, asked=asked))
+
     responses = {party: answers[-1] for party, answers in run.answers.items()}
     with _temporary_folder() as folder:
         deployed = loopback.run(
@@ -496,17 +512,21 @@ def runs_over_a_network(
             earlier,
             {party: ((asked or {})[party], type(response)) for party, response in responses.items()},
         )
+
     expected = {name: result for name, result in run.results.items() if result is not None} | responses
     _require(
         deployed.keys() == expected.keys(),
         f"the deployment has results of {sorted(deployed)}, but the simulation of {sorted(expected)}",
     )
+
     for name, result in expected.items():
-        deployed_values, simulated_values = results(deployed[name]), results(result)
+        deployed_values = results(deployed[name])
+        simulated_values = results(result)
         _require(simulated_values.size, f"the result of {name} holds no number, so nothing was compared")
         np.testing.assert_allclose(
             deployed_values, simulated_values, rtol=rtol, atol=atol, err_msg=f"the result of {name}"
         )
+
     return run
 
 

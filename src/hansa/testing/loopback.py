@@ -52,9 +52,19 @@ _DATA: Final = "data"
 _LOCAL: Final = Address("127.0.0.1", 0)
 _ALL: Final = ("*",)
 _PERMISSIVE_POLICY: Final = Policy(
-    protocols=_ALL, learners=_ALL, submitters=_ALL, data=_ALL, code=_ALL, servers=_ALL, min_parties=1,
-    min_rows=1, max_rounds=0, max_deadline=1e9, approval="automatic", min_key_level="toy",
-)  # fmt: skip
+    protocols=_ALL,
+    learners=_ALL,
+    submitters=_ALL,
+    data=_ALL,
+    code=_ALL,
+    servers=_ALL,
+    min_parties=1,
+    min_rows=1,
+    max_rounds=0,
+    max_deadline=1e9,
+    approval="automatic",
+    min_key_level="toy",
+)
 
 
 def run(
@@ -84,6 +94,7 @@ def run(
     roles = plan.protocol.roles(plan.learner, plan.aggregation)
     role_data = data if isinstance(data, Mapping) else {name: data for name, role in roles.items() if role.owns}
     kinds = [role.result for role in roles.values() if role.result is not None and issubclass(role.result, Message)]
+
     # A single-party role gives the party its name, so the node needs a different one.
     machines = {
         (party if roles[name].several else f"{name}-node"): (name, index)
@@ -94,6 +105,7 @@ def run(
         name: api.RolePlacement(tuple(machine for machine, (role, _) in machines.items() if role == name))
         for name in role_data
     }
+
     # A role that must not be co-located with the server goes on any other machine.
     placements |= {
         name: api.RolePlacement((next(machine for machine in reversed(machines) if machine != server),))
@@ -120,6 +132,7 @@ async def _submit_and_wait(caller: Caller, request: api.Submit) -> str:
     run = (await caller.ask(request, api.Submitted)).run
     async for _ in caller.events(run):
         pass
+
     (view,) = (await caller.ask(api.ListRuns(begins=run), api.RunList)).runs
     if view.status != "completed":
         raise RunError(view.cause, party=view.party, round=view.round, remedy=view.remedy)
@@ -139,6 +152,7 @@ async def _send_owner_requests(
     if not matches:  # the run has not started yet
         await asyncio.sleep(0.01)
         return await _send_owner_requests(nodes, party, requests, kind)
+
     ((run, node),) = matches
     answers = [await node.owner_requests.ask(run, request.tag, encode(request)) for request in requests]
     return decode(answers[-1], kind)
@@ -150,9 +164,17 @@ async def _federation(
 ) -> AsyncIterator[tuple[Hub, list[Node], Caller]]:
     """Yield a running hub, one connected node per data-owning party, and an operator client."""
     bindings = {_DATA: Binding("memory:")}
-    settings, now = HubSettings(data=bindings, policy=HubPolicy(_ALL)), time.time()
+    settings = HubSettings(data=bindings, policy=HubPolicy(_ALL))
+    now = time.time()
     create(folder / "hub", "loopback", "operator", settings, now)
-    hub = Hub(folder / "hub", settings, _Workers(next(iter(data.values())), 0), Log("hub"), Metrics())
+
+    hub = Hub(
+        home=folder / "hub",
+        settings=settings,
+        workers=_Workers(next(iter(data.values())), 0),
+        log=Log("hub"),
+        metrics=Metrics(),
+    )
     async with contextlib.AsyncExitStack() as stack:
         stack.push_async_callback(hub.close)
         await hub.start()
@@ -163,13 +185,21 @@ async def _federation(
         async def start_node(name: str) -> Node:
             invited = await caller.ask(api.Invite(name), api.Invited)
             await join(folder / name, read_invitation(invited.token), now)
-            node_settings, (role, index) = NodeSettings(data=bindings, policy=_PERMISSIVE_POLICY), machines[name]
-            node = Node(folder / name, node_settings, _Workers(data[role], index), Log(name), Metrics())
+            node_settings = NodeSettings(data=bindings, policy=_PERMISSIVE_POLICY)
+            role, index = machines[name]
+            node = Node(
+                home=folder / name,
+                settings=node_settings,
+                workers=_Workers(data[role], index),
+                log=Log(name),
+                metrics=Metrics(),
+            )
             stack.push_async_callback(node.close)
             await node.start()
             running = asyncio.create_task(node.run(), name=f"node {name}")
             stack.push_async_callback(_cancel_and_wait, running)
             await node.connected.wait()
+
             return node
 
         yield hub, list(await asyncio.gather(*map(start_node, machines))), caller
@@ -192,6 +222,7 @@ def _collect_results(
         stored.append(
             (next(party for party in hub_parties if plan.roles[plan.role_of(party)].starts), record.result, hub.spool)
         )
+
     stored += [(party, body, node.spool) for node in nodes for party, body in node.runs.results(run).items()]
     by_party: dict[str, Params | Message] = {}
     for party, body, spool in stored:
@@ -199,6 +230,7 @@ def _collect_results(
         assert isinstance(result, Result)
         if result.params is not None or result.frame:
             by_party[party] = result.params or decode(result.frame, kinds)
+
     return by_party
 
 

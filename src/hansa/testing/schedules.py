@@ -38,12 +38,14 @@ def faults(parties: Sequence[str], seconds: float = 30.0) -> SearchStrategy[Faul
             ``2 * seconds``.
     """
     names = st.sampled_from(list(parties)) if parties else st.nothing()
-    delays, times = st.floats(0.0, seconds), st.floats(0.0, 2 * seconds)
+    delays = st.floats(0.0, seconds)
+    times = st.floats(0.0, 2 * seconds)
     partitions = st.builds(
         lambda group, ends: Partition(tuple(sorted(group)), min(ends), max(ends)),
         st.sets(names, min_size=min(1, len(parties))),
         st.tuples(times, times),
     )
+
     return st.builds(
         FaultPlan,
         drop=st.sampled_from([0.0, 0.05, 0.3, 0.9, 1.0]),

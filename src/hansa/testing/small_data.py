@@ -95,6 +95,7 @@ def regression(
         w_local = w_shared + spread * rng.normal(size=features)
         x = rng.normal(size=(size, features))
         arrays.append((x, x @ w_local + 0.1 * rng.normal(size=size)))
+
     return SmallData(arrays, names, tested)
 
 
@@ -134,10 +135,16 @@ class LeastSquares:
         """
         if not len(data):
             raise ValueError("nothing to train on")
+
         models, [work] = apply_start_values(params, [work])
-        start, x, y = get_initial_values(models)[1].reshape(-1), data.x, data.y
+        start = get_initial_values(models)[1].reshape(-1)
+        x = data.x
+        y = data.y
         frozen = make_frozen_mask(params.layout, work.trains)
-        w, velocity, losses = start.copy(), np.zeros_like(start), []
+
+        w = start.copy()
+        velocity = np.zeros_like(start)
+        losses = []
         for step, (epoch, rows) in enumerate(self._batches(len(y), work, rng)):
             residual = x[rows] @ w - y[rows]
             losses.append(0.5 * float(np.mean(residual**2)))
@@ -145,10 +152,12 @@ class LeastSquares:
             gradient = gradient + self.optimizer.weight_decay * w
             if work.linear is not None:
                 gradient = gradient + work.linear
+
             velocity = self.optimizer.momentum * velocity + gradient
             direction = gradient + self.optimizer.momentum * velocity if self.optimizer.nesterov else velocity
             w = w - learning_rate(self.optimizer, work, epoch, step) * direction
             w = w if frozen is None else np.where(frozen, start, w)
+
         return Update(Tensor(w - start), float(len(y)), {"loss": float(np.mean(losses)), "steps": float(len(losses))})
 
     @property
@@ -173,7 +182,8 @@ class LeastSquares:
         """Yield (epoch, row indices) for each minibatch."""
         size = count if work.full_batch else self.batch_size
         epochs = work.epochs or self.epochs
-        steps, epoch = 0, 0
+        steps = 0
+        epoch = 0
         while (epoch < epochs) if work.steps is None else (steps < work.steps):
             order = rng.permutation(count, epoch)
             for start in range(0, count, size):

@@ -129,7 +129,7 @@ def test_revoked_watcher_receives_no_more_events(tmp_path: Path) -> None:
 
             async def watch() -> None:
                 async for event in eve.events(run):
-                    events.append(event)  # noqa: PERF401 - read while it grows
+                    events.append(event)
 
             watching = asyncio.ensure_future(watch())
             await fed.until(lambda: events, "the run is seen")

@@ -67,6 +67,7 @@ def _verify_checkpoint(path: Path, record: Record, signer: Ed25519PublicKey | No
         raise AuditError(f"{path}: the checkpoint in line {record.n} does not sign the line before it")
     if signer is None:
         return
+
     statement = b"hansa.audit/1 checkpoint\0" + (record.n - 1).to_bytes(8, "little") + bytes.fromhex(record.previous)
     try:
         signer.verify(bytes.fromhex(str(record.fields.get("signature"))), statement)

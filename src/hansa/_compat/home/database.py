@@ -65,14 +65,17 @@ def convert_database(source: Path, target: Path, now: float, *, restoring: bool)
     for suffix in ("", "-wal"):
         if Path(f"{source}{suffix}").exists():
             shutil.copyfile(f"{source}{suffix}", f"{copy}{suffix}")
+
     write_private(target, b"")
     try:
         with contextlib.closing(sqlite3.connect(target, isolation_level=None)) as connection:
             _copy_tables(connection, copy)
     except sqlite3.Error as error:
         raise StoreError(f"{source.name}: {error}") from None
+
     for file in target.parent.glob(f"{copy.name}*"):
         file.unlink()
+
     spool = Spool(target.with_name("spool"))
     with contextlib.closing(Database(target)) as database:
         with database.transaction():
@@ -83,6 +86,7 @@ def convert_database(source: Path, target: Path, now: float, *, restoring: bool)
         if not restoring:
             _restart_active_runs(database, Mailbox(database, spool), now)
             database.commit()
+
     target.with_suffix(".lock").unlink()
 
 
@@ -94,21 +98,26 @@ def _copy_tables(connection: sqlite3.Connection, source: Path) -> None:
     (verdict,) = connection.execute("PRAGMA old.integrity_check(1)").fetchone()
     if verdict != "ok":
         raise sqlite3.DatabaseError(f"integrity check failed: {verdict}")
+
     query = "SELECT name FROM main.sqlite_master WHERE type = 'table' AND name NOT LIKE 'sqlite%'"
     connection.execute("BEGIN")
+
     for (table,) in connection.execute(query).fetchall():
         if table in _NOT_COPIED:
             continue
+
         former = RENAMED_TABLES.get(table, table)
         before = [row[1] for row in connection.execute(f"PRAGMA old.table_info({former})")]
         after = [row[1] for row in connection.execute(f"PRAGMA main.table_info({table})")]
         if not before:
             raise sqlite3.DatabaseError(f"no such table: {former}")
+
         count = min(len(before), len(after))
         connection.execute(
             f"INSERT INTO main.{table} ({', '.join(after[:count])})"  # noqa: S608 - names from the schema
             f" SELECT {', '.join(map(_quote, before[:count]))} FROM old.{former} ORDER BY rowid"
         )
+
     # Clients page through events by number, so the numbers of deleted events must not be used again.
     connection.execute("DELETE FROM main.sqlite_sequence")
     connection.execute("INSERT INTO main.sqlite_sequence SELECT * FROM old.sqlite_sequence WHERE name = 'events'")
@@ -121,7 +130,8 @@ def _quote(name: str) -> str:
 
 def _drop_unfinished(database: Database) -> None:
     """Delete the frames that a restore discards anyway, and whose files are therefore not in a backup."""
-    unfinished, under_way = ("queued", *ACTIVE), ", ".join("?" * len(UNDER_WAY))
+    unfinished = ("queued", *ACTIVE)
+    under_way = ", ".join("?" * len(UNDER_WAY))
     database.write("DELETE FROM states")
     database.write("DELETE FROM outbox")
     database.write(
@@ -133,19 +143,25 @@ def _drop_unfinished(database: Database) -> None:
 
 def _restart_active_runs(database: Database, mailbox: Mailbox, now: float) -> None:
     """End the current attempt of each active run; the hub queues the next, and a node keeps its owner's approval."""
-    journal, hub_runs, node_runs = Journal(database, mailbox), RunTable(database, mailbox), NodeRunTable(database)
+    journal = Journal(database, mailbox)
+    hub_runs = RunTable(database, mailbox)
+    node_runs = NodeRunTable(database)
     for run in journal.runs():
         journal.rewind(run)
+
     for record in hub_runs.all(ACTIVE):
         run = record.run
         mailbox.end_run(run)
+
         for host in dict.fromkeys(seat.host for seat in hub_runs.seats(run) if seat.host != HUB):
             tags = (packets.Offer.tag, packets.Start.tag)
             mailbox.withdraw(host, tags, lambda frame: open_fields(frame)["run"] == run)  # noqa: B023 - called at once
             mailbox.put(host, "", "", "", packets.control(packets.End(run, record.attempt, "stopped", CAUSE)))
+
         hub_runs.clear_answers(run)
         hub_runs.set(run, status="queued", attempt=record.attempt + 1)
         hub_runs.add_event(now, run, "status", f"{CAUSE}; resumes from its saved state")
+
     for offered in node_runs.all(UNDER_WAY):
         if offered.state in ("approved", "accepted", "started"):
             node_runs.preapprove_next_attempt(offered.run, now)
@@ -170,20 +186,25 @@ class _RowConverter:
                     frame = upgrade_frame(self._cell(table, column, rowid))
                     decode(frame, kind)
                 self._db.write(f"UPDATE {table} SET {column} = ? WHERE rowid = ?", frame, rowid)  # noqa: S608
+
         self._convert_descriptions()
         for table in ("seats", "node_runs"):
             for rowid, run in self._keys(table, "shape IS NOT NULL"):
                 with _validating(table, run):
                     msgspec.json.decode(self._cell(table, "shape", rowid), type=DataShape)
+
         bodies = [(table, rowid, run) for table in _BODIES for rowid, run in self._keys(table, "tag != ''")]
+
         # A client's state has no model, so it takes the order of the buffers from another frame of its run.
         for table, rowid, run in bodies:
             with _validating(table, run):
                 if run not in self._orders and (order := buffer_order(self._body(table, rowid))) is not None:
                     self._orders[run] = order
+
         for table, rowid, run in bodies:
             with _validating(table, run):
                 self._convert_body(table, rowid, run)
+
         references = " UNION ALL ".join(f"SELECT blob, size FROM {table} WHERE blob != ''" for table in _BODIES)  # noqa: S608
         self._db.write(f"INSERT INTO blobs SELECT blob, COUNT(*), MAX(size) FROM ({references}) GROUP BY blob")  # noqa: S608
 
@@ -191,6 +212,7 @@ class _RowConverter:
         parties = defaultdict[str, list[str]](list)
         for run, party in self._db.read("SELECT run, party FROM seats ORDER BY rowid"):
             parties[run].append(party)
+
         for table in ("runs", "node_runs"):
             for rowid, run in self._keys(table, "described IS NOT NULL"):
                 with _validating(table, run):
@@ -205,8 +227,10 @@ class _RowConverter:
         frame = upgrade_frame(old, order=self._orders.get(run))
         if table != "states":
             decode(frame, (*packets.TO_NODE, *packets.TO_HUB) if table == "outbox" else (Result,))
+
         if frame == old:
             return
+
         spooled = bool(self._cell(table, "blob", rowid))
         self._db.write(
             f"UPDATE {table} SET tag = ?, size = ?, inline = ?, blob = ? WHERE rowid = ?",  # noqa: S608
@@ -223,6 +247,7 @@ class _RowConverter:
         frame: bytes = (self._old_spool / name).read_bytes() if blob else inline
         if len(frame) != size:
             raise ValueError(f"{f'spool/{name}' if blob else 'it'} has {len(frame)} bytes instead of {size}")
+
         return frame
 
     def _keys(self, table: str, condition: str) -> list[tuple[int, str]]:

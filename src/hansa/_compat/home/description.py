@@ -30,6 +30,7 @@ def upgrade_description(frame: bytes, parties: Iterable[str]) -> Described:
     old = fields_of(frame)
     roles: dict[str, dict[str, bool]] = old["roles"]
     owners = [name for name, role in roles.items() if role["many"]]
+
     return Described(
         plan=old["plan"],
         name=old["name"],
@@ -62,6 +63,7 @@ def _summary(described: dict[str, Any]) -> PlanSummary:
         needs=described["needed"],
         setting=described["setting"],
     )
+
     return PlanSummary(
         digest=old["digest"],
         protocol=old["protocol"],

@@ -110,7 +110,8 @@ def is_legacy_database(file: Path) -> bool:
     for mode in ("mode=ro&immutable=1", "mode=ro"):
         uri = f"{file.absolute().as_uri()}?{mode}"
         with contextlib.suppress(sqlite3.Error), contextlib.closing(sqlite3.connect(uri, uri=True)) as connection:
-            if names := _table_names(connection):
+            names = _table_names(connection)
+            if names:
                 return "power" in names
     return False
 

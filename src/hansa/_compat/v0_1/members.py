@@ -49,8 +49,10 @@ def adapt_run_folder(module: ModuleType) -> None:
         if len(args) > 1 and isinstance(args[1], bytes | bytearray | memoryview):
             warn_deprecated("RunFolder.write_checkpoint(frame)", "write_checkpoint([frame])")
             args = (args[0], [args[1]], *args[2:])
+
         if "frame" in kwargs:
             kwargs["frame"] = [kwargs["frame"]]
+
         return current(*args, **kwargs)
 
     module.RunFolder.write_checkpoint = write_checkpoint
@@ -104,7 +106,8 @@ def _with_default(wrapper: Function, current: Function) -> Function:
 
 def adapt_spool(module: ModuleType) -> None:
     """Make ``checked`` of ``Draft`` and ``files`` of ``Spool.sweep`` optional."""
-    current_init, current_sweep = module.Draft.__init__, module.Spool.sweep
+    current_init = module.Draft.__init__
+    current_sweep = module.Spool.sweep
 
     def initialize(self: object, folder: Path, name: str, descriptor: int, checked: bool | None = None) -> None:
         if checked is None:
@@ -129,9 +132,11 @@ def adapt_prometheus(module: ModuleType) -> None:
         families = list(current(self))
         for old, new in SERIES.items():
             family = copy.copy(next(one for one in families if f"{one.name}_total" == new))
-            family.name, family.documentation = old.removesuffix("_total"), f"Deprecated; use {new}."
+            family.name = old.removesuffix("_total")
+            family.documentation = f"Deprecated; use {new}."
             family.samples = [sample._replace(name=old) for sample in family.samples if sample.name == new]
             families.append(family)
+
         return families
 
     module.Metrics.collect = collect

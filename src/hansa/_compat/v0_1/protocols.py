@@ -55,10 +55,13 @@ def _adapt_role(role: Any) -> None:
             if len(args) > len(_ROLE_ORDER):
                 raise TypeError("Role: receives must map each message class to the roles that may send it")
             given = dict(zip(_ROLE_ORDER, args, strict=False), **kwargs)
-            args, kwargs = (), {**given, "receives": _FromAnyRole.fromkeys(receives, ())}
+            args = ()
+            kwargs = {**given, "receives": _FromAnyRole.fromkeys(receives, ())}
+
         if "many" in kwargs:
             warn_deprecated("Role(many=)", "several= and owns=")
             kwargs["several"] = kwargs["owns"] = kwargs.pop("many")
+
         current(self, *args, **kwargs)
 
     signature = inspect.signature(current)
@@ -77,8 +80,11 @@ def _filling_senders(roles: Function, owner: str) -> Function:
         found = roles(*args, **kwargs)
         if not isinstance(found, Mapping) or not any(type(role.receives) is _FromAnyRole for role in found.values()):
             return found
+
         # Built-in roles name their senders, which a protocol of 0.1.0 was free to call otherwise.
-        names, known = tuple(found), {*found, owner}
+        names = tuple(found)
+        known = {*found, owner}
+
         return {
             name: replace(
                 role,
@@ -98,19 +104,34 @@ def _default_terms(self: object) -> Any:
     # These are the settings that a node's policy read from a protocol in 0.1.0.
     def number(name: str) -> Any:
         value = getattr(self, name, None)
-        return value if isinstance(value, int | float) and not isinstance(value, bool) else None
+        if isinstance(value, int | float) and not isinstance(value, bool):
+            return value
+        return None
 
     warn_deprecated(f"the protocol {type(self).__name__} without terms()", "a terms() method that returns its Terms")
     sizes = [int(size) for size in (number("cohort"), number("buffer")) if size is not None]
     sampling = getattr(self, "sampling", None)
     named = tuple(sampling.names) if isinstance(sampling, resolve("hansa.horizontal:Fixed")) else None
+
     # Nothing is known of how the program draws, so no privacy amplification may be claimed for it.
-    drawing = "any" if getattr(sampling, "drawing", "") in ("poisson", "any") else "other" if sizes else "all"
-    rounds, quorum = number("rounds"), number("quorum")
+    if getattr(sampling, "drawing", "") in ("poisson", "any"):
+        drawing = "any"
+    elif sizes:
+        drawing = "other"
+    else:
+        drawing = "all"
+
+    rounds = number("rounds")
+    quorum = number("quorum")
+
     return resolve("hansa.core.terms:Terms")(
-        None if rounds is None else int(rounds), number("deadline"), min(sizes) if sizes and named is None else None,
-        1.0 if quorum is None else quorum, drawing, named,
-    )  # fmt: skip
+        None if rounds is None else int(rounds),
+        number("deadline"),
+        min(sizes) if sizes and named is None else None,
+        1.0 if quorum is None else quorum,
+        drawing,
+        named,
+    )
 
 
 def _needed_parties(self: Any) -> tuple[int, str]:
@@ -140,6 +161,7 @@ def adapt_party(module: ModuleType) -> None:
     party = module.Party
     for name in _IDENTITY_EFFECTS:
         setattr(party, name, _unsupported(getattr(party, name), module.ConfigError))
+
     abc.update_abstractmethods(party)
 
     def adapt_subclass(kind: Any) -> None:

@@ -32,17 +32,21 @@ def apply_tables(module: ModuleType) -> None:
     """Attach every table entry of ``module``."""
     if module.__name__ in tables.NAMES:
         _attach_names(module, tables.NAMES[module.__name__])
+
     for path, renamed in _entries(tables.KEYWORDS, module):
         owner_name, _, name = path.rpartition(".")
         owner = getattr(module, owner_name) if owner_name else module
         setattr(owner, name, accept_keywords(getattr(owner, name), renamed))
+
     for name, renamed in _entries(tables.METHODS, module):
         for old, new in renamed.items():
             keywords = tables.METHOD_KEYWORDS.get(f"{module.__name__}:{name}.{old}", {})
             _attach_method(getattr(module, name), old, new, keywords)
+
     for name, renamed in _entries(tables.ATTRIBUTES, module):
         for old, new in renamed.items():
             _attach_attribute(getattr(module, name), old, new)
+
     for name, (order, markers) in _entries(tables.ORDERS, module):
         _accept_order(getattr(module, name), order.split(), markers)
 
@@ -67,6 +71,7 @@ def _attach_names(module: ModuleType, moved: Mapping[str, str]) -> None:
             if not _is_import_machinery(sys._getframe(1)):
                 warn_deprecated(f"{module.__name__}.{name}", tables.ADVICE.get(name, moved[name].replace(":", ".")))
             return resolve(moved[name])
+
         if fallback is None:
             raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}")
         return fallback(name)
@@ -122,7 +127,9 @@ def add_method(kind: type, name: str, function: Function, successor: str) -> Non
         warn_deprecated(f"{kind.__name__}.{name}", successor)
         return function(*args, **kwargs)
 
-    call.__name__, call.__qualname__, call.__doc__ = name, f"{kind.__name__}.{name}", f"Deprecated; use {successor}."
+    call.__name__ = name
+    call.__qualname__ = f"{kind.__name__}.{name}"
+    call.__doc__ = f"Deprecated; use {successor}."
     setattr(kind, name, call)
 
 
@@ -147,13 +154,11 @@ class Computed:
     """
 
     def __init__(self, kind: type, name: str, compute: Function, successor: str, *, on_class: bool = False) -> None:
-        self._kind, self._name, self._compute, self._successor, self._on_class = (
-            kind,
-            name,
-            compute,
-            successor,
-            on_class,
-        )
+        self._kind = kind
+        self._name = name
+        self._compute = compute
+        self._successor = successor
+        self._on_class = on_class
         setattr(kind, name, self)
 
     def __get__(self, instance: object, owner: type) -> Any:
@@ -190,15 +195,18 @@ def _accept_order(kind: Any, order: list[str], markers: Mapping[str, type | str]
                     f"the positional order of {kind.__name__} in 0.1.0", f"keywords from {order[shared]}= on"
                 )
                 return current(self, **given, **kwargs)  # type: ignore[no-any-return]
+
             if len(args) <= min(map(order.index, markers)) + 1 and order[shared] not in markers:
                 warn_deprecated(
                     f"argument {shared + 1} of {kind.__name__} by position, which was {order[shared]} in 0.1.0 and is"
-                    f" {list(signature.parameters)[shared + 1]} now,", "keywords",
-                )  # fmt: skip
+                    f" {list(signature.parameters)[shared + 1]} now,",
+                    "keywords",
+                )
         return current(self, *args, **kwargs)  # type: ignore[no-any-return]
 
     if order[shared] in markers:  # otherwise the shortest former calls cannot be told from current ones
         declare_former(initialize, signature.replace(parameters=[signature.parameters[n] for n in ("self", *order)]))
+
     kind.__init__ = initialize
 
 

@@ -65,11 +65,13 @@ def _adapt_subclass(kind: Any, calls: Mapping[str, Function]) -> bool:
     """Give each of the methods in ``calls`` that has its former signature the current one too; return whether any had."""
     adapted = False
     for name, call in calls.items():
-        method, (former, current) = inspect.getattr_static(kind, name), _PARAMETERS[name]
+        method = inspect.getattr_static(kind, name)
+        former, current = _PARAMETERS[name]
         if inspect.isfunction(method) and _takes(method, len(former)) and not _takes(method, len(current)):
             warn_deprecated(f"{kind.__name__}.{name}({', '.join(former)})", f"{name}({', '.join(current)})")
             setattr(kind, name, _in_both_forms(method, current, call))
             adapted = kind._has_former_methods = True
+
     return adapted
 
 
@@ -119,7 +121,8 @@ def _adapt_client_stage(kind: Any) -> None:
 
 def _accept_former_call(kind: Any, name: str, former_call: Function) -> None:
     """Make a built-in method pass calls without ``memory`` to ``former_call``."""
-    method, (former, current) = getattr(kind, name), _PARAMETERS[name]
+    method = getattr(kind, name)
+    former, current = _PARAMETERS[name]
 
     def call_former(*arguments: Any) -> Any:
         if any(argument is _MISSING for argument in arguments):
@@ -142,17 +145,27 @@ def _dispatcher(name: str, method: Function, call_former: Function) -> Function:
         return call_former(self, value, turn if rng is _MISSING else rng)
 
     def contribute(
-        self: Any, me: Any, to: str, occasion: Any = _MISSING, value: Any = _MISSING, memory: Any = _MISSING,
-        *, round: Any = _MISSING,
-    ) -> Any:  # fmt: skip
+        self: Any,
+        me: Any,
+        to: str,
+        occasion: Any = _MISSING,
+        value: Any = _MISSING,
+        memory: Any = _MISSING,
+        *,
+        round: Any = _MISSING,
+    ) -> Any:
         if memory is not _MISSING:
             return method(self, me, to, occasion, value, memory)
         return call_former(self, me, to, occasion if round is _MISSING else round, value)
 
     def collect(self: Any, me: Any, gathering: Any, memory: Any = _MISSING) -> Any:
-        return call_former(self, me, gathering) if memory is _MISSING else method(self, me, gathering, memory)
+        if memory is _MISSING:
+            return call_former(self, me, gathering)
+        return method(self, me, gathering, memory)
 
-    return contribute if name == "contribute" else collect if name == "collect" else transform
+    if name == "contribute":
+        return contribute
+    return collect if name == "collect" else transform
 
 
 @cache
@@ -173,6 +186,7 @@ def _require_stateless(pipeline: object) -> list[Any]:
                 f"'{type(part).__name__}' needs the round's context and its own state, which a call in the form of"
                 " 0.1.0 lacks; pass the RoundContext and memory, or use clip and mean"
             )
+
     return parts
 
 
@@ -238,7 +252,8 @@ def adapt_pipeline(module: ModuleType) -> None:
 
 def _allow_asynchronous_server_stages(pipeline: Any) -> None:
     """Run former server stages where contributions belong to several rounds, as in FedBuff; they get the latest round's key."""
-    current_collect, current_simultaneous = pipeline.collect, pipeline.simultaneous.fget
+    current_collect = pipeline.collect
+    current_simultaneous = pipeline.simultaneous.fget
 
     def has_only_former_server_stages(self: Any) -> bool:
         return _is_former(self.parts[-1]) and all(map(_is_stateless, self.parts))
@@ -258,7 +273,8 @@ def _allow_asynchronous_server_stages(pipeline: Any) -> None:
 
 def _flow_of(kind: type) -> dict[str, str]:
     """Return the ``flow`` that the type arguments of a stage's class imply."""
-    typing, update = import_module("hansa.core.pipeline_typing"), import_module("hansa.core.update")
+    typing = import_module("hansa.core.pipeline_typing")
+    update = import_module("hansa.core.update")
     forms = {
         update.Update: "update",
         update.Bounded: "bounded",
@@ -268,15 +284,18 @@ def _flow_of(kind: type) -> dict[str, str]:
         update.Mean[update.Randomized]: "noised",
         update.Noised: "noised",
     }
+
     try:
         takes, gives = typing._signature(kind)
     except (ConfigError, ValueError):
         raise AttributeError("flow") from None
+
     flow = {}
     for value, form in forms.items():
         variables: dict[Any, Any] = {}
         if typing._fits(takes, value, variables) and (result := typing._filled(gives, variables)) in forms:
             flow[form] = forms[result]
+
     return flow
 
 
@@ -292,6 +311,7 @@ def adapt_compose(module: ModuleType) -> None:
             if not any(isinstance(part, module.Aggregation) for part in parts):
                 raise ConfigError("no stage aggregates the parties' updates; end with 'mean' or another aggregation")
             return reduce(or_, parts)
+
         # Later stages have checks that protect privacy guarantees, and those need types.
         for part in former:
             if not _has_type_arguments(type(part)):
@@ -299,6 +319,7 @@ def adapt_compose(module: ModuleType) -> None:
                     f"{type(part).__name__} needs type arguments beside stages that 0.1.0 did not have; write, for"
                     " example, ClientStage[Update, Update]"
                 )
+
         return current(parts, names)
 
     vars(module)["compose"] = compose

@@ -67,8 +67,10 @@ class CountSketch(Projection[V]):
 
     def warn_of_size(self, size: int) -> tuple[str, ...]:
         """Return a warning if the sketch is so small that collisions persist from round to round."""
-        if (length := self.length(size)) >= _MIN_USEFUL_LENGTH:
+        length = self.length(size)
+        if length >= _MIN_USEFUL_LENGTH:
             return ()
+
         text = (
             f"count_sketch can lose much accuracy: it hashes the model's {size} parameters into only {length} counters."
             " Remove it, or use quantize."
@@ -80,6 +82,7 @@ class CountSketch(Projection[V]):
         for name, share in (("share", self.share), ("keep", self.keep)):
             if not 0 < share <= 1:
                 raise ConfigError(f"count_sketch: {name} must be above 0 and at most 1, not {share}")
+
         if self.rows < 1 or self.rows % 2 == 0:
             raise ConfigError(
                 f"count_sketch: rows must be an odd number, so that the median is one row's estimate, not {self.rows}"
@@ -100,6 +103,7 @@ class CountSketch(Projection[V]):
         if isinstance(value, Bounded):
             # A sketch preserves the squared norm only in expectation, so clip it again.
             result = clip_update(result, value.bound, statistics.size)
+
         return result, NOTHING
 
     def restore(self, short: Array, size: int, round: int, memory: StageState) -> tuple[Array, StageState]:
@@ -111,6 +115,7 @@ class CountSketch(Projection[V]):
         vector = np.zeros(size, short.dtype)
         vector[top] = estimates[top]
         table = np.where(self._sketch(vector) == 0, table, table.dtype.type(0))
+
         return vector, {_RESIDUAL_KEY: Tensor(table)}
 
     def _sketch(self, vector: Array) -> Array:

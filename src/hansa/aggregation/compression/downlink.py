@@ -65,10 +65,12 @@ class Broadcast(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         context = RoundContext(round, me.agreement, self.params, 0.0)
         update = Update(Tensor(params.flat - self.params.flat), 1.0, {})
         coded, _ = codec.on_client(update, StageContext(context, Draws(me, round, _STAGE)), NOTHING)
-        change, since = Change(round, dict(coded.parts)), self.since
+        change = Change(round, dict(coded.parts))
+        since = self.since
         changes = [*self.changes, change]
         while sum(pending.nbytes for pending in changes) > params.tensor.nbytes:
             since = changes.pop(0).round
+
         return replace(self, params=_apply_change(codec, self.params, change), since=since, changes=changes)
 
     def get_missing_changes(self, name: str) -> Sequence[Change]:

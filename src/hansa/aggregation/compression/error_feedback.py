@@ -32,7 +32,8 @@ BUCKET: Final = 512
 
 _ROUNDING_SLACK: Final = 1.01
 """An upper bound on the factor by which rounding to 16-bit floats increases a vector's norm."""
-_RESIDUAL_KEY, _STATISTICS_KEY = "left", "statistics"
+_RESIDUAL_KEY = "left"
+_STATISTICS_KEY = "statistics"
 
 
 def split_update(value: Single, turn: StageContext, memory: StageState) -> tuple[Array, Array]:
@@ -44,9 +45,12 @@ def split_update(value: Single, turn: StageContext, memory: StageState) -> tuple
     delta = unwrap_update(value).delta
     if not delta.finite():
         raise NonFinite("the update holds NaN or infinity", remedy="lower the learning rate or check the data")
+
     layout = turn.occasion.params.layout
     n_trainable = delta.array.size - (layout.size - layout.trained)
-    trainable, statistics = delta.array[:n_trainable], delta.array[n_trainable:]
+    trainable = delta.array[:n_trainable]
+    statistics = delta.array[n_trainable:]
+
     return trainable + memory[_RESIDUAL_KEY].array if _RESIDUAL_KEY in memory else trainable, statistics
 
 
@@ -54,8 +58,11 @@ def clip_to_bound(vector: Array, value: Single) -> Array:
     """Clip ``vector`` to the bound of a preceding clip stage, if any, since adding the residual can exceed it."""
     if not isinstance(value, Bounded):
         return vector
+
     norm = Tensor(vector).norm()
-    return vector if norm <= value.bound else vector * vector.dtype.type(value.bound / norm)
+    if norm <= value.bound:
+        return vector
+    return vector * vector.dtype.type(value.bound / norm)
 
 
 def bound_after(before: float | None, factor: float = 1.0) -> float | None:
@@ -100,6 +107,7 @@ def read_part(parts: Mapping[str, Tensor], name: str, dtype: np.dtype[Any], size
         raise ValueError(
             f"tensor {name!r} has dtype {tensor.dtype} and shape {tensor.shape}, expected {dtype} and ({size},)"
         )
+
     return tensor.array
 
 

@@ -34,6 +34,7 @@ def rotate(vector: Array, key: Key) -> Array:
     if full < vector.size:
         rotated[-width:] *= signs[-width:]
         _apply_fwht(rotated[-width:], width)
+
     return rotated
 
 
@@ -44,6 +45,7 @@ def restore(rotated: Array, key: Key) -> Array:
     if full < vector.size:
         _apply_fwht(vector[-width:], width)
         vector[-width:] *= signs[-width:]
+
     _apply_fwht(vector[:full], width)
     vector *= signs[: vector.size]
     return vector
@@ -53,6 +55,7 @@ def _plan_rotation(vector: Array, key: Key) -> tuple[Array, int, int]:
     """Return the random signs, the segment length, and the number of coordinates in complete segments."""
     width = min(_MAX_SEGMENT, 1 << (vector.size.bit_length() - 1))
     count = vector.size + width
+
     # Raw bit-generator output is stable across NumPy versions; the distribution methods are not.
     words = key.generator().bit_generator.random_raw(-(-count // 64))
     bits = np.unpackbits(words.astype("<u8").view(np.uint8), count=count)
@@ -65,9 +68,13 @@ def _apply_fwht(vector: Array, width: int) -> None:
     for start in range(0, vector.size, _BLOCK):
         block = vector[start : start + _BLOCK]
         rows = block.reshape(-1, width) * scale
+
         # Constant-geometry butterflies: after log2(width) identical steps, the output is in natural order.
         for _ in range(width.bit_length() - 1):
-            left, right, rows = rows[:, : width // 2], rows[:, width // 2 :], np.empty_like(rows)
+            left = rows[:, : width // 2]
+            right = rows[:, width // 2 :]
+            rows = np.empty_like(rows)
             np.add(left, right, out=rows[:, ::2])
             np.subtract(left, right, out=rows[:, 1::2])
+
         block[:] = rows.ravel()

@@ -72,12 +72,14 @@ class PowerSGD(Codec[V, Encoded[V]]):
     def on_client(self, value: V, turn: StageContext, memory: StageState) -> tuple[Encoded[V], StageState]:
         vector, statistics = split_update(value, turn, memory)
         clipped = clip_to_bound(vector, value)
+
         matrices, rest = _find_matrices(turn.occasion.params.layout, vector.size, self.rank)
         if "q" in memory:
             q_init = memory["q"].array
         else:
             count = self.rank * sum(columns for _, _, columns in matrices)
             q_init = turn.draws.public.generator().standard_normal(count).astype(vector.dtype)
+
         factors: list[tuple[Array, Array]] = []
         for (span, rows, columns), q_start in zip(
             matrices, _split_factors(q_init, matrices, 2, self.rank), strict=True
@@ -85,22 +87,26 @@ class PowerSGD(Codec[V, Encoded[V]]):
             matrix = clipped[span].reshape(rows, columns)
             left = cast_to_model_dtype(np.linalg.qr(matrix @ q_start)[0], turn).array
             factors.append((left.ravel(), cast_to_model_dtype(matrix.T @ left, turn).array.ravel()))
+
         p = np.concatenate([vector[:0], *(left for left, _ in factors)])
         q = np.concatenate([vector[:0], *(right for _, right in factors)])
         parts = {
             name: cast_to_model_dtype(array, turn) for name, array in (("p", p), ("q", q), ("rest", clipped[rest]))
         }
         sent = self._reconstruct(p, q, parts["rest"].array, matrices, rest)
+
         return build_encoded(value, parts, statistics, turn), {**compute_residual(vector, sent, turn), "q": Tensor(q)}
 
     def decode(self, parts: Mapping[str, Tensor], expected: Expected) -> Tensor:
         if expected.layout is None:
             raise ValueError("cannot decode PowerSGD factors without the model's layout")
+
         dtype = dtype_of(expected.dtype)
         matrices, rest = _find_matrices(expected.layout, expected.trained, self.rank)
         p = read_part(parts, "p", dtype, self.rank * sum(rows for _, rows, _ in matrices))
         q = read_part(parts, "q", dtype, self.rank * sum(columns for _, _, columns in matrices))
         plain = read_part(parts, "rest", dtype, int(rest.sum()))
+
         return finish_decoding(self._reconstruct(p, q, plain, matrices, rest), parts, expected)
 
     def _reconstruct(self, p: Array, q: Array, plain: Array, matrices: Matrices, rest: Array) -> Array:
@@ -110,6 +116,7 @@ class PowerSGD(Codec[V, Encoded[V]]):
         pairs = zip(_split_factors(p, matrices, 1, self.rank), _split_factors(q, matrices, 2, self.rank), strict=True)
         for (span, _, _), (left, right) in zip(matrices, pairs, strict=True):
             vector[span] = (left @ right.T).ravel()
+
         return vector
 
 
@@ -146,7 +153,8 @@ def _find_matrices(layout: Layout, size: int, rank: int) -> tuple[Matrices, Arra
 
     The vector may hold several copies of the trainable tensors, as with SCAFFOLD's control variates.
     """
-    matrices, rest = [], np.ones(size, bool)
+    matrices = []
+    rest = np.ones(size, bool)
     for begin in range(0, size, max(1, layout.trained)):
         for shape, offset in zip(layout.shapes, layout.offsets, strict=False):
             rows, columns = (shape[0], math.prod(shape[1:])) if len(shape) > 1 else (1, 1)
@@ -154,6 +162,7 @@ def _find_matrices(layout: Layout, size: int, rank: int) -> tuple[Matrices, Arra
                 span = slice(begin + offset, begin + offset + rows * columns)
                 matrices.append((span, rows, columns))
                 rest[span] = False
+
     return matrices, rest
 
 

@@ -84,25 +84,30 @@ class Quantize(Codec[V, Encoded[V]]):
         trained, statistics = split_update(value, turn, NOTHING)
         if self.rotate:
             trained = hadamard.rotate(trained, _derive_rotation_key(turn.occasion.round))
+
         max_abs = np.maximum.reduceat(np.abs(trained), np.arange(0, trained.size, BUCKET)).astype(np.float32)
         codes = self._round_stochastically(trained, max_abs, turn.draws.public.generator())
         parts = {"codes": Tensor(pack_codes(codes, self.bits)), "scales": Tensor(max_abs)}
         return build_encoded(value, parts, statistics, turn), NOTHING
 
     def decode(self, parts: Mapping[str, Tensor], expected: Expected) -> Tensor:
-        size, steps = expected.trained, self.steps
+        size = expected.trained
+        steps = self.steps
         max_abs = read_scales(parts, size)
         codes = unpack_codes(read_part(parts, "codes", np.dtype(np.uint8), self.bits * -(-size // 8)), self.bits, size)
         if codes.max() > steps:
             raise ValueError(f"quantization level out of range: got {codes.max()}, the maximum is {steps}")
+
         trained = (codes * np.float32(2 / steps) - np.float32(1)) * expand_buckets(max_abs, size)
         if self.rotate:
             trained = hadamard.restore(trained, _derive_rotation_key(expected.round))
+
         return finish_decoding(trained, parts, expected)
 
     def _round_stochastically(self, values: Array, max_abs: Array, rng: np.random.Generator) -> Array:
         """Return each value's stochastically rounded level, from 0 to :attr:`steps`."""
-        half, codes = self.steps / 2, np.empty(values.size, np.uint16)
+        half = self.steps / 2
+        codes = np.empty(values.size, np.uint16)
         factors = np.divide(half, max_abs, out=np.zeros(max_abs.size), where=max_abs > 0)
         for bucket in range(0, max_abs.size, _BUCKETS_PER_CHUNK):
             chunk = values[bucket * BUCKET : (bucket + _BUCKETS_PER_CHUNK) * BUCKET]
@@ -111,6 +116,7 @@ class Quantize(Codec[V, Encoded[V]]):
             levels += half
             levels += rng.random(chunk.size)
             codes[bucket * BUCKET :][: chunk.size] = np.clip(levels, 0, self.steps, out=levels)
+
         return codes
 
 

@@ -63,7 +63,9 @@ class RandomK(Projection[V]):
 
     def bound_after(self, before: float | None) -> float | None:
         """Return the L2 bound on the output, given that on the input."""
-        return before if before is None or self.feedback else before * math.ceil(1 / self.share)
+        if before is None or self.feedback:
+            return before
+        return before * math.ceil(1 / self.share)
 
     def length(self, size: int) -> int:
         return share_of(size, self.share)
@@ -73,13 +75,16 @@ class RandomK(Projection[V]):
         indices, segment_lengths = self._sample_indices(vector.size, turn.occasion.round)
         values = vector[indices] if self.feedback else vector[indices] * segment_lengths.astype(vector.dtype)
         update = unwrap_update(value)
+
         result: Any = Update(Tensor(np.concatenate([values, statistics])), update.weight, update.scalars)
         if isinstance(value, Bounded):
             bound = self.bound_after(value.bound)
             assert bound is not None
             result = clip_update(result, bound, statistics.size)
+
         if not self.feedback:
             return result, NOTHING
+
         sent = np.zeros_like(vector)
         sent[indices] = unwrap_update(result).delta.array[: indices.size]
         return result, compute_residual(vector, sent, turn)
@@ -94,6 +99,7 @@ class RandomK(Projection[V]):
         k = self.length(size)
         ends = np.arange(k + 1) * size // k
         lengths = np.diff(ends)
+
         # Raw bit-generator output is stable across NumPy versions; the distribution methods are not.
         words = Key.root(self.seed).child("random_k", round).generator().bit_generator.random_raw(k)
         offsets = ((words >> np.uint64(32)) * lengths.astype(np.uint64)) >> np.uint64(32)

@@ -65,6 +65,7 @@ class SignSGD(Codec[V, Encoded[V]]):
         means = (sums / np.minimum(BUCKET, vector.size - starts)).astype(np.float32)
         negative = np.signbit(vector)
         parts = {"signs": Tensor(np.packbits(negative)), "scales": Tensor(means)}
+
         return build_encoded(value, parts, statistics, turn), compute_residual(
             vector, _scale_signs(negative, means), turn
         )

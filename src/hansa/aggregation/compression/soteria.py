@@ -64,15 +64,18 @@ class Soteria(ClientStage[Update, Update]):
 
     def on_client(self, value: Update, turn: StageContext, memory: StageState) -> tuple[Update, StageState]:
         trainable, statistics = split_update(value, turn, {})
-        layout, pruned = turn.occasion.params.layout, np.concatenate([trainable, statistics])
+        layout = turn.occasion.params.layout
+        pruned = np.concatenate([trainable, statistics])
         name = self.layer or find_first_dense_layer(layout)
         columns = layout.views(pruned)[name]
         if columns.ndim != 2:
             raise ConfigError(
                 f"soteria: layer {self.layer!r} is not a dense weight matrix: its shape is {columns.shape}"
             )
+
         if name in layout.groups.get("transposed", ()):
             columns = columns.T
+
         squared_norms = np.square(columns, dtype=np.float64).sum(0)
         columns[:, np.argsort(-squared_norms, kind="stable")[: share_of(len(squared_norms), self.share)]] = 0
         return Update(Tensor(pruned).cast(value.delta.dtype), value.weight, value.scalars), memory
@@ -84,7 +87,8 @@ def find_first_dense_layer(layout: Layout) -> str:
     Raises:
         ConfigError: the model has none.
     """
-    if names := layout.groups.get("first_dense", layout.list_dense_weights()):
+    names = layout.groups.get("first_dense", layout.list_dense_weights())
+    if names:
         return names[0]
     raise ConfigError("soteria: the model has no dense layer with a bias; set 'layer' to the name of a weight matrix")
 

@@ -69,7 +69,8 @@ class TopK(Codec[V, Encoded[V]]):
 
     def on_client(self, value: V, turn: StageContext, memory: StageState) -> tuple[Encoded[V], StageState]:
         vector, statistics = split_update(value, turn, memory)
-        clipped, k = clip_to_bound(vector, value), share_of(vector.size, self.share)
+        clipped = clip_to_bound(vector, value)
+        k = share_of(vector.size, self.share)
         indices = np.sort(np.argpartition(np.abs(clipped), vector.size - k)[vector.size - k :])
         sent = np.zeros_like(vector)
         sent[indices] = clipped[indices]
@@ -78,6 +79,7 @@ class TopK(Codec[V, Encoded[V]]):
             "places": Tensor((indices % _SEGMENT).astype("<u2")),
             "values": cast_to_model_dtype(sent[indices], turn),
         }
+
         return build_encoded(value, parts, statistics, turn), compute_residual(vector, sent, turn)
 
     def decode(self, parts: Mapping[str, Tensor], expected: Expected) -> Tensor:
@@ -86,6 +88,7 @@ class TopK(Codec[V, Encoded[V]]):
         values = read_part(parts, "values", dtype_of(expected.dtype), k)
         vector = np.zeros(size, values.dtype)
         vector[_decode_indices(parts, size, k)] = values
+
         return finish_decoding(vector, parts, expected)
 
 
@@ -99,6 +102,7 @@ def _decode_indices(parts: Mapping[str, Tensor], size: int, count: int) -> Array
     counts = read_part(parts, "counts", np.dtype("<u4"), -(-size // _SEGMENT)).astype(np.int64)
     if counts.sum() != count:
         raise ValueError(f"top-k index count mismatch: got {counts.sum()}, expected {count}")
+
     indices: Array = np.repeat(np.arange(counts.size) * _SEGMENT, counts) + offsets
     if (np.diff(indices) <= 0).any() or indices[-1] >= size:
         raise ValueError(f"top-k indices must be strictly increasing and below {size}")

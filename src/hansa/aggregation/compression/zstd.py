@@ -57,9 +57,11 @@ class Zstd(Packing[V]):
         return Encoded({"zstd": Tensor(np.frombuffer(packed, np.uint8))}, value.weight, value.scalars), NOTHING
 
     def unpack(self, parts: Mapping[str, Tensor], most: int) -> Mapping[str, Tensor]:
-        library, packed = _import_zstandard(), parts.get("zstd")
+        library = _import_zstandard()
+        packed = parts.get("zstd")
         if packed is None or packed.dtype != np.uint8:
             raise ValueError("missing zstd frame: expected a uint8 tensor named 'zstd'")
+
         frame = packed.array.tobytes()
         try:
             # Guard against decompression bombs: the library would allocate the declared size, up to its own limit.

@@ -84,9 +84,11 @@ class DistributedNoise(Codec[Bounded, Discretized]):
 
     def on_client(self, value: Bounded, turn: StageContext, memory: StageState) -> tuple[Discretized, StageState]:
         require_bounded(self.called, turn.occasion)
-        delta, secret = value.update.delta.array, turn.draws.secret
+        delta = value.update.delta.array
+        secret = turn.draws.secret
         if not np.isfinite(delta).all():
             raise NonFinite("the update contains NaN or infinity", remedy="lower the learning rate or check the data")
+
         levels = self._count_levels(delta.size)
         codes, sensitivity = round_conditionally(
             delta.astype(np.float64) * (levels / value.bound), levels, subkey(secret, "rounding")
@@ -97,6 +99,7 @@ class DistributedNoise(Codec[Bounded, Discretized]):
                 f"{self.called}: noise_multiplier = {self.noise_multiplier:g} makes each client's noise share too large"
                 " for a 32-bit sum; lower it"
             )
+
         codes += self.share(subkey(secret, "noise"), delta.size, std**2)
         return Discretized(Tensor(codes.astype(np.int32))), memory
 
@@ -205,4 +208,5 @@ def round_conditionally(values: Array, norm: float, seed: bytes) -> tuple[Array,
         rounded = np.floor(values + uniforms)
         if float(rounded @ rounded) <= max_norm**2:
             return rounded.astype(np.int64), max_norm
+
     raise AssertionError  # unreachable: each attempt succeeds with probability at least 0.39

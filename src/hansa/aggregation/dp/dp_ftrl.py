@@ -73,17 +73,22 @@ class CorrelatedGaussian(ServerStage[Mean[Bounded] | Mean[Encoded[Bounded]], Noi
         require_bounded("correlated_gaussian", turn.occasion)
         if value.bound is None or value.share is None:
             raise ConfigError("correlated_gaussian: this protocol does not declare its expected cohort size")
+
         state = {name: tensor.array for name, tensor in memory.items()}
-        last_round, noise = int(state.pop(_ROUND, np.zeros(1))[0]), np.zeros(value.delta.size)
+        last_round = int(state.pop(_ROUND, np.zeros(1))[0])
+        noise = np.zeros(value.delta.size)
         secret = turn.draws.secret
         normals = (normal(subkey(secret, "draw", index), noise.size) for index in count())
+
         # A round without an aggregate still advances the correlation; its noise is added to the next aggregate.
         for round in range(last_round + 1, turn.occasion.round + 1):
             round_noise, state = self.correlation.step(normals, round, state)
             noise += round_noise
+
         # The state holds noise in units of the clip norm, so the clip norm may change between rounds.
         delta = add_noise_on_grid(value.delta, self.noise_multiplier * value.bound * value.share, noise)
         next_state = {name: Tensor(array) for name, array in state.items()}
+
         return Noised(replace(value, delta=delta, scalars={})), next_state | {
             _ROUND: Tensor(np.array([turn.occasion.round]))
         }

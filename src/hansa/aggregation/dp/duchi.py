@@ -51,7 +51,9 @@ class Duchi(LocalMechanism):
 
     def randomized(self, values: Array, bound: float, key: bytes) -> Array:
         """Return an unbiased, locally differentially private estimate of the values."""
-        return randomize_direction(self.called, values, bound, self.epsilon, 0.5, key)
+        return randomize_direction(
+            name=self.called, values=values, bound=bound, epsilon=self.epsilon, cap_fraction=0.5, key=key
+        )
 
 
 def duchi(epsilon: float) -> ClientStage[Bounded, Randomized]:
@@ -94,14 +96,18 @@ def randomize_direction(
     size = values.size
     if size < 2:
         raise ConfigError(f"{name}: a model of one element has no direction; use 'local_laplace'")
+
     # Rescale first: if the squares underflowed, the direction would not be a unit vector, and the output's norm would
     # reveal a tiny input.
     largest = float(np.abs(values).max())
     x = values.astype(np.float64) / largest if largest > 0 else np.eye(1, size)[0]
-    direction, norm = x / np.linalg.norm(x), largest * float(np.linalg.norm(x))
+    direction = x / np.linalg.norm(x)
+    norm = largest * float(np.linalg.norm(x))
+
     # A vector inside the ball is a convex combination of two antipodal points on the sphere.
     (coin,) = (np.frombuffer(keystream(subkey(key, "side"), 8), "<u8") * 2.0**-64).tolist()
     sign = 1 if coin < (1 + norm / bound) / 2 else -1
     sample = sample_direction(sign * direction, epsilon, cap_fraction, subkey(key, "vector"))
     output_norm = bound / float(expected_alignment(size, epsilon, np.array(cap_fraction)))
+
     return add_noise_on_grid(np.zeros(size, values.dtype), output_norm / math.sqrt(size), sample * math.sqrt(size))

@@ -33,7 +33,10 @@ def conceal_failure(aggregation: Aggregation[Any, Any], me: Party) -> Iterator[N
         unrelated = isinstance(error, _UNRELATED_TO_DATA) and not isinstance(error, DataError)
         if unrelated or not is_noisy(aggregation):
             raise
+
         _log.warning(
             "%s contributes zeros, because under DP a withdrawal would reveal its data: %s: %s",
-            me.name, type(error).__name__, error,
-        )  # fmt: skip
+            me.name,
+            type(error).__name__,
+            error,
+        )

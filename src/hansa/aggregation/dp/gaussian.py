@@ -55,6 +55,7 @@ class Gaussian(ServerStage[Mean[Bounded] | Mean[Encoded[Bounded]], Noised]):
         require_bounded("gaussian", turn.occasion)
         if value.bound is None or value.share is None:
             raise ConfigError("gaussian: this protocol does not declare its expected cohort size")
+
         std = self.noise_multiplier * value.bound * value.share
         delta = add_gaussian_noise(value.delta, std, turn.draws.secret)
         return Noised(replace(value, delta=delta, scalars={})), NOTHING

@@ -52,14 +52,18 @@ class LocalMechanism(ClientStage[Bounded, Randomized]):
 
     def on_client(self, value: Bounded, turn: StageContext, memory: StageState) -> tuple[Randomized, StageState]:
         require_bounded(self.called, turn.occasion)
-        layout, values = turn.occasion.params.layout, value.update.delta.array
-        if n_statistics := layout.size - layout.trained:  # running statistics stay local; their delta is 0
+        layout = turn.occasion.params.layout
+
+        values = value.update.delta.array
+        n_statistics = layout.size - layout.trained
+        if n_statistics:  # running statistics stay local; their delta is 0
             delta = np.append(
                 self.randomized(values[:-n_statistics], value.bound, turn.draws.secret),
                 np.zeros(n_statistics, values.dtype),
             )
         else:
             delta = self.randomized(values, value.bound, turn.draws.secret)
+
         # Drop the example count and the loss: the noise does not cover them.
         return Randomized(Update(Tensor(delta), 1.0, {})), memory
 

@@ -51,7 +51,12 @@ class PrivUnit(LocalMechanism):
     def randomized(self, values: Array, bound: float, key: bytes) -> Array:
         """Return an unbiased, locally differentially private estimate of the values."""
         return randomize_direction(
-            self.called, values, bound, self.epsilon, optimize_cap_fraction(values.size, self.epsilon), key
+            name=self.called,
+            values=values,
+            bound=bound,
+            epsilon=self.epsilon,
+            cap_fraction=optimize_cap_fraction(values.size, self.epsilon),
+            key=key,
         )
 
 

@@ -59,7 +59,13 @@ class RowNoise:
     @property
     def claim(self) -> DPClaim:
         """The guarantee as data."""
-        return DPClaim("example", "add/remove", "Gaussian, on each party's own sums", self.epsilon, self.delta)
+        return DPClaim(
+            unit="example",
+            adjacency="add/remove",
+            mechanism="Gaussian, on each party's own sums",
+            epsilon=self.epsilon,
+            delta=self.delta,
+        )
 
     def promise(self, what: str) -> str:
         """Describe the guarantee in a sentence without a final period; ``what`` names what the parties answer."""

@@ -29,11 +29,13 @@ def compute_trimmed_mean(vectors: Vectors, n_trim: int) -> Array:
     >>> compute_trimmed_mean(Vectors([np.array([1.0]), np.array([3.0]), np.array([2.0]), np.array([9e9])]), 1).tolist()
     [2.5]
     """
-    count, size = vectors.count, vectors.size
+    count = vectors.count
+    size = vectors.size
     result = np.empty(size, vectors.dtype)
     for start, block in vectors.blocks():
         rows = _sort_columns(block, n_trim, count - n_trim)
         result[start : start + block.shape[1]] = _mean(rows[n_trim : count - n_trim])
+
     return result
 
 
@@ -43,16 +45,20 @@ def compute_mean_around_median(vectors: Vectors, n_keep: int) -> Array:
     >>> compute_mean_around_median(Vectors([np.array([1.0]), np.array([3.0]), np.array([2.5]), np.array([9e9])]), 2).tolist()
     [2.75]
     """
-    count, size = vectors.count, vectors.size
+    count = vectors.count
+    size = vectors.size
+
     result = np.empty(size, vectors.dtype)
     for start, block in vectors.blocks():
         rows = _sort_columns(block, 0, count, ordered=True)
         median = (rows[(count - 1) // 2] + rows[count // 2]) / 2
         # The closest values form a window in sorted order. Slide it, as a ring buffer, while that brings it closer.
         for rank in range(n_keep, count):
-            smallest, candidate = rows[rank % n_keep], rows[rank]
+            smallest = rows[rank % n_keep]
+            candidate = rows[rank]
             np.copyto(smallest, candidate, where=candidate - median < median - smallest)
         result[start : start + block.shape[1]] = _mean(rows[:n_keep])
+
     return result
 
 
@@ -77,7 +83,8 @@ def apply_network(rows: list[Array], network: Sequence[Comparator]) -> None:
     """Apply ``network`` to every column of ``rows``, overwriting and reordering the row buffers."""
     spare = np.empty_like(rows[0])
     for low, high, low_read, high_read in network:
-        low_row, high_row = rows[low], rows[high]
+        low_row = rows[low]
+        high_row = rows[high]
         if not high_read:
             np.minimum(low_row, high_row, out=low_row)
         elif not low_read:
@@ -85,7 +92,8 @@ def apply_network(rows: list[Array], network: Sequence[Comparator]) -> None:
         else:
             np.minimum(low_row, high_row, out=spare)
             np.maximum(low_row, high_row, out=high_row)
-            rows[low], spare = spare, low_row
+            rows[low] = spare
+            spare = low_row
 
 
 @lru_cache(maxsize=64)
@@ -98,9 +106,11 @@ def build_network(count: int, first: int, last: int, *, ordered: bool = False) -
     ((0, 1, True, True), (0, 2, False, True), (1, 2, True, False))
     """
     # Backward liveness analysis. Rows in `summed` only feed the final sum, so their relative order is irrelevant.
-    summed, read = set(range(first, last)), set[int]()
+    summed = set(range(first, last))
+    read = set[int]()
     if ordered:
         summed, read = read, summed
+
     network: list[Comparator] = []
     for low, high in reversed(_build_batcher_network(count)):
         live = summed | read
@@ -109,12 +119,14 @@ def build_network(count: int, first: int, last: int, *, ordered: bool = False) -
         network.append((low, high, low in live, high in live))
         summed -= {low, high}
         read |= {low, high}
+
     return tuple(reversed(network))
 
 
 def _build_batcher_network(count: int) -> list[tuple[int, int]]:
     """Return the comparators of odd-even merge sort in execution order."""
-    pairs, run_length = list[tuple[int, int]](), 1
+    pairs = list[tuple[int, int]]()
+    run_length = 1
     while run_length < count:
         stride = run_length
         while stride:
@@ -124,5 +136,7 @@ def _build_batcher_network(count: int) -> list[tuple[int, int]]:
                     (low, low + stride) for low in lows if low // (2 * run_length) == (low + stride) // (2 * run_length)
                 ]
             stride //= 2
+
         run_length *= 2
+
     return pairs

@@ -122,11 +122,13 @@ class Rule(Stage, Aggregation[U, Mean[Update]]):
         return True
 
     def check(self, terms: Terms, *, before: Sequence[Any] = ()) -> None:
-        name, mixing = type(self).__name__, _get_mixing_stages(before)
+        name = type(self).__name__
+        mixing = _get_mixing_stages(before)
         if any(isinstance(stage, Adaptive) for stage in before):
             raise ConfigError(
                 f"{name} cannot follow adaptive clipping, which needs the mean of the clients' clip indicators; use 'arc'"
             )
+
         for index, stage in enumerate(before):
             if isinstance(stage, Filter) and any(isinstance(earlier, Mixing) for earlier in before[:index]):
                 raise ConfigError(
@@ -141,12 +143,16 @@ class Rule(Stage, Aggregation[U, Mean[Update]]):
                     f"{type(stage).__name__} compares updates across rounds, so it cannot be used with a projection"
                     " such as random_k; remove one of them"
                 )
+
         cohort = terms.cohort if terms.named is None else len(terms.named)
         if cohort is None or terms.drawing in ("poisson", "any"):
             return  # the cohort size varies, so collect() checks it in every round
+
         quorum = share_of(cohort, terms.quorum)
-        if not (problem := self._explain_shortfall(quorum, mixing)):
+        problem = self._explain_shortfall(quorum, mixing)
+        if not problem:
             return
+
         min_count = next(
             (count for count in range(quorum, cohort + 1) if not self._explain_shortfall(count, mixing)), None
         )
@@ -156,11 +162,15 @@ class Rule(Stage, Aggregation[U, Mean[Update]]):
 
     def _explain_shortfall(self, contributions: int, mixing: Sequence[Mixing[Any]], faulty: int | None = None) -> str:
         """Return an error message if ``contributions`` updates are too few for the rule, else an empty string."""
-        faulty, vectors = self.faulty(contributions) if faulty is None else faulty, contributions
+        faulty = self.faulty(contributions) if faulty is None else faulty
+        vectors = contributions
         for stage in mixing:
             vectors = stage.count(vectors)
-        if vectors >= (min_vectors := self.least(faulty)):
+
+        min_vectors = self.least(faulty)
+        if vectors >= min_vectors:
             return ""
+
         after_mixing = f", of which mixing leaves {vectors}" if vectors < contributions else ""
         return (
             f"{type(self).__name__} needs {min_vectors} updates to tolerate {faulty} Byzantine, but a round may have"
@@ -172,17 +182,27 @@ class Rule(Stage, Aggregation[U, Mean[Update]]):
         return NOTHING
 
     async def collect(self, me: Party, gathering: CollectRequest, memory: StageState) -> Collected[Mean[Update]]:
-        buffer, mixing, round = _UpdateBuffer(), _get_mixing_stages(gathering.before), max(gathering.invited.values())
+        buffer = _UpdateBuffer()
+        mixing = _get_mixing_stages(gathering.before)
+        round = max(gathering.invited.values())
         arrived = await collect_contributions(me, gathering, "uniform", buffer)
         names = [name for name in gathering.invited if name in buffer.arrays]
-        if problem := self._explain_shortfall(len(names), mixing):
+        problem = self._explain_shortfall(len(names), mixing)
+        if problem:
             remedy = "invite more parties, raise the deadline, or lower 'byzantine'"
             raise QuorumNotReached(problem, party=me.name, round=round, remedy=remedy)
+
         vectors = Vectors([buffer.arrays[name] for name in names], gathering.size - gathering.statistics)
         key = Key.of_secret(me.secret("robust", round))
         context = Comparison(
-            names, self.faulty(len(names)), key, memory, round, await _receive_releases(me, gathering.before)
+            parties=names,
+            faulty=self.faulty(len(names)),
+            key=key,
+            memory=memory,
+            round=round,
+            released=await _receive_releases(me, gathering.before),
         )
+
         # A bound method runs in this process, so the updates are not copied to a worker.
         combined, verdicts = await me.compute(self._filter_and_combine, vectors, context, gathering.before)
         scalars = medians([buffer.scalars[name] for name in names])
@@ -192,8 +212,14 @@ class Rule(Stage, Aggregation[U, Mean[Update]]):
         notes = {
             name: f"excluded because {verdict.reason}" for name, verdict in verdict_by_party.items() if verdict.reason
         } | notes
+
         return Collected(
-            mean, arrived.parties, arrived.refused, {**combined.memory, **assumed}, verdict_by_party, notes
+            value=mean,
+            contributors=arrived.parties,
+            refused=arrived.refused,
+            memory={**combined.memory, **assumed},
+            verdicts=verdict_by_party,
+            notes=notes,
         )
 
     def _note_auto_assumption(
@@ -202,9 +228,11 @@ class Rule(Stage, Aggregation[U, Mean[Update]]):
         """Return a note on the f that ``"auto"`` assumes, if it has changed, and the state that records it."""
         if not any(getattr(stage, "byzantine", None) == AUTO for stage in (*before, self)):
             return {}, NOTHING
+
         assumed = Tensor(np.array([resolve_byzantine(AUTO, contributions)], np.int64))
         if _ASSUMED_KEY in memory and np.array_equal(memory[_ASSUMED_KEY].array, assumed.array):
             return {}, {_ASSUMED_KEY: assumed}
+
         note = f"'auto' assumes that {assumed.array[0]} of {contributions} contributors may be Byzantine"
         return {"byzantine": note}, {_ASSUMED_KEY: assumed}
 
@@ -212,9 +240,11 @@ class Rule(Stage, Aggregation[U, Mean[Update]]):
         self, vectors: Vectors, context: Comparison, before: Sequence[Any]
     ) -> tuple[Combined, Sequence[Verdict]]:
         """Apply the filters, aggregate the accepted updates, and return the result with a verdict on every update."""
-        filters, mixing = [stage for stage in before if isinstance(stage, Filter)], _get_mixing_stages(before)
+        filters = [stage for stage in before if isinstance(stage, Filter)]
+        mixing = _get_mixing_stages(before)
         if not filters:
             return self.judged(vectors, context, mixing)
+
         contexts = [
             replace(context, memory=get_stage_state(context.memory, number)) for number in range(len(filters) + 1)
         ]
@@ -222,27 +252,33 @@ class Rule(Stage, Aggregation[U, Mean[Update]]):
             *(stage.flaws(vectors, stage_context) for stage, stage_context in zip(filters, contexts, strict=False)),
             strict=True,
         )
+
         reasons = [next(filter(None, candidates), "") for candidates in flaws]
         if self._explain_shortfall(reasons.count(""), mixing, context.faulty):
             # Byzantine clients can make honest ones look like outliers, so all f of them may be among the survivors.
             # If too few survive for the rule to tolerate f, skip filtering in this round.
             reasons = [""] * len(reasons)
+
         accepted, excluded = (
             [index for index, reason in enumerate(reasons) if bool(reason) is is_excluded]
             for is_excluded in (False, True)
         )
         rule_context = replace(contexts[-1], parties=[context.parties[index] for index in accepted])
         combined, accepted_distances, used = self._mix_and_combine(vectors.chosen(accepted), rule_context, mixing)
-        distances, contributed = np.empty(len(reasons)), np.zeros(len(reasons), bool)
-        distances[accepted], contributed[accepted] = accepted_distances, used
+        distances = np.empty(len(reasons))
+        contributed = np.zeros(len(reasons), bool)
+        distances[accepted] = accepted_distances
+        contributed[accepted] = used
         if excluded:
             distances[excluded] = vectors.chosen(excluded).distances_to(combined.delta)
+
         verdicts = _make_verdicts(distances, contributed, float(np.median(accepted_distances)), reasons)
         memory = prefix_stage_state(len(filters), combined.memory)
         for number, stage in enumerate(filters):
             memory |= prefix_stage_state(
                 number, stage.learn(contexts[number], verdicts, combined.delta[: vectors.trained])
             )
+
         return replace(combined, memory=memory), verdicts
 
     def judged(
@@ -258,11 +294,13 @@ class Rule(Stage, Aggregation[U, Mean[Update]]):
         """Return the aggregate, each update's distance to it, and a mask of the updates that contribute to it."""
         for number, stage in enumerate(mixing):
             vectors = vectors.mixed(stage.coefficients(vectors, context.key.child("mixing", number)))
+
         combined = self.combine(vectors, context)
         if vectors.trained < vectors.size:
             statistics = np.median([array[vectors.trained :] for array in vectors.arrays], axis=0)
             delta = np.concatenate([combined.delta[: vectors.trained], statistics.astype(combined.delta.dtype)])
             combined = replace(combined, delta=delta)
+
         weights = combined.weights
         used = np.ones(len(vectors.arrays), bool) if weights is None else vectors.on_origin(weights) != 0
         if weights is not None and combined.exact and vectors.compared:
@@ -309,6 +347,7 @@ async def _receive_releases(me: Party, before: Sequence[Any]) -> list[str]:
             parties.append((await me.recv(Release, within=0.0, sender=OWNER))[1].party)
         except DeadlineExpired:
             break
+
     return parties
 
 

@@ -56,7 +56,8 @@ class Vectors:
             mixing: the mixing matrix, shape (n_outputs, count).
         """
         result = Vectors(self.arrays, self.trained)
-        result.origin, result.count = self.origin, len(mixing)
+        result.origin = self.origin
+        result.count = len(mixing)
         result.mixing = mixing if self.mixing is None else mixing @ self.mixing
         return result
 
@@ -95,10 +96,12 @@ class Vectors:
         """The Gram matrix, shape (count, count). Ill-conditioned entries are recomputed in float64."""
         if self.mixing is not None:
             return self.mixing @ self.origin.gram @ self.mixing.T
+
         gram = _compute_gram(self.arrays, self.trained, self.dtype)
         if self.dtype != np.float64 and len(imprecise := _find_imprecise(gram)):
             exact = _compute_gram([self.arrays[index] for index in imprecise], self.trained, np.dtype(np.float64))
             gram[np.ix_(imprecise, imprecise)] = exact
+
         return gram
 
     @cached_property
@@ -125,6 +128,7 @@ class Vectors:
         nonzero = coefficients[used].astype(self.dtype)
         for start, block in _iter_blocks([self.arrays[index] for index in used], self.size, self.dtype):
             np.matmul(nonzero, block, out=total[start : start + BLOCK])
+
         return total
 
     def distances_to(self, point: Array) -> Floats:
@@ -134,11 +138,13 @@ class Vectors:
             for start, block in _iter_blocks(self.arrays, self.trained, self.dtype):
                 block -= point[start : start + block.shape[1]]
                 squares += np.einsum("ij,ij->i", block, block)
+
         return np.sqrt(squares)
 
     def distances_from(self, weights: Floats) -> Floats:
         """Return the distance of each vector of the origin to ``weights @ self``, using only the Gram matrix."""
-        gram, coefficients = self.origin.gram, self.on_origin(weights)
+        gram = self.origin.gram
+        coefficients = self.on_origin(weights)
         products = gram @ coefficients
         return np.sqrt(np.maximum(gram.diagonal() - 2 * products + coefficients @ products, 0.0))
 
@@ -152,6 +158,7 @@ class Vectors:
 def _iter_blocks(arrays: Sequence[Array], size: int, dtype: np.dtype[Any]) -> Iterator[tuple[int, Array]]:
     if not arrays:
         return
+
     buffer = np.empty((len(arrays), min(BLOCK, size)), dtype)
     for start in range(0, size, BLOCK):
         block = buffer[:, : size - start]
@@ -179,6 +186,7 @@ def _find_imprecise(gram: Floats) -> npt.NDArray[np.intp]:
     squares = gram.diagonal()
     if squares.max() > _MAX_SQUARED_NORM_RATIO * np.median(squares) or (squares < _MIN_SQUARED_NORM).any():
         return np.arange(len(gram))
+
     cancelled = _gram_to_squared_distances(gram) < _CANCELLATION_RATIO * (squares[:, None] + squares)
     np.fill_diagonal(cancelled, False)
     return np.flatnonzero(cancelled.any(axis=0))

@@ -37,9 +37,11 @@ def describe_rounding(bits: int, parties: int | None, most_examples: float | Non
     """
     if any(isinstance(stage, Codec) for stage in before):
         return ""
+
     bound: float | None = None
     for stage in before:
         bound = stage.bound_after(bound)
+
     # For n parties 1 / s < n / 2^(bits - 1) * 257 / 256, because s >= 256.
     step = 1 / FixedPoint(bits, parties).steps if parties else 257 / 256 / 2 ** (bits - 1)
     adaptive = bound is None or any(isinstance(stage, Adaptive) for stage in before)
@@ -52,6 +54,7 @@ def describe_rounding(bits: int, parties: int | None, most_examples: float | Non
     ]
     compressed = "compressed " * any(isinstance(stage, Projection) for stage in before)
     mean = f"a {compressed}mean" + (f" over {parties} parties" if parties else "")
+
     return f"Fixed-point rounding changes each coordinate of {mean} by less than {' times '.join(factors)}"
 
 
@@ -78,6 +81,7 @@ def note_coarse_rounding(
     signal = _rms(delta, int(np.count_nonzero(delta)))
     if std <= _MAX_HARMLESS_RATIO * signal or std <= _NEGLIGIBLE * _rms(params, params.size):
         return {}
+
     remedies = [
         *["lower most_examples to the largest party's number of examples"] * (mean_weight < 0.1),
         f"lower the clip bound from {bound:g} towards the norm of an update",

@@ -60,22 +60,26 @@ class FixedPoint:
 
     def encode_blocks(self, blocks: Iterable[Array], size: int, seed: bytes) -> Array:
         """Return :meth:`encode` of ``size`` values that arrive :data:`BLOCK` at a time."""
-        codes, buffers = np.empty(size, np.int32), np.empty((2, min(size, BLOCK)))
+        codes = np.empty(size, np.int32)
+        buffers = np.empty((2, min(size, BLOCK)))
         for start, block, words in zip(
             range(0, size, BLOCK), blocks, iterate_words(seed, min(size, BLOCK)), strict=False
         ):
             scaled, uniforms = buffers[:, : block.size]
-            scaled[:], uniforms[:] = block, words[: block.size]
+            scaled[:] = block
+            uniforms[:] = words[: block.size]
             np.clip(scaled, -1.0, 1.0, out=scaled)
             scaled *= self.steps
             uniforms *= 2.0**-32
             scaled += uniforms
             codes[start : start + BLOCK] = np.floor(scaled, out=scaled)
+
         return codes.view(np.uint32)
 
     def decode(self, total: Array, *, out: Array | None = None) -> Array:
         """Decode a sum of encodings modulo ``2**bits`` to ``float64``, in ``out`` if given."""
-        unused, values = 32 - self.bits, np.empty(total.shape) if out is None else out
+        unused = 32 - self.bits
+        values = np.empty(total.shape) if out is None else out
         values[...] = (total << np.uint32(unused)).view(np.int32) >> unused if unused else total.view(np.int32)
         values /= self.steps
         return values
@@ -130,9 +134,12 @@ def pack_in_place(codes: Array, bits: int) -> Array:
     """Return :func:`pack` of contiguous codes in their own buffer, which is overwritten."""
     if bits == 8 * codes.itemsize:
         return codes
-    width, packed = bits // 8, codes.view(np.uint8)[: codes.size * bits // 8]
+
+    width = bits // 8
+    packed = codes.view(np.uint8)[: codes.size * bits // 8]
     for start in range(0, codes.size, BLOCK):
         packed[start * width : (start + BLOCK) * width] = pack(codes[start : start + BLOCK], bits)
+
     return packed
 
 
@@ -160,16 +167,19 @@ def pack_slots(codes: Array, bits: int) -> Array:
     words = signed[:, 0].copy()
     for slot in range(1, slots):
         words += signed[:, slot] << (bits * slot)
+
     return words.view(np.uint64)
 
 
 def unpack_slots(words: Array, bits: int, size: int) -> Array:
     """Unpack ``size`` codes (``uint32``) from the low 48 bits of packed words, or of a sum of them."""
-    unused, rest = 64 - bits, words.view(np.int64).copy()
+    unused = 64 - bits
+    rest = words.view(np.int64).copy()
     codes = np.empty((words.size, 48 // bits), np.int32)
     for slot in range(48 // bits):
         signed = rest << unused >> unused
         codes[:, slot] = signed
         # A negative code borrowed from the next slot; subtracting it returns the borrow.
         rest = (rest - signed) >> bits
+
     return codes.view(np.uint32).ravel()[:size]

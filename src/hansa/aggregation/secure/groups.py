@@ -45,4 +45,6 @@ def split_roster(me: Party, groups: int, roster: list[str]) -> list[list[str]]:
 
 def per_group(occasion: RoundContext, groups: int) -> RoundContext:
     """Return ``occasion`` with the planned size of one group as its cohort."""
-    return occasion if groups == 1 else replace(occasion, cohort=-(-occasion.cohort // groups))
+    if groups == 1:
+        return occasion
+    return replace(occasion, cohort=-(-occasion.cohort // groups))

@@ -77,7 +77,8 @@ _PHASE_ENDS: Final = (0.7, 0.85, 0.92, 1.0)
 """Each phase's deadline as a fraction of the round; the first phase includes local training."""
 _LIMBS: Final = 4
 """The number of 16-bit limbs per 64-bit metadata word. Each limb is encrypted separately, so its sum cannot overflow."""
-_KEYS_LABEL, _SURVIVORS_LABEL = "encrypted-sum/keys/2", "encrypted-sum/survivors"
+_KEYS_LABEL = "encrypted-sum/keys/2"
+_SURVIVORS_LABEL = "encrypted-sum/survivors"
 
 
 class SealingKey(Numbered, frozen=True):
@@ -190,6 +191,7 @@ class EncryptedSum(SecureSumBase[S]):
                 f"encrypted_sum: a cohort of {cohort} is too large for one sum; lower it to {MAX_COHORT},"
                 " or use secure_sum, which splits it into groups"
             )
+
         committee_size = min(cohort, self.key_holders or cohort)
         if signature_quorum(committee_size, cohort, self.corrupt) > committee_size:
             raise ConfigError(
@@ -201,7 +203,8 @@ class EncryptedSum(SecureSumBase[S]):
         self, me: Party, answers: ClientInbox, occasion: RoundContext, value: Bounded | Discretized
     ) -> None:
         """Run a client's side of one round."""
-        round, to = occasion.round, answers.aggregator
+        round = occasion.round
+        to = answers.aggregator
         secrets = Secrets(*(me.secret(name, round) for name in ("sealing", "key", "shares", "rounding")))
         local_key = public_key(secrets.sealing)
         await me.send(to, SealingKey(round, local_key, await me.sign(_KEYS_LABEL, occasion.binding() + local_key)))
@@ -210,12 +213,12 @@ class EncryptedSum(SecureSumBase[S]):
         check_roster(
             me,
             occasion,
-            _KEYS_LABEL,
-            keys.names,
-            keys.signatures,
-            (keys.sealing,),
-            (local_key,),
-            self.min_summands(occasion),
+            label=_KEYS_LABEL,
+            names=keys.names,
+            signatures=keys.signatures,
+            keys=(keys.sealing,),
+            local_keys=(local_key,),
+            min_size=self.min_summands(occasion),
         )
         holders = self.holders(occasion, keys)
         if holders.witnesses > holders.count:
@@ -231,7 +234,7 @@ class EncryptedSum(SecureSumBase[S]):
 
         key_shares: dict[str, bytes] = (await answers.next(KeyShares)).shares
         min_size = max(self.fewest(holders), occasion.quorum)
-        check_group(me.name, [*key_shares], holders.parties, min_size, "survivors")
+        check_group(me.name, list(key_shares), holders.parties, min_size, "survivors")
         try:
             total = await me.compute(holders.add, me.name, secrets.sealing, key_shares, self.dimension)
         except SealError as error:
@@ -241,7 +244,15 @@ class EncryptedSum(SecureSumBase[S]):
         await me.send(to, Witnessed(round, await me.sign(_SURVIVORS_LABEL, statement)))
 
         signatures = (await answers.next(Witnesses)).signatures
-        check_consistency(me, round, _SURVIVORS_LABEL, statement, signatures, holders.names, holders.witnesses)
+        check_consistency(
+            me,
+            round,
+            label=_SURVIVORS_LABEL,
+            statement=statement,
+            signatures=signatures,
+            signers=holders.names,
+            threshold=holders.witnesses,
+        )
         await me.send(to, KeySum(round, Tensor(total)))
 
     def fewest(self, holders: KeyHolders) -> int:
@@ -262,8 +273,14 @@ class EncryptedSum(SecureSumBase[S]):
         """Return the round's key committee, bound to this key roster and round context."""
         binding = blake2b(occasion.binding() + encode(keys), digest_size=32, person=b"hansa.encrypted").digest()
         count = min(len(keys.names), self.key_holders or len(keys.names))
+
         return KeyHolders(
-            tuple(keys.names), tuple(keys.sealing), count, binding, self.corrupt, max(occasion.cohort, len(keys.names))
+            parties=tuple(keys.names),
+            sealing=tuple(keys.sealing),
+            count=count,
+            binding=binding,
+            corrupt=self.corrupt,
+            cohort=max(occasion.cohort, len(keys.names)),
         )
 
     def words_of(self, size: int) -> int:
@@ -285,12 +302,14 @@ def encrypt_input(
     layout: Layout | None = None,
 ) -> tuple[Tensor, dict[str, bytes]]:
     """Encode and encrypt a client's input; return the ciphertext and an encrypted key share for each key holder."""
-    bits, size = stage.plain_bits, stage.dimension
+    bits = stage.plain_bits
+    size = stage.dimension
     words, codes = stage.numbers(value, len(holders.parties), scalars, secrets.rounding, layout)
     limbs = _split_words(words, bits, len(holders.parties), subkey(secrets.rounding, "word carries"))
     plaintext = np.concatenate([limbs, pack_slots(codes, stage.bits)]) & np.uint64(2**bits - 1)
     ciphertext = encrypt(plaintext, bits, secrets.key, holders.binding, size)
     shares = holders.deal(me, secrets.sealing, draw_key(secrets.key, size), secrets.coins)
+
     return Tensor(pack(ciphertext, bits + 16)), shares
 
 
@@ -301,11 +320,13 @@ def _split_words(words: Array, bits: int, parties: int, seed: bytes) -> Array:
     limb j gains r_j 2^16 and limb j + 1 loses r_j, for a random r_j; the last carry vanishes modulo 2^64.
     """
     limbs = words.view("<u2").astype(np.int64).reshape(-1, _LIMBS)
+
     # Keeps |r_j| 2^16 <= 2^(bits - 2) / parties.
     carries = np.frombuffer(keystream(seed, 8 * limbs.size), "<i8").reshape(limbs.shape)
     carries = carries >> (64 - (bits - 17 - parties.bit_length()))
     limbs += carries << 16
     limbs[:, 1:] -= carries[:, :-1]
+
     return limbs.ravel().view(np.uint64)
 
 
@@ -390,7 +411,8 @@ class _Server:
     holders: KeyHolders
 
     def __init__(self, stage: EncryptedSum[Any], steps: ServerRound) -> None:
-        self.stage, self.steps = stage, steps
+        self.stage = stage
+        self.steps = steps
         self.keys: dict[str, SealingKey] = {}
         self.shares: dict[str, dict[str, bytes]] = {}
         self.signatures: dict[str, bytes] = {}
@@ -404,8 +426,12 @@ class _Server:
         Raises:
             QuorumNotReached: too few clients survived, or one corrupted the decryption.
         """
-        steps, stage, round, me = self.steps, self.stage, self.steps.round, self.steps.me
-        invited, enough = list(steps.gathering.invited), steps.gathering.enough
+        steps = self.steps
+        stage = self.stage
+        round = self.steps.round
+        me = self.steps.me
+        invited = list(steps.gathering.invited)
+        enough = steps.gathering.enough
         names = await steps.run_phase(
             _PHASE_ENDS[0], SealingKey, invited, self._accept_key, lambda: len(self.keys) >= enough
         )
@@ -414,10 +440,11 @@ class _Server:
         self.holders = holders = stage.holders(steps.occasion, keys)
         if holders.witnesses > holders.count:
             raise steps.abort(f"all {holders.count} key holders could collude; raise key_holders")
+
         await broadcast(me, names, keys)
 
         def has_threshold(names: Sequence[str]) -> bool:
-            return len(names) >= stage.fewest(holders) and len({*names} & {*holders.names}) >= holders.witnesses
+            return len(names) >= stage.fewest(holders) and len(set(names) & set(holders.names)) >= holders.witnesses
 
         names = await steps.run_phase(
             _PHASE_ENDS[1], Encrypted, names, self._accept_ciphertext, has_threshold=has_threshold
@@ -426,6 +453,7 @@ class _Server:
         live_holders = [name for name in holders.names if name in self.shares]
         if len(live_holders) < holders.witnesses:
             raise steps.abort(f"{len(live_holders)} key holders remain, but {holders.witnesses} are required")
+
         for holder in live_holders:
             await me.send(holder, KeyShares(round, {name: self.shares[name][holder] for name in names}))
 
@@ -438,6 +466,7 @@ class _Server:
             _PHASE_ENDS[3], KeySum, live_holders, self._accept_key_sum, lambda: len(self.sums) >= holders.threshold
         )
         total = await self._recover_sum(len(names), live_holders)
+
         return Collected(
             stage.mean(steps, [(total, len(holders.parties))], len(names)), names, steps.refused, notes=steps.notes
         )
@@ -448,18 +477,22 @@ class _Server:
         Raises:
             QuorumNotReached: no attempt decrypts the sum.
         """
-        steps, holders = self.steps, self.holders
+        steps = self.steps
+        holders = self.holders
 
         async def decrypt_with(sums: Mapping[str, Array]) -> EncodedInput:
             size = steps.gathering.size
             return await steps.me.compute(decrypt_sum, self.stage, holders, sums, self.total, size)
 
-        total, used = await decrypt_with(self.sums), list(self.sums)
+        total = await decrypt_with(self.sums)
+        used = list(self.sums)
         if total.words[0] == count:
             return total
+
         with suppress(QuorumNotReached):  # some holders may have dropped out
             late = [name for name in live_holders if name not in self.sums]
             await steps.confirm(_PHASE_ENDS[3], KeySum, late, self._accept_key_sum, lambda: False)
+
         for name in used:
             others = {other: share for other, share in self.sums.items() if other != name}
             if len(others) < holders.threshold:
@@ -468,6 +501,7 @@ class _Server:
             if total.words[0] == count:
                 steps.refused[name] = "a wrong sum of key shares"
                 return total
+
         raise steps.abort("a client shared a key other than its encryption key, or key holders sent wrong sums")
 
     def _accept_key(self, sender: str, message: SealingKey) -> str | None:
@@ -478,12 +512,14 @@ class _Server:
         return reason
 
     def _accept_ciphertext(self, sender: str, message: Encrypted) -> str | None:
-        vector, bits = message.vector, self.stage.plain_bits + 16
+        vector = message.vector
+        bits = self.stage.plain_bits + 16
         expected = pack(self.total[:0], bits).dtype
         if vector.dtype != expected or vector.shape != (self.total.size * bits // 8 // expected.itemsize,):
             return f"an encrypted vector of dtype {vector.dtype} and shape {vector.shape}"
         if message.shares.keys() != frozenset(self.holders.names):
             return "key share recipients do not match the key holders"
+
         self.total += unpack(vector.array, bits, 8)
         self.shares[sender] = message.shares
         return None

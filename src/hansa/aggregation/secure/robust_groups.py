@@ -85,6 +85,7 @@ class SecureGroups(Stage, Aggregation[Bounded, Mean[Update]]):
                 f"secure_groups: {self.rule.called} needs {min_groups} groups to tolerate"
                 f" {self.rule.faulty(self.groups)} Byzantine ones, not {self.groups}; lower its 'byzantine', or raise 'groups'"
             )
+
         try:
             _ = self._secagg
         except ConfigError as error:
@@ -138,6 +139,7 @@ class SecureGroups(Stage, Aggregation[Bounded, Mean[Update]]):
     def check(self, terms: Terms, *, before: Sequence[Any] = ()) -> None:
         if any(isinstance(stage, Adaptive) for stage in before):
             raise ConfigError("secure_groups cannot follow adaptive clipping; use clip with a fixed bound")
+
         cohort = terms.cohort if terms.named is None else len(terms.named)
         if cohort is None:
             return  # admit checks the number of parties
@@ -146,6 +148,7 @@ class SecureGroups(Stage, Aggregation[Bounded, Mean[Update]]):
                 f"secure_groups: a cohort of {cohort} is too small for {self.groups} groups of {self.least};"
                 f" lower 'groups' to {cohort // self.least} or less, or raise the cohort"
             )
+
         self._secagg.check(replace(terms, cohort=-(-cohort // self.groups), named=None), before=before)
 
     @property
@@ -172,6 +175,7 @@ class SecureGroups(Stage, Aggregation[Bounded, Mean[Update]]):
             await self._secagg.join(
                 me, ClientInbox(me, to, occasion), per_group(occasion, self.groups), value, self.least, local_group
             )
+
         return NOTHING
 
     async def collect(self, me: Party, gathering: CollectRequest, memory: StageState) -> Collected[Mean[Update]]:
@@ -181,25 +185,34 @@ class SecureGroups(Stage, Aggregation[Bounded, Mean[Update]]):
 
     async def _aggregate_groups(self, steps: ServerRound) -> Collected[Mean[Update]]:
         """Run SecAgg's server in each group, then apply the robust rule to the group means."""
-        me, gathering, round = steps.me, steps.gathering, steps.round
+        me = steps.me
+        gathering = steps.gathering
+        round = steps.round
+
         sums = await self._secagg.sums(steps, partial(split_roster, me, self.groups), self.least, groups=self.groups)
         means: dict[tuple[str, ...], Mean[Bounded]] = {}
         for names, total, max_summands in sums:
             if int(total.words[1]) != len(names) * encode_weight(1.0, max_summands):
                 steps.refused |= dict.fromkeys(names, "a client in its group sent a wrong weight")
                 continue
+
             mean = self._secagg.mean(steps, [(total, max_summands)], len(names))
+
             # By convexity, a mean of clipped updates is within the clip norm.
             if mean.bound is not None and not Vectors([mean.delta]).norms[0] <= mean.bound * (1 + NORM_TOLERANCE):
                 steps.refused |= dict.fromkeys(names, "a client in its group exceeded the plan's clip norm")
                 continue
+
             means[tuple(names)] = mean
-        faulty, members = self.rule.faulty(len(means)), [name for names in means for name in names]
+
+        faulty = self.rule.faulty(len(means))
+        members = [name for names in means for name in names]
         if len(means) < max(1, min_groups := self.rule.least(faulty)):
             reason = (
                 f"{self.rule.called} needs {min_groups} groups to tolerate {faulty} Byzantine ones; {len(means)} remain"
             )
             raise QuorumNotReached(reason, party=me.name, round=round, remedy="raise the deadline, or lower 'groups'")
+
         steps.require(members, gathering.quorum)
         context = Comparison(
             [str(number) for number in range(len(means))], faulty, Key.of_secret(me.secret("robust", round)), NOTHING
@@ -207,10 +220,12 @@ class SecureGroups(Stage, Aggregation[Bounded, Mean[Update]]):
         vectors = Vectors([mean.delta for mean in means.values()])
         if gathering.seen is not None:
             gathering.seen.update((names, (mean.delta, float(len(names)))) for names, mean in means.items())
+
         combined, verdicts = await me.compute(self.rule.judged, vectors, context, ())
         client_verdicts = {name: verdict for names, verdict in zip(means, verdicts, strict=True) for name in names}
         scalars = medians([mean.scalars for mean in means.values()])
         value: Mean[Update] = Mean(combined.delta, float(len(members)), len(members), scalars)
+
         return Collected(value, members, steps.refused, verdicts=client_verdicts, notes=steps.notes)
 
 

@@ -98,7 +98,8 @@ MAX_GROUP_SIZE: Final = 2000
 """The maximum number of clients in one sum. A larger cohort is split into groups, whose sums the server adds."""
 _PHASE_ENDS: Final = (0.7, 0.78, 0.86, 0.93, 1.0)
 """Each phase's deadline as a fraction of the round; the first phase includes local training."""
-_KEYS_LABEL, _SURVIVORS_LABEL = "secure-sum/keys/2", "secure-sum/survivors"
+_KEYS_LABEL = "secure-sum/keys/2"
+_SURVIVORS_LABEL = "secure-sum/survivors"
 
 
 Partition: TypeAlias = Callable[[list[str]], Sequence[list[str]]]
@@ -161,7 +162,9 @@ class SecureSum(SecureSumBase[S]):
         if groups == 1:
             await self.join(me, answers, occasion, value, self.min_summands(occasion))
             return
+
         group = next(group for group in split_role(me, me.name, groups) if me.name in group)
+
         # Client sampling fills the groups unevenly, so each needs only 90% of its share of the quorum.
         min_size = 9 * occasion.quorum // (10 * groups)
         await self.join(me, answers, per_group(occasion, groups), value, min_size, group)
@@ -191,16 +194,28 @@ class SecureSum(SecureSumBase[S]):
             ExcusedFromRound: the round continues without this client.
             RunError: the server's lists do not give this client the protection that the plan specifies.
         """
-        round, to = occasion.round, answers.aggregator
+        round = occasion.round
+        to = answers.aggregator
         least = max(least, min_summands(occasion.cohort, self.corrupt))
         secrets = Secrets(*(me.secret(name, round) for name in ("masking", "sealing", "own mask", "shares")))
-        masking, sealing = public_key(secrets.masking), public_key(secrets.sealing)
+        masking = public_key(secrets.masking)
+        sealing = public_key(secrets.sealing)
         signature = await me.sign(_KEYS_LABEL, occasion.binding() + masking + sealing)
         await me.send(to, Keys(round, masking, sealing, signature))
 
         roster = await answers.next(KeyRoster)
         keys = roster.masking, roster.sealing
-        check_roster(me, occasion, _KEYS_LABEL, roster.names, roster.signatures, keys, (masking, sealing), least, group)
+        check_roster(
+            me,
+            occasion,
+            label=_KEYS_LABEL,
+            names=roster.names,
+            signatures=roster.signatures,
+            keys=keys,
+            local_keys=(masking, sealing),
+            min_size=least,
+            group=group,
+        )
         circle = self.circle(occasion, roster)
         await me.send(to, Shares(round, *await me.compute(deal_shares, circle, me.name, secrets)))
 
@@ -225,7 +240,15 @@ class SecureSum(SecureSumBase[S]):
         await me.send(to, Witnessed(round, await me.sign(_SURVIVORS_LABEL, statement)))
 
         signatures = (await answers.next(Witnesses)).signatures
-        check_consistency(me, round, _SURVIVORS_LABEL, statement, signatures, survivors, circle.witnesses)
+        check_consistency(
+            me,
+            round,
+            label=_SURVIVORS_LABEL,
+            statement=statement,
+            signatures=signatures,
+            signers=survivors,
+            threshold=circle.witnesses,
+        )
         await me.send(to, Opened(round, reveal_shares(shares, survivors)))
 
     async def sum_up(self, steps: ServerRound) -> Collected[Mean[S]]:
@@ -237,6 +260,7 @@ class SecureSum(SecureSumBase[S]):
             mean = decode_integers([group.numbers for group in sums], len(names))
         else:
             mean = self.mean(steps, [(group.numbers, group.max_summands) for group in sums], len(names))
+
         return Collected(mean, names, steps.refused, notes=steps.notes)
 
     async def sums(self, steps: ServerRound, divide: Partition, least: int = 0, *, groups: int = 1) -> list[GroupSum]:
@@ -252,7 +276,7 @@ class SecureSum(SecureSumBase[S]):
         Raises:
             QuorumNotReached: too few clients remain.
         """
-        return await _Server(self, steps, divide, least, groups).run()
+        return await _Server(stage=self, steps=steps, partition=divide, min_size=least, n_groups=groups).run()
 
     def circle(self, occasion: RoundContext, roster: KeyRoster) -> MaskingGroup:
         """Build a roster's masking graph. Masks cancel only among clients with the same roster and round context."""
@@ -275,9 +299,12 @@ class SecureSum(SecureSumBase[S]):
     ) -> tuple[Tensor, bytes]:
         """Encode and mask a client's weighted update and its metadata words (count, weight and side values)."""
         if isinstance(value, Integers):
-            (words, codes), bits = encode_integers(value), WORD_BITS
+            words, codes = encode_integers(value)
+            bits = WORD_BITS
         else:
-            (words, codes), bits = self.numbers(value, len(circle.names), scalars, rounding, layout), self.bits
+            words, codes = self.numbers(value, len(circle.names), scalars, rounding, layout)
+            bits = self.bits
+
         mask(circle, me, secrets, dealers, [words, codes])
         return Tensor(pack_in_place(codes, bits)), words.tobytes()
 
@@ -365,7 +392,7 @@ class _GroupState:
         incoming = {dealer: dealt for dealer, dealt in self.dealt.items() if name in dealt.sealed}
         sealed = {dealer: dealt.sealed[name] for dealer, dealt in incoming.items()}
         return Delivery(
-            round, [*self.dealt], sealed, {dealer: dealt.digests[name] for dealer, dealt in incoming.items()}
+            round, list(self.dealt), sealed, {dealer: dealt.digests[name] for dealer, dealt in incoming.items()}
         )
 
 
@@ -376,8 +403,13 @@ class _Server:
     def __init__(
         self, stage: SecureSum[Any], steps: ServerRound, partition: Partition, min_size: int, n_groups: int
     ) -> None:
-        self.stage, self.steps, self.me, self.partition, self.min_size = stage, steps, steps.me, partition, min_size
-        self.n_groups, self.bits = n_groups, WORD_BITS if steps.gathering.dtype == "int64" else stage.bits
+        self.stage = stage
+        self.steps = steps
+        self.me = steps.me
+        self.partition = partition
+        self.min_size = min_size
+        self.n_groups = n_groups
+        self.bits = WORD_BITS if steps.gathering.dtype == "int64" else stage.bits
         self.groups: dict[str, _GroupState] = {}
 
     async def run(self) -> list[GroupSum]:
@@ -386,14 +418,16 @@ class _Server:
         Raises:
             QuorumNotReached: too few clients survived, or unmasking failed and groups may not be excluded.
         """
-        me, steps, round = self.me, self.steps, self.steps.round
+        me = self.me
+        steps = self.steps
+        round = self.steps.round
         await self._exchange_keys()
         names = await steps.run_phase(
             _PHASE_ENDS[1], Shares, list(self.groups), self._accept_shares, has_threshold=self._has_threshold
         )
         for group in self._active_groups():
             group.dealt = {name: group.dealt[name] for name in names if name in group.dealt}
-            if await self._check_group_size(group, [*group.dealt]):
+            if await self._check_group_size(group, list(group.dealt)):
                 for name in group.dealt:
                     await me.send(name, group.delivery(round, name))
         names = await steps.run_phase(
@@ -452,6 +486,7 @@ class _Server:
         if not self.min_size:
             await self.steps.confirm(end, kind, names, take, enough)
             return
+
         await self.steps.answers(end, kind, names, take, enough)
         for group in self._active_groups():
             if not done(group):
@@ -459,7 +494,9 @@ class _Server:
 
     async def _exchange_keys(self) -> None:
         """Collect the advertised keys, partition their senders into groups, and send each group its roster."""
-        steps, binding, keys = self.steps, self.steps.occasion.binding(), dict[str, Keys]()
+        steps = self.steps
+        binding = self.steps.occasion.binding()
+        keys = dict[str, Keys]()
 
         def take(sender: str, message: Keys) -> str | None:
             public_keys = message.masking, message.sealing
@@ -468,10 +505,13 @@ class _Server:
             )
             if reason is None:
                 keys[sender] = message
+
             return reason
 
         occasion = per_group(steps.occasion, self.n_groups)
-        invited, enough = list(steps.gathering.invited), steps.gathering.enough
+        invited = list(steps.gathering.invited)
+        enough = steps.gathering.enough
+
         names = await steps.run_phase(
             _PHASE_ENDS[0],
             Keys,
@@ -483,11 +523,11 @@ class _Server:
         for members in self.partition(names):
             adverts = [keys[name] for name in members]
             roster = KeyRoster(
-                steps.round,
-                members,
-                [advert.masking for advert in adverts],
-                [advert.sealing for advert in adverts],
-                [advert.signature for advert in adverts],
+                round=steps.round,
+                names=members,
+                masking=[advert.masking for advert in adverts],
+                sealing=[advert.sealing for advert in adverts],
+                signatures=[advert.signature for advert in adverts],
             )
             circle = self.stage.circle(occasion, roster)
             group = _GroupState(circle, steps.gathering.size, self.bits, steps.n_words)
@@ -500,16 +540,20 @@ class _Server:
         holders = frozenset(group.circle.holders(sender))
         if message.sealed.keys() != holders or message.digests.keys() != holders:
             return "share recipients do not match the expected holders"
+
         group.dealt[sender] = DealtShares(message.sealed, message.digests, message.commitment)
         return None
 
     def _accept_masked(self, sender: str, message: Masked) -> str | None:
-        group, vector, numbers = self.groups[sender], message.vector, message.numbers
+        group = self.groups[sender]
+        vector = message.vector
+        numbers = message.numbers
         empty = pack(group.codes[:0], self.bits)
         if vector.dtype != empty.dtype or vector.shape != (group.codes.size * self.bits // 8 // empty.itemsize,):
             return f"a masked vector of dtype {vector.dtype} and shape {vector.shape}"
         if len(numbers) != group.words.nbytes:
             return f"masked metadata of {len(numbers)} bytes"
+
         add_packed(group.codes, vector.array, self.bits)
         group.words += np.frombuffer(numbers, "<u8")
         return None
@@ -548,7 +592,9 @@ class _Server:
             if words[0] == len(group.survivors):
                 return EncodedInput(words, codes)
             reason = "the masks do not cancel: a client masked with keys that are not in its roster"
+
         if not self.min_size:
             raise self.steps.abort(reason)
+
         await self._exclude_group(group, group.survivors, f"secure aggregation failed in its group: {reason}")
         return None

@@ -170,16 +170,19 @@ class SecureSumBase(Stage, Aggregation[S, Mean[S]]):
         coded = any(isinstance(stage, Codec) for stage in before)
         if coded and (self.bits < 32 or not self.uniform):
             raise ConfigError(f"{self.called}: noised or encoded updates need bits = 32 and weights = 'uniform'")
+
         cohort = len(terms.named) if terms.named is not None else terms.cohort
         if cohort is not None and cohort < MIN_CLIENTS:
             raise ConfigError(
                 f"{self.called}: a cohort of {cohort} reveals too much about each client; use at least {MIN_CLIENTS}"
             )
+
         max_summands = self.summands(cohort or MIN_CLIENTS)
         if coded and cohort is not None and cohort > max_summands:
             raise ConfigError(
                 f"{self.called}: distributed DP needs a single sum; lower the cohort to {max_summands} or less"
             )
+
         levels = FixedPoint(self.bits, max_summands).steps
         if levels < _MIN_LEVELS:
             raise ConfigError(
@@ -245,8 +248,10 @@ class SecureSumBase(Stage, Aggregation[S, Mean[S]]):
             raise ConfigError(f"{self.called}: needs synchronous rounds and clipped updates")
         if gathering.statistics and not occasion.still and not self.sums_statistics:
             raise ConfigError(f"{self.called}: clipping does not bound the model's running statistics; keep them local")
+
         if not grouped:  # clients would reject a smaller sum
             gathering = replace(gathering, quorum=max(gathering.quorum, min_summands(occasion.cohort, self.corrupt)))
+
         try:
             return await sum_up(ServerRound(me, gathering, occasion, min_size=self.min_summands(occasion)))
         except RunError:
@@ -276,11 +281,14 @@ class SecureSumBase(Stage, Aggregation[S, Mean[S]]):
         if isinstance(value, Discretized):
             words = np.array([1, encode_weight(1.0, parties)], "<u8")
             return EncodedInput(words, value.codes.array.astype(np.int32).view(np.uint32))
-        update, statistics = value.update, 0 if layout is None else layout.size - layout.trained
+
+        update = value.update
+        statistics = 0 if layout is None else layout.size - layout.trained
         weight = 1.0 if self.most_examples is None else min(update.weight / self.most_examples, 1.0)
         codes = encode_update(update.delta, weight / value.bound, statistics, FixedPoint(self.bits, parties), rounding)
         side = encode_side_values(update, weight, scalars, layout, parties, rounding)
         header = np.array([1, encode_weight(weight, parties)], np.int64).astype("<u8")
+
         return EncodedInput(np.concatenate([header, side]), codes)
 
     def mean(self, steps: ServerRound, sums: Iterable[tuple[EncodedInput, int]], count: int) -> Mean[S]:
@@ -291,12 +299,18 @@ class SecureSumBase(Stage, Aggregation[S, Mean[S]]):
             sums: each sum with the maximum number of summands that :meth:`numbers` was given.
             count: the total number of clients in the sums.
         """
-        gathering, vectors, weight = steps.gathering, list[tuple[Array, FixedPoint | None]](), 0.0
+        gathering = steps.gathering
+        vectors = list[tuple[Array, FixedPoint | None]]()
+        weight = 0.0
         assert gathering.bound is not None
-        norm_inflation, step, sides = 1.0, 0.0, list[Array]()
+
+        norm_inflation = 1.0
+        step = 0.0
+        sides = list[Array]()
         for (words, codes), parties in sums:
             weight += float(words[1].astype(np.int64)) / word_scale(parties)
             sides.append(words[2:])
+
             if gathering.read is not None:
                 vectors.append((gathering.read({"sum": Tensor(codes.view(np.int32))}, steps.round).array, None))
             else:
@@ -307,22 +321,35 @@ class SecureSumBase(Stage, Aggregation[S, Mean[S]]):
                 norm_inflation = max(
                     norm_inflation, bound_rounded_norm(encoding.steps, gathering.size, _ROUNDING_TAIL) / encoding.steps
                 )
+
         if not weight > 0:
             raise steps.abort("the clients' weights do not add up to a positive number")
+
         divisor = float(gathering.cohort) if gathering.fixed else weight
+
         # 16-bit models are held in float32, as their plain mean is.
         delta = decode_sums(
             vectors, gathering.bound / divisor, "float64" if gathering.dtype == "float64" else "float32"
         )
         if not gathering.fixed:  # DP noise follows, and would not cover a note about the exact mean
-            std, trained = math.sqrt(count) * step / (2 * weight), delta[: delta.size - gathering.statistics]
+            std = math.sqrt(count) * step / (2 * weight)
+            trained = delta[: delta.size - gathering.statistics]
             model = steps.occasion.params.flat[: steps.occasion.params.layout.trained]
-            steps.notes |= note_coarse_rounding(trained, model, std, self.bits, gathering.bound, weight / count)
+            steps.notes |= note_coarse_rounding(
+                delta=trained, params=model, std=std, bits=self.bits, bound=gathering.bound, mean_weight=weight / count
+            )
+
         scalars, statistics = decode_side_values(sides, weight, steps.scalars)
         delta[locate_statistics(steps.layout)] = statistics
         client_weight = 1.0 / divisor if self.uniform else None
+
         return Mean(
-            delta, weight * (self.most_examples or 1.0), count, scalars, gathering.bound * norm_inflation, client_weight
+            delta=delta,
+            weight=weight * (self.most_examples or 1.0),
+            count=count,
+            scalars=scalars,
+            bound=gathering.bound * norm_inflation,
+            share=client_weight,
         )
 
 
@@ -346,7 +373,9 @@ class ClientInbox:
 
     def __init__(self, me: Party, aggregator: str, occasion: RoundContext) -> None:
         self.aggregator = aggregator
-        self._me, self._round, self._deadline = me, occasion.round, me.now() + occasion.seconds
+        self._me = me
+        self._round = occasion.round
+        self._deadline = me.now() + occasion.seconds
 
     async def next(self, kind: type[M]) -> M:
         """Receive this round's next message of type ``kind``.
@@ -395,15 +424,17 @@ def check_roster(
     def reject(reason: str) -> NoReturn:
         raise RunError(f"key roster rejected: {reason}", party=me.name, round=occasion.round)
 
-    count, role_members = len(names), next(role for role in me.roster.values() if me.name in role)
+    count = len(names)
+    role_members = next(role for role in me.roster.values() if me.name in role)
     if any(len(column) != count for column in (signatures, *keys)):
         reject("the lists of names and keys differ in length")
     if count < max(MIN_CLIENTS, min_size):
         reject(f"{count} clients are fewer than the plan requires ({max(MIN_CLIENTS, min_size)})")
-    if len(set(names)) < count or len({*chain(*keys)}) < len(keys) * count:
+    if len(set(names)) < count or len(set(chain(*keys))) < len(keys) * count:
         reject("duplicate name or key")
     if (me.name, *local_keys) not in zip(names, *keys, strict=True):
         reject("this client's own keys are missing")
+
     for name, signature, *client_keys in zip(names, signatures, *keys, strict=True):
         if name not in role_members:
             reject(f"'{name}' is not a party in this role")
@@ -429,12 +460,14 @@ def check_consistency(
     Raises:
         RunError: too few signatures are valid.
     """
-    allowed, count = frozenset(signers), 0
+    allowed = frozenset(signers)
+    count = 0
     for name, signature in signatures.items():
         if name in allowed and count < threshold:
             with suppress(IdentityError):
                 me.verify(name, label, statement, signature)
                 count += 1
+
     if count < threshold:
         raise RunError(
             f"consistency check failed: {count} clients signed the same survivor list, {threshold} are required;"
@@ -457,8 +490,12 @@ class ServerRound:
 
     def __init__(self, me: Party, gathering: CollectRequest, occasion: RoundContext, *, min_size: int = 0) -> None:
         self._min_size = max(min_size, gathering.quorum, MIN_CLIENTS)
-        self.me, self.gathering, self.occasion = me, gathering, occasion
-        self.round, self.refused = occasion.round, dict[str, str]()
+        self.me = me
+        self.gathering = gathering
+        self.occasion = occasion
+        self.round = occasion.round
+        self.refused = dict[str, str]()
+
         # A DP mechanism's codec carries no scalars, because its noise would not cover them.
         self.scalars = occasion.scalars if gathering.read is None else ()
         self.layout = get_summed_layout(occasion) if gathering.read is None else None
@@ -468,9 +505,15 @@ class ServerRound:
         self._used_keys = set[bytes]()
 
     async def run_phase(
-        self, end: float, kind: type[M], waiting: Sequence[str], take: Take[M], enough: Enough | None = None,
-        *, has_threshold: Callable[[Sequence[str]], bool] = lambda _: True,
-    ) -> list[str]:  # fmt: skip
+        self,
+        end: float,
+        kind: type[M],
+        waiting: Sequence[str],
+        take: Take[M],
+        enough: Enough | None = None,
+        *,
+        has_threshold: Callable[[Sequence[str]], bool] = lambda _: True,
+    ) -> list[str]:
         """Run one phase: return the clients that responded, in the order of ``waiting``, and excuse the others.
 
         Args:
@@ -492,6 +535,7 @@ class ServerRound:
         names = [name for name in waiting if name in responders]
         await broadcast(self.me, [name for name in waiting if name not in responders], Excused(self.round))
         self.require(names, max(self.gathering.quorum, MIN_CLIENTS))
+
         return names
 
     async def require_all(self, end: float, kind: type[M], waiting: Sequence[str], take: Take[M]) -> None:
@@ -506,7 +550,7 @@ class ServerRound:
         """
         names = await self.answers(end, kind, waiting, take, enough)
         if not enough() and len(names) < len(waiting):
-            raise self._make_quorum_error([*names], self.gathering.quorum)
+            raise self._make_quorum_error(list(names), self.gathering.quorum)
 
     async def answers(
         self,
@@ -555,13 +599,16 @@ class ServerRound:
             self.me.verify(sender, label, signed, signature)
         except IdentityError as error:
             return f"{error}; {VERSION_HINT}"
+
         try:
             for key in keys:
                 check_public_key(key)
         except SealError as error:
             return str(error)
-        if len({*keys} - self._used_keys) < len(keys):
+
+        if len(set(keys) - self._used_keys) < len(keys):
             return "duplicate public key"
+
         self._used_keys.update(keys)
         return None
 

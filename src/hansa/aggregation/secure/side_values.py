@@ -38,6 +38,7 @@ def locate_statistics(layout: Layout | None) -> Array:
     """Return the negative indices, from the end of an update, of the buffer elements that are summed."""
     if layout is None:
         return np.zeros(0, np.int64)
+
     spans = [
         np.arange(start, end)
         for name, shape, start, end in zip(
@@ -63,28 +64,35 @@ def encode_side_values(
         ConfigError: training changed a buffer that is too large to be summed.
         NonFinite: a value is not finite, or one that the training depends on is out of range.
     """
-    buffers, absent = np.zeros(0), np.zeros(1, np.uint64)
+    buffers = np.zeros(0)
+    absent = np.zeros(1, np.uint64)
+
     if layout is not None:
         count = layout.size - layout.trained  # compression and algorithms change only the part before the buffers
         dtype = np.float32 if is_half(update.delta.dtype) else update.delta.dtype
         buffers = read_slice(update.delta, update.delta.shape[0] - count, np.empty(count, dtype))
         _require_constant_tables(buffers, layout)
+
     values = dict(update.scalars)
     loss = values.get("loss", MAX_MAGNITUDE)
     if "loss" in scalars and MAX_MAGNITUDE <= abs(loss) < np.inf:  # the loss is only reported, so it may be left out
         values["loss"], absent = 0.0, np.frombuffer(keystream(subkey(seed, "absent"), 8), "<u8")
+
     side = np.concatenate(
         [np.array([values[name] for name in scalars], np.float64), buffers[locate_statistics(layout)]]
     )
     if not side.size:
         return absent[:0]
-    if not (in_range := np.abs(side) < MAX_MAGNITUDE).all():
+
+    in_range = np.abs(side) < MAX_MAGNITUDE
+    if not in_range.all():
         index = int(np.argmin(in_range))
         what = f"the scalar {scalars[index]!r}" if index < len(scalars) else "a running statistic"
         raise NonFinite(
             f"{what} is {side[index]:.3g}, but secure aggregation supports values only up to {MAX_MAGNITUDE:.2g}",
             remedy="scale the data or lower the learning rate",
         )
+
     return np.concatenate([absent, encode_wide(weight * side, parties, subkey(seed, "carries"))])
 
 

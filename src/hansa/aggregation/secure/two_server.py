@@ -55,7 +55,8 @@ SECOND: Final = "second_server"
 """The name of the second server's role, and of its party."""
 _PHASE_ENDS: Final = (0.7, 0.9)
 """Each client phase's deadline as a fraction of the round; the first phase includes local training."""
-_KEYS_LABEL, _SECOND_KEY_LABEL = "two-server-sum/keys/2", "two-server-sum/second server/2"
+_KEYS_LABEL = "two-server-sum/keys/2"
+_SECOND_KEY_LABEL = "two-server-sum/second server/2"
 
 
 class Opening(Numbered, frozen=True):
@@ -179,6 +180,7 @@ class TwoServerSum(SecureSumBase[S]):
             MaskSum: (SECOND,),
             Withdraw: senders,
         }
+
         return {
             **protocol,
             collector: replace(protocol[collector], receives={**protocol[collector].receives, **server_receives}),
@@ -197,7 +199,9 @@ class TwoServerSum(SecureSumBase[S]):
         self, me: Party, answers: ClientInbox, occasion: RoundContext, value: Bounded | Discretized
     ) -> None:
         """Run a client's side of one round."""
-        round, to, binding = occasion.round, answers.aggregator, occasion.binding()
+        round = occasion.round
+        to = answers.aggregator
+        binding = occasion.binding()
         secret = me.secret("masking", round)
         local_key = public_key(secret)
         await me.send(
@@ -212,7 +216,8 @@ class TwoServerSum(SecureSumBase[S]):
         second = await answers.next(SecondKey)
         me.verify(SECOND, _SECOND_KEY_LABEL, _server_statement(round, second.masking), second.signature)
         key = _derive_mask_key(secret, second.masking, binding, me.name, second.parties)
-        rounding, layout = me.secret("rounding", round), get_summed_layout(occasion)
+        rounding = me.secret("rounding", round)
+        layout = get_summed_layout(occasion)
         masked = await me.compute(_mask_input, self, value, second.parties, occasion.scalars, rounding, key, layout)
         await me.send(to, MaskedShare(round, *masked))
 
@@ -229,7 +234,9 @@ class TwoServerSum(SecureSumBase[S]):
         first, opening = await me.recv(Opening, within=None)
         if isinstance(me.saved, Answered) and me.saved.agreement == me.agreement and opening.round <= me.saved.round:
             return  # a repeated announcement: a second key would not match the clients' masks
-        round, secret, deadline = opening.round, me.secret("masking", opening.round), me.now() + opening.seconds
+        round = opening.round
+        secret = me.secret("masking", opening.round)
+        deadline = me.now() + opening.seconds
         await me.save(Answered(round, me.agreement))
         local_key = public_key(secret)
         await me.send(
@@ -316,6 +323,7 @@ def _check_query(me: Party, query: MaskQuery, contributors: Sequence[str]) -> No
     min_size = max(MIN_CLIENTS, query.quorum)
     if not min_size <= len(query.keys) <= query.parties:
         reject(f"it lists {len(query.keys)} clients, expected {min_size} to {query.parties}")
+
     for name, key in query.keys.items():
         if name not in contributors:
             reject(f"'{name}' is not a party in this role")
@@ -372,7 +380,8 @@ class _FirstServer:
     """The first server's side of one round."""
 
     def __init__(self, stage: TwoServerSum[Any], steps: ServerRound) -> None:
-        self.stage, self.steps = stage, steps
+        self.stage = stage
+        self.steps = steps
         self.keys: dict[str, MaskingKey] = {}
         self.codes: Array = np.zeros(steps.gathering.size, np.uint32)
         self.words: Array = np.zeros(steps.n_words, np.uint64)
@@ -383,8 +392,12 @@ class _FirstServer:
         Raises:
             QuorumNotReached: too few clients survived, the second server did not respond, or the masks did not cancel.
         """
-        steps, stage, me = self.steps, self.stage, self.steps.me
-        round, gathering, occasion = steps.round, steps.gathering, steps.occasion
+        steps = self.steps
+        stage = self.stage
+        me = self.steps.me
+        round = steps.round
+        gathering = steps.gathering
+        occasion = steps.occasion
         await me.send(SECOND, Opening(round, gathering.deadline - me.now()))
         second = await self._receive_from_second(MaskingKey)
         reason = steps.validate_keys(
@@ -427,12 +440,14 @@ class _FirstServer:
         Raises:
             QuorumNotReached: it timed out or withdrew.
         """
-        me, until = self.steps.me, self.steps.gathering.deadline
+        me = self.steps.me
+        until = self.steps.gathering.deadline
         while True:
             try:
                 _, answer = await me.recv((kind, Withdraw), within=until - me.now(), sender=SECOND)
             except DeadlineExpired:
                 raise self.steps.abort("the second server timed out") from None
+
             if answer.round != self.steps.round:
                 continue
             if isinstance(answer, Withdraw):
@@ -445,6 +460,7 @@ class _FirstServer:
         reason = self.steps.validate_keys(sender, _KEYS_LABEL, signed, message.signature, (message.masking,))
         if reason is None:
             self.keys[sender] = message
+
         return reason
 
     def _accept_share(self, sender: str, message: MaskedShare) -> str | None:
@@ -456,10 +472,13 @@ class _FirstServer:
 
     def _validate_share(self, share: MaskedShare | MaskSum) -> str | None:
         """Return the reason to reject a share with the wrong dtype or length, or None."""
-        vector, numbers, bits = share.vector, share.numbers, self.stage.bits
+        vector = share.vector
+        numbers = share.numbers
+        bits = self.stage.bits
         empty = pack(self.codes[:0], bits)
         if vector.dtype != empty.dtype or vector.shape != (self.codes.size * bits // 8 // empty.itemsize,):
             return f"a masked vector of dtype {vector.dtype} and shape {vector.shape}"
         if len(numbers) != self.words.nbytes:
             return f"masked metadata of {len(numbers)} bytes"
+
         return None

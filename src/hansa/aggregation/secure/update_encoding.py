@@ -43,7 +43,8 @@ def decode_sums(sums: Sequence[tuple[Array, FixedPoint | None]], factor: float, 
         dtype: the dtype of the result.
     """
     size = sums[0][0].size
-    delta, buffers = np.empty(size, dtype), np.empty((2, min(size, BLOCK)))
+    delta = np.empty(size, dtype)
+    buffers = np.empty((2, min(size, BLOCK)))
     for start in range(0, size, BLOCK):
         total, decoded = buffers[:, : size - start]
         total[:] = 0
@@ -52,4 +53,5 @@ def decode_sums(sums: Sequence[tuple[Array, FixedPoint | None]], factor: float, 
             total += block if encoding is None else encoding.decode(block, out=decoded)
         total *= factor
         delta[start : start + BLOCK] = total
+
     return delta

@@ -76,7 +76,8 @@ _ROUNDING_TAIL: Final = 12.0
 """The tail parameter of the norm bound after stochastic rounding, for a failure probability below 10^-31."""
 _MIN_LINF_FRACTION: Final = 1e-3
 """The minimum L-infinity bound as a fraction of the clip norm; a smaller one leaves too few quantization levels."""
-_KEYS_LABEL, _DIGEST_LABEL = "proven-sum/keys/2", "proven-sum/digest"
+_KEYS_LABEL = "proven-sum/keys/2"
+_DIGEST_LABEL = "proven-sum/digest"
 
 
 class Committed(Numbered, frozen=True):
@@ -157,7 +158,8 @@ class Session:
     """
 
     def __init__(self, occasion: RoundContext, roster: KeyRoster, size: int, largest: float | None = None) -> None:
-        self.roster, self.scalars = roster, occasion.scalars
+        self.roster = roster
+        self.scalars = occasion.scalars
         self.binding = blake2b(occasion.binding() + encode(roster), digest_size=32, person=b"hansa.proven-sum").digest()
         self.committed = CommittedSum(self.binding.hex(), occasion.round, tuple(roster.names), size)
         steps = FixedPoint(32, len(roster.names)).steps
@@ -183,11 +185,13 @@ class Session:
             me, secrets.masking, self.roster.masking, mask_binding, "proven-sum/mask"
         ).items():
             add_keystream(encoded, key, subtract=me > peer)
+
         return Tensor(encoded.codes), encoded.words.tobytes()
 
     def _encode_input(self, stage: SecureSumBase[Bounded], secrets: Secrets, value: Bounded) -> EncodedInput:
         encoded = stage.numbers(value, len(self.roster.names), self.scalars, secrets.rounding)
-        if (largest := self.bound.largest) is None:
+        largest = self.bound.largest
+        if largest is None:
             return encoded
         return encoded._replace(codes=encoded.codes.view(np.int32).clip(-largest, largest).view(np.uint32))
 
@@ -245,6 +249,7 @@ class VerifiableSum(SecureSumBase[Bounded], Verified):
                     f"verifiable_sum: after '{type(stage).__name__}', one client's contribution to the model can exceed"
                     " the proved clip norm; remove it, or use random_k(share, feedback = true), which preserves the bound"
                 )
+
         bound = Pipeline((*before, self)).bound
         if self.largest is not None and bound is not None and not _MIN_LINF_FRACTION * bound <= self.largest < bound:
             raise ConfigError(
@@ -254,7 +259,8 @@ class VerifiableSum(SecureSumBase[Bounded], Verified):
 
     def check_size(self, size: int, parties: int, seconds: float) -> None:
         per_coordinate = self.largest is not None
-        proof_time, max_size = proof_seconds(size, parties, each=per_coordinate), max_proof_size(each=per_coordinate)
+        proof_time = proof_seconds(size, parties, each=per_coordinate)
+        max_size = max_proof_size(each=per_coordinate)
         if size > max_size:
             raise ConfigError(
                 f"verifiable_sum: the proofs for {size:,} coordinates would take about {proof_time:,.0f} s per round; the"
@@ -284,7 +290,8 @@ class VerifiableSum(SecureSumBase[Bounded], Verified):
         self, me: Party, answers: ClientInbox, occasion: RoundContext, value: Bounded | Discretized
     ) -> None:
         """Run a client's side of one round."""
-        round, to = occasion.round, answers.aggregator
+        round = occasion.round
+        to = answers.aggregator
 
         def reject(reason: str) -> NoReturn:
             raise RunError(f"server message rejected: {reason}", party=me.name, round=round)
@@ -298,7 +305,14 @@ class VerifiableSum(SecureSumBase[Bounded], Verified):
         roster = await answers.next(KeyRoster)
         keys = roster.masking, roster.sealing
         check_roster(
-            me, occasion, _KEYS_LABEL, roster.names, roster.signatures, keys, local_keys, self.min_summands(occasion)
+            me,
+            occasion,
+            label=_KEYS_LABEL,
+            names=roster.names,
+            signatures=roster.signatures,
+            keys=keys,
+            local_keys=local_keys,
+            min_size=self.min_summands(occasion),
         )
         assert isinstance(value, Bounded)
         session = Session(occasion, roster, value.update.delta.array.size, self.share(value.bound))
@@ -308,7 +322,7 @@ class VerifiableSum(SecureSumBase[Bounded], Verified):
 
         published = await answers.next(Digests)
         digests = published.digests
-        if not {*roster.names} == digests.keys() == published.signatures.keys():
+        if not set(roster.names) == digests.keys() == published.signatures.keys():
             reject("the digests do not match the roster")
         for name, signature in published.signatures.items():
             try:
@@ -378,7 +392,9 @@ class _Server:
     session: Session
 
     def __init__(self, stage: VerifiableSum, steps: ServerRound) -> None:
-        self.stage, self.steps, self.me = stage, steps, steps.me
+        self.stage = stage
+        self.steps = steps
+        self.me = steps.me
         self.keys: dict[str, Keys] = {}
         self.committed: dict[str, Committed] = {}
         self.proven: dict[str, Proven] = {}
@@ -389,8 +405,12 @@ class _Server:
         Raises:
             QuorumNotReached: a client dropped out or sent no valid proof.
         """
-        steps, round, me, gathering = self.steps, self.steps.round, self.me, self.steps.gathering
-        invited, enough = list(gathering.invited), gathering.enough
+        steps = self.steps
+        round = self.steps.round
+        me = self.me
+        gathering = self.steps.gathering
+        invited = list(gathering.invited)
+        enough = gathering.enough
         names = await steps.run_phase(
             _PHASE_ENDS[0], Keys, invited, self._accept_keys, lambda: len(self.keys) >= enough
         )
@@ -398,7 +418,9 @@ class _Server:
         masking, blinding, signatures = zip(
             *((advert.masking, advert.sealing, advert.signature) for advert in adverts), strict=True
         )
-        roster = KeyRoster(round, names, [*masking], [*blinding], [*signatures])
+        roster = KeyRoster(
+            round=round, names=names, masking=list(masking), sealing=list(blinding), signatures=list(signatures)
+        )
         assert gathering.bound is not None
         self.session = session = Session(steps.occasion, roster, gathering.size, self.stage.share(gathering.bound))
         await broadcast(me, names, roster)
@@ -427,17 +449,21 @@ class _Server:
         Raises:
             QuorumNotReached: a proof is invalid, or the masks do not cancel.
         """
-        steps, count = self.steps, len(names)
+        steps = self.steps
+        count = len(names)
+
         try:
             await self.me.compute(
                 self.session.bound.verify_all, points, {name: self.proven[name].proof for name in names}
             )
         except AuditError as error:
             raise steps.abort(str(error)) from None
+
         total = EncodedInput(np.zeros(steps.n_words, np.uint64), np.zeros(steps.gathering.size, np.uint32))
         for name in names:
             np.add(total.codes, self.proven[name].vector.array, out=total.codes)
             np.add(total.words, np.frombuffer(self.proven[name].numbers, "<u8"), out=total.words)
+
         if total.words[:2].tolist() != [count, count * encode_weight(1.0, count)]:
             raise steps.abort("the masks do not cancel, or a client inflated its weight")
         return total
@@ -448,24 +474,29 @@ class _Server:
         reason = self.steps.validate_keys(sender, _KEYS_LABEL, signed, message.signature, keys)
         if reason is None:
             self.keys[sender] = message
+
         return reason
 
     def _accept_digest(self, sender: str, message: Committed) -> str | None:
         if len(message.digest) != len(self.session.binding):
             return f"a digest of {len(message.digest)} bytes"
+
         try:
             self.me.verify(sender, _DIGEST_LABEL, self.session.binding + message.digest, message.signature)
         except IdentityError as error:
             return str(error)
+
         self.committed[sender] = message
         return None
 
     def _accept_proof(self, sender: str, message: Proven) -> str | None:
-        vector, size = message.vector, self.steps.gathering.size
+        vector = message.vector
+        size = self.steps.gathering.size
         if vector.dtype != np.uint32 or vector.shape != (size,):
             return f"a masked vector of dtype {vector.dtype} and shape {vector.shape}"
         if len(message.numbers) != 8 * self.steps.n_words:
             return f"masked metadata of {len(message.numbers)} bytes"
+
         self.proven[sender] = message
         return None
 

@@ -42,11 +42,13 @@ def encode_wide(values: Array, parties: int, seed: bytes) -> Array:
     shifted = np.trunc(np.ldexp(column, _FRACTION_BITS - _LIMB_BITS * np.arange(LIMBS, dtype=np.int32)))
     limbs = np.fmod(shifted, 2.0**_LIMB_BITS).astype(np.int64)
     carries = np.frombuffer(keystream(seed, 8 * values.size * (LIMBS - 1)), "<i8").reshape(-1, LIMBS - 1)
+
     # Keeps |r_j| 2^24 <= 2^62 / parties, so that no sum of limbs overflows.
     carries = carries >> (1 + _LIMB_BITS + parties.bit_length())
     limbs[:, :-1] += carries << _LIMB_BITS
     limbs[:, 1:] -= carries
     words: Array = limbs.ravel().view(np.uint64)
+
     return words
 
 
@@ -56,7 +58,9 @@ def decode_wide(words: Array) -> Array:
     for j in range(LIMBS - 1):
         limbs[:, j + 1] += limbs[:, j] >> _LIMB_BITS
         limbs[:, j] &= 2**_LIMB_BITS - 1
+
     total = np.zeros(len(limbs))
     for limb in limbs.T[::-1]:
         total = total * 2.0**_LIMB_BITS + limb
+
     return total * 2.0**-_FRACTION_BITS

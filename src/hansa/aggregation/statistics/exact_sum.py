@@ -47,6 +47,7 @@ def require_linear(name: str, aggregation: Aggregation[Any, Any]) -> None:
     for stage in stages(aggregation):
         if isinstance(stage, ClientStage) and not isinstance(stage, Clip | Mechanism):
             raise ConfigError(f"{name}: '{type(stage).__name__}' would change the sums that it needs")
+
     if is_verified(aggregation):
         raise ConfigError(
             f"{name}: sums over few rows reveal individual rows, and with 'verifiable_sum' all parties would see them;"
@@ -104,10 +105,12 @@ class ExactSum:
             check_magnitudes(vector, self.largest)
             await self._integer_pipeline.contribute(me, to, self._make_context(me), Integers(vector), NOTHING)
             return
+
         if self._encoding is not None:
             vector = self._encoding.encode(vector) * self._clip_norm
         if not is_noisy(self.aggregation):  # under DP the pipeline clips: an error would reveal the exact norm
             _require_unclipped(vector, self._clip_norm)
+
         update = Update(Tensor(vector), self._weight, {})
         await self.aggregation.contribute(me, to, self._make_context(me), update, NOTHING)
 
@@ -117,11 +120,18 @@ class ExactSum:
         """Return the sum, its contributors, and the pipeline's state for the next round."""
         dtype = "float64" if self._integer_pipeline is None else "int64"
         request = CollectRequest(
-            invited=dict.fromkeys(parties, self.round), deadline=me.now() + self.seconds, quorum=self.quorum,
-            enough=len(parties), size=self._length, dtype=dtype, occasion=self._make_context(me), cohort=len(parties),
-        )  # fmt: skip
+            invited=dict.fromkeys(parties, self.round),
+            deadline=me.now() + self.seconds,
+            quorum=self.quorum,
+            enough=len(parties),
+            size=self._length,
+            dtype=dtype,
+            occasion=self._make_context(me),
+            cohort=len(parties),
+        )
         collected = await (self._integer_pipeline or self.aggregation).collect(me, request, memory)
         contributors = set(collected.contributors)
+
         return self._recover_sum(collected.value), [name for name in parties if name in contributors], collected.memory
 
     @cached_property
@@ -130,6 +140,7 @@ class ExactSum:
         pipeline = self.aggregation
         if not (self.integers and isinstance(pipeline, Pipeline) and pipeline.hides):
             return None
+
         from hansa.aggregation.secure.secagg import SecureSum  # it imports cryptography
 
         if self.parties * self.largest > 2.0**63 or not all(isinstance(s, Clip | SecureSum) for s in pipeline.parts):
@@ -141,6 +152,7 @@ class ExactSum:
         """The limb encoding that makes a secure sum exact; None for plaintext, integer and noisy sums."""
         if not self._is_exact_and_secure or self._integer_pipeline is not None:
             return None
+
         from hansa.aggregation.secure.secure_sum_base import SecureSumBase  # it imports cryptography
 
         bits = next((stage.bits for stage in stages(self.aggregation) if isinstance(stage, SecureSumBase)), 32)
@@ -171,14 +183,25 @@ class ExactSum:
             sums = Params.of({"length": np.array([self._length])}, dtype="float64")
         else:
             sums = Params(np.zeros(self._length), Layout(("sums",), ((self._length,),), "float64"))
-        return RoundContext(self.round, me.agreement, sums, self.seconds, self.quorum, (), self.told)
+        return RoundContext(
+            round=self.round,
+            agreement=me.agreement,
+            params=sums,
+            seconds=self.seconds,
+            quorum=self.quorum,
+            scalars=(),
+            told=self.told,
+        )
 
     def _recover_sum(self, value: Mean[Any] | Noised) -> Array:
         mean = value.mean if isinstance(value, Noised) else value
         if self._integer_pipeline is not None:
             return mean.delta
+
         total = mean.delta / mean.share if mean.share else mean.delta * (mean.weight / self._weight)
-        return total if self._encoding is None else self._encoding.decode(total / self._clip_norm)
+        if self._encoding is None:
+            return total
+        return self._encoding.decode(total / self._clip_norm)
 
 
 def _require_unclipped(vector: Array, bound: float) -> None:

@@ -74,7 +74,8 @@ class LimbEncoding:
     def _layout(self) -> tuple[int, int]:
         """The number of limbs per value, and the bits per limb including the sign."""
         # Each party's rounding error is below one LSB, so the sum's error is below `parties` LSBs.
-        levels, count = 2.0 ** (self.bits - 1) / self.parties, 0
+        levels = 2.0 ** (self.bits - 1) / self.parties
+        count = 0
         while True:
             count += 1
             bits = math.floor(math.log2(0.4 * levels / (self.parties * math.sqrt(self.size * count)))) + 1
@@ -89,18 +90,21 @@ class LimbEncoding:
         """
         check_magnitudes(values, self.largest)
         count, bits = self._layout
-        remainder, limbs = values / self.largest, np.empty((count, self.size))
+        remainder = values / self.largest
+        limbs = np.empty((count, self.size))
         for limb in limbs:
             # Each step is exact: the remainder is representable in float64.
             remainder *= 2.0 ** (bits - 1)
             np.rint(remainder, out=limb)
             remainder -= limb
+
         limbs *= self._scale
         return limbs.ravel()
 
     def decode(self, total: Array) -> Array:
         """Recover the sums of the values from a secure sum of encodings, removing its quantization error."""
-        limbs, sums = np.rint(total / self._scale).reshape(-1, self.size), np.zeros(self.size)
+        limbs = np.rint(total / self._scale).reshape(-1, self.size)
+        sums = np.zeros(self.size)
         for limb in limbs[::-1]:
             sums = (sums + limb) * 2.0 ** (1 - self._layout[1])
         return sums * self.largest

@@ -72,7 +72,8 @@ class QuantileSearch:
         Args:
             columns: each column's values, sorted and finite.
         """
-        thresholds, counts = self.thresholds, np.empty(self.shape)
+        thresholds = self.thresholds
+        counts = np.empty(self.shape)
         for column, values in enumerate(columns):
             counts[column] = np.searchsorted(values, thresholds[column], side="right")
         return counts
@@ -93,7 +94,8 @@ class QuantileSearch:
     @property
     def _thresholds(self) -> Array:
         """The ordinals of the thresholds that subdivide each interval."""
-        low, high = self.low[..., None], self.high[..., None]
+        low = self.low[..., None]
+        high = self.high[..., None]
         return low + (high - low) * np.arange(1, _FANOUT) // _FANOUT
 
 

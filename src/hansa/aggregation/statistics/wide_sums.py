@@ -26,21 +26,25 @@ def sum_to_limbs(values: Array, groups: Array | None = None, count: int = 1) -> 
     Raises:
         DataError: a value is not finite, or its magnitude is above 1e78.
     """
-    remainder, limbs = values.astype(np.float64), np.zeros((count, LIMBS))
+    remainder = values.astype(np.float64)
+    limbs = np.zeros((count, LIMBS))
     groups = np.zeros(len(values), np.intp) if groups is None else groups
     largest = np.abs(remainder).max(initial=0.0)
     if not largest < _UNITS[0] * 2**_LIMB_BITS:
         raise DataError("a weighted target is not finite or exceeds 1e78; rescale the targets or the weights")
+
     for index in np.flatnonzero(2 * largest >= _UNITS).tolist():
         digits = np.rint(remainder / _UNITS[index])
         limbs[:, index] = np.bincount(groups, digits, count)
         remainder -= digits * _UNITS[index]
         if not remainder.any():
             break
+
     for index in range(LIMBS - 1, 0, -1):  # carry, so that the limbs disclose only the sum
         carry = np.rint(limbs[:, index] / 2**_LIMB_BITS)
         limbs[:, index] -= carry * 2**_LIMB_BITS
         limbs[:, index - 1] += carry
+
     return limbs
 
 

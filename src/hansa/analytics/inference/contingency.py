@@ -69,6 +69,7 @@ class Contingency(FactorQuery):
         _, codes, weights = self._select_rows(table, design)
         cells = codes[self.rows] * len(design.levels[self.columns]) + codes[self.columns]
         (size,) = self._get_shapes(design, state)["count"]
+
         return {
             "count": np.bincount(cells, minlength=size),
             "weight": split_floats(np.bincount(cells, weights, size)),
@@ -83,18 +84,21 @@ class Contingency(FactorQuery):
         notes, remarks = _test_independence(count, [*rows, *columns])
         if total["weighted"] > 0.5:
             remarks.append("Weights count as frequencies, also in the test.")
+
         table = dict(zip(columns, count.T.tolist(), strict=True))
         return Answer.of(rows, table, notes, remarks=[*design.remarks, *remarks])
 
 
 def _test_independence(count: Array, labels: Sequence[str]) -> tuple[dict[str, float], list[str]]:
     """Return the test of a table without its empty rows and columns, and the remarks on it."""
-    row_used, column_used = count.sum(axis=1) != 0, count.sum(axis=0) != 0
+    row_used = count.sum(axis=1) != 0
+    column_used = count.sum(axis=0) != 0
     empty = [label for label, used in zip(labels, [*row_used, *column_used], strict=True) if not used]
     remarks = [f"The test leaves out the empty categories {', '.join(empty)}."] if empty else []
     count = count[row_used][:, column_used]
     if min(count.shape) < 2:
         return run_chi_squared_test(np.nan, 0), [*remarks, "There is no test, because a column has only one category."]
+
     expected = np.outer(count.sum(axis=1), count.sum(axis=0)) / count.sum()
     if np.isnan(count).any():
         remarks.append(
@@ -103,5 +107,6 @@ def _test_independence(count: Array, labels: Sequence[str]) -> tuple[dict[str, f
         )
     elif small := int((expected < 5).sum()):
         remarks.append(f"{small} of {count.size} expected counts are below 5, so the p-value may be inaccurate.")
+
     statistic = float(((count - expected) ** 2 / expected).sum())
     return run_chi_squared_test(statistic, (len(count) - 1) * (count.shape[1] - 1)), remarks

@@ -115,14 +115,18 @@ class Cox(RegressionQuery):
         size = len(self._name_coefficients(design))
         if "centre" not in state:
             return {
-                "rows": (), "died": (), "moments": (size, *wide_sums.MOMENTS_SHAPE), "weighted": (2,),
+                "rows": (),
+                "died": (),
+                "moments": (size, *wide_sums.MOMENTS_SHAPE),
+                "weighted": (2,),
                 "event": events.SPELLING_SHAPE,
                 **({"events": (len(self.grid),), "coarse": (2,)} if self.grid else {"distinct": ()}),
-            }  # fmt: skip
+            }
         if "times" not in state:
             return {"times": event_times.get_shape(state)}
         if "hazards" in state:
             return {"meat": (size, size)}
+
         times = len(state["times"])
         sets = (times + int(state["tied"].sum()), partial_likelihood.count_packed(size))
         sets_shape = (wide_sums.FLOAT_LIMBS, *sets) if state["wide"] else sets
@@ -130,30 +134,44 @@ class Cox(RegressionQuery):
 
     def _compute_sums(self, table: Table, design: Design, state: State) -> Sums:
         x, numbers, weights = self._build_matrix(table, design)
-        time, died, grid = numbers[:, 0], numbers[:, 1] == 1, table.round(self.grid, self.time)
+        time = numbers[:, 0]
+        died = numbers[:, 1] == 1
+        grid = table.round(self.grid, self.time)
         if self.grid:  # from here on, a time is its index in the grid
             cells = np.searchsorted(grid, time)
             within = cells < len(grid)
             coarse = [(grid[cells[within]] != time[within]).any(), (died & ~within).any()]
-            time, died = cells.astype(np.float64), died & within
+            time = cells.astype(np.float64)
+            died = died & within
             axis: Sums = {"events": np.bincount(cells[died], minlength=len(grid)), "coarse": np.array(coarse)}
         else:
             axis = {"distinct": np.asarray(len(np.unique(time[died])))}
+
         if "centre" not in state:
             moments = [wide_sums.encode_moments(column, weights) for column in x.T]
             return {
-                "rows": np.asarray(len(x)), "died": np.asarray(died.sum()),
-                "moments": np.reshape(moments, (-1, *wide_sums.MOMENTS_SHAPE)), "weighted": flag_weights(table, weights),
-                "event": events.spell_event(table, self.event, self.event_value), **axis,
-            }  # fmt: skip
+                "rows": np.asarray(len(x)),
+                "died": np.asarray(died.sum()),
+                "moments": np.reshape(moments, (-1, *wide_sums.MOMENTS_SHAPE)),
+                "weighted": flag_weights(table, weights),
+                "event": events.spell_event(table, self.event, self.event_value),
+                **axis,
+            }
+
         if "times" not in state:
             return {"times": event_times.encode_times(time[died], state)}
+
         bins = np.searchsorted(state["times"], time, side="right") - 1  # the last event time at which a row is at risk
-        x, weights = (x - state["centre"]) / state["scale"], weights / state["unit"]
+        x = (x - state["centre"]) / state["scale"]
+        weights = weights / state["unit"]
         at_risk = bins >= 0
-        x, weights, died, bins = x[at_risk], weights[at_risk], died[at_risk], bins[at_risk]
+        x = x[at_risk]
+        weights = weights[at_risk]
+        died = died[at_risk]
+        bins = bins[at_risk]
         if "hazards" not in state:
             return _sum_risk_sets(x, weights, died, bins, state)
+
         scores = weights[:, None] * partial_likelihood.compute_score_residuals(
             x, state["at"], bins, died, state["hazards"]
         )
@@ -162,17 +180,20 @@ class Cox(RegressionQuery):
     def _advance(self, design: Design, state: State, total: Sums) -> State | Answer:
         if "centre" not in state:
             return self._start(design, total)
+
         if "times" not in state:
             decoded = event_times.decode_times(total["times"], state)
             if "times" not in decoded:
                 return {**state, **decoded}
             return self._start_fit(state, decoded["times"], decoded["counts"])
+
         if "hazards" in state:
             return self._report(design, state, state["covariance"] @ total["meat"] @ state["covariance"])
         return self._step(design, state, total)
 
     def _start(self, design: Design, total: Sums) -> State:
-        rows, size = np.nan_to_num(total["rows"]).item(), len(total["moments"])
+        rows = np.nan_to_num(total["rows"]).item()
+        size = len(total["moments"])
         require_rows(rows, size + 1)
         if not size:
             raise RunError("Cox: every covariate is a factor with a single level", remedy="add another covariate")
@@ -181,6 +202,7 @@ class Cox(RegressionQuery):
                 f"Cox: too few rows have an event{' within the grid' * bool(self.grid)}",
                 remedy=f"check event_value{', or extend the grid to later times' * bool(self.grid)}",
             )
+
         grid_remarks = (
             "The grid has tied the times, which biases the hazard ratios; use a finer grid, or none for the exact times.",
             "Events after the end of the grid count as censored.",
@@ -193,13 +215,17 @@ class Cox(RegressionQuery):
         )
         moments = wide_sums.decode_moments(total["moments"])
         arrays = {
-            "centre": moments.mean, "scale": moments.scale, "rows": np.rint(rows), "died": np.rint(total["died"]),
+            "centre": moments.mean,
+            "scale": moments.scale,
+            "rows": np.rint(rows),
+            "died": np.rint(total["died"]),
             "unit": wide_sums.choose_weight_unit(moments.weight[0], rows),
             "repeats": total["weighted"][0] > 0.5 > total["weighted"][1] and not self.robust,
-        }  # fmt: skip
+        }
         state = design.to_state({name: np.asarray(value, np.float64) for name, value in arrays.items()})
         if not self.grid:
             return {**state, **event_times.start_search(total["distinct"].item())}
+
         counts = np.rint(total["events"])
         return self._start_fit(state, np.flatnonzero(counts).astype(np.float64), counts[counts > 0])
 
@@ -211,41 +237,53 @@ class Cox(RegressionQuery):
                 f"Cox: {len(times):,} event times and {size} coefficients need more than {MAX_SUMS:,} sums per round",
                 remedy="set a grid with fewer times",
             )
+
         axis = {"times": times, "tied": tied.astype(np.uint8), "wide": np.array(0)}
         return {**state, **axis, **newton.start(np.zeros(size))}
 
     def _step(self, design: Design, state: State, total: Sums) -> State | Answer:
-        times, tied, beta = len(state["times"]), state["tied"] > 0, state["at"]
+        times = len(state["times"])
+        tied = state["tied"] > 0
+        beta = state["at"]
         packed = wide_sums.join_floats(total["sets"]) if state["wide"] else total["sets"]
-        at_risk, of_ties = packed[:times][::-1].cumsum(axis=0)[::-1], np.zeros_like(packed[:times])
+        at_risk = packed[:times][::-1].cumsum(axis=0)[::-1]
+        of_ties = np.zeros_like(packed[:times])
         of_ties[tied] = packed[times:]
         overflow = total["overflow"] > 0.5
         if not state["wide"] and (overflow or at_risk[-1, 0] < _MIN_RISK):
             return {**state, "wide": np.array(1)}
+
         ties = np.rint(total["weight"] * state["unit"] if state["repeats"] else total["events"])
         sets = partial_likelihood.RiskSets(at_risk, of_ties, total["weight"], np.where(tied, ties, 1.0))
-        names, penalties = self._name_coefficients(design), self.ridge / state["scale"] ** 2 / state["unit"]
+        names = self._name_coefficients(design)
+        penalties = self.ridge / state["scale"] ** 2 / state["unit"]
         with np.errstate(all="ignore"):
             sums = newton.penalize(partial_likelihood.differentiate(sets, total["of events"], beta), beta, penalties)
+
         if overflow or at_risk[-1, 0] < wide_sums.MIN_FLOAT:
             if state["steps"] > 3 and not self.ridge and _is_diverging(state):
                 raise newton.build_separation_error(beta, names)
             sums = {**sums, "likelihood": np.array(np.nan)}
+
         result = newton.step(state, sums, names, may_diverge=not self.ridge)
         if not isinstance(result, newton.Maximum):
             return result
+
         likelihood = state["unit"] * (result.likelihood - total["weight"].sum() * np.log(state["unit"]))
         state = {**state, "at": result.coefficients, "likelihood": np.asarray(likelihood)}
         if not self.robust:
             return self._report(design, state, result.covariance / state["unit"])
+
         hazards = partial_likelihood.tabulate_hazards(sets, len(beta))
         return {**state, "covariance": result.covariance, "hazards": hazards}
 
     def _report(self, design: Design, state: State, covariance: Array) -> Answer:
         """Build the answer, in the columns' own units."""
-        beta, errors = state["at"] / state["scale"], np.sqrt(np.diag(covariance)) / state["scale"]
+        beta = state["at"] / state["scale"]
+        errors = np.sqrt(np.diag(covariance)) / state["scale"]
         with np.errstate(over="ignore"):
             columns = {**tabulate_coefficients(beta, errors, math.inf), "hazard_ratio": np.exp(beta).tolist()}
+
         notes = {"rows": state["rows"].item(), "events": state["died"].item()}
         notes["log_likelihood"] = state["likelihood"].item()
         return Answer.of(self._name_coefficients(design), columns, notes, remarks=design.remarks)
@@ -263,8 +301,10 @@ def _sum_risk_sets(x: Array, weights: Array, died: Array, bins: Array, state: St
         risk = weights * np.exp(x @ state["at"])
         of_ties = partial_likelihood.pack_sums(x[died], risk[died], bins[died], times)[state["tied"] > 0]
         sets = np.vstack([partial_likelihood.pack_sums(x, risk, bins, times), of_ties])
+
     overflow = not (np.abs(sets) < (wide_sums.MAX_FLOAT if state["wide"] else _MAX_SUM)).all()
     sets = np.zeros_like(sets) if overflow else sets
+
     return {
         "overflow": np.asarray(overflow),
         "weight": np.bincount(bins[died], weights[died], times),

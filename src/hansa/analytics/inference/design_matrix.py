@@ -31,16 +31,18 @@ class RegressionQuery(FactorQuery):
         for name in (*self.factors, *self.levels, *self.reference):
             if name not in self.columns:
                 raise ConfigError(f"{owner}: the factor '{name}' is not in columns; {nearest(name, self.columns)}")
+
         levels = {name: normalize_labels(f"{owner}: levels", values, 2) for name, values in self.levels.items()}
         reference = {name: normalize_label(f"{owner}: reference", value) for name, value in self.reference.items()}
         for name, value in reference.items():
             if levels.get(name) and format_level(value) not in map(format_level, levels[name]):
                 raise ConfigError(f"{owner}: the reference {format_level(value)!r} is not among the levels of '{name}'")
+
         object.__setattr__(self, "levels", levels)
         object.__setattr__(self, "reference", reference)
 
     def _list_covariates(self) -> Sequence[str]:
-        return [*dict.fromkeys(self.columns)]
+        return list(dict.fromkeys(self.columns))
 
     def _declare_levels(self) -> Mapping[str, Sequence[Label]]:
         declared = {*self.factors, *self.levels, *self.reference}
@@ -48,7 +50,7 @@ class RegressionQuery(FactorQuery):
 
     def _list_contrasts(self, design: Design, name: str) -> list[int]:
         """Return the indices of a factor's levels other than the reference."""
-        labels = [*map(format_level, design.levels[name])]
+        labels = list(map(format_level, design.levels[name]))
         reference = format_level(self.reference[name]) if name in self.reference else labels[0]
         return [index for index, label in enumerate(labels) if label != reference]
 
@@ -59,10 +61,11 @@ class RegressionQuery(FactorQuery):
             if name not in design.levels:
                 names.append(name)
                 continue
-            labels = [*map(format_level, design.levels[name])]
+            labels = list(map(format_level, design.levels[name]))
             is_numeric = all(label.removeprefix("-").replace(".", "", 1).isdecimal() for label in labels)
             term = f"C({name})" if is_numeric else name
             names += [f"{term}[T.{labels[index]}]" for index in self._list_contrasts(design, name)]
+
         return names
 
     def _describe_factors(self, design: Design) -> list[str]:
@@ -73,15 +76,17 @@ class RegressionQuery(FactorQuery):
         """
         remarks = []
         for name, levels in design.levels.items():
-            labels = [*map(format_level, levels)]
+            labels = list(map(format_level, levels))
             reference = format_level(self.reference.get(name, levels[0]))
             if reference not in labels:
                 raise RunError(
                     f"the reference level {reference!r} of '{name}' has too few rows",
                     remedy=f"choose one of {', '.join(labels[:10])}",
                 )
+
             only = ", its only level, so it has no coefficient" if len(labels) == 1 else ""
             remarks.append(f"The reference level of {name} is {reference}{only}.")
+
         return remarks
 
     def _build_matrix(self, table: Table, design: Design) -> tuple[Array, Array, Array]:
@@ -108,6 +113,7 @@ def describe_errors(flags: Array, robust: bool) -> list[str]:
         return [
             f"Standard errors are robust (sandwich, HC0){', with the weights as sampling weights' * int(weighted)}."
         ]
+
     return ["Weights count as frequencies; for sampling weights, set robust to correct the standard errors."] * int(
         weighted
     )

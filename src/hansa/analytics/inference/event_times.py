@@ -69,7 +69,9 @@ def decode_times(total: Array, state: State) -> State:
     Raises:
         RunError: the last attempt failed.
     """
-    table, keys, counts = np.rint(total), [np.zeros(0, np.uint64)], [np.zeros(0)]
+    table = np.rint(total)
+    keys = [np.zeros(0, np.uint64)]
+    counts = [np.zeros(0)]
     for _ in range(len(table)):
         cells = table[table[:, 0] > 0]
         limbs = np.rint(cells[:, 1:5] / cells[:, :1]).clip(0, 0xFFFF).astype(np.uint64)
@@ -77,20 +79,24 @@ def decode_times(total: Array, state: State) -> State:
         pure = (cells == cells[:, :1] * _make_fields(candidates, state)).all(axis=1)
         if not pure.any():
             break
+
         peeled, first = np.unique(candidates[pure], return_index=True)
         keys.append(peeled)
         counts.append(cells[pure, 0][first])
         _insert(table, peeled, -counts[-1], state)
+
     if not table.any():
         times = np.concatenate(keys).view(np.float64)
         return {"times": np.sort(times), "counts": np.concatenate(counts)[times.argsort()]}
+
     if state["attempt"] >= MAX_ATTEMPTS:
         raise RunError("the event times could not be decoded", remedy="set a grid")
     return {"width": np.asarray(2 * state["width"]), "attempt": np.asarray(state["attempt"] + 1)}
 
 
 def _insert(table: Array, keys: Array, counts: Array, state: State) -> None:
-    width, fields = int(state["width"]), counts[:, None] * _make_fields(keys, state)
+    width = int(state["width"])
+    fields = counts[:, None] * _make_fields(keys, state)
     for index in range(_TABLES):
         np.add.at(table, index * width + (_mix(keys, state, index) % np.uint64(width)).astype(np.int64), fields)
 

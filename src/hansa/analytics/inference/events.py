@@ -111,12 +111,14 @@ def read_events(table: Table, name: str, value: EventValue) -> Array:
     """
     if value is None and not is_coded_as_text(table, name):
         return table.columns([name])[:, 0]
+
     column = table.read_column(name)
     labels = _infer_events(table, name) if value is None else _to_tuple(value)
     folded = {label.strip().casefold() for label in labels if isinstance(label, str)}
     for text in column.categories:
         if text not in labels and text.strip().casefold() in folded:
             raise DataError(f"the column '{name}' spells the event {text!r}; add this spelling to event_value")
+
     return np.where(column.valid, encode_levels(table, name, labels) >= 0, np.nan)
 
 
@@ -141,7 +143,7 @@ def spell_event(table: Table, name: str, value: EventValue) -> Array:
     spelling = np.zeros(SPELLING_SHAPE[1])
     if value is None and is_coded_as_text(table, name) and (labels := _infer_events(table, name)):
         encoded = b"\x01" + " or ".join(labels).encode()[: len(spelling) - 1]
-        spelling[: len(encoded)] = [*encoded]
+        spelling[: len(encoded)] = list(encoded)
     return np.stack([spelling, spelling**2]) / 256
 
 
@@ -154,6 +156,7 @@ def describe_event(name: str, value: EventValue, spelling: Array) -> list[str]:
         return []
     if (sums**2 != squares * sums[0]).any():
         return [f"The event is each party's own word for it in {name}, such as yes or dead; set event_value to choose."]
+
     label = bytes((sums[1:] / sums[0]).astype(np.uint8)).rstrip(b"\0").decode(errors="replace")
     return [f"The event is {name} = {label}; set event_value for another."]
 
@@ -167,12 +170,14 @@ def _infer_events(table: Table, name: str) -> Sequence[str]:
     classes = table.get_classes(name)
     if len(classes) == 2 and classes[0] > classes[1]:  # not the alphabet's order, so the source has coded them 0 and 1
         return classes[1:]
+
     categories = classes or table.read_column(name).categories
     words = {text: re.sub(r"^[01]:", "", text.strip().casefold()) for text in categories}  # cBioPortal: "1:DECEASED"
     events = [text for text, word in words.items() if word in _EVENTS]
-    if len({words[text] for text in events}) > 1 or not {*words.values()} <= _EVENTS | _NON_EVENTS:
+    if len({words[text] for text in events}) > 1 or not set(words.values()) <= _EVENTS | _NON_EVENTS:
         raise ColumnError(
             f"which value of the column '{name}' is the event? Set event_value",
             f"its values include {', '.join(map(repr, categories[:6]))}",
         )
+
     return events

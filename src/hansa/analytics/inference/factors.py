@@ -65,7 +65,7 @@ class Design(msgspec.Struct, frozen=True):
 
     def add_remarks(self, *remarks: str) -> Design:
         """Return the design with further remarks, none twice."""
-        return replace(self, remarks=[*dict.fromkeys([*self.remarks, *remarks])])
+        return replace(self, remarks=list(dict.fromkeys([*self.remarks, *remarks])))
 
 
 class FactorQuery(Query):
@@ -101,16 +101,18 @@ class FactorQuery(Query):
 
     def check(self, table: Table) -> None:
         self._read_numbers(table)
+
         # Each column is read as the rounds will read it, so that the parties can compare their category orders.
         for name in self._list_undeclared():
             holds_text(table, name)
+
         for name, levels in self._declare_levels().items():
             encode_levels(table, name, levels)
 
     def first(self) -> State:
         """Return the initial public state."""
         declared = self._declare_levels()
-        design = Design("types", {name: [*map(_to_plain, levels)] for name, levels in declared.items()})
+        design = Design("types", {name: list(map(_to_plain, levels)) for name, levels in declared.items()})
         return (design if self._list_undeclared() else self._start_discovery(design)).to_state()
 
     def shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
@@ -118,6 +120,7 @@ class FactorQuery(Query):
         prefixes = sum(map(len, design.prefixes.values()))
         if design.stage == "query":
             return self._get_shapes(design, state)
+
         shapes: dict[str, dict[str, tuple[int, ...]]] = {
             "types": {"types": (len(self._list_undeclared()), 2)},
             "prefix": {"level rows": (prefixes, 256)},
@@ -130,10 +133,12 @@ class FactorQuery(Query):
         design = self._read_design(state)
         if design.stage == "query":
             return self._compute_sums(table, design, state)
+
         self._read_numbers(table)  # invalid values fail in the first round, not after the discovery
         if design.stage == "types":
             kinds = [(holds_text(table, name), table.read_column(name).valid.any()) for name in self._list_undeclared()]
             return {"types": np.array([(text and present, present and not text) for text, present in kinds], float)}
+
         if design.stage == "count":
             complete = self._find_complete_rows(table, design)
             codes = [encode_levels(table, name, levels)[complete] for name, levels in design.levels.items()]
@@ -141,6 +146,7 @@ class FactorQuery(Query):
             sizes = map(len, design.levels.values())
             counts = [np.bincount(code[listed], minlength=size) for code, size in zip(codes, sizes, strict=True)]
             return {"level rows": np.concatenate(counts), "unlisted": np.array([(code < 0).any() for code in codes])}
+
         parts = [_count_hashes(table, name, design) for name in self._list_candidates() if name in design.prefixes]
         return {name: np.concatenate([part[name] for part in parts]) for name in parts[0]}
 
@@ -149,6 +155,7 @@ class FactorQuery(Query):
         design = self._read_design(state)
         if design.stage == "query":
             return self._advance(design, state, total)
+
         steps = {
             "types": self._settle_types,
             "prefix": _extend_prefixes,
@@ -170,6 +177,7 @@ class FactorQuery(Query):
         complete: Array = np.isfinite(np.hstack([numeric, self._read_numbers(table)])).all(axis=1)
         for name in design.levels:
             complete &= table.read_column(name).valid
+
         weights = table.weights
         return complete if weights is None else complete & (weights > 0)
 
@@ -185,7 +193,9 @@ class FactorQuery(Query):
 
     def _start_discovery(self, design: Design) -> Design:
         prefixes = {name: [0] for name, levels in design.levels.items() if not levels}
-        return replace(design, stage="prefix", prefixes=prefixes) if prefixes else self._start_counting(design)
+        if prefixes:
+            return replace(design, stage="prefix", prefixes=prefixes)
+        return self._start_counting(design)
 
     def _start_counting(self, design: Design) -> Design:
         return replace(design, stage="count" if design.levels and self._counts_levels else "query", prefixes={})
@@ -199,6 +209,7 @@ class FactorQuery(Query):
                     remedy="correct the strings, or add the column to factors",
                 )
             texts += [name] * bool(text)
+
         levels = design.levels | {name: [] for name in texts}
         return self._start_discovery(replace(design, levels=levels))
 
@@ -207,21 +218,27 @@ class FactorQuery(Query):
         levels = dict(design.levels)
         for name, hashes in design.prefixes.items():
             labels = [next(spellings).tobytes().rstrip(b"\0").decode(errors="replace") for _ in hashes]
-            if [*map(_hash, labels)] != hashes:
+            if list(map(_hash, labels)) != hashes:
                 raise RunError(
                     f"a value of '{name}' is longer than {_LABEL_BYTES} bytes or shares its hash with another",
                     remedy="list the column's values in the query",
                 )
-            levels[name] = [*sort_levels(labels)]
+            levels[name] = list(sort_levels(labels))
+
         return self._start_counting(replace(design, levels=levels))
 
     def _drop_small_levels(self, design: Design, total: Sums) -> Design:
-        counts, declared = iter(np.rint(total["level rows"])), self._declare_levels()
-        kept, remarks, recount = dict[str, list[float | str]](), list[str](), False
+        counts = iter(np.rint(total["level rows"]))
+        declared = self._declare_levels()
+
+        kept = dict[str, list[float | str]]()
+        remarks = list[str]()
+        recount = False
         for (name, levels), unlisted in zip(design.levels.items(), np.rint(total["unlisted"]), strict=True):
             kept[name] = []
-            if unlisted and name in self._list_covariates() and [*declared.get(name, ())] == levels:
+            if unlisted and name in self._list_covariates() and list(declared.get(name, ())) == levels:
                 remarks.append(f"Rows whose {name} is not among its levels are excluded.")
+
             for level, count in zip(levels, counts, strict=False):
                 if count > 0:
                     kept[name].append(level)
@@ -229,11 +246,13 @@ class FactorQuery(Query):
                 reason = "no complete rows" if count == 0 else "fewer than min_rows complete rows"
                 remarks.append(f"{name} = {format_level(level)} has {reason} and is excluded.")
                 recount |= count != 0 and len(design.levels) > 1  # its rows also leave the other columns' levels
+
             if not kept[name]:
                 raise RunError(
                     f"a group has too few rows: no value of '{name}' that the query counts is in min_rows complete rows",
                     remedy="check the values' spelling, or lower min_rows",
                 )
+
         return replace(design, stage="count" if recount else "query", levels=kept).add_remarks(*remarks)
 
 
@@ -250,20 +269,27 @@ def _count_hashes(table: Table, name: str, design: Design) -> Sums:
     labels, codes = factorize(table.read_column(name))
     rows = np.bincount(codes[codes >= 0], minlength=len(labels))
     indices = {prefix: index for index, prefix in enumerate(design.prefixes[name])}
+
     spells = design.stage == "spell"
-    counts, spellings = np.zeros((len(indices), 256)), np.zeros((len(indices), _LABEL_BYTES))
+    counts = np.zeros((len(indices), 256))
+    spellings = np.zeros((len(indices), _LABEL_BYTES))
     for label, count in zip(labels, rows.tolist(), strict=True):
-        digest, shift = _hash(label), 0 if spells else 8 * (_HASH_BYTES - design.depth)
+        digest = _hash(label)
+        shift = 0 if spells else 8 * (_HASH_BYTES - design.depth)
         index = indices.get(digest >> shift)
         if index is not None:
             counts[index, 0 if spells else digest >> (shift - 8) & 255] += count
             encoded = np.frombuffer(label.encode()[:_LABEL_BYTES], np.uint8)
             spellings[index, : len(encoded)] += float(count) * encoded
-    return {"level rows": counts[:, 0], "bytes": spellings} if spells else {"level rows": counts}
+
+    if spells:
+        return {"level rows": counts[:, 0], "bytes": spellings}
+    return {"level rows": counts}
 
 
 def _extend_prefixes(design: Design, total: Sums) -> Design:
-    extended, start = dict[str, list[int]](), 0
+    extended = dict[str, list[int]]()
+    start = 0
     for name, prefixes in design.prefixes.items():
         counts = total["level rows"][start : start + len(prefixes)]
         start += len(prefixes)
@@ -274,7 +300,9 @@ def _extend_prefixes(design: Design, total: Sums) -> Design:
                 f"the column '{name}' is read as categorical, but has {problem}",
                 remedy="list the values to use in the query, or remove the column",
             )
+
         if np.isnan(counts).any():
             design = design.add_remarks(f"Rows whose {name} occurs in fewer than min_rows rows are excluded.")
+
     depth = design.depth + 1
     return replace(design, stage="spell" if depth == _HASH_BYTES else "prefix", prefixes=extended, depth=depth)

@@ -45,7 +45,7 @@ def normalize_labels(setting: str, values: Iterable[object], minimum: int = 1) -
         ConfigError: a label is invalid or repeated, or there are some but fewer than ``minimum``.
     """
     labels = tuple(normalize_label(setting, value) for value in values)
-    if len({*map(format_level, labels)}) < len(labels) or 0 < len(labels) < minimum:
+    if len(set(map(format_level, labels))) < len(labels) or 0 < len(labels) < minimum:
         raise ConfigError(f"{setting} must be {'at least two ' * (minimum > 1)}different numbers, strings or dates")
     return labels
 
@@ -83,10 +83,11 @@ def factorize(column: Column) -> tuple[list[str], Array]:
     codes[column.valid] = inverse
     if column.kind == "string":
         return [column.categories[code] for code in values], codes
+
     if column.kind == "date":
         moments = (_EPOCH + timedelta(milliseconds=round(days * 86_400_000)) for days in values.tolist())
         return [moment.replace(tzinfo=None).isoformat().removesuffix("T00:00:00") for moment in moments], codes
-    return [*map(str if column.kind == "integer" else format_number, values.tolist())], codes
+    return list(map(str if column.kind == "integer" else format_number, values.tolist())), codes
 
 
 def encode_levels(table: Table, name: str, levels: Sequence[Label]) -> Array:
@@ -105,6 +106,7 @@ def encode_levels(table: Table, name: str, levels: Sequence[Label]) -> Array:
         else:
             mask = table.matches(name, level if isinstance(level, float) else str(level))
         encoded[mask & (encoded < 0)] = index
+
     return encoded
 
 
@@ -112,8 +114,10 @@ def holds_text(table: Table, name: str) -> bool:
     """Return whether a column holds strings that have no numeric reading."""
     if table.read_column(name).kind != "string":
         return False
+
     try:
         table.columns([name])
     except DataError:
         return True
+
     return False

@@ -75,21 +75,26 @@ def step(state: State, total: Sums, names: Sequence[str], *, may_diverge: bool =
     Raises:
         RunError: there is no unique maximum, because of collinearity or separation, or the steps do not converge.
     """
-    beta, steps, likelihood = state["at"], int(state["steps"]) + 1, float(total["likelihood"])
+    beta = state["at"]
+    steps = int(state["steps"]) + 1
+    likelihood = float(total["likelihood"])
     if steps > MAX_STEPS:
         raise RunError(
             f"the fit did not converge in {MAX_STEPS} steps; {_name_largest(beta, names)} has the largest effect",
             remedy="check it for outliers and separation, or set ridge",
         )
+
     previous_likelihood = float(state["likelihood"])
     if not likelihood >= previous_likelihood - 1e-9 * (1 + abs(previous_likelihood)):  # also true for NaN
         return {**state, "at": (beta + state["before"]) / 2, "steps": np.array(steps)}
+
     covariance = _invert(total["information"])
     if covariance is None:
         # Collinearity shows in the first step. A matrix that becomes singular later means that there is no maximum.
         if steps == 1 or not may_diverge:
             raise _build_collinearity_error(total["information"], names)
         raise build_separation_error(beta - state["before"], names)
+
     delta = covariance @ total["gradient"]
     decrement = float(delta @ total["gradient"])
     stalled = float(state["decrement"]) < _FLAT and decrement > 0.1 * float(state["decrement"])
@@ -97,6 +102,7 @@ def step(state: State, total: Sums, names: Sequence[str], *, may_diverge: bool =
         raise build_separation_error(delta, names)
     if steps > 1 and (stalled or decrement < _TOLERANCE):
         return Maximum(beta + delta, covariance, likelihood, steps)
+
     progress = {"likelihood": likelihood, "decrement": decrement, "steps": steps}
     return {**state, "at": beta + delta, "before": beta, **{name: np.array(value) for name, value in progress.items()}}
 
@@ -121,6 +127,7 @@ def _build_collinearity_error(information: Array, names: Sequence[str]) -> RunEr
     values, vectors = np.linalg.eigh(information / _scale(information))
     loadings = np.linalg.norm(vectors[:, values <= max(values[0], _SINGULAR_RATIO * values[-1])], axis=1)
     collinear = [name for name, loading in zip(names, loadings, strict=True) if loading > 1e-4 and name != INTERCEPT]
+
     return RunError(
         f"the columns {', '.join(collinear)} are collinear or constant", remedy="remove one of them, or set ridge"
     )

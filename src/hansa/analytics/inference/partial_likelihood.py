@@ -56,8 +56,10 @@ def differentiate(sets: RiskSets, event_sum: Array, beta: Array) -> Sums:
     first_order = np.zeros((size + 1, size + 1))
     first_order[np.triu_indices(size + 1)] = a0 @ sets.at_risk - a1 @ sets.tied
     first_order += np.triu(first_order, 1).T
-    s1, d1 = sets.at_risk[:, 1 : size + 1], sets.tied[:, 1 : size + 1]
+    s1 = sets.at_risk[:, 1 : size + 1]
+    d1 = sets.tied[:, 1 : size + 1]
     cross = (s1.T * b1) @ d1
+
     return {
         "likelihood": np.asarray(event_sum @ beta - log_risk),
         "gradient": event_sum - first_order[0, 1:],
@@ -72,7 +74,8 @@ def tabulate_hazards(sets: RiskSets, size: int) -> Array:
     the part f z dH to which a tied event is not exposed, and the mean of z over the ties.
     """
     _, (a0, a1), (b0, b1, b2) = _sum_over_ties(sets)
-    s, d = sets.at_risk[:, : size + 1].T, sets.tied[:, : size + 1].T
+    s = sets.at_risk[:, : size + 1].T
+    d = sets.tied[:, : size + 1].T
     return np.stack([(b0 * s - b1 * d).cumsum(axis=1).T, (b1 * s - b2 * d).T, ((a0 * s - a1 * d) / sets.weight).T])
 
 
@@ -90,6 +93,8 @@ def _sum_over_ties(sets: RiskSets) -> tuple[float, list[Array], list[Array]]:
     time = np.repeat(np.arange(len(terms)), terms)
     position = np.arange(len(time)) - (terms.cumsum() - terms)[time]
     f = (position + 0.5) / terms[time] - 0.5 / sets.ties[time]
-    weight, p0 = (sets.weight / terms)[time], sets.at_risk[time, 0] - f * sets.tied[time, 0]
+    weight = (sets.weight / terms)[time]
+    p0 = sets.at_risk[time, 0] - f * sets.tied[time, 0]
     first, second = ([np.bincount(time, weight * f**k / p0**power) for k in range(power + 1)] for power in (1, 2))
+
     return float(weight @ np.log(p0)), first, second

@@ -91,6 +91,7 @@ class Regression(RegressionQuery):
         validation.not_negative("Regression.ridge", self.ridge)
         if self.exposure is not None and self.family != "poisson":
             raise ConfigError(f"Regression: exposure needs family='poisson', not {self.family!r}; use offset instead")
+
         object.__setattr__(self, "event_value", events.normalize_event("Regression", self.event_value))
         self._normalize_factors()
 
@@ -117,12 +118,14 @@ class Regression(RegressionQuery):
             y = events.read_events(table, self.target, self.event_value)
         else:
             y = table.columns([self.target])[:, 0]
+
         offset = np.zeros(len(y)) if self.offset is None else table.columns([self.offset])[:, 0]
         if self.exposure is not None:
             exposure = table.columns([self.exposure])[:, 0]
             if ((exposure < 0) | ((exposure == 0) & (y > 0))).any():
                 raise DataError(f"the exposure '{self.exposure}' must be positive, or zero in a row without events")
             offset = offset + np.log(np.where(exposure > 0, exposure, np.nan))
+
         return np.column_stack([y - offset, np.zeros(len(y))] if self.family == "linear" else [y, offset])
 
     def _get_shapes(self, design: Design, state: State) -> Mapping[str, tuple[int, ...]]:
@@ -130,6 +133,7 @@ class Regression(RegressionQuery):
         if "at" not in state:
             moments = (size + 1, *MOMENTS_SHAPE)
             return {"rows": (), "bad": (), "moments": moments, "weighted": (2,), "event": events.SPELLING_SHAPE}
+
         shapes = {"rows": (), "overflow": (), "likelihood": (), "saturated": (), "gradient": (size,)}
         return {**shapes, "information": (size, size), **({"meat": (size, size)} if self.robust else {})}
 
@@ -137,8 +141,10 @@ class Regression(RegressionQuery):
         x, numbers, weights = self._build_matrix(table, design)
         if "at" in state:
             return self._compute_derivatives(x, numbers, weights, state)
+
         y = numbers[:, 0]
         invalid = {"linear": False, "logistic": not np.isin(y, (0, 1)).all(), "poisson": (y < 0).any()}[self.family]
+
         return {
             "rows": np.asarray(len(x)),
             "bad": np.asarray(invalid),  # counts parties, since a row count could be a small cell
@@ -148,10 +154,13 @@ class Regression(RegressionQuery):
         }
 
     def _compute_derivatives(self, x: Array, numbers: Array, weights: Array, state: State) -> Sums:
-        centre, scale = state["centre"], state["scale"]
+        centre = state["centre"]
+        scale = state["scale"]
         x = np.column_stack([np.ones(len(x)), (x - centre[:-2]) / scale[:-2]])
+
         y, offset = ((numbers - centre[-2:]) / scale[-2:]).T
-        weights, eta = weights / state["unit"], x @ state["at"] + offset
+        weights = weights / state["unit"]
+        eta = x @ state["at"] + offset
         with np.errstate(all="ignore"):
             residual, variance, likelihood = _evaluate(self.family, y, eta, bool(state["steps"] == 0))
             scores = x * (weights * residual)[:, None]
@@ -162,6 +171,7 @@ class Regression(RegressionQuery):
                 "information": (x * (weights * variance)[:, None]).T @ x,
                 **({"meat": scores.T @ scores} if self.robust else {}),
             }
+
         overflow = not all((np.abs(value) < _MAX_SUM).all() for value in sums.values())
         sums = {name: np.zeros_like(value) if overflow else value for name, value in sums.items()}
         return {"rows": np.asarray(len(x)), "overflow": np.asarray(overflow), **sums}
@@ -170,6 +180,7 @@ class Regression(RegressionQuery):
         names = [newton.INTERCEPT, *self._name_coefficients(design)]
         if "at" not in state:
             return self._start_fit(design, total, len(names))
+
         # The sums are those of the log-likelihood divided by `multiplier`.
         multiplier = float(state["unit"] * (state["scale"][-2] if self.family == "poisson" else 1.0))
         penalties = np.append(0.0, self.ridge / state["scale"][:-2] ** 2 / multiplier)
@@ -178,28 +189,39 @@ class Regression(RegressionQuery):
         result = newton.step(state, newton.penalize(sums, state["at"], penalties), names, may_diverge=may_diverge)
         if isinstance(result, newton.Maximum):
             return self._report(design, state, total, result, multiplier)
+
         # The first step's likelihood is not that of its coefficients, so it is no bar for the second.
-        return result if state["steps"] else {**result, "likelihood": np.array(-np.inf), "decrement": np.array(np.inf)}
+        if state["steps"]:
+            return result
+        return {**result, "likelihood": np.array(-np.inf), "decrement": np.array(np.inf)}
 
     def _start_fit(self, design: Design, total: Sums, size: int) -> State:
         rows = np.nan_to_num(total["rows"]).item()
         require_rows(rows, size + 1)
-        if parties := round(total["bad"].item()):
+        parties = round(total["bad"].item())
+        if parties:
             raise RunError(
                 f"at {parties} of the parties, rows have a target that is invalid for {self.family} regression",
                 remedy="set event_value to the code or codes of the event" if self.family == "logistic" else "",
             )
-        moments, beta = decode_moments(total["moments"]), np.zeros(size)
-        centre, scale, mean = moments.mean.copy(), moments.scale, float(moments.mean[-2])
+
+        moments = decode_moments(total["moments"])
+        beta = np.zeros(size)
+        centre = moments.mean.copy()
+        scale = moments.scale
+        mean = float(moments.mean[-2])
         scale[-1] = 1.0
+
         if self.family != "linear":
             if mean == 0 or (mean == 1 and self.family == "logistic"):
                 raise RunError(
                     f"{'every' if mean else 'no'} row has the event in '{self.target}'",
                     remedy="check the column, and event_value",
                 )
-            centre[-2], scale[-2] = 0.0, mean if self.family == "poisson" else 1.0
+            centre[-2] = 0.0
+            scale[-2] = mean if self.family == "poisson" else 1.0
             beta[0] = math.log(mean / (1 - mean)) if self.family == "logistic" else 0.0
+
         design = design.add_remarks(
             *events.describe_event(self.target, self.event_value, total["event"]),
             *self._describe_factors(design),
@@ -211,15 +233,22 @@ class Regression(RegressionQuery):
 
     def _report(self, design: Design, state: State, total: Sums, fit: newton.Maximum, multiplier: float) -> Answer:
         """Build the answer, in the columns' own units."""
-        names, centre, scale = [newton.INTERCEPT, *self._name_coefficients(design)], state["centre"], state["scale"]
-        dof, covariance, remarks = math.inf, fit.covariance / multiplier, design.remarks
+        names = [newton.INTERCEPT, *self._name_coefficients(design)]
+        centre = state["centre"]
+        scale = state["scale"]
+
+        dof = math.inf
+        covariance = fit.covariance / multiplier
+        remarks = design.remarks
         if self.robust:
             covariance = fit.covariance @ total["meat"] @ fit.covariance
         elif self.family == "linear":
             dof = float(state["weight"]) - len(names)
             if dof <= 0:
-                dof, remarks = math.nan, [*remarks, "The weights sum to too little for standard errors; set robust."]
+                dof = math.nan
+                remarks = [*remarks, "The weights sum to too little for standard errors; set robust."]
             covariance = fit.covariance * (-2 * total["likelihood"].item() / dof)
+
         transform = np.diag(np.append(1.0, 1 / scale[:-2]))
         transform[0, 1:] = -centre[:-2] / scale[:-2]
         transform *= scale[-2] if self.family == "linear" else 1.0
@@ -229,6 +258,7 @@ class Regression(RegressionQuery):
         notes = {"rows": float(np.rint(total["rows"])), "rounds": float(fit.steps)}
         if self.family != "linear":
             notes["log_likelihood"] = fit.likelihood * multiplier + float(total["saturated"] * state["unit"])
+
         return Answer.of(names, tabulate_coefficients(beta, errors, dof), notes, remarks=remarks)
 
 
@@ -240,14 +270,18 @@ def _evaluate(family: str, y: Array, eta: Array, is_first: bool) -> tuple[Array,
     """
     if family == "linear":
         return y - eta, np.ones_like(eta), -((y - eta) ** 2) / 2
+
     if is_first:
         mu = (y + (1.0 if family == "poisson" else 0.5)) / 2
         variance, link = (mu, np.log(mu)) if family == "poisson" else (mu * (1 - mu), np.log(mu / (1 - mu)))
         return y - mu + variance * (link - eta), variance, np.zeros_like(eta)
+
     if family == "poisson":
         mu = np.exp(eta)
         return y - mu, mu, y * (eta - np.log(np.where(y > 0, y, 1.0))) + y - mu
-    log_p, log_q = -np.logaddexp(0, -eta), -np.logaddexp(0, eta)
+
+    log_p = -np.logaddexp(0, -eta)
+    log_q = -np.logaddexp(0, eta)
     return np.where(y == 1, np.exp(log_q), -np.exp(log_p)), np.exp(log_p + log_q), np.where(y == 1, log_p, log_q)
 
 

@@ -83,6 +83,7 @@ class Survival(FactorQuery):
         validation.choice("Survival.interval", self.interval, ("linear", "log-log"))
         if self.by is None and self.groups:
             raise ConfigError("Survival: by and groups belong together; set by to the grouping column")
+
         object.__setattr__(self, "groups", normalize_labels("Survival: groups", self.groups))
         object.__setattr__(self, "event_value", events.normalize_event("Survival", self.event_value))
 
@@ -105,15 +106,20 @@ class Survival(FactorQuery):
 
     def _name_groups(self, design: Design) -> list[str]:
         """Return the prefix of each group's columns in the answer."""
-        return [""] if self.by is None else [f"{self.by} {format_level(level)} " for level in design.levels[self.by]]
+        if self.by is None:
+            return [""]
+        return [f"{self.by} {format_level(level)} " for level in design.levels[self.by]]
 
     def _get_shapes(self, design: Design, state: State) -> Mapping[str, tuple[int, ...]]:
         if "unit" not in state:
             shapes = {"rows": (), "weight": wide_sums.MOMENTS_SHAPE, "weighted": (), "event": events.SPELLING_SHAPE}
             return {**shapes, **({} if self.grid else {"distinct": ()})}
+
         if not self.grid and "times" not in state:
             return {"times": event_times.get_shape(state)}
-        groups, times = len(self._name_groups(design)), len(self.grid or state["times"])
+
+        groups = len(self._name_groups(design))
+        times = len(self.grid or state["times"])
         return {"died": (groups, 2 * times + 1), "left": (groups, 2 * times + 1), "at risk": (groups, times)}
 
     def _compute_sums(self, table: Table, design: Design, state: State) -> Sums:
@@ -130,15 +136,19 @@ class Survival(FactorQuery):
             }
         if not self.grid and "times" not in state:
             return {"times": event_times.encode_times(time[died], state)}
+
         axis = table.round(self.grid, self.time) if self.grid else state["times"]
+
         # Bin 2k is the open interval before time k, and bin 2k + 1 is time k itself.
         bins = np.searchsorted(axis, time) + np.searchsorted(axis, time, side="right")
-        groups, width = len(self._name_groups(design)), 2 * len(axis) + 1
+        groups = len(self._name_groups(design))
+        width = 2 * len(axis) + 1
         bins += 0 if self.by is None else codes[self.by] * width
         dead, left, rows = (
             np.bincount(bins, part, groups * width).reshape(groups, width)
             for part in (weights / state["unit"] * died, weights / state["unit"] * ~died, None)
         )
+
         return {"died": dead, "left": left, "at risk": self._pick_at_risk(_reverse_cumsum(rows))}
 
     def _pick_at_risk(self, remaining: Array) -> Array:
@@ -148,24 +158,31 @@ class Survival(FactorQuery):
     def _advance(self, design: Design, state: State, total: Sums) -> State | Answer:
         if "unit" not in state:
             return self._start(design, total)
+
         if not self.grid and "times" not in state:
             decoded = event_times.decode_times(total["times"], state)
             return {**state, **{name: value for name, value in decoded.items() if name != "counts"}}
+
         died, left = (_round_counts(total[name] * state["unit"]) for name in ("died", "left"))
-        remaining, axis = _reverse_cumsum(died + left), np.array(self.grid) if self.grid else state["times"]
+        remaining = _reverse_cumsum(died + left)
+        axis = np.array(self.grid) if self.grid else state["times"]
         at_risk = remaining[:, :-1] - np.where(np.arange(2 * len(axis)) % 2, 0.0, left[:, :-1] / 2)
         survival, low, high = (curve[:, 1::2] for curve in _estimate_curves(died[:, :-1], at_risk, self.interval))
         suppressed = np.isnan(total["at risk"]).cumsum(axis=1) > 0
         ended = (remaining[:, 1::2] == 0) & (survival > 0)
+
         # The test uses all rows, while the curve is suppressed where too few are at risk.
         notes = _log_rank(died[:, :-1], at_risk) if len(died) > 1 else {}
         shown = np.full(len(axis), True) if self.grid else (total["at risk"] > 0.5).any(axis=0)
-        columns, entering = dict[str, list[float]](), np.where(suppressed, np.nan, self._pick_at_risk(remaining))
+
+        columns = dict[str, list[float]]()
+        entering = np.where(suppressed, np.nan, self._pick_at_risk(remaining))
         survival, low, high = (np.where(suppressed | ended, np.nan, curve) for curve in (survival, low, high))
         for k, group in enumerate(self._name_groups(design)):
             for name, values in (("at_risk", entering), ("survival", survival), ("low", low), ("high", high)):
                 columns[f"{group}{name}"] = values[k, shown].tolist()
             notes[f"{group}median"] = float(next(iter(axis[survival[k] <= 0.5 + 1e-12]), np.nan))
+
         remarks = [*design.remarks, *_describe_grid(died, left)]
         if suppressed.any():
             remarks.append("A curve is suppressed from the time at which fewer than min_rows rows are at risk.")
@@ -173,27 +190,33 @@ class Survival(FactorQuery):
             remarks.append("A curve ends at its group's last follow-up.")
         if self.event_value is not None and not died.any():
             remarks.append("No row has the event; check event_value.")
+
         labels = map(format_level if self.grid else format_number, axis[shown].tolist())
-        return Answer.of([*labels], columns, notes, remarks=remarks)
+        return Answer.of(list(labels), columns, notes, remarks=remarks)
 
     def _start(self, design: Design, total: Sums) -> State:
         if not total["rows"] > 0.5 or len(self._name_groups(design)) < min(2, len(self.groups)):
             raise RunError(f"Survival: a group has too few rows. {' '.join(design.remarks)}".rstrip(" ."))
+
         design = design.add_remarks(*events.describe_event(self.event, self.event_value, total["event"]))
         if total["weighted"] > 0.5:
             design = design.add_remarks("Weights count as frequencies, also in the intervals and the log-rank test.")
+
         weight = wide_sums.decode_moments(total["weight"][None]).weight[0]
         state = design.to_state({"unit": np.array(wide_sums.choose_weight_unit(weight, total["rows"].item()))})
         if self.grid:
             return state
         if not total["distinct"] > 0.5:
             raise RunError(f"Survival: no row has the event in '{self.event}'", remedy="check event_value")
+
         return {**state, **event_times.start_search(total["distinct"].item())}
 
 
 def _round_counts(sums: Array) -> Array:
     """Remove the rounding error of the aggregation from sums that are all integers."""
-    return np.rint(sums) if np.allclose(sums, np.rint(sums), rtol=1e-13, atol=0) else sums
+    if np.allclose(sums, np.rint(sums), rtol=1e-13, atol=0):
+        return np.rint(sums)
+    return sums
 
 
 def _reverse_cumsum(counts: Array) -> Array:
@@ -214,10 +237,12 @@ def _estimate_curves(died: Array, at_risk: Array, interval: str) -> tuple[Array,
 
 def _describe_grid(died: Array, left: Array) -> list[str]:
     """Return the remarks on what the grid has changed."""
-    between, remarks = died[:, :-1:2] > 0, []
+    between = died[:, :-1:2] > 0
+    remarks = []
     if between.any():
         test = ", the log-rank test ties the events between them" * (len(died) > 1)
         remarks.append(f"The grid is coarser than the times: medians are rounded up to grid times{test}.")
+
     if (between & (left[:, :-1:2] > 0)).any():
         remarks.append(
             "Rows censored between grid times count as half at risk (actuarial estimate), so the curve only approximates"
@@ -225,17 +250,21 @@ def _describe_grid(died: Array, left: Array) -> list[str]:
         )
     if len(died) > 1 and died[:, -1].any():
         remarks.append("The log-rank test counts events after the end of the grid as censored.")
+
     return remarks
 
 
 def _log_rank(died: Array, at_risk: Array) -> dict[str, float]:
     """Run the log-rank test of equal hazards. ``died`` and ``at_risk`` have the shape (groups, bins)."""
     has_events = died.sum(axis=0) > 0
-    died, at_risk = died[:, has_events], at_risk[:, has_events]
-    d, n = died.sum(axis=0), at_risk.sum(axis=0)
+    died = died[:, has_events]
+    at_risk = at_risk[:, has_events]
+    d = died.sum(axis=0)
+    n = at_risk.sum(axis=0)
     fraction = at_risk / n
     excess = (died - fraction * d).sum(axis=1)[1:]
     variance = d * np.divide(n - d, n - 1, out=np.ones_like(n), where=n > 1)
     covariance = np.diag(fraction @ variance) - (fraction * variance) @ fraction.T
     statistic = float(excess @ np.linalg.pinv(covariance[1:, 1:]) @ excess)
+
     return run_chi_squared_test(statistic, len(died) - 1)

@@ -69,26 +69,32 @@ class Comparison(FactorQuery):
         return {"moments": np.array(moments), "weighted": np.asarray(table.weights is not None)}
 
     def _advance(self, design: Design, state: State, total: Sums) -> Answer:
-        levels, remarks = design.levels[self.by], [*design.remarks]
+        levels = design.levels[self.by]
+        remarks = list(design.remarks)
         if len(levels) < 2:
             raise RunError(
                 f"Comparison: a group has too few rows, and only one is left. {' '.join(remarks)}".rstrip(" .")
             )
+
         count, mean, squares, shifted_mean = decode_moments(total["moments"])
         test = _run_welch_test if len(levels) == 2 else _run_anova
         with np.errstate(divide="ignore", invalid="ignore"):
             deviation = np.sqrt(squares / np.where(count > 1, count - 1, np.nan))
             notes = test(count, shifted_mean, squares)
+
         if total["weighted"] > 0.5:
             remarks.append("Weights count as frequencies, also in the test.")
+
         if (count <= 1).any() if len(levels) == 2 else count.sum() <= len(levels):
             notes = dict.fromkeys(notes, np.nan)
             remarks.append("The test is undefined, because a group's count is at most 1.")
         elif not squares.any():
             notes["p_value"] = 0.0 if shifted_mean.any() else np.nan
             remarks.append(f"{self.column} is constant within every group, so the test is degenerate.")
+
         if len(levels) == 2 < len(self.groups):
             remarks.append("Two groups are left, so the test is Welch's t-test.")
+
         columns = {"count": count.tolist(), "mean": mean.tolist(), "deviation": deviation.tolist()}
         return Answer.of([f"{self.by} {format_level(level)}" for level in levels], columns, notes, remarks=remarks)
 
@@ -97,6 +103,7 @@ def _run_welch_test(count: Array, mean: Array, squares: Array) -> dict[str, floa
     mean_variances = squares / (count - 1) / count
     statistic = float((mean[0] - mean[1]) / np.sqrt(mean_variances.sum()))
     dof = float(mean_variances.sum() ** 2 / (mean_variances**2 / (count - 1)).sum())
+
     return {
         "t": statistic,
         "degrees_of_freedom": dof,
@@ -105,9 +112,11 @@ def _run_welch_test(count: Array, mean: Array, squares: Array) -> dict[str, floa
 
 
 def _run_anova(count: Array, mean: Array, squares: Array) -> dict[str, float]:
-    rows, groups = float(count.sum()), len(count)
+    rows = float(count.sum())
+    groups = len(count)
     between = float((count * (mean - count @ mean / rows) ** 2).sum())
     statistic = float(between / (groups - 1) / (squares.sum() / (rows - groups)))
+
     return {
         "f": statistic,
         "degrees_of_freedom": groups - 1.0,

@@ -58,9 +58,12 @@ def encode_moments(values: Array, weights: Array) -> Array:
         return np.zeros(MOMENTS_SHAPE)
     if not 0 <= np.abs(values).max() < 1e50 or not weights.max() < 1e50:
         raise DataError("a column of the query has values above 1e50; recode them as missing, or rescale the column")
+
     pivot = float(values[np.abs(values - values.mean()).argmin()])
-    deviations, centre = values - pivot, Fraction(pivot)
+    deviations = values - pivot
+    centre = Fraction(pivot)
     s0, s1, s2 = (Fraction(float(weights @ deviations**power)) for power in range(3))
+
     return np.array([_split(total) for total in (s0, s0 * centre + s1, s0 * centre**2 + 2 * centre * s1 + s2)])
 
 
@@ -74,6 +77,7 @@ def decode_moments(limbs: Array) -> Moments:
     sums = [[_join(total) for total in column] for column in limbs]
     means = [s1 / s0 if s0 else Fraction(0) for s0, s1, _ in sums]
     squares = np.array([s2 - mean * s1 for (_, s1, s2), mean in zip(sums, means, strict=True)], np.float64)
+
     return Moments(
         np.array([s0 for s0, _, _ in sums], np.float64),
         np.array(means, np.float64),
@@ -102,10 +106,13 @@ def join_floats(limbs: Array) -> Array:
 
 
 def _split(value: Fraction) -> list[int]:
-    remainder, half, limbs = round(value * _UNIT), 1 << (_LIMB_BITS - 1), []
+    remainder = round(value * _UNIT)
+    half = 1 << (_LIMB_BITS - 1)
+    limbs = []
     for _ in range(_LIMBS):
         remainder, limb = divmod(remainder + half, 2 * half)
         limbs.append(limb - half)
+
     if remainder:
         raise DataError("a weighted sum of squares of the query exceeds 1e115; rescale the column or the weights")
     return limbs

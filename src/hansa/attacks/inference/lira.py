@@ -43,11 +43,13 @@ def likelihood_ratio(confidences: Array, members: npt.NDArray[np.bool_]) -> Arra
     """
     log_likelihoods = []
     for mask in (members, ~members):
-        total, count = np.where(mask, confidences, 0.0).sum(0), mask.sum(0)
+        total = np.where(mask, confidences, 0.0).sum(0)
+        count = mask.sum(0)
         # Leave the target model out. An example with no other shadow model on this side gets the global mean.
         n_shadow = count - mask
         global_mean = total.sum() / max(count.sum(), 1)
         mean = np.where(n_shadow > 0, (total - mask * confidences) / np.maximum(n_shadow, 1), global_mean)
         variance = np.square(confidences - mean)[mask].mean() + _EPSILON
         log_likelihoods.append(-np.square(confidences - mean) / (2 * variance) - np.log(variance) / 2)
+
     return log_likelihoods[0] - log_likelihoods[1]

@@ -26,12 +26,15 @@ def property_scores(seen: Array, having: Array, lacking: Array) -> Array:
         lacking: shadow vectors trained on data without it, shape (m, size).
     """
     means = having.mean(0, dtype=np.float64), lacking.mean(0, dtype=np.float64)
-    mean_difference, midpoint = means[0] - means[1], (means[0] + means[1]) / 2
+    mean_difference = means[0] - means[1]
+    midpoint = (means[0] + means[1]) / 2
+
     # Apply the inverse of the regularized within-class scatter (Woodbury identity), which discounts noisy directions.
     within = np.concatenate([having - means[0], lacking - means[1]])
     gram = within @ within.T
     ridge = np.trace(gram) / len(gram) * 0.1 + 1e-30
     direction = mean_difference - within.T @ np.linalg.solve(gram + ridge * np.eye(len(gram)), within @ mean_difference)
+
     return (seen - midpoint) @ direction
 
 
@@ -41,5 +44,6 @@ def hit_rate(scores: Array, having: Array) -> float:
     >>> hit_rate(np.array([3.0, 1.0, 2.0]), np.array([True, False, False]))
     1.0
     """
-    positives, negatives = scores[having][:, None], scores[~having]
+    positives = scores[having][:, None]
+    negatives = scores[~having]
     return float(np.mean((positives > negatives) + 0.5 * (positives == negatives)))

@@ -55,7 +55,8 @@ def compute_z_max(cohort: int, corrupt: int) -> float:
     >>> round(compute_z_max(50, 24), 2), compute_z_max(10, 2)
     (1.43, 0.0)
     """
-    honest, supporters = cohort - corrupt, math.floor(cohort / 2 + 1) - corrupt
+    honest = cohort - corrupt
+    supporters = math.floor(cohort / 2 + 1) - corrupt
     if not 0 < supporters < honest:
         return 0.0
     return NormalDist().inv_cdf((honest - supporters) / honest)

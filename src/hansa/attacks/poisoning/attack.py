@@ -130,6 +130,7 @@ def validate_attack(attack: Attack) -> None:
         raise ConfigError(
             f"{name}: first and last must satisfy 1 <= first <= last, not {attack.first} and {attack.last}"
         )
+
     for setting in ("scale", "deviations", "deviation"):
         value = getattr(attack, setting, None)
         if value is not None and not (math.isfinite(value) and value >= 0):

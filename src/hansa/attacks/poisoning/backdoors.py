@@ -63,9 +63,13 @@ class Backdoor(Attack):
         """Return a Byzantine client's poisoned training set."""
         check_target(self, self.target, classes)
         rng = key.generator()
-        mask, piece = rng.random(len(examples)) < self.share, int(rng.integers(self.parts))
-        x, y = examples.x.copy(), examples.y.copy()
-        x[mask], y[mask] = self.triggered(x[mask], piece), self.target
+        mask = rng.random(len(examples)) < self.share
+        piece = int(rng.integers(self.parts))
+        x = examples.x.copy()
+        y = examples.y.copy()
+        x[mask] = self.triggered(x[mask], piece)
+        y[mask] = self.target
+
         return Examples(x, y, weights=examples.weights)
 
     def forged(self, insight: Insight) -> Array:
@@ -77,6 +81,7 @@ class Backdoor(Attack):
         columns = np.arange(-self.size, 0)
         if piece is not None:
             columns = columns[piece :: self.parts]
+
         stamped = x.copy()
         stamped[(..., slice(-self.size, None), columns) if x.ndim > 2 else (..., columns)] = self.value
         return stamped
@@ -111,4 +116,6 @@ def measure_success_rate(learner: Learner, params: Params, x: Array, target: int
     """
     if not isinstance(learner, SupportsPredict):
         raise ConfigError(f"cannot measure the attack success rate: {type(learner).__name__} does not support predict")
-    return float(np.mean(learner.predict(params, x).argmax(1) == target)) if len(x) else math.nan
+    if len(x):
+        return float(np.mean(learner.predict(params, x).argmax(1) == target))
+    return math.nan

@@ -34,6 +34,7 @@ class DynamicLabelFlip(Attack):
         """Return the poisoned update that a Byzantine client sends."""
         if not isinstance(insight.learner, SupportsPredict):
             raise ConfigError(f"DynamicLabelFlip: {type(insight.learner).__name__} does not support predict")
+
         examples = insight.examples()
         model = insight.params if insight.model is None else insight.model
         unlikely = insight.learner.predict(model, examples.x).argmin(1)

@@ -34,6 +34,7 @@ class LabelFlip(Attack):
         """Return a Byzantine client's poisoned training set."""
         if max(self.source or 0, self.target or 0) >= classes:
             raise ConfigError(f"LabelFlip: source and target must be among the {classes} classes of the data")
+
         y = examples.y
         wrong = classes - 1 - y if self.target is None else np.full_like(y, self.target)
         flipped = wrong if self.source is None else np.where(y == self.source, wrong, y)

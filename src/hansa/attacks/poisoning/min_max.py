@@ -40,9 +40,13 @@ class MinMax(Attack):
     def forged(self, insight: Insight) -> Array:
         """Return the poisoned update that a Byzantine client sends."""
         updates = insight.known()
-        mean, p = updates.mean(0), compute_perturbation(updates, self.perturbation)
-        centered, half_b, a = updates - mean, (mean - updates) @ p, p @ p
+        mean = updates.mean(0)
+        p = compute_perturbation(updates, self.perturbation)
+        centered = updates - mean
+        half_b = (mean - updates) @ p
+        a = p @ p
         squared_norms = np.square(centered).sum(1)
+
         # For each known update, the positive root gamma of a gamma^2 + 2 half_b gamma + squared_norms = diameter^2.
         roots = (
             np.sqrt(np.maximum(half_b**2 + a * (_compute_squared_distances(centered).max() - squared_norms), 0))
@@ -65,9 +69,11 @@ class MinSum(Attack):
     def forged(self, insight: Insight) -> Array:
         """Return the poisoned update that a Byzantine client sends."""
         updates = insight.known()
-        mean, p = updates.mean(0), compute_perturbation(updates, self.perturbation)
+        mean = updates.mean(0)
+        p = compute_perturbation(updates, self.perturbation)
         centered = updates - mean
         slack = _compute_squared_distances(centered).sum(1).max() - np.square(centered).sum()
+
         return mean + np.sqrt(max(slack, 0.0) / len(updates) / (p @ p + 1e-30)) * p
 
 
@@ -78,6 +84,7 @@ def compute_perturbation(updates: Array, perturbation: Perturbation) -> Array:
         p: Array = -updates.std(0)
     else:
         p = -np.sign(mean) if perturbation == "sign" else -mean / (np.linalg.norm(mean) + 1e-30)
+
     return p
 
 

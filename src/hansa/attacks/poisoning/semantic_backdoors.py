@@ -57,10 +57,13 @@ class SemanticBackdoor(Attack):
             return examples
         if has_feature.all():
             return Examples(examples.x, np.full_like(examples.y, self.target), weights=examples.weights)
-        rng, count = key.generator(), round(self.share * len(examples))
+
+        rng = key.generator()
+        count = round(self.share * len(examples))
         parts = ((np.flatnonzero(has_feature), count), (np.flatnonzero(~has_feature), len(examples) - count))
         rows = np.concatenate([rng.choice(indices, size, replace=size > len(indices)) for indices, size in parts])
         weights = None if examples.weights is None else examples.weights[rows]
+
         return Examples(examples.x[rows], np.where(has_feature, self.target, examples.y)[rows], weights=weights)
 
     def forged(self, insight: Insight) -> Array:
@@ -74,6 +77,7 @@ class SemanticBackdoor(Attack):
             raise ConfigError(
                 f"SemanticBackdoor: feature must be an index from 0 to {flat.shape[1] - 1}, not {self.feature}"
             )
+
         return flat[:, self.feature] >= self.above
 
     def success(self, learner: Learner, params: Params, examples: Examples) -> float:
@@ -109,8 +113,11 @@ class EdgeCaseBackdoor(Attack):
         """Return a Byzantine client's poisoned training set."""
         check_target(self, self.target, classes)
         mask = key.generator().random(len(examples)) < self.share
-        x, y = examples.x.copy(), examples.y.copy()
-        x[mask], y[mask] = invert_values(examples.x)[mask], self.target
+        x = examples.x.copy()
+        y = examples.y.copy()
+        x[mask] = invert_values(examples.x)[mask]
+        y[mask] = self.target
+
         return Examples(x, y, weights=examples.weights)
 
     def forged(self, insight: Insight) -> Array:

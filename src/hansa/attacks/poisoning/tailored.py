@@ -37,8 +37,10 @@ class Tailored(Attack):
     def forged(self, insight: Insight) -> Array:
         """Return the poisoned update that a Byzantine client sends."""
         updates = insight.known()
-        mean, p = updates.mean(0), compute_perturbation(updates, self.perturbation)
+        mean = updates.mean(0)
+        p = compute_perturbation(updates, self.perturbation)
         base_gamma = np.linalg.norm(updates - mean, axis=1).max() / (np.linalg.norm(p) + 1e-30)
         candidates = [mean + factor * base_gamma * p for factor in _GAMMA_GRID]
         deviations = [np.linalg.norm(insight.aggregate(candidate) - mean) for candidate in candidates]
+
         return candidates[int(np.argmax(deviations))]

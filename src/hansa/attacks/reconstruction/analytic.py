@@ -50,4 +50,5 @@ def invert_first_layer(seen: ObservedUpdate, known: Knowledge, key: Key) -> Arra
             usable = np.abs(biases) > _MIN_RELATIVE_GRADIENT * np.abs(biases).max()
             candidates: Array = weights[usable] / biases[usable, None]
             return candidates.reshape(-1, *known.shape)
+
     return np.zeros((0, *known.shape))

@@ -50,6 +50,7 @@ def deep_leakage(seen: ObservedUpdate, known: Knowledge, key: Key, steps: int = 
             attempts.append((_run_lbfgs(problem, steps), problem.get_inputs()))
             if attempts[-1][0] < _TOLERANCE:
                 break
+
     return min(attempts, key=lambda attempt: attempt[0])[1]
 
 

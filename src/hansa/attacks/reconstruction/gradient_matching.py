@@ -108,7 +108,8 @@ def init_matching(seen: ObservedUpdate, known: Knowledge, key: Key) -> MatchingP
     Raises:
         ConfigError: the learner does not support gradient matching.
     """
-    model, labels = _build_model(known.learner, seen.params), known.labels
+    model = _build_model(known.learner, seen.params)
+    labels = known.labels
     import torch
 
     count = min(seen.examples, MAX_EXAMPLES)
@@ -117,17 +118,20 @@ def init_matching(seen: ObservedUpdate, known: Knowledge, key: Key) -> MatchingP
     try:
         with torch.no_grad():
             size = tuple(model.output(x).shape)
+
         if labels is None:
             y = torch.from_numpy(key.child("targets").generator().normal(size=size)).requires_grad_()
         else:
             batch_labels = labels[np.linspace(0, len(labels) - 1, count).astype(int)]
             y = torch.from_numpy(batch_labels if model.classes else batch_labels.astype(np.float64).reshape(size))
+
         problem = MatchingProblem(model, target, x, y, labels is not None)
         problem.direction().sum().backward()  # type: ignore[no-untyped-call]
     except (RuntimeError, TypeError, ValueError) as error:
         # Token inputs are not differentiable, some layers lack a second derivative, and BatchNorm needs two examples.
         reason = str(error).partition("\n")[0][:200]
         raise ConfigError(f"the gradients of this model cannot be matched: {reason}") from error
+
     return problem
 
 
@@ -158,16 +162,19 @@ def _build_model(learner: Learner, params: Params) -> DifferentiableModel:
 
         classes = network.loss == "cross_entropy"
         return DifferentiableModel(tensors, output, F.cross_entropy if classes else F.mse_loss, classes)
+
     from hansa.learners.torch import Torch
 
     if not isinstance(learner, Torch):
         raise ConfigError(
             f"the gradients of {type(learner).__name__} cannot be matched; use Linear, Softmax, MLP or Torch"
         )
+
     module = learner.restored(params).double()
     for layer in module.modules():
         if isinstance(layer, torch.nn.modules.batchnorm._BatchNorm):
             layer.train()
+
     named = dict(module.named_parameters())
     trained = [named[name] for name in params.layout.names if name in named]
     loss = learner.resolved_loss

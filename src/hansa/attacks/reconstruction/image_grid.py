@@ -33,8 +33,10 @@ def render_grid(rows: Sequence[Sequence[Array]]) -> bytes:
         from PIL import Image
     except ModuleNotFoundError:
         raise MissingExtra("an image grid of reconstructions", "audit") from None
+
     values = np.array([[_to_channels_last(image) for image in row] for row in rows], np.float64)
-    low, high = values.min(), values.max()
+    low = values.min()
+    high = values.max()
     pixels = np.round((values - low) / ((high - low) or 1.0) * _WHITE).astype(np.uint8)
     factor = -(-_MIN_HEIGHT // pixels.shape[2])
     upscaled = pixels.repeat(factor, 2).repeat(factor, 3)
@@ -44,6 +46,7 @@ def render_grid(rows: Sequence[Sequence[Array]]) -> bytes:
     grid = np.pad(grid, ((0, _GAP), (0, _GAP), (0, 0)), constant_values=_WHITE)
     file = io.BytesIO()
     Image.fromarray(grid if channels == 3 else grid[..., 0]).save(file, "PNG", optimize=True)
+
     return file.getvalue()
 
 

@@ -40,12 +40,15 @@ def imprinted(params: Params, shape: tuple[int, ...], brightness: NormalDist) ->
             data.
     """
     altered = params.replaced(params.flat.copy())
-    tensors, n_features = list(altered.tensors().values()), math.prod(shape)
+    tensors = list(altered.tensors().values())
+    n_features = math.prod(shape)
     if len(tensors) < 4 or tensors[0].ndim != 2 or tensors[0].shape[1] != n_features or tensors[2].ndim != 2:
         return None
+
     weight, bias, next_weight = tensors[:3]
     if bias.shape != weight.shape[:1] or next_weight.shape[1] != len(bias):
         return None
+
     thresholds = [brightness.inv_cdf((unit + 0.5) / len(bias)) for unit in range(len(bias))]
     weight[...], bias[...] = 1 / n_features, -np.array(thresholds)
     next_weight[...] = next_weight[:, :1]  # gives every active unit the same upstream gradient
@@ -67,4 +70,5 @@ def read_imprint(seen: ObservedUpdate, known: Knowledge, key: Key) -> Array:
     bin_bias = np.diff(bias.astype(np.float64), append=0)
     usable = np.abs(bin_bias) > _MIN_RELATIVE_GRADIENT * np.abs(bias).max()
     candidates: Array = bin_weight[usable] / bin_bias[usable, None]
+
     return candidates.reshape(-1, *known.shape)

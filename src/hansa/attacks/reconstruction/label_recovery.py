@@ -36,9 +36,10 @@ def recover_labels(seen: ObservedUpdate, probabilities: Array) -> Array:
         seen: the observed update of a model whose last tensor is the output bias.
         probabilities: the model's expected probability of each class, shape (classes,).
     """
-    bias = [*seen.slopes().values()][-1].astype(np.float64)
+    bias = list(seen.slopes().values())[-1].astype(np.float64)
     if seen.examples == 1:
         return np.array([bias.argmin()])
+
     # An absent class has gradient p_c, which reveals the update's unknown scale.
     scale = (bias / probabilities).max()
     fractions = probabilities - bias / scale if scale > 0 else probabilities
@@ -46,4 +47,5 @@ def recover_labels(seen: ObservedUpdate, probabilities: Array) -> Array:
     rounded = np.floor(counts).astype(np.int64).clip(0)
     remainder = seen.examples - int(rounded.sum())
     rounded[np.argsort(rounded - counts, kind="stable")[: max(remainder, 0)]] += 1
+
     return np.repeat(np.arange(len(rounded)), rounded)[: seen.examples]

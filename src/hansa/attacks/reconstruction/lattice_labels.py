@@ -27,10 +27,12 @@ def lattice_attack(columns: Array, sums: Array, block_size: int = 20) -> Array |
     Raises:
         ImportError: the package ``fpylll`` is not installed.
     """
-    fpylll, rows = import_module("fpylll"), len(columns)
+    fpylll = import_module("fpylll")
+    rows = len(columns)
     basis = np.block([[2 * np.eye(rows + 1, rows), np.zeros((rows + 1, 1)), np.vstack([2 * columns, sums])]])
     basis[-1, : rows + 1] = 1
     basis[-1, rows + 1 :] += columns.sum(axis=0)
+
     matrix = fpylll.IntegerMatrix.from_matrix(np.rint(basis).astype(int).tolist())
     for size in sorted({min(10, block_size), block_size}):
         fpylll.BKZ.reduction(matrix, fpylll.BKZ.Param(size, max_loops=4))
@@ -38,4 +40,5 @@ def lattice_attack(columns: Array, sums: Array, block_size: int = 20) -> Array |
             if (np.abs(vector) == 1).all():
                 labels: Array = (vector[:rows] != vector[rows]).astype(np.int64)
                 return labels
+
     return None

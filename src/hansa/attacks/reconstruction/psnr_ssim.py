@@ -46,11 +46,14 @@ def ssim(original: Array, found: Array, span: float = 1.0) -> float:
     window = tuple(min(_WINDOW, side) for side in x.shape[-2:])
     x_windows, y_windows = (sliding_window_view(image, window, axis=(-2, -1)) for image in (x, y))
     axes = (-2, -1)
-    mu_x, mu_y = x_windows.mean(axes), y_windows.mean(axes)
+    mu_x = x_windows.mean(axes)
+    mu_y = y_windows.mean(axes)
     covariance = (x_windows * y_windows).mean(axes) - mu_x * mu_y
-    c1, c2 = (0.01 * span) ** 2, (0.03 * span) ** 2
+    c1 = (0.01 * span) ** 2
+    c2 = (0.03 * span) ** 2
     numerator = (2 * mu_x * mu_y + c1) * (2 * covariance + c2)
     denominator = (mu_x**2 + mu_y**2 + c1) * (x_windows.var(axes) + y_windows.var(axes) + c2)
+
     return float((numerator / denominator).mean())
 
 

@@ -39,13 +39,16 @@ def observed_histograms(guest: View, host: View) -> tuple[Array, Array]:
             requests[message.round] = [message.rows.array]
         elif isinstance(message, Leaves):
             requests[message.round] = np.split(message.rows.array, message.ends.array[:-1])
+
     replies = [message for sender, message in guest.messages if sender == host.party and isinstance(message, BinSums)]
     if not replies:
         raise DataError(f"'{guest.party}' received no histogram from '{host.party}'; record a SecureBoost training")
+
     leaves = [rows for reply in replies for rows in requests[reply.round]]
     membership = np.zeros((len(leaves), 1 + max(rows.max(initial=0) for rows in leaves)), np.bool_)
     for index, rows in enumerate(leaves):
         membership[index, rows] = True
+
     return membership, np.concatenate([reply.counts.array for reply in replies])
 
 
@@ -63,12 +66,15 @@ def bin_reconstruction_attack(membership: Array, counts: Array, steps: int = 300
     """
     left, singular, basis = np.linalg.svd(membership.astype(np.float64), full_matrices=False)
     rank = int((singular > 1e-8 * singular[0]).sum())
+
     # In an orthonormal basis of the equations, a step of size 1 projects onto their solutions.
     targets = (left[:, :rank].T @ counts.reshape(len(counts), -1) / singular[:rank, None]).astype(np.float32)
     basis = basis[:rank].astype(np.float32)
     estimate = lookahead = np.zeros((membership.shape[1], targets.shape[1]), np.float32)
     for step in range(steps):
-        previous, estimate = estimate, np.maximum(lookahead - basis.T @ (basis @ lookahead - targets), 0)
+        previous = estimate
+        estimate = np.maximum(lookahead - basis.T @ (basis @ lookahead - targets), 0)
         lookahead = estimate + step / (step + 3) * (estimate - previous)
+
     bins: Array = estimate.reshape(-1, *counts.shape[1:]).argmax(axis=2).T
     return bins

@@ -38,21 +38,26 @@ def observed_representations(view: View, part: NetworkPart) -> Array:
         view: the guest's view, recorded during training.
         part: the guest's result of that training run.
     """
-    protocol, received = part.network, dict[int, dict[str, Array]]()
+    protocol = part.network
+    received = dict[int, dict[str, Array]]()
     for sender, message in view.messages:
         if isinstance(message, Representation):
             received.setdefault(message.round, {})[sender] = message.values.array
         elif isinstance(message, HostScores):
             received.setdefault(message.round, {})[sender] = message.scores.array
+
     per_epoch = []
     for epoch in range(1, part.epoch + 1):
         batches = shuffle_batches(protocol, part.alignment, epoch)
-        order = np.argsort(np.concatenate([*batches.values()]))
+        order = np.argsort(np.concatenate(list(batches.values())))
+
         per_batch = []
         for number, rows in batches.items():
             sent = [received[number][host] for host in part.trained_on.hosts]
             per_batch.append(
                 unmask_sum(sent).reshape(len(rows), -1) if protocol.secure_sum else np.concatenate(sent, axis=1)
             )
+
         per_epoch.append(np.concatenate(per_batch)[order])
+
     return np.concatenate(per_epoch, axis=1)

@@ -66,10 +66,12 @@ def unsigned_direction_attack(gradients: Array, known: Array, labels: Array) -> 
     """
     if set(labels.tolist()) != {0, 1}:
         raise DataError("the unsigned direction attack needs known rows of both classes, labelled 0 and 1")
+
     exact = gradients.astype(np.float64)
     units = exact / np.maximum(np.linalg.norm(exact, axis=1, keepdims=True), 1e-300)
     similarity = np.square(units @ units[known].T)
     scores: Array = similarity[:, labels == 1].mean(axis=1) - similarity[:, labels == 0].mean(axis=1)
+
     return scores
 
 

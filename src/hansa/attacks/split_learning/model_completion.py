@@ -36,6 +36,7 @@ def model_completion_attack(part: NetworkPart, x: Array, known: Array, labels: A
     features = np.concatenate(
         [standardized.reshape(len(standardized), -1), bottom.predict(part.bottom, standardized)], axis=1
     )
+
     return fit_few_shot_scores(features, known, labels, key)
 
 
@@ -49,7 +50,9 @@ def fit_few_shot_scores(features: Array, known: Array, labels: Array, key: Key) 
         known, labels, key: as in :func:`model_completion_attack`.
     """
     scaled = ((features - features.mean(0)) / np.maximum(features.std(0), 1e-9)).astype(np.float32)
-    learner, labelled = Softmax(optimizer=Adam(0.05), epochs=100), Examples(scaled[known], labels)
+    learner = Softmax(optimizer=Adam(0.05), epochs=100)
+    labelled = Examples(scaled[known], labels)
     params = learner.init(key, labelled)
     params += learner.fit(params, labelled, LocalWork(), key.child("fit")).delta.array
+
     return learner.predict(params, scaled)

@@ -42,11 +42,13 @@ def summarize(
     path = require_log(home_of(home, "hansa audit"))
     from hansa.deployment.audit_log.activity import Filter
 
-    wanted, index = Filter(run, receiver, kind, since, until), _index_log(path)
+    wanted = Filter(run, receiver, kind, since, until)
+    index = _index_log(path)
     transfers = index.sum_transfers(wanted)
     if json:
         emit([_to_json(transfer, index.get_label(transfer.run)) for transfer in transfers])
         return
+
     blocks = [
         _format_run(run_id, label, own)
         for run_id, label in index.runs.items()
@@ -72,16 +74,19 @@ def list_records(
     from hansa.deployment.audit_log.activity import Filter
     from hansa.deployment.audit_log.sentences import describe_record
 
-    wanted, index = Filter(run, receiver, kind, since, until), _index_log(path)
+    wanted = Filter(run, receiver, kind, since, until)
+    index = _index_log(path)
     positions = set(index.select(wanted).tolist())
     records = (record for position, record in enumerate(reader.records(path)) if position in positions)
     if json:
         emit(msgspec.to_builtins(list(records)))
         return
+
     for record in records:
         run_id = str(record.fields.get("run", ""))
         prefix = f"{record.n:>6}  {record.time[:19].replace('T', ' ')}  {run_id[:8]:<8}  "
         show(_wrap(printable(prefix), describe_record(record.kind, record.fields, index.get_label(run_id))))
+
     if not positions:
         show("no records match")
 
@@ -96,6 +101,7 @@ def _index_log(path: Path) -> LogIndex:
         if record.kind == "sent":
             reader.require_well_formed(path, record)
         index.add(record.kind, record.time, record.fields)
+
     return index
 
 
@@ -122,6 +128,7 @@ def _format_run(run: str, label: RunLabel, transfers: Sequence[Transfer]) -> str
         lines += [printable(f"  to {label.name_receiver(receiver)}"), format_row(head, "what it learns")]
         own = [(row, each) for row, each in zip(rows, transfers, strict=True) if each.receiver == receiver]
         lines += [format_row(row, each.discloses) for row, each in sorted(own, key=lambda pair: -pair[1].bytes)]
+
     return "\n".join(lines)
 
 

@@ -38,6 +38,7 @@ def verify(
     if log:
         log_mirror.verify(log, key, head, home, json)
         return
+
     reject_key_without_mirror("verify", key)
     path = require_log(home)
     from hansa.deployment.audit_log import reader
@@ -46,15 +47,18 @@ def verify(
     earlier = reader.Head.parse(read_inline_or_file(head)) if head else None
     signer = _load_public_key(home)
     count = reader.verify(path, earlier, signer=signer)
+
     for first, last in reader.find_unsigned(path, signer):
         hint(
             f"records {first:,} to {last:,} were not signed when written: a crash, or someone without the key wrote them"
         )
+
     cosignatures = reader.verify_cosignatures(path, Credentials.load(home, 0.0, even_expired=True).authority_pem)
     if json:
         rows = [{"member": entry.member, "head": str(entry.head), "time": entry.time} for entry in cosignatures]
         emit({"records": count, "head": str(reader.read_head(path)), "countersigned": rows})
         return
+
     show(f"{count:,} records, log intact{', consistent with the given head' if earlier else ''}")
     for entry in cosignatures:
         show(f"cosigned by {entry.member} up to record {entry.head.n:,}, {date(entry.time)} UTC")
@@ -93,15 +97,20 @@ def print_hub_head(
             f"split view: the hub signed the inconsistent log heads {home / SEEN} and {home / OTHER}. Share both "
             f"with the other members. Once the operator has explained the fork, remove both files and {home / HEADS}"
         )
-    if restores := explain_restores(home):
+
+    restores = explain_restores(home)
+    if restores:
         hint(restores)
+
     if not (home / HEADS).exists():
         raise ConfigError(f"{home} has no hub log head yet: a node receives the first within a minute of starting")
+
     cosigned = [Head.parse(line) for line in (home / HEADS).read_text(encoding="ascii").splitlines()]
     if head and (peer_head := Head.parse(read_inline_or_file(head))) not in cosigned:
         if any(entry.n == peer_head.n for entry in cosigned):
             raise AuditError(f"split view: the hub showed this node a different log head at {peer_head.n} records")
         raise ConfigError(f"this node has no hub log head at {peer_head.n} records; compare a head from {home / HEADS}")
+
     emit({"head": str(cosigned[-1])}) if json else show(str(cosigned[-1]))
 
 
@@ -163,12 +172,14 @@ def prove(
     if log:
         log_mirror.prove(log, key, record, home, json)
         return
+
     reject_key_without_mirror("prove", key)
     path = require_log(home)
     from hansa.deployment.audit_log.export import prove as prove_inclusion
 
     if not record.isdecimal() or len(record) > 18:
         raise ConfigError(f"invalid record number {record!r}: expected an integer from 1")
+
     proof = prove_inclusion(path, int(record), _load_public_key(home))
     emit({"proof": proof}) if json else show(proof.rstrip("\n"))
 
@@ -195,6 +206,7 @@ def check_proof(
     if ethereum:
         check_on_chain(Path(file), ethereum, json)
         return
+
     require_log(home)
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
@@ -204,9 +216,12 @@ def check_proof(
 
     proof = read_text(Path(file))
     hub = Credentials.load(home, 0.0, even_expired=True).pins().get(HUB)
-    owner, key = "this machine's", _load_public_key(home)
+    owner = "this machine's"
+    key = _load_public_key(home)
     if hub is not None and not _is_signed_by(proof, key):
-        owner, key = "the hub's", Ed25519PublicKey.from_public_bytes(hub.sign)
+        owner = "the hub's"
+        key = Ed25519PublicKey.from_public_bytes(hub.sign)
+
     line, index, checkpoint = open_proof(proof, key)
     record = line.decode("ascii", "backslashreplace")
     if json:
@@ -235,6 +250,7 @@ def _is_signed_by(proof: str, key: Ed25519PublicKey) -> bool:
         open_checkpoint(proof.partition("\n\n")[2], key)
     except AuditError:
         return False
+
     return True
 
 

@@ -32,6 +32,7 @@ def open_mirror(location: str, key: str, home: Path) -> tuple[TiledLog, Ed25519P
         raise AuditError(
             f"{describe_source(location)} mirrors the log {mirror.head.origin!a}, but the key belongs to {origin!a}"
         )
+
     return mirror, signer
 
 
@@ -40,6 +41,7 @@ def verify(location: str, key: str, head: str, home: Path, json: bool) -> None:
     mirror, _ = open_mirror(location, key, home)
     if head:
         mirror.require_continues(_parse_checkpoint(head, mirror.head.origin))
+
     count = len(mirror.entries())
     if json:
         emit({"records": count, "head": f"{count}:{mirror.head.root.hex()}"})
@@ -64,7 +66,9 @@ def watch(location: str, key: str, head_file: Path, home: Path, json: bool) -> N
             raise AuditError(
                 f"{error}; the log signed both {head_file} and {evidence}: share them with the other members"
             ) from None
+
         previous_size = previous.size
+
     write_private(head_file, mirror.note.encode(), replace=True)
     if json:
         emit({"records": mirror.head.size, "before": previous_size})
@@ -91,14 +95,17 @@ def _prove_contributions(mirror: TiledLog, run: str, home: Path, json: bool) -> 
 
     if not (home / LOG_FILE).exists():
         raise ConfigError(f"{home} has no audit log; pass the node's home with --home")
+
     key = Credentials.load(home, 0.0, even_expired=True).sealing.sign
     records = mirror.entries()
-    inclusions = [*find_commitments(records, resolve_run_prefix(records, run), home / LOG_FILE, key)]
+    inclusions = list(find_commitments(records, resolve_run_prefix(records, run), home / LOG_FILE, key))
     if not inclusions:
         raise ConfigError(f"the log has no round of run {run!r} that this node contributed to; see: hansa audit")
+
     if json:
         emit([to_builtins(inclusion) for inclusion in inclusions])
         return
+
     rows = [
         (
             str(inclusion.round),
@@ -122,11 +129,13 @@ def _resolve_key(key: str, home: Path) -> tuple[str, Ed25519PublicKey]:
 
     if key:
         return read_log_key(read_inline_or_file(key))
+
     if has_identity(home):
         credentials = Credentials.load(home, 0.0, even_expired=True)
         pinned = credentials.pins().get(HUB)
         if pinned is not None or credentials.identity.kind == "hub":
             return "", Ed25519PublicKey.from_public_bytes((pinned or credentials.sealing.public).sign)
+
     raise ConfigError(
         "the log's public key is unknown; pass the key that hansa audit export printed, or a file with it: --key KEY"
     )
@@ -140,5 +149,6 @@ def _parse_checkpoint(head: str, origin: str) -> Checkpoint:
     text = read_inline_or_file(head)
     if "\n" in text.strip():
         return read_checkpoint(text)
+
     parsed = Head.parse(text)
     return Checkpoint(origin, parsed.n, bytes.fromhex(parsed.hash))

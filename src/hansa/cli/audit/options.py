@@ -39,6 +39,8 @@ def read_inline_or_file(value: str) -> str:
     try:
         return decode_text(Path(value).read_bytes())
     except (OSError, ValueError, ConfigError) as error:
-        if value and not value.isdecimal() and not {*value} & {*":+\n"}:  # every key and every head has one of these
+        if (
+            value and not value.isdecimal() and not set(value) & set(":+\n")
+        ):  # every key and every head has one of these
             raise ConfigError(f"{value} cannot be read: {getattr(error, 'strerror', error)}") from None
         return value

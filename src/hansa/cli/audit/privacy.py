@@ -46,6 +46,7 @@ def audit_dp_mechanism(file: PlanFile, json: Json = False) -> None:
         with _exit_if_refuted():
             _print_finding("one party's local training", audit_examples(plan.learner, load_data(plan).example), json)
         return
+
     draws = 200 if plan.aggregation.hides else 1000  # a draw with secure aggregation takes much longer
     with _exit_if_refuted():
         _print_finding("two rounds of all parties", audit_mechanism(plan.aggregation, draws=draws), json)
@@ -81,7 +82,8 @@ def audit_neighbours(
     from hansa.simulation.plan_data import load_data
 
     plan = _load_plan(file, _DP_AUDIT)
-    data, spec = load_data(plan), plan.data
+    data = load_data(plan)
+    spec = plan.data
     assert spec is not None
     scheme, location, query = split_source(spec.source)
     if split_path(scheme, location)[0]:
@@ -91,6 +93,7 @@ def audit_neighbours(
             "[data] partition assigns all rows afresh when one changes, so the parties' tables would not be neighbours; "
             "use a party column, one file per party, or parties = 1"
         )
+
     source = f"{scheme}:{Path(neighbour).absolute()}{'?' if query else ''}{query}"
     neighbouring_data = load_data(replace(plan, data=replace(spec, source=source)))
     with _exit_if_refuted():
@@ -133,12 +136,14 @@ def _reconstruct(plan: Plan, out: Path | None, json: bool, *, malicious: bool) -
         )
     else:
         show(str(leak))
+
     if out is not None:
         image = leak.picture()
         if image is None:
             raise ConfigError("--out writes a PNG, but the examples are not images; omit it")
         write(out, image)
         hint(f"wrote {out}: originals in the first row, then the reconstructions by {', '.join(leak.psnr)}")
+
     if leak.recovered:
         raise typer.Exit(1)
 
@@ -185,15 +190,17 @@ def run_attacks(file: PlanFile, json: Json = False) -> None:
 
     plan = _load_plan(file)
     defences = select_defences(plan)
-    outcomes, backdoors = [], [("backdoor", ["clean", *defences])]
+    outcomes = []
+    backdoors = [("backdoor", ["clean", *defences])]
     for outcome in audit_attacks(plan, load_data(plan), defences=defences):
         outcomes.append(asdict(outcome))
         if outcome.untaught is not None:
-            backdoors.append((outcome.attack, [*map(_format_score, (outcome.untaught, *outcome.opened.values()))]))
+            backdoors.append((outcome.attack, list(map(_format_score, (outcome.untaught, *outcome.opened.values())))))
         if not json:  # each row takes several trainings, so it is printed at once
             if len(outcomes) == 1:
-                show(_format_rows([(outcome.metric, [*defences])], defences))
-            show(_format_rows([(outcome.attack, [*map(_format_score, outcome.scores.values())])], defences))
+                show(_format_rows([(outcome.metric, list(defences))], defences))
+            show(_format_rows([(outcome.attack, list(map(_format_score, outcome.scores.values())))], defences))
+
     if json:
         emit(outcomes)
     elif len(backdoors) > 1:
@@ -214,12 +221,14 @@ def _load_plan(file: Path, *needs: Need) -> Plan:
 
 def _format_rows(rows: Sequence[tuple[str, Sequence[str]]], columns: Iterable[str]) -> str:
     """Return aligned rows of a Markdown table; a header row is followed by its rule."""
-    widths, lines = [22, *(max(8, len(name)) for name in columns)], list[str]()
+    widths = [22, *(max(8, len(name)) for name in columns)]
+    lines = list[str]()
     for first, cells in rows:
         padded = [f"{cell:<{width}}" for cell, width in zip([first, *cells], widths, strict=True)]
         lines.append(f"| {' | '.join(padded)} |")
-        if [*cells] == [*columns]:
+        if list(cells) == list(columns):
             lines.append(f"|{'|'.join('-' * (width + 2) for width in widths)}|")
+
     return "\n".join(lines)
 
 
@@ -246,4 +255,4 @@ def _print_finding(scope: str, finding: Finding, json: bool) -> None:
 
 def _finding_to_json(finding: Finding) -> dict[str, Any]:
     claim = finding.claim
-    return {"epsilon": finding.epsilon, "claimed": claim.epsilon, "delta": claim.delta, "unseen": [*finding.unseen]}
+    return {"epsilon": finding.epsilon, "claimed": claim.epsilon, "delta": claim.delta, "unseen": list(finding.unseen)}

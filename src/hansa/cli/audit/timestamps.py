@@ -37,16 +37,19 @@ def anchor(
     home = home_of(home, "hansa audit", *([Need("ethereum")] if ethereum else []))
     if not log and not ethereum:
         reject_key_without_mirror("anchor", key)
+
     from hansa.deployment.audit_log import opentimestamps, reader
 
     note = open_mirror(log, key, home)[0].note if log else reader.signed_note(require_log(home))
     if ethereum:
         anchor_on_chain(note, Path(folder), ethereum, home / "ethereum.key", json)
         return
+
     timestamps = opentimestamps.anchor(note, Path(folder))
     if json:
         emit([{"records": size, "block": block} for size, block in timestamps])
         return
+
     for size, block in timestamps:
         status = f"Bitcoin block {block:,}, according to the calendar; verify with: ots verify {folder}/{size}.head.ots"
         show(f"{size:,} records: {status if block else 'no block yet; run this again tomorrow'}")

@@ -25,6 +25,7 @@ def attack_vertical(file: PlanFile, json: Json = False) -> None:
     plan = planning.load(file, {"simulation": Simulation})[0]
     if plan.data is None or not plan.data.roles:
         raise ConfigError("the vertical audit needs the guest's and the hosts' tables; name them in [data.roles]")
+
     from hansa.auditing.vertical import audit_vertical  # needs the extra that the plan requires
 
     data = load_role_data(plan)

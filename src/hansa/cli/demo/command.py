@@ -85,11 +85,14 @@ def demo(
         home_of(None, "hansa demo vertical", Need("vertical"), Need("sklearn"))
         vertical_demo(out, json)
         return
+
     if simulated and private:
         raise ConfigError("hansa demo: --private and --simulate are mutually exclusive")
+
     if simulated:
         simulated_demo(out, json)
         return
+
     require_posix("hansa demo", ", or use hansa demo --simulate")
     home_of(None, "hansa demo without --simulate")
     folder = numbered(out or Path("runs", "demo-*"))
@@ -101,7 +104,9 @@ class _HorizontalDemo:
     """One run of the demo: its working directory, child processes and output."""
 
     def __init__(self, work_dir: Path, folder: Path, json: bool, private: bool) -> None:
-        self.work_dir, self.folder, self.json = work_dir, folder, json
+        self.work_dir = work_dir
+        self.folder = folder
+        self.json = json
         self.plan = _build_plan(private)
         self.policy = _POLICY + ('require = ["secure_sum"]\n' if private else "")
 
@@ -111,12 +116,14 @@ class _HorizontalDemo:
         self._print("Four hospitals hold non-IID shards of the UCI handwritten digits.")
         self._print("No hospital shares its images. Each runs as a separate process here, connected over mutual TLS.\n")
         _write_datasets(self.work_dir, data)
+
         with contextlib.ExitStack() as children:
             researcher = self._start_federation(children, data)
             view, metrics = self._train(researcher)
             if view.status != "completed":
                 raise RunError(view.cause, party=view.party, round=view.round, remedy=view.remedy)
             self._fetch(researcher, view)
+
         self._print_results(data, metrics, time.monotonic() - start_time)
 
     def _start_federation(self, children: contextlib.ExitStack, data: FederatedData) -> Credentials:
@@ -131,6 +138,7 @@ class _HorizontalDemo:
         address = wait_for_line(start(children, hub, "hub", "--home", str(hub)), "listens at").split()[-1]
         operator = client.credentials_at(hub)
         self._print(f"  {'hub':<11} {address}")
+
         for name in HOSPITALS:
             home = self.work_dir / name
             token = client.ask(operator, api.Invite(name), api.Invited).token
@@ -143,6 +151,7 @@ class _HorizontalDemo:
                 str(digit) for digit in np.flatnonzero(np.bincount(labels, minlength=10) > 0.1 * len(labels))
             )
             self._print(f"  {name:<11} {len(labels)} images, mostly {frequent_digits:<13} keys {keys.fingerprint[:19]}")
+
         nodes = [
             start(children, self.work_dir / name, "node", "--home", str(self.work_dir / name)) for name in HOSPITALS
         ]
@@ -150,6 +159,7 @@ class _HorizontalDemo:
         researcher = client.join(self.work_dir / "researcher", token)
         for node in nodes:
             wait_for_line(node, "is connected")
+
         self._print(
             "\nall hospitals are connected; a researcher submits the plan, and each checks it against its own policy"
         )
@@ -182,24 +192,33 @@ class _HorizontalDemo:
             **run.baselines,
         }
         if self.json:
-            outbound = {n: [{"what": f.discloses, "to": f.receiver, "messages": f.messages, "bytes": f.bytes} for f in party_flows]
-                    for n, party_flows in flows.items()}  # fmt: skip
+            outbound = {
+                n: [
+                    {"what": f.discloses, "to": f.receiver, "messages": f.messages, "bytes": f.bytes}
+                    for f in party_flows
+                ]
+                for n, party_flows in flows.items()
+            }
             end_event = {"event": "end", "status": "completed", "seconds": seconds, "test": rows, "left": outbound}
             print(dumps({**end_event, "apart_from_simulation": max_difference, "folder": str(self.folder)}), flush=True)
             return
+
         show("\n  on the public test set         loss  accuracy")
         for name, row in rows.items():
             show(f"    {name:<23}{row['loss']:>10.4f}{row['accuracy']:>10.4f}")
+
         agreement = "bit for bit" if max_difference == 0.0 else f"to within {max_difference:.0e} per weight"
         show(f"  simulating the plan in one process gives the same model {agreement}")
         show(f"\n  privacy: {statement(self.plan, len(HOSPITALS)).guarantee}")
         show("\n  data sent by each hospital, from its verified audit log")
+
         for name in HOSPITALS:
             show(f"    {name}, {record_counts[name]:,} records")
             for flow in flows[name]:
                 show(
                     f"      {flow.messages:>4} messages {flow.bytes / 1e3:>8,.1f} kB to {flow.receiver}: {flow.discloses}"
                 )
+
         show(f"\n  report: {self.folder / 'report.html'}    total time {seconds:.1f} s")
 
     def _print(self, text: str) -> None:
@@ -213,6 +232,7 @@ def _build_plan(private: bool) -> Plan:
         from hansa.aggregation import secure_sum
 
         aggregation = clip(5.0) | secure_sum(weights="examples", most_examples=1000)
+
     return Plan(
         protocol=FedAvg(rounds=60, cohort=len(HOSPITALS)),
         learner=MLP(hidden=(64,), optimizer=SGD(0.1), batch_size=10),
@@ -226,8 +246,10 @@ def _partition_digits() -> FederatedData:
     """Partition the digits with Dirichlet label skew, holding out a fifth as a public test set."""
     digits = load("sklearn:digits")
     order = Key.root(0).child("demo").permutation(len(digits.y))
-    public, private = order[: len(order) // 5], order[len(order) // 5 :]
+    public = order[: len(order) // 5]
+    private = order[len(order) // 5 :]
     pool = arrays(digits.x[private], digits.y[private], classes=digits.classes)
+
     partitioned = pool.partition(Dirichlet(alpha=0.2), parties=len(HOSPITALS), seed=1, test=0.0)
     parties = {}
     for index, name in enumerate(HOSPITALS):
@@ -235,6 +257,7 @@ def _partition_digits() -> FederatedData:
         # The central test set is the union of the parties' test sets, so one party holds all of it.
         test_rows = public if index == 0 else public[:0]
         parties[name] = (train.x, train.y, digits.x[test_rows], digits.y[test_rows])
+
     return from_parties(parties)
 
 
@@ -258,6 +281,7 @@ def _pool_node_datasets(work_dir: Path, public: Examples) -> FederatedData:
         shards[name] = Shard(
             binding.load(dataset, many=True).train, public if not shards else Examples(public.x[:0], public.y[:0])
         )
+
     return from_parties(shards)
 
 

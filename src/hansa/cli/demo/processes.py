@@ -29,8 +29,12 @@ def start(children: contextlib.ExitStack, home: Path, *arguments: str) -> subpro
     log = children.enter_context((home / "stderr.log").open("w", encoding="utf-8"))
     child = subprocess.Popen(  # noqa: S603
         [sys.executable, "-c", BOOTSTRAP, str(os.getpid()), *arguments],
-        stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=log, text=True, start_new_session=True,
-    )  # fmt: skip
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        stderr=log,
+        text=True,
+        start_new_session=True,
+    )
     children.callback(_terminate, child)
     return child
 
@@ -39,10 +43,13 @@ def _terminate(child: subprocess.Popen[str]) -> None:
     """Terminate a child's process group: SIGTERM, then SIGKILL after at most 5 s."""
     with contextlib.suppress(ProcessLookupError, PermissionError):  # macOS answers EPERM for a group of zombies
         os.killpg(child.pid, signal.SIGTERM)
+
     with contextlib.suppress(subprocess.TimeoutExpired):
         child.wait(5.0)
+
     with contextlib.suppress(ProcessLookupError, PermissionError):
         os.killpg(child.pid, signal.SIGKILL)
+
     child.wait()
     if child.stdout is not None:
         child.stdout.close()

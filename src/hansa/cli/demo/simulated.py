@@ -27,6 +27,7 @@ def simulated_demo(out: Path | None, json: bool) -> None:
     if not json:
         show("Ten parties train on non-IID shards of the UCI handwritten digits, without sharing their data.")
         show(skew.measure(data).text() + "\n")
+
     folder = numbered(out or Path("runs", "demo-*"))
     run = simulate(plan, data, folder=folder, trackers=[progress(json)], progress=False, baselines=True)
     finish(run, folder, json)

@@ -34,7 +34,8 @@ if TYPE_CHECKING:
 
 CLINIC_FEATURES: Final = ("age", "sex", "bmi", "bp")
 """The clinic's features, including body mass index and blood pressure. The laboratory holds the blood measurements."""
-N_UNMATCHED, N_NEW = 40, 6
+N_UNMATCHED = 40
+N_NEW = 6
 """The number of each party's patients outside the intersection, and the number of new patients for inference."""
 _NODE_TOML: Final = """\
 [data.patients]
@@ -64,7 +65,9 @@ class _VerticalDemo:
     """One run of the vertical demo."""
 
     def __init__(self, work_dir: Path, folder: Path, json: bool) -> None:
-        self.work_dir, self.folder, self.json = work_dir, folder, json
+        self.work_dir = work_dir
+        self.folder = folder
+        self.json = json
 
     def run(self) -> None:
         start_time = time.monotonic()
@@ -75,16 +78,20 @@ class _VerticalDemo:
             "Neither reveals a row or an ID to the other. Each runs as a process here, connected over mutual TLS.\n"
             "The data are scikit-learn's diabetes dataset (real patients).\n"
         )
+
         baseline_r2 = _write_tables(self.work_dir)
         with contextlib.ExitStack() as children:
             researcher = self._start_federation(children)
             protocol = VerticalRegression(family="linear", epochs=6, optimizer=SGD(0.3), scheme="okamoto-uchiyama")
             _, metrics = self._run_plan(researcher, Plan(protocol, name="diabetes", seed=7), "patients")
-            self._print(f"\n  R2 on held-out patients of the intersection: {metrics['test_r2']:.2f} with both parties' features,"
-                       f" {baseline_r2:.2f} with the clinic's alone\n")  # fmt: skip
+            self._print(
+                f"\n  R2 on held-out patients of the intersection: {metrics['test_r2']:.2f} with both parties' features,"
+                f" {baseline_r2:.2f} with the clinic's alone\n"
+            )
             inference_plan = Plan(JointPrediction(), name="newcomers", inputs={"model": "run:diabetes"})
             view, _ = self._run_plan(researcher, inference_plan, "newcomers")
             predictions = self._fetch_predictions(view)
+
         outbound = self._summarize_outbound()
         seconds = time.monotonic() - start_time
         if self.json:
@@ -97,14 +104,17 @@ class _VerticalDemo:
             }
             print(dumps({**end_event, "seconds": seconds, "folder": str(self.folder)}), flush=True)
             return
+
         show("\n  predicted progression of new patients (25 to 346), revealed only to the clinic")
         for name, progress in predictions.items():
             show(f"    {name}  {progress:3.0f}")
+
         show("\n  data sent by each party, from its verified audit log")
         for name, flows in outbound.items():
             show(f"    {name}")
             for disclosure, size in flows.items():
                 show(f"      {size / 1e3:>8,.1f} kB: {disclosure}")
+
         show(f"\n  predictions: {self.folder}    total time {seconds:.1f} s")
 
     def _start_federation(self, children: contextlib.ExitStack) -> Credentials:
@@ -115,6 +125,7 @@ class _VerticalDemo:
         hub = self.work_dir / "hub"
         daemon.found_federation(hub, "diabetes", "ada", daemon.hub_settings(hub, "127.0.0.1:0"))
         wait_for_line(start(children, hub, "hub", "--home", str(hub)), "listens at")
+
         operator = client.credentials_at(hub)
         nodes = []
         for name, target in (("clinic", ', target = "progression"'), ("laboratory", "")):
@@ -122,11 +133,13 @@ class _VerticalDemo:
             client.join(home, client.ask(operator, api.Invite(name), api.Invited).token)
             append(home / daemon.NODE_FILE, _NODE_TOML.format(home=home, target=target))
             nodes.append(start(children, home, "node", "--home", str(home)))
+
         researcher = client.join(
             self.work_dir / "researcher", client.ask(operator, api.Invite("researcher", "submitter"), api.Invited).token
         )
         for node in nodes:
             wait_for_line(node, "is connected")
+
         self._print("both are connected; a researcher submits a plan, and each checks it against its own policy")
         return researcher
 
@@ -139,6 +152,7 @@ class _VerticalDemo:
         view, metrics = watch_until_end(researcher, client.find_run(researcher, run), self.json)
         if view.status != "completed":
             raise RunError(view.cause, party=view.party, round=view.round, remedy=view.remedy)
+
         return view, metrics
 
     def _fetch_predictions(self, view: RunView) -> dict[str, float]:
@@ -152,6 +166,7 @@ class _VerticalDemo:
         tables = local_models.tables(home, view.run)
         fetch(credentials_at(home), view.run, self.folder, tables=tables)
         names, predictions = (_read_column(self.folder / "result-guest.csv", name) for name in ("id", "prediction"))
+
         return {name: float(progress) for name, progress in zip(names, predictions, strict=True)}
 
     def _summarize_outbound(self) -> dict[str, dict[str, int]]:
@@ -164,6 +179,7 @@ class _VerticalDemo:
             flows = outbound[name] = {}
             for flow in audit.summary(self.work_dir / name / "audit.log"):
                 flows[flow.discloses] = flows.get(flow.discloses, 0) + flow.bytes
+
         return outbound
 
     def _print(self, text: str) -> None:
@@ -175,25 +191,28 @@ def _write_tables(work_dir: Path) -> float:
     """Write both parties' tables, and return the test R^2 of a baseline that uses only the clinic's features."""
     data = load("sklearn:diabetes")
     names = np.array([f"P{number:05}" for number in Key.root(0).child("patients").generator().permutation(len(data.x))])
-    existing, new = range(len(names) - N_NEW), range(len(names) - N_NEW, len(names))
+
+    existing = range(len(names) - N_NEW)
+    new = range(len(names) - N_NEW, len(names))
     is_clinical = np.isin(data.features, CLINIC_FEATURES)
     for party, columns, patients in (
         ("clinic", is_clinical, existing[N_UNMATCHED:]),
         ("laboratory", ~is_clinical, existing[:-N_UNMATCHED]),
     ):
-        header, x = ["patient", *np.array(data.features)[columns]], data.x[:, columns]
+        header = ["patient", *np.array(data.features)[columns]]
+        x = data.x[:, columns]
         _write_csv(work_dir / f"{party}-newcomers.csv", header, ([names[i], *x[i]] for i in new))
         target = ["progression"] if party == "clinic" else []
         rows = ([names[i], *x[i], *([data.y[i]] if target else [])] for i in patients)
         _write_csv(work_dir / f"{party}-patients.csv", [*header, *target], rows)
+
     # Baseline: least squares on the clinic's features, with the same train/test split as the joint model.
     intersection = np.arange(N_UNMATCHED, len(existing) - N_UNMATCHED)
     intersection = intersection[argsort_bytes(hash_ids(names[intersection], ("text",)))]
-    n_train, x = (
-        count_train_rows(len(intersection), 0.2),
-        np.column_stack([data.x[intersection][:, is_clinical], np.ones(len(intersection))]),
-    )
+    n_train = count_train_rows(len(intersection), 0.2)
+    x = np.column_stack([data.x[intersection][:, is_clinical], np.ones(len(intersection))])
     weights = np.linalg.lstsq(x[:n_train], data.y[intersection[:n_train]], rcond=None)[0]
+
     return r2(data.y[intersection[n_train:]], x[n_train:] @ weights)
 
 

@@ -48,6 +48,7 @@ def pending(
             raise ConfigError("this node has no [policy] approvers, so no approval is signed; use: hansa approve RUN")
         show(request.text.rstrip("\n"))
         return
+
     if run or save_code:
         request = _select_by_prefix(waiting, run)
         if json:
@@ -55,12 +56,15 @@ def pending(
             return
         _review(home_dir, request, details, save_code)
         return
+
     if json:
         emit(msgspec.to_builtins(waiting))
         return
+
     if not waiting:
         show("no run awaits your approval")
         return
+
     rows: list[tuple[str, ...]] = [
         (request.run, *(unmistakable(cell) for cell in (request.name, request.submitter, request.data)))
         for request in waiting
@@ -74,6 +78,7 @@ def pending(
             for request in waiting
         ]
         rows = [(*row, *names) for row, names in zip(rows, approvers, strict=True)]
+
     show(table(rows, headers))
     how = "hansa approve RUN --key FILE" if signed else "hansa approve RUN"
     show(f"see its plan: hansa pending RUN{same_home(home)}; then {how}, or hansa refuse RUN")
@@ -90,7 +95,8 @@ def _print_review(request: PendingRun, details: bool) -> None:
     """Print the sections of the console's approval page on standard error."""
     from hansa.deployment.node.review.sections import compare_plans, review_run
 
-    width, lines = min(terminal() or _REVIEW_WIDTH, _REVIEW_WIDTH), []
+    width = min(terminal() or _REVIEW_WIDTH, _REVIEW_WIDTH)
+    lines = []
     sections = review_run(request)
     for section in sections:
         lines += [section.title.upper(), *_wrap(section.lead, "  ", width)]
@@ -99,10 +105,12 @@ def _print_review(request: PendingRun, details: bool) -> None:
             lines += _wrap(f"{item.label}: {text}", "! " if item.tone in ("open", "bad") else "  ", width, "    ")
             lines += [line for point in item.points for line in _wrap(point, "    - ", width)]
         lines.append("")
+
     comparison, diff = compare_plans(request)
     lines += ["CHANGES", *_wrap(comparison, "  ", width), *(f"  {line}" for line in diff), ""]
     if not details and any(item.is_detail for section in sections for item in section.items):
         lines += [f"for every protocol message and threat model: hansa pending {request.run} --details", ""]
+
     hint("\n".join(lines))
 
 
@@ -141,8 +149,10 @@ def approve(
     if run:
         _approve(home_dir, _select_by_prefix(_list_pending(home_dir), run), key, signature, json)
         return
+
     if json or signature or not sys.stdin.isatty():
         raise ConfigError("name the run to approve, or review the runs in a terminal; see: hansa pending")
+
     _decide_interactively(home_dir, key)
 
 
@@ -153,12 +163,14 @@ def _decide_interactively(home_dir: Path, key: Path | None) -> None:
         shown.add(request.run)
         _review(home_dir, request, details=False, save_code=None)
         hint(f"approve run {request.run}? Type yes, no to refuse it, or nothing to decide later")
+
         answer = sys.stdin.readline().strip().lower()
         if answer in ("y", "yes"):
             _require_unchanged(home_dir, request)
             _approve(home_dir, request, key, None, json=False)
         elif answer in ("n", "no"):
             refuse(request.run, home=home_dir)
+
     if not shown:
         show("no run awaits your approval")
 
@@ -176,14 +188,17 @@ def _approve(home_dir: Path, request: PendingRun, key: Path | None, signature: P
     signed = ""
     if (key or signature) and not request.text:
         raise ConfigError("this node has no [policy] approvers, so no approval is signed; omit --key and --signature")
+
     if signature is not None:
         signed = read_text(signature)
     elif key is not None:
         signed = _sign_with_ssh(request.text, key)
+
     missing = owner_socket.ask(home_dir, owner_socket.Approve(request.run, signed), owner_socket.Approved).missing
     if json:
         emit({"approved": request.run, "missing": missing})
         return
+
     show(f"approved {request.run} ('{unmistakable(request.name)}' of {unmistakable(request.submitter)})")
     if missing:
         show(f"it waits for {' and '.join(missing)}")
@@ -199,6 +214,7 @@ def _sign_with_ssh(text: str, key: Path) -> str:
             f"ssh-keygen is not installed here; sign what hansa pending RUN --text prints on another machine, with "
             f"ssh-keygen -Y sign -n {NAMESPACE} -f KEY, and give the result with --signature"
         )
+
     command = [program, "-Y", "sign", "-n", NAMESPACE, "-f", str(key)]
     result = subprocess.run(command, input=text.encode(), capture_output=True, check=False)  # noqa: S603 - of this machine
     if result.returncode:
@@ -220,6 +236,7 @@ def refuse(
 
     request = _select_by_prefix(_list_pending(home_dir), run)
     owner_socket.ask(home_dir, owner_socket.Refuse(request.run, reason[:500]), api.Done)
+
     if json:
         emit({"refused": request.run})
     else:
@@ -243,6 +260,7 @@ def _require_node(home_dir: Path) -> None:
 
     if not has_identity(home_dir):
         raise ConfigError(f"no federation was joined in {home_dir}; give the node's home with --home")
+
     identity = Credentials.load(home_dir, 0.0, even_expired=True).identity
     if identity.kind != "node":
         raise ConfigError(

@@ -32,10 +32,12 @@ def backup(
 
     if has_identity(home_dir) and not file.exists():
         record_backup(home_dir)
+
     result = archive.take(home_dir, file, time.time())
     if json:
         emit({"file": str(file), "bytes": result.size, **_manifest_to_json(result.manifest), "results": result.results})
         return
+
     keys = "the private keys of the hub, the operator and the federation's CA"
     keys = keys if result.manifest.kind == "hub" else "its private keys"
     show(
@@ -60,13 +62,19 @@ def restore(
     recovered = restored.left
     if json:
         emit(
-            {"home": str(home_dir), **_manifest_to_json(restored.manifest),
-             "failed": [] if recovered is None else [record.run for record in recovered.failed],
-             "lost": [] if recovered is None else recovered.lost, "invitations": 0 if recovered is None else recovered.invitations}
-        )  # fmt: skip
+            {
+                "home": str(home_dir),
+                **_manifest_to_json(restored.manifest),
+                "failed": [] if recovered is None else [record.run for record in recovered.failed],
+                "lost": [] if recovered is None else recovered.lost,
+                "invitations": 0 if recovered is None else recovered.invitations,
+            }
+        )
         return
+
     show(f"restored {_describe(restored.manifest)} into {home_dir}")
     _print_recovered_runs(restored)
+
     home_option = same_home(home)
     if restored.manifest.kind == "hub":
         if recovered is not None and recovered.invitations:
@@ -76,6 +84,7 @@ def restore(
         show("members that joined since the backup need a new invitation, and can keep their homes")
     elif restored.expires < time.time():
         show("its certificate has expired: ask the operator for a new invitation, then run in this home: hansa join -")
+
     if restored.manifest.kind in ("hub", "node"):
         show("the old home must never run again: machines that have connected to the restored one will reject it")
         show(f"next: hansa {restored.manifest.kind}{home_option}")
@@ -85,12 +94,15 @@ def _print_recovered_runs(restored: Restored) -> None:
     recovered = restored.left
     if recovered is None:
         return
+
     if restored.manifest.kind == "hub":
         show(f"it has {recovered.members} members and {recovered.runs} runs, {recovered.results} of them with results")
+
     if recovered.failed:
         show(f"runs in progress that are now failed (hansa resume restarts them from scratch): {len(recovered.failed)}")
         for record in recovered.failed[:20]:
             show(f"      {record.run}  {record.name}")
+
     if recovered.lost:
         show(
             f"runs in progress whose local state is lost: {len(recovered.lost)}; the hub ends those runs, or continues without this node"
@@ -104,5 +116,8 @@ def _describe(manifest: Manifest) -> str:
 
 def _manifest_to_json(manifest: Manifest) -> dict[str, object]:
     return {
-        "kind": manifest.kind, "federation": manifest.federation, "name": manifest.name, "time": manifest.time,
-    }  # fmt: skip
+        "kind": manifest.kind,
+        "federation": manifest.federation,
+        "name": manifest.name,
+        "time": manifest.time,
+    }

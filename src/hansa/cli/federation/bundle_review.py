@@ -32,18 +32,22 @@ def review_code(home: Path, run: str, save: Path | None, *, quiet: bool = False)
         if save is not None:
             raise ConfigError(f"run {run} has no code bundle")
         return {}
+
     if save is not None:
         try:
             Bundle.decode(pending.bundle).unpack(save)
         except OSError as error:
             raise ConfigError(f"--save-code: {save} cannot be created: {error.strerror}") from None
+
     if quiet:
         return {"code": asdict(review)}
+
     typer.echo("\n" + "\n".join(f"{label:<22} {text}" for label, text in review.facts))
     for file in review.files:
         typer.echo(f"  {file.size:>7,} bytes  {file.path}: {file.summary}")
         if file.warning:
             typer.secho(f"{'':17}Warning: {file.warning}", fg="yellow")
+
     for file in review.files:
         if file.status != "unchanged":
             typer.secho(f"\n=== {file.path} ({file.status})", bold=True)
@@ -51,6 +55,7 @@ def review_code(home: Path, run: str, save: Path | None, *, quiet: bool = False)
             for line in file.lines:
                 text = line.text if line.mark == "@" else f"{line.number:>5} {line.mark} {line.text}"
                 typer.secho(text, fg=_COLOURS.get(line.mark))
+
     typer.echo(
         f"\nsaved the code in {save}" if save else f"\nto read every file: hansa pending {run[:6]} --save-code DIR"
     )

@@ -30,12 +30,14 @@ def list_data(
     if name and name not in datasets:
         known = nearest(name, datasets) if datasets else "none is published"
         raise ConfigError(f"no node publishes a dataset {name!r} that you may use; {known}")
+
     if name:
         nodes = [
             msgspec.structs.replace(node, datasets=(datasets[name][node.name],))
             for node in nodes
             if node.name in datasets[name]
         ]
+
     if json:
         listed = msgspec.to_builtins(nodes)
         for node, entry in zip(nodes, listed, strict=True):
@@ -43,6 +45,7 @@ def list_data(
                 fields |= {"target": dataset.target, "ids": dataset.ids}
         emit(listed)
         return
+
     show(table(listing.list_rows(nodes), listing.HEADS, terminal()))
     if not datasets:
         hint("no dataset is published for you; a node's owner sets publish = true in [data.NAME] of node.toml")

@@ -40,10 +40,13 @@ def doctor(
         findings = doctor.post_mortem(view, events)
     else:
         findings = doctor.diagnose(home_dir)
+
     for finding in findings:
         reported.append(finding)
         if not json:
             show(str(finding))
+
     if json:
         emit([{"verdict": finding.verdict, "about": finding.about, "text": finding.text} for finding in reported])
+
     raise typer.Exit(1 if any(finding.verdict == "problem" for finding in reported) else 0)

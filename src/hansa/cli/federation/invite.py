@@ -48,12 +48,14 @@ def invite(
     records: list[dict[str, Any]] = []
     for name, member_kind in members.items():
         invited = client.ask(credentials, api.Invite(name, member_kind, expires_in), api.Invited)
-        if file := files.get(name):
+        file = files.get(name)
+        if file:
             write_private(file, f"{invited.token}\n".encode())
         token = {"file": str(file)} if file else {"token": invited.token}
         records.append({"name": name, "kind": member_kind, **token, "expires": invited.expires})
         if not json:
             show(f"wrote {file}" if file else invited.token)
+
     valid = f"valid until {date(records[0]['expires'])} UTC"
     if json:
         emit(records if len(records) > 1 else records[0])
@@ -73,12 +75,17 @@ def _parse_members(names: list[str], default_kind: str) -> dict[str, str]:
     for entry in names:
         kind, _, name = entry.partition("/")
         if kind not in get_args(MemberKind) or not name:
-            kind, name = default_kind, entry
+            kind = default_kind
+            name = entry
+
         if len(names) > 1:
             party_name(name)
+
         if name in members:
             raise ConfigError(f"{name!r} is named twice; each member needs a name of its own")
+
         members[name] = kind
+
     return members
 
 
@@ -86,12 +93,15 @@ def _choose_files(names: list[str], out: Path | None) -> dict[str, Path]:
     """Return the file for each member's token; none if a single token is printed."""
     if len(names) == 1 and not (out and out.is_dir()):
         return {} if out is None else {names[0]: out}
+
     folder = out or Path()
     try:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     except OSError as error:
         raise ConfigError(f"the folder {folder} cannot be created: {error.strerror}") from None
+
     files = {name: folder / f"{name}{SUFFIX}" for name in names}
-    if existing := [str(file) for file in files.values() if file.exists()]:
+    existing = [str(file) for file in files.values() if file.exists()]
+    if existing:
         raise ConfigError(f"{', '.join(existing)} already exists; delete it, or name another folder with --out")
     return files

@@ -59,9 +59,11 @@ def hub(
         if json:
             emit({"federation": started.federation, "address": started.address, "health": started.health})
             return
+
         show(f"the hub of '{started.federation}' listens at {started.address}")
         if started.health:
             show(f"health at http://{started.health}/readyz, metrics at http://{started.health}/metrics")
+
         show(f"invite a party: hansa invite NAME{same_home(home)}")
 
     _exit(daemon.run_hub(home_dir, settings, on_start, federation, ready_file))
@@ -86,6 +88,7 @@ def node(
 
     if invitation is not None:
         _join_as_node(home_dir, invitation, json)
+
     settings = daemon.node_settings(home_dir)
 
     def on_start(started: Started) -> None:
@@ -93,6 +96,7 @@ def node(
             data = {"federation": started.federation, "name": started.name, "hub": started.address}
             emit({**data, "health": started.health})
             return
+
         show(f"node '{started.name}' of '{started.federation}' is connected to the hub at {started.address}")
         if started.health:
             show(f"health at http://{started.health}/readyz, metrics at http://{started.health}/metrics")
@@ -111,10 +115,12 @@ def _join_as_node(home: Path, file: Path, quiet: bool) -> None:
 
     if str(file) != STDIN and has_identity(home) and not file.exists():
         return
+
     text = _read_token(STDIN) if str(file) == STDIN else read_text(file)
     invitation = read_invitation(text)
     if invitation.kind != "node":
         raise ConfigError(f"this invitation is for the {invitation.kind} '{invitation.name}'; use it with: hansa join")
+
     credentials = None if joined(home, invitation, time.time()) else client.join(home, text)
     settings_file = daemon.write_node_file(home)
     if credentials is not None and not quiet:
@@ -145,32 +151,46 @@ def join(
 
     text = _read_token(token)
     invitation = read_invitation(text)
+
     if text == token:
         hint(
             "warning: a token on the command line is visible to other users and stays in the shell history; "
             "prefer 'hansa join -' and paste it"
         )
+
     existing = joined(home_dir, invitation, time.time())
     credentials = existing or client.join(home_dir, text)
-    identity, keys = credentials.identity, credentials.certificate.sealing
+    identity = credentials.identity
+    keys = credentials.certificate.sealing
     assert keys is not None
+
     file: Path | None = None
     if identity.kind == "node":
         from hansa.deployment.daemon import write_node_file
 
         file = write_node_file(home_dir)
+
     if json:
         emit(
-            {"federation": identity.federation, "kind": identity.kind, "name": identity.name, "fingerprint": keys.fingerprint,
-             "expires": credentials.certificate.not_after, "file": None if file is None else str(file)}
-        )  # fmt: skip
+            {
+                "federation": identity.federation,
+                "kind": identity.kind,
+                "name": identity.name,
+                "fingerprint": keys.fingerprint,
+                "expires": credentials.certificate.not_after,
+                "file": None if file is None else str(file),
+            }
+        )
         return
+
     if existing is not None:
         show(f"{home_dir} has already joined as {identity} with this invitation; nothing to do")
         return
+
     show(f"joined as {identity}")
     show(f"key fingerprint: {keys.fingerprint}")
     show("the operator can verify it with: hansa members")
+
     if file is not None:
         show(f"next: configure your datasets and policy in {file},")
         show(f"      then hansa doctor{same_home(home)}, then hansa node{same_home(home)}")
@@ -200,6 +220,7 @@ def _prompt_for_token() -> str:
             break
         if not line.strip():
             break
+
     return text
 
 
@@ -213,6 +234,7 @@ def members(home: Home = None, json: Json = False) -> None:
     if json:
         emit([{name: getattr(member, name) for name in member.__struct_fields__} for member in roster])
         return
+
     rows = []
     for member in roster:
         # A hub of 0.2.0 passes on what its nodes announce, and both of these releases announce 0.1.0.
@@ -228,6 +250,7 @@ def members(home: Home = None, json: Json = False) -> None:
                 member.fingerprint,
             )
         )
+
     show(table(rows, ("name", "kind", "state", "version", "certificate expires", "last seen", "fingerprint")))
 
 
@@ -247,9 +270,11 @@ def revoke(
 
     if not name:
         raise ConfigError("name the member to revoke; see: hansa members")
+
     stopped = membership.revoke_at(home_dir, name, time.time())
     if not stopped:
         client.ask(client.credentials_at(home_dir), api.Revoke(name), api.Done)
+
     if json:
         emit({"revoked": name})
     elif stopped:

@@ -37,6 +37,7 @@ def show_quarantine(home: Path, run: str, json: bool, release: str = "") -> None
     name = client.find_run(credentials, run).run
     events: list[api.Event] = []
     client.watch(credentials, name, events.append, follow=False)
+
     quarantined = find_quarantined(decode_progress(event.progress) for event in events if event.progress is not None)
     if release:
         if release not in quarantined:
@@ -45,6 +46,7 @@ def show_quarantine(home: Path, run: str, json: bool, release: str = "") -> None
             )
         client.ask(credentials, api.ReleaseParty(name, release), api.Done)
         quarantined = {release: quarantined[release]}
+
     if json:
         by_party = {party: {"since": since, "verdicts": verdicts} for party, (since, verdicts) in quarantined.items()}
         emit({"released": release} | by_party[release] if release else by_party)
@@ -74,6 +76,7 @@ def find_quarantined(rounds: Iterable[Progress]) -> dict[str, tuple[int, list[st
             by_party[party] = parse_quarantine_start(verdict)
             reason = f", excluded: {verdict.reason}" if verdict.reason else ""
             evidence.setdefault(party, []).append((progress.round, f"outlier score {verdict.score:.1f}{reason}"))
+
     return {
         party: (since, [f"round {round}: {text}" for round, text in evidence[party] if round <= since][-_MAX_VERDICTS:])
         for party, since in by_party.items()

@@ -49,19 +49,24 @@ def list_runs(
             for view in runs
         ]
         show(table(rows, ("run", "name", "status", "round", "owner", "submitted", "cause"), terminal()))
+
     if older:
         hint(f"{older} older runs not shown; list them with: hansa runs --all{same_home(home)}")
 
 
 def _format_round(run: RunView) -> str:
-    return "" if run.round is None else f"{run.round}/{run.rounds}" if run.rounds else str(run.round)
+    if run.round is None:
+        return ""
+    return f"{run.round}/{run.rounds}" if run.rounds else str(run.round)
 
 
 def _format_cause(run: RunView) -> str:
     """Return why a run ended, or what it is waiting for."""
     from hansa.deployment.wire.waiting import describe_wait, name_party
 
-    return ": ".join(filter(None, [name_party(run, run.party), run.cause])) if run.cause else describe_wait(run)
+    if run.cause:
+        return ": ".join(filter(None, [name_party(run, run.party), run.cause]))
+    return describe_wait(run)
 
 
 def _run_to_json(run: RunView) -> dict[str, object]:
@@ -84,6 +89,7 @@ def stop(run: Run, home: Home = None, json: Json = False) -> None:
     credentials = client.credentials_at(home_dir)
     name = client.find_run(credentials, run).run
     client.ask(credentials, api.StopRun(name), api.Done)
+
     if json:
         emit({"stopped": name})
     else:
@@ -111,6 +117,7 @@ def resume(
 
         show_quarantine(home_dir, run, json, party)
         return
+
     from hansa.deployment import client
     from hansa.deployment.wire import api
 
@@ -120,8 +127,10 @@ def resume(
     if json:
         emit({"resumed": name, "run": resumed})
         return
+
     if resumed != name:
         show(f"{name} cannot be resumed because a machine was restored from a backup; restarting it as run {resumed}")
+
     show(f"resumed {resumed}; watch it: hansa watch {resumed[:6]}{same_home(home)}")
 
 
@@ -157,8 +166,10 @@ def forget(
 
         unlearn_from_run(Path(run), party, out, epochs, json)
         return
+
     if out is not None or epochs is not None:
         raise ConfigError("--out and --epochs require --party")
+
     home_dir = home_of(home, "hansa forget")
     from hansa.deployment import client
     from hansa.deployment.wire import api
@@ -166,6 +177,7 @@ def forget(
     credentials = client.credentials_at(home_dir)
     view = client.find_run(credentials, run)
     client.ask(credentials, api.ForgetRun(view.run), api.Done)
+
     if json:
         emit({"forgotten": view.run})
     else:
@@ -195,22 +207,29 @@ def fetch(
     view = client.find_run(credentials, run)
     folder = numbered(out or Path("runs", f"{to_folder_name(view.name)}-*"))
     fetched = download(home_dir, credentials, view.run, folder, hint)
-    written, tables, here = fetched.files, fetched.tables, fetched.here
+    written = fetched.files
+    tables = fetched.tables
+    here = fetched.here
     if json:
         emit({"folder": str(folder), "files": sorted(path.name for path in written)})
         return
+
     show(f"wrote {len(written)} files into {folder}")
     results = [(label, path) for path in written for pattern, label in _RESULT_FILES.items() if path.match(pattern)]
     for label, path in results:
         show(f"{label}: {path}")
+
     answer = get_answer(read_tail(folder).status, "text") if folder / "status.json" in written else ""
     for line in (answer or describe_answer(tables.get("server")).get("text", "")).splitlines():
         show(printable(line, 4000))
+
     for sentence in _explain_remainder(credentials, view, here, [label for label, _ in results]):
         show(printable(sentence, 1000))
+
     statement = read_tail(folder).statement if folder / "status.json" in written else None
     for guarantee in () if statement is None else statement.model_guarantees:
         show(f"model guarantee: {printable(str(guarantee), 4000)}")
+
     if folder / "report.html" in written:
         show(f"report: {folder / 'report.html'}")
 
@@ -224,6 +243,7 @@ def show_next_steps(credentials: Credentials, run: str, home: Path | None) -> No
     hint(f"get {printable(describe_download(results))}: hansa fetch {run[:6]}{same_home(home)}")
     for sentence in describe_remainder(results, run):
         hint(printable(sentence, 1000))
+
     if is_split_model(results):
         hint(f"predict the rows that the guest binds as NAME: hansa predict {run[:6]} --data NAME{same_home(home)}")
 
@@ -234,12 +254,15 @@ def _explain_remainder(credentials: Credentials, view: RunView, here: str, fetch
 
     if view.status != "completed":
         return [] if fetched else [f"no result was fetched: the run is {view.status}"]
-    if results := locate_results(credentials, view.run):
+
+    results = locate_results(credentials, view.run)
+    if results:
         sentences = describe_remainder(results, view.run, here)
         if _PERSONAL not in fetched and any(result.holds == _PERSONAL and here in result.hosts for result in results):
             reason = "this party has no state from any round" if "model" in fetched else "it needs the global model"
             sentences.append(f"no {_PERSONAL} was written: {reason}")
         return sentences
+
     unknown = (
         "no result was fetched, and a hub of release 0.2.0 does not record where it is: try hansa fetch on each node"
     )

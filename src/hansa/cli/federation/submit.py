@@ -59,13 +59,16 @@ def submit(
     watch = watch or fetch
     if tracker and not watch:
         raise ConfigError("--tracker needs --watch; or track the run later: hansa watch RUN --tracker NAME")
+
     tracking.check_names(tracker or [])
     source = plan_source.read_source(file, override_code(overrides, code), hint).place(
         data=data, parties=parties, min_parties=min_parties, server=server, join_timeout=timeout
     )
     credentials = client.credentials_at(home_dir)
-    for warning in submission.check_source(credentials, source) if check else ():
-        hint(f"warning: {warning}")
+    if check:
+        for warning in submission.check_source(credentials, source):
+            hint(f"warning: {warning}")
+
     run = submission.submit_source(credentials, source, build_model, hint)
     if watch:
         if not json:

@@ -66,14 +66,17 @@ def follow(
     except Unreachable:
         hint(f"this does not end the run; once the hub is back: hansa watch {view.run[:6]}{same_home(home)}")
         raise
+
     if json:
         _emit_end_event(view)
+
     if view.status == "completed" and download:
         fetch(view.run, home=home, json=json)
     elif view.status == "completed" and not json:
         show_next_steps(credentials, view.run, home)
     elif view.remedy and not json:
         hint(f"hint: {printable(view.remedy, 4000)}")
+
     raise typer.Exit(0 if view.status == "completed" else 1)
 
 
@@ -89,8 +92,9 @@ def watch_until_end(
     from hansa.remote.tracking import TrackerFeed, get_tracker_folder
 
     feed = TrackerFeed(credentials, view, trackers)
-    if {"tensorboard", "wandb"} & {*trackers}:
+    if {"tensorboard", "wandb"} & set(trackers):
         hint(f"tracker files: {get_tracker_folder(view)}")
+
     display = WatchView(view, json)
 
     def on_event(event: Event) -> None:
@@ -106,6 +110,7 @@ def watch_until_end(
         display.leave()
         feed.leave()
         raise
+
     view = client.find_run(credentials, view.run)
     display.end(view)
     feed.end(view)
@@ -133,6 +138,7 @@ def logs(
 
         show_quarantine(home_dir, run, json)
         return
+
     from hansa.deployment import client
 
     credentials = client.credentials_at(home_dir)
@@ -142,13 +148,13 @@ def logs(
     if json:
         emit([event_to_json(event, progress) for event, progress in events])
         return
+
     for event, progress in events:
         # The hub states the epsilon with its scope when the run completes.
         shown = [] if progress is None else [m for m in progress.metrics.items() if not m[0].startswith("epsilon")]
         metrics = "  ".join(f"{printable(name)} {value:.4f}" for name, value in shown[:3])
-        line = (
-            f"round {event.round}  {metrics}  {printable(event.text, 4000)}"
-            if progress is not None
-            else format_event(event)
-        )
+        if progress is not None:
+            line = f"round {event.round}  {metrics}  {printable(event.text, 4000)}"
+        else:
+            line = format_event(event)
         show(f"{date(event.time)}  {line}".rstrip())

@@ -41,7 +41,7 @@ class WatchView:
         self._console = Console(file=sys.stderr, highlight=False)
         self._tracker: Tracker = Lines(sys.stderr, epsilon=True)  # a bar would count the wait for approval
         self._run = run
-        self._info = RunInfo(run.name, "", run.digest, run.rounds, 0, 0)
+        self._info = RunInfo(name=run.name, plan="", digest=run.digest, rounds=run.rounds, parties=0, parameters=0)
         self._start_time = self._last_round_time = run.created
         self._end_status = ""
         self._answers: list[str] = []
@@ -55,23 +55,29 @@ class WatchView:
             self._start_time = self._last_round_time = event.time
         if event.kind == "status" and event.text.startswith("runs with "):
             self._start_time = self._last_round_time = event.time
+
         progress = None if event.progress is None else decode_progress(event.progress)
         is_first_epsilon = progress is not None and "epsilon" in progress.metrics.keys() - self.metrics.keys()
         if progress is not None:
             self.metrics.update(progress.metrics)
+
         if self._json:
             print(dumps(event_to_json(event, progress)), flush=True)
             return
+
         if self._end_status:  # an event after an end status means that the run was resumed
             self.show_text(self._end_status)
             self._end_status = ""
+
         if is_first_epsilon and not any(name.startswith(("test_", "party_")) for name in self.metrics):
             self.show_text(_NO_QUALITY)
+
         if progress is not None:
             if self._console.is_terminal and not isinstance(self._tracker, Live):
                 self._tracker = Live(self._console, epsilon=True)
                 self._tracker.begin(self._info)
-            elapsed, duration = event.time - self._start_time, event.time - self._last_round_time
+            elapsed = event.time - self._start_time
+            duration = event.time - self._last_round_time
             self._last_round_time = event.time
             record = build_round_record(progress, elapsed, duration)
             self._tracker.round(record)
@@ -95,6 +101,7 @@ class WatchView:
         """Show how the run ended and why; reasons that were shown before are not repeated."""
         if self._json:
             return
+
         end = RunEnd(
             _FINAL_STATUSES.get(run.status, "interrupted"),
             self._format_cause(run),
@@ -109,14 +116,13 @@ class WatchView:
         from hansa.deployment.wire.waiting import name_party
 
         status, _, cause = self._end_status.partition(": ")
-        cause = (
-            cause
-            if status == run.status
-            else ": ".join(filter(None, [name_party(run, run.party) if run.cause else "", run.cause]))
-        )
+        if status != run.status:
+            cause = ": ".join(filter(None, [name_party(run, run.party) if run.cause else "", run.cause]))
+
         for participant in run.participants:
             if participant.reason and any(text.endswith(f": {participant.reason}") for text in self._answers):
                 cause = cause.replace(f" ({participant.reason})", "")
+
         return cause
 
     def leave(self) -> None:
@@ -128,11 +134,17 @@ class WatchView:
 def event_to_json(event: Event, progress: Progress | None) -> dict[str, object]:
     """Return an event as JSON-compatible data."""
     data: dict[str, object] = {
-        "event": event.kind, "number": event.number, "time": event.time, "run": event.run, "party": event.party,
-        "round": event.round, "text": event.text,
-    }  # fmt: skip
+        "event": event.kind,
+        "number": event.number,
+        "time": event.time,
+        "run": event.run,
+        "party": event.party,
+        "round": event.round,
+        "text": event.text,
+    }
     if progress is None:
         return data
+
     verdicts = msgspec.to_builtins(progress.verdicts)
     return {**data, "metrics": progress.metrics, "parties": progress.parties, "verdicts": verdicts}
 

@@ -103,6 +103,7 @@ def list_components(kind: str) -> list[Component]:
     """Return the entries of a registry group in the registry's order, without importing any."""
     described = catalog.describe(kind)
     positions = {name: position for position, name in enumerate(described)}
+
     return [
         Component(kind, name, location, *described.get(name, (THIRD_PARTY, "")), positions.get(name, len(positions)))
         for name, location in registry.names(kind).items()
@@ -126,7 +127,8 @@ def _module_docstring(entry: Any) -> str:
 
 
 def _describe_settings(entry: Any) -> tuple[dict[str, Any], ...]:
-    renames, rows = renames_of(entry), []
+    renames = renames_of(entry)
+    rows = []
     for setting in settings(entry):
         default = None if setting.default is REQUIRED else setting.default
         rows.append(
@@ -139,6 +141,7 @@ def _describe_settings(entry: Any) -> tuple[dict[str, Any], ...]:
                 "about": setting.about,
             }
         )
+
     return tuple(rows)
 
 
@@ -146,12 +149,15 @@ def _expand(value: Any, *, standard: bool) -> Any:
     """Return a default as plain data with its nested defaults; a component with only default settings is just its name."""
     if not is_dataclass(value) or isinstance(value, type):
         return schema.write(value)
+
     name = schema.type_name(type(value))
-    is_default = name is not None and [*schema.write(value)] == ["name"]
+    is_default = name is not None and list(schema.write(value)) == ["name"]
     if name is not None and standard:
         name = registry.standard_name("protocols", registry.standard_name("stages", name))
+
     if is_default:
         return name
+
     renames = renames_of(type(value))
     key, spell = (renames.standard, renames.standard_value) if standard else (renames.former, renames.former_value)
     table = {

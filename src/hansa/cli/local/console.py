@@ -43,8 +43,10 @@ def console(
     if login:
         _print_login_link(login, home_of(home, "hansa console --login"))
         return
+
     if home is not None:
         home_of(home, "hansa console --home", Need("console"))
+
     from hansa.console import Certificate, Folders, Server
     from hansa.deployment.process.address import Address
 
@@ -56,9 +58,11 @@ def console(
         tls = Certificate(certificate, key, address)
     elif certificate is not None or key is not None or address:
         raise ConfigError("--certificate, --key and --address must be given together")
+
     if home is None:
         Server(Folders(folder), Address.of(listen), show_link, certificate=tls).run()
         return
+
     from hansa.console.hub_runs import HubRuns
     from hansa.console.member import Member
     from hansa.console.oidc.logins import load_oidc_logins
@@ -70,7 +74,9 @@ def console(
         from hansa.console.member_logins import MemberLogins
 
         logins = MemberLogins(home, load_credentials)
-    member, oidc = Member(home, load_credentials), load_oidc_logins(home, load_credentials)
+
+    member = Member(home, load_credentials)
+    oidc = load_oidc_logins(home, load_credentials)
     Server(HubRuns(load_credentials), Address.of(listen), show_link, member, tls, logins, oidc=oidc).run()
 
 

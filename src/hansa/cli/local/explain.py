@@ -27,6 +27,7 @@ def explain(
         emit(summary.data())
     else:
         show(summary.text())
+
     missing = [need.extra for need in plan_needs(read_tables(file)) if not (need.optional or need.met)]
     if missing:
         hint(str(MissingExtra(f"hansa simulate {file}", *dict.fromkeys(missing))))

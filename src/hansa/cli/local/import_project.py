@@ -54,15 +54,18 @@ def flower(
     for path in (out, model):
         if path.exists():
             raise ConfigError(f"{path} already exists; remove it, or choose another name with --out")
+
     overrides = _parse_overrides(run_config or ())
     project = import_project(folder, parties, overrides, ignore_overrides=ignore_overrides, python=python)
-    text, notes = project.format_plan(Path(model.name)), list(project.notes)
+    text = project.format_plan(Path(model.name))
+    notes = list(project.notes)
     if python:
         command = [os.path.abspath(shutil.which(python) or python), "-m", "hansa.client.flower", project.client_app]
         text += f"\n[simulation.programs.{PROGRAM}]   # on a node: [programs.{PROGRAM}] in node.toml\n"
         text += f"command = {inline(command)}\nfolder = {inline(os.path.relpath(folder, out.parent))}\n"
     elif out.parent.resolve() != folder.resolve():
         notes.append("the plan is outside the project, so install the app or put its folder on PYTHONPATH")
+
     project.write_model(model)
     try:
         parse(text, {}, str(out), out.parent)
@@ -70,11 +73,14 @@ def flower(
     except ConfigError:
         model.unlink()
         raise
+
     if json:
         emit({"plan": str(out), "model": str(model), "notes": notes})
         return
+
     for note in notes:
         show(f"note: {note}")
+
     show(f"wrote {out} and {model}; next: hansa explain {out}, hansa simulate {out}")
 
 
@@ -93,4 +99,5 @@ def _parse_overrides(assignments: Sequence[str]) -> dict[str, Any]:
             overrides[key] = tomllib.loads(f"value = {value}")["value"]
         except tomllib.TOMLDecodeError:
             overrides[key] = value
+
     return overrides

@@ -93,6 +93,7 @@ def init(
     """Create a commented starter plan."""
     if file.exists():
         raise ConfigError(f"{file} already exists; choose another file name")
+
     write(file, (PRIVATE_TEMPLATE if private else TEMPLATE).format(name=file))
     if json:
         emit({"plan": str(file)})

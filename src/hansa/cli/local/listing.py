@@ -41,15 +41,18 @@ def list_entries(
     if words and query not in registry.GROUPS:
         _look_up(query, json)
         return
+
     kinds = {kind: list_components(kind) for kind in ([query] if query else registry.GROUPS)}
     if json:
         rows = {kind: [component.to_json() for component in components] for kind, components in kinds.items()}
         emit(rows[query] if query else rows)
         return
+
     if query:
         show(_format_families(kinds[query], ""))
     else:
         show("\n\n".join(f"{kind}\n{_format_families(components, '  ')}" for kind, components in kinds.items()))
+
     hint("\nto see the settings of one: hansa list NAME")
 
 
@@ -66,18 +69,22 @@ def _look_up(query: str, json: bool) -> None:
     if matches:
         emit([match.to_json() for match in matches]) if json else show("\n\n".join(map(_format_settings, matches)))
         return
+
     is_mistyped_kind = len(kinds) > 1 and get_close_matches(name.lower(), registry.GROUPS, cutoff=0.75)
     if not is_mistyped_kind:
         # A phrase such as "metrics of a round" may begin with a kind by accident.
         everything = (component for kind in registry.GROUPS for component in list_components(kind))
-        matches = _search(name, components) or (_search(query, [*everything]) if name != query else [])
+        matches = _search(name, components) or (_search(query, list(everything)) if name != query else [])
+
     if not matches:
         suggestion = nearest(name, [*registry.GROUPS, *(component.name for component in components)])
         suggestion = suggestion if suggestion.startswith("did") else f"kinds: {', '.join(registry.GROUPS)}"
         raise ConfigError(f"no kind or component matches {query!r}; {suggestion}; see: hansa list {kinds[0]}")
+
     if json:
         emit([match.to_json() for match in matches])
         return
+
     width = max(len(match.name) for match in matches)
     show(f"no component is named {name!r}; these mention it:")
     show("\n".join(f"  {match.name:<{width}}  {match.summary} ({match.kind}){_origin(match)}" for match in matches))
@@ -95,8 +102,10 @@ def _normalize(text: str) -> str:
 
 def _search(term: str, components: Sequence[Component]) -> list[Component]:
     """Return the components that mention a term, ranked by where: name or summary, docstring, module docstring."""
-    if not (letters := _normalize(term).removesuffix("s")):
+    letters = _normalize(term).removesuffix("s")
+    if not letters:
         return []
+
     pattern = re.compile(rf"(?<![a-z0-9]){'[^a-z0-9]*'.join(letters)}s?(?![a-z0-9])")
     ranked = []
     for component in components:
@@ -105,6 +114,7 @@ def _search(term: str, components: Sequence[Component]) -> list[Component]:
         texts = heading, details.docstring, details.module_docstring
         ranks = [rank for rank, text in enumerate(texts) if pattern.search(text.lower())]
         ranked += [(ranks[0], component)] if ranks else []
+
     return [component for _, component in sorted(ranked, key=itemgetter(0))]
 
 
@@ -115,6 +125,7 @@ def _format_families(components: Sequence[Component], indent: str) -> str:
         width = max(len(member.name) for member in members)
         lines.append(f"{indent}{family}:")
         lines += [f"{indent}  {member.name:<{width}}  {member.summary}{_origin(member)}" for member in members]
+
     return "\n".join(lines)
 
 
@@ -122,13 +133,16 @@ def _format_settings(component: Component) -> str:
     lines = [f"{component.name} ({component.kind}: {component.family}){_origin(component)}"]
     for paragraph in dict.fromkeys((component.summary, component.details.about)):
         lines += _wrap(paragraph, 2)
+
     rows = [(_format_setting(setting), setting["about"]) for setting in component.details.settings]
     width = min(max((len(setting) for setting, _ in rows), default=0), _MAX_SETTING_WIDTH)
     lines += [""] if rows else []
+
     for setting, about in rows:
         first, *rest = _wrap(about, width + 4) or [""]
         fits = len(setting) <= width
         lines += [f"  {setting:<{width}}  {first.lstrip()}", *rest] if fits else [f"  {setting}", first, *rest]
+
     return "\n".join(line.rstrip() for line in lines)
 
 
@@ -136,8 +150,11 @@ def _format_setting(setting: dict[str, Any]) -> str:
     """Return a setting as a plan writes it. A required one has no value, and one that is unset by default reads ``off``."""
     from hansa.plan import inline
 
-    name, default = setting["standard_name"], setting["standard_default"]
-    return str(name) if setting["required"] else f"{name} = {'off' if default is None else inline(default)}"
+    name = setting["standard_name"]
+    default = setting["standard_default"]
+    if setting["required"]:
+        return str(name)
+    return f"{name} = {'off' if default is None else inline(default)}"
 
 
 def _wrap(text: str, indent: int) -> list[str]:

@@ -28,6 +28,7 @@ def partition(
     with TemporaryDirectory(prefix=".partition-", dir=out.parent, ignore_cleanup_errors=True) as scratch:
         data = write(load_data(plan, Path(scratch, "x.npy")), out)
         gc.collect()  # Windows cannot remove the scratch file while it is mapped
+
     show(
         f"{out} holds {len(data):,} parties with {int(data.sizes.sum()):,} training rows. In the plan, replace the [data] table with:"
     )

@@ -29,6 +29,7 @@ def show_payouts(folder: Path, budget: float, floor: float, cap: float | None, j
         raise ConfigError(
             f"{folder} has no contribution credits; set the protocol's attribution, for example {{ method = 'shapley' }}"
         )
+
     paid = payouts({credit.party: credit.value for credit in credits}, budget, floor=floor, cap=cap)
     if json:
         emit(
@@ -38,6 +39,7 @@ def show_payouts(folder: Path, budget: float, floor: float, cap: float | None, j
             }
         )
         return
+
     rows = [
         (
             unmistakable(credit.party),
@@ -49,5 +51,6 @@ def show_payouts(folder: Path, budget: float, floor: float, cap: float | None, j
         for credit in credits
     ]
     show(table(rows, ("party", "rounds", "credit", "error", "payout")))
-    if (remainder := round(budget - sum(paid.values()), 2)) > 0:
+    remainder = round(budget - sum(paid.values()), 2)
+    if remainder > 0:
         show(f"{remainder:,.2f} remains unallocated because of the caps or the credits")

@@ -62,16 +62,20 @@ def predict(
     if table is None and data and not (ids or out or probabilities or party or best):
         _predict_jointly(str(run), data, home, json)
         return
+
     if (table is None) == (ids is None) or (ids and (out or probabilities or party or data or best)):
         raise ConfigError(
             "hansa predict needs either a TABLE or --id, or --data alone for a vertical model; --out and --probabilities "
             "apply only to a TABLE, as do --party and --best"
         )
+
     if table is None:
         _query_service(str(run), ids or [], home_of(home, "hansa predict"), json)
         return
+
     if data:
         require_posix("hansa predict --data")
+
     needs = [*model_needs(run), *source_needs(table.name), *([NET] if data else [])]
     require("hansa predict", needs)
     artifact = choose_model("hansa predict", run, party, data, best, home, trust_code)
@@ -83,12 +87,14 @@ def predict(
     if json:
         emit(added if probabilities else result.values)
         return
+
     text = format_csv(
         [*result.table.columns, *added], zip(*result.table.columns.values(), *added.values(), strict=True)
     )
     if out is None:
         sys.stdout.write(text)
         return
+
     write(out, text)
     show(f"wrote {out}: {len(result.values):,} rows")
 
@@ -104,6 +110,7 @@ def _predict_jointly(run: str, data: str, home: Path | None, json: bool) -> None
     submitted = client.submit(credentials, request, {})
     if not json:
         show(f"run {submitted}")
+
     follow(credentials, client.find_run(credentials, submitted), json, home)
 
 
@@ -122,4 +129,5 @@ def _query_service(run: str, ids: list[str], home: Path, json: bool) -> None:
                 show(f"{unmistakable(entry)}: {value if isinstance(value, list) else f'{value:.6g}'}")
         if answer.problem:
             hint(f"hansa: {answer.problem}")
+
     raise typer.Exit(1 if answer.problem else 0)

@@ -31,6 +31,7 @@ def compare(
             goal = (metric, float(value))
         except ValueError:
             raise ConfigError(f"invalid --target {target!r}: expected METRIC=NUMBER") from None
+
     comparison = comparing.compare(folders, goal)
     if json:
         emit(comparison.data())
@@ -57,16 +58,20 @@ def write_report(
     """Regenerate the HTML report of a finished or running run."""
     if plot is not None:
         write(plot, reporting.result_picture(folder))
+
     if budget is not None:
         from hansa.cli.local.payouts import show_payouts
 
         show_payouts(folder, budget, floor, cap, json)
         return
+
     if floor or cap is not None:
         raise ConfigError("--floor and --cap require --budget")
+
     page = reporting.report(folder)
     file = folder / "report.html"
     write(file, page)
+
     if json:
         emit({"report": str(file)})
     else:

@@ -72,17 +72,22 @@ def simulate(
             f"{out} already holds a run: pass --replace to overwrite it, omit --out to get a new folder, or use --resume {out}"
             f" instead of --out to continue it"
         )
+
     plan, settings = _load_plan(file, overrides, on, tracker or [], with_console)
     if seed is not None:
         plan = plan.with_seed(seed)
+
     settings = replace(settings, workers=settings.workers if workers is None else workers, on=on or settings.on)
     data = load_role_data(plan)
     if isinstance(data, FederatedData):
         for line in describe_record(data.recipe):
             hint(f"detected in {line}")
+
         simulating.check(plan, data)
-        if forecast := plan.protocol.forecast(len(data)):
+        forecast = plan.protocol.forecast(len(data))
+        if forecast:
             hint(forecast)
+
         spec = plan.data
         if (
             spec is not None
@@ -92,6 +97,7 @@ def simulate(
             hint(
                 f"the rows of all files are pooled and split into {len(data)} parties; without partition and parties, each file is a party"
             )
+
     folder = resume or numbered(out or Path("runs", f"{plan.name or file.stem}-*"))
     trackers = [progress(json), *(create_tracker(name, plan.name, folder) for name in tracker or [])]
     console = _start_console(folder.parent) if with_console else None
@@ -108,6 +114,7 @@ def simulate(
     resume_command = ["hansa", "simulate", str(file), "--resume", str(folder)]
     resume_command += [] if seed is None else ["--seed", str(seed)]
     resume_command += [part for override in overrides for part in ("--set", override)]
+
     try:
         finish(run, folder, json, join_command(resume_command), resume is not None)
     finally:
@@ -137,10 +144,12 @@ def analyze(
         )
     if plot is not None and not plot.parent.is_dir():
         raise ConfigError(f"--plot: the folder {plot.parent} does not exist")
+
     run = simulating.simulate(plan, settings=settings, progress=False).raise_if_failed()
     answer: Any = run.results["server"]
     if plot is not None:
         write(plot, svg_charts.standalone(*(svg_charts.bars(name, answer[name]) for name in answer.names)))
+
     if json:
         texts = {name: dict(zip(answer.rows, column, strict=True)) for name, column in (answer.texts or {}).items()}
         extras = {name: value for name, value in (("remarks", answer.sentences), ("texts", texts)) if value}
@@ -158,6 +167,7 @@ def _load_plan(
     plan, others = planning.parse(text, TABLES, source, file.parent)
     if plan.bundle is not None:
         hint("\n".join(describe_bundle(plan.bundle)))
+
     return plan, build_settings(others)
 
 

@@ -60,6 +60,7 @@ def tune(
         options = [part for name, value in overrides.items() for part in (f"--{name}", str(value))]
         hint(f"resume with: {join_command(['hansa', 'tune', str(file), '--out', str(folder), *options])}")
         raise typer.Exit(130) from None
+
     if json:
         emit(
             {
@@ -71,12 +72,17 @@ def tune(
                 "privacy": result.privacy,
             }
         )
+
     if result.best is None:
         hint("hansa: no trial completed, so there is no best plan")
         raise typer.Exit(1)
+
     if json:
         return
-    completed, best = [trial for trial in result.trials if trial.state == "complete"], result.best.value or 0.0
+
+    completed = [trial for trial in result.trials if trial.state == "complete"]
+    best = result.best.value or 0.0
+
     # The best first, as the search judged them.
     completed.sort(key=lambda trial: abs((trial.value or 0.0) - best))
     rows = [
@@ -85,6 +91,7 @@ def tune(
     show(table(rows, ("trial", "value", "settings")))
     if result.privacy:
         show(f"the search spent {result.privacy}")
+
     show(
         f"best plan: {folder / 'best.toml'}\nplot of all trials: {folder / 'search.svg'}\n"
         f"browse the trials: hansa console {folder}"

@@ -32,6 +32,7 @@ def write_key_pair(key: Path, json: bool, *, age: Path | None = None) -> None:
         write_secret(key, pair.secret.hex())
     if age is not None:
         write_secret(age, f"# public key: {format_recipient(pair.address.seal)}\n{format_identity(pair.opening)}\n")
+
     if json:
         emit({"key": str(key), "address": str(pair.address), **({"age": str(age)} if age else {})})
     else:
@@ -41,7 +42,8 @@ def write_key_pair(key: Path, json: bool, *, age: Path | None = None) -> None:
 
 def encrypt_model(model: Path, key: Path, recipients: Sequence[str], out: Path, json: bool) -> None:
     """Encrypt a model for its recipients, and write a signed manifest next to it."""
-    sender, source = read_key_pair(key), resolve_model_file(model)
+    sender = read_key_pair(key)
+    source = resolve_model_file(model)
     age_recipients = [text for text in recipients if text.startswith("age1") and not text.rstrip().endswith("=")]
     addresses = [PublicKeys.parse(text) for text in recipients if text not in age_recipients]
     manifest = out.with_name(out.name + MANIFEST_SUFFIX)
@@ -55,6 +57,7 @@ def encrypt_model(model: Path, key: Path, recipients: Sequence[str], out: Path, 
     _create(out, write_ciphertext)
     with out.open("rb") as file:
         manifest.write_text(sign_manifest(file, source.name, sender, addresses), encoding="utf-8")
+
     if json:
         emit({"file": str(out), "manifest": str(manifest)})
     else:
@@ -63,7 +66,8 @@ def encrypt_model(model: Path, key: Path, recipients: Sequence[str], out: Path, 
 
 def decrypt_model(file: Path, key: Path, sender: str, out: Path, json: bool) -> None:
     """Verify a file's manifest against the sender's address, then decrypt the file."""
-    pair, manifest = read_key_pair(key), read_text(file.with_name(file.name + MANIFEST_SUFFIX))
+    pair = read_key_pair(key)
+    manifest = read_text(file.with_name(file.name + MANIFEST_SUFFIX))
 
     def write_plaintext(target_file: BinaryIO) -> str:
         # A private snapshot cannot be swapped between verification and decryption.
@@ -100,6 +104,7 @@ def read_key_pair(path: Path) -> KeyPair:
         secret = bytes.fromhex(read_text(path))
     except ValueError:
         secret = b""
+
     if len(secret) != 32:
         raise ConfigError(f"{path} is not a private key; 'hansa model key' writes one")
     return KeyPair(secret)

@@ -60,25 +60,30 @@ def export(
     dims = shape.split(",") if shape else []
     if not all(dim.isascii() and dim.isdecimal() and int(dim) for dim in dims):
         raise ConfigError(f"invalid --shape {shape!r}: expected positive integers such as 784 or 1,28,28")
+
     if home is not None or data:
         require_posix(f"hansa export {'--data' if home is None else '--home'}")
+
     if format not in ("", "peft", "transformers"):
         raise ConfigError(f"invalid --format {format!r}: expected peft or transformers")
     if format and (key or home or shape or license or data):
         raise ConfigError(
             "--format writes a folder, to which --key, --home, --shape, --license and --data do not apply"
         )
+
     require(
         "hansa export",
         [Need("lora", ("torch", "transformers"))]
         if format
         else export_needs(run, file.suffix, key is not None, home is not None or bool(data)),
     )
-    signs, signature = key is not None or home is not None, None
+    signs = key is not None or home is not None
+    signature = None
     if run.is_file() and (signs or format):
         raise ConfigError(f"--key, --home and --format need a run folder, but {run} is a file")
     if file.suffix == ".md" and not format and (party or data or best):
         raise ConfigError("a model card describes the whole run, so --party, --data and --best do not apply")
+
     if format:
         read_run(run).save_pretrained(file, merge=format == "transformers", party=party, best=best)
     else:
@@ -86,10 +91,12 @@ def export(
         is_copy = file.suffix in (".md", ".safetensors") and not (party or data or best or run.is_file())
         model = read_run(run) if is_copy else choose_model("hansa export", run, party, data, best, home, trust_code)
         exporting.export(model, file, tuple(map(int, dims)), license)
+
     if signs:
         from hansa.cli.model import signing
 
         signature = signing.sign(read_run(run), file, key, home)
+
     if json:
         emit({"file": str(file), **({} if signature is None else {"signature": str(signature)})})
     else:

@@ -22,6 +22,7 @@ def write_initial_model(plan_file: Path, file: Path, json: bool) -> None:
     plan = load_plan(plan_file, TABLES)
     if not file.parent.is_dir() or file.is_dir():
         raise ConfigError(f"{file} cannot be written; name a file in an existing folder")
+
     params = save_initial_model(plan, plan_file, file)
     if json:
         emit({"file": str(file), "parameters": params.size})

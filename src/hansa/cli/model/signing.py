@@ -23,6 +23,7 @@ def sign(run: SavedRun, file: Path, key: Path | None, home: Path | None) -> Path
         raise ConfigError("--key and --home are mutually exclusive: an export has one signer")
     if key is not None:
         return sign_export(run, file, Signer(_KEY_SIGNER, read_key_pair(key).signing))
+
     home = home_of(home, "hansa export --home")
     from hansa.deployment.client import credentials_at
 

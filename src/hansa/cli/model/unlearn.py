@@ -14,6 +14,7 @@ def unlearn_from_run(folder: Path, party: str, out: Path | None, epochs: int | N
     """Retrain a run without a party, and report membership inference on its data before and after."""
     if not holds_run(folder):
         raise ConfigError(f"{folder} is not a run folder; --party needs the folder of a simulated run")
+
     target = out or folder.with_name(f"{folder.name}-without-{party}")
     result = unlearn_party(folder, party, out=target, epochs=epochs)
     if json:

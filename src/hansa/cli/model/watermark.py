@@ -50,23 +50,29 @@ def train_on_trigger_set(run: Path, key: Path, out: Path, shape: Sequence[int], 
     saved = read_run(run)
     if not isinstance(saved.learner, SupportsPredict):
         raise ConfigError(f"a trigger set needs predictions, which {type(saved.learner).__name__} does not support")
+
     scores = saved.learner.predict(saved.params, np.zeros((1, *shape), np.float32))
     if scores.ndim != 2 or scores.shape[1] < 2:
         raise ConfigError(f"a trigger set needs a classifier, but the model of {run} has no classes")
+
     triggers = TriggerSet(secrets.token_bytes(32), tuple(shape), scores.shape[1])
     params = triggers.taught(saved.learner, saved.params)
-    _write_model_and_key(resolve_model_file(run), out, params, key, _serialize(triggers), json)
+    _write_model_and_key(
+        source=resolve_model_file(run), out=out, params=params, key=key, key_text=_serialize(triggers), json=json
+    )
 
 
 def _write_model_and_key(source: Path, out: Path, params: Params, key: Path, key_text: str, json: bool) -> None:
     if out.exists():
         raise ConfigError(f"{out} already exists; choose another --out")
+
     model_file.copy(source, out, params)
     try:
         write_secret(key, key_text)
     except ConfigError:
         out.unlink()  # the watermark cannot be detected without its key
         raise
+
     if json:
         emit({"model": str(out), "key": str(key)})
     else:
@@ -77,12 +83,14 @@ def generate_trigger_set(key: Path, out: Path, shape: Sequence[int], classes: in
     """Write a new key, and its labelled trigger set for a server that trains on it in every round."""
     triggers = TriggerSet(secrets.token_bytes(32), tuple(shape), classes)
     write_secret(key, _serialize(triggers))
+
     try:
         with open(os.open(out, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
             np.savez(file, x=triggers.questions, y=triggers.answers)
     except OSError as error:
         key.unlink()  # so that the command can be repeated
         raise ConfigError(f"{out} cannot be written: {error.strerror}") from None
+
     if json:
         emit({"key": str(key), "questions": str(out)})
     else:
@@ -102,6 +110,7 @@ def export_trigger_inputs(key: Path, out: Path, json: bool) -> None:
         raise ConfigError(
             f"{key} is a white-box watermark key and has no trigger set; use one from 'hansa model teach'"
         )
+
     try:
         with out.open("xb") as file:
             np.save(file, triggers.questions)
@@ -109,6 +118,7 @@ def export_trigger_inputs(key: Path, out: Path, json: bool) -> None:
         raise ConfigError(f"{out} already exists; choose another --out") from None
     except OSError as error:
         raise ConfigError(f"{out} cannot be written: {error.strerror}") from None
+
     if json:
         emit({"questions": str(out), "shape": triggers.questions.shape})
     else:
@@ -145,6 +155,7 @@ def detect_watermark(suspect: Path, key: Path, json: bool) -> None:
         raise ConfigError(
             f"{key} has no key for {content}, which {suspect} holds: keys from 'mark' test weights, keys from 'teach' and 'ask' test predictions"
         )
+
     hits = [result for result in results if result.detected]
     if json:
         checked = [
@@ -157,6 +168,7 @@ def detect_watermark(suspect: Path, key: Path, json: bool) -> None:
         for result in hits or [min(results, key=lambda result: result.p_value)]:
             significance = f"p-value {result.p_value:.1e}"
             show(f"{suspect} {verdict} of {result.key}: {result.matches} of {result.total} match, {significance}")
+
     if not hits:
         raise typer.Exit(1)
 
@@ -165,11 +177,21 @@ def _test(suspect: Path, predictions: Array | None, name: str, mark: WatermarkKe
     if isinstance(mark, Watermark):
         matches = mark.matches(model_file.load_tensors(resolve_model_file(suspect)))
         p_value = watermark.false_claim(matches)
-        return Detection(name, matches, watermark.BITS, p_value, p_value <= watermark.FALSE_CLAIM)
+        return Detection(
+            key=name, matches=matches, total=watermark.BITS, p_value=p_value, detected=p_value <= watermark.FALSE_CLAIM
+        )
+
     assert predictions is not None
     matches = mark.right(predictions)
     p_value = trigger_set.unlikely(matches, mark.classes)
-    return Detection(name, matches, trigger_set.QUESTIONS, p_value, p_value <= trigger_set.FALSE_CLAIM)
+
+    return Detection(
+        key=name,
+        matches=matches,
+        total=trigger_set.QUESTIONS,
+        p_value=p_value,
+        detected=p_value <= trigger_set.FALSE_CLAIM,
+    )
 
 
 def _read_predictions(suspect: Path) -> Array | None:

@@ -49,6 +49,7 @@ def collect_bundle(folder: str | os.PathLike[str]) -> Bundle:
     root = Path(folder)
     if not root.is_dir():
         raise ConfigError(f"code: {root} is not a folder")
+
     try:
         files, omitted = _read_folder(root)
         bundle = Bundle(files, omitted) if files else None
@@ -56,6 +57,7 @@ def collect_bundle(folder: str | os.PathLike[str]) -> Bundle:
         raise ConfigError(f"code: {error.filename} cannot be read: {error.strerror}") from None
     except ConfigError as error:
         raise ConfigError(f"{root}: {error}. To leave files out, list them in {root / IGNORE_FILE}") from None
+
     if bundle is None:
         raise ConfigError(f"code: {root} has no source files")
     return bundle
@@ -76,13 +78,16 @@ def read_bundle(run_folder: Path, digest: str) -> Bundle:
 
 def describe_bundle(bundle: Bundle) -> list[str]:
     """Return lines that list what a bundle includes, and what was left out of its folder."""
-    count, omitted = len(bundle.files), sorted(bundle.omitted.items())
+    count = len(bundle.files)
+    omitted = sorted(bundle.omitted.items())
     lines = [f"code bundle {bundle.digest}, {count} file{'s' * (count > 1)}:"]
     lines += [f"  {len(text.encode()):>7,} bytes  {path}" for path, text in bundle.files.items()]
+
     if omitted:
         lines.append(f"left out (to include a text file, write !PATH in {IGNORE_FILE}):")
         lines += [f"  {printable(path)}: {reason}" for path, reason in omitted[:_MAX_LISTED]]
         lines += [f"  and {len(omitted) - _MAX_LISTED} more"] * (len(omitted) > _MAX_LISTED)
+
     return lines
 
 
@@ -96,11 +101,13 @@ def _read_folder(root: Path) -> tuple[dict[str, str], dict[str, str]]:
             raise ConfigError(f"two files have the path {path!a} after Unicode normalization")
         if len(files) == MAX_FILES:
             raise ConfigError(f"it has more than {MAX_FILES} source files")
+
         text = _read_source(path, file)
         if path.endswith(".toml") and _PLAN.search(text):
             omitted[path] = "a plan"
         else:
             files[path] = text
+
     return files, omitted
 
 
@@ -109,6 +116,7 @@ def _walk(folder: Path, prefix: str, rules: _Rules, omitted: dict[str, str]) -> 
         path = prefix + unicodedata.normalize("NFC", entry.name)
         if entry.name.startswith(".") or any(fnmatchcase(entry.name, pattern) for pattern in _GENERATED):
             continue
+
         is_folder = entry.is_dir()
         source, rule = next(((s, r) for s, r in reversed(rules) if _matches(r.lstrip("!"), path, is_folder)), ("", "!"))
         if not rule.startswith("!"):
@@ -118,6 +126,7 @@ def _walk(folder: Path, prefix: str, rules: _Rules, omitted: dict[str, str]) -> 
             reason = "a symbolic link" if entry.is_symlink() else next(marked, "")
         else:
             reason = "" if source == IGNORE_FILE else _explain_exclusion(entry.name)
+
         if reason:
             omitted[path + "/" * is_folder] = reason
         elif is_folder:
@@ -158,13 +167,18 @@ def _match_parts(pattern: Sequence[str], parts: Sequence[str]) -> bool:
 def _read_source(path: str, file: Path) -> str:
     if file.is_symlink() or not file.is_file():
         raise ConfigError(f"{path!a} is a link or a device, not a regular file")
-    if (size := file.stat().st_size) > 2 * MAX_FILE_BYTES:  # converting the line ends may halve it
+
+    size = file.stat().st_size
+    if size > 2 * MAX_FILE_BYTES:  # converting the line ends may halve it
         raise ConfigError(f"{path!a} has {size:,} bytes, limit {MAX_FILE_BYTES:,}")
+
     try:
         text = file.read_bytes().decode("utf-8-sig").replace("\r\n", "\n")
     except UnicodeDecodeError:
         raise ConfigError(f"{path!a} is not UTF-8 text") from None
-    if secret := _SECRET.search(text):
+
+    secret = _SECRET.search(text)
+    if secret:
         line = text.count("\n", 0, secret.start()) + 1
         raise ConfigError(f"line {line} of {path!a} holds a private key or an access token, which every site would see")
     return text

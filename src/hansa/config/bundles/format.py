@@ -36,9 +36,34 @@ UPLOAD: Final = "code"
 """The bundle's name among the files of a submission."""
 DIGEST: Final = re.compile(rf"{SCHEME}[0-9a-f]{{64}}")
 BINARY_SUFFIXES: Final = frozenset(
-    (".pyc", ".pyo", ".pyd", ".so", ".dll", ".dylib", ".exe", ".pkl", ".pickle", ".joblib", ".dill", ".pt", ".pth", ".ckpt",
-     ".zip", ".pyz", ".egg", ".whl", ".tar", ".tgz", ".gz", ".bz2", ".xz", ".zst", ".7z")
-)  # fmt: skip
+    (
+        ".pyc",
+        ".pyo",
+        ".pyd",
+        ".so",
+        ".dll",
+        ".dylib",
+        ".exe",
+        ".pkl",
+        ".pickle",
+        ".joblib",
+        ".dill",
+        ".pt",
+        ".pth",
+        ".ckpt",
+        ".zip",
+        ".pyz",
+        ".egg",
+        ".whl",
+        ".tar",
+        ".tgz",
+        ".gz",
+        ".bz2",
+        ".xz",
+        ".zst",
+        ".7z",
+    )
+)
 """Rejected by name, because some of these formats can be valid text, such as protocol 0 of pickle."""
 
 _MAGIC: Final = b"hansa-bundle/1\n"
@@ -77,10 +102,12 @@ class Bundle:
     def __post_init__(self) -> None:
         if not 0 < len(self.files) <= MAX_FILES:
             _reject(f"it has {len(self.files)} files; expected 1 to {MAX_FILES}")
+
         object.__setattr__(self, "files", MappingProxyType(dict(sorted(self.files.items()))))
         for path, text in self.files.items():
             _check_path(path)
             _check_text(path, text)
+
         _check_collisions(self.files)
         if len(self.encoded) > MAX_BYTES:
             _reject(f"it has {len(self.encoded):,} bytes, limit {MAX_BYTES:,}")
@@ -115,8 +142,10 @@ class Bundle:
             _reject(f"digest mismatch: it is not the plan's {digest}")
         if not data.startswith(_MAGIC):
             _reject("unknown format")
+
         files: dict[str, str] = {}
-        offset, previous = len(_MAGIC), b""
+        offset = len(_MAGIC)
+        previous = b""
         while offset < len(data):
             header = _HEADER.match(data, offset)
             if header is None:
@@ -125,23 +154,30 @@ class Bundle:
                 _reject(f"it has more than {MAX_FILES} files")
             if header[2] <= previous:
                 _reject("its files are repeated or out of order")
-            offset, previous = header.end() + int(header[1]) + 1, header[2]
+
+            offset = header.end() + int(header[1]) + 1
+            previous = header[2]
+
             try:
                 files[header[2].decode()] = data[header.end() : offset - 1].decode()
             except UnicodeDecodeError:
                 _reject(f"{header[2][:MAX_PATH_BYTES]!r} is not UTF-8 text")
+
         bundle = Bundle(files)
         if bundle.encoded != data:
             _reject("a file does not have its stated size")
+
         return bundle
 
     def provides(self, reference: str) -> bool:
         """Return whether a script's path, or the module of a ``package.module:Name``, is a file of the bundle."""
         if reference in self.files:
             return True
+
         match = _REFERENCE.fullmatch(reference)
         if match is None or match[1].partition(".")[0] in sys.stdlib_module_names:  # the interpreter's own would win
             return False
+
         stem = match[1].replace(".", "/")
         return f"{stem}.py" in self.files or f"{stem}/__init__.py" in self.files
 
@@ -153,6 +189,7 @@ class Bundle:
             file.parent.mkdir(parents=True, exist_ok=True)
             with file.open("xb") as output:
                 output.write(text.encode())
+
         for entry in (*folder.rglob("*"), folder):
             entry.chmod(0o555 if entry.is_dir() else 0o444)
 
@@ -180,16 +217,19 @@ def _check_path(path: str) -> None:
     shown = ascii(path[:MAX_PATH_BYTES])
     if len(path.encode(errors="replace")) > MAX_PATH_BYTES:
         _reject(f"the path {shown} is longer than {MAX_PATH_BYTES} bytes")
+
     if unicodedata.normalize("NFC", path) != path or not all(
         (c.isalnum() and is_visible(c)) or c in "/._-+ " for c in path
     ):
         _reject(f"the path {shown} may contain only letters, digits, spaces and . _ - +")
+
     parts = _fold(path).split("/")
     for part in parts:
         if not part or part[0] in ". -" or part[-1] in ". ":
             _reject(f"unsafe path {shown}: it must be relative, without '..' and hidden names")
         if part == "__pycache__" or _DEVICE.fullmatch(part.partition(".")[0].rstrip()):
             _reject(f"the path {shown} contains a reserved name")
+
     if parts[0] in ("hansa", "hansa.py"):
         _reject(f"the path {shown} is reserved: it would replace Hansa's own package")
     if BINARY_SUFFIXES.intersection(PurePosixPath(parts[-1]).suffixes):
@@ -201,11 +241,15 @@ def _check_text(path: str, text: str) -> None:
         size = len(text.encode())
     except UnicodeEncodeError:
         _reject(f"{path!a} is not UTF-8 text")
+
     if size > MAX_FILE_BYTES:
         _reject(f"{path!a} has {size:,} bytes, limit {MAX_FILE_BYTES:,}")
-    if control := _CONTROL.search(text):
+
+    control = _CONTROL.search(text)
+    if control:
         line = text.count("\n", 0, control.start()) + 1
         _reject(f"{path!a} is not text: line {line} has the control character {control[0]!a}")
+
     for head in text.removeprefix("\ufeff").split("\n", 2)[:2]:
         coding = _CODING.match(head)
         if coding and coding[1].lower().replace("_", "-") not in ("utf-8", "utf8", "ascii", "us-ascii"):
@@ -220,7 +264,8 @@ def _check_collisions(paths: Iterable[str]) -> None:
     seen: dict[str, str] = {}
     for path in paths:
         for name in (*(path[: slash.end()] for slash in re.finditer("/", path)), path):
-            if (other := seen.setdefault(_fold(name).rstrip("/"), name)) != name:
+            other = seen.setdefault(_fold(name).rstrip("/"), name)
+            if other != name:
                 _reject(f"the paths {other!a} and {name!a} collide on some file systems")
 
 

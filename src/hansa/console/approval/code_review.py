@@ -21,6 +21,7 @@ def render_code(pending: PendingBundle) -> str:
     review = build_review(pending)
     if review is None:
         return ""
+
     facts = "".join(f"<div><dt>{text(label)}</dt><dd>{text(value)}</dd></div>" for label, value in review.facts)
     files = sorted(review.files, key=lambda file: file.status == "unchanged")
     return pages.panel("Code", f'<dl class="facts">{facts}</dl>', *map(_render_file, files), kind="code", level=3)
@@ -29,6 +30,7 @@ def render_code(pending: PendingBundle) -> str:
 def _render_file(file: FileReview) -> str:
     summary = f"<code>{text(file.path)}</code> {pages.badge(file.summary, _TONES[file.status])} <small>{file.size:,} bytes</small>"
     lines = "".join(map(_render_line, file.lines))
+
     return (
         f"<details{' open' * (file.status != 'unchanged')}><summary>{summary}</summary>"
         + paragraph(file.warning and f"Warning: {file.warning}.", "notice bad")

@@ -30,6 +30,7 @@ def _show_requests(context: Context) -> str:
     code = {
         each.run: render_code(member.read_bundle(each.run)) for each in pending.runs if each.facts and each.facts.bundle
     }
+
     return render_requests(
         context.top, pending, context.csrf_token, outcome, code=code, read_only=not member.may_decide
     )
@@ -39,6 +40,7 @@ def _answer(context: Context) -> Response:
     answer = context.form.get("answer", "")
     if answer not in _OUTCOMES:
         return context.error("the answer must be 'approve' or 'refuse'", 400)
+
     reason = " ".join(context.form.get("reason", "").split())[:MAX_REASON_CHARS]
     context.view.member.answer(context.path["run"], answer, reason)
     return redirect(f"/requests?done={answer}")
@@ -71,6 +73,7 @@ def render_requests(
             for each in pending.runs
         )
         overview = pages.panel(f"{count(len(pending.runs), 'run')} await your approval", f"<ul>{links}</ul>")
+
     content = [
         top,
         '<main class="requests"><h1>Requests</h1>',
@@ -86,13 +89,15 @@ def render_requests(
 def _render_request(request: PendingRun, csrf_token: str, code: str, read_only: bool) -> str:
     from hansa.deployment.node.review.sections import compare_plans, review_run
 
-    sections, (comparison, diff) = review_run(request), compare_plans(request)
+    sections = review_run(request)
+    comparison, diff = compare_plans(request)
     panels = [
         *(_render_section(section, request) for section in sections),
         code,
         pages.panel("Changes", paragraph(comparison), render_diff(diff), level=3),
         pages.panel("Plan", _render_plan(request), level=3),
     ]
+
     return (
         f'<article id="run-{text(request.run)}"><h2>{text(unmistakable(request.name))} <small>run {text(request.run)}</small></h2>'
         f'<div class="review"><div>{"".join(panels)}</div>{_render_decision(request, sections, csrf_token, read_only)}</div></article>'
@@ -120,6 +125,7 @@ def _render_items(items: Iterable[Item]) -> str:
         body = (names and f'<ul class="names">{names}</ul>') + text(item.text) + (points and f"<ul>{points}</ul>")
         tone = f' class="{item.tone}"' if item.tone else ""
         rows.append(f"<div{tone}><dt>{text(item.label)}</dt><dd>{body}</dd></div>")
+
     return f'<dl class="facts">{"".join(rows)}</dl>' if rows else ""
 
 
@@ -127,8 +133,10 @@ def _render_budget_bar(request: PendingRun) -> str:
     budget = request.facts.budget if request.facts else None
     if budget is None or budget.cost is None or not budget.limit:
         return ""
+
     before, after = (min(100.0, 100 * epsilon / budget.limit) for epsilon in (budget.before, budget.after))
     legend = (("spent", "spent"), ("cost", "this run"), ("free", "remaining"))
+
     return (
         '<svg class="budget" viewBox="0 0 100 1" preserveAspectRatio="none" aria-hidden="true"><rect class="free" width="100" height="1"/>'
         f'<rect class="cost" width="{after:.2f}" height="1"/><rect class="spent" width="{before:.2f}" height="1"/></svg>'
@@ -149,7 +157,7 @@ def _render_plan(request: PendingRun) -> str:
     lines = [
         f'<span class="unused">{text(line)}{UNUSED_NOTE * (line == "[data]")}</span>' if unused else text(line)
         for line, unused in list_plan_lines(request)
-    ]  # fmt: skip
+    ]
     return "<pre>" + "\n".join(lines) + "</pre>"
 
 
@@ -157,17 +165,21 @@ def _render_decision(request: PendingRun, sections: Sequence[Section], csrf_toke
     """Render the buttons in two forms, so that Enter in the reason field cannot approve."""
     action = f"/requests/{quote(request.run, safe='')}"
     recap = "".join(
-        paragraph(section.lead, f"notice {section.tone}".strip()) for section in sections if section.key in ("guarantee", "cost")
-    )  # fmt: skip
+        paragraph(section.lead, f"notice {section.tone}".strip())
+        for section in sections
+        if section.key in ("guarantee", "cost")
+    )
     digest = f"<p><small>Plan digest</small><code>{text(request.facts.digest)}</code></p>" if request.facts else ""
     if read_only:
         note = paragraph("An approver decides. As an auditor, you can only read this request.")
         return pages.panel("Decision", recap, digest, note, kind="decision", level=3)
+
     approve = pages.form(action, csrf_token, '<button class="primary" name="answer" value="approve">Approve</button>')
     if request.text:
         approve = (
             f"<p>This node requires signed approvals: <code>hansa approve {text(request.run)} --key FILE</code></p>"
         )
+
     refuse = pages.form(
         action,
         csrf_token,

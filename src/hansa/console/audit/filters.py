@@ -36,7 +36,7 @@ def make_url(path: str, wanted: Filter, **changes: object) -> str:
 
 def render_filter(path: str, wanted: Filter, log: LogView, kinds: Iterable[str]) -> str:
     """Render the form that filters by run, receiver, kind and date."""
-    runs = {run: f"{printable(label.name, 40)} {run[:8]}".strip() for run, label in reversed([*log.runs.items()])}
+    runs = {run: f"{printable(label.name, 40)} {run[:8]}".strip() for run, label in reversed(list(log.runs.items()))}
     fields = [
         _render_choice("Run", "run", wanted.run, runs),
         _render_choice("Receiver", "receiver", wanted.receiver, {name: name for name in log.receivers}),
@@ -46,6 +46,7 @@ def render_filter(path: str, wanted: Filter, log: LogView, kinds: Iterable[str])
     ]
     reset = f'<a class="button" href="{path}">Clear</a>' if any(asdict(wanted).values()) else ""
     buttons = f'<div class="actions"><button class="primary">Filter</button>{reset}</div>'
+
     return f'<form class="toolbar filter" action="{path}" role="search">{"".join(fields)}{buttons}</form>'
 
 
@@ -60,6 +61,7 @@ def render_integrity(log: LogView) -> str:
 def _render_choice(label: str, name: str, chosen: str, choices: dict[str, str]) -> str:
     if not choices and not chosen:
         return ""
+
     options = "".join(
         f'<option value="{text(value)}"{" selected" * (value == chosen)}>{text(title)}</option>'
         for value, title in {"": "all", **choices, **({} if chosen in ("", *choices) else {chosen: chosen})}.items()

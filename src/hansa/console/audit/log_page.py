@@ -29,13 +29,17 @@ if TYPE_CHECKING:
 
 
 def _show_log(context: Context) -> str | Response:
-    files, page = context.view.member.audit(), context.page_number
+    files = context.view.member.audit()
+    page = context.page_number
+
     try:
         wanted = read_filter(context)
     except ConfigError as error:
         return context.error(str(error), 400)
+
     log = files.view(wanted)
-    head, shown = log.head, log.positions[::-1][(page - 1) * PAGE_SIZE : page * PAGE_SIZE].tolist()
+    head = log.head
+    shown = log.positions[::-1][(page - 1) * PAGE_SIZE : page * PAGE_SIZE].tolist()
     rows = "".join(_render_record(at + 1, line, log, wanted) for at in shown for line in files.records(at, 1))
     cells = "".join(f'<th scope="col">{name}</th>' for name in ("record", "time (UTC)", "run", "event", "proof"))
     attributes = f'data-size="{head.size}" data-root="{head.root.hex()}" data-origin="{text(head.origin)}"'
@@ -43,8 +47,10 @@ def _show_log(context: Context) -> str | Response:
         f'<table class="words" id="records" {attributes}><thead><tr>{cells}</tr></thead><tbody>{rows}</tbody></table>'
     )
     links = [f'<a class="button" href="{make_url("/audit", wanted, page=page - 1)}">Newer</a>'] if page > 1 else []
-    if (older := len(log.positions) - page * PAGE_SIZE) > 0:
+    older = len(log.positions) - page * PAGE_SIZE
+    if older > 0:
         links.append(f'<a class="button" href="{make_url("/audit", wanted, page=page + 1)}">{older:,} older</a>')
+
     about = (
         f"The signed head is {head.size}:{head.root.hex()}. This page comes from the console; if you do not trust its"
         " owner, verify the log yourself with hansa audit verify --log"
@@ -84,6 +90,7 @@ def _render_record(number: int, line: bytes, log: LogView, wanted: Filter) -> st
         f"<details><summary>{text(sentence)}</summary><code>{text(line.decode('utf-8', 'replace'))}</code></details>"
     )
     cells = (text(record.time[:19].replace("T", " ")), link, event, "not checked")
+
     return f'<tr data-record="{number}"><th scope="row">{number:,}</th>{"".join(f"<td>{cell}</td>" for cell in cells)}</tr>'
 
 

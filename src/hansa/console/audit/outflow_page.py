@@ -22,16 +22,20 @@ RUNS_PER_PAGE: Final = 20
 
 
 def _show_outflow(context: Context) -> str | Response:
-    files, page = context.view.member.audit(), context.page_number
+    files = context.view.member.audit()
+    page = context.page_number
+
     try:
         wanted = read_filter(context)
     except ConfigError as error:
         return context.error(str(error), 400)
+
     log = files.view(wanted)
     by_run: dict[str, list[Transfer]] = {}
     for transfer in log.transfers:
         by_run.setdefault(transfer.run, []).append(transfer)
-    runs = [run for run in reversed([*log.runs]) if run in by_run]
+
+    runs = [run for run in reversed(list(log.runs)) if run in by_run]
     machines = sorted({log.runs[run].locate(transfer.receiver) for run in runs for transfer in by_run[run]})
     totals = [
         ("runs", f"{len(runs):,}", ""),
@@ -40,14 +44,18 @@ def _show_outflow(context: Context) -> str | Response:
         ("size", size(sum(transfer.bytes for transfer in log.transfers)), ""),
     ]
     shown = runs[(page - 1) * RUNS_PER_PAGE : page * RUNS_PER_PAGE]
+
     links = [f'<a class="button" href="{make_url("/sent", wanted, page=page - 1)}">Newer runs</a>'] if page > 1 else []
-    if (older := len(runs) - page * RUNS_PER_PAGE) > 0:
+    older = len(runs) - page * RUNS_PER_PAGE
+    if older > 0:
         links.append(
             f'<a class="button" href="{make_url("/sent", wanted, page=page + 1)}">{count(older, "older run")}</a>'
         )
+
     about = "Every message of a run that this node sent, from its signed audit log. Its answers to offers, error reports and published schemas are in the log itself."
     if log.continues_legacy:
         about += " Messages from before the upgrade from 0.1.0 are only in the output of hansa audit."
+
     content = [
         context.top,
         "<main><h1>What left this site</h1>",
@@ -85,6 +93,7 @@ def _render_run(run: str, label: RunLabel, transfers: Sequence[Transfer], wanted
         f"run {run}",
         f"{count(sum(each.messages for each in transfers), 'message')}, {size(sum(each.bytes for each in transfers))}",
     )
+
     return pages.panel(
         printable(label.name or run),
         paragraph(" · ".join(filter(None, facts)), "faint"),

@@ -54,7 +54,10 @@ class OidcLogins:
         clock: Callable[[], float] = time.time,
     ) -> None:
         self.settings = provider.settings
-        self._provider, self._home, self._credentials, self._clock = provider, home, credentials, clock
+        self._provider = provider
+        self._home = home
+        self._credentials = credentials
+        self._clock = clock
         self._key = secrets.token_bytes(32)
         self._used: dict[str, int] = {}
         self._lock = threading.Lock()
@@ -87,6 +90,7 @@ class OidcLogins:
         payload, _, mac = state.rpartition(".")
         if not browser or not hmac.compare_digest(mac.encode(), self._derive("state", payload, browser).encode()):
             raise IdentityError("this login was not started in this browser, or the console has restarted since")
+
         expiry = int(payload.partition(".")[0]) + LOGIN_TTL
         if self._clock() > expiry:
             raise IdentityError(f"the login took more than {LOGIN_TTL // 60} minutes")
@@ -94,6 +98,7 @@ class OidcLogins:
             raise IdentityError("the answer comes from another provider than this console's")
         if "error" in query or not query.get("code"):
             raise IdentityError(f"the provider refused the login: {describe_oauth_error(query)}")
+
         user = self._provider.redeem(query["code"], self._make_request(origin, state))
         with self._lock:
             if state in self._used:
@@ -101,8 +106,10 @@ class OidcLogins:
             now = self._clock()
             self._used = {used: until for used, until in self._used.items() if now < until + LOGIN_TTL}
             self._used[state] = expiry
+
         if user.role in HUB_ROLES:
             client.ask(self._credentials_for(user), api.Greet("", packets.PROTOCOL), api.Greeting)
+
         return user
 
     def open_view(self, user: OidcUser) -> tuple[HubRuns, Member]:
@@ -119,7 +126,8 @@ class OidcLogins:
     def _make_request(self, origin: str, state: str) -> AuthorizationRequest:
         from hansa.deployment.oidc.provider import AuthorizationRequest
 
-        nonce, verifier = self._derive("nonce", state), self._derive("verifier", state)
+        nonce = self._derive("nonce", state)
+        verifier = self._derive("verifier", state)
         return AuthorizationRequest(origin + CALLBACK_PATH, state, nonce, verifier)
 
     def _derive(self, *parts: str) -> str:
@@ -136,10 +144,13 @@ def load_oidc_logins(home: Path, credentials: Callable[[], Credentials]) -> Oidc
     file = home / ("node.toml" if is_node else "hub.toml")
     if not file.exists() or "oidc" not in read_toml_text(file):  # then an error elsewhere in it does not matter here
         return None
+
     machine = load_node(file) if is_node else load_hub(file)
-    settings, route = machine.oidc, machine.route if isinstance(machine, NodeSettings) else DEFAULT_ROUTE
+    settings = machine.oidc
+    route = machine.route if isinstance(machine, NodeSettings) else DEFAULT_ROUTE
     if not settings.issuer:
         return None
+
     settings.require_usable(home)
     from hansa.deployment.oidc.provider import Provider
 

@@ -45,8 +45,11 @@ class OidcRoutes:
     """
 
     def __init__(self, logins: OidcLogins, federation: str, secure: bool, start_session: StartSession) -> None:
-        self._logins, self._secure, self._start_session = logins, secure, start_session
+        self._logins = logins
+        self._secure = secure
+        self._start_session = start_session
         self._top = pages.header({}, federation)
+
         # The prefix keeps a sibling domain from planting the cookie, and with it a login of its own.
         self._cookie = "__Host-hansa-login" if secure else "hansa-login"
         self.routes = [Route(pages.OIDC_PATH, self._begin), Route(CALLBACK_PATH, self._finish)]
@@ -55,11 +58,14 @@ class OidcRoutes:
         browser = request.cookies.get(self._cookie, "")  # kept, so that logins in two tabs both work
         if not _BROWSER_SECRET.fullmatch(browser):
             browser = secrets.token_urlsafe(32)
+
         try:
             url = self._logins.begin(browser, self._get_origin(request), reauthenticate="again" in request.query_params)
         except HansaError as error:
             return self._refuse(error)
+
         response = redirect(url)
+
         # Lax, because the provider's redirect is a cross-site navigation.
         response.set_cookie(self._cookie, browser, LOGIN_TTL, httponly=True, samesite="lax", secure=self._secure)
         return response
@@ -72,20 +78,25 @@ class OidcRoutes:
             )
         except HansaError as error:
             return self._refuse(error)
+
         # A redirect would continue the cross-site navigation, in which browsers withhold the SameSite=Strict cookie.
         page = self._render("Logged in", '<p><a href="/">Continue to the console</a></p>')
         response = HTMLResponse(page, headers={"refresh": "0; url=/"})
         principal = Principal(user.name, user.role, "oidc", user=user)
         self._start_session(request, response, principal, self._logins.settings.session)
+
         return response
 
     def _get_origin(self, request: Request) -> str:
         return f"{'https' if self._secure else 'http'}://{request.headers['host']}"  # the Host is on the allowlist
 
     def _refuse(self, error: HansaError) -> Response:
-        title, advice = "Login failed", "If this persists, the console's administrator can run: hansa doctor"
+        title = "Login failed"
+        advice = "If this persists, the console's administrator can run: hansa doctor"
         if isinstance(error, NotAuthorized):
-            title, advice = "No access", "If you need access, send this message to the console's administrator."
+            title = "No access"
+            advice = "If you need access, send this message to the console's administrator."
+
         reason = str(error)
         content = (
             paragraph(f"{reason[:1].upper()}{reason[1:].removesuffix('.')}.", "notice bad"),

@@ -44,12 +44,15 @@ _REMEDIES: Final = {
 def _show_members(context: Context) -> str:
     from hansa.deployment.wire import api
 
-    member, now = context.view.member, time.time()
+    member = context.view.member
+    now = time.time()
     members = member.ask(api.ListMembers(), api.MemberList).members
+
     try:
         credentials = member.ask(api.ListCredentials(), api.CredentialList)
     except (MessageError, VersionMismatch):  # a hub of 0.2.0
         credentials = api.CredentialList({}, ())
+
     nodes = [view for view in members if view.kind == "node" and view.state != "revoked"]
     connected = sum(view.state == "connected" for view in nodes)
     head = ("member", "kind", "state", "last seen (UTC)", "certificate expires (UTC)", "version", "actions")
@@ -61,6 +64,7 @@ def _show_members(context: Context) -> str:
         pages.panel("", pages.table(head, rows, "members")),
         f'<div class="grid">{_render_invite_form(context.csrf_token)}{_render_invitations(credentials)}</div></main>',
     ]
+
     return pages.frame("Members", content)
 
 
@@ -74,13 +78,16 @@ def render_member(member: MemberView, renew_at: float | None, now: float) -> lis
     """
     label, tone = _STATES.get(member.state, (member.state, ""))
     if member.state != "revoked" and now > member.expires:
-        label, tone = "expired", "bad"
+        label = "expired"
+        tone = "bad"
+
     backlog = f"<small>{count(member.waiting, 'queued message')}</small>" if member.waiting else ""
     seen = "never connected" if member.kind == "node" else "no request recorded"
     if member.state == "connected":
         seen = "now"
     elif member.seen:
         seen = _format_time(member.seen)
+
     is_revoked = member.state == "revoked"
     return [
         f"<strong>{text(member.name)}</strong><small>{text(member.fingerprint)}</small>",
@@ -97,10 +104,13 @@ def _render_expiry_warning(member: MemberView, renew_at: float | None, now: floa
     """Warn only where someone must act: a renewal is overdue, or a certificate that nothing renews nears its end."""
     if now > member.expires:
         return '<small class="wrong">expired: invite this member again</small>'
+
     if renew_at is None:  # the threshold of the alert HansaCertificateEnds; users' certificates last longer
         renew_at = member.expires - (_DAY if member.kind == "node" else 7 * _DAY)
+
     if now < renew_at + _GRACE * (member.expires - renew_at):
         return ""
+
     remedy = _REMEDIES.get(member.kind, "nothing renews it: revoke this member and invite it again")
     return f'<small class="{"wrong" if member.kind == "node" else "caution"}">{remedy}</small>'
 
@@ -127,27 +137,37 @@ def _render_invite_form(csrf_token: str) -> str:
 
 def _render_invitations(credentials: CredentialList) -> str:
     rows = [
-        [f"<strong>{text(each.name)}</strong>", text(each.kind), _format_time(each.expires), _render_revoke_link(each.name)]
+        [
+            f"<strong>{text(each.name)}</strong>",
+            text(each.kind),
+            _format_time(each.expires),
+            _render_revoke_link(each.name),
+        ]
         for each in credentials.invitations
-    ]  # fmt: skip
+    ]
     return pages.panel("Open invitations", pages.table(("name", "kind", "expires (UTC)", "actions"), rows))
 
 
 def _invite(context: Context) -> str | Response:
     from hansa.deployment.wire import api
 
-    member, name, kind = context.view.member, context.form.get("name", "").strip(), context.form.get("kind", "node")
+    member = context.view.member
+    name = context.form.get("name", "").strip()
+    kind = context.form.get("kind", "node")
     try:
         invited = member.ask(api.Invite(name, kind), api.Invited)
     except (ConfigError, IdentityError) as error:
         return context.error(str(error), 400)
+
     content = pages.panel(
         "",
-        paragraph("This token is a secret, and is shown only once. Send it over a confidential channel.", "notice open"),
+        paragraph(
+            "This token is a secret, and is shown only once. Send it over a confidential channel.", "notice open"
+        ),
         f'<textarea class="token" rows="12" readonly aria-label="Invitation token">{text(invited.token)}</textarea>',
         f"<p>It works once, until {_format_time(invited.expires)} UTC. The invitee runs <code>hansa join -</code> and pastes it.</p>",
         '<a class="button" href="/members">Back to the members</a>',
-    )  # fmt: skip
+    )
     title = f"Invitation for {kind} {name}"
     return pages.frame(title, [context.top, f'<main class="narrow"><h1>{text(title)}</h1>', content, "</main>"])
 
@@ -156,6 +176,7 @@ def _confirm_revocation(context: Context) -> str:
     name = context.path["name"]
     if not context.view.member.may("revoke", "member"):
         raise NotAuthorized("only operators may revoke members")
+
     return pages.render_confirmation(
         context.top,
         f"Revoke {name}?",
@@ -179,6 +200,7 @@ def _revoke(context: Context) -> Response:
         member.ask(api.Revoke(context.path["name"]), api.Done)
     except ConfigError as error:
         return context.error(str(error), 409)
+
     return redirect("/members")
 
 

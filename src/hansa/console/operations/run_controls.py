@@ -40,6 +40,7 @@ def _confirm_stop(context: Context) -> str:
 
     view = client.find_run(context.view.member.credentials, context.path["run"])
     url = _make_url(view.run)
+
     return pages.render_confirmation(
         context.top,
         f"Stop {view.name or view.run}?",
@@ -55,11 +56,13 @@ def _confirm_stop(context: Context) -> str:
 def _stop(context: Context) -> Response:
     from hansa.deployment.wire import api
 
-    member, run = context.view.member, context.path["run"]
+    member = context.view.member
+    run = context.path["run"]
     try:
         member.ask(api.StopRun(run), api.Done)
     except ConfigError as error:  # it has ended meanwhile
         return context.error(str(error), 409)
+
     context.view.invalidate()
     return redirect(_make_url(run))
 
@@ -72,6 +75,7 @@ def _resume(context: Context) -> Response:
         resumed = member.ask(api.ResumeRun(context.path["run"]), api.Submitted)
     except ConfigError as error:
         return context.error(str(error), 409)
+
     context.view.invalidate()
     return redirect(_make_url(resumed.run))
 

@@ -54,12 +54,13 @@ class HubRows:
             changed = [view for view in views if self._views.get(view.run) != view]
             summaries = self._summarize([view.run for view in changed])
             rows = self._rows | {view.run: _make_row(view, summaries.get(view.run)) for view in changed}
-            self._views, self._rows = {view.run: view for view in views}, {view.run: rows[view.run] for view in views}
-            return [*self._rows.values()]
+            self._views = {view.run: view for view in views}
+            self._rows = {view.run: rows[view.run] for view in views}
+            return list(self._rows.values())
 
     def _list_views(self) -> list[api.RunView]:
         """Return all runs, newest first. An ended run changes only by a resume, which makes it the newest, or a deletion."""
-        known = [*self._views.values()]
+        known = list(self._views.values())
         depth = max((index + 1 for index, view in enumerate(known) if view.status not in TERMINAL), default=0)
         newest, more = client.list_runs(self._credentials(), depth + _MARGIN)
         listed = {view.run for view in newest}
@@ -67,22 +68,29 @@ class HubRows:
         is_intact = len(older) == more and all(view.status in TERMINAL for view in older)
         if not more or (is_intact and newest[-1] == self._views.get(newest[-1].run)):
             return [*newest, *older[:more]]
+
         return client.list_runs(self._credentials())[0]
 
     def _summarize(self, runs: Sequence[str]) -> dict[str, RunSummary]:
         if not runs:
             return {}
+
         greeting = client.ask(self._credentials(), api.Greet(packets.SOFTWARE, packets.PROTOCOL), api.Greeting)
-        if (hub := versions.Peer(greeting.software, greeting.protocol)).protocol < 2:
+        hub = versions.Peer(greeting.software, greeting.protocol)
+        if hub.protocol < 2:
             self.notice = f"The hub runs Hansa {hub.release}. This table's data, settings and metrics need 0.3.0 there."
             return {}
+
         if self.notice:  # the hub was upgraded, so summarize the unchanged runs too
-            runs, self.notice = [*dict.fromkeys([*runs, *self._views])], ""
+            runs = list(dict.fromkeys([*runs, *self._views]))
+            self.notice = ""
+
         summaries: dict[str, RunSummary] = {}
         while runs:
             answer = client.ask(self._credentials(), SummarizeRuns(tuple(runs[:MAX_RUNS])), RunSummaries)
             summaries |= {summary.run: summary for summary in answer.runs}
             runs = runs[max(1, answer.covered) :]
+
         self._rows |= {run: _make_row(self._views[run], summaries[run]) for run in summaries.keys() & self._views}
         return summaries
 
@@ -90,13 +98,15 @@ class HubRows:
 def _make_row(view: api.RunView, summary: RunSummary | None) -> RunRow:
     status = "waiting" if view.status == "joining" else view.status
     note = view.cause or describe_wait(view).removeprefix("waiting ")
-    row = RunRow(view.run, view.name or view.run, status, note, view.created, view.owner, view.round, view.rounds)
+    row = RunRow(key=view.run, name=view.name or view.run, status=status, note=note, began=view.created, owner=view.owner, round=view.round, rounds=view.rounds)
     if summary is None:
         return row
+
     try:
         settings = msgspec.json.decode(summary.settings, type=dict[str, Any])
     except msgspec.MsgspecError:
         settings = {}
+
     settings.pop("data", None)  # the nodes read their own
     final = {name: finite(last) for name, (last, _, _) in summary.metrics.items()}
     best = {
@@ -104,8 +114,9 @@ def _make_row(view: api.RunView, summary: RunSummary | None) -> RunRow:
         for name, (_, low, high) in summary.metrics.items()
         if is_quality_metric(name) and math.isfinite(low)
     }
+
     return replace(
         row, data=", ".join(summary.datasets), seconds=summary.seconds, final=final, best=best,
         epsilon_bound=None if summary.seconds is None else summary.epsilon, primary=select_primary(final, best),
         settings=flatten_settings(settings),
-    )  # fmt: skip
+    )

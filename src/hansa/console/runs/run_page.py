@@ -15,7 +15,7 @@ from hansa.reporting.svg_charts import text
 _SECTIONS: Final = {
     "result": "Result", "asked": "Plan", "members": "Parties", "views": "Privacy", "cost": "Cost", "models": "Model",
     "engineers": "Details",
-}  # fmt: skip
+}
 """The sections linked from the page's navigation bar."""
 
 
@@ -26,7 +26,8 @@ def make_url(name: str) -> str:
 
 def render_run(top: str, snapshot: Snapshot, controls: str) -> str:
     """Render a run's page; ``controls`` is the HTML of the actions that the user may take."""
-    url, parts = make_url(snapshot.run.folder.name), snapshot.parts
+    url = make_url(snapshot.run.folder.name)
+    parts = snapshot.parts
     anchors = "".join(f'<a href="#{part}">{label}</a>' for part, label in _SECTIONS.items() if parts.get(part))
     bar = (
         f'<div id="bar"><nav class="parts" aria-label="Sections of this run">{anchors}<a href="{url}/log">Events</a></nav>'
@@ -36,6 +37,7 @@ def render_run(top: str, snapshot: Snapshot, controls: str) -> str:
         "head": f'{bar}<p id="live" role="status"></p>',
         "result": '<section aria-label="Curves" id="curves" class="charts"></section>',
     }
+
     return frame(
         snapshot.run.name,
         [top, '<main class="report">', *(wrap_section(p, html) + after.get(p, "") for p, html in parts.items()), "</main>"],
@@ -53,7 +55,8 @@ def render_detail(top: str, name: str, part: str, html: str) -> str:
         name: the run's name.
         part, html: the section's name and content.
     """
-    title, content = DETAILS[part].title, html or paragraph("No data yet.")
+    title = DETAILS[part].title
+    content = html or paragraph("No data yet.")
     back = f'<p><a href="{make_url(name)}">Back to the run</a></p>'
     body = panel("", f'<div id="detail">{content}</div>')
     return frame(title, [top, f"<main><h1>{text(title)}</h1>{back}{body}</main>"], styles=["runs.css"])

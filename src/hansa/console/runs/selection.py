@@ -19,7 +19,7 @@ from hansa.errors import ConfigError, nearest
 FIELDS: Final = {
     "name": "run", "status": "status", "began": "created", "owner": "submitter", "data": "data", "protocol": "protocol",
     "round": "rounds", "seconds": "duration", "epsilon": "epsilon",
-}  # fmt: skip
+}
 """The label of each fixed column, by attribute of :class:`~hansa.console.run_rows.RunRow`."""
 FACETS: Final = ("status", "owner", "data", "protocol")
 """The columns that have a drop-down filter."""
@@ -29,7 +29,7 @@ MAX_SETTINGS: Final = 3
 
 _OPERATORS: Final[Mapping[str, Callable[[Any, Any], bool]]] = {
     "<=": operator.le, ">=": operator.ge, "!=": operator.ne, "=": operator.eq, "<": operator.lt, ">": operator.gt,
-}  # fmt: skip
+}
 _CONDITION: Final = re.compile(rf"(?<!\S)([\w.:\[\]]+)\s*({'|'.join(_OPERATORS)})=?\s*(\S+)")
 _MAX_QUERY_CHARS: Final = 500
 _SHOWN_ELSEWHERE: Final = frozenset({"protocol.rounds", "data.source"})
@@ -82,12 +82,14 @@ def select_rows(rows: Sequence[RunRow], selection: Selection) -> list[RunRow]:
     matches.sort(key=lambda row: -(row.began or 0.0))
     valued = [row for row in matches if get_value(row, key) is not None]
     valued.sort(key=lambda row: _make_sort_key(get_value(row, key)), reverse=selection.sort.startswith("-"))
+
     return valued + [row for row in matches if get_value(row, key) is None]
 
 
 def _make_sort_key(value: Any) -> tuple[bool, float, list[str]]:
     """Order numbers before texts, and texts so that ``run-9`` precedes ``run-10``."""
-    if (number := finite(value)) is not None:
+    number = finite(value)
+    if number is not None:
         return False, number, []
     return True, 0.0, [part.zfill(20) if part.isdecimal() else part for part in re.split(r"(\d+)", str(value).casefold())]
 
@@ -103,14 +105,18 @@ def _resolve(rows: Sequence[RunRow], name: str) -> str:
         raise ConfigError(f"{name!r} is ambiguous; write {' or '.join(endings[:5])}")
     if name not in keys and not endings:
         raise ConfigError(f"no run has a metric or setting {name!r}; {nearest(name, keys)}")
+
     return keys.get(name) or f"setting:{endings[0]}"
 
 
 def _holds(value: Any, compare: Callable[[Any, Any], bool], wanted: str) -> bool:
     if value is None:
         return False
-    if (number := finite(value)) is None:
+
+    number = finite(value)
+    if number is None:
         return compare(str(value).casefold(), wanted.strip("'\"").casefold())
+
     try:
         return compare(number, float(wanted[:-1]) / 100 if wanted.endswith("%") else float(wanted))
     except ValueError:
@@ -123,13 +129,15 @@ def list_varying_settings(rows: Sequence[RunRow]) -> list[str]:
     A protocol's own settings are compared only among its runs, since protocols differ in their defaults.
     """
     firsts: dict[tuple[str, str], Any] = {}
-    counts, varying = Counter[str](), set[str]()
+    counts = Counter[str]()
+    varying = set[str]()
     for row in rows:
         counts.update(row.settings.keys())
         protocol = row.protocol
         for name, value in row.settings.items():
             if firsts.setdefault((name, protocol if name.startswith("protocol.") else ""), value) != value:
                 varying.add(name)
+
     return [name for name, _ in counts.most_common() if name in varying]
 
 
@@ -139,5 +147,6 @@ def choose_columns(rows: Sequence[RunRow], varying: Sequence[str]) -> list[str]:
     if len(metrics) == 1:
         loss = f"{metrics[0].partition('_')[0]}_loss"
         metrics += [loss] * (loss != metrics[0] and any(loss in row.final for row in rows))
+
     settings = [name for name in varying if name not in _SHOWN_ELSEWHERE][:MAX_SETTINGS]
     return [*(f"final:{name}" for name in metrics), *(f"setting:{name}" for name in settings)]

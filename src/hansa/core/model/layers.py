@@ -61,11 +61,12 @@ def merge_flows(operands: Iterable[Flow], starts_layer: bool) -> Flow:
         operands: the flows of the operation's inputs.
         starts_layer: whether it applies weights as a matrix product, convolution or lookup does, not elementwise.
     """
-    operands = [*operands]
+    operands = list(operands)
     activations = [flow for flow in operands if flow.is_activation]
     weights = frozenset[str]().union(*(flow.last for flow in operands if not flow.is_activation))
     last = frozenset[str]().union(*(flow.last for flow in activations))
     earlier = frozenset[str]().union(*(flow.earlier for flow in activations))
     if starts_layer and weights:
         return Flow(bool(activations), weights, earlier | last)
+
     return Flow(bool(activations), last | weights, earlier)

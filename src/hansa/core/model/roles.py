@@ -86,6 +86,7 @@ def match_role(name: str, patterns: Mapping[str, TensorRole]) -> TensorRole | No
     """
     if name in patterns:
         return patterns[name]
+
     matches = sorted((-len(pattern.replace("*", "")), pattern) for pattern in patterns if fnmatchcase(name, pattern))
     best = [pattern for rank, pattern in matches if rank == matches[0][0]]
     if len({patterns[pattern] for pattern in best}) > 1:
@@ -106,22 +107,26 @@ def override_roles(specs: Iterable[TensorSpec], patterns: Mapping[str, TensorRol
     Raises:
         ConfigError: a pattern matches no tensor, or a tensor that is not floating-point would be averaged.
     """
-    specs = [*specs]
+    specs = list(specs)
     names = [spec.name for spec in specs]
     for pattern in patterns:
         if not any(name == pattern or fnmatchcase(name, pattern) for name in names):
             raise ConfigError(f"roles: the model has no tensor {pattern!r}; {nearest(pattern, names)}")
+
     return [replace(spec, role=_choose_role(spec, patterns)) for spec in specs]
 
 
 def _choose_role(spec: TensorSpec, patterns: Mapping[str, TensorRole]) -> TensorRole:
-    role, is_explicit = match_role(spec.name, patterns), spec.name in patterns
+    role = match_role(spec.name, patterns)
+    is_explicit = spec.name in patterns
     if role is None or role == "local":
         return spec.role
+
     if role in ("trainable", "statistic") and spec.dtype not in _FLOATS:
         if is_explicit:
             raise ConfigError(f"roles: {spec.name!r} is {spec.dtype}, so it cannot be averaged; make it a 'counter'")
         return spec.role
+
     if not is_explicit and (spec.role == "counter" or (role == "trainable" and spec.role != "frozen")):
         return spec.role
     return role
@@ -141,17 +146,26 @@ def make_layout(specs: Iterable[TensorSpec], frozen: bytes = b"") -> Layout:
     Raises:
         ConfigError: nothing is trainable, or an exchanged tensor is not floating-point.
     """
-    specs = [*specs]
+    specs = list(specs)
     trainable, statistics = ([spec for spec in specs if spec.role == role] for role in ("trainable", "statistic"))
     if not trainable:
         raise ConfigError("the model has no parameters to train")
+
     exchanged = trainable + statistics
     for spec in exchanged:
         if spec.dtype not in _FLOATS:
             raise ConfigError(f"the tensor {spec.name!r} is {spec.dtype}, so it cannot be averaged; use a float dtype")
+
     dtypes = {spec.dtype for spec in exchanged}
-    dtype = min(dtypes) if len(dtypes) == 1 else "float64" if "float64" in dtypes else "float32"
-    names, shapes = tuple(spec.name for spec in exchanged), tuple(spec.shape for spec in exchanged)
+    if len(dtypes) == 1:
+        dtype = min(dtypes)
+    elif "float64" in dtypes:
+        dtype = "float64"
+    else:
+        dtype = "float32"
+
+    names = tuple(spec.name for spec in exchanged)
+    shapes = tuple(spec.shape for spec in exchanged)
     return Layout(names, shapes, dtype, frozenset(spec.name for spec in statistics), frozen)
 
 
@@ -176,11 +190,13 @@ def list_tensors(learner: object, params: Params) -> list[TensorSpec]:
     """Return a model's tensors with their roles; only those of the layout if the learner declares no others."""
     layout = params.layout
     local = list_local(learner, layout) | (layout.buffers if getattr(learner, "keeps_statistics", False) else set())
+
     if isinstance(learner, SupportsRoles):
-        specs = [*learner.list_tensors(params)]
+        specs = list(learner.list_tensors(params))
     else:
         specs = [
             TensorSpec(name, shape, layout.dtype, "statistic" if name in layout.buffers else "trainable")
             for name, shape in zip(layout.names, layout.shapes, strict=True)
         ]
+
     return [replace(spec, role="local") if spec.name in local else spec for spec in specs]

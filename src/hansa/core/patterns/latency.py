@@ -44,6 +44,7 @@ async def measure_round_trip(
             await me.send(peer, probe)
             await receive_echo(peer, sent_at)
             shortest = min(shortest, me.now() - sent_at)
+
     return shortest
 
 

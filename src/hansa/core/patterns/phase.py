@@ -51,14 +51,17 @@ class _Replies:
         return fits and not self.offline and self.pending.keys() >= distinct
 
     def take_many(self, senders: Sequence[str], messages: Sequence[Message]) -> bool:
-        pending, replies = self.pending, cast(Sequence[Numbered], messages)
+        pending = self.pending
+        replies = cast(Sequence[Numbered], messages)
         continues = len(senders) < min(len(pending), self.limit - len(self.parties))
-        if not continues or not self.awaits_all(senders) or {*map(type, messages)} != {self.kind}:
+        if not continues or not self.awaits_all(senders) or set(map(type, messages)) != {self.kind}:
             return False
-        if [reply.round for reply in replies] != [*map(pending.get, senders)] or not self.take_all(senders, replies):
+        if [reply.round for reply in replies] != list(map(pending.get, senders)) or not self.take_all(senders, replies):
             return False
+
         for sender in senders:
             del pending[sender]
+
         self.parties.extend(senders)
         return True
 
@@ -115,6 +118,7 @@ async def gather(
     while pending and len(parties) < limit and (is_done is None or not is_done()):
         if offline and len(offline) == len(pending) and has_quorum is not None and has_quorum(parties):
             break
+
         try:
             if receiver is None:
                 sender, message = await me.recv(kinds, within=until - me.now())
@@ -122,20 +126,25 @@ async def gather(
                 sender, message = await me.recv_batched(kinds, within=until - me.now(), receiver=receiver)
         except DeadlineExpired:
             break
+
         if pending.get(sender) != message.round:
             if late is not None and isinstance(message, kind) and message.round < pending.get(sender, 0):
                 await late(sender, message.round)
             continue
+
         if isinstance(message, Withdraw) and message.reason == OFFLINE:
             offline.add(sender)
             continue
+
         offline.discard(sender)
         del pending[sender]
+
         error = message.reason[:200] if isinstance(message, Withdraw) else take(sender, message)
         if error:
             refused[sender] = error
         else:
             parties.append(sender)
+
         del message  # it may be as large as the model
         if after is not None:
             after(sender, not error)

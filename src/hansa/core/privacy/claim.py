@@ -87,7 +87,9 @@ class DPClaim(msgspec.Struct, frozen=True, omit_defaults=True):
         '(ε = 2.98, δ = 1e-05), budget ε = 3'
         """
         guarantee = "ε not computed" if self.epsilon is None else f"(ε = {self.epsilon:.3g}, δ = {self.delta:g})"
-        return guarantee if self.budget is None else f"{guarantee}, budget ε = {self.budget:g}"
+        if self.budget is None:
+            return guarantee
+        return f"{guarantee}, budget ε = {self.budget:g}"
 
     @property
     def scope(self) -> str:
@@ -124,6 +126,7 @@ class DPClaim(msgspec.Struct, frozen=True, omit_defaults=True):
                 f"(ε = {self.replace_epsilon:.3g}, δ = {self.delta:g}) for any record of a known member:"
                 " client, replace-one adjacency"
             )
+
         return [
             *((label, text) for label, text in rows.items() if text),
             *(("assumes", assumption) for assumption in self.assumptions),

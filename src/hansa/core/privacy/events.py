@@ -108,9 +108,10 @@ class Correlated:
     separation: int = 1
 
     def __str__(self) -> str:
-        participation = (
-            f", on parties that take part every {self.separation} rounds at most" if self.separation > 1 else ""
-        )
+        if self.separation > 1:
+            participation = f", on parties that take part every {self.separation} rounds at most"
+        else:
+            participation = ""
         return f"Gaussian noise with multiplier {self.multiplier:g}, correlated by {self.correlation}{participation}"
 
 

@@ -36,6 +36,7 @@ def count_steps(source: Relation, target: Relation) -> int | None:
     """
     if source == target:
         return 1
+
     finer = _COARSEST_FIRST.index(target.unit) > _COARSEST_FIRST.index(source.unit)
     if finer or (source.unit == target.unit and target.adjacency == "replace-one"):
         return 2 if source.adjacency == "add/remove" else 1

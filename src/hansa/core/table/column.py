@@ -44,11 +44,13 @@ class Column:
         """Build a column from numbers, with NaN for a missing value. By default, whole numbers are integers."""
         if numbers.dtype.kind in "iub":
             return Column("integer", numbers.astype(np.int64, copy=False), np.ones(len(numbers), bool))
+
         valid = ~np.isnan(numbers)
         if kind is None:
             present = np.where(valid, numbers, 0.0)
             if (np.abs(present) <= 2**53).all() and (present == np.floor(present)).all():
                 return Column("integer", present.astype(np.int64), valid)
+
         return Column(kind or "real", numbers.astype(np.float64, copy=False), valid)
 
     @staticmethod
@@ -66,9 +68,11 @@ class Column:
         Raises:
             DataError: the parts have incompatible types.
         """
-        kinds, valid = {part.kind for part in parts}, np.concatenate([part.valid for part in parts])
+        kinds = {part.kind for part in parts}
+        valid = np.concatenate([part.valid for part in parts])
         if len(kinds) > 1 and kinds != {"integer", "real"}:
             raise DataError(f"a column has different types at different parties: {', '.join(sorted(kinds))}")
+
         categories = sorted({text for part in parts for text in part.categories})
         values = [
             np.searchsorted(np.array(categories, object), np.array(part.categories, object))[part.values]

@@ -84,11 +84,17 @@ class Table:
     ) -> None:
         self._columns = dict(columns)  # shared with selections of rows, so each column is converted once
         self._size = self._source_size = size
-        self.infers_ordinal, self.auxiliary, self.ids, self.outcomes = infers_ordinal, auxiliary, ids, outcomes
+        self.infers_ordinal = infers_ordinal
+        self.auxiliary = auxiliary
+        self.ids = ids
+        self.outcomes = outcomes
         self.hidden: frozenset[str] = frozenset()
         self.peers: tuple[Table, ...] = ()
         self._rows: Array | None = None
-        self.target, self.weight, self.threshold, self.ordinal = target, weight, threshold, ordinal or {}
+        self.target = target
+        self.weight = weight
+        self.threshold = threshold
+        self.ordinal = ordinal or {}
 
     def __len__(self) -> int:
         return self._size
@@ -116,8 +122,10 @@ class Table:
         column = self._columns.get(name)
         if column is None:
             raise ColumnError(f"the table has no column {name!r}", nearest(name, self._columns))
+
         if not isinstance(column, Column):
             column = self._columns[name] = column()
+
         return column if self._rows is None else column.take(self._rows)
 
     @property
@@ -135,7 +143,8 @@ class Table:
     def take_all(self) -> Table:
         """Return all rows of the source, including those that a selection left out."""
         whole = copy.copy(self)
-        whole._rows, whole._size = None, self._source_size
+        whole._rows = None
+        whole._size = self._source_size
         return whole
 
     def hide_auxiliary(self) -> Table:
@@ -157,4 +166,5 @@ class Table:
             if name in table and (column := table.take_all()[name]).categories:
                 totals = np.bincount(column.values[column.valid], minlength=len(column.categories))
                 counts.update(dict(zip(column.categories, totals.tolist(), strict=True)))
+
         return counts

@@ -29,6 +29,7 @@ def read_cbor(data: bytes) -> Any:
         value, end = _read_item(data, 0, 0)
     except (IndexError, UnicodeDecodeError, TypeError):  # TypeError: an unhashable map key
         raise TrustError("invalid CBOR in the evidence") from None
+
     if end != len(data):
         raise TrustError("trailing bytes after the CBOR in the evidence")
     return value
@@ -41,9 +42,13 @@ def write_bytes(data: bytes) -> bytes:
     '426162'
     """
     size = len(data)
-    head = (
-        bytes((0x40 + size,)) if size < 24 else b"\x58" + bytes((size,)) if size < 256 else b"\x59" + size.to_bytes(2)
-    )
+    if size < 24:
+        head = bytes((0x40 + size,))
+    elif size < 256:
+        head = b"\x58" + bytes((size,))
+    else:
+        head = b"\x59" + size.to_bytes(2)
+
     return head + data
 
 
@@ -57,11 +62,13 @@ def _read_item(data: bytes, offset: int, depth: int) -> tuple[Any, int]:
         return argument, offset
     if major == 1 and info != _INDEFINITE:
         return -1 - argument, offset
+
     if major in (2, 3) and info != _INDEFINITE:
         if offset + argument > len(data):
             raise IndexError
         part = data[offset : offset + argument]
         return part if major == 2 else part.decode(), offset + argument
+
     if major in (4, 5):
         return _read_container(data, offset, depth, argument if info != _INDEFINITE else None, paired=major == 5)
     if (major, info) == (7, 22):
@@ -75,6 +82,7 @@ def _read_argument(data: bytes, offset: int, info: int) -> tuple[int, int]:
         return info, offset
     if info > 27:
         raise IndexError
+
     end = offset + (1 << info - 24)
     if end > len(data):
         raise IndexError
@@ -91,10 +99,13 @@ def _read_container(data: bytes, offset: int, depth: int, length: int | None, *,
             value, offset = _read_item(data, offset, depth + 1)
             value = (key, value)
         values.append(value)
+
     if length is None:
         offset += 1
+
     if not paired:
         return values, offset
+
     mapping = dict(values)
     if len(mapping) != len(values):
         raise TrustError("duplicate CBOR map key in the evidence")

@@ -44,7 +44,9 @@ MAX_QUOTE: Final = 1 << 14
 HEADER_BYTES: Final = 48
 """The size of a quote's header in bytes."""
 _QE_REPORT_BYTES: Final = 384  # size of an SGX report body
-_QE_REPORT_DATA_TYPE, _PEM_CHAIN = 6, 5  # certification data types
+# certification data types
+_QE_REPORT_DATA_TYPE = 6
+_PEM_CHAIN = 5
 _ECDSA_P256_SHA256: Final = "1.2.840.10045.4.3.2"
 _SGX_EXTENSION_OID: Final = "1.2.840.113741.1.13.1"
 _TCB_SIGNER_NAME: Final = b"Intel SGX TCB Signing"
@@ -144,10 +146,14 @@ def read_collateral(text: str) -> Collateral:
     try:
         fields = {str(name): str(value) for name, value in json.loads(text).items()}
         return Collateral(
-            fields["tcb_info"].encode(), bytes.fromhex(fields["tcb_info_signature"]), fields["qe_identity"].encode(),
-            bytes.fromhex(fields["qe_identity_signature"]), parse_pem_chain(fields["tcb_info_issuer_chain"]),
-            bytes.fromhex(fields["pck_crl"]), bytes.fromhex(fields["root_ca_crl"]),
-        )  # fmt: skip
+            tcb_info=fields["tcb_info"].encode(),
+            tcb_info_signature=bytes.fromhex(fields["tcb_info_signature"]),
+            qe_identity=fields["qe_identity"].encode(),
+            qe_identity_signature=bytes.fromhex(fields["qe_identity_signature"]),
+            issuers=parse_pem_chain(fields["tcb_info_issuer_chain"]),
+            pck_crl=bytes.fromhex(fields["pck_crl"]),
+            root_crl=bytes.fromhex(fields["root_ca_crl"]),
+        )
     except (ValueError, KeyError, AttributeError, RecursionError):
         raise TrustError("the collateral cannot be read") from None
 
@@ -221,6 +227,7 @@ def require_statuses(
         ):
             firmware = str(level["tcbStatus"])
             break
+
     for status in (quote.enclave, firmware):
         require_status(status, accepted)
 
@@ -239,29 +246,46 @@ def _parse_quote(quote: bytes, layout: Layout) -> _Quote:
     """Split a quote into its fields."""
     if not layout.matches(quote) or len(quote) > MAX_QUOTE:
         raise TrustError(f"unsupported quote format: expected {layout.name}")
+
     rest = memoryview(quote)
 
     def take(length: int) -> bytes:
         nonlocal rest
         if length > len(rest):
             raise TrustError("the quote is truncated")
-        part, rest = bytes(rest[:length]), rest[length:]
+
+        part = bytes(rest[:length])
+        rest = rest[length:]
         return part
 
     def take_int(length: int) -> int:
         return int.from_bytes(take(length), "little")
 
-    signed, _, signature, key = take(layout.start + layout.body), take(4), take(64), take(64)
+    signed = take(layout.start + layout.body)
+    _ = take(4)
+    signature = take(64)
+    key = take(64)
+
     if layout.nested:
         if take_int(2) != _QE_REPORT_DATA_TYPE:
             raise TrustError("the quote's key is not certified by a quoting enclave")
         take(4)
-    enclave, enclave_signature, enclave_data = take(_QE_REPORT_BYTES), take(64), take(take_int(2))
+
+    enclave = take(_QE_REPORT_BYTES)
+    enclave_signature = take(64)
+    enclave_data = take(take_int(2))
     if take_int(2) != _PEM_CHAIN:
         raise TrustError("the quote lacks the certificates of its processor")
+
     return _Quote(
-        signed, signature, key, enclave, enclave_signature, enclave_data, parse_pem_chain(take(take_int(4)).decode("latin-1"))
-    )  # fmt: skip
+        signed,
+        signature,
+        key,
+        enclave,
+        enclave_signature,
+        enclave_data,
+        parse_pem_chain(take(take_int(4)).decode("latin-1")),
+    )
 
 
 def _public_key(point: bytes) -> bytes:
@@ -287,6 +311,7 @@ def _require_unrevoked(certificate: Certificate, issuer: Certificate, crl_der: b
         authentic = isinstance(key, ec.EllipticCurvePublicKey) and crl.is_signature_valid(key)
     except (ValueError, UnsupportedAlgorithm, x509.InvalidVersion):
         raise TrustError("a CRL in the collateral cannot be read") from None
+
     if not authentic:
         raise TrustError("a CRL in the collateral is not signed by its issuer")
     if crl.next_update_utc is None or not crl.last_update_utc <= at <= crl.next_update_utc:
@@ -301,10 +326,12 @@ def _verify_document(
     """Verify and parse a TCB info or QE identity document."""
     _verify_raw(signer.key, signature, text)
     statement: dict[str, Any] = json.loads(text)
-    if (actual_id := statement.get("id")) != expected_id:  # early versions, also signed by Intel, have no id
+    actual_id = statement.get("id")
+    if actual_id != expected_id:  # early versions, also signed by Intel, have no id
         raise TrustError(f"the collateral is for {actual_id}, not {expected_id}")
     if not datetime.fromisoformat(statement["issueDate"]) <= at <= datetime.fromisoformat(statement["nextUpdate"]):
         raise TrustError("the collateral is out of date; fetch it again")
+
     return statement
 
 
@@ -339,4 +366,5 @@ def _parse_sgx_extension(extension: bytes, prefix: str = _SGX_EXTENSION_OID) -> 
             values |= _parse_sgx_extension(value.encoded, prefix)
         else:
             values[decode_oid(name.content).removeprefix(f"{prefix}.")] = value.content
+
     return values

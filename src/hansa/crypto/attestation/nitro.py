@@ -61,7 +61,7 @@ class NitroPolicy:
     registers: Mapping[int, Sequence[str]] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        if not {*self.registers} <= {*range(1, _REGISTERS)}:
+        if not set(self.registers) <= set(range(1, _REGISTERS)):
             raise ConfigError("registers are numbered 1 to 15; measurements has the values of register 0")
         require_measurements(self.measurements, self.registers.values())
         if _DEBUG_PCR in self.measurements:
@@ -124,14 +124,18 @@ def verify_nitro(
     verify_signature(signer.key, _ECDSA_P384_SHA384, encode_dss_signature(*r_and_s), signed)
     if fields.data != data:
         raise TrustError("the document is bound to another nonce, connection or plan; ask the machine for a new one")
+
     image = fields.registers.get(0, b"").hex()
     if image == _DEBUG_PCR:
         raise TrustError("the enclave is in debug mode: its host can read its console, and its image is not measured")
     if image not in policy.measurements:
         raise TrustError(f"the policy does not list the enclave's measurement {image}")
+
     for index, accepted in policy.registers.items():
-        if (value := fields.registers.get(index, b"").hex()) not in accepted:
+        value = fields.registers.get(index, b"").hex()
+        if value not in accepted:
             raise TrustError(f"the policy does not list the value {value} of register {index}")
+
     return fields
 
 

@@ -33,7 +33,8 @@ NVIDIA_ROOTS: Final[Mapping[str, str]] = {
     "a90c4eb5acfd3e3d03a25db6a26b84f720ad0503196c627c21ddd48dd85b06a4": "NVIDIA Device Identity"
 }
 """NVIDIA's root key, by the SHA-256 of the public key."""
-_REQUEST_BYTES, _SIGNATURE_BYTES = 37, 96
+_REQUEST_BYTES = 37
+_SIGNATURE_BYTES = 96
 _GET_MEASUREMENTS, _MEASUREMENTS = (
     bytes.fromhex("11e0"),
     bytes.fromhex("1160"),
@@ -63,8 +64,13 @@ class GpuPolicy:
 
 
 def verify_gpu(
-    report: bytes, chain: Sequence[bytes], policy: GpuPolicy, nonce: bytes, at: datetime, roots: Mapping[str, str] = NVIDIA_ROOTS
-) -> dict[int, bytes]:  # fmt: skip
+    report: bytes,
+    chain: Sequence[bytes],
+    policy: GpuPolicy,
+    nonce: bytes,
+    at: datetime,
+    roots: Mapping[str, str] = NVIDIA_ROOTS,
+) -> dict[int, bytes]:
     """Verify a GPU's report, and return its measurements by index.
 
     *Guarantee.* An NVIDIA GPU with the accepted measurements signed them after the nonce was drawn.
@@ -83,10 +89,12 @@ def verify_gpu(
     response = report[_REQUEST_BYTES:]
     if report[:2] != _GET_MEASUREMENTS or response[:2] != _MEASUREMENTS:
         raise TrustError("the evidence is not an NVIDIA GPU attestation report")
+
     record_end = 8 + int.from_bytes(response[5:8], "little")
     opaque_end = record_end + 34 + int.from_bytes(response[record_end + 32 : record_end + 34], "little")
     if len(response) < opaque_end + _SIGNATURE_BYTES:
         raise TrustError("the GPU's report is truncated")
+
     signature = response[opaque_end : opaque_end + _SIGNATURE_BYTES]
     der_signature = encode_dss_signature(int.from_bytes(signature[:48], "big"), int.from_bytes(signature[48:], "big"))
     certificate = verify_chain(chain, roots, at)[0]
@@ -96,11 +104,13 @@ def verify_gpu(
         raise TrustError("firmware ID mismatch between the GPU's report and its certificate")
     if report[4:36] != nonce:
         raise TrustError("the GPU's report is bound to another nonce; ask for a new one")
+
     # A measurement block is: index, specification and size; then the value type, the digest's size and the digest.
     digests = {index & 0xFF: value[3:] for index, value in _parse_tlv(response[8:record_end])}
     for index, accepted in policy.measurements.items():
         if digests.get(index, b"").hex() not in accepted:
             raise TrustError(f"the policy does not list the GPU's measurement {index}: {digests.get(index, b'').hex()}")
+
     return digests
 
 

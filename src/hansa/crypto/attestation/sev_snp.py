@@ -41,9 +41,12 @@ AMD_ROOTS: Final[Mapping[str, str]] = {
 """AMD's root keys (ARK), by the SHA-256 of the public key."""
 _VERSIONS: Final = range(2, 6)
 _TURIN_FAMILY: Final = b"\x1a"  # the CPUID family, in reports from version 3 on
-_SIGNED_BYTES, _SCALAR_BYTES = 0x2A0, 72  # the signed prefix, and the size of each of r and s
+# the signed prefix, and the size of each of r and s
+_SIGNED_BYTES = 0x2A0
+_SCALAR_BYTES = 72
 _ECDSA_P384_SHA384: Final = "1.2.840.10045.4.3.3"
-_DEBUG, _MIGRATION = 1 << 19, 1 << 18
+_DEBUG = 1 << 19
+_MIGRATION = 1 << 18
 _TCB_OID_PREFIX: Final = "1.3.6.1.4.1.3704.1.3."  # the VCEK extensions that hold the TCB components
 _CHIP_ID_OID: Final = "1.3.6.1.4.1.3704.1.4"
 
@@ -106,21 +109,36 @@ def read_report(report: bytes) -> SnpReport:
     """
     if len(report) != REPORT_BYTES:
         raise TrustError(f"an SEV-SNP report must have {REPORT_BYTES} bytes, got {len(report)}")
+
     version, privilege = (int.from_bytes(report[offset : offset + 4], "little") for offset in (0x00, 0x30))
     tcb = report[0x180:0x188]
     if version >= 3 and report[0x188:0x189] == _TURIN_FAMILY:
-        fmc, firmware = tcb[0], Firmware(tcb[1], tcb[2], tcb[3], tcb[7])
+        fmc = tcb[0]
+        firmware = Firmware(tcb[1], tcb[2], tcb[3], tcb[7])
     else:
-        fmc, firmware = None, Firmware(tcb[0], tcb[1], tcb[6], tcb[7])
+        fmc = None
+        firmware = Firmware(tcb[0], tcb[1], tcb[6], tcb[7])
+
     return SnpReport(
-        version, int.from_bytes(report[0x08:0x10], "little"), privilege, report[0x50:0x90], report[0x90:0xC0],
-        firmware, report[0x1A0:0x1E0], fmc=fmc,
-    )  # fmt: skip
+        version=version,
+        guest_policy=int.from_bytes(report[0x08:0x10], "little"),
+        privilege=privilege,
+        data=report[0x50:0x90],
+        measurement=report[0x90:0xC0],
+        firmware=firmware,
+        chip=report[0x1A0:0x1E0],
+        fmc=fmc,
+    )
 
 
 def verify_snp(
-    report: bytes, chain: Sequence[bytes], policy: SnpPolicy, data: bytes, at: datetime, roots: Mapping[str, str] = AMD_ROOTS
-) -> SnpReport:  # fmt: skip
+    report: bytes,
+    chain: Sequence[bytes],
+    policy: SnpPolicy,
+    data: bytes,
+    at: datetime,
+    roots: Mapping[str, str] = AMD_ROOTS,
+) -> SnpReport:
     """Verify an SEV-SNP report, and return its fields.
 
     *Guarantee.* An AMD processor with an accepted TCB version runs a VM with an accepted measurement, and that VM
@@ -142,6 +160,7 @@ def verify_snp(
     fields = read_report(report)
     if fields.version not in _VERSIONS:
         raise TrustError(f"the report has version {fields.version}; only versions 2 to 5 are supported")
+
     certificate = verify_chain(chain, roots, at)[0]
     r_and_s = (report[start : start + _SCALAR_BYTES] for start in (_SIGNED_BYTES, _SIGNED_BYTES + _SCALAR_BYTES))
     signature = encode_dss_signature(*(int.from_bytes(scalar, "little") for scalar in r_and_s))
@@ -155,6 +174,7 @@ def verify_snp(
         )
     if fields.privilege != policy.privilege:
         raise TrustError(f"the report was requested at privilege level {fields.privilege}, not {policy.privilege}")
+
     _require_tcb(policy, fields)
     if fields.measurement.hex() not in policy.measurements:
         raise TrustError(f"the policy does not list the virtual machine's measurement {fields.measurement.hex()}")
@@ -166,7 +186,9 @@ def _require_tcb(policy: SnpPolicy, report: SnpReport) -> None:
         raise TrustError("least_firmware has fmc, so it is for Turin, but the report is from an earlier processor")
     if report.fmc is not None and policy.least_fmc is None:
         raise TrustError("the report is from a Turin processor; give least_firmware Turin's versions, including fmc")
-    minimums, versions = (*policy.least_firmware, policy.least_fmc or 0), (*report.firmware, report.fmc or 0)
+
+    minimums = (*policy.least_firmware, policy.least_fmc or 0)
+    versions = (*report.firmware, report.fmc or 0)
     for name, minimum, version in zip((*Firmware._fields, "fmc"), minimums, versions, strict=True):
         if version < minimum:
             raise TrustError(f"TCB version too low: {name} is {version}, but least_firmware requires {minimum}")
@@ -181,7 +203,9 @@ def _require_same_processor(certificate: Certificate, report: SnpReport) -> None
     versions = [[int.from_bytes(value.content, "big") for value in part] for part in parts]
     if versions != [[] if version is None else [version] for version in (*report.firmware, report.fmc)]:
         raise TrustError("TCB version mismatch between the report and its VCEK certificate")
+
     chip = report.chip if report.fmc is None else report.chip[:8]  # Turin's chip ID has 8 bytes
+
     # The extension's value is the bare ID, or a DER OCTET STRING of it.
     if certificate.extensions.get(_CHIP_ID_OID) not in (chip, bytes((4, len(chip))) + chip):
         raise TrustError("chip ID mismatch between the report and its VCEK certificate, or the chip ID is masked")

@@ -26,7 +26,9 @@ from hansa.crypto.attestation.dcap import INTEL_ROOTS, Collateral, Layout, requi
 from hansa.crypto.attestation.measurements import require_measurements
 from hansa.errors import TrustError
 
-_LAYOUT: Final = Layout("SGX version 3", bytes.fromhex("0300020000000000"), 384, False, ("SGX", "QE"))
+_LAYOUT: Final = Layout(
+    name="SGX version 3", prefix=bytes.fromhex("0300020000000000"), body=384, nested=False, statements=("SGX", "QE")
+)
 _DEBUG: Final = 1 << 1
 
 
@@ -66,8 +68,13 @@ def read_enclave(body: bytes) -> SgxReport:
 
 
 def verify_sgx(
-    quote: bytes, collateral: Collateral, policy: SgxPolicy, data: bytes, at: datetime, roots: Mapping[str, str] = INTEL_ROOTS
-) -> SgxReport:  # fmt: skip
+    quote: bytes,
+    collateral: Collateral,
+    policy: SgxPolicy,
+    data: bytes,
+    at: datetime,
+    roots: Mapping[str, str] = INTEL_ROOTS,
+) -> SgxReport:
     """Verify an SGX quote, and return its report body.
 
     *Guarantee.* An Intel processor with an accepted TCB status runs an enclave with an accepted measurement, and that
@@ -93,4 +100,5 @@ def verify_sgx(
         raise TrustError("the enclave's attributes let its host read its memory by a debugger")
     if enclave.measurement.hex() not in policy.measurements:
         raise TrustError(f"the policy does not list the enclave's measurement {enclave.measurement.hex()}")
+
     return enclave

@@ -36,12 +36,27 @@ from hansa.crypto.attestation.dcap import (
 from hansa.crypto.attestation.measurements import require_measurements
 from hansa.errors import ConfigError, TrustError
 
-_NAME, _COLLATERAL_IDS = "TDX version 4 or 5", ("TDX", "TD_QE")
+_NAME = "TDX version 4 or 5"
+_COLLATERAL_IDS = ("TDX", "TD_QE")
 _V5_PREFIX: Final = bytes.fromhex("0500020081000000")
 _LAYOUTS: Final = (
-    Layout(_NAME, bytes.fromhex("0400020081000000"), 584, True, _COLLATERAL_IDS),
-    Layout(_NAME, _V5_PREFIX, 584, True, _COLLATERAL_IDS, b"\x02\x00" + (584).to_bytes(4, "little")),
-    Layout(_NAME, _V5_PREFIX, 648, True, _COLLATERAL_IDS, b"\x03\x00" + (648).to_bytes(4, "little")),
+    Layout(name=_NAME, prefix=bytes.fromhex("0400020081000000"), body=584, nested=True, statements=_COLLATERAL_IDS),
+    Layout(
+        name=_NAME,
+        prefix=_V5_PREFIX,
+        body=584,
+        nested=True,
+        statements=_COLLATERAL_IDS,
+        kind=b"\x02\x00" + (584).to_bytes(4, "little"),
+    ),
+    Layout(
+        name=_NAME,
+        prefix=_V5_PREFIX,
+        body=648,
+        nested=True,
+        statements=_COLLATERAL_IDS,
+        kind=b"\x03\x00" + (648).to_bytes(4, "little"),
+    ),
 )
 _MIGRATABLE: Final = 1 << 5  # bit 29 of the TD attributes; a quote does not identify the migration agent
 
@@ -65,7 +80,7 @@ class TdxPolicy:
     statuses: Sequence[str] = ("UpToDate",)
 
     def __post_init__(self) -> None:
-        if not {*self.registers} <= {0, 1, 2, 3}:
+        if not set(self.registers) <= {0, 1, 2, 3}:
             raise ConfigError("registers are numbered 0 to 3")
         require_measurements(self.measurements, self.registers.values())
 
@@ -87,12 +102,25 @@ class TdxReport:
 def read_td_report(body: bytes) -> TdxReport:
     """Parse a TD report body, 584 bytes or more, without verifying it."""
     registers = tuple(body[offset : offset + 48] for offset in range(328, 520, 48))
-    return TdxReport(body[:16], body[64:112], body[112:120], body[120:128], body[136:184], registers, body[520:584])
+    return TdxReport(
+        versions=body[:16],
+        module_signer=body[64:112],
+        module_attributes=body[112:120],
+        attributes=body[120:128],
+        measurement=body[136:184],
+        registers=registers,
+        data=body[520:584],
+    )
 
 
 def verify_tdx(
-    quote: bytes, collateral: Collateral, policy: TdxPolicy, data: bytes, at: datetime, roots: Mapping[str, str] = INTEL_ROOTS
-) -> TdxReport:  # fmt: skip
+    quote: bytes,
+    collateral: Collateral,
+    policy: TdxPolicy,
+    data: bytes,
+    at: datetime,
+    roots: Mapping[str, str] = INTEL_ROOTS,
+) -> TdxReport:
     """Verify a TDX quote, and return its report body.
 
     *Guarantee.* An Intel processor with an accepted TCB status runs a VM with accepted measurements, and that VM
@@ -127,9 +155,11 @@ def verify_tdx(
         )
     if report.measurement.hex() not in policy.measurements:
         raise TrustError(f"the policy does not list the virtual machine's measurement {report.measurement.hex()}")
+
     for index, accepted in policy.registers.items():
         if report.registers[index].hex() not in accepted:
             raise TrustError(f"the policy does not list the value {report.registers[index].hex()} of register {index}")
+
     return report
 
 
@@ -145,4 +175,5 @@ def _module_status(report: TdxReport, tcb: Mapping[str, Any]) -> str:
         or apply_mask(report.module_attributes, module["attributesMask"]) != bytes.fromhex(module["attributes"])
     ):
         raise TrustError("unrecognized TDX module: it matches no identity in Intel's TCB info")
+
     return level_status(module["tcbLevels"], version) if major else "UpToDate"

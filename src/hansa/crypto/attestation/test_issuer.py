@@ -47,4 +47,5 @@ def verify_test_evidence(evidence: bytes, issuer: bytes, data: bytes) -> bytes:
         raise TrustError(
             "invalid test evidence: it is from another test issuer, or for another nonce, connection or plan"
         ) from None
+
     return measurement

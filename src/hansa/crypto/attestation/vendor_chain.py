@@ -63,16 +63,21 @@ def parse_der(data: bytes) -> list[Element]:
     >>> [(element.tag, element.content) for element in parse_der(bytes.fromhex("020105" "0402abcd"))]
     [(2, b'\\x05'), (4, b'\\xab\\xcd')]
     """
-    parsed, offset = [], 0
+    parsed = []
+    offset = 0
     while offset < len(data):
-        start, length = offset + 2, int.from_bytes(data[offset + 1 : offset + 2], "big")
+        start = offset + 2
+        length = int.from_bytes(data[offset + 1 : offset + 2], "big")
         if length >= 0x80:
             start += length - 0x80
             length = int.from_bytes(data[offset + 2 : start], "big")
+
         if start + length > len(data):
             raise TrustError("truncated DER element")
+
         parsed.append(Element(data[offset], data[start : start + length], data[offset : start + length]))
         offset = start + length
+
     return parsed
 
 
@@ -87,12 +92,15 @@ def decode_oid(content: bytes) -> str:
     """
     if not 0 < len(content) <= _MAX_OID_BYTES or content[-1] >= 0x80:
         raise TrustError("malformed object identifier in the evidence")
-    arcs, arc = [], 0
+
+    arcs = []
+    arc = 0
     for byte in content:
         arc = arc << 7 | byte & 0x7F
         if byte < 0x80:
             arcs.append(arc)
             arc = 0
+
     first = min(arcs[0] // 40, 2)
     return ".".join(map(str, (first, arcs[0] - 40 * first, *arcs[1:])))
 
@@ -144,17 +152,18 @@ def _parse_certificate(data: bytes) -> Certificate:
     not_before, not_after = (_parse_time(element) for element in parse_der(validity.content))
     parts = [parse_der(part.content)[0].content for part in rest if part.tag == _EXTENSIONS]
     extensions = [parse_der(extension.content) for part in parts for extension in parse_der(part)]
+
     return Certificate(
-        int.from_bytes(serial.content, "big"),
-        signed.encoded,
-        decode_oid(parse_der(algorithm.content)[0].content),
-        signature.content[1:],
-        issuer.encoded,
-        subject.encoded,
-        not_before,
-        not_after,
-        key.encoded,
-        {decode_oid(name.content): value.content for name, *_, value in extensions},
+        serial=int.from_bytes(serial.content, "big"),
+        signed=signed.encoded,
+        algorithm=decode_oid(parse_der(algorithm.content)[0].content),
+        signature=signature.content[1:],
+        issuer=issuer.encoded,
+        subject=subject.encoded,
+        not_before=not_before,
+        not_after=not_after,
+        key=key.encoded,
+        extensions={decode_oid(name.content): value.content for name, *_, value in extensions},
     )
 
 
@@ -183,10 +192,12 @@ def verify_chain(chain: Sequence[bytes], roots: Mapping[str, str], at: datetime)
     """
     if not 2 <= len(chain) <= MAX_CHAIN:
         raise TrustError("the evidence lacks the certificates up to its vendor's root, or has too many")
+
     certificates = [read_certificate(der) for der in chain]
     root = certificates[-1]
     if hashlib.sha256(root.key).hexdigest() not in roots:
         raise TrustError("the evidence ends at a root that is not trusted here")
+
     for depth, (certificate, issuer) in enumerate(pairwise([*certificates, root])):
         if not certificate.not_before <= at <= certificate.not_after:
             raise TrustError(
@@ -196,6 +207,7 @@ def verify_chain(chain: Sequence[bytes], roots: Mapping[str, str], at: datetime)
         if certificate.issuer != issuer.subject or not _may_issue(issuer, min(depth, len(certificates) - 2)):
             raise TrustError("a certificate of the evidence was not issued by the next one")
         verify_signature(issuer.key, certificate.algorithm, certificate.signature, certificate.signed)
+
     return certificates
 
 
@@ -204,8 +216,10 @@ def _may_issue(issuer: Certificate, intermediates: int) -> bool:
     constraints = parse_der(issuer.extensions.get(_BASIC_CONSTRAINTS, b""))
     if not constraints or not constraints[0].content.startswith(_CA_TRUE):
         return False
+
     path_length = parse_der(constraints[0].content)[1:]
     usage = parse_der(issuer.extensions.get(_KEY_USAGE, b""))
+
     return (not path_length or intermediates <= int.from_bytes(path_length[0].content, "big")) and (
         not usage or bool(int.from_bytes(usage[0].content[1:2], "big") & _KEY_CERT_SIGN)
     )

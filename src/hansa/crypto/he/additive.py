@@ -102,7 +102,8 @@ class PublicKey(ABC):
         A party that knows the input ciphertexts can recover the factors: :meth:`refresh` the result, or :meth:`hide` it
         if it goes to the key's owner.
         """
-        modulus, cs = self.modulus, read_residues(ciphertexts, self.modulus)
+        modulus = self.modulus
+        cs = read_residues(ciphertexts, self.modulus)
         _check_unit(product(cs, modulus), modulus)
         pairs = zip(cs, factors, strict=True)
         return write_residues([power(c, factor, modulus) for c, factor in pairs], modulus)
@@ -123,7 +124,9 @@ class PublicKey(ABC):
             buckets: each row's bucket in each column, integers of shape (rows, columns); -1 excludes the row there.
             count: the number of buckets per column.
         """
-        modulus, width, columns = self.modulus, self.width, buckets.T
+        modulus = self.modulus
+        width = self.width
+        columns = buckets.T
         check_layout(ciphertexts, modulus)
         seconds = estimate_seconds(np.count_nonzero(columns >= 0) / 2, modulus)
         # Each core takes adjacent columns: related features, which share the most work, tend to be neighbours.
@@ -141,22 +144,26 @@ class PublicKey(ABC):
         "On the Evaluation of Powers and Monomials", SIAM Journal on Computing 9(2), 1980). A matrix with more rows than
         columns uses fixed-base tables for each ciphertext instead.
         """
-        modulus, cs = self.modulus, read_residues(ciphertexts, self.modulus)
+        modulus = self.modulus
+        cs = read_residues(ciphertexts, self.modulus)
         matrix = matrix.astype(np.int64)
         shift = -min(0, int(matrix.min(initial=0)))
         total = product(cs, modulus)
         _check_unit(total, modulus)
+
         # Shift all entries to be non-negative, so that a single modular inverse suffices.
         start = inverse(power(total, shift, modulus), modulus)
         if len(matrix) > len(cs):
             return write_residues(_multiexp_fixed_base(cs, matrix + shift, start, modulus), modulus)
+
         return write_residues(
             [_multiexp_pippenger(cs, row, modulus) * start % modulus for row in matrix + shift], modulus
         )
 
     def pack(self, ciphertexts: Array, bits: int, together: int) -> Array:
         """Pack every ``together`` ciphertexts into one, in slots of ``bits``; :meth:`Packing.split` unpacks them."""
-        modulus, cs = self.modulus, read_residues(ciphertexts, self.modulus)
+        modulus = self.modulus
+        cs = read_residues(ciphertexts, self.modulus)
 
         def pack_one(index: int) -> int:
             total = ONE
@@ -186,10 +193,12 @@ class FixedBasePublicKey(PublicKey):
         one factor is easier than the security level. So the new exponents are 64 bits longer than the order of the
         base, which hides the old ones statistically.
         """
-        cs, table = read_residues(ciphertexts, self.modulus), self._randomizer_table
+        cs = read_residues(ciphertexts, self.modulus)
+        table = self._randomizer_table
         exponents = table.random(len(cs), self.order_bits + 64, coins)
         windows = exponents.shape[1]
         table.prepare(windows)
+
         return compute_residues(lambda rows: table.times(cs[rows], exponents[rows]), len(cs), self.modulus, windows)
 
     @cached_property
@@ -287,6 +296,7 @@ class Packing:
                 f"a sum of {additions} values up to {largest} needs {bits} bits, but a packing slot has at most 64; "
                 "lower the precision"
             )
+
         return Packing(bits if bits <= 57 else 64, count)
 
     @property
@@ -303,11 +313,14 @@ class Packing:
 
     def split(self, plaintexts: Sequence[int]) -> Array:
         """Unpack plaintexts into int64 rows, shape (len(plaintexts), :attr:`count`)."""
-        size, half = self.total // 8 + 9, 1 << (self.bits - 1)
+        size = self.total // 8 + 9
+        half = 1 << (self.bits - 1)
+
         # Adding half a slot makes every slot non-negative, so that none borrows from the next.
         offset = sum(half << (self.bits * slot) for slot in range(self.count))
         data = b"".join([int(plaintext + offset).to_bytes(size, "little") for plaintext in plaintexts])
         starts = self.bits * np.arange(self.count)
+
         # A slot of up to 57 bits, or of exactly 64, fits the 8 bytes from its first byte on.
         byte_indices = starts[:, None] // 8 + np.arange(8)
         words = np.frombuffer(data, np.uint8).reshape(-1, size).take(byte_indices, axis=1).view("<u8")[:, :, 0]
@@ -334,6 +347,7 @@ def add_plaintexts(key: PublicKey, ciphertexts: Array, numbers: Sequence[int], a
     check_layout(ciphertexts, key.modulus)
     if len(ciphertexts) != len(numbers):
         raise ValueError(f"{len(numbers)} plaintexts for {len(ciphertexts)} ciphertexts")
+
     return compute_residues(
         lambda rows: map(add, read_residues(ciphertexts[rows], key.modulus), numbers[rows]),
         len(numbers),
@@ -360,18 +374,22 @@ def _check_unit(ciphertext: int, modulus: int) -> None:
 
 def _multiexp_fixed_base(bases: Sequence[int], matrix: Array, start: int, modulus: int) -> list[int]:
     """Return ``start * prod_j bases[j] ** matrix[i, j]`` for each row i of a non-negative matrix."""
-    length, results = int(matrix.max()).bit_length(), [start] * len(matrix)
+    length = int(matrix.max()).bit_length()
+    results = [start] * len(matrix)
+
     # Each window costs one multiplication per row, and one per table entry.
     window = min(range(1, 13), key=lambda size: -(-length // size) * (len(matrix) + (1 << size)))
     for base, column in zip(bases, matrix.T, strict=True):
         digits = (column[:, None] >> np.arange(0, length, window)) & ((1 << window) - 1)
         results = FixedBaseTable(base, modulus, window).times(results, digits)
+
     return results
 
 
 def _multiexp_pippenger(bases: Sequence[int], weights: Array, modulus: int) -> int:
     """Return ``prod_j bases[j] ** weights[j]`` for non-negative weights, by Pippenger's bucket method."""
     length = int(weights.max()).bit_length()
+
     # Each window costs one multiplication per entry, and two per bucket.
     window = min(range(1, 17), key=lambda size: -(-length // size) * (len(weights) + (2 << size)))
     total = ONE
@@ -382,4 +400,5 @@ def _multiexp_pippenger(bases: Sequence[int], weights: Array, modulus: int) -> i
             running = running * bucket % modulus
             window_product = window_product * running % modulus
         total = power(total, 1 << window, modulus) * window_product % modulus
+
     return total

@@ -59,6 +59,7 @@ def bucket_products(ciphertexts: Sequence[int], columns: Array, count: int, modu
 
     for root in _merge_columns(columns.astype(np.int64)):
         descend(root, ciphertexts, root.buckets)
+
     return products
 
 
@@ -67,6 +68,7 @@ def _merge_columns(columns: Array) -> list[_Group]:
     groups = [_Group(buckets, int(buckets.max(initial=-1)) + 1, index) for index, buckets in enumerate(columns)]
     heap = [(int(np.count_nonzero(np.bincount(group.buckets + 1)[1:])), group.column, group) for group in groups]
     heapq.heapify(heap)
+
     roots = []
     while heap:
         _, _, first = heapq.heappop(heap)
@@ -75,6 +77,7 @@ def _merge_columns(columns: Array) -> list[_Group]:
             roots.append(first)
         else:
             heapq.heapreplace(heap, (merged.count, merged.column, merged))
+
     return roots
 
 
@@ -83,9 +86,14 @@ def _merge(first: _Group, second: _Group) -> _Group | None:
     base = second.count + 1
     pairs, joint = np.unique((first.buckets + 1) * base + second.buckets + 1, return_inverse=True)
     if len(pairs) and pairs[0] == 0:  # the rows that are in no bucket
-        pairs, joint = pairs[1:], joint - 1
+        pairs = pairs[1:]
+        joint = joint - 1
+
     children = (first, pairs // base - 1), (second, pairs % base - 1)
+
     # The first factor of a joint bucket is free.
     saving = sum(np.count_nonzero(child.buckets >= 0) - np.count_nonzero(buckets >= 0) for child, buckets in children)
     saving -= np.count_nonzero(joint >= 0) - len(pairs)
-    return _Group(joint, len(pairs), first.column, children) if saving > _MIN_SAVING * len(joint) else None
+    if saving > _MIN_SAVING * len(joint):
+        return _Group(joint, len(pairs), first.column, children)
+    return None

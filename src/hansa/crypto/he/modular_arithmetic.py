@@ -73,20 +73,24 @@ def derive_prime(secret: bytes, label: str, bits: int, other: int = 3) -> int:
     Its top two bits are set, so that a product of two such primes has exactly twice the bits. It satisfies p = 3 mod 4
     and gcd(p - 1, other - 1) = 2, where ``other`` is another such prime.
     """
-    attempt, candidate = 0, 0
+    attempt = 0
+    candidate = 0
     while not (is_prime(candidate) and is_coprime(candidate // 2, other // 2)):
         candidate = sample_bits(secret, f"{label}/{attempt}", bits) | (3 << (bits - 2)) | 3
         attempt += 1
+
     return candidate
 
 
 def derive_prime_with_subgroup(secret: bytes, label: str, bits: int, factor: int) -> int:
     """Derive a secret prime p of ``bits`` bits such that the odd ``factor`` divides p - 1."""
-    attempt, candidate = 0, 0
+    attempt = 0
+    candidate = 0
     while not is_prime(candidate):
         candidate = sample_bits(secret, f"{label}/{attempt}", bits) | (3 << (bits - 2))
         candidate -= candidate % (2 * factor) - 1
         attempt += 1
+
     return candidate
 
 
@@ -100,13 +104,16 @@ def derive_safe_prime(secret: bytes, label: str, bits: int) -> int:
         start = sample_bits(secret, f"{label}/{attempt}", bits) | (3 << (bits - 2)) | 3
         survives = np.ones(_SIEVE_LENGTH, np.bool_)
         for prime in _list_sieve_primes():
-            residue, quarter = int(start % prime), pow(4, -1, prime)
+            residue = int(start % prime)
+            quarter = pow(4, -1, prime)
             for excluded in (0, 1):  # the prime divides q, or (q - 1) / 2
                 survives[(excluded - residue) * quarter % prime :: prime] = False
+
         for step in np.flatnonzero(survives).tolist():
             q = start + 4 * step
             if q.bit_length() == bits and powmod(2, q - 1, q) == 1 and is_prime(q // 2) and is_prime(q):
                 return q
+
         attempt += 1
 
 
@@ -160,7 +167,7 @@ def check_layout(rows: Array, modulus: int) -> None:
 def read_integers(rows: Array) -> list[int]:
     """Parse each row of a matrix as one little-endian integer, without validation."""
     strings = np.ascontiguousarray(rows).view(f"V{rows.shape[1] * rows.itemsize}")[:, 0].tolist()
-    return [*map(mpz.from_bytes, strings, repeat("little"))]
+    return list(map(mpz.from_bytes, strings, repeat("little")))
 
 
 def write_residues(residues: Iterable[int], modulus: int) -> Array:
@@ -212,7 +219,9 @@ class FixedBaseTable:
     __slots__ = ("_base", "_tables", "digit", "modulus")
 
     def __init__(self, base: int, modulus: int, digit: int) -> None:
-        self._base, self.modulus, self.digit = base, modulus, digit
+        self._base = base
+        self.modulus = modulus
+        self.digit = digit
         self._tables: list[list[int]] = []
 
     def times(self, starts: Iterable[int], exponents: Array) -> list[int]:
@@ -222,11 +231,14 @@ class FixedBaseTable:
             starts: one multiplier per row of ``exponents``.
             exponents: the digits of each exponent, least significant first, shape (count, digits).
         """
-        modulus, results = self.modulus, list(starts)
+        modulus = self.modulus
+        results = list(starts)
+
         # One window at a time, so that a single table stays in the CPU cache.
         for window, digits in enumerate(exponents.T.tolist()):
             table = self._table(window)
             results = [product * table[digit] % modulus for product, digit in zip(results, digits, strict=True)]
+
         return results
 
     def prepare(self, windows: int) -> None:
@@ -244,7 +256,8 @@ class FixedBaseTable:
 
     def digits(self, exponents: Iterable[int], bits: int) -> Array:
         """Split exponents of at most ``bits`` bits into digits, for :meth:`times`."""
-        mask, shifts = (1 << self.digit) - 1, range(0, bits, self.digit)
+        mask = (1 << self.digit) - 1
+        shifts = range(0, bits, self.digit)
         return np.array([[int(exponent >> shift) & mask for shift in shifts] for exponent in exponents])
 
     def random(self, count: int, bits: int, coins: bytes) -> Array:
@@ -280,7 +293,8 @@ class PrimeSquareTable:
     __slots__ = ("_a", "_b", "_prime", "digit")
 
     def __init__(self, base: int, prime: int, digit: int, windows: int) -> None:
-        self._prime, self.digit = prime, digit
+        self._prime = prime
+        self.digit = digit
         width = 4 * -(-byte_length(prime) // 4)  # whole 32-bit limbs
 
         def build(rows: slice) -> Array:
@@ -295,17 +309,22 @@ class PrimeSquareTable:
 
     def times(self, exponents: Array) -> list[int]:
         """Return ``base ** e`` for each exponent e, given as a row of digits as in :meth:`FixedBaseTable.times`."""
-        prime, square = self._prime, self._prime * self._prime
+        prime = self._prime
+        square = self._prime * self._prime
         indices = exponents.T + (np.arange(exponents.shape[1])[:, None] << self.digit)
         factors: list[Iterable[int]] = [map(mpz.from_bytes, strings) for strings in self._a.take(indices).tolist()]
         products = factors.pop()
         while len(factors) >= 3:  # three half-width factors share one reduction
             triples = zip(products, factors.pop(), factors.pop(), factors.pop(), strict=True)
             products = [a0 * a1 * a2 * a % square for a, a0, a1, a2 in triples]
+
         for column in factors:
             products = [a * a0 % square for a, a0 in zip(products, column, strict=True)]
+
         limbs = self._b.take(indices, axis=0).sum(axis=0, dtype=np.uint64)
-        lows, carries = read_integers(limbs.astype("<u4")), read_integers((limbs >> np.uint64(32)).astype("<u4"))
+        lows = read_integers(limbs.astype("<u4"))
+        carries = read_integers((limbs >> np.uint64(32)).astype("<u4"))
+
         return [
             (a + a * (low + (carry << 32)) % prime * prime) % square
             for a, low, carry in zip(products, lows, carries, strict=True)
@@ -313,16 +332,21 @@ class PrimeSquareTable:
 
     def _list_powers(self, base: int) -> list[int]:
         """Return a and b of ``base ** d`` for each digit d, interleaved."""
-        prime, entries = self._prime, []
+        prime = self._prime
+        entries = []
         high, base_a = divmod(base, prime)
         base_a_inverse = inverse(base_a, prime)
         base_b = high * base_a_inverse % prime
-        a, b, a_inverse = ONE, ONE - ONE, ONE
+
+        a = ONE
+        b = ONE - ONE
+        a_inverse = ONE
         for _ in range(1 << self.digit):
             entries += [a, b]
             carry, a = f_divmod(a * base_a, prime)
             a_inverse = a_inverse * base_a_inverse % prime
             b = (b + base_b + carry * a_inverse) % prime
+
         return entries
 
 

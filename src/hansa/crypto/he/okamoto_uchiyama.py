@@ -81,10 +81,13 @@ class OkamotoUchiyamaPublicKey(FixedBasePublicKey):
     """
 
     def __init__(self, n: int, g: int, h: int, level: Level) -> None:
-        self.modulus, self.g, self.h = to_mpz(n), to_mpz(g), to_mpz(h)
+        self.modulus = to_mpz(n)
+        self.g = to_mpz(g)
+        self.h = to_mpz(h)
         self.plaintext_bits = _prime_bits(level) - 1
         self.numbers = (to_bytes(self.modulus), to_bytes(self.g), to_bytes(self.h))
-        self.mask, self.order_bits = self.h, EXPONENT_BITS[level] + _prime_bits(level)
+        self.mask = self.h
+        self.order_bits = EXPONENT_BITS[level] + _prime_bits(level)
         self._exponent_bits = EXPONENT_BITS[level]
         self._masks, self._values = (
             FixedBaseTable(base, self.modulus, _WINDOW_BITS[level]) for base in (self.h, self.g)
@@ -94,12 +97,14 @@ class OkamotoUchiyamaPublicKey(FixedBasePublicKey):
         check_plaintexts(numbers, self.plaintext_bits)
         if not numbers:
             return write_residues([], self.modulus)
+
         # Add half the range to each plaintext and divide it out of the randomizer, so that no exponent is negative.
         bits = max(m.bit_length() for m in numbers) + 1
         half = 1 << (bits - 1)
         start = inverse(power(self.g, half, self.modulus), self.modulus)
         masks = self._masks.times([start] * len(numbers), self.exponents(len(numbers), coins))
         values = self._values.digits((m + half for m in numbers), bits)
+
         return write_residues(self._values.times(masks, values), self.modulus)
 
     def exponents(self, count: int, coins: bytes) -> Array:
@@ -122,30 +127,47 @@ class OkamotoUchiyamaSecretKey(SecretKey):
     """
 
     def __init__(self, p: int, q: int, t: int, bases: tuple[int, int], level: Level) -> None:
-        self._p, self._t, self._square = to_mpz(p), to_mpz(t), to_mpz(p) * p
-        n, u = self._square * q, (p - 1) // t
-        g, h = power(bases[0], u, n), power(bases[1], n * u, n)
+        self._p = to_mpz(p)
+        self._t = to_mpz(t)
+        self._square = to_mpz(p) * p
+        n = self._square * q
+        u = (p - 1) // t
+        g = power(bases[0], u, n)
+        h = power(bases[1], n * u, n)
+
         # u is even, so h lies in a group of prime order modulo p^2 (t) and modulo q ((q - 1) / 2).
         if not is_coprime(h * (h - 1), n):
             raise ValueError("h must have order t modulo p^2 and generate the squares modulo q")
+
         self.public: OkamotoUchiyamaPublicKey = OkamotoUchiyamaPublicKey(n, g, h, level)
         logarithm = self._logarithm(g)
         self._factor = inverse(logarithm, p)
-        self._level, self._tables = level, dict[int, PrimeSquareTable]()
-        self._q, self._inverse = to_mpz(q), inverse(self._square, q)
+        self._level = level
+        self._tables = dict[int, PrimeSquareTable]()
+        self._q = to_mpz(q)
+        self._inverse = inverse(self._square, q)
+
         # 1 + unit * p * q equals g times a power of h modulo p^2, and 1 modulo q.
         self._unit = logarithm * inverse(t * q, p) % p
 
     def zeros(self, count: int, coins: bytes) -> Array:
         """Return fresh encryptions of 0."""
-        square, q, square_inverse, digit = self._square, self._q, self._inverse, _WINDOW_BITS[self._level]
+        square = self._square
+        q = self._q
+        square_inverse = self._inverse
+
+        digit = _WINDOW_BITS[self._level]
         if count >= _BULK_ROWS:
             # Other windows give other exponents, and two ciphertexts that agree only modulo q would reveal q.
-            digit, coins = _BULK_WINDOW_BITS, subkey(coins, "bulk")
+            digit = _BULK_WINDOW_BITS
+            coins = subkey(coins, "bulk")
+
         exponents = sample_digits(subkey(coins, "p"), count, EXPONENT_BITS[self._level], digit)
-        roots, windows = sample_wide(subkey(coins, "q"), count, q), exponents.shape[1]
+        roots = sample_wide(subkey(coins, "q"), count, q)
+        windows = exponents.shape[1]
         if digit not in self._tables:
             self._tables[digit] = PrimeSquareTable(self.public.h, self._p, digit, windows)
+
         table = self._tables[digit]
 
         def encrypt(rows: slice) -> list[int]:
@@ -156,12 +178,18 @@ class OkamotoUchiyamaSecretKey(SecretKey):
 
     def plus(self, ciphertexts: Array, numbers: Sequence[int]) -> Array:
         """Add a plaintext to each ciphertext homomorphically."""
-        p, unit, pq, n = self._p, self._unit, self._p * self._q, self.public.modulus
+        p = self._p
+        unit = self._unit
+        pq = self._p * self._q
+        n = self.public.modulus
+
         # Since p * (p * q) = n, the product c * (1 + u * p * q) depends only on c mod p in its second term.
         return add_plaintexts(self.public, ciphertexts, numbers, lambda c, m: (c + c % p * (unit * m) % p * pq) % n)
 
     def decrypt(self, ciphertexts: Array, bits: int) -> list[int]:
-        p, half = self._p, self._p >> 1
+        p = self._p
+        half = self._p >> 1
+
         # Only c mod p^2 matters. 0.2.0 derived another q from the same seed, so its ciphertexts may exceed this n.
         cs = read_residues(ciphertexts, (1 << 8 * self.public.width) - 1)
         residues = compute_residues(
@@ -184,6 +212,7 @@ def okamoto_uchiyama_secret_key(secret: bytes, level: Level) -> OkamotoUchiyamaS
     p = derive_prime_with_subgroup(secret, "okamoto-uchiyama/p", bits, t)
     q = derive_safe_prime(secret, "okamoto-uchiyama/q", MODULUS_BITS[level] - 2 * bits)
     g, h = (sample_bits(secret, f"okamoto-uchiyama/{name}", 3 * bits) % (p * p * q) for name in "gh")
+
     return OkamotoUchiyamaSecretKey(p, q, t, (g, h), level)
 
 

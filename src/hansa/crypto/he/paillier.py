@@ -82,7 +82,8 @@ class TextbookPublicKey(PublicKey):
 
     def encrypt(self, numbers: Sequence[int], coins: bytes) -> Array:
         check_plaintexts(numbers, self.plaintext_bits)
-        n, modulus = self.n, self.modulus
+        n = self.n
+        modulus = self.modulus
         roots = sample_below(coins, len(numbers), n)
 
         def encrypt(rows: slice) -> list[int]:
@@ -107,12 +108,15 @@ class PaillierPublicKey(FixedBasePublicKey):
     """
 
     def __init__(self, n: int, base: int, level: Level) -> None:
-        self.n, self.base = to_mpz(n), to_mpz(base)
+        self.n = to_mpz(n)
+        self.base = to_mpz(base)
         self.modulus = self.n * self.n
         self.plaintext_bits = self.n.bit_length() - 1
         self.numbers = (to_bytes(self.n), to_bytes(self.base))
-        self.mask, self.order_bits = self.base, self.n.bit_length()
-        self._exponent_bits, self.digit = EXPONENT_BITS[level], _WINDOW_BITS[level]
+        self.mask = self.base
+        self.order_bits = self.n.bit_length()
+        self._exponent_bits = EXPONENT_BITS[level]
+        self.digit = _WINDOW_BITS[level]
 
     @cached_property
     def _powers(self) -> FixedBaseTable:
@@ -139,9 +143,11 @@ class _CRTSecretKey(SecretKey):
     public: PaillierPublicKey | TextbookPublicKey
 
     def __init__(self, p: int, q: int) -> None:
-        p, q = to_mpz(p), to_mpz(q)
+        p = to_mpz(p)
+        q = to_mpz(q)
         self._components = (_CRTComponent(p, q), _CRTComponent(q, p))
-        self._inverse, self._square_inverse = inverse(q, p), inverse(q * q, p * p)
+        self._inverse = inverse(q, p)
+        self._square_inverse = inverse(q * q, p * p)
 
     def _combine(self, masks: Iterable[Sequence[int]]) -> list[int]:
         """Combine the randomizers modulo p^2 and those modulo q^2."""
@@ -153,13 +159,16 @@ class _CRTSecretKey(SecretKey):
 
     def plus(self, ciphertexts: Array, numbers: Sequence[int]) -> Array:
         """Add a plaintext to each ciphertext homomorphically."""
-        n, modulus = self.public.n, self.public.modulus
+        n = self.public.n
+        modulus = self.public.modulus
         # c * (1 + n * m) = c + (c * m mod n) * n modulo n^2, which avoids a full-width product.
         return add_plaintexts(self.public, ciphertexts, numbers, lambda c, m: (c + c % n * m % n * n) % modulus)
 
     def decrypt(self, ciphertexts: Array, bits: int) -> list[int]:
         crt_p, crt_q = self._components
-        n, half, cs = self.public.n, self.public.n >> 1, read_residues(ciphertexts, self.public.modulus)
+        n = self.public.n
+        half = self.public.n >> 1
+        cs = read_residues(ciphertexts, self.public.modulus)
 
         def decrypt_one(c: int) -> int:
             m_q = crt_q.decrypt(c)
@@ -211,7 +220,8 @@ class PaillierSecretKey(_CRTSecretKey):
         super().__init__(p, q)
         n = to_mpz(p) * q
         self.public: PaillierPublicKey = PaillierPublicKey(n, power(-base * base % n, n, n * n), level)
-        base, digit = self.public.base, self.public.digit
+        base = self.public.base
+        digit = self.public.digit
         windows = -(-EXPONENT_BITS[level] // digit)
         self._tables = [PrimeSquareTable(base, crt.prime, digit, windows) for crt in self._components]
 
@@ -230,7 +240,8 @@ class _CRTComponent:
     """One CRT component: arithmetic modulo the square of one prime, which is faster than modulo n^2."""
 
     def __init__(self, prime: int, other: int) -> None:
-        self.prime, self.square = prime, prime * prime
+        self.prime = prime
+        self.square = prime * prime
         # L(g^(p-1)) for g = 1 + n is (p - 1) q modulo p.
         self._factor = inverse((prime - 1) * other % prime, prime)
 

@@ -81,28 +81,29 @@ def encrypt(words: Array, bits: int, secret: bytes, public: bytes, size: int) ->
         public: the 32-byte seed of a, shared by all ciphertexts of this sum and by no others.
         size: the ring dimension n.
     """
-    ciphertext, key_fft, modulus_bits = (
-        np.empty(words.size, np.uint64),
-        _negacyclic_fft(draw_key(secret, size)),
-        bits + _NOISE_BITS,
-    )
+    ciphertext = np.empty(words.size, np.uint64)
+    key_fft = _negacyclic_fft(draw_key(secret, size))
+    modulus_bits = bits + _NOISE_BITS
     for index, chunk in enumerate(_chunks(words.size, size)):
         block = _multiply_by_key(key_fft, subkey(public, "factors", index), words[chunk].size, modulus_bits)
         block += _sample_binomial(subkey(secret, "noise", index), block.size).view(np.uint64)
         block += words[chunk] << np.uint64(_NOISE_BITS)
         ciphertext[chunk] = block & _mask(modulus_bits)
+
     return ciphertext
 
 
 def decrypt(total: Array, bits: int, key: Array, public: bytes) -> Array:
     """Decrypt a sum of ciphertexts with the sum of their keys; return the sum of the words modulo ``2**bits``."""
-    words, key_fft = np.empty(total.size, np.uint64), _negacyclic_fft(key)
+    words = np.empty(total.size, np.uint64)
+    key_fft = _negacyclic_fft(key)
     for index, chunk in enumerate(_chunks(total.size, key.size)):
         noisy = total[chunk] - _multiply_by_key(
             key_fft, subkey(public, "factors", index), total[chunk].size, bits + _NOISE_BITS
         )
         noisy += np.uint64(1 << (_NOISE_BITS - 1))
         words[chunk] = (noisy >> np.uint64(_NOISE_BITS)) & _mask(bits)
+
     return words
 
 
@@ -121,6 +122,7 @@ def _multiply_by_key(key_fft: Array, public: bytes, count: int, bits: int) -> Ar
         limbs = (a >> np.uint64(shift)) & _mask(min(_LIMB_BITS, bits - shift))
         product = _negacyclic_ifft(_negacyclic_fft(limbs) * key_fft).view(np.uint64)
         products += np.left_shift(product, np.uint64(shift), out=product)
+
     return products.ravel()[:count]
 
 
@@ -128,8 +130,10 @@ def _negacyclic_fft(polynomials: Array) -> Array:
     """Evaluate polynomials at one root of X^n + 1 from each conjugate pair, where products are pointwise."""
     half = polynomials.shape[-1] // 2
     folded = np.empty((*polynomials.shape[:-1], half), np.complex128)
-    folded.real, folded.imag = polynomials[..., :half], polynomials[..., half:]
+    folded.real = polynomials[..., :half]
+    folded.imag = polynomials[..., half:]
     folded *= _twist(half)
+
     return np.fft.ifft(folded, norm="forward")
 
 
@@ -140,7 +144,9 @@ def _negacyclic_ifft(values: Array) -> Array:
     folded *= _twist(half).conj()
     parts = np.rint(folded.view(np.float64)).reshape(*values.shape, 2)
     coefficients = np.empty((*values.shape[:-1], 2 * half), np.int64)
-    coefficients[..., :half], coefficients[..., half:] = parts[..., 0], parts[..., 1]
+    coefficients[..., :half] = parts[..., 0]
+    coefficients[..., half:] = parts[..., 1]
+
     return coefficients
 
 

@@ -139,10 +139,12 @@ def finish_truncation(masked_shares: Iterable[Array], bits: int, pair: Truncatio
         pair, is_leader: as for :func:`start_truncation`.
     """
     c = sum_shares(masked_shares)
+
     # The masked sum wrapped around 2^64 iff msb(r) = 1 and msb(c) = 0.
     share: Array = pair.top * (np.uint64(1) - (c >> _MSB)) * np.uint64(2 ** (64 - bits)) - pair.upper
     if is_leader:
         share += (c >> np.uint64(bits)) - np.uint64(2 ** (62 - bits))
+
     return share
 
 
@@ -180,6 +182,7 @@ def finish_two_party_truncation(
     result: Array = (shifted >> np.uint64(bits)) - carry * np.uint64(2 ** (64 - bits))
     if is_leader:  # Both shares are rounded down, which loses 1 on average: add it back, and remove the offset.
         result += np.uint64(2**64 + 1 - 2 ** (62 - bits))
+
     return result
 
 

@@ -89,6 +89,7 @@ def comparison_correction(
     sums = _dgk_coefficients(mask, bit ^ _sign_bit(mask), np.argsort(orders, axis=-1))
     sums *= (1 + factors % np.uint64(_PRIME - 1)).astype(np.int16)[..., None]
     sums_correction = _reduce(sums - sum_shares(party.sums.astype(np.int32) for party in parties))
+
     return bit - flips, bit * mask - products, sums_correction
 
 
@@ -105,6 +106,7 @@ def _dgk_coefficients(mask: Array, flip: Array, order: Array) -> Array:
     constants = np.cumsum(r_bits, axis=-1, dtype=np.int16) + signs
     coefficients: Array = _TERM_WEIGHTS[order] * signs[:, None, :]
     coefficients[..., -1] += np.take_along_axis(constants[None], order, axis=-1)
+
     # Where r's bit would signal the opposite outcome, replace the term by the constant 1.
     active = (np.take_along_axis(r_bits[None], order, axis=-1) != flip[..., None]).astype(np.int16)
     coefficients *= active[..., None]
@@ -164,6 +166,7 @@ def finish_comparison(
     share: Array = sign * (difference * randomness.flips - randomness.products) - masked_bit * randomness.mask
     if is_leader:
         share += masked_bit * difference
+
     return share
 
 

@@ -89,6 +89,7 @@ def exponential_correction(seeds: Sequence[bytes], label: str, count: int, bits:
     dither = expand_seed(seeds[0], f"{label}/up", count, _TABLE_SIZE) / 2.0**64
     q_mask = np.uint64(2 ** (59 - bits) - 1)
     check_table = factors[:, None] * (q + (indices < k) & q_mask)
+
     return np.floor(exact + dither).astype(np.uint64) - powers, check_table - inside
 
 
@@ -125,5 +126,6 @@ def finish_exponential(opened: Array, bits: int, randomness: ExpRandomness) -> t
 
 def _decompose(values: Array, bits: int) -> tuple[Array, Array, Array]:
     """Decompose fixed-point values as 32 q + 2 k + rho, and return (q, k, rho)."""
-    steps, rho = values >> np.uint64(bits + 1), values & np.uint64(2 ** (bits + 1) - 1)
+    steps = values >> np.uint64(bits + 1)
+    rho = values & np.uint64(2 ** (bits + 1) - 1)
     return values >> np.uint64(bits + 5), steps & np.uint64(_TABLE_SIZE - 1), rho

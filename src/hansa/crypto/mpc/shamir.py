@@ -35,12 +35,14 @@ def split(secret: bytes, threshold: int, count: int, coins: bytes) -> list[bytes
         for power in range(threshold - 1, 0, -1)
     ]
     coefficients.append(int.from_bytes(secret, "big"))
+
     shares = []
     for x in range(1, count + 1):
         value = 0
         for coefficient in coefficients:
             value = (value * x + coefficient) % PRIME
         shares.append(value.to_bytes(SHARE_BYTES, "big"))
+
     return shares
 
 
@@ -66,6 +68,8 @@ def _lagrange_coefficients(xs: tuple[int, ...]) -> tuple[int, ...]:
         numerator = denominator = 1
         for x_j in xs:
             if x_j != x_i:
-                numerator, denominator = numerator * x_j % PRIME, denominator * (x_j - x_i) % PRIME
+                numerator = numerator * x_j % PRIME
+                denominator = denominator * (x_j - x_i) % PRIME
         coefficients.append(numerator * pow(denominator, -1, PRIME) % PRIME)
+
     return tuple(coefficients)

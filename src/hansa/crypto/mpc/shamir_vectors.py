@@ -34,6 +34,7 @@ def share_vector(secret: Array, threshold: int, count: int, coins: bytes) -> Arr
     """
     coefficients = np.empty((threshold, secret.size), np.uint64)
     coefficients[0] = secret % PRIME
+
     # Reducing 128 bits modulo a 24-bit prime is within statistical distance 2^-104 of uniform.
     draws = np.frombuffer(keystream(coins, 16 * secret.size * (threshold - 1)), "<u8").reshape(2, threshold - 1, -1)
     coefficients[1:] = (draws[0] % PRIME * (2**64 % PRIME) + draws[1] % PRIME) % PRIME
@@ -76,6 +77,8 @@ def _lagrange_coefficients(xs: tuple[int, ...]) -> Array:
         numerator = denominator = 1
         for x_j in xs:
             if x_j != x_i:
-                numerator, denominator = numerator * x_j % PRIME, denominator * (x_j - x_i) % PRIME
+                numerator = numerator * x_j % PRIME
+                denominator = denominator * (x_j - x_i) % PRIME
         coefficients.append(numerator * pow(denominator, -1, PRIME) % PRIME)
+
     return np.array([coefficients], float)

@@ -55,10 +55,12 @@ def choose(secret: bytes, choices: Array, sender_point: bytes, salt: bytes) -> t
         raise MalformedMessage(
             f"invalid base OT message: {len(sender_point)} bytes, where a point has {ristretto255.POINT_BYTES}"
         )
+
     scalars = [ristretto255.derive_scalar(subkey(secret, "choice", i)) for i in range(len(choices))]
     b_g = ristretto255.multiply_base(scalars)
     points = np.where(choices[:, None], ristretto255.subtract(_derive_c(salt), b_g), b_g)
     point = np.frombuffer(sender_point, np.uint8)[None]
+
     return points, _hash_to_keys(np.concatenate([ristretto255.multiply(b, point) for b in scalars]), salt)
 
 

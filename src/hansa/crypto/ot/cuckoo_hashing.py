@@ -43,7 +43,8 @@ def build_table(candidates: Array, size: int) -> Array:
     >>> build_table(np.array([[0, 2, 4], [0, 3, 5]]), 6).tolist()
     [1, -1, 0, -1, -1, -1]
     """
-    table, pending = np.full(size, -1, np.int32), np.arange(len(candidates), dtype=np.int32)
+    table = np.full(size, -1, np.int32)
+    pending = np.arange(len(candidates), dtype=np.int32)
     hash_index = np.zeros(len(candidates), np.int8)
     for _ in range(_MAX_ROUNDS):
         if not len(pending):
@@ -54,4 +55,5 @@ def build_table(candidates: Array, size: int) -> Array:
         inserted = table[slots] == pending
         pending = np.concatenate([pending[~inserted], evicted[inserted & (evicted >= 0)]])
         hash_index[pending] = (hash_index[pending] + 1) % 3
+
     raise DataError(f"cuckoo hashing failed for {len(pending)} of {len(candidates)} ids; run the PSI with another seed")

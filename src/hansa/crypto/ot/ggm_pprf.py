@@ -86,11 +86,13 @@ class GGMForest:
     @cached_property
     def _groups(self) -> Sequence[_Group]:
         depths = np.array([max(1, (count - 1).bit_length()) for count in self.places])
-        groups, levels = list[_Group](), 0
+        groups = list[_Group]()
+        levels = 0
         for depth in np.unique(depths).tolist():
             columns = np.flatnonzero(depths == depth)
             groups.append(_Group(depth, columns, slice(levels, levels + len(columns) * depth)))
             levels += len(columns) * depth
+
         return groups
 
     @cached_property
@@ -130,6 +132,7 @@ class GGMForest:
                     nodes = _expand_level(_child_ciphers(salt, group.depth, chunk.start, level), nodes)
                     group_sums[chunk, level] = np.moveaxis(_xor_by_side(nodes), 0, 2)
                 self._store_leaves(group, nodes, leaves[chunk])
+
         return leaves, sums
 
     def expand_punctured(self, sums: Array, indices: Array, salt: bytes) -> Array:
@@ -154,13 +157,16 @@ class GGMForest:
                 punctures = indices[chunk][:, group.columns].astype(np.intp)
                 nodes = _expand_punctured(group_sums[chunk], punctures, salt, chunk.start)
                 self._store_leaves(group, nodes, leaves[chunk])
+
         return leaves
 
     def _store_leaves(self, group: _Group, nodes: Array, leaves: Array) -> None:
         """Copy a group's last level into ``leaves``, dropping the nodes beyond each column's domain."""
-        target, source = as_blocks(leaves), as_blocks(nodes)
+        target = as_blocks(leaves)
+        source = as_blocks(nodes)
         for position, column in enumerate(group.columns.tolist()):
-            first, count = self._offsets[column], self.places[column]
+            first = self._offsets[column]
+            count = self.places[column]
             target[:, first : first + count] = source[:count, :, position].T
 
     def choice_bits(self, indices: Array) -> Array:
@@ -170,6 +176,7 @@ class GGMForest:
             levels = np.arange(group.depth, dtype=indices.dtype)[:, None]
             bits = indices[:, None, group.columns] >> levels & 1 ^ 1
             choices[:, group.levels] = bits.reshape(len(indices), -1)
+
         return choices
 
     def leaf_indices(self, indices: Array) -> Array:
@@ -193,14 +200,18 @@ def as_blocks(nodes: Array) -> Array:
 def _expand_punctured(sums: Array, indices: Array, salt: bytes, first_row: int) -> Array:
     """Return the last level of the receiver's trees of one depth, uint64 of shape (2^depth, rows, columns, 2)."""
     rows, depth, columns, _ = sums.shape
-    row, column = np.arange(rows)[:, None], np.arange(columns)
+    row = np.arange(rows)[:, None]
+    column = np.arange(columns)
     nodes = np.zeros((1, rows, columns, _WORDS), np.uint64)
     for level in range(depth):
-        nodes, path = _expand_level(_child_ciphers(salt, depth, first_row, level), nodes), indices % (2 << level)
-        blocks, sibling = as_blocks(nodes), path ^ 1 << level
+        nodes = _expand_level(_child_ciphers(salt, depth, first_row, level), nodes)
+        path = indices % (2 << level)
+        blocks = as_blocks(nodes)
+        sibling = path ^ 1 << level
         blocks[path, row, column] = blocks[sibling, row, column] = 0  # children of the punctured node are unknown
         partial_xor = as_blocks(_xor_by_side(nodes))[sibling >> level, row, column]
         blocks[sibling, row, column] = as_blocks(partial_xor[..., None].view(np.uint64) ^ sums[:, level])
+
     return nodes
 
 
@@ -278,10 +289,12 @@ def _hash_rows(rows: Array, salt: bytes) -> Array:
     blocks = np.ascontiguousarray(rows).view(np.uint64)
     digests = np.zeros_like(blocks)
     digests[:, 0] = np.arange(len(rows), dtype=np.uint64)
+
     for chunk in key_blocks(len(rows), 1, 1):
         cipher = _tweaked_aes(b"transfer", 0, salt, chunk.start)
         permuted = _permute(cipher, blocks[chunk])
         digests[chunk] = _permute(cipher, permuted ^ digests[chunk]) ^ permuted
+
     return digests
 
 
@@ -314,6 +327,7 @@ def _mmo_hash(cipher: CipherContext, blocks: Array, out: Array | None = None) ->
 def _permute(cipher: CipherContext, blocks: Array, out: Array | None = None) -> Array:
     if out is None:
         out = np.empty((len(blocks) + 1, *blocks.shape[1:]), np.uint64)
+
     # update_into requires a buffer one block longer than its output.
     cipher.update_into(
         np.ascontiguousarray(blocks).reshape(-1).view(np.uint8).data, out.reshape(-1).view(np.uint8).data

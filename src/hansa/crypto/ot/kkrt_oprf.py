@@ -70,7 +70,8 @@ def hash_rows(slots: Array, rows: Array) -> Array:
         slots: j, the slot of each row, counted across all chunks; integers of shape (n,).
         rows: T[j] for the receiver, or Q[j] ^ (s & code(x)) for the sender.
     """
-    raw, width = np.hstack([slots.astype("<i8")[:, None].view(np.uint8), rows]).tobytes(), 8 + CODE_BYTES
+    raw = np.hstack([slots.astype("<i8")[:, None].view(np.uint8), rows]).tobytes()
+    width = 8 + CODE_BYTES
     digests = [
         blake2b(raw[start : start + width], digest_size=OUTPUT_BYTES).digest() for start in range(0, len(raw), width)
     ]
@@ -83,12 +84,15 @@ def transpose_bits(bits: Array) -> Array:
     >>> transpose_bits(np.array([[1], [1], [0], [0], [0], [0], [0], [2]], np.uint8)).ravel().tolist()
     [3, 128, 0, 0, 0, 0, 0, 0]
     """
-    rows, columns = bits.shape[0] // 8, bits.shape[1]
+    rows = bits.shape[0] // 8
+    columns = bits.shape[1]
+
     # Always copy: with a single column, this layout would alias the argument.
     blocks = np.array(bits.reshape(rows, 8, columns).transpose(2, 0, 1), order="C").view("<u8")
     for shift, mask in _SWAPS:
         delta = (blocks ^ (blocks >> shift)) & mask
         blocks ^= delta ^ (delta << shift)
+
     return np.ascontiguousarray(blocks.view(np.uint8).reshape(columns, rows, 8).transpose(0, 2, 1)).reshape(-1, rows)
 
 

@@ -32,7 +32,8 @@ def keystream(key: bytes, size: int) -> bytes:
 
 def iterate_words(key: bytes, count: int) -> Iterator[Array]:
     """Yield the keystream of a key endlessly, as ``count`` words of ``uint32`` at a time in one reused buffer."""
-    stream, buffer = _aes_ctr(key), memoryview(bytearray(4 * count + _SLACK))
+    stream = _aes_ctr(key)
+    buffer = memoryview(bytearray(4 * count + _SLACK))
     words = np.frombuffer(buffer, "<u4", count)
     while True:
         for start in range(0, words.nbytes, _CHUNK):
@@ -67,7 +68,8 @@ def add_keystreams(arrays: Sequence[Array], keys: Iterable[tuple[bytes, bool]]) 
         step = _CHUNK // array.itemsize
         for start in range(0, array.size, step):
             chunk = array[start : start + step]
-            zeros, mask = _ZEROS[: chunk.nbytes], np.frombuffer(buffer, array.dtype, chunk.size)
+            zeros = _ZEROS[: chunk.nbytes]
+            mask = np.frombuffer(buffer, array.dtype, chunk.size)
             for stream, operation in streams:
                 stream.update_into(zeros, buffer)
                 operation(chunk, mask, out=chunk)

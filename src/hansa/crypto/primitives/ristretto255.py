@@ -124,15 +124,19 @@ def multiply_x25519(scalar: bytes, coordinates: Array) -> Array:
     """
     if len(scalar) != POINT_BYTES or coordinates.dtype != np.uint8 or coordinates.shape[1:] != (POINT_BYTES,):
         raise ValueError(f"X25519 needs a scalar and points of {POINT_BYTES} bytes")  # libsodium checks no length
-    raw, ladder = coordinates.tobytes(), _sodium.crypto_scalarmult_curve25519
+
+    raw = coordinates.tobytes()
+    ladder = _sodium.crypto_scalarmult_curve25519
     starts = range(0, len(raw), POINT_BYTES)
 
     def compute(rows: slice) -> Array:
-        output, products = ctypes.create_string_buffer(POINT_BYTES), []
+        output = ctypes.create_string_buffer(POINT_BYTES)
+        products = []
         for start in starts[rows]:
             if ladder(output, scalar, raw[start : start + POINT_BYTES]):
                 raise MalformedMessage("invalid X25519 point: it has small order")
             products.append(output.raw)
+
         return _stack(products)
 
     return compute_in_threads(compute, len(starts), 40e-6 * len(starts))
@@ -156,6 +160,7 @@ def subtract(point: bytes, subtrahends: Array) -> Array:
     """
     encodings = [row.tobytes() for row in subtrahends]
     differences = [crypto_core_ristretto255_sub(point, encoding) for encoding in encodings]
+
     # The library signals an invalid input by returning the identity.
     if IDENTITY in differences and not all(map(crypto_core_ristretto255_is_valid_point, [point, *encodings])):
         raise MalformedMessage("invalid ristretto255 point")

@@ -28,7 +28,8 @@ _OFFSET: Final = PrivateKey().public_key
 
 It differs per process, so chosen inputs cannot make an intermediate sum the point at infinity.
 """
-_MIN_PIPPENGER, _MIN_WIDE_WINDOW = 32, 4000
+_MIN_PIPPENGER = 32
+_MIN_WIDE_WINDOW = 4000
 """The sizes from which buckets beat single multiplications, and 8-bit windows beat 4-bit ones."""
 
 
@@ -75,23 +76,25 @@ def multi_scalar_mul(points: Sequence[PublicKey], weights: Sequence[int], blind:
     True
     """
     bits = max((abs(weight) for weight in weights), default=0).bit_length()
+
     # Make short weights positive with a common offset, and long ones by reducing modulo the order.
     shift = 2 ** (31 + bits // 32 * 32) if bits < 128 else 0
     scalars = [(weight + shift) % ORDER for weight in weights]
     if len(points) < _MIN_PIPPENGER:
-        parts, offset_count = (
-            [_OFFSET, *(_multiply(point, scalar) for point, scalar in zip(points, scalars, strict=True) if scalar)],
-            1,
-        )
+        parts = [_OFFSET, *(_multiply(point, scalar) for point, scalar in zip(points, scalars, strict=True) if scalar)]
+        offset_count = 1
     else:
         bucket_total, offset_count = _pippenger(points, scalars, 4 + bits // 32 * 4 if shift else 32)
         parts = [bucket_total]
+
     if shift:
         parts.append(_multiply(_add(_OFFSET, *points), -shift))
         offset_count -= shift
+
     parts.append(_multiply(_OFFSET, -offset_count))
     if blind % ORDER:
         parts.append(PrivateKey((blind % ORDER).to_bytes(32, "big")).public_key)
+
     try:
         return _add(*parts).format()
     except ValueError:
@@ -101,10 +104,14 @@ def multi_scalar_mul(points: Sequence[PublicKey], weights: Sequence[int], blind:
 def _pippenger(points: Sequence[PublicKey], scalars: Sequence[int], size: int) -> tuple[PublicKey, int]:
     """Run the bucket method on scalars of ``size`` bytes; return the sum and the multiple of the offset in it."""
     raw = b"".join(scalar.to_bytes(size, "big") for scalar in scalars)
-    digits, width = np.frombuffer(raw, np.uint8).reshape(-1, size), 8
+    digits = np.frombuffer(raw, np.uint8).reshape(-1, size)
+    width = 8
     if len(points) < _MIN_WIDE_WINDOW:
-        digits, width = np.stack([digits >> 4, digits & 15], -1).reshape(len(points), -1), 4
-    total, offset_count = _OFFSET, 1
+        digits = np.stack([digits >> 4, digits & 15], -1).reshape(len(points), -1)
+        width = 4
+
+    total = _OFFSET
+    offset_count = 1
     for column in digits.T:
         order = np.argsort(column, kind="stable")
         ends = np.searchsorted(column[order], np.arange(2**width + 1)).tolist()
@@ -113,6 +120,7 @@ def _pippenger(points: Sequence[PublicKey], scalars: Sequence[int], size: int) -
         for bit in reversed(range(width)):
             total = _add(total, total, *(bucket for digit, bucket in enumerate(buckets) if digit >> bit & 1))
         offset_count = (offset_count << width) + sum(range(2**width))
+
     return total, offset_count
 
 
@@ -142,7 +150,7 @@ def _parse_private_key(secret: bytes) -> PrivateKey:
 
 
 def _add(*points: PublicKey) -> PublicKey:
-    return PublicKey.combine_keys([*points])
+    return PublicKey.combine_keys(list(points))
 
 
 def _multiply(point: PublicKey, scalar: int) -> PublicKey:

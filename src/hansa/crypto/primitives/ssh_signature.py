@@ -23,7 +23,8 @@ KEY_TYPE: Final = "ssh-ed25519"
 """The key type: the first word of a public key's line."""
 MAX_SIGNATURE: Final = 4096
 """The maximum length of a signature in characters; a typical one has about 300."""
-_BEGIN, _END = "-----BEGIN SSH SIGNATURE-----", "-----END SSH SIGNATURE-----"
+_BEGIN = "-----BEGIN SSH SIGNATURE-----"
+_END = "-----END SSH SIGNATURE-----"
 _MAGIC: Final = b"SSHSIG" + struct.pack(">I", 1)
 _HASHES: Final = (b"sha512", b"sha256")
 
@@ -44,6 +45,7 @@ def read_key(line: str) -> bytes:
             return _parse_key(base64.b64decode(words[1], validate=True))
         except (binascii.Error, ValueError):
             pass
+
     raise TrustError(
         f"{line[:60]!a} is not an SSH Ed25519 public key; give the line of its .pub file, which begins with {KEY_TYPE}"
     )
@@ -74,24 +76,29 @@ def verify_ssh_signature(signature: str, message: bytes, namespace: str) -> byte
     text = " ".join(lines)
     if not (text.startswith(_BEGIN) and text.endswith(_END)):
         raise TrustError("not an SSH signature; create one with: ssh-keygen -Y sign")
+
     try:
         data = base64.b64decode(text[len(_BEGIN) : -len(_END)].replace(" ", ""), validate=True)
         public, signed_namespace, reserved, hash_name, signature_blob = _decode_strings(data.removeprefix(_MAGIC))
-        key, (algorithm, raw_signature) = _parse_key(public), _decode_strings(signature_blob)
+        key = _parse_key(public)
+        algorithm, raw_signature = _decode_strings(signature_blob)
     except (binascii.Error, ValueError):
         raise TrustError("the SSH signature is malformed, or its key is not Ed25519") from None
+
     if signed_namespace != namespace.encode():
         raise TrustError(
             f"the SSH signature has the wrong namespace {signed_namespace[:60]!a}; sign with: ssh-keygen -Y sign -n {namespace}"
         )
     if not data.startswith(_MAGIC) or reserved or hash_name not in _HASHES or algorithm != KEY_TYPE.encode():
         raise TrustError("unsupported SSH signature format; sign with ssh-keygen -Y sign and an Ed25519 key")
+
     digest = hashlib.new(hash_name.decode(), message).digest()
     signed_data = b"SSHSIG" + b"".join(map(_encode_string, (signed_namespace, reserved, hash_name, digest)))
     try:
         Ed25519PublicKey.from_public_bytes(key).verify(raw_signature, signed_data)
     except (InvalidSignature, ValueError):
         raise TrustError("the SSH signature does not match the text") from None
+
     return key
 
 
@@ -110,11 +117,13 @@ def _encode_string(data: bytes) -> bytes:
 
 def _decode_strings(data: bytes) -> list[bytes]:
     """Decode consecutive SSH strings; raise ValueError if the last is truncated."""
-    strings, end = [], 0
+    strings = []
+    end = 0
     while end < len(data):
         start = end + 4
         end = start + int.from_bytes(data[end:start], "big")
         if end > len(data):
             raise ValueError("truncated SSH string")
         strings.append(data[start:end])
+
     return strings

@@ -74,11 +74,14 @@ def decrypt(encrypted: BinaryIO, plain: BinaryIO, secret: bytes) -> None:
     if start == encrypted_files.MAGIC:
         encrypted_files.decrypt(encrypted, plain, secret)
         return
+
     if start != _MAGIC:
         raise SealError("not a binary age file or a Hansa encrypted file")
+
     start += _read_up_to(encrypted, _MAX_HEADER_BYTES)
     if b"\n--- " not in start:  # the library would buffer a header of any length
         raise SealError("the header of the encrypted file is truncated, modified or too long")
+
     pyrage = _import_pyrage()
     identity = pyrage.x25519.Identity.from_str(format_identity(secret))
     try:
@@ -113,6 +116,7 @@ def _parse_recipient(pyrage: ModuleType, key: bytes | str) -> Any:
         recipient = pyrage.x25519.Recipient.from_str(text)
     except pyrage.RecipientError:
         raise SealError("invalid X25519 public key: expected 32 bytes, or the age1... that age-keygen prints") from None
+
     # The library panics on a point of low order, which the key agreement rejects.
     bits = "".join(f"{_BECH32_ALPHABET.index(letter):05b}" for letter in text[len("age1") : -6])
     agreed_key(bytes(32), int(bits[:256], 2).to_bytes(32, "big"), b"", "validate")
@@ -124,11 +128,14 @@ class _Pipe:
     """The library's input and output. It keeps I/O errors, which the library would rewrap, or lose in its last flush."""
 
     def __init__(self, source: BinaryIO, target: BinaryIO, prefix: bytes = b"") -> None:
-        self._source, self._target, self._prefix = source, target, prefix
+        self._source = source
+        self._target = target
+        self._prefix = prefix
         self.error: BaseException | None = None
 
     def read(self, size: int) -> bytes:
-        data, self._prefix = self._prefix[:size], self._prefix[size:]
+        data = self._prefix[:size]
+        self._prefix = self._prefix[size:]
         return data or self._call(self._source.read, size)
 
     def write(self, data: bytes) -> int:
@@ -167,12 +174,15 @@ def _read_up_to(stream: BinaryIO, size: int) -> bytes:
 def _encode_bech32(prefix: str, key: bytes) -> str:
     if len(key) != 32:
         raise SealError(f"invalid X25519 {'public' if prefix == 'age' else 'private'} key: {len(key)} bytes, not 32")
+
     number = int.from_bytes(key, "big") << 4  # padded to 52 groups of 5 bits
     groups = [number >> shift & 31 for shift in range(255, -1, -5)]
     checksum = 1
     for value in (*(ord(c) >> 5 for c in prefix), 0, *(ord(c) & 31 for c in prefix), *groups, *[0] * 6):
-        top, checksum = checksum >> 25, (checksum & 0x1FFFFFF) << 5 ^ value
+        top = checksum >> 25
+        checksum = (checksum & 0x1FFFFFF) << 5 ^ value
         for bit, generator in enumerate(_BECH32_GENERATOR):
             checksum ^= generator * (top >> bit & 1)
+
     groups += [(checksum ^ 1) >> shift & 31 for shift in range(25, -1, -5)]
     return f"{prefix}1" + "".join(_BECH32_ALPHABET[group] for group in groups)

@@ -85,7 +85,9 @@ class KeyHolders:
             key: small integers, int64 of shape (size,).
             coins: 32 secret random bytes, never reused for another sharing.
         """
-        shares, private_key = share_vector(key, self.threshold, self.count, coins), PrivateKey(sealing)
+        shares = share_vector(key, self.threshold, self.count, coins)
+        private_key = PrivateKey(sealing)
+
         return {
             name: seal(self._derive_share_key(private_key, name, me, name), share.astype("<u4").tobytes(), self.binding)
             for name, share in zip(self.names, shares, strict=True)
@@ -97,7 +99,8 @@ class KeyHolders:
         Raises:
             SealError: a share fails to decrypt or has the wrong length; the message names its dealer.
         """
-        total, private_key = np.zeros(size, np.uint64), PrivateKey(sealing)
+        total = np.zeros(size, np.uint64)
+        private_key = PrivateKey(sealing)
         for name, ciphertext in sealed.items():
             try:
                 share = unseal(self._derive_share_key(private_key, name, name, me), ciphertext, self.binding)
@@ -106,6 +109,7 @@ class KeyHolders:
             if len(share) != 4 * size:
                 raise SealError(f"the key share of '{name}' has {len(share)} bytes, not {4 * size}")
             total += np.frombuffer(share, "<u4")
+
         return (total % PRIME).astype(np.uint32)
 
     def join(self, sums: Mapping[str, Array]) -> Array:

@@ -62,6 +62,7 @@ def choose_graph_params(count: int, corrupt: int, dropped: int) -> GraphParams |
             if tail <= _MAX_ABORT_PROB / count
         )
         threshold = degree - lost + 1
+
         # A client in a removed arc has only degree / 2 + 1 neighbours outside it; other shares must come from inside.
         corrupt_per_arc = threshold - degree // 2 - 1
         if (
@@ -94,11 +95,13 @@ def ring_neighbours(order: Sequence[int], position: int, degree: int) -> list[in
 def _hypergeom_tails(count: int, marked: int, draws: int) -> list[float]:
     """Return P[X >= i] for i = 0 .. draws + 1, where X is hypergeometric: ``marked`` successes among ``count``."""
     log_total = _log_binomial(count, draws)
-    tails, total = [0.0] * (draws + 2), 0.0
+    tails = [0.0] * (draws + 2)
+    total = 0.0
     for hits in range(min(draws, marked), -1, -1):
         if draws - hits <= count - marked:
             total += math.exp(_log_binomial(marked, hits) + _log_binomial(count - marked, draws - hits) - log_total)
         tails[hits] = total
+
     return tails
 
 

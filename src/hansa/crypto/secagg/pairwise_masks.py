@@ -113,6 +113,7 @@ class MaskingGroup:
         count = len(self.names)
         if self.complete_graph or count <= MAX_COMPLETE_GRAPH:
             return None
+
         return choose_graph_params(
             count, count_corrupt(max(self.cohort, count), self.corrupt), int(self.dropped * count)
         )
@@ -135,6 +136,7 @@ class MaskingGroup:
         """Return the holders of a client's shares: its neighbours, or in a complete graph everyone, itself included."""
         if self._sparse_graph is None:
             return self.names
+
         order, positions = self._ring
         return [
             self.names[index]
@@ -198,11 +200,15 @@ def deal_shares(circle: MaskingGroup, me: str, secrets: Secrets) -> DealtShares:
         split(secret, circle.threshold, len(holders), secrets.coins + kind)
         for secret, kind in ((secrets.masking, b"masking"), (secrets.self_seed, b"own"))
     )
-    sealed, digests, private_key = {}, {}, PrivateKey(secrets.sealing)
+
+    sealed = {}
+    digests = {}
+    private_key = PrivateKey(secrets.sealing)
     for name, key_share, seed_share in zip(holders, key_shares, seed_shares, strict=True):
         channel_key = private_key.agree(circle.sealing[circle.indices[name]], circle.binding, f"share/{me}/{name}")
         sealed[name] = seal(channel_key, key_share + seed_share, circle.binding)
         digests[name] = _digest(key_share) + _digest(seed_share)
+
     return DealtShares(sealed, digests, _digest(secrets.self_seed))
 
 
@@ -210,17 +216,21 @@ def decrypt_shares(
     circle: MaskingGroup, me: str, sealing: bytes, sealed: Mapping[str, bytes], digests: Mapping[str, bytes]
 ) -> dict[str, bytes]:
     """Decrypt the shares addressed to ``me``, by dealer; skip any that fails to decrypt or to match its digest."""
-    by_dealer, private_key = {}, PrivateKey(sealing)
+    by_dealer = {}
+    private_key = PrivateKey(sealing)
     for name, ciphertext in sealed.items():
         if name not in circle.indices:
             continue
+
         try:
             key = private_key.agree(circle.sealing[circle.indices[name]], circle.binding, f"share/{name}/{me}")
             shares = unseal(key, ciphertext, circle.binding)
         except SealError:
             continue
+
         if compare_digest(_digest(shares[:SHARE_BYTES]) + _digest(shares[SHARE_BYTES:]), digests.get(name, b"")):
             by_dealer[name] = shares
+
     return by_dealer
 
 
@@ -249,7 +259,10 @@ class RevealedShares:
     """
 
     def __init__(self, circle: MaskingGroup, dealt: Mapping[str, DealtShares], survivors: Sequence[str]) -> None:
-        self._threshold, self._dealt, self._alive = circle.threshold, dealt, frozenset(survivors)
+        self._threshold = circle.threshold
+        self._dealt = dealt
+        self._alive = frozenset(survivors)
+
         # A dropped client's pairwise masks are in the sum only if one of its neighbours survived.
         needed = [name for name in dealt if name in self._alive or circle.neighbours(name, survivors)]
         self.shares: dict[str, dict[str, bytes]] = {name: {} for name in needed}
@@ -272,6 +285,7 @@ class RevealedShares:
             expected = digests[_DIGEST_BYTES:] if name in self._alive else digests[:_DIGEST_BYTES]
             if not compare_digest(_digest(shares[name]), expected):
                 raise SealError(f"a share of '{name}' that differs from the one dealt")
+
         for name in needed:
             self.shares[name][holder] = shares[name]
             if len(self.shares[name]) >= self._threshold:
@@ -298,7 +312,8 @@ def unmask(
         SealError: a reconstructed secret does not match its dealer's public key or commitment; the message names the
             dealer.
     """
-    alive, seeds = frozenset(survivors), list[tuple[bytes, bool]]()
+    alive = frozenset(survivors)
+    seeds = list[tuple[bytes, bool]]()
     for name, by_holder in shares.items():
         dropped = name not in alive
         # Take holders in a fixed order, so that many secrets share one cached set of Lagrange coefficients.
@@ -308,6 +323,7 @@ def unmask(
         if not compare_digest(public_key(secret) if dropped else _digest(secret), expected):
             raise SealError(f"'{name}' dealt inconsistent shares: the reconstructed secret does not match its keys")
         seeds += _derive_pairwise_seeds(circle, secret, name, survivors) if dropped else [(secret, True)]
+
     total = [array.copy() for array in arrays]
     add_keystreams(total, seeds)
     return total
@@ -317,7 +333,9 @@ def _derive_pairwise_seeds(
     circle: MaskingGroup, secret: bytes, me: str, among: Iterable[str]
 ) -> list[tuple[bytes, bool]]:
     """Return s_uv for each neighbour in ``among``, and whether ``me`` subtracts its mask, as the higher index does."""
-    private_key, u = PrivateKey(secret), circle.indices[me]
+    private_key = PrivateKey(secret)
+    u = circle.indices[me]
+
     return [
         (private_key.agree(circle.masking[v], circle.binding, f"mask/{min(u, v)}/{max(u, v)}"), u > v)
         for v in (circle.indices[peer] for peer in circle.neighbours(me, among))

@@ -68,11 +68,14 @@ def read_account_and_nonce(transaction: bytes) -> tuple[str, int]:
     """
     if len(transaction) < 3 or transaction[:1] != _TYPE or transaction[1] < 0xF8:
         raise ValueError("not an EIP-1559 transaction")
-    rest, fields = transaction[2 + transaction[1] - 0xF7 :], list[bytes]()
+
+    rest = transaction[2 + transaction[1] - 0xF7 :]
+    fields = list[bytes]()
     while rest and len(fields) < 6 and rest[0] <= 0x80 + 32:  # the first six fields are short strings
         start, end = (0, 1) if rest[0] < 0x80 else (1, 1 + rest[0] - 0x80)
         fields.append(rest[start:end])
         rest = rest[end:]
+
     if len(fields) < 6 or len(fields[5]) != 20:
         raise ValueError("not an EIP-1559 transaction")
     return f"0x{fields[5].hex()}", int.from_bytes(fields[1], "big")

@@ -51,8 +51,12 @@ def open_proof(text: str, key: Ed25519PublicKey) -> tuple[bytes, int, Checkpoint
     parsed = _PROOF_PATTERN.fullmatch(text)
     if parsed is None:
         raise AuditError("malformed inclusion proof: expected c2sp.org/tlog-proof@v1 with the entry in its extra line")
-    entry, index, checkpoint = decode_base64(parsed[1]), int(parsed[2]), open_checkpoint(parsed[4], key)
+
+    entry = decode_base64(parsed[1])
+    index = int(parsed[2])
+    checkpoint = open_checkpoint(parsed[4], key)
     verify_inclusion(
         entry, index, checkpoint.size, [decode_base64(line) for line in parsed[3].split()], checkpoint.root
     )
+
     return entry, index, checkpoint

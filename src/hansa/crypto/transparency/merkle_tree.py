@@ -29,7 +29,8 @@ TILE_HEIGHT: Final = 8
 """The height of a C2SP ``tlog-tiles`` tile, which is 256 hashes wide."""
 
 _PAIR_BYTES: Final = 2 * HASH_BYTES
-_LEAF, _NODE = hashlib.sha256(b"\x00"), hashlib.sha256(b"\x01")
+_LEAF = hashlib.sha256(b"\x00")
+_NODE = hashlib.sha256(b"\x01")
 """SHA-256 states that have absorbed the domain prefix; copying one is faster than starting afresh."""
 
 
@@ -83,16 +84,22 @@ class MerkleTree:
 
     def _update_levels(self) -> list[bytearray]:
         """Compute any missing inner nodes and return all levels. Concurrent readers may call this."""
-        level, row = 1, self._levels[0]
+        level = 1
+        row = self._levels[0]
         while pairs := len(row) // _PAIR_BYTES:
             if level == len(self._levels):
                 self._levels.append(bytearray())
+
             parents = self._levels[level]
-            if (computed := len(parents)) < pairs * HASH_BYTES:
+            computed = len(parents)
+            if computed < pairs * HASH_BYTES:
                 parents[computed:] = _hash_with_prefix(
                     _NODE, iter_unpack(f"{_PAIR_BYTES}s", row[2 * computed : pairs * _PAIR_BYTES])
                 )
-            level, row = level + 1, parents
+
+            level = level + 1
+            row = parents
+
         return self._levels
 
     def root(self, size: int | None = None) -> bytes:
@@ -129,6 +136,7 @@ class MerkleTree:
         hashes = bytes(row[start : start + width * HASH_BYTES])
         if not 0 < width <= 1 << TILE_HEIGHT or len(hashes) != width * HASH_BYTES:
             raise AuditError(f"a tree of {len(self)} entries has no tile {index} of level {level} with {width} hashes")
+
         return hashes
 
     def _size(self, size: int | None) -> int:
@@ -156,12 +164,14 @@ Subtree: TypeAlias = Callable[[int, int], bytes]
 
 def compute_root(size: int, subtree: Subtree) -> bytes:
     """Return the root of the tree of the first ``size`` entries."""
-    remaining, root = size, b""
+    remaining = size
+    root = b""
     while remaining:  # fold the complete subtrees from right (smallest) to left
         level = (remaining & -remaining).bit_length() - 1
         peak = subtree(level, (remaining >> level) - 1)
         root = node_hash(peak, root) if root else peak
         remaining -= 1 << level
+
     return root or hashlib.sha256().digest()
 
 
@@ -184,7 +194,7 @@ def prove_consistency(old: int, size: int, subtree: Subtree) -> tuple[bytes, ...
     """
     if not 0 <= old <= size:
         raise AuditError(f"no consistency proof from size {old} to size {size}")
-    return tuple(reversed([*_subproof(old, size, subtree)])) if 0 < old < size else ()
+    return tuple(reversed(list(_subproof(old, size, subtree)))) if 0 < old < size else ()
 
 
 def _range_hash(start: int, end: int, subtree: Subtree) -> bytes:
@@ -193,6 +203,7 @@ def _range_hash(start: int, end: int, subtree: Subtree) -> bytes:
     if size & (size - 1) == 0:
         level = size.bit_length() - 1
         return subtree(level, start >> level)
+
     middle = start + _split_point(size)
     return node_hash(_range_hash(start, middle, subtree), _range_hash(middle, end, subtree))
 
@@ -210,7 +221,9 @@ def _path(index: int, size: int, subtree: Subtree) -> Iterator[bytes]:
 
 def _subproof(old: int, end: int, subtree: Subtree) -> Iterator[bytes]:
     """Yield SUBPROOF of RFC 9162, 2.1.4.1, from the root down."""
-    start, is_old_root = 0, True  # the RFC's flag b: the verifier already knows this subtree's root
+    # the RFC's flag b: the verifier already knows this subtree's root
+    start = 0
+    is_old_root = True
     while old != end:
         middle = start + _split_point(end - start)
         if old <= middle:
@@ -218,7 +231,9 @@ def _subproof(old: int, end: int, subtree: Subtree) -> Iterator[bytes]:
             end = middle
         else:
             yield _range_hash(start, middle, subtree)
-            start, is_old_root = middle, False
+            start = middle
+            is_old_root = False
+
     if not is_old_root:
         yield _range_hash(start, end, subtree)
 
@@ -233,17 +248,25 @@ def verify_inclusion(entry: bytes, index: int, size: int, proof: Sequence[bytes]
     """
     if not 0 <= index < size or len(proof) > MAX_PROOF:
         raise AuditError(f"invalid inclusion proof for index {index} in a tree of size {size}")
-    fn, sn, r = index, size - 1, leaf_hash(entry)
+
+    fn = index
+    sn = size - 1
+    r = leaf_hash(entry)
     for p in _check_hashes(proof):
         if sn == 0:
             raise AuditError("invalid inclusion proof: too many hashes")
+
         if fn & 1 or fn == sn:
             r = node_hash(p, r)
             while not fn & 1 and fn:
-                fn, sn = fn >> 1, sn >> 1
+                fn = fn >> 1
+                sn = sn >> 1
         else:
             r = node_hash(r, p)
-        fn, sn = fn >> 1, sn >> 1
+
+        fn = fn >> 1
+        sn = sn >> 1
+
     if sn or r != root:
         raise AuditError(f"inclusion proof failed: entry {index} is not in the log of {size} entries with this root")
 
@@ -267,27 +290,39 @@ def verify_consistency(old: int, old_root: bytes, size: int, root: bytes, proof:
     )
     if not 0 < old <= size or len(proof) > MAX_PROOF:
         raise error
+
     if old == size:
         if proof or old_root != root:
             raise error
         return
+
     if not proof:
         raise error
+
     path = [*([old_root] if old & (old - 1) == 0 else []), *_check_hashes(proof)]
-    fn, sn = old - 1, size - 1
+    fn = old - 1
+    sn = size - 1
     while fn & 1:
-        fn, sn = fn >> 1, sn >> 1
+        fn = fn >> 1
+        sn = sn >> 1
+
     fr = sr = path[0]
     for c in path[1:]:
         if sn == 0:
             raise error
+
         if fn & 1 or fn == sn:
-            fr, sr = node_hash(c, fr), node_hash(c, sr)
+            fr = node_hash(c, fr)
+            sr = node_hash(c, sr)
             while not fn & 1 and fn:
-                fn, sn = fn >> 1, sn >> 1
+                fn = fn >> 1
+                sn = sn >> 1
         else:
             sr = node_hash(sr, c)
-        fn, sn = fn >> 1, sn >> 1
+
+        fn = fn >> 1
+        sn = sn >> 1
+
     if sn or fr != old_root or sr != root:
         raise error
 
@@ -299,6 +334,7 @@ def _hash_with_prefix(prefix: Hash, parts: Iterable[tuple[bytes]]) -> bytes:
         hasher = prefix.copy()
         hasher.update(part)
         digests.append(hasher.digest())
+
     return b"".join(digests)
 
 

@@ -22,8 +22,11 @@ from hansa.errors import AuditError
 MAX_TIMESTAMP: Final = 1 << 15
 """The maximum size of a proof in bytes; a confirmed one has about 1,000 per calendar."""
 _MAGIC: Final = b"\x00OpenTimestamps\x00\x00Proof\x00\xbf\x89\xe2\xe8\x84\xe8\x92\x94\x01"
-_SHA256, _APPEND, _PREPEND = 0x08, 0xF0, 0xF1
-_ATTESTATION, _FORK = 0x00, 0xFF
+_SHA256 = 0x08
+_APPEND = 0xF0
+_PREPEND = 0xF1
+_ATTESTATION = 0x00
+_FORK = 0xFF
 _PENDING: Final = bytes.fromhex("83dfe30d2ef90c8e")
 _BITCOIN: Final = bytes.fromhex("0588960d73d71901")
 MAX_STEPS: Final = 256
@@ -89,6 +92,7 @@ def read_branches(data: bytes) -> list[Branch]:
             _ = branch.calendar, branch.block
     except IndexError:
         end = -1
+
     if end != len(data):
         raise AuditError("invalid OpenTimestamps proof: malformed or truncated")
     return branches
@@ -107,6 +111,7 @@ def write_branches(branches: Sequence[Branch]) -> bytes:
         parts.append(
             bytes((first[0],)) + (b"" if first[0] == _SHA256 else _write_varbytes(first[1])) + write_branches(rest)
         )
+
     return bytes((_FORK,)).join([b"", *parts[:-1]]) + parts[-1]
 
 
@@ -133,13 +138,17 @@ def _parse_tree(data: bytes, offset: int, steps: tuple[Step, ...], branches: lis
     """Append the branches that start at ``offset`` to ``branches``, and return the end offset."""
     if len(steps) > MAX_STEPS:
         raise IndexError
+
     more = True
     while more:
         more = data[offset] == _FORK
         offset += more
-        opcode, offset = data[offset], offset + 1
+
+        opcode = data[offset]
+        offset = offset + 1
         if opcode == _ATTESTATION and len(branches) < _MAX_BRANCHES:
-            notary, (payload, end) = data[offset : offset + 8], _read_varbytes(data, offset + 8)
+            notary = data[offset : offset + 8]
+            payload, end = _read_varbytes(data, offset + 8)
             branches.append(Branch(steps, notary, payload))
             offset = end
         elif opcode in (_SHA256, _APPEND, _PREPEND):
@@ -147,6 +156,7 @@ def _parse_tree(data: bytes, offset: int, steps: tuple[Step, ...], branches: lis
             offset = _parse_tree(data, offset, (*steps, (opcode, operand)), branches)
         else:
             raise IndexError
+
     return offset
 
 
@@ -155,9 +165,11 @@ def _read_varint(data: bytes, offset: int) -> tuple[int, int]:
     number = shift = 0
     while shift < 63:
         number |= (data[offset] & 0x7F) << shift
-        offset, shift = offset + 1, shift + 7
+        offset = offset + 1
+        shift = shift + 7
         if data[offset - 1] < 0x80:
             return number, offset
+
     raise IndexError
 
 
@@ -171,8 +183,10 @@ def _read_varbytes(data: bytes, offset: int) -> tuple[bytes, int]:
 
 def _write_varbytes(data: bytes) -> bytes:
     """Prefix bytes with their length as a varint."""
-    size, head = len(data), bytearray()
+    size = len(data)
+    head = bytearray()
     while size > 0x7F:
         head.append(size & 0x7F | 0x80)
         size >>= 7
+
     return bytes((*head, size)) + data

@@ -33,7 +33,9 @@ from hansa.errors import AuditError
 MAX_NOTE: Final = 1 << 16
 """The maximum length of a note in characters."""
 
-_NOTE, _COSIGNATURE = b"\x01", b"\x04"  # C2SP signature type bytes
+# C2SP signature type bytes
+_NOTE = b"\x01"
+_COSIGNATURE = b"\x04"
 _SIZE: Final = re.compile(r"0|[1-9][0-9]{0,18}")
 _SIGNATURE: Final = re.compile(r"— (\S+) ([A-Za-z0-9+/]+={0,2})")
 _KEY: Final = re.compile(r"([^\s+\ud800-\udfff]{1,255})\+([0-9a-f]{8})\+([A-Za-z0-9+/]+={0,2})")
@@ -82,17 +84,20 @@ def read_key(text: str, *, witness: bool = False) -> tuple[str, Ed25519PublicKey
         AuditError: it is malformed, or its key ID does not match.
     """
     parsed = _KEY.fullmatch(text.strip())
-    raw, kind = decode_base64(parsed[3]) if parsed else b"", _COSIGNATURE if witness else _NOTE
+    raw = decode_base64(parsed[3]) if parsed else b""
+    kind = _COSIGNATURE if witness else _NOTE
     if parsed and len(raw) == 33 and raw[:1] == kind:
         key = Ed25519PublicKey.from_public_bytes(raw[1:])
         if _key_id(parsed[1], kind, key).hex() == parsed[2]:
             return parsed[1], key
+
     role = "witness" if witness else "log"
     if parsed and len(raw) > 32 and raw[:1] != kind:
         raise AuditError(
             f"invalid {role} verifier key: its signature type is 0x{raw[0]:02x}, and only Ed25519 (0x{kind.hex()}) is "
             f"supported for a {role}"
         )
+
     raise AuditError(f"invalid {role} verifier key: expected <name>+<8 hex digits>+<base64 key>")
 
 
@@ -142,6 +147,7 @@ def open_checkpoint(note: str, key: Ed25519PublicKey) -> Checkpoint:
         if raw[:4] == _key_id(name, _NOTE, key):
             _verify(key, raw[4:], text, name)
             return checkpoint
+
     raise AuditError(f"the note is not signed by the key that is trusted for {checkpoint.origin!a}")
 
 
@@ -167,6 +173,7 @@ def _parse_checkpoint(text: str) -> Checkpoint:
     lines = text.split("\n")[:-1]  # extension lines are signed, but opaque
     if len(lines) < 3 or not all(lines) or not _SIZE.fullmatch(lines[1]):
         raise AuditError("malformed checkpoint: expected non-empty lines, first the log's origin, size and root hash")
+
     root = decode_base64(lines[2])
     if len(root) != HASH_BYTES:
         raise AuditError(f"malformed checkpoint: the root hash must have {HASH_BYTES} bytes, got {len(root)}")
@@ -191,6 +198,7 @@ def cosign(note: str, name: str, key: Ed25519PrivateKey, time: int) -> str:
         raise AuditError(
             f"note too long to cosign: {len(note)} characters, and the limit with the cosignature is {MAX_NOTE}"
         )
+
     return line
 
 
@@ -215,6 +223,7 @@ def verify_cosignature(note: str, name: str, key: Ed25519PublicKey) -> int:
     time = int.from_bytes(signature[:8], "big")
     if time > _MAX_TIMESTAMP:
         raise AuditError(f"the cosignature of {name!a} has an invalid timestamp {time}")
+
     _verify(key, signature[8:], _cosigned_message(text, time), name)
     return time
 
@@ -248,6 +257,7 @@ def _find_signature(note: str, name: str, key: Ed25519PublicKey, kind: bytes) ->
     for signer, raw in signatures:
         if signer == name and raw[:4] == key_id:
             return text, raw[4:]
+
     raise AuditError(f"the note is not signed by the key that is trusted for {name!a}")
 
 
@@ -261,12 +271,14 @@ def _parse_note(note: str) -> tuple[str, list[tuple[str, bytes]]]:
         or re.search(r"[\x00-\x09\x0b-\x1f\ud800-\udfff]", note)  # a lone surrogate has no UTF-8 encoding
     ):
         raise AuditError("malformed signed note: expected text, an empty line and signatures")
+
     signatures = []
     for line in signature_block[:-1].split("\n"):
         parsed = _SIGNATURE.fullmatch(line)
         if parsed is None:
             raise AuditError("malformed signed note: a signature line needs a key name and a base64 signature")
         signatures.append((parsed[1], decode_base64(parsed[2])))
+
     return text + "\n", signatures
 
 

@@ -73,9 +73,11 @@ class TiledLog:
         Raises:
             AuditError: an entry is missing or was modified.
         """
-        size, entries = self.head.size, list[bytes]()
+        size = self.head.size
+        entries = list[bytes]()
         for start in range(0, size, TILE_WIDTH):
             entries += self._read_bundle(start // TILE_WIDTH)
+
         if MerkleTree(entries).root() != self.head.root:
             raise AuditError(f"root hash mismatch: the {size} entries differ from the signed ones; some were changed")
         return entries
@@ -106,6 +108,7 @@ class TiledLog:
             raise AuditError(
                 f"the log had {previous.size} entries and has {head.size}: it was truncated, or its end is withheld"
             )
+
         if previous.size:
             path = prove_consistency(previous.size, head.size, self._subtree)
             verify_consistency(previous.size, previous.root, head.size, head.root, path)
@@ -121,6 +124,7 @@ class TiledLog:
         ]
         while len(row) > 1:
             row = [node_hash(left, right) for left, right in zip(row[::2], row[1::2], strict=True)]
+
         return row[0]
 
     def _read_tile(self, level: int, index: int) -> bytes:
@@ -129,12 +133,16 @@ class TiledLog:
         tile = self._fetch(path, TILE_WIDTH * HASH_BYTES)
         if len(tile) != width * HASH_BYTES:
             raise AuditError(f"{path} has {len(tile)} bytes, not {width * HASH_BYTES}")
+
         return tile
 
     def _read_bundle(self, index: int) -> list[bytes]:
         width = min(TILE_WIDTH, self.head.size - index * TILE_WIDTH)
         path = f"tile/entries/{tile_path(index, width)}"
-        bundle, entries, end = self._fetch(path, _MAX_BUNDLE), list[bytes](), 0
+
+        bundle = self._fetch(path, _MAX_BUNDLE)
+        entries = list[bytes]()
+        end = 0
         while end < len(bundle):
             if len(entries) == width:
                 raise AuditError(f"{path} has more than {width} entries")
@@ -143,6 +151,7 @@ class TiledLog:
             if end > len(bundle):
                 raise AuditError(f"{path} is truncated inside an entry")
             entries.append(bundle[start:end])
+
         if len(entries) != width:
             raise AuditError(f"{path} has {len(entries)} entries, not {width}")
         return entries

@@ -71,7 +71,8 @@ class UpdateLog:
     """
 
     def __init__(self, run: str, party: str, key: Ed25519PrivateKey, entries: Iterable[bytes] = ()) -> None:
-        self._origin, self._key = format_origin(run, party), key
+        self._origin = format_origin(run, party)
+        self._key = key
         self.entries = list(entries)
         self._tree = MerkleTree(self.entries)
 

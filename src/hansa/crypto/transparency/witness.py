@@ -112,8 +112,12 @@ class LogWitness:
         keep: Callable[[str, str], None],
         clock: Callable[[], float],
     ) -> None:
-        self._name, self._key, self._logs = name, key, logs
-        self._load, self._store, self._clock = seen, keep, clock
+        self._name = name
+        self._key = key
+        self._logs = logs
+        self._load = seen
+        self._store = keep
+        self._clock = clock
         self._lock = threading.Lock()
 
     def add_checkpoint(self, request: str) -> Answer:
@@ -123,30 +127,38 @@ class LogWitness:
             origin = read_checkpoint(note).origin
         except AuditError as error:
             return Answer(HTTPStatus.BAD_REQUEST, f"{error}\n")
+
         if origin not in self._logs:
             return Answer(HTTPStatus.NOT_FOUND, "this witness does not know the log\n")
+
         try:
             key = self._logs[origin]
             note = strip_other_signatures(note, find_key_name(note, key) or origin, key)
             head = read_checkpoint(note)
         except AuditError as error:
             return Answer(HTTPStatus.FORBIDDEN, f"{error}\n")
+
         if old > head.size:
             return Answer(HTTPStatus.BAD_REQUEST, "the old size exceeds the checkpoint's size\n")
+
         with self._lock:
             stored = self._load(origin)
             previous = read_checkpoint(stored) if stored else Checkpoint(origin, 0, MerkleTree().root())
             if old != previous.size:
                 return Answer(HTTPStatus.CONFLICT, f"{previous.size}\n", SIZE_CONTENT_TYPE)
+
             try:
                 _require_consistency(previous, head, proof)
             except AuditError as error:
                 return Answer(HTTPStatus.UNPROCESSABLE_ENTITY, f"{error}\n")
+
             try:
                 line = cosign(note, self._name, self._key, int(self._clock()))
             except AuditError as error:
                 return Answer(HTTPStatus.BAD_REQUEST, f"{error}\n")
+
             self._store(origin, note + line)
+
         return Answer(HTTPStatus.OK, line)
 
 
@@ -168,4 +180,5 @@ def list_cosigners(note: str, witnesses: Collection[tuple[str, Ed25519PublicKey]
         except AuditError:
             continue
         names.append(name)
+
     return names

@@ -75,7 +75,7 @@ class CommittedSum:
     size: int
 
     def __post_init__(self) -> None:
-        if len({*self.parties}) != len(self.parties) or len(self.parties) < MIN_PARTIES:
+        if len(set(self.parties)) != len(self.parties) or len(self.parties) < MIN_PARTIES:
             raise ConfigError(f"a committed sum needs at least {MIN_PARTIES} distinct parties, got {self.parties}")
         if self.size < 1:
             raise ConfigError(f"a committed sum needs vectors of size at least 1, got {self.size}")
@@ -109,18 +109,20 @@ class CommittedSum:
         Raises:
             AuditError: the sum is wrong, or a commitment is missing, malformed or does not match its digest.
         """
-        if not {*points} == {*digests} == {*self.parties}:
+        if not set(points) == set(digests) == set(self.parties):
             raise AuditError(
                 f"the sum needs a commitment and a digest of each of its parties: {', '.join(self.parties)}"
             )
         if total.shape != (self.size,) or total.dtype.kind != "i":
             raise AuditError(f"the sum must hold {self.size} signed integers, not {total.dtype} of shape {total.shape}")
+
         for party, point in points.items():
             if self.digest(party, point) != digests[party]:
                 raise AuditError(f"the commitment of {party!a} is not the one of its digest in this run and round")
             if not is_commitment(point):
                 raise AuditError(f"the commitment of {party!a} is not a valid curve point")
-        if combine_commitments([*points.values()], [1] * len(points)) != commitment(
+
+        if combine_commitments(list(points.values()), [1] * len(points)) != commitment(
             generators("sum", self.size), total.tolist(), 0
         ):
             raise AuditError("the published sum is not the sum of the committed vectors")
@@ -139,6 +141,7 @@ class CommittedSum:
             raise ConfigError(
                 f"a coordinate is not between -{_MAX_MAGNITUDE} and {_MAX_MAGNITUDE}; lower the fixed-point scale"
             )
+
         return values.tolist()
 
     def blind(self, party: str, keys: Mapping[str, bytes]) -> int:
@@ -147,8 +150,9 @@ class CommittedSum:
         Raises:
             ConfigError: ``keys`` does not hold exactly one key for each other party.
         """
-        if {party, *keys} != {*self.parties} or party in keys:
+        if {party, *keys} != set(self.parties) or party in keys:
             raise ConfigError(f"{party!a} needs one key with each other party of the sum: {', '.join(self.parties)}")
+
         pairwise = {
             peer: hmac.digest(key, self.context(*sorted((party, peer))), "sha512") for peer, key in keys.items()
         }

@@ -170,7 +170,9 @@ class NormProof:
         for bound in (self.norm, self.largest):
             if bound is not None and not 0 < bound < 2**31:
                 raise ConfigError(f"a norm bound must be between 1 and {2**31 - 1} fixed-point units, got {bound}")
-        size, per_coordinate = self.committed.size, self.largest is not None
+
+        size = self.committed.size
+        per_coordinate = self.largest is not None
         if size > max_proof_size(each=per_coordinate):
             raise ConfigError(
                 f"proving and verifying {size:,} coordinates would take about "
@@ -193,7 +195,8 @@ class NormProof:
         squares = [x * x for x in vector]
         if sum(squares) > self.norm**2:
             raise ConfigError(f"the vector's norm is above {self.norm}; clip it before it is committed")
-        roots = [*three_squares(_target(self.norm) - 4 * sum(squares))]
+
+        roots = list(three_squares(_target(self.norm) - 4 * sum(squares)))
         if self.largest is not None:
             if max(squares) > self.largest**2:
                 raise ConfigError(f"a coordinate's magnitude is above {self.largest}; clip it before it is committed")
@@ -202,11 +205,13 @@ class NormProof:
                 three_squares(_target(self.largest) - 4 * square, index % _SEARCH_OFFSETS)
                 for index, square in enumerate(squares)
             )
+
         blind = self.committed.blind(party, keys)
         return _serialize(self._prove_witness(party, point, [*vector, *roots], blind, coins))
 
     def _prove_witness(self, party: str, point: bytes, witness: Sequence[int], blind: int, coins: bytes) -> _Proof:
         size = self.committed.size
+
         # The seed includes the commitment, so that nonces are never reused for another vector.
         seed = hmac.digest(coins, self._hash_transcript(party, point, b""), "sha512")
         aux_blind, *blinds = _sample_scalars(seed + b"blinds", 5)
@@ -218,6 +223,7 @@ class NormProof:
         ]
         extended = [*witness, *masks]
         nonces = _sample_scalars(seed + b"numbers", len(extended))
+
         # The roots are much shorter than the masks, so a separate multi-scalar multiplication is faster.
         roots = commitment(self._aux_bases[:-_N_PROJECTIONS], witness[size:], aux_blind)
         aux = combine_commitments([roots, commitment(self._aux_bases[-_N_PROJECTIONS:], masks, 0)], [1, 1])
@@ -234,6 +240,7 @@ class NormProof:
         value = _dot(form, nonces)
         e = _derive_challenge(transcript, sums, announcement, value)
         openings = (blinds[0] + e * blind, blinds[1] + e * aux_blind, blinds[2] + e * blinds[3])
+
         return _Proof(
             aux,
             *announcement,
@@ -268,10 +275,12 @@ class NormProof:
             self._reduce_to_equations(party, points[party], proof) for party, proof in proofs.items()
         ):
             return
+
         # Find the culprit by verifying one by one; if all others pass, it is the last.
         *others, last = proofs
         for party in others:
             self.verify(party, points[party], proofs[party])
+
         raise self._rejection(last)
 
     def _reduce_to_equations(self, party: str, point: bytes, proof: bytes) -> _GroupEquations:
@@ -280,24 +289,29 @@ class NormProof:
         Raises:
             AuditError: the proof is malformed, or fails the check of the linear form.
         """
-        size, witness_size = self.committed.size, self.committed.size + self._n_roots
+        size = self.committed.size
+        witness_size = self.committed.size + self._n_roots
         parsed = _parse(proof, witness_size)
         if parsed is None or not is_commitment(point):
             raise AuditError(f"the proof of {party!a} is malformed for a vector of {size} coordinates")
+
         transcript = self._hash_transcript(party, point, parsed.aux)
         announcement = (parsed.nonce, parsed.aux_nonce, parsed.constant, parsed.linear)
         e = _derive_challenge(transcript, parsed.sums, announcement, parsed.form)
-        z, form = parsed.numbers, _linear_form(transcript, parsed.sums, witness_size)
+        z = parsed.numbers
+        form = _linear_form(transcript, parsed.sums, witness_size)
         if _dot(form, z) != (parsed.form + e * _dot(form[witness_size:], parsed.sums)) % ORDER:
             raise self._rejection(party)
+
         weights, target = self._merge_equations(transcript)
         square = _dot(_hadamard(weights, z), z) - e**2 * target
+
         return _GroupEquations(
-            sha512(transcript + proof).digest(),
-            (z[:size], z[size:], [square % ORDER]),
-            parsed.blinds,
-            ((parsed.nonce, point), (parsed.aux_nonce, parsed.aux), (parsed.constant, parsed.linear)),
-            e,
+            digest=sha512(transcript + proof).digest(),
+            numbers=(z[:size], z[size:], [square % ORDER]),
+            blinds=parsed.blinds,
+            points=((parsed.nonce, point), (parsed.aux_nonce, parsed.aux), (parsed.constant, parsed.linear)),
+            challenge=e,
         )
 
     def _verify_batch(self, batch: Iterable[_GroupEquations]) -> bool:
@@ -306,22 +320,24 @@ class NormProof:
         Each weight is a hash of the proofs up to its own, so only one proof is in memory at a time.
         """
         bases = (self._bases, self._aux_bases, generators("square", 1))
-        scalars, blinds, points = (
-            [[0] * len(basis) for basis in bases],
-            [0] * len(bases),
-            [list[bytes]() for _ in bases],
-        )
-        seed, factors = b"", list[int]()
+        scalars = [[0] * len(basis) for basis in bases]
+        blinds = [0] * len(bases)
+
+        points = [list[bytes]() for _ in bases]
+        seed = b""
+        factors = list[int]()
         for equations in batch:
             seed = sha512(seed + equations.digest).digest()
             weight = int.from_bytes(seed[:_WEIGHT_BYTES], "little") if factors else 1
             factors += [weight, weight * equations.challenge % ORDER]
+
             for index, added in enumerate(equations.numbers):
                 scalars[index] = [
                     (total + weight * scalar) % ORDER for total, scalar in zip(scalars[index], added, strict=True)
                 ]
                 blinds[index] += weight * equations.blinds[index]
                 points[index] += equations.points[index]
+
         return all(
             commitment(basis, total, blind) == combine_commitments(terms, factors)
             for basis, total, blind, terms in zip(bases, scalars, blinds, points, strict=True)
@@ -335,9 +351,11 @@ class NormProof:
 
     def _merge_equations(self, transcript: bytes) -> tuple[Sequence[int], int]:
         """Merge the bounds' equations with random weights; return the diagonal of W and the target t."""
-        size, target = self.committed.size, _target(self.norm)
+        size = self.committed.size
+        target = _target(self.norm)
         if self.largest is None:
             return [4] * size + [1] * _ROOTS, target
+
         stream = shake_256(b"bounds" + transcript).digest(_WEIGHT_BYTES * size)
         weights = [
             int.from_bytes(stream[start : start + _WEIGHT_BYTES], "little")
@@ -400,7 +418,8 @@ def _projection_blocks(transcript: bytes, count: int) -> Iterator[tuple[slice, A
 
 
 def _project(transcript: bytes, witness: Sequence[int]) -> list[int]:
-    w, total = np.array(witness, np.int64), np.zeros(_N_PROJECTIONS, np.int64)
+    w = np.array(witness, np.int64)
+    total = np.zeros(_N_PROJECTIONS, np.int64)
     for block, r in _projection_blocks(transcript, len(witness)):
         total += w[block] @ r
     return total.tolist()
@@ -414,6 +433,7 @@ def _linear_form(transcript: bytes, sums: Sequence[int], count: int) -> list[int
     coefficients: list[int] = []
     for _, r in _projection_blocks(transcript, count):
         coefficients += ((r @ limbs).astype(object) @ powers).tolist()
+
     coefficients += (limbs.astype(object) @ powers).tolist()
     return coefficients
 
@@ -437,7 +457,7 @@ def _sample_scalars(seed: bytes, count: int) -> list[int]:
 
 def _hadamard(weights: Sequence[int], scalars: Sequence[int]) -> list[int]:
     """Multiply element-wise, stopping at the end of ``weights``."""
-    return [*map(mul, weights, scalars)]
+    return list(map(mul, weights, scalars))
 
 
 def _dot(a: Sequence[int], b: Sequence[int]) -> int:
@@ -461,9 +481,11 @@ def _serialize(proof: _Proof) -> bytes:
 
 def _parse(raw: bytes, count: int) -> _Proof | None:
     """Parse a proof for a witness of ``count`` entries; return None for a wrong length, scalar or point."""
-    start, end = 5 * POINT_BYTES, 5 * POINT_BYTES + _N_PROJECTIONS * _MASK_BITS // 8
+    start = 5 * POINT_BYTES
+    end = 5 * POINT_BYTES + _N_PROJECTIONS * _MASK_BITS // 8
     if len(raw) != end + _SCALAR_BYTES * (4 + count + _N_PROJECTIONS):
         return None
+
     points = aux, nonce, aux_nonce, constant, linear = [
         raw[at : at + POINT_BYTES] for at in range(0, start, POINT_BYTES)
     ]
@@ -473,4 +495,15 @@ def _parse(raw: bytes, count: int) -> _Proof | None:
     )
     if not all(map(is_commitment, points)) or max(form, *scalars) >= ORDER:
         return None
-    return _Proof(aux, nonce, aux_nonce, constant, linear, sums, form, scalars[:3], scalars[3:])
+
+    return _Proof(
+        aux=aux,
+        nonce=nonce,
+        aux_nonce=aux_nonce,
+        constant=constant,
+        linear=linear,
+        sums=sums,
+        form=form,
+        blinds=scalars[:3],
+        numbers=scalars[3:],
+    )

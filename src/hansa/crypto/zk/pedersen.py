@@ -51,7 +51,7 @@ def combine_commitments(points: Sequence[bytes], weights: Sequence[int]) -> byte
     Raises:
         MalformedMessage: a commitment is not a valid point.
     """
-    return _group().multi_scalar_mul([*map(_group().read_point, points)], weights)
+    return _group().multi_scalar_mul(list(map(_group().read_point, points)), weights)
 
 
 def is_commitment(encoded: bytes) -> bool:

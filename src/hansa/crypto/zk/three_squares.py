@@ -32,8 +32,10 @@ def three_squares(number: int, begin: int = 0) -> tuple[int, int, int]:
     max_half = isqrt(number) // 2
     for attempt in range(max_half + 1):
         a = 2 * (max_half - (begin + attempt) % (max_half + 1))
-        if rest := _two_squares(number - a**2):
+        rest = _two_squares(number - a**2)
+        if rest:
             return a, *rest
+
     raise AssertionError(number)
 
 
@@ -44,6 +46,7 @@ def _two_squares(number: int) -> tuple[int, int] | None:
         return floor_sqrt, 0
     if gcd(number, _SMALL_PRIMES_PRODUCT) not in (1, number):
         return None
+
     for base in _BASES:
         root = pow(base, number // 4, number)
         sign = root**2 % number
@@ -52,6 +55,8 @@ def _two_squares(number: int) -> tuple[int, int] | None:
             while root > floor_sqrt:
                 previous, root = root, previous % root
             return root, isqrt(number - root**2)
+
         if sign != 1:  # composite, by Euler's criterion
             return None
+
     return None

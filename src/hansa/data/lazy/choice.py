@@ -24,13 +24,16 @@ def reads_lazily(plan: Any, in_memory: bool = False) -> bool:
     """
     if _find_array_need(plan) or not getattr(plan.learner, "reads_local_data", False):
         return False
+
     parts = plan.learner, plan.protocol, getattr(plan.protocol, "evaluation", None)
     if any(getattr(part, "reads_rows", "") for part in parts):
         return False
+
     # A protocol of another package may read rows without declaring it.
     kinds = [kind for kind in type(plan.protocol).__mro__ if not kind.__module__.startswith("hansa.")]
     if any("roles" in vars(kind) or "algorithm" in vars(kind) for kind in kinds):
         return any("reads_rows" in vars(kind) for kind in kinds)
+
     engine = getattr(plan.learner, "engine", None)  # only a managed learner has engines
     return engine is None or (engine in ("auto", "sequential") and not in_memory)
 

@@ -45,7 +45,9 @@ class DeferredDataset(Dataset):
     def __getattr__(self, name: str) -> Any:
         if name not in _FIELDS:
             raise AttributeError(name)
-        return "" if name == "party" else None if name == "ids" else getattr(self.read(), name)
+        if name == "party":
+            return ""
+        return None if name == "ids" else getattr(self.read(), name)
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _identity, (self.read(),)
@@ -65,6 +67,7 @@ class DeferredDataset(Dataset):
         lazy = self.open() if isinstance(how, _INDEX_PARTITIONERS) else None
         if lazy is None or not _is_indexed(lazy):
             return self.read().partition(how, parties=parties, seed=seed, test=test)
+
         data = DeferredParties(
             lambda: self.read().partition(how, parties=parties, seed=seed, test=test),
             lazy.partition(how, parties=parties, seed=seed, test=test),
@@ -72,6 +75,7 @@ class DeferredDataset(Dataset):
         )
         if len(lazy.train.shape) == 1 and len(lazy) * lazy.train.shape[0] <= _MAX_TABLE_CELLS:
             data.lazy.read_table = data.as_arrays
+
         return data
 
 
@@ -96,7 +100,9 @@ class DeferredParties(FederatedData):
     """
 
     def __init__(self, read: Callable[[], FederatedData], lazy: FederatedData, in_memory: bool) -> None:
-        self._read, self.lazy, self.in_memory = read, lazy, in_memory
+        self._read = read
+        self.lazy = lazy
+        self.in_memory = in_memory
         self.names = lazy.names
 
     @cached_property
@@ -148,10 +154,13 @@ def is_lazy(value: object) -> bool:
 
 def _list_parts(value: Any) -> list[Any]:
     if is_hugging_face(value) and isinstance(value, Mapping):
-        return [value[split] for split in ("train", "test") if split in value] if "train" in value else [None]
-    return (
-        list(value) if isinstance(value, tuple | list) and len(value) == 2 and all(map(_is_source, value)) else [value]
-    )
+        if "train" in value:
+            return [value[split] for split in ("train", "test") if split in value]
+        return [None]
+
+    if isinstance(value, tuple | list) and len(value) == 2 and all(map(_is_source, value)):
+        return list(value)
+    return [value]
 
 
 def _is_source(value: Any) -> bool:
@@ -159,6 +168,7 @@ def _is_source(value: Any) -> bool:
         return True
     if isinstance(value, list):  # samples such as a tokenizer's; other lists may be arrays
         return bool(value) and isinstance(value[0], Mapping)
+
     is_array = any(hasattr(value, name) for name in ("__array__", "shape")) or is_frame(value)
     if is_array or isinstance(value, str | bytes | tuple | range | set | Mapping | Dataset | LocalDataset | type):
         return False
@@ -180,21 +190,21 @@ def defer(value: object, name: str, read: Callable[[], Dataset]) -> DeferredData
     }
     for key, attribute in attributes.items():
         object.__setattr__(dataset, key, attribute)
+
     return dataset
 
 
 def holds_tensors(value: object) -> bool:
     """Return whether all examples of ``value`` are (x, y) tensors in memory, or the rows of a numeric table."""
-    return (
-        value.in_memory
-        if isinstance(value, DeferredDataset)
-        else all(is_in_memory(part) or _is_numeric_table(part) for part in _list_parts(value))
-    )
+    if isinstance(value, DeferredDataset):
+        return value.in_memory
+    return all(is_in_memory(part) or _is_numeric_table(part) for part in _list_parts(value))
 
 
 def _is_numeric_table(value: Any) -> bool:
     if not is_hugging_face(value) or getattr(value, "format", {"type": "custom"})["type"] == "custom":
         return False
+
     dtypes = [
         str(getattr(feature, "dtype", "")) for feature in value.features.values() if not hasattr(feature, "shape")
     ]
@@ -218,13 +228,16 @@ def open_lazily(value: object, name: str) -> LocalDataset | None:
             f"{name} is an iterator, which the first epoch would exhaust; pass the function that creates it as"
             " hs.data.local(..., loader=function), or as a 'loader:' source"
         )
+
     adapted = [adapt(part) for part in parts]
     if adapted[0].has_string_labels:
         return None
+
     train, *test = (
         LocalData(partial(_identity, part.source), shape=part.shape, has_dicts=part.has_dicts) for part in adapted
     )
     if not len(train):
         raise DataError(f"{name} has no examples")
+
     kind = type(getattr(parts[0], "dataset", parts[0])).__qualname__
     return LocalDataset(train, test[0] if test else None, name, identity=f"{kind}/{len(train)}/{train.shape}")

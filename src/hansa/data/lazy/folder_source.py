@@ -71,26 +71,33 @@ def read_folder(
         from hansa.data.lazy import images
     except ImportError as error:
         raise MissingExtra(f"source folder:{rest}", "vision") from error
-    name, strict = f"folder:{rest}", corrupt == "refuse"
+
+    name = f"folder:{rest}"
+    strict = corrupt == "refuse"
     _require_choice("corrupt", corrupt, ("skip", "refuse"))
     if transform is not None and (normalize != "none" or mean or std or augment or size != 224):
         raise DataError(f"{name}: transform replaces size, normalize, mean, std and augment; remove those")
+
     depth = parse_count("channels", channels)
     _require_choice("channels", str(depth), ("1", "3"))
     plain = images.Preprocessing(_parse_size(size), *_parse_moments(normalize, mean, std, depth))
     for step in (steps := parse_list(augment)):
         _require_choice("augment", step, _AUGMENTATIONS)
+
     own = [import_function("transform", f) if isinstance(f, str) else f for f in (transform, test_transform)]
-    for_training, for_testing = own[0] or replace(plain, augment=steps), own[1] or own[0] or plain
+    for_training = own[0] or replace(plain, augment=steps)
+    for_testing = own[1] or own[0] or plain
     sets = [_list_images(folder, images.is_readable, strict) for folder in _find_sets(Path(rest), test)]
     declared = parse_list(classes) or get_categories(codebook, "label")
     inferred = _list_classes(sets, bool(declared), name)
 
     def open_images(files: Files, names: tuple[str, ...], convert: Callable[[Any], Any]) -> LocalData:
-        if unknown := [label for label, paths in files.items() if paths and label and label not in names]:
+        unknown = [label for label, paths in files.items() if paths and label and label not in names]
+        if unknown:
             raise DataError(
                 f"{name} has the class '{unknown[0]}', which is not in classes; {nearest(unknown[0], names)}"
             )
+
         dataset = images.ImageFolder(files, names, depth, convert, strict)
         shape = (depth, *plain.size) if own[0] is None and inferred else ()
         return LocalData(lambda: dataset, size=len(dataset), shape=shape)
@@ -107,13 +114,16 @@ def read_folder(
         )
 
     dataset = with_classes(declared or inferred)
-    return dataset if declared or not inferred else replace(dataset, inferred_classes="distinct")
+    if declared or not inferred:
+        return dataset
+    return replace(dataset, inferred_classes="distinct")
 
 
 def _list_classes(sets: Sequence[Files], is_declared: bool, name: str) -> tuple[str, ...]:
     """Return the sorted class subfolders of the training and test sets."""
     if len({"" in files for files in sets}) > 1:
         raise DataError(f"{name}: only one of the training and test folders has class subfolders")
+
     classes = tuple(sorted({label for files in sets for label in files} - {""}))
     if not is_declared and (pair := conversion.find_case_collision(classes)):
         raise conversion.case_collision_error(pair, name)
@@ -138,7 +148,9 @@ def _parse_moments(normalize: str, mean: Any, std: Any, channels: int) -> tuple[
         means, stds = (tuple(map(float, parse_list(values))) for values in (mean, std))
     except ValueError:
         raise DataError(f"options 'mean' and 'std' must be numbers, not {mean!r} and {std!r}") from None
-    means, stds = means or _NORMALIZATIONS[normalize][0], stds or _NORMALIZATIONS[normalize][1]
+
+    means = means or _NORMALIZATIONS[normalize][0]
+    stds = stds or _NORMALIZATIONS[normalize][1]
     if {len(means), len(stds)} - {1, channels} or min(stds) <= 0:
         raise DataError(f"channels={channels} needs one mean and one positive std per channel; set mean= and std=")
     return means, stds
@@ -158,9 +170,11 @@ def _find_sets(root: Path, test: str) -> list[Path]:
     """Return the folder of the training images, followed by that of the test images if there is one."""
     subfolders = {path.name.lower(): path for path in _list_subfolders(root)}
     train = next((subfolders[name] for name in _TRAIN if name in subfolders), None)
+
     # Among vehicles, "train" is a class.
     if train is None or not (set(subfolders) <= {*_TRAIN, *_TEST} or _list_subfolders(train)):
         return [root, Path(test)] if test else [root]
+
     held_out = Path(test) if test else next((subfolders[name] for name in _TEST if name in subfolders), None)
     return [train] if held_out is None else [train, held_out]
 
@@ -176,16 +190,20 @@ def _list_images(folder: Path, is_readable: Callable[[str], bool], strict: bool)
     files: Files = {}
     for subfolder in _list_subfolders(folder):  # macOS stores accents decomposed
         files.setdefault(normalize_unicode("NFC", subfolder.name), []).extend(_iter_files(subfolder, True))
+
     loose = list(_iter_files(folder, False))
     if not any(files.values()):
         files = {"": loose}
     elif loose:
         warnings.warn(f"{folder}: ignoring {len(loose)} images outside the class subfolders", stacklevel=2)
-    if corrupt := {path for paths in files.values() for path in paths if not is_readable(path)}:
+
+    corrupt = {path for paths in files.values() for path in paths if not is_readable(path)}
+    if corrupt:
         if strict:
             raise DataError(f"{min(corrupt)} is not a readable image; remove it, or set corrupt=skip")
         warnings.warn(f"{folder}: skipping {len(corrupt)} unreadable images, such as {min(corrupt)}", stacklevel=2)
         files = {label: [path for path in paths if path not in corrupt] for label, paths in files.items()}
+
     if not any(files.values()):
         raise DataError(f"{folder} has no readable images ({', '.join(_SUFFIXES)})")
     return files

@@ -25,7 +25,8 @@ def is_readable(path: str) -> bool:
     """Check a file's header and trailer. Only a JPEG or PNG without its trailer is decoded."""
     try:
         with open(path, "rb") as file, Image.open(file) as image:
-            if trailer := _TRAILERS.get(image.format or ""):
+            trailer = _TRAILERS.get(image.format or "")
+            if trailer:
                 file.seek(max(0, os.fstat(file.fileno()).st_size - _TRAILER_BYTES))
                 if trailer not in file.read():
                     image.load()
@@ -38,11 +39,13 @@ def decode(path: str, channels: int) -> Image.Image:
     """Return an upright 8-bit RGB or greyscale image."""
     with Image.open(path) as stored:
         image = ImageOps.exif_transpose(stored)
+
     if image.mode.startswith("I") or image.mode == "F":  # PIL's conversion would clip these at 255
         pixels = np.asarray(image, np.float32) * (255 if image.mode == "F" else 1 / 257)
         image = Image.fromarray(pixels.round().clip(0, 255).astype(np.uint8))
     elif image.mode == "P":
         image = image.convert("RGBA")
+
     return image.convert("RGB" if channels == 3 else "L")
 
 
@@ -64,16 +67,21 @@ class Preprocessing:
 
     def __call__(self, image: Image.Image) -> torch.Tensor:
         height, width = self.size
-        scale, left, top = min(image.width / width, image.height / height), 0.5, 0.5
+        scale = min(image.width / width, image.height / height)
+        left = 0.5
+        top = 0.5
         if "crop" in self.augment:
             area, left, top = torch.rand(3).tolist()
             scale *= (_MIN_CROP_AREA + (1 - _MIN_CROP_AREA) * area) ** 0.5
-        left, top = left * max(0, image.width - scale * width), top * max(0, image.height - scale * height)
+
+        left = left * max(0, image.width - scale * width)
+        top = top * max(0, image.height - scale * height)
         box = left, top, min(image.width, left + scale * width), min(image.height, top + scale * height)
         pixels = np.atleast_3d(np.array(image.resize((width, height), Image.Resampling.BILINEAR, box)))
         x = torch.from_numpy(pixels).permute(2, 0, 1).contiguous() / 255
         if "flip" in self.augment and torch.rand(()) < 0.5:
             x = x.flip(2)
+
         return (x - torch.tensor(self.mean)[:, None, None]) / torch.tensor(self.std)[:, None, None]
 
 
@@ -87,10 +95,17 @@ class ImageFolder(Dataset[Any]):
     """
 
     def __init__(
-        self, files: Mapping[str, Sequence[str]], classes: Sequence[str], channels: int,
-        transform: Callable[[Image.Image], Any], strict: bool,
-    ) -> None:  # fmt: skip
-        self.classes, self._channels, self._transform, self._strict = list(classes), channels, transform, strict
+        self,
+        files: Mapping[str, Sequence[str]],
+        classes: Sequence[str],
+        channels: int,
+        transform: Callable[[Image.Image], Any],
+        strict: bool,
+    ) -> None:
+        self.classes = list(classes)
+        self._channels = channels
+        self._transform = transform
+        self._strict = strict
         self._paths = [path for paths in files.values() for path in paths]
         labels = {name: index for index, name in enumerate(classes)}
         self.targets = [labels[name] for name, paths in files.items() if name for _ in paths]
@@ -107,5 +122,6 @@ class ImageFolder(Dataset[Any]):
             if self._strict or isinstance(error, FileNotFoundError):
                 raise DataError("an image cannot be decoded; the warning in the party's log names it") from None
             image = Image.new("RGB" if self._channels == 3 else "L", (256, 256))
+
         x = self._transform(image)
         return (x, self.targets[index]) if self.targets else x

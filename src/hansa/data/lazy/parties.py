@@ -75,12 +75,14 @@ class LocalDataset:
             for name, shard in zip(index.names, shards, strict=True)
         }
         has_test = self.test is not None and len(self.test)
+
         return LocalParties(datasets, self.test if has_test else self._select_test(index.central_test.rows))  # type: ignore[arg-type]
 
     def _make_index(self, how: Partitioner) -> Dataset:
         """Return a dataset without features that has a row for each example, with its label if ``how`` reads labels."""
         if not self.train.has_loader:
             raise DataError(f"{self.name} is read by your own program, so Hansa cannot partition it; use [data.sites]")
+
         from hansa.data.lazy import samples, views
 
         source = self.train.open()
@@ -90,10 +92,12 @@ class LocalDataset:
             )
         if isinstance(how, FeatureSkew):
             raise DataError(f"FeatureSkew needs features as arrays, but {self.name} is read lazily; partition by label")
+
         size = len(views.list_rows(source))
         x = np.zeros((size, 0), np.float32)
         if isinstance(how, IID | QuantitySkew) or not len(labels := samples.read_labels(source)):
             return Dataset(x, x, name=self.name)
+
         y, classes = conversion.encode_labels(conversion.convert_targets(labels, self.name), self.classes, self.name)
         return Dataset(x, y, classes=classes, name=self.name)
 
@@ -117,7 +121,10 @@ def pool_local(parts: Sequence[Examples], train: bool) -> LocalData:
     """Return the union of several parties' lazy data."""
     filled = [part for part in parts if isinstance(part, LocalData) and len(part)]
     if len(filled) < 2:
-        return filled[0].derive(lambda source: source, len(filled[0])) if filled else LocalData.empty()
+        if filled:
+            return filled[0].derive(lambda source: source, len(filled[0]))
+        return LocalData.empty()
+
     from hansa.data.lazy import views
 
     def load() -> Any:
@@ -146,8 +153,11 @@ class LocalParties(FederatedData):
     ) -> None:
         if not parties:
             raise DataError("federated data needs at least one party")
+
         self._parties = tuple(parties.values())
-        self.names, self.classes, self.features = tuple(parties), self._parties[0].classes, ()
+        self.names = tuple(parties)
+        self.classes = self._parties[0].classes
+        self.features = ()
         identities = sorted({data.identity for data in self._parties})
         self.origin = Origin(inferred_classes=self._parties[0].inferred_classes, identities=identities)
         self.split_apart = split_apart
@@ -182,10 +192,13 @@ def federate(parties: Mapping[str, LocalDataset], seed: int, test: float, apart:
         apart: whether each party's split depends on its name alone, as client-level DP requires.
     """
     parties = _merge_classes(parties)
-    key, names = Key.root(seed).child("partition").child("order"), list(parties)
+    key = Key.root(seed).child("partition").child("order")
+    names = list(parties)
+
     unsplit = [name for name in names if parties[name].test is None] if test else []
     split = {name: _split_stream(parties[name], test) for name in unsplit}
-    if indexed := [name for name in unsplit if split[name] is None]:
+    indexed = [name for name in unsplit if split[name] is None]
+    if indexed:
         sizes = np.array([_count_rows(parties[name], name in indexed) for name in names])
         offsets = np.concatenate([[0], np.cumsum(sizes)])
         rows = shuffle_within_parties(Assignment(np.arange(offsets[-1]), offsets), key)
@@ -193,9 +206,11 @@ def federate(parties: Mapping[str, LocalDataset], seed: int, test: float, apart:
             if name in indexed:
                 order = key.child(name).permutation(size) if apart else rows[start : start + size] - start
                 split[name] = parties[name].select(order[: size - held_out], order[size - held_out :])
+
     datasets = {**parties, **{name: data for name, data in split.items() if data is not None}}
     tests = [data.test for data in datasets.values() if data.test is not None]
     central = pool_local(tests, train=False) if all(part.has_loader for part in tests) else None
+
     return LocalParties(
         datasets, central, None if apart or not indexed else partial(federate, parties, seed, test, True)
     )
@@ -216,9 +231,11 @@ def _split_stream(data: LocalDataset, test: float) -> LocalDataset | None:
     source = data.train.open()
     if views.is_indexed(source):
         return None
+
     with preserve_generators():
         items = getattr(source, "dataset", source)
-        first, second = ([*map(hash_sample, islice(items, _STREAM_PREFIX))] for _ in range(2))
+        first, second = (list(map(hash_sample, islice(items, _STREAM_PREFIX))) for _ in range(2))
+
     if first != second:
         warnings.warn(
             f"{data.name} is a stream whose items change between passes, so no test set can be held out of it; pass a"
@@ -226,6 +243,7 @@ def _split_stream(data: LocalDataset, test: float) -> LocalDataset | None:
             stacklevel=2,
         )
         return data
+
     sides = (data.train.derive(partial(views.split_stream, fraction=test, train=train)) for train in (True, False))
     train, held_out = sides
     has_test = views.is_held_out(np.arange(len(first)), test).any() or len(first) == _STREAM_PREFIX
@@ -237,11 +255,16 @@ def _merge_classes(parties: Mapping[str, LocalDataset]) -> Mapping[str, LocalDat
     lists = {data.classes for data in parties.values()}
     if len(lists) == 1:
         return parties
-    if declared := [name for name, data in parties.items() if data.with_classes is None or not data.inferred_classes]:
+
+    declared = [name for name, data in parties.items() if data.with_classes is None or not data.inferred_classes]
+    if declared:
         raise DataError(f"the classes of party '{declared[0]}' differ from another party's; give all the same classes=")
+
     union = tuple(sorted({name for classes in lists for name in classes}))
-    if pair := conversion.find_case_collision(union):
+    pair = conversion.find_case_collision(union)
+    if pair:
         raise conversion.case_collision_error(pair, "from_parties")
+
     return {
         name: replace(data.with_classes(union), inferred_classes=data.inferred_classes)
         for name, data in parties.items()

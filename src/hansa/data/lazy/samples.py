@@ -42,11 +42,15 @@ def _is_numeric(value: Any) -> bool:
 
 
 def _to_tensor(value: Any) -> torch.Tensor:
-    return value if isinstance(value, torch.Tensor) else torch.from_numpy(np.array(value))
+    if isinstance(value, torch.Tensor):
+        return value
+    return torch.from_numpy(np.array(value))
 
 
 def _convert_pair(x: Any, y: Any, batched: bool) -> tuple[Any, Any]:
-    x, y = _to_tensor(x), _to_tensor(y)
+    x = _to_tensor(x)
+    y = _to_tensor(y)
+
     x = x.detach() if x.requires_grad else x
     if x.dtype == torch.uint8:
         x = x / 255
@@ -54,6 +58,7 @@ def _convert_pair(x: Any, y: Any, batched: bool) -> tuple[Any, Any]:
         x = x.float()
     elif not (x.is_floating_point() or x.is_complex()):
         x = x.long()
+
     return x[..., None] if x.ndim == batched else x, y.float() if y.is_floating_point() else y.long()
 
 
@@ -71,6 +76,7 @@ def _convert_sample(item: Any) -> Any:
     if _is_pair(item):
         pair = _convert_pair(*item, batched=False)  # type: ignore[misc]
         return getattr(item, "_make", tuple)(pair)  # a named tuple keeps its names
+
     if not _is_pair_dict(item, False) or all(torch.is_tensor(v) or np.isscalar(v) for v in item.values()):
         return item
     return {key: value if np.isscalar(value) else _to_tensor(value) for key, value in item.items()}
@@ -86,10 +92,12 @@ def _convert_row(row: Any) -> Any:
 def _convert_cell(value: Any) -> Any:
     if isinstance(value, int | torch.Tensor) or not _is_numeric(value):
         return value
+
     try:
         tensor = _to_tensor(value)
     except (TypeError, ValueError):  # ragged lists are left to the user's collate function
         return value
+
     return tensor.float() if tensor.dtype == torch.float64 else tensor
 
 
@@ -97,7 +105,8 @@ class _Converted:
     """A dataset with a function applied to each sample."""
 
     def __init__(self, dataset: Any, convert: Callable[[Any], Any]) -> None:
-        self.wrapped, self._convert = dataset, convert
+        self.wrapped = dataset
+        self._convert = convert
 
     def __len__(self) -> int:
         return len(self.wrapped)
@@ -142,6 +151,7 @@ class _ConvertingCollate:
     def __call__(self, samples: Any) -> Any:
         if self.__wrapped__ is default_collate:
             return default_collate([_convert_sample(sample) for sample in samples])
+
         batch = self.__wrapped__(samples)
         if _is_pair(batch):
             return getattr(batch, "_make", tuple)(_convert_pair(*batch, batched=True))  # type: ignore[misc]
@@ -168,21 +178,28 @@ class Adapted:
 
 def adapt(source: Any) -> Adapted:
     """Inspect the first sample of a dataset or loader, and wrap it if its samples need converting."""
-    is_loader, indexed = isinstance(source, DataLoader), is_indexed(source)
+    is_loader = isinstance(source, DataLoader)
+    indexed = is_indexed(source)
     if not (is_loader or indexed or isinstance(source, Dataset) or is_hugging_face(source)):
         return Adapted(source)
-    if is_table := is_hugging_face(source):
+
+    is_table = is_hugging_face(source)
+    if is_table:
         source = map_samples(source, _convert_row)
+
     collates = is_loader and source.collate_fn is not default_collate
     with preserve_generators():
         item = _read_first(source, indexed, collates)
+
     converted = _ConvertingCollate(lambda batch: batch)(item) if collates else _convert_sample(item)
     pair = dict_to_pair(converted) if _is_pair_dict(converted, is_table) else converted
     shape = tuple(pair[0].shape[collates:]) if _is_pair(pair) else ()
+
     if is_loader and not _is_equivalent(item, converted):
         source = replace_loader(source, collate_fn=_ConvertingCollate(source.collate_fn))
     elif not is_loader and not (isinstance(source, Dataset) and _is_equivalent(item, converted)):
         source = map_samples(source, _convert_sample)
+
     return Adapted(source, shape, not collates and _has_string_label(item), pair is not converted)
 
 
@@ -222,7 +239,8 @@ def _get_label(item: Any) -> Any:
 
 def to_tensor_dataset(x: Any, y: Any, name: str) -> TensorDataset | None:
     """Wrap the arrays of a party whose peers have lazy data; None if its labels are strings."""
-    features, targets = conversion.convert_features(x, (), name, None), conversion.convert_targets(y, name)
+    features = conversion.convert_features(x, (), name, None)
+    targets = conversion.convert_targets(y, name)
     if targets.dtype.kind == "U" or len(features) != len(targets):
         return None
     return TensorDataset(torch.from_numpy(features), torch.from_numpy(targets))
@@ -233,10 +251,12 @@ def read_labels(source: Any) -> np.ndarray[Any, Any]:
 
     Otherwise the examples are read one at a time. The result is empty if they have no scalar label.
     """
-    dataset, rows = source.dataset if isinstance(source, DataLoader) else source, list_rows(source)
+    dataset = source.dataset if isinstance(source, DataLoader) else source
+    rows = list_rows(source)
     declared = _find_labels(dataset)
     if declared is not None:
         return declared[rows]
+
     labels = []
     with preserve_generators():
         for row in rows:
@@ -244,25 +264,31 @@ def read_labels(source: Any) -> np.ndarray[Any, Any]:
             if label.size != 1 or label.dtype.kind == "O":
                 return np.zeros(0)
             labels.append(label.item())
+
     return np.array(labels)
 
 
 def _find_labels(dataset: Any) -> np.ndarray[Any, Any] | None:
     if isinstance(dataset, _Converted):
         return _find_labels(dataset.wrapped)
+
     if isinstance(dataset, Subset):
         labels = _find_labels(dataset.dataset)
         return None if labels is None else labels[np.asarray(dataset.indices)]
+
     if isinstance(dataset, ConcatDataset):
         parts = [labels for part in dataset.datasets if (labels := _find_labels(part)) is not None]
         return np.concatenate(parts) if len(parts) == len(dataset.datasets) else None
+
     if is_hugging_face(dataset):
         columns = (dataset.with_format(None)[key][:] for key in LABELS if key in dataset.column_names)
     else:
         names = () if getattr(dataset, "target_transform", None) else ("targets", "labels")
         columns = (getattr(dataset, name, None) for name in names)
+
     for column in columns:
         is_column = isinstance(column, list | np.ndarray | torch.Tensor) and len(column) == len(dataset) > 0
         if is_column and not isinstance(column[0], Mapping | list) and np.ndim(column[0]) == 0:
             return np.asarray(column)
+
     return None

@@ -44,12 +44,14 @@ class Fields:
         """
         if self.text:
             return _read_string(record, self.text)
+
         if self.prompt:
             context = (record[key] for key in _CONTEXT if key not in (self.prompt, self.response) and record.get(key))
             prompt = "\n\n".join([_read_string(record, self.prompt), *map(str, context)])
             answer = {"role": "assistant", "content": _read_string(record, self.response)}
             system = [{"role": "system", "content": str(record["system"])}] if record.get("system") else []
             return [*system, {"role": "user", "content": prompt}, answer]
+
         turns = _read_turns(record.get(self.messages))
         if not any(turn["role"] == "assistant" for turn in turns):
             raise DataError(f"'{self.messages}' has no message with the role assistant")
@@ -61,10 +63,12 @@ class Fields:
         label = normalize("NFKC", str(value).strip())
         if not isinstance(value, str | int | float) or label.lower() in _NO_LABEL:
             raise DataError(f"'{self.label}' must be one class name or number; remove the record, or label it")
+
         try:
             number = float({"true": "1", "false": "0"}.get(label.lower(), label))
         except ValueError:
             return label
+
         return str(int(number)) if math.isfinite(number) and number.is_integer() else label
 
 
@@ -81,6 +85,7 @@ def _read_turns(value: Any) -> Turns:
         pairs = [(turn.get("role", turn.get("from")), turn.get("content", turn.get("value"))) for turn in messages]
     except (AttributeError, TypeError, ValueError):
         pairs = []
+
     if not pairs or not all(isinstance(part, str) for pair in pairs for part in pair):
         raise DataError("the messages must be a list of objects with the strings role and content")
     return [{"role": _ROLES.get(role.lower(), role.lower()), "content": content} for role, content in pairs]
@@ -99,12 +104,14 @@ def find_fields(keys: Sequence[str], given: Fields, task: str, name: str) -> Fie
         if chosen and chosen not in keys:
             raise DataError(f"{name} has no field '{chosen}': {nearest(chosen, keys)}")
         matched_keys[field] = chosen or next((by_lowercase[key] for key in defaults if key in by_lowercase), "")
+
     is_supervised = task in ("classification", "regression") or bool(given.label)
     if not (given.text or is_supervised):
         if matched_keys["messages"] and not given.prompt:
             return Fields(messages=matched_keys["messages"])
         if matched_keys["prompt"] and matched_keys["response"]:
             return Fields(prompt=matched_keys["prompt"], response=matched_keys["response"])
+
     text = matched_keys["text"] or (keys[0] if len(keys) == 1 and not matched_keys["label"] else "")
     if not text or (is_supervised and not matched_keys["label"]):
         options = "label=" if text else "text=, with prompt= and response=, or with messages="

@@ -39,6 +39,7 @@ def _is_plain_utf8(path: Path) -> bool:
                 return False
             if b"\0" in chunk or chunk.count(b"\r") != chunk.count(b"\r\n"):
                 return False
+
     return True
 
 
@@ -47,10 +48,15 @@ class _Lines:
     """The non-blank lines of a file. Of a plain UTF-8 file, only their offsets are kept in memory."""
 
     def __init__(self, path: Path, is_json: bool, encoding: str) -> None:
-        self._path, self._is_json, self._content = path, is_json, None
+        self._path = path
+        self._is_json = is_json
+        self._content = None
         if encoding or not _is_plain_utf8(path):
             self._content = read_decoded(path, encoding).replace("\r\n", "\n").replace("\r", "\n").encode()
-        self._offsets, self.lines = array("q"), array("q")
+
+        self._offsets = array("q")
+        self.lines = array("q")
+
         with self._open() as file:
             offset = 0
             for number, line in enumerate(file, 1):
@@ -88,7 +94,7 @@ class Records:
     def __init__(self, paths: Sequence[Path], file_format: str, dialect: CsvDialect) -> None:
         self._paths = paths
         self._files = [_open_file(path, file_format or detect_format(path), dialect) for path in paths]
-        self._starts = [*accumulate(map(len, self._files), initial=0)]
+        self._starts = list(accumulate(map(len, self._files), initial=0))
 
     def __len__(self) -> int:
         return self._starts[-1]
@@ -120,20 +126,25 @@ class Records:
                 raise DataError(
                     f"{self.describe(index)}: invalid JSON ({error.msg}); write one object per line"
                 ) from None
+
             if not isinstance(record, dict):
                 raise DataError(f'{self.describe(index)}: expected an object such as {{"text": "..."}}')
+
             yield record
 
 
 def _open_file(path: Path, file_format: str, dialect: CsvDialect) -> _Lines | list[Any]:
     if not file_format:
         raise DataError(f"the format of {path} is unknown; set format= to txt, jsonl, json or csv")
+
     if file_format == "csv":
         columns = read_csv(path, dialect).columns
         return [dict(zip(columns, row, strict=True)) for row in zip(*columns.values(), strict=True)]
+
     lines = _Lines(path, file_format != "txt", dialect.encoding)
     if file_format == "txt" or not len(lines) or not lines.read(0).startswith("["):
         return lines
+
     try:
         return list(json.loads(read_decoded(path, dialect.encoding)))
     except json.JSONDecodeError as error:

@@ -65,17 +65,21 @@ def read_text(
         format: txt, jsonl, json or csv; empty follows each file's extension.
         encoding, delimiter, skiprows: as for ``csv:``.
     """
-    name, length = f"text:{rest}", parse_count("max_length", max_length)
+    name = f"text:{rest}"
+    length = parse_count("max_length", max_length)
+
     try:
         from hansa.data.lazy import tokens
     except ImportError as error:
         raise MissingExtra(f"source {name}", "lora") from error
+
     _check_options(name, tokenizer != "", length, task, format)
     dialect = CsvDialect((), delimiter, encoding, parse_count("skiprows", skiprows))
     sets = [_open_records(pattern, format, dialect) for pattern in (rest, *([test] if test else []))]
+
     # Not the first record alone: one that lacks a field would silently change the task.
     keys = dict.fromkeys(key for record in islice(sets[0], _SCHEMA_RECORDS) for key in record)
-    fields = find_fields([*keys], Fields(text, label, prompt, response, messages), task, name)
+    fields = find_fields(list(keys), Fields(text, label, prompt, response, messages), task, name)
     (identity, *_), labels = zip(*(_validate(records, fields) for records in sets), strict=True)
     encoder = tokens.load_tokenizer(tokenizer) if isinstance(tokenizer, str) else tokenizer
     length = min(length, encoder.model_max_length)
@@ -116,8 +120,11 @@ def _open_records(pattern: str, file_format: str, dialect: CsvDialect) -> Record
         paths = [path for path in location.iterdir() if not path.name.startswith(".") and detect_format(path)]
     else:
         paths = [location] if location.exists() else list(map(Path, glob.glob(pattern)))
-    if not (files := sorted(path for path in paths if path.is_file())):
+
+    files = sorted(path for path in paths if path.is_file())
+    if not files:
         raise DataError(f"no txt, jsonl, json or csv file is at {pattern}")
+
     records = Records(files, file_format, dialect)
     if not len(records):
         raise DataError(f"{pattern} has no examples")
@@ -126,13 +133,15 @@ def _open_records(pattern: str, file_format: str, dialect: CsvDialect) -> Record
 
 def _validate(records: Records, fields: Fields) -> tuple[str, list[str]]:
     """Check every record before the run, without tokenizing it; return a digest of the texts, and the labels."""
-    digest, labels = sha256(), []
+    digest = sha256()
+    labels = []
     for index, record in enumerate(records):
         try:
             digest.update(str(fields.read_input(record)).encode())
             labels += [fields.read_label(record)] if fields.label else []
         except (DataError, UnicodeEncodeError) as error:
             raise DataError(f"{records.describe(index)}: {error}") from None
+
     return digest.hexdigest(), labels
 
 
@@ -143,7 +152,9 @@ def _infer_classes(labels: Sequence[str], name: str) -> tuple[str, ...]:
         return ()
     if all(label.removeprefix("-").replace(".", "", 1).isdecimal() for label in names) and "." in "".join(names):
         raise DataError(f"{name}: the labels are real numbers; set task=regression, or list them in classes=")
-    if pair := conversion.find_case_collision(names):
+
+    pair = conversion.find_case_collision(names)
+    if pair:
         raise conversion.case_collision_error(pair, name)
     return names
 
@@ -167,4 +178,5 @@ def _encode_labels(labels: Sequence[str], classes: tuple[str, ...] | None, recor
             raise DataError(
                 f"{records.describe(index)}: the label '{label}' is not in classes; {nearest(label, classes)}"
             )
+
     return targets

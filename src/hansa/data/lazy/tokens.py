@@ -65,8 +65,11 @@ class TextDataset(Dataset[dict[str, Any]]):
     def __init__(
         self, records: Records, fields: Fields, tokenizer: Any, max_length: int, targets: Sequence[float] | None
     ) -> None:
-        self._records, self._fields, self._max_length = records, fields, max_length
-        self.tokenizer, self.targets = tokenizer, targets
+        self._records = records
+        self._fields = fields
+        self._max_length = max_length
+        self.tokenizer = tokenizer
+        self.targets = targets
         pad_ids = (tokenizer.pad_token_id, tokenizer.eos_token_id, 0)
         self.collate_fn = _make_collate(next(token for token in pad_ids if token is not None))
 
@@ -85,23 +88,28 @@ class TextDataset(Dataset[dict[str, Any]]):
             first = next((position for position, label in enumerate(labels) if label != IGNORED), 0)
             start = max(0, min(len(ids) - self._max_length, first - self._max_length // 2))
             ids, labels = (values[start : start + self._max_length] for values in (ids, labels))
+
         return {"input_ids": ids, "attention_mask": [1] * len(ids), "labels": labels}
 
     def _encode_text(self, text: str) -> tuple[list[int], list[int]]:
-        ids, eos = self.tokenizer(text, verbose=False)["input_ids"], self.tokenizer.eos_token_id
+        ids = self.tokenizer(text, verbose=False)["input_ids"]
+        eos = self.tokenizer.eos_token_id
         ids = ids if eos is None or ids[-1:] == [eos] else [*ids, eos]
         return ids, list(ids)
 
     def _encode_chat(self, turns: Turns) -> tuple[list[int], list[int]]:
         """Tokenize a conversation as a whole, and label only the assistant's tokens."""
-        text, spans = self._render(turns), []
+        text = self._render(turns)
+        spans = []
         for index, turn in enumerate(turns):
             if turn["role"] == "assistant":
-                before, after = self._render(turns[:index], True), self._render(turns[: index + 1])
+                before = self._render(turns[:index], True)
+                after = self._render(turns[: index + 1])
                 if text.startswith(after) and after.startswith(before):
                     spans.append((len(before), len(after)))
                 elif (start := text.rfind(content := turn["content"].strip())) >= 0:  # a template that rewrites history
                     spans.append((start, len(text) if index == len(turns) - 1 else start + len(content)))
+
         has_template = bool(self.tokenizer.chat_template)
         encoded = self.tokenizer(text, add_special_tokens=not has_template, return_offsets_mapping=True, verbose=False)
         labels = [
@@ -115,6 +123,7 @@ class TextDataset(Dataset[dict[str, Any]]):
             eos = self.tokenizer.eos_token or ""
             lines = (f"{t['role']}: {t['content']}{eos if t['role'] == 'assistant' else chr(10)}" for t in turns)
             return "".join(lines) + ("assistant:" if prompts else "")
+
         if not turns:
             return ""
         return str(self.tokenizer.apply_chat_template(turns, tokenize=False, add_generation_prompt=prompts))

@@ -36,10 +36,14 @@ class Selection(Subset[Any]):
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_") or name == "dataset":
             raise AttributeError(name)
+
         value = getattr(self.dataset, name)
         if name in ("targets", "labels", "samples") and hasattr(value, "__len__") and len(value) == len(self.dataset):  # type: ignore[arg-type]
             is_array = isinstance(value, np.ndarray | torch.Tensor)
-            return value[list(self.indices)] if is_array else [value[row] for row in self.indices]
+            if is_array:
+                return value[list(self.indices)]
+            return [value[row] for row in self.indices]
+
         return value
 
 
@@ -53,6 +57,7 @@ def list_rows(source: Any) -> Rows:
     """Return the indices of the examples that a map-style dataset holds, or that a loader of one may sample."""
     if not isinstance(source, DataLoader):
         return np.arange(len(source))
+
     sampler = _get_sampler(source)
     if isinstance(sampler, SubsetRandomSampler):
         return np.sort(np.asarray(sampler.indices, np.int64))
@@ -65,7 +70,9 @@ def _get_sampler(loader: DataLoader[Any]) -> Any:
     """Return the loader's sampler of single indices; None if it has a batch sampler of its own."""
     if loader.batch_sampler is None:
         return loader.sampler
-    return loader.batch_sampler.sampler if type(loader.batch_sampler) is BatchSampler else None
+    if type(loader.batch_sampler) is BatchSampler:
+        return loader.batch_sampler.sampler
+    return None
 
 
 def replace_loader(loader: DataLoader[Any], **attributes: Any) -> DataLoader[Any]:
@@ -80,11 +87,14 @@ def select(source: Any, positions: Rows, train: bool) -> Any:
     rows = list_rows(source)[np.sort(positions)].tolist()
     if not isinstance(source, DataLoader):
         return Selection(source, rows)
-    dataset, sampler = Selection(source.dataset, rows), _get_sampler(source)
+
+    dataset = Selection(source.dataset, rows)
+    sampler = _get_sampler(source)
     if sampler is None:
         assert source.batch_sampler is not None
         batch_sampler: Any = _FilteredBatches(source.batch_sampler, rows)
         return replace_loader(source, dataset=dataset, sampler=SequentialSampler(dataset), batch_sampler=batch_sampler)
+
     restricted = _restrict_sampler(sampler, dataset, len(source.dataset)) if train else SequentialSampler(dataset)  # type: ignore[arg-type]
     return _resample(source, dataset, restricted, train)
 
@@ -98,13 +108,15 @@ def _resample(loader: DataLoader[Any], dataset: Dataset[Any], sampler: Any, trai
 
 def _restrict_sampler(sampler: Any, dataset: Selection, total: int) -> Any:
     """Return a sampler of the same kind over a selection of ``total`` examples."""
-    kind, rows = type(sampler), list(dataset.indices)
+    kind = type(sampler)
+    rows = list(dataset.indices)
     if kind is SequentialSampler or isinstance(sampler, Sequence):
         return SequentialSampler(dataset)
     if kind is SubsetRandomSampler:
         return RandomSampler(dataset, generator=sampler.generator)
     if kind not in (RandomSampler, WeightedRandomSampler):
         return _FilteredIndices(sampler, rows)
+
     draws = max(1, round(sampler.num_samples * len(rows) / total))
     if kind is RandomSampler:
         return RandomSampler(dataset, sampler.replacement, draws, sampler.generator)
@@ -115,7 +127,8 @@ class _FilteredIndices:
     """The draws of a user's sampler that fall into ``rows``, as positions in ``rows``."""
 
     def __init__(self, sampler: Iterable[Any], rows: Sequence[int]) -> None:
-        self._sampler, self._positions = sampler, {row: position for position, row in enumerate(rows)}
+        self._sampler = sampler
+        self._positions = {row: position for position, row in enumerate(rows)}
 
     def _filter(self, indices: Iterable[Any]) -> Iterator[int]:
         return (self._positions[row] for row in map(int, indices) if row in self._positions)
@@ -144,7 +157,9 @@ class _StreamSplit:
     """The training or the test items of a stream, by their position."""
 
     def __init__(self, stream: Iterable[Any], fraction: float, train: bool) -> None:
-        self._stream, self._fraction, self._train = stream, fraction, train
+        self._stream = stream
+        self._fraction = fraction
+        self._train = train
 
     def __iter__(self) -> Iterator[Any]:
         return (item for i, item in enumerate(self._stream) if is_held_out(i, self._fraction) != self._train)
@@ -180,6 +195,7 @@ def pool(sources: Sequence[Any], train: bool) -> Any:
     first = sources[0]
     if len(sources) == 1:
         return first
+
     if all(map(is_indexed, sources)) and len({_describe_batching(source) for source in sources}) == 1:
         if not isinstance(first, DataLoader):
             union: Any = ConcatDataset(sources)
@@ -188,6 +204,7 @@ def pool(sources: Sequence[Any], train: bool) -> Any:
         if all(_get_sampler(source) is not None for source in sources):
             union = ConcatDataset([Subset(source.dataset, list_rows(source).tolist()) for source in sources])
             return _resample(first, union, (RandomSampler if train else SequentialSampler)(union), train)
+
     return _Interleaved([_to_batches(source, train) for source in sources], train)
 
 
@@ -210,7 +227,8 @@ class _Interleaved:
     """The batches of several loaders: in turn, or drawn in proportion to their sizes."""
 
     def __init__(self, loaders: Sequence[Iterable[Any]], shuffle: bool) -> None:
-        self._loaders, self._shuffle = loaders, shuffle
+        self._loaders = loaders
+        self._shuffle = shuffle
         # Loops divide by len(batches.dataset), and count_examples reads it.
         sizes = [count_examples(loader) for loader in loaders]
         self.dataset = None if None in sizes else range(sum(filter(None, sizes)))
@@ -222,6 +240,7 @@ class _Interleaved:
         if not self._shuffle:
             yield from chain.from_iterable(self._loaders)
             return
+
         iterators = [iter(loader) for loader in self._loaders]
         weights = torch.tensor([float(count_examples(loader) or 1) for loader in self._loaders])
         while weights.any():

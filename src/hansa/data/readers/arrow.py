@@ -38,11 +38,13 @@ def read_parquet(path: Path, drop: Collection[str], only: Sequence[str] = ()) ->
         from pyarrow import ArrowException, parquet
     except ImportError as error:
         raise MissingExtra(f"source parquet:{path}", "parquet") from error
+
     try:
         with parquet.ParquetFile(path, pre_buffer=False) as file:
-            metadata, names = file.metadata, [*only] or file.schema_arrow.names
+            metadata = file.metadata
+            names = list(only) or file.schema_arrow.names
             limits.check_columns(path, len(names))
-            skipped = {*drop} | ({*file.schema_arrow.names} - {*names})
+            skipped = set(drop) | (set(file.schema_arrow.names) - set(names))
             limits.check_decompressed_size(path, _estimate_size(metadata, skipped))
             # Decoding a dictionary could repeat one long string in every row.
             strings = [field.name for field in file.schema_arrow if str(field.type) in ("string", "large_string")]
@@ -52,11 +54,13 @@ def read_parquet(path: Path, drop: Collection[str], only: Sequence[str] = ()) ->
         raise
     except (ArrowException, OSError, ValueError) as error:
         raise DataError(f"{path} cannot be read as Parquet: {error}") from error
+
     loaded = dict(zip(table.column_names, table.columns, strict=True))
     del table
     origins = RowOrigins.of(f"{path.name}, row", range(metadata.num_rows))
     columns = ((name, loaded.pop(name, None)) for name in names)  # releases each column once it is converted
-    return _to_table(columns, convert_arrow_column, drop, str(path), origins, path.stem)
+
+    return _to_table(columns, convert=convert_arrow_column, drop=drop, where=str(path), origins=origins, stem=path.stem)
 
 
 def _estimate_size(metadata: Any, skipped: Collection[str]) -> int:
@@ -67,6 +71,7 @@ def _estimate_size(metadata: Any, skipped: Collection[str]) -> int:
             if chunk.path_in_schema not in skipped and chunk.path_in_schema.partition(".")[0] not in skipped:
                 width = {"BOOLEAN": 1, "INT32": 4, "FLOAT": 4, "BYTE_ARRAY": 4}.get(chunk.physical_type, 8)
                 size += max(chunk.total_uncompressed_size, width * chunk.num_values)
+
     return size
 
 
@@ -86,13 +91,16 @@ def read_frame(frame: Any, drop: Collection[str], name: str, index_levels: Colle
         MissingExtra: the frame is not from pandas, and pyarrow is not installed.
     """
     if is_pandas_frame(frame):
-        columns, convert = iter_pandas_columns(frame, index_levels), convert_pandas_column
+        columns = iter_pandas_columns(frame, index_levels)
+        convert = convert_pandas_column
     else:
         frame = _to_arrow(frame, name)
-        columns, convert = _iter_arrow_columns(frame, index_levels), convert_arrow_column
+        columns = _iter_arrow_columns(frame, index_levels)
+        convert = convert_arrow_column
+
     rows, width = frame.shape
     limits.check_columns(name, width)
-    return _to_table(columns, convert, drop, name, RowOrigins.of(f"{name}, row", range(rows)), name)
+    return _to_table(columns, convert, drop, where=name, origins=RowOrigins.of(f"{name}, row", range(rows)), stem=name)
 
 
 def _to_arrow(frame: Any, name: str) -> Any:
@@ -114,18 +122,25 @@ def _iter_arrow_columns(table: Any, index_levels: Collection[str] | None) -> Ite
     for name, column in zip(table.column_names, table.columns, strict=True):
         if name not in levels or name in (index_levels or ()):
             yield name, column
+
     for level in levels:  # PyArrow stores only the bounds of a RangeIndex
         if not isinstance(level, str) and level["name"] in (index_levels or ()):
             yield level["name"], pa.chunked_array([np.arange(level["start"], level["stop"], level["step"])])
 
 
 def _to_table(
-    columns: Iterable[tuple[str, Any]], convert: Callable[[Any], Sequence[str]], drop: Collection[str], where: str,
-    origins: RowOrigins, stem: str,
-) -> RawTable:  # fmt: skip
+    columns: Iterable[tuple[str, Any]],
+    convert: Callable[[Any], Sequence[str]],
+    drop: Collection[str],
+    where: str,
+    origins: RowOrigins,
+    stem: str,
+) -> RawTable:
     if not len(origins):
         raise DataError(f"{where} has no rows")
-    dropped, blank = {*drop}, DictionaryCells([""], np.zeros(len(origins), np.uint8), np.zeros(1, np.intp))
+
+    dropped = set(drop)
+    blank = DictionaryCells([""], np.zeros(len(origins), np.uint8), np.zeros(1, np.intp))
     converted: dict[str, Sequence[str]] = {}
     for name, column in columns:
         if name in converted and name not in dropped:
@@ -137,4 +152,5 @@ def _to_table(
                 f"{where}: column '{name}' has unsupported type {error} (expected a number, string or date); "
                 f"exclude it with drop={name}, or expand it into numeric columns"
             ) from None
+
     return RawTable(converted, origins, (stem,))

@@ -72,7 +72,7 @@ class Column:
             return self
         numbers = None if self.numbers is None else self.numbers[rows]
         texts = take_cells(self.strings, rows) if self.strings else ()
-        return Column(self.name, self.absent[rows], numbers, texts, self.formats)
+        return Column(name=self.name, absent=self.absent[rows], numbers=numbers, strings=texts, formats=self.formats)
 
 
 def read(
@@ -96,23 +96,28 @@ def read(
     Raises:
         DataError: a value's type differs from the rest; the message shows it.
     """
-    source = _Source(name, values, origins, value_format, categorical_option)
+    source = _Source(name=name, values=values, origins=origins, format=value_format, option=categorical_option)
     if categories and name not in value_format.parse_dates:
         return _read_categories(source, _index_cells(source), is_declared=True)
+
     column = _read_typed(name, values, value_format) or _read_plain(source)
     if column is not None and not _may_be_grouped(source, column):
         _warn_of_rounded_codes(source, column)
         return column
+
     cells = _index_cells(source)
     if _are_colliding_codes(source, cells):
         return _read_categories(source, cells, is_declared=True)
+
     has_many = len(cells.encoded.distinct) > FEW_CATEGORIES and not source.is_screened
     readings = [_read_file(source, texts, file, has_many) for file, texts in enumerate(cells.by_file)]
     if None not in readings:
-        return _merge_readings(source, cells, [*filter(None, readings)])
+        return _merge_readings(source, cells, list(filter(None, readings)))
+
     _require_categorical(source, cells, readings)
     if has_many and len(distinct := cells.encoded.distinct) <= min(MAX_CATEGORIES, len(values) // 2):
         _warn_of_unparsed_values(source, distinct)
+
     return _read_categories(source, cells, is_declared=False)
 
 
@@ -154,18 +159,23 @@ class _IndexedCells:
 
 
 def _index_cells(source: _Source) -> _IndexedCells:
-    encoded, rows = DictionaryCells.encode(source.values), split_by_file(source.origins)
-    missing, distinct = source.format.missing_markers(source.name), encoded.distinct
+    encoded = DictionaryCells.encode(source.values)
+    rows = split_by_file(source.origins)
+    missing = source.format.missing_markers(source.name)
+    distinct = encoded.distinct
     used = [range(len(distinct))] if len(rows) == 1 else [np.unique(encoded.codes[part]).tolist() for part in rows]
     codes = [[code for code in part if distinct[code] not in missing] for part in used]
+
     return _IndexedCells(encoded, rows, [[distinct[code] for code in part] for part in codes], codes)
 
 
 def _read_plain(source: _Source) -> Column | None:
     """Read a column of plain numbers without hashing its cells, or return None."""
-    value_format, values = source.format, source.values
+    value_format = source.format
+    values = source.values
     if value_format != ValueFormat(na_values=value_format.na_values) or isinstance(values, DictionaryCells):
         return None
+
     floats = _parse_plain_numbers(values, value_format.missing_markers(source.name))
     if floats is None or _LEADING_ZERO.search("\n" + "\n".join(values)):
         return None
@@ -178,6 +188,7 @@ def _mask_missing_codes(source: _Source, floats: Floats, formats: tuple[ColumnFo
         for text in source.format.missing_markers(source.name) - MISSING:  # a code such as -9 may be written as -9.0
             with suppress(ValueError):
                 absent |= floats == source.format.parse_number(text)
+
     floats[absent] = np.nan
     return Column(source.name, absent, floats, formats=formats)
 
@@ -187,6 +198,7 @@ def _may_be_grouped(source: _Source, column: Column) -> bool:
     is_typed = isinstance(source.values, NumberCells) and not source.values.is_text
     if column.numbers is None or column.is_date or is_typed or "," not in source.format.decimal_marks:
         return False
+
     evidence = source.format.evidence
     for file, rows in enumerate(split_by_file(source.origins)):
         if not evidence.may_have_decimal_commas(file):
@@ -196,6 +208,7 @@ def _may_be_grouped(source: _Source, column: Column) -> bool:
             head = source.values[rows.start : min(rows.stop, rows.start + _SAMPLE_ROWS)]
             if find_period_grouped(head) or ((numbers % 1).any() and not any("." in text[1:] for text in head)):
                 return True
+
     return False
 
 
@@ -203,6 +216,7 @@ def _warn_of_rounded_codes(source: _Source, column: Column) -> None:
     """Warn of scientific notation in a column of numbers that all have the same twelve or more digits."""
     if column.numbers is None or not column.numbers[int(column.absent.argmin())] >= 1e11:
         return
+
     numbers = column.numbers[~column.absent]
     has_one_length = np.isfinite(numbers.max()) and len(f"{numbers.min():.0f}") == len(f"{numbers.max():.0f}")
     if (
@@ -221,29 +235,35 @@ def _are_colliding_codes(source: _Source, cells: _IndexedCells) -> bool:
     """Return whether a column of digits holds codes, such as 042 and 0042, that are equal as numbers."""
     if source.is_screened or source.name in (*source.format.evidence.numeric, *source.format.parse_dates):
         return False
+
     for texts in cells.by_file:
         codes = [text for text in texts if len(text) > 2]
         if not any(map(spellings.is_zero_padded, codes)) or not are_numbers(texts, source.format.placeholders):
             continue
         if spellings.find_numeric_collision(text for text in codes if text.isdigit()):
             return True
+
         padded = next((text for text in codes if text.isdigit() and text[0] == "0" and len(text) > 3), "")
         if padded and source.option:
             warnings.warn(
                 f"column '{source.name}' is read as numbers, but {source.locate(padded)} looks like a code{source.remedy}",
                 stacklevel=2,
             )
+
     return False
 
 
 def _read_file(source: _Source, texts: Sequence[str], file: int, has_many: bool) -> Reading | None:
     """Read one file's distinct cells as numbers or dates; return None if they are categories."""
-    value_format, name, evidence = source.format, source.name, source.format.evidence
+    value_format = source.format
+    name = source.name
+    evidence = source.format.evidence
     placeholders = value_format.placeholders
     texts = [text for text in texts if text not in placeholders]
     cells = Cells(name, texts, file, evidence, partial(source.locate, file=file), source.remedy, has_many)
     if not texts:
         return Reading({}, ColumnFormat())
+
     if name in value_format.parse_dates:
         days = _parse_all(value_format.parse_date, texts)
         if len(days) == len(texts):
@@ -253,7 +273,9 @@ def _read_file(source: _Source, texts: Sequence[str], file: int, has_many: bool)
                 f"column '{name}': {cells.locate(texts[len(days)])} is not a date in the format "
                 f"{value_format.date_format}; correct it, or change or remove date_format="
             )
+
         return detect_dates(cells, is_required=True)
+
     numbers = _parse_all(value_format.parse_number, texts)
     marks = value_format.decimal_marks
     if len(numbers) == len(texts) and not (len(marks) > 1 and find_period_grouped(texts)):
@@ -263,6 +285,7 @@ def _read_file(source: _Source, texts: Sequence[str], file: int, has_many: bool)
                 f"column '{name}' holds percentages, but {cells.locate(bare[0])} has no % sign; use one format"
             )
         return Reading(numbers, ColumnFormat(unit="" if bare else "%"))
+
     if marks and (reading := detect_numbers(cells, marks)):
         return reading
     if len(numbers) == len(texts):
@@ -283,21 +306,28 @@ def _parse_all(parse: Callable[[str], float], texts: Iterable[str]) -> dict[str,
 
 def _merge_readings(source: _Source, cells: _IndexedCells, readings: Sequence[Reading]) -> Column:
     """Combine the files' readings into one numeric column, after checking that they measure the same."""
-    name, evidence = source.name, source.format.evidence
-    floats, lookup = np.empty(len(source.values)), np.full(len(cells.encoded.distinct), np.nan)
+    name = source.name
+    evidence = source.format.evidence
+    floats = np.empty(len(source.values))
+    lookup = np.full(len(cells.encoded.distinct), np.nan)
     for rows, texts, codes, reading in zip(cells.rows, cells.by_file, cells.codes_by_file, readings, strict=True):
         lookup[codes] = [reading.values.get(text, np.nan) for text in texts]
         floats[rows] = lookup[cells.encoded.codes[rows]]
+
     used = {file: reading for file, reading in enumerate(readings) if reading.values}
     examples = {bool(reading.format.dates): (next(iter(reading.values)), file) for file, reading in used.items()}
     if len(examples) > 1:
-        date, number = source.locate(*examples[True]), source.locate(*examples[False])
+        date = source.locate(*examples[True])
+        number = source.locate(*examples[False])
         raise DataError(f"column '{name}' holds dates such as {date}, but {number} is a number; write it as a date")
+
     if True in examples and evidence.recorded is not None and name not in source.format.parse_dates:
         raise DataError(f"column '{name}' holds the date {source.locate(*examples[True])}, but was numeric in training")
+
     if len({reading.format.unit for reading in used.values()}) > 1:
         places = {source.origins.files[file].rpartition(",")[0]: reading.format.unit for file, reading in used.items()}
         require_same_units(name, places)
+
     column = _mask_missing_codes(source, floats, tuple(reading.format for reading in readings))
     unknown = next((text for text in cells.encoded.distinct if text.lower() == "unknown"), "")
     if unknown and name == evidence.target and unknown not in source.format.missing_markers(name):
@@ -307,20 +337,24 @@ def _merge_readings(source: _Source, cells: _IndexedCells, readings: Sequence[Re
                 f"target '{name}' holds {source.locate(unknown)} among numbered classes; set na_values={unknown} if it "
                 "means a missing label, or task=classes if it is a class"
             )
+
     return column
 
 
 def _require_categorical(source: _Source, cells: _IndexedCells, readings: Sequence[Reading | None]) -> None:
     """Reject a column that mixes strings with numbers, unless all are truth values."""
-    name, placeholders = source.name, source.format.placeholders
-    texts = [*dict.fromkeys(text for part in cells.by_file for text in part if text not in placeholders)]
+    name = source.name
+    placeholders = source.format.placeholders
+    texts = list(dict.fromkeys(text for part in cells.by_file for text in part if text not in placeholders))
     if all(spellings.parse_boolean(text) is not None for text in texts):
         return
+
     parsed = {text for reading in readings if reading for text in reading.values}
     is_number = {text: text in parsed or is_numeric_text(text, source.format) for text in texts}
     numbers, strings = ([text for text in texts if is_number[text] == wanted] for wanted in (True, False))
     if len(strings) > len(numbers) > 0:
         raise DataError(f"column '{name}' holds strings, but {source.locate(numbers[0])} is a number{source.remedy}")
+
     if numbers:
         odd = (strings or numbers)[0]
         raise DataError(
@@ -330,7 +364,8 @@ def _require_categorical(source: _Source, cells: _IndexedCells, readings: Sequen
 
 
 def _warn_of_unparsed_values(source: _Source, texts: Sequence[str]) -> None:
-    if example := spellings.find_unparsed_value(texts):
+    example = spellings.find_unparsed_value(texts)
+    if example:
         warnings.warn(
             f"column '{source.name}' is read as {len(texts)} categories, but {source.locate(example)} looks like a number "
             f"or date in an unknown format; convert it, or set {source.option} to confirm the categories",
@@ -349,20 +384,26 @@ def is_numeric_text(text: str, value_format: ValueFormat) -> bool:
 
 def _read_categories(source: _Source, cells: _IndexedCells, is_declared: bool) -> Column:
     """Label a column's cells; ``is_declared`` says that it is categorical even where its cells are numbers."""
-    value_format, name = source.format, source.name
-    texts, labels = [*dict.fromkeys(text for part in cells.by_file for text in part)], list[dict[str, str]]()
+    value_format = source.format
+    name = source.name
+    texts = list(dict.fromkeys(text for part in cells.by_file for text in part))
+
+    labels = list[dict[str, str]]()
     canonical = partial(canonicalize, value_format=value_format)
-    if declared := value_format.evidence.declared.get(name):
+    declared = value_format.evidence.declared.get(name)
+    if declared:
         match = build_matcher(declared, value_format)
         blank = BLANKS & value_format.placeholders if name == value_format.evidence.target else frozenset()
         labels = [{text: match(text) or ("" if text in blank else text) for text in texts}] * len(cells.by_file)
     else:
         blank = frozenset(() if is_declared else _find_missing_labels(source, texts))
-        if rounded := "" if source.is_screened else next(filter(spellings.is_rounded_code, texts), ""):
+        rounded = "" if source.is_screened else next(filter(spellings.is_rounded_code, texts), "")
+        if rounded:
             raise DataError(
                 f"column '{name}' holds {source.locate(rounded)}, a code that a spreadsheet has rounded to scientific "
                 "notation; export the column again as text"
             )
+
         for part in cells.by_file:
             if source.is_screened:
                 labels.append({text: canonical(text) if is_declared else text for text in part})
@@ -370,17 +411,21 @@ def _read_categories(source: _Source, cells: _IndexedCells, is_declared: bool) -
                 labels.append(spellings.label_cells(part, canonical))
             else:
                 labels.append(spellings.merge_stray_spellings([t for t in part if t not in blank], NUMERIC_MISSING))
+
         aligned = spellings.align_vocabularies([dict.fromkeys(part.values()) for part in labels])
         labels = [{text: aligned[label] for text, label in part.items()} for part in labels]
+
     dictionary = {
         label: code for code, label in enumerate(dict.fromkeys(["", *(v for part in labels for v in part.values())]))
     }
-    codes, lookup = np.empty(len(source.values), np.int32), np.zeros(len(cells.encoded.distinct), np.int32)
+    codes = np.empty(len(source.values), np.int32)
+    lookup = np.zeros(len(cells.encoded.distinct), np.int32)
     for rows, part, part_codes, part_labels in zip(cells.rows, cells.by_file, cells.codes_by_file, labels, strict=True):
         lookup[part_codes] = [dictionary[part_labels.get(text, "")] for text in part]
         codes[rows] = lookup[cells.encoded.codes[rows]]
+
     order = tuple(labels[0].get(text, text) for text in cells.encoded.order)
-    return Column(name, codes == 0, None, DictionaryCells.of([*dictionary], codes, order))
+    return Column(name, codes == 0, None, DictionaryCells.of(list(dictionary), codes, order))
 
 
 def _find_missing_labels(source: _Source, texts: Collection[str]) -> set[str]:
@@ -388,23 +433,26 @@ def _find_missing_labels(source: _Source, texts: Collection[str]) -> set[str]:
     placeholders = source.format.placeholders.intersection(texts)
     if source.name != source.format.evidence.target or not placeholders:
         return set()
+
     others = [text for text in texts if text not in placeholders]
-    missing = set() if any("+" in text or "*" in text for text in others) else {*placeholders & BLANKS}
+    missing = set() if any("+" in text or "*" in text for text in others) else set(placeholders & BLANKS)
     if all(spellings.parse_boolean(text) is not None for text in others):
         missing |= {text for text in placeholders if text.lower() in ("none", "missing")}
+
     for text in sorted(placeholders - missing - BLANKS):
         warnings.warn(
             f"target '{source.name}' holds {source.locate(text)}, which is read as a class; set na_values={text} if it "
             "means a missing label, or task=classes to confirm it",
             stacklevel=2,
         )
+
     return missing
 
 
 def label_declared(categories: Sequence[str], value_format: ValueFormat) -> tuple[str, ...]:
     """Return a codebook's categories in canonical form. Those that are equal as numbers stay as written."""
     labels = tuple(canonicalize(text, value_format) for text in categories)
-    return labels if len({*labels}) == len(labels) else tuple(categories)
+    return labels if len(set(labels)) == len(labels) else tuple(categories)
 
 
 def build_matcher(categories: Sequence[str], value_format: ValueFormat) -> Callable[[str], str | None]:
@@ -419,16 +467,21 @@ def _read_typed(name: str, values: Sequence[str], value_format: ValueFormat) -> 
     if isinstance(values, DateCells) and not any(text[:4].isdigit() and "-" in text for text in custom):
         days = values.to_days()
         return Column(name, np.isnan(days), days, formats=(ColumnFormat(dates=UNAMBIGUOUS),))
+
     if not isinstance(values, NumberCells) or name in value_format.parse_dates:
         return None
-    numbers, absent = values.to_float64(), values.absent
+
+    numbers = values.to_float64()
+    absent = values.absent
     if values.is_text and not value_format.keep_default_na and absent.any():
         return None
     if values.is_text and (value_format.decimal != "." or value_format.thousands == "."):
         return None
+
     for text in custom:
         with suppress(ValueError):
             absent |= numbers == value_format.parse_number(text)
+
     return Column(name, absent, np.where(absent, np.nan, numbers) if custom else numbers)
 
 
@@ -436,10 +489,12 @@ def _parse_plain_numbers(values: Sequence[str], missing: frozenset[str]) -> Floa
     """Parse all values with ``float``, or return None. This is the fast path for the common case."""
     if any(map(contains, values, repeat("_"))):
         return None
+
     try:
         return np.fromiter(map(float, values), np.float64, len(values))
     except ValueError:
         pass
+
     try:
         return np.fromiter((np.nan if value in missing else float(value) for value in values), np.float64, len(values))
     except ValueError:
@@ -459,12 +514,14 @@ def canonicalize(text: str, value_format: ValueFormat) -> str:
     """
     if spellings.is_verbatim_code(text):
         return text
+
     try:
         if re.fullmatch(r"[-+]?[0-9]{1,400}", text):  # a float would lose the last digits of a long one
             return str(int(text))
         number = value_format.parse_number(text)
     except ValueError:
         return text
+
     if text.endswith("%") or not np.isfinite(number):
         return text
     return str(int(number)) if number.is_integer() else str(number)
@@ -496,13 +553,15 @@ def require_categories(name: str, categories: Sequence[str], rows: int, hint: st
     Raises:
         DataError: two values differ only in case, or the cardinality is too high.
     """
-    if pair := find_case_collision(categories):
+    pair = find_case_collision(categories)
+    if pair:
         raise DataError(
             f"column '{name}' holds '{pair[0]}' and '{pair[1]}', which differ only in case; "
             f"use one spelling, or set {categorical_option} if they are distinct categories"
         )
     if len(categories) <= FEW_CATEGORIES or len(categories) <= min(MAX_CATEGORIES, rows // 2):
         return
+
     raise DataError(
         f"column '{name}' has {len(categories)} distinct values in {rows} rows, such as '{categories[0][:60]}', too many for "
         f"a categorical column: {hint}"

@@ -75,10 +75,12 @@ def read_csv(path: Path, layout: CsvDialect, *, wanted: Collection[str] = ()) ->
     limits.apply_field_limit()
     with suppress(IrregularCsv):
         return _read_large(path, layout, wanted)
+
     raw = b"".join(iter_line_chunks(path))
     layout, inferred = _infer_encoding(raw, layout)
     text = _decode(raw, path, layout.encoding)
     del raw
+
     return _parse_text(text, path, layout, inferred, wanted)[0]
 
 
@@ -119,23 +121,28 @@ def _read_large(path: Path, layout: CsvDialect, wanted: Collection[str] = ()) ->
         width = len(next(iter_rows(islice(_iter_lines(text), skipped, None), delimiter, 0))[1])
     except (DataError, csv.Error, StopIteration):
         raise IrregularCsv from None
+
     if width < len(head.columns):
         raise IrregularCsv
+
     columns, lines = read_body(CsvBody(path, _choose_codec(raw, layout.encoding), delimiter, skipped, width))
     if not np.array_equal(lines[: len(head.origins)], head.origins.number) or len(find_blank_rows(columns)):
         raise IrregularCsv
     if any(any(cells) for cells in columns[len(head.columns) :]):  # values after a trailing delimiter
         raise IrregularCsv
+
     for cells, head_cells in zip(columns, head.columns.values(), strict=False):
         if isinstance(cells, NumberCells):
             cells.head = head_cells
+
     origins = RowOrigins.of(head.origins.files[0], lines)
     return replace(head, columns=dict(zip(head.columns, columns, strict=False)), origins=origins)
 
 
 def _read_head(path: Path, lines: int) -> bytes:
     """Return a large file's first lines, ending outside quotes if possible."""
-    head, found = bytearray(), 0
+    head = bytearray()
+    found = 0
     with closing(iter_line_chunks(path)) as chunks:
         for chunk in chunks:
             head += chunk
@@ -143,6 +150,7 @@ def _read_head(path: Path, lines: int) -> bytes:
             if found > lines and len(head) >= _MIN_LARGE_BYTES:
                 size = len(head) - len(head.split(b"\n", lines)[-1])
                 return bytes(head[: find_block_end(head, size)])
+
     raise IrregularCsv
 
 
@@ -164,35 +172,46 @@ def _transpose_rows(
     rows: Iterator[tuple[int, list[str]]], header: Sequence[str], path: Path, layout: FileLayout
 ) -> RawTable:
     """Transpose rows into a table. The first row is the header unless ``header`` is given."""
-    names, lookahead = list(header), [*islice(rows, 1 if header else 2)]
+    names = list(header)
+    lookahead = list(islice(rows, 1 if header else 2))
     if not names and lookahead:
         names = [name.strip() for name in lookahead.pop(0)[1]]
         if lookahead and 1 < len(names) == len(lookahead[0][1]) - 1 and lookahead[0][1][-1].strip():
             names.insert(0, "")  # R writes row names without a header for them
+
     if not lookahead:
         raise DataError(f"{path} has no rows")
+
     limits.check_columns(path, len(names))
-    columns, line_numbers = [StringColumn() for _ in names], array("I")
-    ragged, rows, size = list[tuple[int, int, int]](), chain(lookahead, rows), max(_FIELDS_PER_CHUNK // len(names), 64)
-    while chunk := [*islice(rows, size)]:
+    columns = [StringColumn() for _ in names]
+    line_numbers = array("I")
+
+    ragged = list[tuple[int, int, int]]()
+    rows = chain(lookahead, rows)
+    size = max(_FIELDS_PER_CHUNK // len(names), 64)
+    while chunk := list(islice(rows, size)):
         lines, records = zip(*chunk, strict=True)
         line_numbers.extend(lines)
-        if {*map(len, records)} != {len(names)}:
+        if set(map(len, records)) != {len(names)}:
             ragged += [(line, len(row), _count_used_fields(row)) for line, row in chunk if len(row) != len(names)]
             records = tuple([*row, *[""] * (len(names) - len(row))] for row in records)
         for column, cells in zip(columns, zip(*records, strict=False), strict=False):
             column.extend(map(str.strip, cells))
+
     names = _validate_header(names, columns, ragged, path)
     origins = RowOrigins.of(f"{path.name}, line", line_numbers)
     table = RawTable(dict(zip(names, columns, strict=False)), origins, (_stem(path),), (layout,))
     invalid = {line: width for line, width, used in ragged if width < len(names) or used > len(names)}
     if invalid:  # they may be notes or comments
         table = drop_extra_rows(table, invalid)
-    if line := min(invalid.keys() - {*table.layouts[0].skipped_lines}, default=0):
+
+    line = min(invalid.keys() - set(table.layouts[0].skipped_lines), default=0)
+    if line:
         raise DataError(
             f"{path}, line {line}: {invalid[line]} fields, but the table has {len(names)} columns; correct the line, "
             "or set delimiter= or skiprows="
         )
+
     return table
 
 
@@ -215,6 +234,7 @@ def _validate_header(
         if any(used >= len(names) for _, _, used in ragged):
             break
         names.pop()
+
     first_index: dict[str, int] = {}
     for index, name in enumerate(names):
         if first_index.setdefault(name, index) < index:
@@ -223,6 +243,7 @@ def _validate_header(
             raise DataError(
                 f"{path}: column {index + 1} has values but no name; name it, or skip the lines above the header with skiprows="
             )
+
     return names
 
 
@@ -233,12 +254,14 @@ def _choose_codec(raw: bytes, encoding: str) -> str:
 def _decode(raw: bytes, path: Path, encoding: str) -> str:
     if raw[257:262] == b"ustar":
         raise DataError(f"{path} is a tar archive; extract it and load its files")
+
     codec_name = _choose_codec(raw, encoding)
     nul_error = DataError(
         f"{path} cannot be read as text: it holds NUL characters; try encoding=utf-16-le, or save it as UTF-8"
     )
     if codec_name == "utf-8" and b"\0" in raw:
         raise nul_error
+
     try:
         text = raw.decode(codec_name)
     except LookupError as error:
@@ -250,8 +273,10 @@ def _decode(raw: bytes, path: Path, encoding: str) -> str:
             f"{path} cannot be read as text: line {line} is not {codec_name}; set the file's encoding, "
             "such as encoding=cp1252 for Windows or encoding=latin-1"
         ) from error
+
     if "\0" in text:
         raise nul_error
+
     # Normalize to NFC: otherwise a decomposed é at one party would make the same word a different category.
     return normalize("NFC", text.removeprefix("\ufeff"))
 
@@ -262,4 +287,6 @@ def _stem(path: Path) -> str:
     >>> _stem(Path("north.csv.gz")), _stem(Path("processed.va.data"))
     ('north', 'processed.va')
     """
-    return Path(path.stem).stem if path.suffix.lower() in (".gz", ".bz2", ".xz", ".zip") else path.stem
+    if path.suffix.lower() in (".gz", ".bz2", ".xz", ".zip"):
+        return Path(path.stem).stem
+    return path.stem

@@ -56,7 +56,8 @@ def get_party_recipe(recipe: Mapping[str, Any], party: str) -> Mapping[str, Any]
     scales = recipe.get("parties", {})
     if party in scales:
         fills = dict(zip(recipe["features"], scales[party]["fill"], strict=True))
-        options, declared = recipe.get("reading", {}), recipe.get("declared_fills", ())
+        options = recipe.get("reading", {})
+        declared = recipe.get("declared_fills", ())
         codes = {
             # A party's fill is a feature value, to which the codebook's scale has been applied.
             name: {**code, "fill": fills[name] * code.get("deviation", 1.0) + code.get("mean", 0.0)}
@@ -66,10 +67,13 @@ def get_party_recipe(recipe: Mapping[str, Any], party: str) -> Mapping[str, Any]
         }
         shared = {key: value for key, value in recipe.items() if key not in ("parties", "features")}
         moments = {key: scales[party][key] for key in ("mean", "deviation")}
+
         return {**shared, **moments, "reading": {**options, "codebook": codes}}
+
     if party:
         hint = nearest(party, scales) if scales else "all parties share one preprocessing, so omit the party"
         raise DataError(f"the run has no standardization statistics for party {party!r}; {hint}")
+
     if scales:
         names = f"{', '.join([*scales][:5])}{' and others' if len(scales) > 5 else ''}"
         raise DataError(f"the run used standardize=party, so name the party that these rows belong to: {names}")
@@ -96,19 +100,23 @@ def read(
         if not str(source).startswith("sql:"):
             raise DataError(f"the file {source} does not exist")
         location, _, query = str(source).removeprefix("sql:").partition("?")
-        name, table = "the query", read_query(location, dict(parse_qsl(query)), replace(options, drop=()))
+        name = "the query"
+        table = read_query(location, dict(parse_qsl(query)), replace(options, drop=()))
     elif is_file:
         layout = _parse_section(CsvDialect, recipe.get("layout", {}))
         table = read_new_rows(source, options, {**recipe.get("formats", {}), "csv": {"layout": layout}})
     else:
         table = read_frame(source, (), name)
+
     if not is_file or detect_scheme(source, "csv") != "csv":
         # Typed columns do not use the number format of the training CSV.
         options = replace(options, spelling=replace(options.spelling, decimal=".", thousands=""))
+
     x, rows = encode_new_rows(table, options, recipe["columns"], name, standardized="mean" in recipe)
     x /= recipe.get("scale", 1.0)
     if "mean" in recipe:
         x = (x - np.array(recipe["mean"])) / np.array(recipe["deviation"])
+
     return table, x if float64 else x.astype(np.float32), rows
 
 

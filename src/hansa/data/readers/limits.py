@@ -35,9 +35,12 @@ def get_limit(variable: str, default: int) -> int:
     text = os.environ.get(variable, "")
     if not text:
         return default
+
     with suppress(ValueError, OverflowError):
-        if (limit := int(float(text))) > 0:
+        limit = int(float(text))
+        if limit > 0:
             return limit
+
     raise DataError(f"the environment variable {variable} must be a positive number, not {text!r}")
 
 
@@ -67,6 +70,7 @@ def get_memory_limit() -> int:
         for path in _CGROUP_LIMITS:
             with suppress(OSError, ValueError):
                 limits.append(int(Path(path).read_bytes()))
+
     return min(limit for limit in limits if limit > 0)
 
 
@@ -89,7 +93,8 @@ def check_decompressed_size(path: Path, size: int, limit: int | None = None) -> 
 
 def check_columns(name: str | Path, columns: int) -> None:
     """Raise if a table has too many columns."""
-    if columns > (limit := get_max_columns()):
+    limit = get_max_columns()
+    if columns > limit:
         raise DataError(
             f"{name} has {columns:,} columns, more than the limit of {limit:,}; keep fewer columns, or raise the "
             "environment variable HANSA_MAX_COLUMNS"
@@ -101,13 +106,18 @@ def check_one_hot_size(rows: int, widths: Mapping[str, int], itemsize: int) -> N
     features = sum(widths.values())
     if features <= len(widths):
         return
+
     size = rows * features * itemsize
-    if features > (limit := get_max_columns()):
-        excess, variable = f"{limit:,} features", "HANSA_MAX_COLUMNS"
+    limit = get_max_columns()
+    if features > limit:
+        excess = f"{limit:,} features"
+        variable = "HANSA_MAX_COLUMNS"
     elif size > (limit := get_limit("HANSA_MAX_FEATURE_BYTES", get_memory_limit() // 2)):
-        excess, variable = _format_bytes(limit), "HANSA_MAX_FEATURE_BYTES"
+        excess = _format_bytes(limit)
+        variable = "HANSA_MAX_FEATURE_BYTES"
     else:
         return
+
     widest = max(widths, key=widths.__getitem__)
     raise DataError(
         f"one-hot encoding gives {rows:,} rows of {features:,} features ({_format_bytes(size)}), more than the limit of "
@@ -130,10 +140,8 @@ def report_memory_error(name: str) -> Iterator[None]:
 
 
 def _format_bytes(size: int) -> str:
-    return (
-        f"{size / 2**30:,.1f} GiB"
-        if size >= 2**30
-        else f"{size / 2**20:,.0f} MiB"
-        if size >= 2**20
-        else f"{size:,} bytes"
-    )
+    if size >= 2**30:
+        return f"{size / 2**30:,.1f} GiB"
+    if size >= 2**20:
+        return f"{size / 2**20:,.0f} MiB"
+    return f"{size:,} bytes"

@@ -52,10 +52,17 @@ def load(source: str, options: Mapping[str, Any], features_path: Path) -> Datase
         or not merged_options.keys() <= {"target", "party", "drop"}
     ):
         return None
+
     drop = merged_options.get("drop", ())
     drop = [name.strip() for name in (drop.split(",") if isinstance(drop, str) else drop)]
+
     return _stream_features(
-        f"parquet:{pattern}", paths, features_path, merged_options["target"], merged_options.get("party", ""), drop
+        source=f"parquet:{pattern}",
+        paths=paths,
+        features_path=features_path,
+        target=merged_options["target"],
+        party=merged_options.get("party", ""),
+        drop=drop,
     )
 
 
@@ -66,14 +73,17 @@ def _stream_features(
         from pyarrow import ArrowException, parquet, types
     except ImportError as error:
         raise MissingExtra(f"source parquet:{paths[0]}", "parquet") from error
+
     try:
         files = [parquet.ParquetFile(path, pre_buffer=False) for path in paths]
         schema = files[0].schema_arrow
         for path, file in zip(paths, files, strict=True):
             if file.schema_arrow.names != schema.names:
                 raise DataError(f"{path} and {paths[0]} have different columns")
-        if not {name for name in (target, party, *drop) if name} <= {*schema.names}:
+
+        if not {name for name in (target, party, *drop) if name} <= set(schema.names):
             return None  # the in-memory reader reports the error and suggests a column
+
         features = [
             field_name
             for field_name in schema.names
@@ -83,10 +93,13 @@ def _stream_features(
             kind = schema.field(name).type
             if not (types.is_integer(kind) or types.is_floating(kind)):
                 return None
+
         if not features:
             return None
+
         skeleton = _build_skeleton(source, paths, features[0], target, party)
-        step, start = max(1, _BATCH_BYTES // (4 * max(1, len(features)))), 0
+        step = max(1, _BATCH_BYTES // (4 * max(1, len(features))))
+        start = 0
         with features_path.open("wb") as copy:
             write_npy_header(copy, np.dtype(np.float32), (sum(file.metadata.num_rows for file in files), len(features)))
             for path, file in zip(paths, files, strict=True):
@@ -95,18 +108,22 @@ def _stream_features(
                     with np.errstate(over="ignore"):  # float32 overflow becomes inf, which is rejected below
                         for column, name in enumerate(features):
                             rows[:, column] = batch.column(name).to_numpy(zero_copy_only=False)
+
                     if not np.isfinite(rows).all():
                         row, column = np.argwhere(~np.isfinite(rows))[0]
                         raise DataError(
                             f"{path}: column '{features[column]}' has a missing or non-finite float32 value in row {start + row} of the table"
                         )
+
                     copy.write(rows.data)
                     start += batch.num_rows
+
         x = np.load(features_path, mmap_mode="r", allow_pickle=False)
     except (ArrowException, OSError) as error:
         raise DataError(
             f"{paths[0]} cannot be read as Parquet, or cannot be copied to {features_path.parent}: {error}"
         ) from error
+
     recipe = {"columns": features, "reading": {"target": "", "codebook": {name: {} for name in features}}}
     codes = dict.fromkeys(features, "")
     return replace(skeleton, x=np.asarray(x), features=tuple(features), codes=codes, recipe=recipe)
@@ -114,6 +131,6 @@ def _stream_features(
 
 def _build_skeleton(source: str, paths: Sequence[Path], feature: str, target: str, party: str) -> Dataset:
     """Build the dataset with one all-zero placeholder feature, to encode targets and parties as a full read would."""
-    tables = [read_parquet(path, (), [*dict.fromkeys(filter(None, (target, party)))]) for path in paths]
+    tables = [read_parquet(path, (), list(dict.fromkeys(filter(None, (target, party))))) for path in paths]
     tables = [replace(table, columns={**table.columns, feature: ["0"] * len(table.origins)}) for table in tables]
     return build(concatenate_tables(tables), TableOptions(target, party), source)

@@ -15,7 +15,9 @@ from typing import Any, Final
 
 import numpy as np
 
-_MIN_REREADS, _REREADS, _REREAD_SECONDS = 32, 256, 2.0
+_MIN_REREADS = 32
+_REREADS = 256
+_REREAD_SECONDS = 2.0
 """Without a sign of randomness, this many examples are read again; fewer, down to the minimum, if reading is slow."""
 _REREADS_AFTER_DRAW: Final = 5000
 """The number after a generator advanced. It misses a transform of probability p with probability (1 - p)^5000."""
@@ -40,11 +42,14 @@ def hash_sample(value: Any) -> bytes:
     """Return a digest of the numbers and strings in a nested sample."""
     if isinstance(value, Mapping):
         value = list(value.items())
+
     if isinstance(value, list | tuple):
         return sha256(b"".join(map(hash_sample, value))).digest()
+
     if callable(getattr(value, "detach", None)) and hasattr(value, "dtype"):
         value = value.detach().cpu()
         value = value.float() if "bfloat" in str(value.dtype) else value
+
     array = np.asarray(value) if hasattr(value, "__array__") or hasattr(value, "__array_interface__") else None
     if array is None or array.dtype.kind == "O":
         return sha256(repr(value if isinstance(value, str | bytes | int | float) else type(value)).encode()).digest()
@@ -55,7 +60,8 @@ def hash_generators(root: object) -> bytes:
     """Return a digest of the states of the global generators, and of those that ``root`` refers to."""
     torch = sys.modules.get("torch")
     states: list[Any] = [random.getstate(), np.random.get_state(), torch and torch.get_rng_state()]  # noqa: NPY002
-    queue, seen = [root], {id(root)}
+    queue = [root]
+    seen = {id(root)}
     for value in islice(queue, _MAX_OBJECTS):
         if isinstance(value, random.Random) and not isinstance(value, random.SystemRandom):
             states.append(repr(value.getstate()))
@@ -67,6 +73,7 @@ def hash_generators(root: object) -> bytes:
             children = [child for child in _list_children(value) if id(child) not in seen]
             seen.update(map(id, children))
             queue += children
+
     return hash_sample([repr(states[0]), *states[1:]])
 
 
@@ -95,4 +102,5 @@ def find_change(is_unchanged: Callable[[int], bool], drew: bool) -> int | None:
             return read
         if not drew and read >= _MIN_REREADS and time.monotonic() > deadline:
             break
+
     return None

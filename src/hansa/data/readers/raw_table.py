@@ -72,6 +72,7 @@ def concatenate_tables(tables: Sequence[RawTable]) -> RawTable:
     first = tables[0]
     if len(tables) == 1:
         return first
+
     common_columns = set(first.columns).intersection(*(table.columns for table in tables))
     for table in tables[1:]:
         difference = sorted(
@@ -81,6 +82,7 @@ def concatenate_tables(tables: Sequence[RawTable]) -> RawTable:
             raise DataError(
                 f"{table.origins[0].split(',')[0]} and {first.origins[0].split(',')[0]} differ in columns: {', '.join(difference)}"
             )
+
     columns = {
         name: concatenate_cells([table.columns[name] for table in tables])
         for name in first.columns

@@ -80,6 +80,7 @@ def screen_table(table: RawTable, options: TableOptions) -> RawTable:
         return table
     if options.event or options.exposure:
         raise DataError("event= and exposure= are not supported under row-level differential privacy; remove them")
+
     table = match_columns(table, list_named_columns(options))
     table = replace(table, layouts=[replace(layout, is_screened=True) for layout in table.layouts])
     names = [*list_feature_columns(table, options), *({options.target} & table.columns.keys())]
@@ -87,9 +88,11 @@ def screen_table(table: RawTable, options: TableOptions) -> RawTable:
     for name in {options.party, options.weight, get_split_column(options.split_by)} & table.columns.keys() - {""}:
         markers = options.spelling.missing_markers(name)
         invalid[name] = np.array([text in markers for text in table.columns[name]], bool)
+
     rows = _select_valid_rows(invalid, len(table.origins), lambda row: table.origins[row])
     if rows is None:
         return table
+
     columns = {name: take_cells(cells, rows) for name, cells in table.columns.items()}
     return replace(table, columns=columns, origins=table.origins.select(rows))
 
@@ -97,13 +100,14 @@ def screen_table(table: RawTable, options: TableOptions) -> RawTable:
 def _screen_cells(table: RawTable, options: TableOptions, screen: _Screen) -> RawTable:
     """Blank the invalid cells of a table for a query, which handles missing values per column and keeps the rows."""
     columns: dict[str, Sequence[str]] = {}
-    lenient = replace(options, missing="drop", codebook={
-        name: Code(code.categories) for name, code in options.codebook.items()
-    })  # fmt: skip
+    lenient = replace(
+        options, missing="drop", codebook={name: Code(code.categories) for name, code in options.codebook.items()}
+    )
     for name, cells in table.columns.items():
         columns[name] = cells
         if name in (*options.drop, *options.ids, options.party):
             continue
+
         # Only a target's classes are numbered by what occurs; a rare value in another column affects no other row.
         invalid = _find_invalid_cells(name, cells, lenient, screen if name == options.target else _Screen((), False))
         if 2 * sum(len(text) > 15 and text.lstrip("-").isdecimal() for text in cells) > sum(map(bool, cells)):
@@ -113,20 +117,26 @@ def _screen_cells(table: RawTable, options: TableOptions, screen: _Screen) -> Ra
                 text not in markers and not (re.fullmatch(r"-?\d{1,19}", text) and abs(int(text)) < 2**63)
                 for text in cells
             ]
+
         if 0 < invalid.sum() < len(cells) / 2:
             _log.warning(
                 "read %d cells of '%s' as missing (first: %s), because under DP an error would reveal them",
-                invalid.sum(), name, table.origins[int(invalid.argmax())],
-            )  # fmt: skip
+                invalid.sum(),
+                name,
+                table.origins[int(invalid.argmax())],
+            )
             columns[name] = ["" if is_invalid else text for text, is_invalid in zip(cells, invalid, strict=True)]
+
     return replace(table, columns=columns)
 
 
 def screen_arrays(arrays: Mapping[str, Array], x: str, y: str) -> Mapping[str, Array]:
     """Like :func:`screen_table`, for arrays with one entry per row; ``x`` and ``y`` name the features and targets."""
-    screen, targets = _ACTIVE.get(), arrays[y]
+    screen = _ACTIVE.get()
+    targets = arrays[y]
     if screen is None or any(not array.ndim or len(array) != len(targets) for array in arrays.values()):
         return arrays
+
     invalid = {
         name: ~np.asarray((np.abs(arrays[name]) <= _FLOAT32_MAX).all(axis=tuple(range(1, arrays[name].ndim))))
         for name in (x, y)
@@ -141,9 +151,13 @@ def screen_arrays(arrays: Mapping[str, Array], x: str, y: str) -> Mapping[str, A
             unknown |= counts == 1
         elif screen.drops_unique:  # integer classes are numbered up to the largest label
             unknown |= labels > labels[counts > 1].max(initial=0)
+
         invalid[y] = unknown[inverse]
+
     rows = _select_valid_rows(invalid, len(targets), "row {}".format)
-    return arrays if rows is None else {name: array[rows] for name, array in arrays.items()}
+    if rows is None:
+        return arrays
+    return {name: array[rows] for name, array in arrays.items()}
 
 
 def _select_valid_rows(
@@ -153,29 +167,40 @@ def _select_valid_rows(
     skipped = np.logical_or.reduce([np.zeros(size, bool), *invalid.values()])
     if not 0 < skipped.sum() < size / 2:  # a defect of most rows is one of the options, which the reader explains
         return None
+
     for name, mask in invalid.items():
         if mask.any():
             _log.warning(
                 "skipped %d of %d rows (first: %s), because under DP an error would reveal them: '%s' is missing or"
                 " invalid, or holds a class or category that classes= and the codebook do not list",
-                mask.sum(), size, locate(int(mask.argmax())), name,
-            )  # fmt: skip
+                mask.sum(),
+                size,
+                locate(int(mask.argmax())),
+                name,
+            )
+
     return np.flatnonzero(~skipped)
 
 
 def _find_invalid_cells(name: str, cells: Sequence[str], options: TableOptions, screen: _Screen) -> Mask:
     """Return the mask of the cells that the reader would reject, or that would change the column's encoding."""
-    spelling, code, is_target = options.spelling, options.codebook.get(name, Code()), name == options.target
+    spelling = options.spelling
+    code = options.codebook.get(name, Code())
+    is_target = name == options.target
     has_classes = is_target and options.threshold is None and options.task != "real"
     declared = code.categories or (screen.classes if has_classes else ())
     accepts_missing = options.missing == "drop" or (options.missing == "mean" and not is_target)
     if isinstance(cells, DateCells) and not options.is_categorical(name):
         return np.isnat(cells.values) & (not accepts_missing)
-    markers, counts = spelling.missing_markers(name), Counter(cells)
-    placeholders, texts = spelling.placeholders, counts.keys() - markers
+
+    markers = spelling.missing_markers(name)
+    counts = Counter(cells)
+    placeholders = spelling.placeholders
+    texts = counts.keys() - markers
     is_categorical = bool(declared) or name in options.encode or (has_classes and options.task == "classes")
     candidates = {text: counts[text] for text in texts - placeholders}
     numbers = {} if is_categorical else _read_numbers(name, candidates, options, has_classes)
+
     # Without a declaration the majority decides the type; only a tie can depend on one row.
     is_text = {text for text in texts if text not in numbers and not column_types.is_numeric_text(text, spelling)}
     votes = sum(count * (-1 if text in is_text else 1) for text, count in candidates.items())
@@ -186,7 +211,7 @@ def _find_invalid_cells(name: str, cells: Sequence[str], options: TableOptions, 
         values = {text: match(text) or text for text in (texts if is_categorical else is_text)}
         if options.missing == "mean" and not is_target:
             values |= dict.fromkeys(markers, MISSING_CATEGORY)
-        known = {*column_types.label_declared(declared, spelling)} or _list_shared_values(values, counts, screen)
+        known = set(column_types.label_declared(declared, spelling)) or _list_shared_values(values, counts, screen)
         valid = {text for text, value in values.items() if value in known}
         valid |= markers if options.missing == "drop" else set()
     else:
@@ -195,9 +220,10 @@ def _find_invalid_cells(name: str, cells: Sequence[str], options: TableOptions, 
             values = {text: canonicalize(text) for text in valid}
             shared = _list_shared_values(values, counts, screen)
             are_integers = all(value.removeprefix("-").isdecimal() for value in shared)
-            if shared and are_integers and len({*values.values()}) <= MAX_INFERRED_CLASSES:
+            if shared and are_integers and len(set(values.values())) <= MAX_INFERRED_CLASSES:
                 valid = {text for text in valid if values[text] in shared}
         valid |= markers | placeholders if accepts_missing else set()
+
     return np.fromiter((text not in valid for text in cells), bool, len(cells))
 
 
@@ -217,6 +243,7 @@ def _read_numbers(name: str, counts: Mapping[str, int], options: TableOptions, h
     for text in counts:
         with suppress(ValueError, OverflowError):
             plain[text] = spelling.parse_date(text) if is_date else spelling.parse_number(text)
+
     if (is_date and spelling.date_format) or (len(plain) == len(counts) and not any("%" in text for text in plain)):
         return plain
     return read_by_majority(name, counts, plain, spelling.decimal_marks, is_date=is_date, units=not has_classes)

@@ -38,14 +38,18 @@ def read(name: str) -> ToyDataset | None:
         folder = Path(library.submodule_search_locations[0], "datasets", "data")
     else:
         return None
+
     file_name, shape = _FILES[name]
     path = folder / file_name
     if not path.is_file():
         return None
+
     with gzip.open(path, "rt", encoding="ascii") if path.suffix == ".gz" else path.open(encoding="ascii") as file:
         classes = [str(digit) for digit in range(10)] if name == "digits" else file.readline().strip().split(",")[2:]
         rows = np.loadtxt(file, delimiter=",")
+
     if rows.shape != shape:
         return None
+
     features = _IRIS if name == "iris" else [f"pixel_{row}_{column}" for row in range(8) for column in range(8)]
     return ToyDataset(rows[:, :-1], rows[:, -1].astype(np.int64), features, classes)

@@ -31,7 +31,7 @@ class StringColumn(Sequence[str]):
 
     def extend(self, strings: Iterable[str]) -> None:
         """Append strings, which must not contain NUL."""
-        chunk = [*strings]
+        chunk = list(strings)
         if chunk:
             self._chunks.append(_SEPARATOR.join(chunk))
             self._ends.append(self._ends[-1] + len(chunk))
@@ -54,7 +54,9 @@ class StringColumn(Sequence[str]):
             return [self[i] for i in range(*index.indices(len(self)))]
         if not 0 <= index < len(self):
             raise IndexError(f"index {index} is out of range for {len(self)} strings")
+
         chunk_index = bisect_right(self._ends, index) - 1
         if chunk_index != self._cached_chunk[0]:
             self._cached_chunk = chunk_index, self._chunks[chunk_index].split(_SEPARATOR)
+
         return self._cached_chunk[1][index - self._ends[chunk_index]]

@@ -63,19 +63,23 @@ def build(table: RawTable, options: TableOptions, name: str, held_out: int = 0) 
     table, options = attach_evidence(table, options)
     is_vertical = bool(options.ids) and not held_out and not skips_features()
     _check_options(table, options, name, keys_only=is_vertical)
+
     options = _declare_typed_dates(table, options)
     try:
         if is_vertical:
             return _build_with_ids(table, options, name)
         if skips_features():
             return _build_table_only(table, options, name, held_out, f"{name} was read for a query")
+
         keeps_gaps = options.missing == "keep" and options.target and not options.ids
         if keeps_gaps and (gaps := parse_column(options.target, table, options).absent).any():
             error = f"{name}: the target '{options.target}' is missing in {table.origins[int(gaps.argmax())]}"
             return _build_table_only(table, options, name, held_out, f"{error}; to train, choose missing=drop")
+
         if not (options.target or options.ids):
             error = f"{name} needs target=, the column to predict, or ids= if another party holds the labels"
             return _build_table_only(table, options, name, held_out, f"{error}; columns: {join_names(table.columns)}")
+
         dataset = _build_dataset(table, options, name, held_out)
         options.spelling.evidence.release_table()
         return dataset
@@ -89,7 +93,8 @@ def _build_with_ids(table: RawTable, options: TableOptions, name: str) -> Datase
     A joint prediction applies the training's preprocessor to that table, so an error in fitting a new one is recorded in
     ``raw.error``, and raised only by a plan that needs these features.
     """
-    all_rows, has_named_columns = np.arange(len(table.origins)), False
+    all_rows = np.arange(len(table.origins))
+    has_named_columns = False
     try:
         _check_options(table, options, name)
         has_named_columns = True
@@ -101,9 +106,12 @@ def _build_with_ids(table: RawTable, options: TableOptions, name: str) -> Datase
         else:  # a misspelled drop= must not expose the column to a query
             empty = np.zeros((len(all_rows), 0), np.float32)
             dataset = Dataset(empty, empty, name=name, raw=RawData(table=Table({}, len(empty)), error=reason))
+
         if len(dataset) < len(all_rows):
             raise
+
         dataset = replace(dataset, ids=_read_ids(table, options, all_rows))
+
     options.spelling.evidence.release_table()
     columns = {column: cells for column, cells in table.columns.items() if column not in options.ids}
     ids = None if dataset.raw.kept is None else _read_ids(table, options, all_rows)
@@ -126,6 +134,7 @@ def list_feature_columns(table: RawTable, options: TableOptions) -> list[str]:
     split_column = get_split_column(options.split_by)
     skipped = {options.target, options.party, split_column, options.weight, *options.ids, *options.drop}
     skipped |= {options.event, options.exposure}
+
     return [
         column
         for column in table.columns
@@ -135,15 +144,19 @@ def list_feature_columns(table: RawTable, options: TableOptions) -> list[str]:
 
 def _build_table_only(table: RawTable, options: TableOptions, name: str, held_out: int, error: str) -> Dataset:
     """Build a dataset without features, which only a query can read; ``error`` is raised for any other use."""
-    provenance, size = Provenance.of(table, options, held_out), len(table.origins) - held_out
+    provenance = Provenance.of(table, options, held_out)
+    size = len(table.origins) - held_out
     rows = np.flatnonzero(~provenance.owner_missing[:size])
     if len(rows) < size and options.missing != "drop":
         row = int(provenance.owner_missing.argmax())
         raise DataError(f"column '{options.party}' names no party in {table.origins[row]}; add one or remove the row")
-    party, empty = _get_party_column(table, options, provenance), np.zeros((len(rows), 0), np.float32)
+
+    party = _get_party_column(table, options, provenance)
+    empty = np.zeros((len(rows), 0), np.float32)
     raw = RawData(table=build_typed_table(table, options, {}).take(rows), error=error)
     columns = {party: provenance.owners[rows]} if party else {}
     recipe = record_detection(table, parse_formatted(table, options))
+
     return Dataset(empty, empty, columns=columns, name=name, recipe=recipe, party=party, raw=raw)
 
 
@@ -159,7 +172,8 @@ def _encode_float64(blocks: Sequence[EncodedColumn], size: int) -> tuple[Array, 
 
 
 def _build_dataset(table: RawTable, options: TableOptions, name: str, held_out: int) -> Dataset:
-    split_column, inputs = get_split_column(options.split_by), list_feature_columns(table, options)
+    split_column = get_split_column(options.split_by)
+    inputs = list_feature_columns(table, options)
     parsed = [parse_column(column, table, options) for column in inputs]
     no_target = Column("", np.zeros(len(table.origins), bool))
     target = parse_column(options.target, table, options) if options.target else no_target
@@ -168,11 +182,14 @@ def _build_dataset(table: RawTable, options: TableOptions, name: str, held_out: 
     weight = [parse_column(options.weight, table, options)] if options.weight else []
     if weight and weight[0].numbers is None:
         raise DataError(f"column '{options.weight}' for weight holds strings; weights must be non-negative numbers")
+
     outcome = parse_outcome_columns(table, options)
     rows = select_rows(parsed, [target, *split_columns, *weight, *outcome], provenance, options)
-    unselected, all_rows = {column.name: column for column in (*parsed, target, *weight)}, provenance
+    unselected = {column.name: column for column in (*parsed, target, *weight)}
+    all_rows = provenance
     parsed = [column.select(rows) for column in parsed]
-    target, provenance = target.select(rows), provenance.select(rows)
+    target = target.select(rows)
+    provenance = provenance.select(rows)
     blocks = [encode_column(column, provenance, options) for column in parsed]
     x = build_matrix(blocks, np.float32) if blocks else np.zeros((len(rows), 0), np.float32)
     features = [feature for block in blocks for feature in block.features]
@@ -182,11 +199,15 @@ def _build_dataset(table: RawTable, options: TableOptions, name: str, held_out: 
     weights = _values(weight[0].select(rows)) if weight else None
     if outcome:
         target, weights = combine_outcome(target, outcome[0].select(rows), weights, options)
+
     y, classes = _encode_target(target, provenance.origins, options) if options.target else (None, ())
     party = _get_party_column(table, options, provenance)
     columns = {party: provenance.owners} if party else {}
     columns |= {column.name: _values(column.select(rows)) for column in split_columns}
-    train, is_test = slice(np.count_nonzero(~provenance.is_test)), provenance.is_test  # a slice does not copy x
+
+    # a slice does not copy x
+    train = slice(np.count_nonzero(~provenance.is_test))
+    is_test = provenance.is_test
     dataset = arrays(
         x[train],
         None if y is None else y[train],
@@ -200,22 +221,21 @@ def _build_dataset(table: RawTable, options: TableOptions, name: str, held_out: 
         missing="keep" if options.missing == "keep" else "refuse",
         name=name,
     )
-    mappings, size = (
-        {block.column: block.categories for block in blocks if block.categories},
-        len(table.origins) - held_out,
-    )
+    mappings = {block.column: block.categories for block in blocks if block.categories}
+    size = len(table.origins) - held_out
     typed = build_typed_table(table, options, unselected)
     kept = None if len(dataset) == size else rows[train]
     float64 = partial(_encode_float64, blocks, len(dataset)) if blocks else None
     error = "" if inputs or options.ids else f"{name}: no feature columns left after target, party and drop"
+
     return replace(
         dataset,
         raw=RawData(
-            float64,
-            typed.take(np.arange(size)) if held_out else typed,
-            kept,
-            all_rows.owners if party and kept is not None else None,
-            error,
+            float64=float64,
+            table=typed.take(np.arange(size)) if held_out else typed,
+            kept=kept,
+            owners=all_rows.owners if party and kept is not None else None,
+            error=error,
             targets=None
             if y is None
             else keep_float64_targets(y[train], y[is_test] if is_test.any() else None, dataset.y),
@@ -239,16 +259,19 @@ def _read_ids(table: RawTable, options: TableOptions, rows: Rows) -> Array:
     """
     for name in options.ids:
         markers = options.spelling.missing_markers(name)
-        if (absent := match_cells(table.columns[name], markers)).any():
+        absent = match_cells(table.columns[name], markers)
+        if absent.any():
             raise DataError(
                 f"id column '{name}' is empty in {table.origins[int(absent.argmax())]}; add an id or remove the row"
             )
+
     # NumPy's fixed-width strings would take four bytes per character.
     ids = np.empty((len(rows), len(options.ids)), np.dtypes.StringDType())
     for index, strings in enumerate(table.columns[name] for name in options.ids):
         selected = compress(strings, np.bincount(rows, minlength=len(strings)).astype(bool))
         for start in range(0, len(rows), _IDS_PER_CHUNK):
-            ids[start : start + _IDS_PER_CHUNK, index] = [*islice(selected, _IDS_PER_CHUNK)]
+            ids[start : start + _IDS_PER_CHUNK, index] = list(islice(selected, _IDS_PER_CHUNK))
+
     return ids[:, 0] if len(options.ids) == 1 else ids
 
 
@@ -277,10 +300,13 @@ def _check_options(table: RawTable, options: TableOptions, name: str, *, keys_on
 
 def _read_split_column(name: str, table: RawTable, options: TableOptions) -> Column:
     """Parse the ``split_by`` column: times as numbers, and groups and train/test flags as strings."""
-    values, value_format = table.columns[name], options.spelling
-    temporal, markers = options.split_by.startswith("time"), value_format.missing_markers(name)
+    values = table.columns[name]
+    value_format = options.spelling
+    temporal = options.split_by.startswith("time")
+    markers = value_format.missing_markers(name)
     if temporal and name not in value_format.parse_dates and not column_types.are_numbers(values, markers):
         value_format = replace(value_format, parse_dates=(*value_format.parse_dates, name))
+
     return column_types.read(name, values, table.origins, value_format, not temporal, "")
 
 
@@ -290,16 +316,18 @@ def _values(column: Column) -> Array:
 
 def _encode_target(column: Column, origins: RowOrigins, options: TableOptions) -> tuple[Array, tuple[str, ...]]:
     """Encode the target as class indices with class names, or as numbers with no names."""
-    numbers, name = column.numbers, options.target
+    numbers = column.numbers
+    name = options.target
     if numbers is None:
         if options.threshold is not None or options.task == "real":
             raise DataError(f"target '{name}' holds strings, but threshold= and task=real need numbers")
+
         agreed_classes = options.codebook.get(name, Code()).categories
-        classes = (
-            check_categories(column.strings, agreed_classes, name, origins, options.spelling)
-            if agreed_classes
-            else column_types.sort_categories(DictionaryCells.encode(column.strings).distinct)
-        )
+        if agreed_classes:
+            classes = check_categories(column.strings, agreed_classes, name, origins, options.spelling)
+        else:
+            classes = column_types.sort_categories(DictionaryCells.encode(column.strings).distinct)
+
         if (
             not agreed_classes
             and all(map(_is_number, classes))
@@ -308,10 +336,12 @@ def _encode_target(column: Column, origins: RowOrigins, options: TableOptions) -
             raise DataError(
                 f"target '{name}' holds non-integer numbers, which cannot be classes; set task=real or threshold="
             )
+
         if options.task != "classes":
             column_types.require_categories(
                 name, classes, len(origins), "choose another target, or set task=classes", "task=classes"
             )
+
         labels = index_categories(column.strings, classes).astype(np.int64)
         counts = dict(zip(classes, np.bincount(labels, minlength=len(classes)).tolist(), strict=True))
         if not agreed_classes and options.task != "classes" and (typo := find_typo(counts)):
@@ -320,12 +350,16 @@ def _encode_target(column: Column, origins: RowOrigins, options: TableOptions) -
                 f" read as a class but looks like a misspelling of '{typo[1]}'; correct it, or set task=classes to confirm it",
                 stacklevel=2,
             )
+
         return labels, classes
+
     if not np.isfinite(numbers).all():
         row = int(np.argmin(np.isfinite(numbers)))
         raise DataError(f"target '{name}' is {numbers[row]} ({origins[row]}); correct it")
+
     if options.threshold is not None:
         return (numbers > options.threshold).astype(np.int64), name_threshold_classes(options.threshold)
+
     distinct = np.unique(numbers)
     all_integers = bool((distinct == np.floor(distinct)).all())
     if (
@@ -337,6 +371,7 @@ def _encode_target(column: Column, origins: RowOrigins, options: TableOptions) -
         return np.searchsorted(distinct, numbers).astype(np.int64), tuple(
             str(int(value)) for value in distinct.tolist()
         )
+
     return numbers.astype(np.float64), ()
 
 

@@ -26,7 +26,7 @@ def attach_evidence(table: RawTable, options: TableOptions) -> tuple[RawTable, T
     table = match_columns(table, list_named_columns(options))
     declared = {name: code.categories for name, code in options.codebook.items() if code.categories}
     has_classes = options.task != "real" and options.threshold is None and not (options.event or options.exposure)
-    numeric = {*options.codebook.keys() - declared.keys() - {*options.encode}, options.weight, options.exposure}
+    numeric = {*options.codebook.keys() - declared.keys() - set(options.encode), options.weight, options.exposure}
     evidence = Evidence(
         table,
         table.layouts,
@@ -36,6 +36,7 @@ def attach_evidence(table: RawTable, options: TableOptions) -> tuple[RawTable, T
         unread={*options.drop, *options.ids, *options.encode, *declared, options.party},
         recorded=options.spelling.evidence.recorded,
     )
+
     return table, replace(options, spelling=replace(options.spelling, evidence=evidence))
 
 
@@ -54,18 +55,22 @@ def record_detection(table: RawTable, columns: Mapping[str, Column]) -> dict[str
 
 def recall_formats(options: TableOptions, recipe: Mapping[str, Any]) -> TableOptions:
     """Return the options for inference, in which the training formats only settle what a new file leaves ambiguous."""
-    spelling, recorded = options.spelling, get_formats(recipe)
+    spelling = options.spelling
+    recorded = get_formats(recipe)
     dates = (*spelling.parse_dates, *(name for name, column in recorded.items() if column.dates))
-    if order := infer_order(spelling.date_format):
+    order = infer_order(spelling.date_format)
+    if order:
         recorded |= {name: ColumnFormat(dates=order) for name in spelling.parse_dates}
+
     if spelling.decimal in DECIMAL_MARKS and spelling.thousands in ("", ".", ",", "'", " "):
         if spelling.decimal == "," or spelling.thousands == ",":
-            for name in options.codebook.keys() - {*dates}:
+            for name in options.codebook.keys() - set(dates):
                 column = recorded.get(name, ColumnFormat())
                 recorded[name] = replace(
                     column, decimal=spelling.decimal, thousands=spelling.thousands or column.thousands
                 )
         spelling = replace(spelling, decimal=".", thousands="")
+
     return replace(options, spelling=replace(spelling, parse_dates=dates, evidence=Evidence(recorded=recorded)))
 
 

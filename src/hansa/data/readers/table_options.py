@@ -77,10 +77,15 @@ class TableOptions:
             ("exposure", self.exposure),
         )
         multi_valued: list[tuple[str, Iterable[str]]] = [
-            ("ids", self.ids), ("drop", self.drop), ("encode", self.encode), ("parse_dates", self.spelling.parse_dates), ("codebook", self.codebook)
-        ]  # fmt: skip
+            ("ids", self.ids),
+            ("drop", self.drop),
+            ("encode", self.encode),
+            ("parse_dates", self.spelling.parse_dates),
+            ("codebook", self.codebook),
+        ]
         if isinstance(self.spelling.na_values, Mapping):
             multi_valued.append(("na_values", self.spelling.na_values))
+
         return [(option, column) for option, column in single_valued if column] + [
             (option, column) for option, columns in multi_valued for column in columns
         ]

@@ -44,6 +44,7 @@ def is_in_memory(value: Any) -> bool:
     if callable(getattr(value, "collate_fn", None)) and hasattr(value, "sampler"):
         is_plain = type(value.sampler).__name__ in ("SequentialSampler", "RandomSampler", "SubsetRandomSampler")
         return is_plain and _has_default_collate(value) and is_in_memory(value.dataset)
+
     if type(value).__name__ == "Subset" and _is_torch(value):
         return is_in_memory(value.dataset)
     return _has_plain_tensors(value) and len(value.tensors) == 2
@@ -99,9 +100,12 @@ def convert_foreign(value: object, name: str) -> object:
         if isinstance(train, tuple) and isinstance(test, tuple):
             return (*train, *test)
         raise DataError(f"{name}: the training and test sets come from different libraries; use one library for both")
+
     if not _has_samples(value):
         return value
-    return load_foreign(value, name) if is_hugging_face(value) else _read_torch(value, name)
+    if is_hugging_face(value):
+        return load_foreign(value, name)
+    return _read_torch(value, name)
 
 
 def load_foreign(value: Any, name: str, **options: Any) -> Dataset:
@@ -154,20 +158,24 @@ def from_splits(
             raise DataError(f"{name} has no split '{split_name}': {nearest(split_name, splits)}")
         if not callable(getattr(splits[split_name], "__len__", None)):
             raise DataError(f"{name}: the split '{split_name}' is a streaming dataset; load it without streaming=True")
+
         table = splits[split_name].with_format("numpy")
         if splits[split_name].format["type"] == "custom":  # with_format drops the transform
             rows = _read_examples(splits[split_name], None, name)
             plain = [{key: _to_numpy(value).tolist() for key, value in row.items()} for row in rows]
             table = type(table).from_list(plain).with_format("numpy")
+
         target = y or next((key for key in LABELS if key in table.column_names), LABELS[0])
         inputs = tuple(x) or tuple(key for key in table.column_names if key not in (target, *extra_columns))
         for key in [*inputs, target, *extra_columns]:
             if key not in table.column_names:
                 raise DataError(f"{name} has no column '{key}': {nearest(key, table.column_names)}")
+
         parts.append((_combine_columns(table, inputs, bool(x), name), np.asarray(_read_column(table, target))))
         if not columns and not names:
             names = list(getattr(table.features[target], "names", None) or [])
             columns = {key: np.asarray(_read_column(table, key)) for key in extra_columns}
+
     return arrays(*parts[0], test=parts[1] if test else None, classes=names, columns=columns, name=name, **options)
 
 
@@ -181,17 +189,20 @@ def _combine_columns(table: Any, inputs: Sequence[str], explicit: bool, name: st
     stacked = [_stack_column(_read_column(table, key), key, name) for key in inputs]
     if len(stacked) == 1:
         return stacked[0]
+
     non_numeric = [key for key, column in zip(inputs, stacked, strict=True) if column.dtype.kind not in "fiub"]
     if not explicit and (non_numeric or any(column.ndim > 1 for column in stacked)):
         raise DataError(
             f"{name} has the columns {', '.join(inputs)}: select the features with x=, such as x={inputs[0]}"
         )
+
     if all(column.dtype.kind in "iu" and column.ndim > 1 for column in stacked):
         if len({column.shape for column in stacked}) > 1:
             raise DataError(
                 f"{name}: the columns {', '.join(inputs)} differ in length; pad them, or select one with x="
             )
         return np.stack(stacked, axis=1)  # a separate axis, so that an attention mask is not read as tokens
+
     return np.column_stack(stacked)
 
 
@@ -200,6 +211,7 @@ def _stack_column(values: Any, column: str, name: str) -> Array:
     array = np.asarray(values)
     if array.dtype != object:
         return array
+
     try:
         return np.stack([np.asarray(value) for value in array])
     except ValueError as error:
@@ -208,21 +220,25 @@ def _stack_column(values: Any, column: str, name: str) -> Array:
 
 def _read_torch(value: Any, name: str) -> tuple[Array, Array]:
     """Read the features and targets of a PyTorch dataset or loader, in dataset order."""
-    collate, rows = None, None
+    collate = None
+    rows = None
     if callable(getattr(value, "collate_fn", None)) and hasattr(
         value, "sampler"
     ):  # a DataLoader; the learner controls batching and order
         rows = _get_sampled_rows(value.sampler, name)
         collate = None if _has_default_collate(value) else value.collate_fn
         value = value.dataset
+
     if _has_plain_tensors(value) and collate is None:
         parts = [np.asarray(tensor.detach().cpu()) for tensor in value.tensors]
         x, y = _split_example(parts, name)
         return (x, y) if rows is None else (x[rows], y[rows])
+
     items = _read_examples(value, rows, name)
     if collate is not None:
         x, y = _split_example(_collate(collate, items, name), name)
         return _stack_examples(x, "x", name), _stack_examples(y, "y", name)
+
     pairs = [_split_example(item, name) for item in items]
     return _stack_examples([x for x, _ in pairs], "x", name), _stack_examples([y for _, y in pairs], "y", name)
 
@@ -308,4 +324,5 @@ def _collate(collate: Callable[[list[Any]], Any], items: list[Any], name: str) -
     drew = hash_generators(collate) != before
     if find_change(lambda _: hash_sample(collate(deepcopy(items[:_PROBE_BATCH]))) == first, drew) is not None:
         raise DataError(f"{name}: a batch changes between reads, as with a random collate function{_FROZEN}")
+
     return collate(items)

@@ -37,13 +37,16 @@ def build_typed_table(table: RawTable, options: TableOptions, parsed: Mapping[st
     for name, cells in table.columns.items():
         if name in hidden or (INDEX_COLUMN.fullmatch(name) and name not in options.encoded):
             continue
+
         if name in parsed:
             needed = cells if _exceeds_float64(parsed[name]) else ()
             columns[name] = partial(_convert, parsed[name], needed)
         else:
             columns[name] = partial(_parse, name, cells, table.origins, options)
+
         if isinstance(cells, NumberCells) and cells.values.dtype == np.float32:
             columns[name] = partial(_narrow, columns[name])
+
     is_ordinal = options.categories == "ordinal"
     ordinal = {
         name: column_types.label_declared(code.categories, options.spelling)
@@ -51,17 +54,27 @@ def build_typed_table(table: RawTable, options: TableOptions, parsed: Mapping[st
         if code.categories and (is_ordinal or name == options.target)
     }
     private = {options.party, options.weight, get_split_column(options.split_by)} - {"", options.target}
+
     return Table(
-        columns, len(table.origins), target=options.target, weight=options.weight, threshold=options.threshold,
-        ordinal=ordinal, infers_ordinal=is_ordinal, auxiliary=frozenset(private), ids=options.ids,
+        columns,
+        len(table.origins),
+        target=options.target,
+        weight=options.weight,
+        threshold=options.threshold,
+        ordinal=ordinal,
+        infers_ordinal=is_ordinal,
+        auxiliary=frozenset(private),
+        ids=options.ids,
         outcomes=frozenset({options.event, options.exposure} - {""}),
-    )  # fmt: skip
+    )
 
 
 def _narrow(read: Callable[[], Column]) -> Column:
     """Restore a column's float32 type, in which it equals a plan's 0.1."""
     column = read()
-    return replace(column, values=column.values.astype(np.float32)) if column.kind == "real" else column
+    if column.kind == "real":
+        return replace(column, values=column.values.astype(np.float32))
+    return column
 
 
 def _parse(name: str, cells: Sequence[str], origins: RowOrigins, options: TableOptions) -> Column:
@@ -74,12 +87,14 @@ def _parse(name: str, cells: Sequence[str], origins: RowOrigins, options: TableO
         if 2 * sum(is_word) <= len(is_word) or options.is_categorical(name) or name in options.spelling.parse_dates:
             raise
         return _convert(_read(name, cells, origins, replace(options, encode=(name,))), cells)
+
     if not options.is_categorical(name) and (pair := find_case_collision(column.categories)):
         warnings.warn(
             f"column '{name}' holds '{pair[0][:60]}' and '{pair[1][:60]}', which differ only in case but are two "
             f"categories; use one spelling, or set encode={name} to confirm it",
             stacklevel=2,
         )
+
     return column
 
 
@@ -101,6 +116,7 @@ def parse_formatted(table: RawTable, options: TableOptions) -> dict[str, column_
         if not column_types.are_numbers(head, frozenset()):
             with suppress(DataError), warnings.catch_warnings(action="ignore"):
                 parsed[name] = _read(name, cells, table.origins, options)
+
     return parsed
 
 
@@ -114,6 +130,7 @@ def _convert(column: column_types.Column, cells: Sequence[str]) -> Column:
         encoded = DictionaryCells.encode(column.strings)
         distinct = Column.from_strings(encoded.distinct, valid[encoded.first_rows])
         return Column("string", distinct.values[encoded.codes], valid, distinct.categories)
+
     if _exceeds_float64(column):
         if isinstance(cells, NumberCells) and cells.values.dtype == np.int64:
             return Column("integer", cells.values, valid)
@@ -122,4 +139,5 @@ def _convert(column: column_types.Column, cells: Sequence[str]) -> Column:
             return Column("integer", np.array(integers, np.int64), valid)
         except (ValueError, OverflowError):
             return Column.from_numbers(column.numbers, "real")
+
     return Column.from_numbers(column.numbers, "date" if column.is_date else None)

@@ -13,12 +13,48 @@ from hansa.data.readers.detection.evidence import Evidence
 from hansa.data.readers.detection.numbers import DECIMAL_MARKS
 from hansa.errors import DataError
 
-MISSING: Final = frozenset((
-    "", "?", "NA", "N/A", "n/a", "na", "NaN", "nan", "NAN", "Nan", "-NaN", "-nan", "NaT", "NULL", "null", "<NA>",
-    "#N/A", "#NA", "#N/A N/A", "1.#QNAN", "-1.#QNAN", "1.#IND", "-1.#IND",
-    "#DIV/0!", "#VALUE!", "#REF!", "#NAME?", "#NUM!", "#NULL!", "#SPILL!", "#CALC!", "#NV", "#WERT!", "#BEZUG!", "#ZAHL!",
-    "#VALEUR!", "#N/D", "\\N",
-))  # fmt: skip
+MISSING: Final = frozenset(
+    (
+        "",
+        "?",
+        "NA",
+        "N/A",
+        "n/a",
+        "na",
+        "NaN",
+        "nan",
+        "NAN",
+        "Nan",
+        "-NaN",
+        "-nan",
+        "NaT",
+        "NULL",
+        "null",
+        "<NA>",
+        "#N/A",
+        "#NA",
+        "#N/A N/A",
+        "1.#QNAN",
+        "-1.#QNAN",
+        "1.#IND",
+        "-1.#IND",
+        "#DIV/0!",
+        "#VALUE!",
+        "#REF!",
+        "#NAME?",
+        "#NUM!",
+        "#NULL!",
+        "#SPILL!",
+        "#CALC!",
+        "#NV",
+        "#WERT!",
+        "#BEZUG!",
+        "#ZAHL!",
+        "#VALEUR!",
+        "#N/D",
+        "\\N",
+    )
+)
 """Strings that mean a missing value in any column, among them Excel's error cells."""
 BLANKS: Final = frozenset((".", "..", "-", "--", "---", "–", "—", "*", "n.a.", "N.A.", "N/a", "n/A", "Null"))
 """Placeholders that name no class, so they also mean a missing label."""
@@ -61,9 +97,11 @@ class ValueFormat:
             raise DataError(f"decimal must be a single character such as '.' or ',', not {self.decimal!r}")
         if len(self.thousands) > 1 or self.thousands.isdigit() or self.thousands == self.decimal:
             raise DataError(f"thousands must be empty or a single character other than decimal, not {self.thousands!r}")
+
         marks: dict[int, str | None] = {ord("\N{MINUS SIGN}"): "-"}
         if self.decimal != ".":
             marks |= {ord("."): "_", ord(self.decimal): "."}  # makes a period invalid in a number
+
         object.__setattr__(self, "_translation", marks)
 
     @property
@@ -94,10 +132,12 @@ class ValueFormat:
         """
         thousands = " " if self.thousands.isspace() else self.thousands
         if thousands and thousands in (text := re.sub(r"\s", " ", text)):
-            mark, point = re.escape(thousands), re.escape(self.decimal)
+            mark = re.escape(thousands)
+            point = re.escape(self.decimal)
             if not re.fullmatch(rf"\D?\d{{1,3}}({mark}\d{{3}})+({point}\d*)?%?", text):
                 raise ValueError(text)
             text = text.replace(thousands, "")
+
         text = text.translate(self._translation)
         if "_" in text:  # Python reads 1_000 as a number
             raise ValueError(text)
@@ -118,5 +158,6 @@ class ValueFormat:
             moment = datetime.fromisoformat(
                 _YEAR_FIRST.sub(lambda part: "{}-{:0>2}-{:0>2}".format(*part.groups()), text)
             )
+
         moment = moment if moment.tzinfo else moment.replace(tzinfo=UTC)
         return moment.timestamp() / 86400

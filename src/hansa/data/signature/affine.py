@@ -38,7 +38,8 @@ class ColumnCode:
 
 def list_columns(recipe: Mapping[str, Any]) -> Iterator[ColumnCode]:
     """Yield the columns of a recipe in the order of their features."""
-    reading, start = recipe.get("reading", {}), 0
+    reading = recipe.get("reading", {})
+    start = 0
     is_ordinal = reading.get("categories") == "ordinal"
     for name in recipe.get("columns", ()):
         code = reading.get("codebook", {}).get(name, {})
@@ -77,7 +78,9 @@ class Affine:
         mean, deviation, fill = np.array(rows or (0.0, 1.0, np.nan), np.float64).T
         deviation = deviation * recipe.get("scale", 1.0)
         if "mean" in recipe:
-            mean, deviation = mean + deviation * np.array(recipe["mean"]), deviation * np.array(recipe["deviation"])
+            mean = mean + deviation * np.array(recipe["mean"])
+            deviation = deviation * np.array(recipe["deviation"])
+
         return Affine(np.asarray(mean), np.asarray(deviation), np.asarray(fill))
 
     @property

@@ -40,6 +40,7 @@ def align(data: FederatedData, earlier: Signature, *, is_own: bool = False) -> F
     same_features = not by_name or list(data.features) == earlier.features
     if same_features and classes == data.classes and not _has_other_recipe(data, earlier):
         return data
+
     packed = data.as_arrays()
     if not isinstance(packed, Packed):
         if not same_features:
@@ -50,12 +51,15 @@ def align(data: FederatedData, earlier: Signature, *, is_own: bool = False) -> F
             f"the order of its {'classes' if same_features else 'features'} differs, and lazy or memory-mapped data cannot"
             f" be reordered; the model has {_list_names(earlier.classes if same_features else earlier.features)}"
         )
+
     if not same_features or _has_other_recipe(packed, earlier):
         packed = _align_features(packed, earlier, by_name)
         if "parties" in packed.recipe or (is_own and "mean" in packed.recipe):  # DP must know that it depends on rows
-            packed.standardize, packed.mixed_by = "party", "standardize=party"
+            packed.standardize = "party"
+            packed.mixed_by = "standardize=party"
         elif "mean" not in packed.recipe:
             packed.standardize = "none"
+
     return packed if classes == packed.classes else _align_classes(packed, classes)
 
 
@@ -63,28 +67,37 @@ def _adopt_case(earlier: Signature, data: FederatedData) -> Signature:
     """Return the signature with the data's spelling of the names that differ only in case."""
 
     def respell(names: Sequence[Any], current: Sequence[str]) -> list[str]:
-        exact, former = set(current), set(names)
+        exact = set(current)
+        former = set(names)
         by_lower = {name.lower(): name for name in current if name not in former}
         return [name if name in exact else by_lower.pop(str(name).lower(), name) for name in names]
 
     earlier = structs.replace(earlier, classes=respell(earlier.classes, data.classes))
     if not earlier.features:
         return earlier
-    features, recipe = respell(earlier.features, data.features), earlier.recipe
+
+    features = respell(earlier.features, data.features)
+    recipe = earlier.recipe
     if recipe and data.recipe:
         names = dict(zip(recipe["columns"], respell(recipe["columns"], data.recipe["columns"]), strict=True))
         categories = {column.name: column.categories for column in list_columns(data.recipe)}
         codebook = {
-            names[column.name]: {**column.code, "categories": respell(column.categories, categories.get(names[column.name], ()))}
-            if column.categories else column.code
+            names[column.name]: {
+                **column.code,
+                "categories": respell(column.categories, categories.get(names[column.name], ())),
+            }
+            if column.categories
+            else column.code
             for column in list_columns(recipe)
-        }  # fmt: skip
+        }
         recipe = recipe | {"columns": list(names.values())}
         if "reading" in recipe:
             recipe["reading"] = recipe["reading"] | {"codebook": codebook}
             features = _list_features(recipe)
+
         if "features" in recipe:
             recipe["features"] = features
+
     return structs.replace(earlier, features=features, recipe=recipe)
 
 
@@ -98,7 +111,8 @@ def _has_other_recipe(data: FederatedData, earlier: Signature) -> bool:
 
 def _summarize(recipe: Mapping[str, Any]) -> list[Any]:
     """Return what a recipe does to values that are not missing."""
-    affine, parties = Affine.of(recipe), recipe.get("parties", {})
+    affine = Affine.of(recipe)
+    parties = recipe.get("parties", {})
     moments = {party: (scales["mean"], scales["deviation"]) for party, scales in parties.items()}
     return [affine.mean.tolist(), affine.deviation.tolist(), moments, [c.categories for c in list_columns(recipe)]]
 
@@ -113,19 +127,25 @@ def _merge_classes(classes: tuple[str, ...], earlier: Sequence[str]) -> tuple[st
         and any(map(has_index_names, (classes, earlier)))
     ):
         return classes
+
     added = [name for name in classes if name not in earlier]
     if added and not set(earlier) <= set(classes):
         _require_same("classes", classes, earlier)
+
     return (*earlier, *added)
 
 
 def _require_same(kind: str, names: Sequence[str], earlier: Sequence[str]) -> None:
-    current, former = set(names), set(earlier)
+    current = set(names)
+    former = set(earlier)
     differences = [
         f"only the {side} has {_list_names(odd)}"
-        for side, odd in (("data", [n for n in names if n not in former]), ("model", [n for n in earlier if n not in current]))
+        for side, odd in (
+            ("data", [n for n in names if n not in former]),
+            ("model", [n for n in earlier if n not in current]),
+        )
         if odd
-    ]  # fmt: skip
+    ]
     if differences:
         raise DataError(f"the {kind} differ: {', and '.join(differences)}")
 
@@ -147,6 +167,7 @@ def _align_features(data: Packed, earlier: Signature, by_name: bool) -> Packed:
             return _relabel(aligned, data, earlier, _reorder_recipe(data.recipe, earlier.features, order))
     elif by_name:
         _require_same("columns", data.recipe["columns"], earlier.recipe["columns"])
+
     x = np.zeros((len(data.x), len(earlier.features)), np.result_type(data.x.dtype, np.float32))
     moments: dict[str, Any] = {}
     if "parties" not in data.recipe and "parties" not in earlier.recipe:
@@ -155,8 +176,10 @@ def _align_features(data: Packed, earlier: Signature, by_name: bool) -> Packed:
         for name, (start, end), count in zip(data.names, pairwise(data.offsets), data.train, strict=True):
             rows = data.rows[start:end]
             x[rows], moments[name] = _recode_party(data.x[rows], int(count), name, data.recipe, earlier.recipe)
+
     if test_x is not None:
         test_x = _recode_test_set(test_x, data.recipe, earlier.recipe).astype(x.dtype)
+
     recipe = _adopt_recipe(data.recipe, earlier.recipe, moments)
     return _relabel(data.with_features(x, test_x), data, earlier, recipe)
 
@@ -166,9 +189,12 @@ def _relabel(aligned: Packed, data: Packed, earlier: Signature, recipe: Mapping[
     codes = dict(zip(data.recipe.get("columns", ()), data.codes, strict=False))
     if earlier.recipe:  # parties compare the encoding that they now have
         codes = dict(zip(earlier.recipe["columns"], earlier.codes, strict=False))
-    aligned.features, aligned.recipe = tuple(earlier.features), recipe
+
+    aligned.features = tuple(earlier.features)
+    aligned.recipe = recipe
     aligned.codes = tuple(codes.get(name, "") for name in recipe.get("columns", ())) if codes else ()
     aligned.origin = replace(data.origin, raw=RawData(), unscaled=None)
+
     return aligned
 
 
@@ -176,6 +202,7 @@ def _reorder_recipe(recipe: Mapping[str, Any], features: Sequence[str], order: S
     """Return the data's own recipe for features in another order, if the model's recipe is unknown."""
     if not recipe:
         return {}
+
     position = {old: new for new, old in enumerate(order)}
     columns = sorted(list_columns(recipe), key=lambda column: position.get(column.start, 0))
     if [column.start + i for column in columns for i in range(column.width)] != list(order):
@@ -187,19 +214,24 @@ def _reorder_recipe(recipe: Mapping[str, Any], features: Sequence[str], order: S
     reordered = {**recipe, **reorder(recipe), "columns": [column.name for column in columns]}
     if "parties" in recipe:
         reordered |= {"features": list(features), "parties": {n: reorder(s) for n, s in recipe["parties"].items()}}
+
     return reordered
 
 
 def _recode(x: Array, source: Mapping[str, Any], target: Mapping[str, Any]) -> Array:
     """Convert features from one recipe to another, through the table's own numbers and categories."""
-    old, new = Affine.of(source), Affine.of(target)
+    old = Affine.of(source)
+    new = Affine.of(target)
+
     values = x * old.deviation + old.mean
-    columns, targets = {column.name: column for column in list_columns(source)}, list(list_columns(target))
+    columns = {column.name: column for column in list_columns(source)}
+    targets = list(list_columns(target))
     if columns.keys() != {column.name for column in targets}:  # one side was encoded by the user
         positions = {name: index for index, name in enumerate(_list_features(source))}
         values = values[:, [positions[name] for name in _list_features(target)]]
     else:
         values = np.concatenate([_recode_column(values, columns[column.name], column) for column in targets], axis=1)
+
     recoded: Array = (values - new.mean) / new.deviation
     return recoded
 
@@ -209,22 +241,30 @@ def _list_features(recipe: Mapping[str, Any]) -> list[str]:
 
 
 def _recode_column(values: Array, source: ColumnCode, target: ColumnCode) -> Array:
-    block, name = values[:, source.start : source.start + source.width], source.name
+    block = values[:, source.start : source.start + source.width]
+    name = source.name
     if bool(source.categories) != bool(target.categories):
         kinds = ("categorical", "numeric") if source.categories else ("numeric", "categorical")
         raise DataError(f"column {name!r} is {kinds[0]} in the data, but {kinds[1]} in the model")
+
     if not source.categories:
         return block
+
     if source.is_ordinal:
         codes = np.rint(block[:, 0]).astype(np.int64)
     else:  # with drop_first, a row of zeros is the first category
         dropped = len(source.categories) - source.width
         codes = np.rint(block).astype(np.int64) @ np.arange(dropped, len(source.categories))
+
     index = {category: code for code, category in enumerate(target.categories)}
-    if unknown := [source.categories[code] for code in np.unique(codes) if source.categories[code] not in index]:
+    unknown = [source.categories[code] for code in np.unique(codes) if source.categories[code] not in index]
+    if unknown:
         raise DataError(f"the categories of column {name!r} differ: only the data has {_list_names(unknown)}")
+
     codes = np.array([index.get(category, 0) for category in source.categories])[codes, None]
-    return codes if target.is_ordinal else codes == np.arange(len(index) - target.width, len(index))
+    if target.is_ordinal:
+        return codes
+    return codes == np.arange(len(index) - target.width, len(index))
 
 
 def _recode_party(
@@ -233,14 +273,17 @@ def _recode_party(
     """Convert one party's rows; return them, and the party's moments if the model is standardized per party."""
     if "parties" in source and party not in source["parties"]:
         raise DataError("it has too many parties with standardize=party to be encoded again; use a codebook")
+
     source = {**source, **source.get("parties", {}).get(party, {})}
     if "parties" not in target:
         return _recode(x, source, target), {}
+
     unscaled = _recode(x, source, target)
     scales = target["parties"].get(party)
     if scales is None:  # a party that is new to the model standardizes with its own moments
         std = unscaled[:train].std(axis=0)
         scales = {"mean": unscaled[:train].mean(axis=0).tolist(), "deviation": np.where(std > 1e-12, std, 1.0).tolist()}
+
     scales = {**scales, "fill": unscaled.mean(axis=0).tolist()}
     return (unscaled - np.array(scales["mean"])) / np.array(scales["deviation"]), scales
 
@@ -248,6 +291,7 @@ def _recode_party(
 def _recode_test_set(x: Array, source: Mapping[str, Any], target: Mapping[str, Any]) -> Array:
     if "parties" not in source and "parties" not in target:
         return _recode(x, source, target)
+
     if "parties" in source and "parties" in target and sorted(_list_features(source)) == sorted(_list_features(target)):
         positions = {name: index for index, name in enumerate(_list_features(source))}
         return x[:, [positions[name] for name in _list_features(target)]]  # it keeps the parties' pooled moments
@@ -261,10 +305,13 @@ def _adopt_recipe(source: Mapping[str, Any], target: Mapping[str, Any], moments:
     recipe |= {key: target[key] for key in encoding if key in target}
     if "parties" in target:
         recipe["parties"] = {**target["parties"], **moments}
+
     if "reading" not in target or "reading" not in source:
         recipe.pop("reading", None)
         return recipe | ({"reading": target["reading"]} if "reading" in target else {})
-    old, new = source["reading"], target["reading"]
+
+    old = source["reading"]
+    new = target["reading"]
     fills = {name: {"fill": code["fill"]} for name, code in old.get("codebook", {}).items() if "fill" in code}
     codebook = {name: {**code, **fills.get(name, {})} for name, code in new.get("codebook", {}).items()}
     refitted = fills.keys() - set(source.get("declared_fills", ()))
@@ -272,22 +319,42 @@ def _adopt_recipe(source: Mapping[str, Any], target: Mapping[str, Any], moments:
     recipe |= {"declared_fills": sorted(declared)} if declared else {}
     reading = {key: value for key, value in old.items() if key not in ("categories", "drop_first")}
     reading |= {key: new[key] for key in ("categories", "drop_first") if key in new}
+
     return recipe | {"reading": reading | {"codebook": codebook}}
 
 
 def _align_classes(data: Packed, classes: tuple[str, ...]) -> Packed:
     labels = np.array([classes.index(name) for name in data.classes], np.int64)
-    x, y, weights, central = data.x, labels[data.y], data.weights, data.predefined_test
+    x = data.x
+    y = labels[data.y]
+    weights = data.weights
+    central = data.predefined_test
+
     if y.max(initial=0) < len(classes) - 1:
         # A learner counts the classes in the shared arrays, so they get a row of the last class that no party holds.
-        x, y = np.concatenate([x, x[:1]]), np.concatenate([y, np.full_like(y[:1], len(classes) - 1)])
+        x = np.concatenate([x, x[:1]])
+        y = np.concatenate([y, np.full_like(y[:1], len(classes) - 1)])
         weights = None if weights is None else np.append(weights, 0.0)
+
     if central is not None and central.rows is not None:
         central = Examples(x, y, central.rows, weights=weights)
     elif central is not None:
         central = Examples(central.x, labels[central.y], weights=central.weights)
+
     return Packed(
-        x, y, data.rows, data.offsets, data.train, names=data.names, classes=classes, features=data.features,
-        codes=data.codes, standardize=data.standardize, mixed_by=data.mixed_by, central=central, recipe=data.recipe,
-        weights=weights, origin=replace(data.origin, raw=RawData(), unscaled=None),
-    )  # fmt: skip
+        x,
+        y,
+        data.rows,
+        data.offsets,
+        data.train,
+        names=data.names,
+        classes=classes,
+        features=data.features,
+        codes=data.codes,
+        standardize=data.standardize,
+        mixed_by=data.mixed_by,
+        central=central,
+        recipe=data.recipe,
+        weights=weights,
+        origin=replace(data.origin, raw=RawData(), unscaled=None),
+    )

@@ -19,7 +19,9 @@ def digest_names(features: Sequence[str], classes: Sequence[str]) -> str:
 def digest_codes(codes: Sequence[str]) -> tuple[str, ...]:
     """Return the digests with which parties check that each column has the same categories and scale."""
     digests = tuple(sha256(code.encode()).hexdigest()[:16] for code in codes)
-    return digests if len(digests) <= _MAX_CODES else (sha256("".join(digests).encode()).hexdigest()[:16],)
+    if len(digests) <= _MAX_CODES:
+        return digests
+    return (sha256("".join(digests).encode()).hexdigest()[:16],)
 
 
 def digest_encoding(names: str, codes: Sequence[str], standardize: str) -> str:

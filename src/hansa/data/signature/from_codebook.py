@@ -42,14 +42,17 @@ def reconstruct(
         for name, code in entries.items():
             digest = digest_codes([identify_encoding(code, code.categories, options)])[0]
             by_digest.setdefault(digest, []).append(name)
+
         if not codes or not by_digest.keys() >= set(codes) or len(codes) > len(entries):
             continue
+
         for columns in islice(_list_orders([by_digest[digest] for digest in codes]), _MAX_ORDERS):
             recipe = _build_recipe({name: entries[name] for name in columns}, options)
             features = [feature for column in list_columns(recipe) for feature in column.features]
             for classes in (*declared, [str(index) for index in range(class_count)]):
                 if digest_names(features, classes) == names:
                     return features, classes, recipe
+
     return None
 
 
@@ -67,6 +70,7 @@ def reconstruct_from_columns(
     entries = codebooks.read(codebook)
     candidates = [*map(list, class_lists), *(list(code.categories) for code in entries.values() if code.categories)]
     candidates += [[str(index) for index in range(first, first + count)] for first in (0, 1) for count in range(21)]
+
     for categories, drop_first in _ENCODINGS:
         options = TableOptions("", categories=categories, drop_first=drop_first)
         agreed = {name: entries.get(name, Code()) for name in columns}
@@ -77,6 +81,7 @@ def reconstruct_from_columns(
         for classes in candidates:
             if digest_encoding(digest_names(features, classes), code_digests, "none") == digest:
                 return features, classes, recipe
+
     return None
 
 
@@ -84,6 +89,7 @@ def _list_orders(candidates: Sequence[Sequence[str]]) -> Iterator[list[str]]:
     """Yield each choice of distinct names, one per position, starting with the codebook's order."""
     if any(sum(other is names for other in candidates) > len(names) for names in candidates):
         return
+
     chosen: list[str] = []
     pending = [iter(candidates[0])]
     while pending:

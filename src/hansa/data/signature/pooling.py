@@ -18,6 +18,7 @@ def pool_fills(datasets: Mapping[str, Dataset]) -> dict[str, Mapping[str, Any]]:
         for name, code in dataset.recipe.get("reading", {}).get("codebook", {}).items():
             if "fill" in code:
                 fills[name].append((code["fill"], len(dataset)))
+
     pooled = {
         name: {"fill": float(np.average([fill for fill, _ in entries], weights=[size for _, size in entries]))}
         for name, entries in fills.items()

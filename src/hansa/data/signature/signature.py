@@ -47,11 +47,13 @@ class Signature(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def without_statistics(self) -> Signature:
         """Return the signature without its preprocessor if that holds means or deviations of the training rows."""
-        reading, declared = self.recipe.get("reading", {}), self.recipe.get("declared_fills", ())
+        reading = self.recipe.get("reading", {})
+        declared = self.recipe.get("declared_fills", ())
         imputes = any("fill" in code and name not in declared for name, code in reading.get("codebook", {}).items())
         standardizes = "mean" in self.recipe or "parties" in self.recipe
         if not (imputes or standardizes):
             return self
+
         option = "standardize" if standardizes else "missing=mean"
         return structs.replace(self, recipe={}, withheld=f"the statistics of {option} stay with the parties")
 
@@ -65,12 +67,25 @@ def describe(data: FederatedData) -> Signature:
     if data.read_table is not None:
         with suppress(DataError):  # random transforms or varying lengths make it no table
             data = data.read_table()
-    example, classes, features = data.example, list(data.classes), list(data.features)
+
+    example = data.example
+    classes = list(data.classes)
+    features = list(data.features)
     if isinstance(example, LocalData):
         return Signature(classes, list(example.shape), features, {})
+
     digest = digest_encoding(digest_names(features, classes), digest_codes(data.codes), data.standardize)
     dtype = np.dtype(example.x.dtype).name
-    return Signature(classes, list(example.shape), features, dict(data.recipe), dtype, list(data.codes), digest)
+
+    return Signature(
+        classes=classes,
+        shape=list(example.shape),
+        features=features,
+        recipe=dict(data.recipe),
+        dtype=dtype,
+        codes=list(data.codes),
+        digest=digest,
+    )
 
 
 def parse_signature(content: Mapping[str, Any]) -> Signature:

@@ -43,7 +43,8 @@ class Filter:
 
     def __post_init__(self) -> None:
         for name in ("since", "until"):
-            if day := getattr(self, name):
+            day = getattr(self, name)
+            if day:
                 try:
                     object.__setattr__(self, name, date.fromisoformat(day).isoformat())
                 except ValueError:
@@ -134,17 +135,19 @@ class LogIndex:
         if number == len(self._messages):
             self._messages.append(0)
             self._bytes.append(0)
+
         self._group_of_record.append(number)
         self._messages[number] += 1
         self._bytes[number] += size if isinstance(size := fields.get("bytes"), int) else 0
+
         if kind in ("asked", "submitted"):
             hosts = fields.get("hosts")
             self.runs[run] = RunLabel(
-                str(fields.get("name", "")),
-                str(fields.get("submitter") or str(fields.get("by", "")).rpartition(" ")[2]),
-                str(fields.get("data", "")),
-                self.runs[run].time if run in self.runs else time,
-                {party: str(host) for party, host in hosts.items()} if isinstance(hosts, dict) else {},
+                name=str(fields.get("name", "")),
+                submitter=str(fields.get("submitter") or str(fields.get("by", "")).rpartition(" ")[2]),
+                data=str(fields.get("data", "")),
+                time=self.runs[run].time if run in self.runs else time,
+                hosts={party: str(host) for party, host in hosts.items()} if isinstance(hosts, dict) else {},
             )
         elif run and run not in self.runs:
             self.runs[run] = RunLabel(time=time)
@@ -166,6 +169,7 @@ class LogIndex:
                 key = group.run, group.receiver, group.tag, group.discloses
                 messages, size = totals.get(key, (0, 0))
                 totals[key] = messages + self._messages[number], size + self._bytes[number]
+
         return [Transfer(*key, *total) for key, total in sorted(totals.items())]
 
     def list_receivers(self) -> list[str]:

@@ -82,7 +82,8 @@ def anchor_on_ethereum(note: str, folder: Path, address: str, key: Path) -> list
         ConfigError: the balance is too low, the fee exceeds the cap, or the key file is invalid.
         LinkError: the node is unreachable or rejects a transaction.
     """
-    head, node = store_checkpoint(note, folder), Node(address)
+    head = store_checkpoint(note, folder)
+    node = Node(address)
     chain = node.number("eth_chainId")
     suffix = f".head.ethereum-{chain}"
     tx_file = head.with_name(head.stem + suffix)
@@ -91,12 +92,14 @@ def anchor_on_ethereum(note: str, folder: Path, address: str, key: Path) -> list
         for file in folder.glob(f"*{suffix}")
         if file.name.removesuffix(suffix).isdecimal()
     )
+
     anchors = [_refresh(node, file) for _, file in earlier]
     if not tx_file.exists():  # an earlier transaction that the chain refuses would block this one
         write_private(
             tx_file, _build_transaction(node, chain, _account_key(key), hashlib.sha256(read_private(head)).digest())
         )
         anchors.append(node.send(tx_file))
+
     return anchors
 
 
@@ -111,19 +114,24 @@ def check_on_ethereum(file: Path, address: str) -> Anchored:
         AuditError: the transaction does not contain the hash, or is unknown to the chain.
         LinkError: the node is unreachable.
     """
-    if (anchor := Node(address).find(file)) is None:
+    anchor = Node(address).find(file)
+    if anchor is None:
         raise AuditError(
             f"the transaction in {file} was not found on the chain. If it is older than the node's transaction index, "
             f'write its block as {{"number": N}} into {_block_file(file).name}'
         )
+
     return anchor
 
 
 def _refresh(node: Node, file: Path) -> Anchored:
     """Return a stored transaction's status; record its block, or rebroadcast it if it can still be mined."""
-    if status := node.find(file, record=True):
+    status = node.find(file, record=True)
+    if status:
         return status
-    return _load_transaction(file)[1]._replace(blocks=UNLOCATED) if node.is_nonce_spent(file) else node.send(file)
+    if node.is_nonce_spent(file):
+        return _load_transaction(file)[1]._replace(blocks=UNLOCATED)
+    return node.send(file)
 
 
 def _block_file(file: Path) -> Path:
@@ -149,10 +157,13 @@ def _load_transaction(file: Path) -> tuple[bytes, Anchored]:
     size, _, chain = file.name.partition(".head.ethereum-")
     if not (size.isdecimal() and chain):
         raise AuditError(f"{file} is not an on-chain timestamp file; expected a name like 128.head.ethereum-1")
+
     try:
-        signed, head = file.read_bytes(), file.with_name(f"{size}.head").read_bytes()
+        signed = file.read_bytes()
+        head = file.with_name(f"{size}.head").read_bytes()
     except OSError as error:
         raise AuditError(f"{error.filename} cannot be read: {error.strerror}") from None
+
     # The position does not matter: the hash appearing anywhere proves that the checkpoint already existed.
     if hashlib.sha256(head).digest() not in signed:
         raise AuditError(f"{file} does not carry the hash of {size}.head")
@@ -164,11 +175,13 @@ def _account_key(file: Path) -> bytes:
     if not file.exists():
         private_folder(file.parent)
         write_private(file, f"{secrets.token_hex(32)}\n".encode())
+
     try:
         key = bytes.fromhex(read_private(file).decode("ascii").strip().removeprefix("0x"))
         derive_address(key)
     except ValueError:
         raise ConfigError(f"{file} is not an Ethereum private key of 64 hexadecimal digits") from None
+
     return key
 
 
@@ -181,19 +194,24 @@ def _build_transaction(node: Node, chain: int, key: bytes, digest: bytes) -> byt
     account = derive_address(key)
     gas = node.number("eth_estimateGas", {"from": account, "to": account, "data": f"0x{digest.hex()}"})
     tip = node.number("eth_maxPriorityFeePerGas")
+
     # Allow the base fee to double while the transaction is pending; only the block's actual base fee is charged.
     latest_block: _Fees = node.ask(_Fees, "eth_getBlockByNumber", "latest", False)
     fee = 2 * int(latest_block.baseFeePerGas, 16) + tip
-    if (cost := gas * fee) > MAX_FEE_WEI:
+    cost = gas * fee
+    if cost > MAX_FEE_WEI:
         raise ConfigError(
             f"the transaction may cost {cost / _ETHER:g} ether, above the fee cap of {MAX_FEE_WEI / _ETHER:g}; "
             "try again when gas is cheaper"
         )
-    if (balance := node.number("eth_getBalance", account, "latest")) < cost:
+
+    balance = node.number("eth_getBalance", account, "latest")
+    if balance < cost:
         raise ConfigError(
             f"insufficient funds: the account {account} has {balance / _ETHER:g} ether on chain {chain}, and the "
             f"transaction may cost {cost / _ETHER:g}"
         )
+
     nonce = node.number("eth_getTransactionCount", account, "pending")
     return sign_transaction(key, digest, chain=chain, number=nonce, gas=gas, fee=fee, tip=tip)
 
@@ -260,6 +278,7 @@ class Node:
             candidates: Iterable[int] = self._guess_blocks(file)
         else:
             candidates = [int(indexed.blockNumber, 16)] if indexed.blockNumber else []
+
         for number in candidates:
             block = self._get_block(number)
             if block and pending.transaction in block.transactions:  # a reorganization may have replaced the block
@@ -270,6 +289,7 @@ class Node:
                 # Behind a load balancer, the next answer may come from a node that lags.
                 confirmations = max(self.number("eth_blockNumber") - number + 1, 1)
                 return pending._replace(time=int(block.timestamp, 16), blocks=confirmations)
+
         return None if indexed is None else pending
 
     def is_nonce_spent(self, file: Path) -> bool:
@@ -282,8 +302,10 @@ class Node:
 
     def _guess_blocks(self, file: Path) -> Iterator[int]:
         """Yield the recorded block of an unindexed transaction, then those mined just after its file was written."""
-        if (recorded := _read_block_number(file)) is not None:
+        recorded = _read_block_number(file)
+        if recorded is not None:
             yield recorded
+
         if not self.is_nonce_spent(file):
             return
 
@@ -318,6 +340,7 @@ class Node:
             raise
         except LinkError as error:
             raise LinkError(f"{error}; to send another transaction in its place, remove {file}") from None
+
         return pending
 
     def number(self, method: str, *arguments: Any) -> int:
@@ -338,8 +361,10 @@ class Node:
             )
         except Unreachable as error:
             raise Unreachable(f"the Ethereum node cannot be queried: {error}") from None
+
         if not response.ok:
             raise Unreachable(f"the Ethereum node returned {response.status_text} for {method}")
+
         try:
             reply = msgspec.json.decode(response.body, type=_Response)
             if reply.error is None:
@@ -347,4 +372,5 @@ class Node:
             message = str(reply.error.get("message"))
         except _JSON_ERRORS:
             raise Unreachable(f"the Ethereum node returned a malformed response to {method}") from None
+
         raise LinkError(f"the Ethereum node rejected {method}: {message[:200]!a}")

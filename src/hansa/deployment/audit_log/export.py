@@ -43,6 +43,7 @@ def export(path: Path, folder: Path, signer: Ed25519PublicKey) -> int:
         write_private(folder / "checkpoint", note.encode(), replace=True)
     except OSError as error:
         raise store_error(folder, error) from error
+
     return len(tree)
 
 
@@ -67,6 +68,7 @@ def _load_verified(path: Path, signer: Ed25519PublicKey) -> tuple[str, list[byte
     tree = MerkleTree(lines)
     if len(tree) != head.size or tree.root() != head.root:
         raise AuditError(f"{path} does not match its signed checkpoint; see: hansa audit verify")
+
     return note, lines, tree
 
 
@@ -74,11 +76,14 @@ def _tiles(tree: MerkleTree, lines: list[bytes]) -> Iterator[tuple[str, bytes]]:
     for tile, start, width in _tile_ranges(len(lines)):
         entries = lines[start : start + width]
         yield f"entries/{tile}", b"".join(len(line).to_bytes(2, "big") + line for line in entries)
-    level, count = 0, len(lines)
+
+    level = 0
+    count = len(lines)
     while count:
         for tile, start, width in _tile_ranges(count):
             yield f"{level}/{tile}", tree.tile(level, start // TILE_WIDTH, width)
-        level, count = level + 1, count // TILE_WIDTH
+        level = level + 1
+        count = count // TILE_WIDTH
 
 
 def _tile_ranges(count: int) -> Iterator[tuple[str, int, int]]:

@@ -41,6 +41,7 @@ def _download(url: str, path: str, max_bytes: int) -> bytes:
         raise AuditError(f"{name} is too large for a log file: more than {max_bytes} bytes") from None
     except LinkError as error:
         raise LinkError(f"the mirror's {path} cannot be read: {error}") from None
+
     if not response.ok:
         raise LinkError(f"{name} cannot be read: {response.status_text}")
     return response.body
@@ -57,6 +58,7 @@ def _read_file(folder: str, path: str, max_bytes: int) -> bytes:
         ) from None
     except (OSError, ValueError) as error:
         raise StoreError(f"{location} cannot be read: {error}") from None
+
     if len(data) > max_bytes:
         raise AuditError(f"{location} is too large for a log file: more than {max_bytes} bytes")
     return data
@@ -120,7 +122,9 @@ def find_commitments(lines: Sequence[bytes], run: str, node_log: Path, key: Ed25
             if record.run == run and party in record.parties:
                 covers = log.covered(record.parties[party].sent)
                 head = log.head(covers) if covers else ""
-                yield RoundEntry(number, record.round, party, covers, len(log.entries), head)
+                yield RoundEntry(
+                    record=number, round=record.round, party=party, covers=covers, sent=len(log.entries), head=head
+                )
 
 
 class _PartyFields(msgspec.Struct):

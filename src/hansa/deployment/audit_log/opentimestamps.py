@@ -74,6 +74,7 @@ def store_checkpoint(note: str, folder: Path) -> Path:
         raise AuditError(
             f"{file} is a different checkpoint of {size} records: the log was rewritten, or is another log"
         )
+
     return file
 
 
@@ -87,8 +88,10 @@ def _stamp(file: Path) -> None:
     Raises:
         LinkError: no calendar returned one.
     """
-    if (stamp := _proof_path(file)).exists():
+    stamp = _proof_path(file)
+    if stamp.exists():
         return
+
     text = read_private(file)
 
     async def submit_all() -> list[Branch | str]:
@@ -96,8 +99,10 @@ def _stamp(file: Path) -> None:
         return await asyncio.gather(*(asyncio.to_thread(_submit_digest, digest, calendar) for calendar in CALENDARS))
 
     results = asyncio.run(submit_all())
-    if not (branches := [result for result in results if isinstance(result, Branch)]):
+    branches = [result for result in results if isinstance(result, Branch)]
+    if not branches:
         raise LinkError(f"no calendar returned a timestamp ({'; '.join(map(str, results))}); try again later")
+
     write_private(stamp, write_timestamp(text, branches))
 
 
@@ -115,7 +120,8 @@ def _submit_digest(digest: bytes, calendar: str) -> Branch | str:
 
 def _upgrade_proof(file: Path) -> int:
     """Return a checkpoint's block height, first trying to upgrade its proof if it is still pending."""
-    text, stamp = read_private(file), _proof_path(file)
+    text = read_private(file)
+    stamp = _proof_path(file)
     branches = read_timestamp(text, read_private(stamp))
     if not any(branch.block for branch in branches):
         branches = [
@@ -125,6 +131,7 @@ def _upgrade_proof(file: Path) -> int:
         ]
         if any(branch.block for branch in branches):
             write_private(stamp, write_timestamp(text, branches), replace=True)
+
     return min((branch.block for branch in branches if branch.block), default=0)
 
 
@@ -132,17 +139,21 @@ def _upgrade_branch(branch: Branch, digest: bytes) -> list[Branch]:
     """Extend a pending branch to a Bitcoin attestation, or return it unchanged if its calendar has none yet."""
     if branch.calendar not in CALENDARS:
         return [branch]
+
     try:
         extensions = read_branches(_request(f"{branch.calendar}/timestamp/{digest.hex()}"))
     except (LinkError, AuditError):  # still pending, or the calendar is unavailable
         return [branch]
+
     upgraded = (branch.followed_by(extension) for extension in extensions if extension.block)
     return [next((later for later in upgraded if len(later.steps) <= MAX_STEPS), branch)]  # it must stay readable
 
 
 def _request(address: str, body: bytes | None = None) -> bytes:
-    method, headers = "GET" if body is None else "POST", {"Accept": "application/vnd.opentimestamps.v1"}
+    method = "GET" if body is None else "POST"
+    headers = {"Accept": "application/vnd.opentimestamps.v1"}
     response = request(method, address, body=body, headers=headers, timeout=HTTP_TIMEOUT, max_bytes=MAX_RESPONSE_BYTES)
     if not response.ok:
         raise LinkError(response.status_text)
+
     return response.body

@@ -41,7 +41,9 @@ MAX_LINE: Final = 1 << 16
 """Maximum size of a record, in bytes."""
 FORMAT: Final = "hansa.audit/2"
 """The format that a log names in its first record."""
-LOG_FILE, HEAD_FILE, COSIGNED = "audit.log", "audit.head", "cosigned"
+LOG_FILE = "audit.log"
+HEAD_FILE = "audit.head"
+COSIGNED = "cosigned"
 """The log, its signed checkpoint, and the folder of checkpoints that members have cosigned."""
 ZERO_HASH: Final = "0" * 64
 """The ``previous`` hash of the first record."""
@@ -77,8 +79,10 @@ class Head:
         if "\n" in text.strip():
             checkpoint = read_checkpoint(text)
             return Head(checkpoint.size, checkpoint.root.hex())
+
         if not re.fullmatch(r"[0-9]{1,18}:[0-9a-f]{64}", text.strip()):
             raise AuditError(f"invalid tree head {text[:100]!a}; expected SIZE:HASH with 64 hexadecimal digits")
+
         n, _, digest = text.strip().partition(":")
         return Head(int(n), digest)
 
@@ -138,18 +142,24 @@ def verify(path: Path, head: Head | None = None, *, signer: Ed25519PublicKey | N
         if head is not None and not contains_head:
             raise AuditError(f"{path}: line {head.n} is not the one that was noted: the log was rewritten")
         return end.n
+
     legacy_count = 0
-    if (archive := _archive_of(path)) is not None:
+    archive = _archive_of(path)
+    if archive is not None:
         end, contains_head = verify_legacy(archive, head, signer, complete_lines_size(archive))
-        legacy_count, head = end.n, None if contains_head else head
+        legacy_count = end.n
+        head = None if contains_head else head
+
     # Read the checkpoint first: concurrent appends only make the log longer than it.
     signed = None if signer is None else read_signed(path, signer)
-    tree, name = MerkleTree(), ""
+    tree = MerkleTree()
+    name = ""
     for record, line in read(path):
         tree.append(line)
         name = name_of(record) or name
         require(path, tree, head, "noted")
         require(path, tree, _head(signed), "signed")
+
     require_reached(path, len(tree), head, "noted")
     require_reached(path, len(tree), _head(signed), "signed")
     if signed is not None and signed.origin != name:
@@ -168,11 +178,15 @@ def find_unsigned(path: Path, signer: Ed25519PublicKey) -> list[tuple[int, int]]
     """
     if is_legacy(path):
         return []
-    ranges, size = [], 0
+
+    ranges = []
+    size = 0
     for record, _ in read(path):
-        size, first = record.n, record.fields.get("unsigned_from")
+        size = record.n
+        first = record.fields.get("unsigned_from")
         if record.kind in ("unsigned", "torn") and isinstance(first, int):
             ranges.append((first, size - 1))
+
     signed = read_signed(path, signer).size  # read last, so that a running writer has caught up
     return ranges if size <= signed else [*ranges, (signed + 1, size)]
 
@@ -191,7 +205,8 @@ def verify_cosignatures(path: Path, authority_pem: bytes) -> tuple[MemberCosigna
     """
     files = sorted(file for file in path.with_name(COSIGNED).glob("[a-z0-9]*") if file.suffix != ".pem")
     notes = {file.name: _read_note(file) for file in files}
-    tree, cosignatures = MerkleTree(line for _, line in read(path)), []
+    tree = MerkleTree(line for _, line in read(path))
+    cosignatures = []
     for member, note in notes.items():
         head = Head.parse(note)
         require_reached(path, len(tree), head, f"cosigned by {member}")
@@ -199,6 +214,7 @@ def verify_cosignatures(path: Path, authority_pem: bytes) -> tuple[MemberCosigna
             raise AuditError(f"{path}: {member} cosigned a different tree of {head.n} records: the log was rewritten")
         certificate = _read_note(path.with_name(COSIGNED) / f"{member}.pem").encode()
         cosignatures.append(MemberCosignature(member, head, require_cosigned(note, member, certificate, authority_pem)))
+
     return tuple(cosignatures)
 
 
@@ -222,7 +238,8 @@ def records(path: Path) -> Iterator[Record]:
         AuditError: as :func:`verify`, when the iteration comes to it.
         StoreError: the log cannot be read.
     """
-    if (archive := _archive_of(path)) is not None:
+    archive = _archive_of(path)
+    if archive is not None:
         yield from (record for record, _ in read(archive, complete_lines_size(archive)))
     yield from (record for record, _ in read(path))
 
@@ -254,6 +271,7 @@ def summary(path: Path) -> tuple[Outflow, ...]:
             key = fields["run"], fields["receiver"], fields["tag"], fields["discloses"]
             messages, total = totals.get(key, (0, 0))
             totals[key] = messages + 1, total + fields["bytes"]
+
     return tuple(Outflow(*key, messages=count, bytes=total) for key, (count, total) in sorted(totals.items()))
 
 
@@ -263,7 +281,8 @@ def require_well_formed(path: Path, sent: Record) -> None:
     Raises:
         AuditError: one is missing or has the wrong type.
     """
-    texts, size = [sent.fields.get(name) for name in ("run", "receiver", "tag", "discloses")], sent.fields.get("bytes")
+    texts = [sent.fields.get(name) for name in ("run", "receiver", "tag", "discloses")]
+    size = sent.fields.get("bytes")
     if not all(isinstance(text, str) for text in texts) or type(size) is not int or size < 0:
         raise AuditError(f"{path}: line {sent.n} is a malformed 'sent' record")
 
@@ -284,6 +303,7 @@ def entries(path: Path, runs: Collection[str]) -> dict[tuple[str, str], list[byt
         fields = record.fields
         if record.kind == "sent" and fields["run"] in runs and "entry" in fields:
             by_party.setdefault((fields["run"], fields["sender"]), []).append(bytes.fromhex(fields["entry"]))
+
     return by_party
 
 
@@ -301,10 +321,12 @@ def verify_legacy(
         AuditError: the hash chain or a checkpoint is invalid.
         StoreError: the log cannot be read.
     """
-    head, contains_noted = Head(0, ZERO_HASH), False
+    head = Head(0, ZERO_HASH)
+    contains_noted = False
     for record, line in legacy.verify_checkpoints(path, read(path, end), signer):
         head = Head(record.n, line_hash(line))
         contains_noted = contains_noted or head == noted
+
     return head, contains_noted
 
 
@@ -363,9 +385,11 @@ def _opening(path: Path) -> dict[str, Any]:
 
 def _archive_of(path: Path) -> Path | None:
     """Return the format 1 log that a log continues, if any, after comparing it with the recorded SHA-256."""
-    digest, archive = _opening(path).get("continues_sha256"), path.with_name(legacy.ARCHIVE)
+    digest = _opening(path).get("continues_sha256")
+    archive = path.with_name(legacy.ARCHIVE)
     if digest is None:
         return None
+
     try:
         if file_hash(archive) != digest:
             raise AuditError(f"{archive} is not the log that {path.name} continues: it was altered or replaced")
@@ -373,6 +397,7 @@ def _archive_of(path: Path) -> Path | None:
         raise AuditError(f"{archive} is missing, and {path.name} continues it; restore it from a backup") from None
     except OSError as error:
         raise store_error(archive, error) from error
+
     return archive
 
 
@@ -387,23 +412,34 @@ def read(path: Path, end: int | None = None) -> Iterator[tuple[Record, bytes]]:
         StoreError: the log cannot be read.
     """
     require_supported(path)
-    previous_hash, earlier_hash, last = ZERO_HASH, "", 0
+    previous_hash = ZERO_HASH
+    earlier_hash = ""
+
+    last = 0
     lines = _lines(path, end)
     line = next(lines, None)
     while line is not None:
-        n, next_line = last + 1, next(lines, None)
+        n = last + 1
+        next_line = next(lines, None)
         content = line.removesuffix(b"\n")
-        record, current_hash = _parse_record(line, f"{path}: line {n}"), line_hash(content)
+        record = _parse_record(line, f"{path}: line {n}")
+        current_hash = line_hash(content)
         if record.n != n:
             if record.previous == earlier_hash and n > 1:
                 raise AuditError(f"{path}: line {n - 1} was inserted: line {n} continues the one before it")
             raise AuditError(f"{path}: line {n} holds record {record.n}: a line was removed, inserted or moved here")
+
         if record.previous != previous_hash:
             raise AuditError(f"{path}: {_blame(n, current_hash, next_line)} not what was written")
         if not line.endswith(b"\n"):
             raise AuditError(f"{path}: line {n} is unterminated: it was torn in a crash, or altered")
+
         yield record, content
-        earlier_hash, previous_hash, last, line = previous_hash, current_hash, n, next_line
+        earlier_hash = previous_hash
+        previous_hash = current_hash
+        last = n
+        line = next_line
+
     if not last and end is None:
         raise AuditError(f"{path}: line 1 is missing: an audit log begins with a record of its opening")
 
@@ -440,6 +476,7 @@ def signed_note(path: Path) -> str:
     """
     if is_legacy(path):
         raise AuditError(f"{path} is a log of Hansa 0.1.0 and has no signed head; start its hub or node to upgrade it")
+
     require_supported(path)
     file = path.with_name(HEAD_FILE)
     try:
@@ -522,10 +559,12 @@ def _blame(n: int, current_hash: str, next_line: bytes | None) -> str:
         return "line 1 is"
     if next_line is None:
         return f"line {n - 1} or line {n} is"
+
     try:
         linked_hash = _parse_record(next_line, "").previous
     except AuditError:
         linked_hash = ""
+
     return f"line {n - 1} is" if linked_hash == current_hash else f"line {n} is"
 
 
@@ -536,7 +575,8 @@ def _lines(path: Path, end: int | None) -> Iterator[bytes]:
         with path.open("rb") as file:
             while (end is None or offset < end) and (line := file.readline(MAX_LINE + 1)):
                 if end is None and len(line) <= MAX_LINE and not line.endswith(b"\n"):
-                    if (rest := _read_rest(file)) is None:
+                    rest = _read_rest(file)
+                    if rest is None:
                         return
                     line += rest
                 offset += len(line)

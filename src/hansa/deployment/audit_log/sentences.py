@@ -76,6 +76,7 @@ def describe_record(kind: str, fields: Mapping[str, Any], label: RunLabel) -> st
         values["by"] = "The node's owner"
     if "receiver" in values:
         values["receiver"] = label.name_receiver(str(values["receiver"]))
+
     for template in _TEMPLATES.get(kind, ()):
         try:
             sentence = template.format_map(values)
@@ -88,4 +89,5 @@ def describe_record(kind: str, fields: Mapping[str, Any], label: RunLabel) -> st
     else:
         listed = ", ".join(f"{key} {value}" for key, value in fields.items() if key != "run")
         sentence = f"{kind}: {listed}" if listed else kind
+
     return printable(sentence.removesuffix(".") + ".", _MAX_CHARS)

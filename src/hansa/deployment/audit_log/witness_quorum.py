@@ -87,10 +87,12 @@ def _parse_witnesses(keys: Collection[str], quorum: int) -> list[tuple[str, Ed25
     """Parse the witnesses' keys, and check that they are distinct and can form a quorum."""
     if not keys and not quorum:
         return []
+
     try:
         witnesses = [read_key(key, witness=True) for key in keys]
     except AuditError as error:
         raise ConfigError(f"keys: {error}") from None
+
     if len({key.public_bytes_raw() for _, key in witnesses}) < len(
         witnesses
     ):  # one witness could be a quorum of its own

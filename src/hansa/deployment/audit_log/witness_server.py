@@ -56,12 +56,16 @@ def read_logs(text: str) -> dict[str, Ed25519PublicKey]:
     for name, key in map(read_log_key, filter(str.strip, lines)):
         if name in logs:
             raise ConfigError(f"duplicate log {name!a}; keep one line")
-        if other := next((log for log, log_key in logs.items() if log_key == key), ""):
+
+        other = next((log for log, log_key in logs.items() if log_key == key), "")
+        if other:
             raise ConfigError(
                 f"the logs {other!a} and {name!a} share a key, which allows a split view; ask the hub's operator why, "
                 "then keep only the newer line"
             )
+
         logs[name] = key
+
     if not logs:
         raise ConfigError("no log verifier key was given; hansa audit export prints it at the hub")
     return logs
@@ -77,13 +81,16 @@ class WitnessServer:
     """
 
     def __init__(self, folder: Path, logs: Mapping[str, Ed25519PublicKey]) -> None:
-        self._folder, self._logs = private_folder(folder), logs
+        self._folder = private_folder(folder)
+        self._logs = logs
         require_folder_format(folder, FORMAT)
         if not (folder / MARKER_FILE).exists():
             write_private(folder / MARKER_FILE, f"{FORMAT}\n".encode())
+
         file = folder / "key"
         if not file.exists():
             write_private(file, Ed25519PrivateKey.generate().private_bytes_raw())
+
         key = Ed25519PrivateKey.from_private_bytes(read_private(file))
         name = folder.resolve().name
         self.key = write_key(name, key.public_key(), witness=True)
@@ -102,6 +109,7 @@ class WitnessServer:
         """Handle a POST with ``body``, or a GET if ``body`` is None."""
         if body is not None and path == "/add-checkpoint":
             return self._witness.add_checkpoint(body)
+
         origins = {f"/{digest_of(origin)}/checkpoint": origin for origin in self._logs}
         if body is None and path in origins and (note := self.seen(origins[path])):
             return Answer(HTTPStatus.OK, note)
@@ -117,6 +125,7 @@ class WitnessServer:
             answer = self.answer(scope["path"], (await receive())["body"].decode("utf-8", "replace"))
         else:
             answer = Answer(HTTPStatus.NOT_IMPLEMENTED, "only GET and POST are supported\n")
+
         body = answer.text.encode()
         headers = [(b"content-type", answer.type.encode()), (b"content-length", b"%d" % len(body))]
         await send({"type": "http.response.start", "status": int(answer.status), "headers": headers})

@@ -68,7 +68,10 @@ _REMEDY: Final = (
 )
 _KIND: Final = re.compile(r"[a-z][a-z0-9-]{0,39}")
 _NAME: Final = re.compile(r"[a-z][a-z0-9_]{0,39}")
-_MAX_STRING_LENGTH, _MAX_ITEMS, _MAX_DEPTH = 1000, 200, 4  # string length is measured in JSON
+# string length is measured in JSON
+_MAX_STRING_LENGTH = 1000
+_MAX_ITEMS = 200
+_MAX_DEPTH = 4
 
 
 class LogFile(Protocol):
@@ -127,16 +130,23 @@ class AuditLog:
     ) -> None:
         if is_legacy(path):
             raise AuditError(f"{path} is a log of Hansa 0.1.0; start its hub or node to upgrade it")
+
         require_supported(path)
         self.path = path
-        self._clock, self._durable = clock, durable
-        self._broken, self._lock = "", threading.RLock()
-        self._tree, self._last, self._name = MerkleTree(), ZERO_HASH, ""
+        self._clock = clock
+        self._durable = durable
+        self._broken = ""
+        self._lock = threading.RLock()
+        self._tree = MerkleTree()
+        self._last = ZERO_HASH
+        self._name = ""
         new = not path.exists()
+
         try:
             self._file = opener(path)
         except OSError as error:
             raise store_error(path, error) from error
+
         self._signed: _CheckpointFile | None = None
         try:
             self._lock_file()
@@ -265,18 +275,22 @@ class AuditLog:
                 unsigned_from = self._read()
             except AuditError as error:
                 raise AuditError(f"{error}; {_REMEDY}") from None
+
             # Named by the record that will note it, which is never the first.
             torn_path = self.path.with_name(f"{self.path.name}.torn-{max(len(self._tree), 1) + 1}")
             if torn:
                 _set_aside(torn_path, torn)
                 os.ftruncate(self._file.fileno(), self._end)
                 fsync(self._file.fileno())
+
             if new:
                 sync(self.path.parent)
+
             # The file also exists without its record if the previous open crashed between the two steps.
             torn_bytes = torn_path.read_bytes() if torn_path.exists() else None
         except OSError as error:
             raise store_error(self.path, error) from error
+
         if not len(self._tree):
             self._write("opened", {"format": FORMAT, "log": secrets.token_hex(16), **opening})
         elif unsigned_from is not None:
@@ -284,6 +298,7 @@ class AuditLog:
                 self._write("unsigned", {"unsigned_from": unsigned_from})
         elif self._signed is not None:
             self._signed.put(Checkpoint(self._name, len(self._tree), self._tree.root()))
+
         if torn_bytes is not None:
             fields = {
                 "bytes": len(torn_bytes),
@@ -302,12 +317,16 @@ class AuditLog:
             self._tree.append(line)
             self._last, self._name = line_hash(line), name_of(record) or self._name
             require(self.path, self._tree, head, "signed")
+
         require_reached(self.path, len(self._tree), head, "signed")
         if signed is None and self._signed is not None and len(self._tree) > 1:
             raise AuditError(f"{self.path}: its signed checkpoint, {HEAD_FILE}, is missing")
         if signed is not None and signed.origin != self._name:
             raise AuditError(f"{self.path}: its signed checkpoint belongs to another log: {signed.origin!a}")
-        return signed.size + 1 if signed is not None and signed.size < len(self._tree) else None
+        if signed is not None and signed.size < len(self._tree):
+            return signed.size + 1
+
+        return None
 
     def _write(self, kind: str, fields: Mapping[str, object]) -> Head:
         with self._lock:
@@ -317,6 +336,7 @@ class AuditLog:
             line = json.dumps(values | payload, allow_nan=False, separators=(",", ":")).encode()
             if len(line) >= MAX_LINE:
                 raise AuditError(f"record too large: {len(line)} bytes, limit {MAX_LINE}")
+
             end = self._end
             try:
                 self._put(line + b"\n")
@@ -325,10 +345,12 @@ class AuditLog:
             except StoreError:
                 self._roll_back(end)
                 raise
+
             self._tree.append(line)
             self._last = line_hash(line)
             if kind in ("opened", "restored"):
                 self._name = f"hansa/audit/{fields['log']}"
+
             root = self._tree.root()
             if self._signed is not None:
                 try:
@@ -336,6 +358,7 @@ class AuditLog:
                 except StoreError:
                     self._broken = "its checkpoint could not be signed"
                     raise
+
             return Head(len(self._tree), root.hex())
 
     def _put(self, line: bytes) -> None:
@@ -345,6 +368,7 @@ class AuditLog:
                 remaining = remaining[_require_progress(self._file.write(remaining)) :]
         except OSError as error:
             raise store_error(self.path, error) from error
+
         self._end += len(line)
 
     def _roll_back(self, end: int) -> None:
@@ -370,13 +394,16 @@ def continue_legacy_log(path: Path, folder: Path, key: Ed25519PrivateKey, now: f
     """
     require_unsigned(path)
     head, _ = verify_legacy(path, signer=key.public_key(), end=complete_lines_size(path))
-    digest, archive = file_hash(path), path.with_name(ARCHIVE)
+    digest = file_hash(path)
+    archive = path.with_name(ARCHIVE)
     if archive.exists() and file_hash(archive) != digest:
         raise AuditError(f"{archive} holds another log than {path.name}, and is not overwritten; move it away")
+
     write_private(folder / ARCHIVE, b"")
     shutil.copyfile(path, folder / ARCHIVE)
     opening = {"continues": ARCHIVE, "continues_head": str(head), "continues_sha256": digest}
     AuditLog(folder / path.name, lambda: now, key=key, opening=opening).close()
+
     return [ARCHIVE, HEAD_FILE, path.name]
 
 
@@ -404,6 +431,7 @@ def detach(path: Path, confirm: Callable[[], None]) -> None:
                 copies[copy] = file
         except OSError as error:
             raise store_error(file, error) from error
+
     confirm()
     for copy, file in copies.items():
         try:
@@ -417,8 +445,10 @@ class _CheckpointFile:
     """A log's signed checkpoint, in a small file that is overwritten after each record."""
 
     def __init__(self, path: Path, key: Ed25519PrivateKey) -> None:
-        self._path, self._key = path, key
+        self._path = path
+        self._key = key
         self.note = ""
+
         try:
             self._file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
         except OSError as error:
@@ -430,7 +460,9 @@ class _CheckpointFile:
         Raises:
             AuditError: it was modified, or signed with another key.
         """
-        return read_signed(log, self._key.public_key()) if os.fstat(self._file).st_size else None
+        if os.fstat(self._file).st_size:
+            return read_signed(log, self._key.public_key())
+        return None
 
     def put(self, head: Checkpoint) -> None:
         """Sign ``head`` and overwrite the previous checkpoint.
@@ -440,6 +472,7 @@ class _CheckpointFile:
         """
         old_length = len(self.note.encode())
         self.note = sign_checkpoint(head, self._key)
+
         data = self.note.encode()
         try:
             fcntl.flock(self._file, fcntl.LOCK_EX)  # readers must never see a partial checkpoint
@@ -488,10 +521,12 @@ def _clean(value: object, name: str, depth: int) -> object:
         return int(value)
     if isinstance(value, float) and math.isfinite(value):
         return float(value)
+
     if isinstance(value, list | tuple | Mapping) and depth < _MAX_DEPTH and len(value) <= _MAX_ITEMS:
         if isinstance(value, Mapping):
             return {_clean_text(str(key)): _clean(item, name, depth + 1) for key, item in value.items()}
         return [_clean(item, name, depth + 1) for item in value]
+
     raise AuditError(
         f"the field {name!r} holds a {type(value).__name__} that cannot be recorded: numbers must be finite "
         f"and fit 64 bits; lists and mappings may have at most {_MAX_ITEMS} items and {_MAX_DEPTH} levels"
@@ -503,9 +538,11 @@ def _clean_text(text: str) -> str:
     truncated = raw.decode()
     if len(text) <= _MAX_STRING_LENGTH and len(json.dumps(truncated)) <= _MAX_STRING_LENGTH + 2:
         return truncated
+
     truncated = truncated[:_MAX_STRING_LENGTH]
     while len(json.dumps(truncated)) > _MAX_STRING_LENGTH + 2:
         truncated = truncated[: len(truncated) * 3 // 4]
+
     return f"{truncated}... [{len(text)} characters, SHA-256 {hashlib.sha256(raw).hexdigest()}]"
 
 
@@ -517,6 +554,7 @@ def _tail(descriptor: int, path: Path) -> tuple[int, bytes]:
     cut = rest.rfind(b"\n") + 1
     if not cut and start:
         raise AuditError(f"{path}: its last line is longer than any record: this is not an audit log, or was altered")
+
     return start + cut, rest[cut:]
 
 
@@ -537,4 +575,5 @@ def _set_aside(path: Path, torn: bytes) -> None:
             while remaining:
                 remaining = remaining[_require_progress(file.write(remaining)) :]
         fsync(file.fileno())
+
     sync(path.parent)

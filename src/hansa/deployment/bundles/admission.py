@@ -46,6 +46,7 @@ def require_acceptable(
         )
     if plan.bundle in settings.deny:
         raise PolicyRefused(f"node.toml: [bundles] deny lists the code bundle {plan.bundle[:19]}")
+
     bundle = Bundle.decode(offer.bundle, plan.bundle)
     for setting, limit, value, unit in (
         ("max_size", settings.max_size, len(offer.bundle), "bytes"),
@@ -53,10 +54,12 @@ def require_acceptable(
     ):
         if value > limit:
             raise PolicyRefused(f"node.toml: [bundles] {setting} = {limit} does not allow a bundle of {value} {unit}")
+
     if min_batch_size > 1:
         raise PolicyRefused(
             f"node.toml: [policy] min_batch_size = {min_batch_size} cannot be enforced on a code bundle"
         )
+
     for reference in _list_unlisted(plan, code):
         if not reference.startswith(SCHEME) and not bundle.provides(reference):
             raise PolicyRefused(
@@ -70,15 +73,19 @@ def explain_review(
     """Return why an acceptable offer's code needs the owner's approval; empty if it has none, or has been approved."""
     if not plan.bundle:
         return ""
-    approved, unlisted = table.read_approval(offer.submitter, offer.data, plan.bundle), _list_unlisted(plan, code)
+
+    approved = table.read_approval(offer.submitter, offer.data, plan.bundle)
+    unlisted = _list_unlisted(plan, code)
     if plan.bundle in settings.allow:
         unlisted = [reference for reference in unlisted if reference.startswith(SCHEME)]
     elif approved is None:
         return "this bundle has not been approved for this submitter and dataset"
+
     for reference in sorted(set(unlisted) - (approved or set())):
         if reference.startswith(SCHEME):
             return f"the initial model {reference} has not been approved with this bundle, and is not in [policy] code"
         return f"{reference[:80]!a} has not been approved as an entry point of this bundle"
+
     return ""
 
 

@@ -102,7 +102,9 @@ class FileReview:
     def summary(self) -> str:
         """The status, with the numbers of added and removed lines."""
         added, removed = (sum(line.mark == mark for line in self.lines) for mark in "+-")
-        return self.status if self.status == "unchanged" else f"{self.status}, +{added} -{removed}"
+        if self.status == "unchanged":
+            return self.status
+        return f"{self.status}, +{added} -{removed}"
 
 
 @final
@@ -125,9 +127,12 @@ def find_pending_bundle(
     """
     if runs.state(run) != "pending":
         raise ConfigError(f"no run {run!r} is awaiting approval; see: hansa pending")
-    offer, plan = runs.offer(run), runs.described(run)
+
+    offer = runs.offer(run)
+    plan = runs.described(run)
     if not isinstance(offer, OfferWithBundle) or plan is None:
         return PendingBundle()
+
     reason = explain_review(
         settings, runs.bundles, offer, plan, code=list_code(offer.data, offer.submitter, plan.summary.protocol)
     )
@@ -139,14 +144,18 @@ def build_review(pending: PendingBundle) -> Review | None:
     """Compare a pending bundle with its baseline; None if the run has no bundle."""
     if not pending.bundle:
         return None
-    bundle, compared = Bundle.decode(pending.bundle), "nothing: this node has not accepted a bundle before"
+
+    bundle = Bundle.decode(pending.bundle)
+    compared = "nothing: this node has not accepted a bundle before"
     baseline = Bundle.decode(pending.baseline) if pending.baseline else None
     if baseline is not None:
         compared = (
             f"{baseline.digest[:19]}, accepted from {unmistakable(pending.submitter)} for {unmistakable(pending.data)}"
             f" on {time.strftime('%Y-%m-%d %H:%M', time.gmtime(pending.accepted))} UTC"
         )
-    old, new = {} if baseline is None else baseline.files, bundle.files
+
+    old = {} if baseline is None else baseline.files
+    new = bundle.files
     facts = (
         ("Code bundle", bundle.digest),
         ("Approval", pending.reason or "its code is already approved"),
@@ -154,6 +163,7 @@ def build_review(pending: PendingBundle) -> Review | None:
         ("Compared with", compared),
     )
     files = (_compare(path, old.get(path), new.get(path)) for path in sorted({*old, *new}))
+
     return Review(bundle.digest, facts, tuple(files))
 
 
@@ -179,8 +189,10 @@ def _escape_token(match: re.Match[str]) -> str:
     token = match[0]
     if token.isascii() and token.isprintable():
         return token
+
     scripts = {unicodedata.name(c, "").partition(" ")[0] for c in token if c.isalpha()}
     is_mixed = "LATIN" in scripts and bool(scripts & {"CYRILLIC", "GREEK", "ARMENIAN", "CHEROKEE"})
+
     # Python normalizes identifiers to NFKC, so two different spellings can be one name.
     is_confusable = is_mixed or (token.isidentifier() and unicodedata.normalize("NFKC", token) != token)
 
@@ -192,16 +204,21 @@ def _escape_token(match: re.Match[str]) -> str:
 
 
 def _compare(path: str, old: str | None, new: str | None) -> FileReview:
-    before, after = _split(old), _split(new)
+    before = _split(old)
+    after = _split(new)
     status: Status = "added" if old is None else "removed" if new is None else "unchanged" if old == new else "changed"
     shown = [escape_source(line) for line in after]
     escaped = [number for number, pair in enumerate(zip(after, shown, strict=True), 1) if pair[0] != pair[1]]
     warning = ", ".join(map(str, escaped[:10])) + ", ..." * (len(escaped) > 10)
     lines = (Line(" ", number, text) for number, text in enumerate(shown, 1)) if old == new else _diff(before, after)
+
     return FileReview(
-        escape_source(path), status, len((new or "").encode()), tuple(lines),
-        warning and f"invisible or confusable characters are shown in <angle brackets>, on line {warning}",
-    )  # fmt: skip
+        path=escape_source(path),
+        status=status,
+        size=len((new or "").encode()),
+        lines=tuple(lines),
+        warning=warning and f"invisible or confusable characters are shown in <angle brackets>, on line {warning}",
+    )
 
 
 def _split(text: str | None) -> list[str]:
@@ -213,14 +230,19 @@ def _diff(before: Sequence[str], after: Sequence[str]) -> Iterator[Line]:
     shortest = min(len(before), len(after))
     same_start = next((i for i in range(shortest) if before[i] != after[i]), shortest)
     same_end = next((i for i in range(shortest - same_start) if before[~i] != after[~i]), shortest - same_start)
-    skip, drop = max(0, same_start - _CONTEXT), max(0, same_end - _CONTEXT)
-    old, new = before[skip : len(before) - drop], after[skip : len(after) - drop]
+    skip = max(0, same_start - _CONTEXT)
+    drop = max(0, same_end - _CONTEXT)
+    old = before[skip : len(before) - drop]
+    new = after[skip : len(after) - drop]
     hunks: Sequence[Sequence[tuple[str, int, int, int, int]]] = [[("replace", 0, len(old), 0, len(new))]]
     if len(old) * len(new) <= _MAX_COMPARISONS:
         hunks = list(difflib.SequenceMatcher(None, old, new).get_grouped_opcodes(_CONTEXT))
+
     for hunk in hunks:
-        (_, i1, _, j1, _), (_, _, i2, _, j2) = hunk[0], hunk[-1]
+        _, i1, _, j1, _ = hunk[0]
+        _, _, i2, _, j2 = hunk[-1]
         yield Line("@", 0, f"@@ -{skip + i1 + (i2 > i1)},{i2 - i1} +{skip + j1 + (j2 > j1)},{j2 - j1} @@")
+
         for kind, i1, i2, j1, j2 in hunk:
             if kind != "equal":
                 yield from (Line("-", skip + i + 1, escape_source(old[i])) for i in range(i1, i2))

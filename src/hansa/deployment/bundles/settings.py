@@ -45,6 +45,7 @@ class BundleSettings:
             errors.append(f"enabled = true needs a launcher, such as {example}")
         if self.launcher is not None and not any(ENTRY in argument for argument in self.launcher.command):
             errors.append(f"launcher must pass {ENTRY} to Python, as in {example}")
+
         errors += [
             f"{setting} must be between 1 and {limit}, not {value}"
             for setting, value, limit in (
@@ -58,4 +59,6 @@ class BundleSettings:
 
     def resolve_paths(self, base: Path) -> BundleSettings:
         """Return the settings with the launcher's folders resolved against ``base``."""
-        return self if self.launcher is None else replace(self, launcher=self.launcher.resolve_paths(base))
+        if self.launcher is None:
+            return self
+        return replace(self, launcher=self.launcher.resolve_paths(base))

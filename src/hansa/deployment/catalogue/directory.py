@@ -42,8 +42,12 @@ class Directory:
         is_connected: Callable[[str], bool],
         clock: Callable[[], float],
     ) -> None:
-        self._table, self._members, self._mailbox, self._audit = CatalogueTable(database), members, mailbox, audit
-        self._is_connected, self._clock = is_connected, clock
+        self._table = CatalogueTable(database)
+        self._members = members
+        self._mailbox = mailbox
+        self._audit = audit
+        self._is_connected = is_connected
+        self._clock = clock
         self._audited_changes = Rates(MAX_AUDITED_CHANGES_PER_MINUTE, clock, "member")
 
     def receive(self, node: str, catalogue: Catalogue) -> None:
@@ -52,22 +56,29 @@ class Directory:
         Raises:
             OversizedMessage: it is too large.
         """
-        frame, stored = encode(catalogue), self._get(node)
+        frame = encode(catalogue)
+        stored = self._get(node)
         if len(frame) > MAX_CATALOGUE_BYTES:
             raise OversizedMessage(f"the catalogue has {len(frame):,} bytes, but the limit is {MAX_CATALOGUE_BYTES:,}")
         if stored is not None and stored.frame == frame:
             return
+
         self._table.put(node, StoredCatalogue(frame, self._mailbox.epoch_of(node), self._clock()))
-        if (suppressed := self._audited_changes.take(node)) is not None:
+        suppressed = self._audited_changes.take(node)
+        if suppressed is not None:
             self._audit.append(
-                "catalogue", peer=node, datasets=len(catalogue.publications), sha256=sha256(frame).hexdigest(),
+                "catalogue",
+                peer=node,
+                datasets=len(catalogue.publications),
+                sha256=sha256(frame).hexdigest(),
                 **({"left_out": suppressed} if suppressed else {}),
-            )  # fmt: skip
+            )
 
     def list_nodes(self, kind: str, name: str, request: ListNodes) -> NodeList:
         """Return a page of the nodes for an authorized caller. A node is shown only itself."""
         names = sorted(member.name for member in self._members.all() if member.kind == "node" and not member.revoked)
-        entries, size = list[NodeEntry](), 0
+        entries = list[NodeEntry]()
+        size = 0
         for node in names:
             if node <= request.after or (kind == "node" and node != name):
                 continue
@@ -75,6 +86,7 @@ class Directory:
                 return NodeList(tuple(entries), more=True)
             entries.append(self._describe(node, kind, name))
             size += len(msgspec.msgpack.encode(entries[-1]))
+
         return NodeList(tuple(entries))
 
     def _describe(self, node: str, kind: str, name: str) -> NodeEntry:
@@ -83,15 +95,24 @@ class Directory:
         datasets = tuple(
             publication.dataset
             for publication in catalogue.publications
-            if kind != "submitter" or {ANY, submitter_name(kind, name)} & {*publication.submitters}
+            if kind != "submitter" or {ANY, submitter_name(kind, name)} & set(publication.submitters)
         )
         if (
             stored is None or not datasets
         ):  # the same entry whether the node publishes nothing, or nothing for this caller
             return NodeEntry(node, self._is_connected(node))
-        return NodeEntry(node, self._is_connected(node), datasets, catalogue.complete, stored.published)
+
+        return NodeEntry(
+            name=node,
+            connected=self._is_connected(node),
+            datasets=datasets,
+            complete=catalogue.complete,
+            published=stored.published,
+        )
 
     def _get(self, node: str) -> StoredCatalogue | None:
         """Return a node's catalogue, unless the node has since been restored or has rejoined from another home."""
         stored = self._table.get(node)
-        return stored if stored is not None and stored.epoch == self._mailbox.epoch_of(node) else None
+        if stored is not None and stored.epoch == self._mailbox.epoch_of(node):
+            return stored
+        return None

@@ -17,9 +17,18 @@ def list_rows(nodes: Sequence[NodeEntry]) -> list[tuple[str, ...]]:
     for node in nodes:
         state = "connected" if node.connected else "offline"
         rows += [
-            (node.name, state, data.name, str(len(data.columns) or "-"), data.target, ", ".join(data.ids), data.description)
+            (
+                node.name,
+                state,
+                data.name,
+                str(len(data.columns) or "-"),
+                data.target,
+                ", ".join(data.ids),
+                data.description,
+            )
             for data in node.datasets
-        ] or [(node.name, state, "-", "", "", "", "")]  # fmt: skip
+        ] or [(node.name, state, "-", "", "", "", "")]
+
     return [tuple(printable(cell, MAX_DESCRIPTION_CHARS) for cell in row) for row in rows]
 
 
@@ -40,6 +49,7 @@ def compare_columns(datasets: dict[str, DatasetEntry]) -> tuple[tuple[str, ...],
             role = "" if column.role == "feature" else f" ({column.role})"
             classes = f": {', '.join(dataset.classes)}" if column.role == "target" and dataset.classes else ""
             cells.setdefault(column.name, {})[node] = "id" if column.role == "id" else column.type + role + classes
+
     described = [node for node, dataset in datasets.items() if dataset.columns]
     rows = [(name, *(types.get(node, "-") for node in described)) for name, types in cells.items()]
     heads, *body = [tuple(printable(cell, MAX_LABEL_CHARS) for cell in row) for row in [("column", *described), *rows]]
@@ -52,5 +62,6 @@ def render_table(heads: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
     body = "".join(
         "<tr>" + "".join(f'<td style="text-align: left">{text(cell)}</td>' for cell in row) + "</tr>" for row in rows
     )
+
     # These classes stop Jupyter from typesetting the text between two dollar signs.
     return f'<table class="tex2jax_ignore mathjax_ignore"><thead><tr>{head}</tr></thead><tbody>{body}</tbody></table>'

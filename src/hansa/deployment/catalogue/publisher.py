@@ -28,7 +28,8 @@ from hansa.errors import HansaError
 
 CHECK_INTERVAL: Final = 10.0
 """Seconds between checks whether the files of a published dataset have changed."""
-RETRY_DELAY, MAX_AGE = 300.0, 86400.0
+RETRY_DELAY = 300.0
+MAX_AGE = 86400.0
 """Seconds after which a dataset is read again if reading failed, and if it has no files, such as a SQL query."""
 _AUDITED_CHARS: Final = 30_000
 """Maximum size of the columns in one audit record, well below the log's limit for a line."""
@@ -66,8 +67,14 @@ class Publisher:
         hub_version: Callable[[], Awaitable[versions.Peer]],
         clock: Callable[[], float],
     ) -> None:
-        self._settings, self._workers, self._table, self._mailbox = settings, workers, CatalogueTable(database), mailbox
-        self._audit, self._log, self._hub_version, self._clock = audit, log, hub_version, clock
+        self._settings = settings
+        self._workers = workers
+        self._table = CatalogueTable(database)
+        self._mailbox = mailbox
+        self._audit = audit
+        self._log = log
+        self._hub_version = hub_version
+        self._clock = clock
         self._described: dict[str, _Described] = {}
         self._due = asyncio.Event()
         self._must_resend = False
@@ -83,13 +90,16 @@ class Publisher:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(CHECK_INTERVAL if self._described else None):
                     await self._due.wait()
+
             self._due.clear()
-            building, due = asyncio.ensure_future(self._build()), asyncio.ensure_future(self._due.wait())
+            building = asyncio.ensure_future(self._build())
+            due = asyncio.ensure_future(self._due.wait())
             try:
                 await asyncio.wait((building, due), return_when=asyncio.FIRST_COMPLETED)
             finally:
                 building.cancel()
                 due.cancel()
+
             # If the settings changed during a slow read, its result may hold a dataset that is withdrawn by now.
             if not self._due.is_set():
                 self._send(*building.result())
@@ -105,7 +115,8 @@ class Publisher:
             return self._shrink(Catalogue(tuple(publications), is_complete))
 
         # Reading can take long. Until it ends, the old catalogue would deny a new dataset and show a withdrawn one.
-        if (stored := self._table.get("")) is not None:
+        stored = self._table.get("")
+        if stored is not None:
             known = {
                 item.dataset.name: item.dataset
                 for item in decode(stored.frame, Catalogue).publications
@@ -113,22 +124,27 @@ class Publisher:
             }
             entries = [self._get_unread(name, binding, known.get(name)) for name, binding in published.items()]
             self._send(assemble(entries), await self._hub_version())
+
         entries = [await self._describe(name, binding) for name, binding in published.items()]
         return assemble(entries), await self._hub_version()
 
     def _get_unread(self, name: str, binding: Binding, stored: DatasetEntry | None) -> DatasetEntry:
         """Return a dataset's entry without reading it: the last one, or none with columns if its binding has changed."""
-        bare, cached = DatasetEntry(name, binding.description), self._described.get(name)
+        bare = DatasetEntry(name, binding.description)
+        cached = self._described.get(name)
         if cached is None:
             return stored or bare
         return cached.entry if cached.binding == binding else bare
 
     async def _describe(self, name: str, binding: Binding) -> DatasetEntry:
         """Return a dataset's entry, reading it again only if its binding or files changed."""
-        files, cached = stat_files(binding), self._described.get(name)
+        files = stat_files(binding)
+        cached = self._described.get(name)
         if cached is not None and (cached.binding, cached.files) == (binding, files) and self._clock() < cached.expires:
             return cached.entry
-        entry, lifetime = DatasetEntry(name, binding.description), math.inf if files else MAX_AGE
+
+        entry = DatasetEntry(name, binding.description)
+        lifetime = math.inf if files else MAX_AGE
         try:
             async with asyncio.timeout(self._settings().limits.reading):
                 schema = (await self._workers.measure(binding.plain() | {SCHEMA: True})).schema
@@ -137,6 +153,7 @@ class Publisher:
         except (HansaError, TimeoutError) as error:
             lifetime = RETRY_DELAY
             self._log.warning("dataset published without columns", data=name, reason=str(error) or "reading timed out")
+
         self._described[name] = _Described(binding, files, self._clock() + lifetime, entry)
         return entry
 
@@ -151,22 +168,28 @@ class Publisher:
             catalogue = Catalogue(tuple(publications), catalogue.complete)
             if self._must_resend:
                 self._log.warning("dataset published without columns", data=dataset.name, reason="catalogue too large")
+
         return catalogue
 
     def _send(self, catalogue: Catalogue, hub: versions.Peer) -> None:
-        must_resend, self._must_resend = self._must_resend, False
-        stored, frame = self._table.get(""), encode(catalogue)
+        must_resend = self._must_resend
+        self._must_resend = False
+        stored = self._table.get("")
+        frame = encode(catalogue)
         previous = Catalogue() if stored is None else decode(stored.frame, Catalogue)
         if catalogue == previous and (stored is None or not must_resend):
             return
+
         if hub.protocol < 2:
             if must_resend:
                 reason = f"the hub runs Hansa {hub.release}, and the data catalogue needs 0.3.0; upgrade the hub"
                 self._log.warning("datasets not published", reason=reason)
             return
+
         if catalogue != previous:
             self._record(previous, catalogue, sha256(frame).hexdigest())
             self._table.put("", StoredCatalogue(frame, "", self._clock()))
+
         self._mailbox.put(HUB, "", "", "", packets.control(catalogue))
 
     def _record(self, previous: Catalogue, catalogue: Catalogue, digest: str) -> None:
@@ -175,14 +198,18 @@ class Publisher:
         for publication in previous.publications:
             if publication.dataset.name not in names:
                 self._audit.append("unpublished", data=publication.dataset.name, catalogue=digest)
+
         for publication in catalogue.publications:
             if publication in previous.publications and catalogue.complete == previous.complete:
                 continue
+
             dataset = publication.dataset
             fields = {
-                "description": dataset.description, "hides_columns": dataset.hides_columns,
-                "has_codebook": dataset.has_codebook, "complete": catalogue.complete,
-            }  # fmt: skip
+                "description": dataset.description,
+                "hides_columns": dataset.hides_columns,
+                "has_codebook": dataset.has_codebook,
+                "complete": catalogue.complete,
+            }
             lists = {
                 "columns": [f"{column.name}: {column.type}, {column.role}" for column in dataset.columns],
                 "classes": list(dataset.classes),
@@ -190,19 +217,23 @@ class Publisher:
             }
             for part in _split_lists(lists):
                 self._audit.append("published", data=dataset.name, catalogue=digest, **fields, **part)
+
         self._log.info("catalogue published", datasets=", ".join(names) or "none")
 
 
 def _split_lists(lists: dict[str, list[str]]) -> Iterator[dict[str, list[str]]]:
     """Yield the lists in as many parts as audit records are needed for them; at least one."""
-    part, size = dict[str, list[str]](), 0
+    part = dict[str, list[str]]()
+    size = 0
     for key, items in lists.items():
         for item in items:
             if size > _AUDITED_CHARS:
                 yield part
-                part, size = {}, 0
+                part = {}
+                size = 0
             part.setdefault(key, []).append(item)
             size += len(json.dumps(item)) + 1
+
     yield part
 
 

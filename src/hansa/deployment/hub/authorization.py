@@ -182,10 +182,12 @@ def refuse(kind: str, name: str, verb: str, thing: str) -> NoReturn:
     recognized = verb in VERBS and thing in RESOURCE_TYPES and kind in KINDS
     if not recognized or not isinstance(name, str):
         raise NotAuthorized("this object does not exist, or this identity may not do that to it")
+
     caller = f"{kind} {name!a}"
     phrase = _OBJECTLESS_ACTIONS.get((verb, thing))
     if phrase is not None:
         raise NotAuthorized(f"{caller} may not {phrase}")
+
     target = f"its {thing}" if thing in _RUN_RESOURCES else "it"
     raise NotAuthorized(
         f"this {'run' if thing in _RUN_RESOURCES else thing} does not exist, or {caller} may not {verb} {target}"

@@ -56,6 +56,7 @@ def create(home: Path, federation: str, operator: str, settings: HubSettings, no
     party_name(federation, "federation")
     existing_ca = _find_interrupted_ca(home, federation)
     require_vacant(settings, b"" if existing_ca is None else existing_ca.certificate_pem)
+
     authority = existing_ca or Authority.create(home / "authority", federation, now, settings.certificates.authority)
     try:
         connection = open_database(home, settings, authority.certificate_pem)
@@ -63,11 +64,21 @@ def create(home: Path, federation: str, operator: str, settings: HubSettings, no
         if existing_ca is None and not isinstance(error, Unavailable):  # another hub claimed the database first
             shutil.rmtree(home / "authority", ignore_errors=True)
         raise
+
     with contextlib.closing(connection) as database:
         if not has_identity(home / "operator"):
-            _create_operator(home / "operator", operator, authority, database, settings, now)
+            _create_operator(
+                home=home / "operator",
+                name=operator,
+                authority=authority,
+                database=database,
+                settings=settings,
+                now=now,
+            )
+
     # The hub's identity marks the bootstrap as complete, so write it only after the operator exists.
-    key, sealing = make_tls_key(), SealingKeys.make()
+    key = make_tls_key()
+    sealing = SealingKeys.make()
     pem = authority.issue_hub(key.public_key(), sealing.public, now, settings.certificates.hub)
     Credentials.save_new(home, authority.certificate_pem, pem, key, sealing, (), now)
 
@@ -76,7 +87,8 @@ def _create_operator(
     home: Path, name: str, authority: Authority, database: Database, settings: HubSettings, now: float
 ) -> None:
     with database.transaction():
-        key, sealing = make_tls_key(), SealingKeys.make()
+        key = make_tls_key()
+        sealing = SealingKeys.make()
         request = read_request(make_request(name, key, sealing))
         pem = authority.issue_member(request, "operator", name, now, settings.certificates.person)
         certificate = read(pem, authority.certificate_pem, now)
@@ -89,10 +101,12 @@ def _find_interrupted_ca(home: Path, federation: str) -> Authority | None:
     """Return the CA left behind by an interrupted bootstrap, or None."""
     if has_identity(home) or not any((home / "authority").glob("[!.]*")):
         return None
+
     authority = Authority.open(home / "authority")
     if authority.federation != federation:
         raise IdentityError(
             f"{home} holds an interrupted bootstrap of federation '{authority.federation}'; rerun with that name, "
             "or use another home"
         )
+
     return authority

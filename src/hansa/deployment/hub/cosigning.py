@@ -62,7 +62,8 @@ class Cosigning:
         self._rates = Rates(MAX_REQUESTS_PER_MINUTE, clock, "member")
         self._clock = clock
         self._witnessed = witnessed
-        self._published, self._published_at = "", 0.0
+        self._published = ""
+        self._published_at = 0.0
         self._sent_checkpoints: dict[str, str] = {}
 
     def receive(self, node: str, message: ReadHead | Cosignature) -> None:
@@ -83,21 +84,26 @@ class Cosigning:
     def _send_checkpoint(self, node: str, old_size: int) -> None:
         if not self._witnessed and not 0 <= self._clock() - self._published_at < PUBLISH_INTERVAL:
             self.publish()
+
         note = self._published
         if not note:
             self._log.warning("no audit log checkpoint has a witness quorum yet", peer=node)
             return
+
         size = read_checkpoint(note).size
         if old_size > size:
             self._log.warning("audit log is shorter than a node's checkpoint", peer=node, records=size, seen=old_size)
+
         proof = self._audit.consistency(old_size, size) if old_size <= size else ()
         self._sent_checkpoints[node] = note
         self._send(node, LogHead(old_size, note, list(proof), self._credentials().certificate.pem.decode()))
 
     def _store_cosignature(self, node: str, line: str) -> None:
-        note, certificate = self._sent_checkpoints.pop(node, None), self._certificate_of(node)
+        note = self._sent_checkpoints.pop(node, None)
+        certificate = self._certificate_of(node)
         if note is None or certificate is None:
             raise AuditError(f"unexpected cosignature from {node}: it has not requested a checkpoint")
+
         require_cosigned(note + line, node, certificate, self._credentials().authority_pem)
         folder = private_folder(self._folder)
         write_private(folder / f"{node}.pem", certificate, replace=True)

@@ -39,7 +39,9 @@ class WitnessClient:
     """
 
     def __init__(self, settings: AskedWitnesses, consistency: Callable[[int, int], Sequence[bytes]], log: Log) -> None:
-        self._settings, self._consistency, self._log = settings, consistency, log
+        self._settings = settings
+        self._consistency = consistency
+        self._log = log
         self._last_sizes = dict.fromkeys(settings.keys, 0)
         self._in_flight = set[str]()
 
@@ -54,14 +56,17 @@ class WitnessClient:
         pending = [_run_in_daemon_thread(self._try_cosign, address, key, note) for address, key in idle.items()]
         if pending:
             await asyncio.wait(pending, timeout=TOTAL_TIMEOUT)
+
         lines = [line for future in pending if future.done() and (line := future.result())]
         for future in pending:
             future.cancel()
+
         if len(lines) < self._settings.quorum:
             raise AuditError(
                 f"{len(lines)} of {len(self._settings.keys)} witnesses cosigned the checkpoint; the quorum is "
                 f"{self._settings.quorum}"
             )
+
         return note + "".join(lines)
 
     def _try_cosign(self, address: str, key: str, note: str) -> str:
@@ -75,7 +80,8 @@ class WitnessClient:
             self._in_flight.discard(address)
 
     def _request_cosignature(self, address: str, key: str, note: str) -> str:
-        old_size, size = self._last_sizes[address], read_checkpoint(note).size
+        old_size = self._last_sizes[address]
+        size = read_checkpoint(note).size
         response = self._ask(address, old_size, size, note)
         if response.status == HTTPStatus.CONFLICT:
             if response.content_type != SIZE_CONTENT_TYPE or not re.fullmatch(rb"\d{1,19}\n?", response.body):
@@ -86,15 +92,18 @@ class WitnessClient:
                     f"the witness has a checkpoint of {old_size} records, but the audit log has only {size}"
                 )
             response = self._ask(address, old_size, size, note)
+
         if response.status != HTTPStatus.OK:
             # Not the body: a web server's error page may repeat the URL.
             reason = _REJECTIONS.get(response.status)
             raise AuditError(f"the witness returned {response.status_text}" + (f": {reason}" if reason else ""))
+
         text = response.body.decode("utf-8", "replace")
         for line in text.splitlines(keepends=True):
             if list_cosigners(note + line, [read_key(key, witness=True)]):
                 self._last_sizes[address] = size
                 return line
+
         raise AuditError("the response is not signed by the key configured for this witness")
 
     def _ask(self, address: str, old_size: int, size: int, note: str) -> Response:

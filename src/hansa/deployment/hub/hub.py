@@ -101,6 +101,7 @@ class Hub:
     ) -> None:
         if not has_identity(home):
             raise IdentityError(f"{home} has no federation; create one with: hansa hub --federation NAME")
+
         self.home = home
         self.settings = settings
         self.log = log
@@ -110,6 +111,7 @@ class Hub:
         self.credentials = Credentials.load(home, clock(), even_expired=True)
         if database is None:
             upgrade_home(home, clock())
+
         self.renew()
         self.database = database or open_database(home, settings, self.credentials.authority_pem)
         self.spool = open_spool(home, settings, self.database, self.credentials.sealing)
@@ -119,33 +121,67 @@ class Hub:
         self.members = MemberTable(self.database)
         if settings.store.url:
             detach(home / "audit.log", self.database.confirm)  # fence off a previous leader, which may only be paused
+
         self.audit = AuditLog(home / "audit.log", clock, key=self.credentials.sealing.sign)
         self.countersigning = Cosigning(
-            home, self.audit, lambda: self.credentials, self._certificate,
-            lambda node, message: self.mailbox.put(node, "", "", "", packets.control(message)), log, clock,
+            home=home,
+            audit=self.audit,
+            credentials=lambda: self.credentials,
+            certificate_of=self._certificate,
+            send=lambda node, message: self.mailbox.put(node, "", "", "", packets.control(message)),
+            log=log,
+            clock=clock,
             witnessed=settings.witnesses.quorum > 0,
-        )  # fmt: skip
+        )
         self.operator_renewal = OperatorRenewal(
             home / "operator", self.database, self.members, self._certify, self.log, clock
         )
         self.directory = Directory(self.database, self.members, self.mailbox, self.audit, self.connected, clock)
         self.round_records = RoundRecords(CommitmentTable(self.database), self.mailbox, self.audit, self._signing_key)
         self.runs = Runs(
-            self.database, self.mailbox, self.journal, self.members, workers, settings,
-            lambda: self.credentials.certificate.pem, self.connected, log, metrics, self.round_records, clock,
-        )  # fmt: skip
+            database=self.database,
+            mailbox=self.mailbox,
+            journal=self.journal,
+            members=self.members,
+            workers=workers,
+            settings=settings,
+            certificate=lambda: self.credentials.certificate.pem,
+            connected=self.connected,
+            log=log,
+            metrics=metrics,
+            rounds=self.round_records,
+            clock=clock,
+        )
         self.supervisor = Supervisor(
-            HUB, self.database, self.mailbox, self.journal, workers, self.runs.running, self.spool, log, metrics,
-            Signatures(lambda: self.credentials, self._signing_key),
-            memory=settings.limits.memory, cpu=settings.limits.cpu, largest=settings.limits.message,
+            name=HUB,
+            database=self.database,
+            mailbox=self.mailbox,
+            journal=self.journal,
+            workers=workers,
+            egress=self.runs.running,
+            spool=self.spool,
+            log=log,
+            metrics=metrics,
+            signatures=Signatures(lambda: self.credentials, self._signing_key),
+            memory=settings.limits.memory,
+            cpu=settings.limits.cpu,
+            largest=settings.limits.message,
             spans=None if add_span is None else ProgramSpans(add_span),
-        )  # fmt: skip
+        )
         self.runs.running.supervisor = self.supervisor
         self.runs.on_end = self._run_ended
         self.retention = Retention(
-            self.database, self.spool, self.audit, log, settings.limits.keep, self._list_expired_runs, self.runs.forget,
-            lambda run: self.runs.table.get(run) is not None, clock, home / "runs",
-        )  # fmt: skip
+            database=self.database,
+            spool=self.spool,
+            audit=self.audit,
+            log=log,
+            keep=settings.limits.keep,
+            due=self._list_expired_runs,
+            erase=self.runs.forget,
+            exists=lambda run: self.runs.table.get(run) is not None,
+            clock=clock,
+            folder=home / "runs",
+        )
         self.address: Address | None = None
         self.draining = False
         self._links: dict[str, Link] = {}
@@ -182,10 +218,12 @@ class Hub:
             in_flight = [blob for _, blob in self.power_loss.under_way()]
             await asyncio.to_thread(self.spool.match, self.mailbox.blobs(), in_flight)
             files = await asyncio.to_thread(self.spool.files)
+
         with self.database.transaction():
             doubtful = self.power_loss.doubtful()
             self.mailbox.sweep(files=files)
             self.runs.recover(doubtful)
+
         self.retention.sweep()
 
     async def disk_failure(self) -> StoreError:
@@ -224,6 +262,7 @@ class Hub:
             )
             self.credentials = self.credentials.replace_certificate(pem, key, now)
             self.log.info("certificate renewed", until=self.credentials.certificate.not_after)
+
         self.metrics.certificate_end.set(self.credentials.certificate.not_after)
 
     def record(self, kind: str, who: Actor, **fields: object) -> None:
@@ -271,6 +310,7 @@ class Hub:
             raise IdentityError(
                 "the hub's certificate was presented as a client certificate: another program is using it"
             )
+
         self.require_valid(certificate)
         return certificate
 
@@ -294,8 +334,10 @@ class Hub:
         closers = self._streaming.setdefault(name, set())
         if len(closers) >= MAX_STREAMING_RESPONSES:
             raise LinkError(f"too many streaming responses: '{name}' has {len(closers)} open; close one first")
+
         closers.add(close)
         remaining = max(0.0, who.not_after - self.clock())
+
         expiry = asyncio.get_running_loop().call_later(remaining, close, f"the certificate of '{name}' has expired")
         try:
             yield
@@ -312,28 +354,32 @@ class Hub:
             IdentityError: the name is invalid or already belongs to a member.
             ConfigError: the requested lifetime is out of range.
         """
-        name, kind = party_name(request.name), member_kind(request.kind)
+        name = party_name(request.name)
+        kind = member_kind(request.kind)
         member = self.members.get(name)
         if member is not None and self._is_current(member):
             raise IdentityError(f"'{name}' is already a member; revoke it first, or invite another name")
+
         max_seconds = 30 * 86400.0
         seconds = request.seconds or min(self.settings.certificates.invitation, max_seconds)
         if not 0 < seconds <= max_seconds:
             raise ConfigError(
                 f"an invitation's lifetime must be more than 0 and at most {max_seconds:,.0f} seconds, not {seconds:,g}"
             )
+
         now = self.clock()
         token, serial = make_invitation(
             self.authority,
-            self.settings.addresses(self.address),
-            kind,
-            name,
-            now,
-            seconds + INVITATION_GRACE,
+            address=self.settings.addresses(self.address),
+            kind=kind,
+            name=name,
+            now=now,
+            lifetime=seconds + INVITATION_GRACE,
         )
         self.members.add_invitation(serial, name, kind, now + seconds)
         with self._recording():
             self.audit.append("invited", name=name, member=kind, by=by, through=through)
+
         self.log.info("invited", peer=name, kind=kind, by=by)
         return api.Invited(token, now + seconds)
 
@@ -343,16 +389,20 @@ class Hub:
         Raises:
             IdentityError: the invitation is invalid, or the certificate request is for another name.
         """
-        identity, now = invited.identity, self.clock()
+        identity = invited.identity
+        now = self.clock()
         request = read_request(asked.request)
         if request.name != identity.name:
             raise IdentityError(f"the invitation is for '{identity.name}', not for '{request.name}'")
+
         issued_pem = self.members.issued_for(invited.serial, request.fingerprint, now)
         if issued_pem is not None:
             return api.Certified(issued_pem)
+
         member = self.members.get(identity.name)
         if member is not None and self._is_current(member):
             raise IdentityError(f"'{identity.name}' is already a member; ask the operator to revoke it first")
+
         previous_keys = (
             read_undated(member.certificate, self.authority.certificate_pem).sealing if member is not None else None
         )
@@ -361,6 +411,7 @@ class Hub:
             self.mailbox.forget_peer(identity.name)
             self._links.pop(identity.name, None)
             self.runs.node_lost_state(identity.name, f"{identity.name} rejoined from another home and lost its state")
+
         assert identity.admits is not None
         pem = self._certify(request_bytes=asked.request, kind=identity.admits, name=identity.name)
         self.members.use_invitation(invited.serial, request.fingerprint, pem)
@@ -381,7 +432,8 @@ class Hub:
         return member.revoked is None and self.clock() <= not_after
 
     def _certify(self, request_bytes: bytes, kind: str, name: str) -> bytes:
-        lifetimes, now = self.settings.certificates, self.clock()
+        lifetimes = self.settings.certificates
+        now = self.clock()
         seconds = lifetimes.node if kind == "node" else lifetimes.person
         pem = self.authority.issue_member(read_request(request_bytes), member_kind(kind), name, now, seconds)
         certificate = read(pem, self.authority.certificate_pem, now)
@@ -389,6 +441,7 @@ class Hub:
         sealing = certificate.sealing.fingerprint if certificate.sealing is not None else ""
         with self._recording():
             self.audit.append("certified", name=name, member=kind, serial=f"{certificate.serial:x}", sealing=sealing)
+
         self.log.info("certified", peer=name, kind=kind)
         return pem
 
@@ -400,27 +453,45 @@ class Hub:
         """
         with self._recording():
             membership.revoke(self.members, self.mailbox, self.audit, name, by, self.clock(), through=through)
+
         self.runs.stop_revoked()
         self.runs.do_without_revoked()
         self.log.warning("revoked", peer=name, by=by)
         self.database.commit()
         for close in list(self._streaming.get(name, ())):
             close("your certificate was revoked")
+
         await self._disconnect(name, "your certificate was revoked")
 
     def member_view(self, member: Member) -> api.MemberView:
         """Return the API view of a member. The caller checks authorization."""
         certificate = read_undated(member.certificate, self.authority.certificate_pem)
         sealing = certificate.sealing.fingerprint if certificate.sealing is not None else ""
-        state = "revoked" if member.revoked is not None else "connected" if self.connected(member.name) else "away"
+
+        if member.revoked is not None:
+            state = "revoked"
+        elif self.connected(member.name):
+            state = "connected"
+        else:
+            state = "away"
+
         if member.kind != "node" and state == "away":
             state = "member"
+
         peer = self.runs.peers.get(member.name)
         software = peer.release if peer is not None and (state == "connected" or peer == versions.UNSUPPORTED) else ""
+
         return api.MemberView(
-            member.name, member.kind, state, sealing, member.since, certificate.not_after, member.seen,
-            software, self.mailbox.count_for(member.name),
-        )  # fmt: skip
+            member.name,
+            member.kind,
+            state,
+            sealing,
+            member.since,
+            certificate.not_after,
+            member.seen,
+            software,
+            self.mailbox.count_for(member.name),
+        )
 
     # Persistent node streams.
 
@@ -440,27 +511,31 @@ class Hub:
                 )
             if self._streams.get(name) is existing:
                 await self._disconnect(name, "the node has reconnected", at_once=True)
+
         self.require_valid(node)
         link = self._links.get(name)
         if link is None:
             link = Link(
-                name,
-                self.database,
-                self.mailbox,
-                self.spool,
-                self,
-                self.settings.limits.message,
-                self.settings.limits.spool,
+                peer=name,
+                database=self.database,
+                mailbox=self.mailbox,
+                spool=self.spool,
+                ingress=self,
+                largest=self.settings.limits.message,
+                room=self.settings.limits.spool,
                 send_slots=self._send_slots,
             )
             self._links[name] = link
+
         if self.mailbox.epoch_of(name) not in ("", hello.epoch):
             # Rate-limited: each restore costs a scan of the node's runs and an audit record.
             self._restorations.count(name, "restored homes")
+
         if link.greet(hello.epoch):
             self.log.warning("node was restored from a backup", peer=name)
             self.audit.append("peer-restored", peer=name)
             self.runs.node_lost_state(name, f"{name} was restored from a backup and lost its state")
+
         stream = self._streams[name] = _Stream(hello.instance, close)
         remaining = max(0.0, node.not_after - self.clock())
         expiry = asyncio.get_running_loop().call_later(remaining, close, f"the certificate of '{name}' has expired")
@@ -470,17 +545,21 @@ class Hub:
         self.log.info("node connected", peer=name, software="0.1.0 or 0.2.0" if peer.ambiguous else peer.software)
         if peer.ambiguous:
             self.mailbox.put(name, "", "", "", packets.control(versions.NODE_PROBE))
+
         self.runs.set_version(name, peer)
         self.runs.node_connected(name)
+
         try:
             yield link
         finally:
             expiry.cancel()
             if self._streams.get(name) is stream:
                 del self._streams[name]
+
             stream.closed.set()
             self.metrics.nodes_connected.set(len(self._streams))
             self.log.info("node disconnected", peer=name)
+
             if not self.draining:
                 with contextlib.suppress(StoreError):
                     self.members.set_seen(name, self.clock())
@@ -490,11 +569,13 @@ class Hub:
         stream = self._streams.get(name)
         if stream is None:
             return
+
         if not at_once:
             self._links[name].send(Farewell(reason))
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(LIVENESS_TIMEOUT):
                     await stream.closed.wait()
+
         if not stream.closed.is_set():
             stream.close(reason)
             await stream.closed.wait()
@@ -505,19 +586,24 @@ class Hub:
         """See :class:`hansa.deployment.transport.link.Ingress`."""
         if not sending.run:
             return
+
         sender = self.runs.running.seat_of(sending.run, sending.sender)
         receiver = self.runs.running.seat_of(sending.run, sending.receiver)
         if not sending.receiver and sending.kind == packets.Committed.tag:
             receiver = HUB  # commitments are the only run messages addressed to the hub itself
+
         if not sender or not receiver:
             raise MessageRefused("the run is not running, or has no such party")
+
         if sender != peer:
             self.log.warning("spoofed sender", peer=peer, run=sending.run, party=sending.sender)
             self.metrics.refusals.add("foreign-name")
             raise MessageRefused(f"'{sending.sender}' is not hosted on this node")
+
         if sending.sealed != (receiver != HUB):
             self.metrics.refusals.add("sealing")
             raise MessageRefused("a message for another party must be sealed, and one for the hub must not")
+
         if receiver == HUB:
             self.runs.running.require_asked(sending.run, sending.sender)
 
@@ -538,11 +624,14 @@ class Hub:
                 self.log.warning("control message rejected", peer=peer, reason=str(error))
                 raise
             return
+
         if not parcel.receiver:
             self.round_records.announce(parcel.run, parcel.sender, parcel.body)
             return
+
         receiver = self.runs.running.seat_of(parcel.run, parcel.receiver)
         self.runs.running.count(parcel.run, parcel.body)
+
         if receiver == HUB:
             self.round_records.check(parcel.run, parcel.sender, peer, parcel.body)
             self.runs.running.count_answer(parcel.run, parcel.sender, parcel.body.tag)
@@ -555,6 +644,7 @@ class Hub:
         if versions.rejects_node_probe(refused):
             self.runs.set_version(peer, versions.UNSUPPORTED)
             raise versions.reject_first_release(f"node '{peer}'", "the hub")
+
         self.metrics.refusals.add("by-a-node")
         self.log.warning("node rejected a message", peer=peer, run=refused.run or None, reason=refused.reason)
         self.runs.running.refused(refused.run, peer, refused.reason)

@@ -42,6 +42,7 @@ def open_database(home: Path, settings: HubSettings, authority_pem: bytes) -> Da
     """
     if not settings.store.url:
         return Database(home / DATABASE)
+
     lease = _create_lease(settings, authority_pem)
     try:
         if not lease.take():
@@ -49,6 +50,7 @@ def open_database(home: Path, settings: HubSettings, authority_pem: bytes) -> Da
     except StoreError:
         lease.close()
         raise
+
     return _open_postgresql(lease, home)
 
 
@@ -60,6 +62,7 @@ async def lead(home: Path, settings: HubSettings, authority_pem: bytes, log: Log
     """
     if not settings.store.url:
         return Database(home / DATABASE)
+
     last_logged = ""
     while True:
         try:
@@ -73,6 +76,7 @@ async def lead(home: Path, settings: HubSettings, authority_pem: bytes, log: Log
             except BaseException:
                 lease.close()
                 raise
+
             return _open_postgresql(lease, home)
         except Unavailable as error:
             if last_logged != str(error):
@@ -119,6 +123,7 @@ def _create_lease(settings: HubSettings, authority_pem: bytes) -> Lease:
         from hansa.deployment.store.backends.pg_lease import Lease
     except ModuleNotFoundError:
         raise MissingExtra("a hub's database in PostgreSQL", "postgresql") from None
+
     server = Server(settings.store.url, assume_durable=settings.store.assume_durable)
     return Lease(server, hashlib.sha256(authority_pem).hexdigest() if authority_pem else "")
 

@@ -55,13 +55,16 @@ def admit_user(members: MemberTable, settings: OidcSettings, console: Certificat
         user = msgspec.json.decode(statement, type=OidcUser)
     except (msgspec.DecodeError, UnicodeError):
         raise IdentityError("the console's statement of its user is malformed") from None
+
     mapped = not user.submitter or (user.role == "submitter" and user.submitter in settings.submitters.values())
     if not (settings.issuer and user.issuer == settings.issuer and settings.roles.get(user.role) and mapped):
         raise IdentityError("the hub's [oidc] does not provide for this user; after editing it, restart the hub")
+
     if user.submitter:
         member = members.get(user.submitter)
         if member is None or member.kind != "submitter" or member.revoked is not None:
             raise NotAuthorized(f"[oidc] submitters maps you to '{user.submitter}', who is not a current submitter")
+
     return Delegate(user, console)
 
 
@@ -94,6 +97,7 @@ def revoke(
         )
     if not members.revoke(name, now):
         raise ConfigError(f"no member or invitation is named {name!r}; see: hansa members")
+
     audit.append("revoked", name=name, by=by, through=through)
     recall = packets.Recall([name])
     for member in members.all():
@@ -115,25 +119,34 @@ def adopt(members: MemberTable, audit: AuditLog, certificate: Certificate, autho
     Raises:
         IdentityError: the certificate was revoked, or the hub does not know its holder.
     """
-    identity, restores = certificate.identity, members.restorations()
+    identity = certificate.identity
+    restores = members.restorations()
     if members.is_issued(certificate.serial) or not restores:
         raise IdentityError(
             f"the certificate of {identity.kind} '{identity.name}' was revoked; ask the operator for a new one"
         )
-    issued, member = certificate.not_before + BACKDATE, members.get(identity.name)
+
+    issued = certificate.not_before + BACKDATE
+    member = members.get(identity.name)
     lost_in_restore = any(
         backed_up - _TIMESTAMP_RESOLUTION <= issued <= restored + BACKDATE for backed_up, restored in restores
     )
     previous = None if member is None else read_undated(member.certificate, authority_pem)
     if (
         not lost_in_restore
-        or member is None or previous is None or member.revoked is not None or member.kind != identity.kind
-        or certificate.sealing is None or previous.sealing is None or not certificate.sealing.same_as(previous.sealing)
-    ):  # fmt: skip
+        or member is None
+        or previous is None
+        or member.revoked is not None
+        or member.kind != identity.kind
+        or certificate.sealing is None
+        or previous.sealing is None
+        or not certificate.sealing.same_as(previous.sealing)
+    ):
         raise IdentityError(
             f"the certificate of {identity.kind} '{identity.name}' is not known to this hub, which was restored from a backup of "
             f"{date(max(backed_up for backed_up, _ in restores))}; ask the operator for a new invitation, and join with the same home"
         )
+
     # Timestamps have whole seconds. On a tie the unknown certificate is the later one, or the backup would list it.
     newer = certificate.not_before >= previous.not_before
     members.adopt(identity.name, certificate.serial, certificate.pem if newer else None)
@@ -150,17 +163,28 @@ def revoke_at(home: Path, name: str, now: float) -> bool:
     settings = load_hub(file) if file.exists() else HubSettings()
     if not (home / "authority").exists() or not (settings.store.url or (home / DATABASE).exists()):
         return False
+
     credentials = Credentials.load(home, now, even_expired=True)
     upgrade_home(home, now)
+
     try:
         database = open_database(home, settings, credentials.authority_pem)
     except StoreError:
         return False  # probably locked by a running hub; otherwise the caller's RPC reports the cause
+
     with (
         contextlib.closing(database),
         database.transaction(),
         AuditLog(home / "audit.log", lambda: now, key=credentials.sealing.sign) as audit,
     ):
         mailbox = Mailbox(database, Spool(home / "spool"))
-        revoke(MemberTable(database), mailbox, audit, name, "the owner of the hub's home", now)
+        revoke(
+            members=MemberTable(database),
+            mailbox=mailbox,
+            audit=audit,
+            name=name,
+            by="the owner of the hub's home",
+            now=now,
+        )
+
     return True

@@ -73,6 +73,7 @@ class ModelUpload:
             if isinstance(error, ConfigError):
                 await self._drain()
             raise
+
         return bundle, files
 
     async def _drain(self) -> None:
@@ -92,6 +93,7 @@ class ModelUpload:
             if body.size:
                 with self.spool.map(body.blob) as pages:
                     lineage[name] = read_lineage(pages)
+
         return lineage
 
     def release(self, files: Mapping[str, Body]) -> None:
@@ -106,10 +108,12 @@ class ModelUpload:
             content += part.data
             if part.last:
                 break
+
         return bundle_format.Bundle.decode(bytes(content), digest).encoded
 
     async def _receive_file(self, name: str, expected_digest: str) -> Body:
-        draft, incoming = self.spool.draft(), self.mailbox.incoming
+        draft = self.spool.draft()
+        incoming = self.mailbox.incoming
         try:
             await self._write(name, expected_digest, draft)
             await asyncio.to_thread(draft.finish, True)
@@ -118,22 +122,26 @@ class ModelUpload:
             raise
         finally:
             incoming[self.owner] = incoming.get(self.owner, 0) - draft.size
+
         await self.spool.share(draft.name)
         self.mailbox.pin(draft.name)
         return Body("", draft.size, None, draft.name)
 
     async def _write(self, name: str, expected_digest: str, draft: Draft) -> None:
-        digest, incoming = sha256(), self.mailbox.incoming
+        digest = sha256()
+        incoming = self.mailbox.incoming
         while True:
             part = await self._read_chunk(name)
             if draft.size + len(part.data) > self.max_file_bytes:
                 raise rpc.too_large(name, self.max_file_bytes)
+
             self.mailbox.require_room(self.owner, len(part.data), self.spool_bytes, whole=False)
             draft.write(part.data)
             incoming[self.owner] = incoming.get(self.owner, 0) + len(part.data)
             digest.update(part.data)
             if part.last:
                 break
+
         if SCHEME + digest.hexdigest() != expected_digest:
             raise ConfigError(
                 f"[inputs] {name}: digest mismatch: the uploaded file is not the plan's {expected_digest}"
@@ -147,8 +155,10 @@ class ModelUpload:
             raise LinkError(
                 f"[inputs] {name}: upload timed out after {CHUNK_TIMEOUT:g} s without data; submit the plan again"
             ) from None
+
         if frame is None:
             raise LinkError(f"[inputs] {name}: incomplete upload; submit the plan again")
+
         part = decode(frame, api.FilePart, packets.MAX_PACKET)
         if part.name != name or not (part.data or part.last):
             raise LinkError(f"unexpected chunk of {part.name[:80]!r}; expected a chunk of {name!r}")

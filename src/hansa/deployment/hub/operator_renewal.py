@@ -61,6 +61,7 @@ class OperatorRenewal:
             problem = str(error)
             if problem != self._problem:
                 self._log.warning("operator's certificate not renewed", home=str(self._home), reason=problem)
+
         self._problem = problem
 
     def _renew(self) -> None:
@@ -71,10 +72,12 @@ class OperatorRenewal:
         """
         if not has_identity(self._home):
             return
+
         now = self._clock()
         credentials = Credentials.load(self._home, now, even_expired=True)
         if not credentials.renew_due(now):
             return
+
         identity = credentials.identity
         if identity.kind != "operator" or not self._members.is_founder(
             identity.name, credentials.sealing.public.fingerprint
@@ -84,14 +87,17 @@ class OperatorRenewal:
             )
         if not self._members.is_valid(credentials.certificate.serial):
             raise IdentityError(f"the certificate of {identity} was revoked; another operator can invite it again")
+
         member = self._members.get(identity.name)
         if (
             member is None
             or read_undated(member.certificate, credentials.authority_pem).sealing != credentials.certificate.sealing
         ):
             raise IdentityError(f"{identity} has since joined from another home, so these credentials are obsolete")
+
         key = make_tls_key()
         pem = self._certify(make_request(identity.name, key, credentials.sealing), identity.kind, identity.name)
+
         # Commit before writing the file, so that a crash in between cannot lock the operator out.
         self._database.commit()
         credentials.replace_certificate(pem, key, now)

@@ -36,7 +36,9 @@ def page(runs: Runs, kind: str, name: str, request: ListRuns) -> RunList:
             permitted[owner, is_party] = may(kind, name, "see", Resource("run", owner, parties))
         if permitted[owner, is_party]:
             visible.append(run)
-    views, remaining_bytes = list[RunView](), MAX_PAGE_BYTES
+
+    views = list[RunView]()
+    remaining_bytes = MAX_PAGE_BYTES
     for run in visible[: request.most]:
         view = runs.view(runs.run_events.get(run))
         view = truncate_to_fit(_redact_for_node(view, name) if kind == "node" else view)
@@ -44,6 +46,7 @@ def page(runs: Runs, kind: str, name: str, request: ListRuns) -> RunList:
         if remaining_bytes < 0:
             break
         views.append(view)
+
     return RunList(tuple(views), len(visible) - len(views))
 
 
@@ -60,8 +63,10 @@ def truncate_to_fit(view: RunView) -> RunView:
     """Return the view unchanged if it fits in a packet, otherwise with its cause and the parties' reasons truncated."""
     if _encoded_size(view) <= MAX_PAGE_BYTES:
         return view
+
     bare = [replace(seat, reason="") for seat in view.participants]
     truncated = replace(view, cause=packets.sentence(view.cause), participants=tuple(bare))
+
     # A UTF-8 character takes at most 4 bytes, and so does a string's length prefix.
     max_chars = max(0, (MAX_PAGE_BYTES - _encoded_size(truncated)) // (4 * max(1, len(bare))) - 1)
     seats = [replace(seat, reason=seat.reason[:max_chars]) for seat in view.participants]

@@ -48,14 +48,17 @@ def place(plan: Described, request: Submit, nodes: Collection[str]) -> Assignmen
     """
     if not nodes:
         raise ConfigError("this federation has no nodes yet; invite one with: hansa invite NAME")
+
     requested = {name: request.roles.get(name, RolePlacement()) for name in plan.roles}
     unknown = [name for name in request.roles if name not in plan.roles]
     if unknown:
         raise ConfigError(f"the plan's protocol has no role {unknown[0]!r}; {nearest(unknown[0], plan.roles)}")
+
     named = [name for item in requested.values() for name in item.nodes]
     unknown_nodes = [name for name in (*named, *request.parties, request.server) if name not in nodes and name != HUB]
     if unknown_nodes:
         raise ConfigError(f"unknown node {unknown_nodes[0]!r}; see: hansa members")
+
     placed = Assignment()
     unassigned = [name for name in dict.fromkeys(request.parties or nodes) if name not in named]
     for name, role in plan.roles.items():
@@ -65,12 +68,15 @@ def place(plan: Described, request: Submit, nodes: Collection[str]) -> Assignmen
             unassigned = [node for node in unassigned if node not in machines]
         elif not machines and not role.owns:
             machines = (request.server,)
+
         _require_usable(name, role.many, role.owns, machines)
         for machine in machines:
             party = machine if role.many else name
             if party in placed.hosts or (role.many and party in plan.roles):
                 raise ConfigError(f"duplicate party name {party!r}: exclude that node, or rename it")
-            placed.hosts[party], placed.cast[party] = machine, name
+            placed.hosts[party] = machine
+            placed.cast[party] = name
+
     remote_starters = [
         party for party, host in placed.hosts.items() if host != HUB and plan.roles[placed.cast[party]].starts
     ]
@@ -80,6 +86,7 @@ def place(plan: Described, request: Submit, nodes: Collection[str]) -> Assignmen
             f"runs on {placed.hosts[remote_starters[0]]}; place it on the hub, or use an earlier run as the input"
             + (". A plan with a code bundle always uploads its initial model" if plan.bundle else "")
         )
+
     colocated = replace(plan, cast=placed.cast).together(placed.hosts)
     if colocated is not None:
         item, peer = colocated
@@ -87,6 +94,7 @@ def place(plan: Described, request: Submit, nodes: Collection[str]) -> Assignmen
             f"'{item}' and '{peer}' must run on machines of different operators: name a node for one of them, as in"
             f' [deployment.roles] {item} = {{ nodes = ["NAME"] }}'
         )
+
     return placed
 
 
@@ -120,19 +128,23 @@ def require_enough(plan: Described, request: Submit, parties: Sequence[str]) -> 
         raise ConfigError(f"min_parties must be between 0 and the {len(parties)} invited parties, not {request.least}")
     if not 0 <= request.seconds <= MAX_JOIN_WINDOW:
         raise ConfigError(f"the join window must be between 0 and {MAX_JOIN_WINDOW:g} seconds, not {request.seconds}")
-    n_invited, min_parties = len(parties), request.least or len(parties)
+
+    n_invited = len(parties)
+    min_parties = request.least or len(parties)
     n_single_owners = sum(role.owns and not role.many for role in plan.roles.values())  # such as a guest
     if terms.needs <= min_parties + n_single_owners:
         return
+
     requirement = f"[protocol] {terms.setting} = {terms.needs}" if terms.setting else "the plan"
-    hint = (
-        f"set {terms.setting} to {min_parties} or less (--set protocol.{terms.setting}={min_parties}), or "
-        if terms.setting
-        else ""
-    )
+    if terms.setting:
+        hint = f"set {terms.setting} to {min_parties} or less (--set protocol.{terms.setting}={min_parties}), or "
+    else:
+        hint = ""
+
     if terms.needs > n_invited:
         invited_text = f"{n_invited} {'is' if n_invited == 1 else 'are'} invited"
         raise ConfigError(f"{requirement} needs {terms.needs} parties, and {invited_text}: {hint}invite more parties")
+
     raise ConfigError(
         f"{requirement} needs {terms.needs} parties, but with --min-parties {min_parties} the run could start "
         f"with fewer: {hint}raise --min-parties to {terms.needs}"
@@ -156,4 +168,5 @@ def resolve_dataset(machine: str, plan: Described, request: Submit, hosts: Mappi
             f"the roles on '{machine}' need the datasets {' and '.join(sorted(names))}, but a node binds one "
             "dataset per run"
         )
+
     return names.pop() if names else request.data

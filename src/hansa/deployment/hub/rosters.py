@@ -45,6 +45,7 @@ class RosterBuilder:
         self._hosted: dict[str, list[str]] = {}
         for party, host in hosts.items():
             self._hosted.setdefault(host, []).append(party)
+
         self._partners: dict[frozenset[str], tuple[tuple[str, ...], frozenset[str]]] = {}
 
     def representatives(self) -> list[str]:
@@ -58,11 +59,13 @@ class RosterBuilder:
             peers = self._plan.partners(roles, {party: party for party in self._hosts})
             parties = tuple(party for party in self._hosts if party in peers)
             self._partners[roles] = parties, frozenset(self._plan.partners(roles, self._hosts))
+
         partners, machines = self._partners[roles]
         named = [party for party in self._plan.summary.terms.named or () if party in self._hosts]
         parties = tuple(dict.fromkeys((*partners, *self._hosted[machine], *named)))
         visible = self._plan.by_role(parties)
         others = {role: count - len(visible[role]) for role, count in self._count.items() if count > len(visible[role])}
+
         return MachineRoster(parties, machines, others)
 
     def _roles(self, machine: str) -> frozenset[str]:

@@ -65,9 +65,12 @@ class RoundRecords:
         frame = self._table.announced(run, party)
         if frame is None:
             return
-        committed, key = decode(frame, Committed, MAX_PACKET), self._key_of(run, host)
+
+        committed = decode(frame, Committed, MAX_PACKET)
+        key = self._key_of(run, host)
         if key is None:
             raise AuditError(f"no verification key for party {party!a}")
+
         commitment = Commitment(committed.salt, tuple(committed.path), committed.head)
         commitment.verify(self._mailbox.scan(body), run, party, Ed25519PublicKey.from_public_bytes(key))
         self._table.keep(run, party, committed.head)
@@ -81,16 +84,25 @@ class RoundRecords:
             progress: the round's report.
             by: the party that sent the report, usually the server.
         """
-        heads, plan = self._table.take(record.run), record.described.summary
+        heads = self._table.take(record.run)
+        plan = record.described.summary
         parts = max(1, math.ceil(len(parties) / MAX_PARTIES_PER_RECORD))
         for part in range(parts):
             names = parties[part * MAX_PARTIES_PER_RECORD : (part + 1) * MAX_PARTIES_PER_RECORD]
             entries = {name: _party_entry(name, heads.get(name), progress, plan.secret) for name in names}
             self._audit.append(
-                "round", run=record.run, attempt=record.attempt, round=progress.round, by=by, plan=plan.digest,
-                part=part + 1, parts=parts, model=progress.model or None, epsilon=_finite_or_none(progress.metrics.get("epsilon")),
+                "round",
+                run=record.run,
+                attempt=record.attempt,
+                round=progress.round,
+                by=by,
+                plan=plan.digest,
+                part=part + 1,
+                parts=parts,
+                model=progress.model or None,
+                epsilon=_finite_or_none(progress.metrics.get("epsilon")),
                 parties=entries,
-            )  # fmt: skip
+            )
 
 
 def _party_entry(party: str, head: str | None, progress: Progress, secret: bool) -> dict[str, object]:
@@ -99,9 +111,11 @@ def _party_entry(party: str, head: str | None, progress: Progress, secret: bool)
     verdict = progress.verdicts.get(party)
     if verdict is not None and not secret:
         entry |= {"used": verdict.used, "score": _finite_or_none(verdict.score)}
+
     credit = progress.credits.get(party)
     if credit is not None and not secret:
         entry["credit"] = _finite_or_none(credit.value)
+
     return entry
 
 

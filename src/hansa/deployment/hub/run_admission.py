@@ -117,10 +117,22 @@ class Joining:
         """
         if max(len(name), len(request.data)) > MAX_NAME_LENGTH:
             raise ConfigError(f"run and dataset names must be at most {MAX_NAME_LENGTH} characters")
+
         offer = Offer(
-            "0" * 16, 1, name, plan.plan, plan.summary.digest, submitter_name(*owner), request.data, {}, {}, {}, 0.0
-        )  # fmt: skip
-        rosters, certificates = RosterBuilder(plan, hosts), self._certificates(hosts)
+            run="0" * 16,
+            attempt=1,
+            name=name,
+            plan=plan.plan,
+            digest=plan.summary.digest,
+            submitter=submitter_name(*owner),
+            data=request.data,
+            roles={},
+            hosts={},
+            certificates={},
+            seconds=0.0,
+        )
+        rosters = RosterBuilder(plan, hosts)
+        certificates = self._certificates(hosts)
         for machine in rosters.representatives():
             machine_offer = replace(offer, data=resolve_dataset(machine, plan, request, hosts))
             machine_offer = _restrict_offer(machine_offer, plan, hosts, rosters.build(machine), certificates)
@@ -134,34 +146,53 @@ class Joining:
         """Discard the admission state of a run that has ended."""
         for key in [key for key in self._answers if key[0] == run]:
             del self._answers[key]
+
         self._closed.discard(run)
-        if (rehearsal := self._dry_runs.pop(run, None)) is not None:
+        rehearsal = self._dry_runs.pop(run, None)
+        if rehearsal is not None:
             rehearsal.cancel()
 
     def close(self) -> None:
         """Cancel all dry runs."""
-        rehearsals, self._dry_runs = self._dry_runs, {}
+        rehearsals = self._dry_runs
+        self._dry_runs = {}
         for rehearsal in rehearsals.values():
             rehearsal.cancel()
 
     def send_offers(self, record: Record) -> None:
         """Send an offer to the machines of a run's parties."""
-        plan, seats = record.described, self._table.seats(record.run)
+        plan = record.described
+        seats = self._table.seats(record.run)
         request = request_of(record)
         self._table.set(record.run, status="joining", started=self._run_events.clock())
         if versions.began_under_old_rules(plan):  # this attempt uses the current rules, so a restart must not end it
             plan = replace(plan, summary=replace(plan.summary, min_protocol=versions.required_protocol(plan)))
             self._table.set(record.run, described=encode(plan))
+
         self._journal.rewind(record.run)
         self._run_events.record(record.run, "status", "inviting parties")
         hosts = {seat.party: seat.host for seat in seats}
         machines = dict.fromkeys(hosts.values())
         offer = Offer(
-            record.run, record.attempt, record.name, plan.plan, plan.summary.digest, submitter_name(*record.owner), request.data,
-            {}, {}, {}, self._window(record), {}, plan.earlier,
-        )  # fmt: skip
-        rosters, certificates = RosterBuilder(plan, hosts), self._certificates(hosts)
-        lineage, bundle = plan.file_lineage, self._run_events.bundles.read(record.run)
+            run=record.run,
+            attempt=record.attempt,
+            name=record.name,
+            plan=plan.plan,
+            digest=plan.summary.digest,
+            submitter=submitter_name(*record.owner),
+            data=request.data,
+            roles={},
+            hosts={},
+            certificates={},
+            seconds=self._window(record),
+            others={},
+            inputs=plan.earlier,
+        )
+        rosters = RosterBuilder(plan, hosts)
+
+        certificates = self._certificates(hosts)
+        lineage = plan.file_lineage
+        bundle = self._run_events.bundles.read(record.run)
         for machine in machines:
             member = self._members.get(machine)
             if machine == HUB:
@@ -169,13 +200,12 @@ class Joining:
             elif member is None or member.revoked is not None:
                 self._table.set_answer(record.run, machine, "refused", "it was revoked")
             elif self._check_version(record, machine):
-                roster, machine_offer = (
-                    rosters.build(machine),
-                    replace(offer, data=resolve_dataset(machine, plan, request, hosts)),
-                )
+                roster = rosters.build(machine)
+                machine_offer = replace(offer, data=resolve_dataset(machine, plan, request, hosts))
                 peer_certificates = {name: pem for name, pem in certificates.items() if name != machine}
                 machine_offer = _restrict_offer(machine_offer, plan, hosts, roster, peer_certificates)
                 self._run_events.send(machine, self._extend(machine_offer, lineage, bundle, machine))
+
         self._announce_wait(
             record, [machine for machine in machines if machine != HUB and not self._connected(machine)]
         )
@@ -186,10 +216,14 @@ class Joining:
         """Add the code bundle, and the model files' lineage if the node can decode it; otherwise their origin is unknown."""
         if bundle:  # an older node is refused when it connects, before it gets the offer
             bundled = OfferWithBundle(**asdict(offer), lineage=lineage, bundle=bundle)
-            return bundled if len(encode(bundled)) <= MAX_OFFER_BYTES else replace(bundled, lineage={})
+            if len(encode(bundled)) <= MAX_OFFER_BYTES:
+                return bundled
+            return replace(bundled, lineage={})
+
         peer = self._peers.get(node)
         if not lineage or peer is None or peer.protocol < 2:
             return offer
+
         extended = OfferWithLineage(**asdict(offer), lineage=lineage)
         return extended if len(encode(extended)) <= MAX_OFFER_BYTES else offer
 
@@ -204,8 +238,10 @@ class Joining:
             self._table.set_answer(record.run, node, "refused", reason)
             self._run_events.record(record.run, "answer", f"{node} {_VERDICT_TEXT['refused']}: {reason}", party=node)
             return False
+
         if reason:
             self._table.set_answer(record.run, node, "", reason)
+
         return True
 
     def _announce_wait(self, record: Record, offline: list[str]) -> None:
@@ -221,6 +257,7 @@ class Joining:
         if elapsed < 0:  # the clock was set back: restart the window
             self._table.set(record.run, started=now)
             elapsed = 0.0
+
         infeasible = self._is_infeasible(record, self._table.seats(record.run))
         remaining = 0.0 if infeasible else max(0.0, self._window(record) - elapsed)
         self._run_events.schedule(record.run, remaining, self._give_up if infeasible else self._decide)
@@ -233,20 +270,25 @@ class Joining:
         """
         if answer.verdict not in ("accepted", "refused", "pending"):
             raise MessageRefused(f"invalid verdict {answer.verdict!r}")
+
         self._answers[record.run, node] = count = self._answers.get((record.run, node), 0) + 1
         if count > MAX_ANSWERS:
             raise MessageRefused("too many answers to this offer")
+
         seat = next(seat for seat in self._table.seats(record.run) if seat.host == node)
         if record.status != "joining":
             if answer.verdict == "accepted" and record.status == "running" and seat.answer != "accepted":
                 self._exclude(record, node)
             return
+
         if seat.answer == "refused" or is_held(seat):
             return  # a decision is final, except on standby
+
         try:
             address = str(Address.of(answer.address)) if answer.address else ""
         except ConfigError:
             address = ""  # a machine without a usable address cannot be dialled
+
         reason = "" if answer.verdict == "accepted" else answer.reason
         self._table.set_answer(record.run, node, answer.verdict, reason, address, answer.shape)
         text = f"{node} {_VERDICT_TEXT[answer.verdict]}" + (f": {answer.reason}" if answer.reason else "")
@@ -254,6 +296,7 @@ class Joining:
             text = f"{node} is {answer.reason}"
         if not seat.answer == answer.verdict == "accepted":  # a renewed acceptance is no news
             self._run_events.record(record.run, "answer", text, party=node)
+
         self._decide_if_ready(record.run)
         self._on_wait()
 
@@ -279,15 +322,18 @@ class Joining:
         blocked = {seat.party for seat in seats if needs_person(seat, self._connected)}
         if not blocked or record.run not in self._closed:
             return bool(blocked)
+
         willing = [seat for seat in seats if seat.answer in ("accepted", "pending")]
         return not self._suffices(record, [seat for seat in willing if seat.party not in blocked])
 
     def _suffices(self, record: Record, seats: Collection[Seat]) -> bool:
         """Return whether a run may start with these of its parties."""
-        plan, parties = record.described, {seat.party for seat in seats}
+        plan = record.described
+        parties = {seat.party for seat in seats}
         invited = [seat.party for seat in self._table.seats(record.run)]
         clients = {party for party in invited if plan.is_one_of_several(party)}
         has_singletons = parties >= set(invited) - clients
+
         return has_singletons and len(parties & clients) >= (request_of(record).least or len(clients))
 
     def _share_slots(self, record: Record) -> None:
@@ -296,14 +342,17 @@ class Joining:
         if self.waits_for_person(record):
             self._set_standby(record, find_held(seats), True)
             return
+
         on_standby = {seat.host for seat in seats if seat.answer == "accepted" and seat.reason == ON_STANDBY}
         self._set_standby(record, set(filter(self._connected, on_standby)), False)
         if not find_busy(seats):
             return
+
         wanted = set[str]()
         for other in sorted(self._table.all(("joining",)), key=lambda joining: joining.started or 0.0):
             other_seats = self._table.seats(other.run)
-            if (busy := find_busy(other_seats)) and not self.waits_for_person(other):
+            busy = find_busy(other_seats)
+            if busy and not self.waits_for_person(other):
                 contested = find_held(other_seats) & wanted
                 self._set_standby(other, contested, True)
                 self._set_standby(other, contested, False)  # it queues behind the older run
@@ -318,7 +367,8 @@ class Joining:
 
     def _decide_if_ready(self, run: str) -> None:
         """Start or fail the run as soon as the answers determine the outcome."""
-        record, seats = self._run_events.get(run), self._table.seats(run)
+        record = self._run_events.get(run)
+        seats = self._table.seats(run)
         expired = record.started is not None and self._run_events.clock() >= record.started + self._window(record)
         if expired or run in self._closed or all(seat.answer in ("accepted", "refused") for seat in seats):
             self._decide(run)
@@ -335,9 +385,11 @@ class Joining:
         refused = [seat for seat in seats if seat.answer == "refused"]
         if not refused:
             return False
+
         plan = record.described
         n_clients = sum(plan.is_one_of_several(seat.party) for seat in seats)
         n_refused_clients = sum(plan.is_one_of_several(seat.party) for seat in refused)
+
         return n_refused_clients < len(refused) or n_clients - n_refused_clients < (
             request_of(record).least or n_clients
         )
@@ -347,15 +399,19 @@ class Joining:
         record = self._table.get(run)
         if record is None or record.status != "joining":
             return
-        plan, now = record.described, self._run_events.clock()
+
+        plan = record.described
+        now = self._run_events.clock()
         self._closed.add(run)
         if not self._list_called_up(run):  # otherwise a further answer follows, and the comparison is costly
             self._exclude_mismatched_shapes(record)
+
         seats = self._table.seats(run)
         if not self._suffices(record, [seat for seat in seats if seat.answer in ("accepted", "pending")]):
             missing = [seat for seat in seats if seat.answer in ("", "refused")]
             self._end(run, explain_missing(record, seats, missing))
             return
+
         self._share_slots(record)
         seats = self._table.seats(run)
         held = [seat for seat in seats if is_held(seat)]
@@ -363,6 +419,7 @@ class Joining:
         if start_time > now:  # the clock was set back
             start_time = now
             self._table.set(run, started=now)
+
         remaining = start_time + max(self._limits.approval, self._window(record)) - now
         if self._suffices(record, held) and not self._list_called_up(run):
             # A run that waited for a person gave up its slot at the hub; the end of another run triggers a new decision.
@@ -381,10 +438,12 @@ class Joining:
 
     def _give_up(self, run: str) -> None:
         """Fail a run that can no longer start, without waiting for the remaining answers."""
-        record, seats = self._run_events.get(run), self._table.seats(run)
+        record = self._run_events.get(run)
+        seats = self._table.seats(run)
         for seat in seats:
             if not seat.answer:
                 self._table.set_answer(record.run, seat.host, "", "the run ended before it answered")
+
         self._end(run, explain_missing(record, seats, [seat for seat in seats if seat.answer == "refused"]))
 
     def _exclude_mismatched_shapes(self, record: Record) -> None:
@@ -394,10 +453,13 @@ class Joining:
         """
         if sum(role.owns for role in record.described.roles.values()) != 1:
             return
+
         accepted = [seat for seat in self._table.seats(record.run) if seat.answer == "accepted"]
         shapes = [seat.shape for seat in accepted if seat.shape is not None]
+
         distinct = [shape for shape, _ in Counter(shapes).most_common()]
-        earlier, errors = self._find_earlier_shape(record), dict[DataShape | None, str]()
+        earlier = self._find_earlier_shape(record)
+        errors = dict[DataShape | None, str]()
         for shape in distinct:
             try:
                 if earlier is not None:
@@ -406,8 +468,10 @@ class Joining:
                 shape.require_same_units(shapes)
             except DataError as error:
                 errors[shape] = str(error)
+
         for seat in accepted:
-            if reason := errors.get(seat.shape):
+            reason = errors.get(seat.shape)
+            if reason:
                 self._table.set_answer(record.run, seat.host, "refused", reason)
                 self._run_events.record(record.run, "answer", f"{seat.host} is excluded: {reason}", party=seat.party)
 
@@ -433,6 +497,7 @@ class Joining:
         """Fail the run if its dry run failed; otherwise decide again."""
         if self._dry_runs.get(run) is not rehearsal:
             return  # the run was stopped, or the hub is shutting down
+
         # Ignore a local exception here: it recurs in the real run and fails it there.
         ending = None if rehearsal.exception() else rehearsal.result()
         if ending is None:
@@ -442,31 +507,40 @@ class Joining:
 
     def _start(self, record: Record, seats: list[Seat]) -> None:
         """Start the run with these parties, and notify every invited machine."""
-        run, plan = record.run, record.described
+        run = record.run
+        plan = record.described
         seats = sorted(seats, key=lambda seat: plan.is_one_of_several(seat.party))
         late = [seat for seat in self._table.seats(run) if not is_held(seat) and seat.answer != "refused"]
         for seat in late:
             if seat.answer == "accepted":
                 self._table.set_answer(run, seat.host, "", "it was offline when the run started")
+
         parties = sum(plan.roles[plan.role_of(seat.party)].owns for seat in seats)
         self._table.set(run, status="running", started=self._run_events.clock())
         self._run_events.record(run, "status", f"runs with {parties} parties")
         if late:
             names = join_names([seat.host for seat in late])
             self._run_events.record(run, "status", f"started without {names}; {explain_late_join(run)}")
+
         hosts = {seat.party: seat.host for seat in seats}
         addresses = {seat.host: seat.address for seat in seats if seat.address}
         epochs = {machine: self._run_events.epoch(machine) for machine in set(hosts.values()) - {HUB}}
+
         plan, rosters = record.described, RosterBuilder(record.described, hosts)
         shape = shape_of(plan, seats)
         starts: dict[str, Start] = {}
         for machine in epochs:
             roster = rosters.build(machine)
             starts[machine] = Start(
-                run, record.attempt, plan.by_role(roster.parties),
-                {name: addresses[name] for name in roster.machines | {machine} if name in addresses}, shape,
-                {name: epochs[name] for name in roster.machines - {HUB}}, dict(roster.others),
-            )  # fmt: skip
+                run=run,
+                attempt=record.attempt,
+                roles=plan.by_role(roster.parties),
+                addresses={name: addresses[name] for name in roster.machines | {machine} if name in addresses},
+                shape=shape,
+                epochs={name: epochs[name] for name in roster.machines - {HUB}},
+                others=dict(roster.others),
+            )
+
         # Both ends must use the same route, so if any address list is too large, relay everything through the hub.
         direct = all(len(encode(start)) <= MAX_OFFER_BYTES // 2 for start in starts.values())
         for machine in dict.fromkeys(seat.host for seat in self._table.seats(run)):
@@ -475,6 +549,7 @@ class Joining:
                 self._run_events.send(machine, start if direct else replace(start, addresses={}))
             elif machine != HUB:
                 self._exclude(record, machine)
+
         self._begin(self._run_events.get(run))
 
     def _exclude(self, record: Record, machine: str) -> None:

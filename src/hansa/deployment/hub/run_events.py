@@ -70,9 +70,15 @@ class RunEvents:
         return self._wakeups.setdefault(run, asyncio.Event())
 
     def record(
-        self, run: str, kind: str, text: str, party: str = "", round: int | None = None, progress: bytes | None = None,
+        self,
+        run: str,
+        kind: str,
+        text: str,
+        party: str = "",
+        round: int | None = None,
+        progress: bytes | None = None,
         pace: bytes | None = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Record an event of a run, and wake its readers."""
         self.table.add_event(self.clock(), run, kind, text, party, round, progress, pace)
         news = self._wakeups.pop(run, None)

@@ -59,23 +59,30 @@ def select_files(folder: Path, record: Record, access: Access, model: bool) -> l
     is_entitled = access.result and all(access.covers(kind) for kind in kinds)
     if not is_entitled and (folder / _WITHOUT_RESULT).is_dir():
         folder = folder / _WITHOUT_RESULT
+
     withheld = () if model else (".safetensors", ".bundle")
     return [path for path in sorted(folder.iterdir()) if path.is_file() and path.suffix not in withheld]
 
 
 def list_results(record: Record, seats: Iterable[Seat], access: Access) -> ResultList:
     """Return what each role of a run keeps, and the machines that accepted it."""
-    plan, request, hosts = record.described, decode(record.request, Submit), dict[str, list[str]]()
+    plan = record.described
+    request = decode(record.request, Submit)
+    hosts = dict[str, list[str]]()
     for seat in seats:
         if seat.answer == "accepted":
             hosts.setdefault(plan.role_of(seat.party), []).append(seat.host)
+
     results = []
     for name, role in plan.roles.items():
         if role.holds is not UNSET and name in hosts:
             data = request.roles.get(name, RolePlacement()).data or request.data or plan.name
             fetchable = bool(role.holds) and HUB in hosts[name] and access.covers(role.holds)
             shown = data if role.owns and access.controls else ""
-            results.append(RoleResult(name, tuple(hosts[name]), shown, role.holds, fetchable))
+            results.append(
+                RoleResult(role=name, hosts=tuple(hosts[name]), data=shown, holds=role.holds, fetchable=fetchable)
+            )
+
     return ResultList(tuple(results))
 
 
@@ -110,30 +117,33 @@ def write_run(
     params = result.params
     if result.answer:
         rounds = list(rounds)  # they are written twice
+
     plan = record.described
     members = _list_members(plan, view)
     files.begin(
         RunInfo(
-            record.name,
-            plan.plan,
-            view.digest,
-            view.rounds,
-            sum(not reason for reason in members.values()),
-            params.size if params is not None else 0,
-            0,
-            {"run": record.run, "owner": view.owner},
-            plan.statement,
-            dict(islice(members.items(), MAX_MEMBERS)),
+            name=record.name,
+            plan=plan.plan,
+            digest=view.digest,
+            rounds=view.rounds,
+            parties=sum(not reason for reason in members.values()),
+            parameters=params.size if params is not None else 0,
+            first_round=0,
+            settings={"run": record.run, "owner": view.owner},
+            statement=plan.statement,
+            members=dict(islice(members.items(), MAX_MEMBERS)),
             virtual=False,
             began=record.started or record.created,
             inputs=plan.inputs,
             signature={} if shape is None else _describe_signature(plan, shape),
         )
     )
-    timeline, last_metrics = Timeline(), dict[str, float]()
+    timeline = Timeline()
+    last_metrics = dict[str, float]()
     for round_record in filter(None, map(timeline.add, rounds)):
         files.round(round_record)
         last_metrics = dict(round_record.metrics)
+
     central = msgspec.json.decode(result.classification, type=Classification) if result.classification else None
     pooled = None if timeline.counted is None else read_pooled(timeline.counted)
     files.annotate(describe_deployment(record, view, timeline) | select_results(last_metrics, central, pooled))
@@ -141,6 +151,7 @@ def write_run(
         files.write_model(params, unshared=result.get_unshared())
     if result.best is not None:
         files.write_model(result.best, best=True, unshared=result.get_unshared(best=True))
+
     if record.status in _STATUS:
         files.end(
             RunEnd(
@@ -154,8 +165,18 @@ def write_run(
         )
     else:
         files.write_report()
+
     if result.answer:
-        write_run(folder / _WITHOUT_RESULT, replace(record, result=None), view, rounds, traffic, spool, shape)
+        write_run(
+            folder=folder / _WITHOUT_RESULT,
+            record=replace(record, result=None),
+            view=view,
+            rounds=rounds,
+            traffic=traffic,
+            spool=spool,
+            shape=shape,
+        )
+
     return folder
 
 
@@ -178,13 +199,18 @@ def _describe_signature(plan: Described, shape: DataShape) -> dict[str, Any]:
 
     if shape.is_lazy:
         return Signature([], list(shape.features), [], {}).to_dict()
-    dtype, digest = "int64" if shape.tokens else "float32", digest_encoding(shape.names, shape.codes, shape.standardize)
+
+    dtype = "int64" if shape.tokens else "float32"
+    digest = digest_encoding(shape.names, shape.codes, shape.standardize)
+
     features, classes, recipe = reconstruct(plan.codebook, shape.names, shape.codes, shape.classes) or ([], [], {})
     withheld = ""
     if shape.standardize != "none":
-        recipe, withheld = {}, "the statistics of standardize stay with the parties"
+        recipe = {}
+        withheld = "the statistics of standardize stay with the parties"
     elif not recipe and shape.codes:
         withheld = "the plan's codebook does not list all columns and classes, so only the parties know their encoding"
+
     return Signature(classes, list(shape.features), features, recipe, dtype, digest=digest, withheld=withheld).to_dict()
 
 
@@ -192,6 +218,7 @@ def _traffic_by_class(plan: Described, traffic: Mapping[str, tuple[int, int]]) -
     """Return the traffic keyed by message class name, or nothing if cohorts are secret."""
     if plan.summary.secret:
         return {}
+
     names = (
         {}
         if plan.statement is None
@@ -206,8 +233,10 @@ def _traffic_by_class(plan: Described, traffic: Mapping[str, tuple[int, int]]) -
 def _load_result(record: Record, spool: Spool) -> Result:
     if record.result is None:
         return Result(None)
+
     inline = record.result.inline
     if inline is None:
         spool.verify(record.result.blob)
+
     frame = inline if inline is not None else memoryview(spool.map(record.result.blob))
     return decode(frame, Result)

@@ -36,7 +36,8 @@ from hansa.errors import ConfigError, MessageError, MessageRefused, nearest
 
 LOST_AFTER: Final = 600.0
 """Seconds that a machine may be offline while the run waits for one of its programs."""
-UNASKED, ANSWERS = 100, 16
+UNASKED = 100
+ANSWERS = 16
 """A party may send the hub's programs a fixed number of messages, plus a further number per message that it receives."""
 ANY_MACHINE: Final = ""
 """Sentinel machine name for a run that is waiting for any of its machines to reconnect."""
@@ -106,7 +107,13 @@ class Running:
         self._clocks: dict[str, RoundClock] = {}
         self._names: dict[str, dict[str, str]] = {}
         self._reconnect_timers: dict[tuple[str, str], asyncio.TimerHandle] = {}
-        self.absentees = Absentees(run_events, settings.limits.offline, connected, peers, lambda: self.supervisor)
+        self.absentees = Absentees(
+            run_events=run_events,
+            grace=settings.limits.offline,
+            connected=connected,
+            peers=peers,
+            get_supervisor=lambda: self.supervisor,
+        )
         self.absentees.on_offline = self._complete_without_offline
         self._failures = Failures(run_events, end)
         self._cleanups: set[asyncio.Future[list[None]]] = set()
@@ -120,12 +127,15 @@ class Running:
         self._seats[record.run] = seats
         self._classes[record.run] = frozenset(plan.classes)
         self._round_starts[record.run] = now
+
         if not plan.summary.secret:
             self._clocks[record.run] = RoundClock(now)
             disclosures = () if plan.statement is None else plan.statement.disclosures
             self._names[record.run] = {disclosure.tag: disclosure.message for disclosure in disclosures}
+
         for party, used in self._table.sent_since(record.run, record.started or 0.0).items():
             self._quota_used[record.run, party] = used  # a hub restart must not reset the quota
+
         spec = self._spec(record, seats)
         assert self.supervisor is not None
         self.supervisor.begin(spec)
@@ -135,6 +145,7 @@ class Running:
         for machine in set(spec.hosts.values()):
             if not self._connected(machine):
                 self._await_reconnect(record.run, machine)
+
         elapsed = max(0.0, now - (record.started or now))  # a clock may be set back
         self._run_events.schedule(record.run, max(1.0, self.settings.limits.run - elapsed), self._time_out)
         self._failures.recover(
@@ -143,17 +154,33 @@ class Running:
 
     def _spec(self, record: Record, seats: Mapping[str, Seat]) -> RunSpec:
         """Build the supervisor's specification of a run with these participants."""
-        plan, hosts = record.described, {party: seat.host for party, seat in seats.items()}
+        plan = record.described
+        hosts = {party: seat.host for party, seat in seats.items()}
         binding = self.settings.data.get(request_of(record).data)
+
         return RunSpec(
-            record.run, record.attempt, plan.plan, plan.by_role(hosts),
-            frozenset(name for name, role in plan.roles.items() if role.starts), hosts,
-            {} if binding is None else binding.plain(plan.codebook), shape_of(plan, seats.values()), plan.vouched,
-            {name: (run, self._run_events.get(run).described.plan) for name, run in plan.earlier.items() if self._table.get(run)}
+            run=record.run,
+            attempt=record.attempt,
+            plan=plan.plan,
+            roles=plan.by_role(hosts),
+            starting=frozenset(name for name, role in plan.roles.items() if role.starts),
+            hosts=hosts,
+            data={} if binding is None else binding.plain(plan.codebook),
+            shape=shape_of(plan, seats.values()),
+            vouched=plan.vouched,
+            inputs={
+                name: (run, self._run_events.get(run).described.plan)
+                for name, run in plan.earlier.items()
+                if self._table.get(run)
+            }
             | dict.fromkeys(plan.files, (record.run, "")),
-            self.settings.policy.code, Withdraw.tag in plan.classes, secret=plan.summary.secret,
-            outdated=tuple(sorted({host for host in hosts.values() if host in self._peers and self._peers[host].protocol < 2})),
-        )  # fmt: skip
+            code=self.settings.policy.code,
+            withdraws=Withdraw.tag in plan.classes,
+            secret=plan.summary.secret,
+            outdated=tuple(
+                sorted({host for host in hosts.values() if host in self._peers and self._peers[host].protocol < 2})
+            ),
+        )
 
     async def rehearse(self, record: Record, seats: Collection[Seat]) -> Ending | None:
         """Dry-run the start of the hub's programs before any party is started. Return the failure, or None on success."""
@@ -164,6 +191,7 @@ class Running:
                 failure = await self.supervisor.rehearse(spec, party)
                 if failure is not None:
                     return failed(causes.label_failure(failure.kind), failure.what, party, failure.remedy)
+
         return None
 
     def end(self, run: str) -> None:
@@ -184,6 +212,7 @@ class Running:
         self.absentees.forget(run)
         for key in [key for key in self._reconnect_timers if key[0] == run]:
             self._reconnect_timers.pop(key).cancel()
+
         for counts in (self._quota_used, self._message_counts):
             for key in [key for key in counts if key[0] == run]:
                 del counts[key]
@@ -238,6 +267,7 @@ class Running:
             timer = self._reconnect_timers.pop((run, node), None)
             if timer is not None:
                 timer.cancel()
+
             # Parties that wait for this one have the plan's timeout, which may be longer.
             is_awaited = causes.needs_everyone(plan) or not any(self._starts(run, party) for party in parties)
             seconds = max(LOST_AFTER, plan.summary.terms.wait or 0.0) if is_awaited else LOST_AFTER
@@ -256,6 +286,7 @@ class Running:
         record = self._table.get(run)
         if record is None or record.status != "running" or self._connected(node):
             return
+
         cause = f"{node} has been offline for {seconds:g} s"
         self._continue_without(run, node, "away", cause, f"reconnect it, then: hansa resume {run}")
 
@@ -272,6 +303,7 @@ class Running:
             for seat in self._table.seats(record.run)
         ):
             remedy = "submit the plan again, with another node in its place"
+
         self._continue_without(record.run, node, "revoked", f"{node} was revoked", remedy, all_programs=True)
 
     def _continue_without(
@@ -283,6 +315,7 @@ class Running:
             if self._is_indispensable(run, seat.party):
                 self._end(run, failed(kind, f"{cause}, and the run cannot continue without it", seat.party, remedy))
                 return
+
         for seat in seats:
             if run in self._seats and (all_programs or self._starts(run, seat.party)):
                 if all_programs:
@@ -299,11 +332,14 @@ class Running:
         self._failed[run].add(party)
         self._failures.note(run, failure, permanent=True)
         plan = self._run_events.get(run).described
-        if shortfall := causes.explain_shortfall(plan, list(self._seats[run].values()), self._failed[run]):
+        shortfall = causes.explain_shortfall(plan, list(self._seats[run].values()), self._failed[run])
+        if shortfall:
             self._end(run, replace(failure, cause=f"{failure.cause}, and {shortfall}"))
             return
+
         if record:
             self._run_events.record(run, "trouble", f"{failure.cause}; the run continues without it", party=party)
+
         self.absentees.announce(run)
         self._await_any_node(run)
         if self._starts(run, party):
@@ -319,6 +355,7 @@ class Running:
         """
         if not isinstance(message, Trouble) and not self._starts(message.run, message.party):
             raise MessageRefused(f"'{message.party}' is not a self-starting party and may not send this message")
+
         self._count(record, message.party, len(encode(message)))
         if isinstance(message, Report):
             self._report(record.run, message.party, message.progress)
@@ -340,11 +377,14 @@ class Running:
         Raises:
             MessageRefused: the party has exceeded its message or byte quota.
         """
-        rounds, key = record.described.summary.terms.rounds, (record.run, party)
+        rounds = record.described.summary.terms.rounds
+        key = (record.run, party)
         messages, total = self._quota_used.get(key, (0, 0))
-        messages, total = messages + 1, total + size
+        messages = messages + 1
+        total = total + size
         if messages > 1000 + 4 * (rounds or 100_000) or total > budget(rounds, len(self._seats.get(record.run, ()))):
             raise MessageRefused(f"'{party}' has exceeded its control message quota for this run")
+
         self._quota_used[key] = messages, total
 
     def count(self, run: str, body: Body) -> None:
@@ -369,19 +409,23 @@ class Running:
         Raises:
             ConfigError: the run is not running, has no quarantine or no such party, or its server is on a node.
         """
-        run, plan, seats = record.run, record.described, self._seats.get(record.run, {})
+        run = record.run
+        plan = record.described
+        seats = self._seats.get(record.run, {})
         if record.status != "running":
             raise ConfigError(f"run {run} is {record.status}; parties can be released only while it is running")
         if Release.tag not in plan.classes:
             raise ConfigError(f"the plan of run {run} has no quarantine")
         if party not in seats:
             raise ConfigError(f"run {run} has no party {party!r}; {nearest(party, seats)}")
+
         hub_parties = [seat.party for seat in seats.values() if seat.host == HUB]
         if not hub_parties:
             raise ConfigError(
                 f"the server of run {run} is on a node, which the hub cannot instruct; stop the run, and list the "
                 "party in the quarantine stage's released setting"
             )
+
         frame = encode(Release(party))
         assert self.supervisor is not None
         self.supervisor.deliver(run, OWNER, hub_parties[0], Body(Release.tag, len(frame), frame))
@@ -391,7 +435,8 @@ class Running:
         """Count a party's message to the hub's own programs."""
         n_requests, n_sent = self._message_counts.get((run, party), (0, 0))
         self._message_counts[run, party] = n_requests, n_sent + 1
-        if (clock := self._clocks.get(run)) is not None:
+        clock = self._clocks.get(run)
+        if clock is not None:
             name = self._names[run].get(tag, "other messages")
             clock.answered(party, self._run_events.clock(), f"wait for {name}")
 
@@ -404,7 +449,8 @@ class Running:
 
         n_requests, n_sent = self._message_counts.get((spec.run, receiver), (0, 0))
         self._message_counts[spec.run, receiver] = n_requests + 1, n_sent
-        if (clock := self._clocks.get(spec.run)) is not None:
+        clock = self._clocks.get(spec.run)
+        if clock is not None:
             clock.asked(receiver, self._run_events.clock())
         self._mailbox.put(spec.hosts[receiver], spec.run, sender, receiver, body)
 
@@ -446,15 +492,18 @@ class Running:
         progress = decode_progress(frame, MAX_PROGRESS)
         if not 0 <= progress.round < 1 << 53:
             raise MessageRefused(f"the run has no round {progress.round}")
+
         unknown_parties = progress.parties.keys() - self._seats.get(run, {}).keys()
         if unknown_parties and self.seat_of(run, party) != HUB:
             raise MessageRefused(
                 f"metrics reported for '{min(unknown_parties)[:100]}', which is not a party of the run"
             )
+
         known_metrics = self._metrics_of.setdefault(run, set())
         names = known_metrics.union(progress.metrics, *progress.parties.values())
         if len(names) > MAX_METRICS:
             raise MessageRefused(f"the run would have more than {MAX_METRICS} different metrics")
+
         self._metrics_of[run] = names
         record = self._run_events.get(run)
         first = record.round is None or progress.round > record.round  # several peers may report the same round
@@ -466,6 +515,7 @@ class Running:
         if first:
             parties = [name for name, seat in self._seats.get(run, {}).items() if seat.host != HUB]
             self._rounds.write(record, parties, progress, party)
+
         self._table.set(run, round=progress.round)
         self._failures.end_round(run)
         self._metrics.rounds.add()
@@ -480,9 +530,12 @@ class Running:
     def _apply_trouble(self, trouble: Trouble) -> None:
         text = f"{trouble.kind}: {trouble.cause}" + (f"; {trouble.remedy}" if trouble.remedy else "")
         self._run_events.record(trouble.run, "trouble", text, party=trouble.party, round=trouble.round)
-        run, party, plan = trouble.run, trouble.party, self._run_events.get(trouble.run).described
+        run = trouble.run
+        party = trouble.party
+        plan = self._run_events.get(trouble.run).described
         if trouble.kind in causes.TRANSIENT_ERRORS and not trouble.fatal:
             return
+
         # An invited program may succeed in the next round, but nothing proceeds without a dealer, arbiter or second server.
         is_final = trouble.fatal or (
             causes.is_irreplaceable(plan, party) and trouble.kind not in causes.SECONDARY_ERRORS
@@ -503,6 +556,7 @@ class Running:
         ]
         if self._failures.is_failing(run):
             return
+
         if not all(seat.finished for seat in starting):
             self._complete_without_offline(run)
         elif any(seat.finished == 1 for seat in starting):
@@ -534,5 +588,6 @@ class Running:
             return True
         if not self._starts(run, party):
             return False
+
         seats = [seat for seat in self._table.seats(run) if seat.answer == "accepted" and seat.party != party]
         return not any(self._starts(run, seat.party) and seat.finished < 2 for seat in seats)

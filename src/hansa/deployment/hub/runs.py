@@ -112,7 +112,8 @@ class Runs:
 
     def reload(self, settings: HubSettings) -> None:
         """Use a reloaded code allowlist and test sets."""
-        self._policy, self.running.settings = settings.policy, settings
+        self._policy = settings.policy
+        self.running.settings = settings
 
     # User requests.
 
@@ -127,12 +128,14 @@ class Runs:
         """
         self._require_capacity(owner)
         self._submitting[owner] += 1
+
         uploads: dict[str, Body] = {}
         bundle = b""
         try:
             # Plans are parsed in a subprocess, one at a time per owner, so that no owner can delay the others.
             async with self._submit_locks.setdefault(owner, asyncio.Lock()):
                 plan = await self._workers.describe(request.plan, self._policy.code)
+
             request = replace(request, data=request.data or plan.name)
             if plan.files or plan.bundle:
                 if files is None:
@@ -143,6 +146,7 @@ class Runs:
                 bundle, uploads = await files.receive(plan.bundle, plan.files)
         finally:
             self._submitting[owner] -= 1
+
         try:
             member = self._members.get(owner[1])
             if member is not None and member.revoked is not None:
@@ -163,14 +167,17 @@ class Runs:
         """
         nodes = [member.name for member in self._members.all() if member.kind == "node" and member.revoked is None]
         placed = place(plan, request, nodes)
-        plan, hosts = replace(plan, cast=placed.cast, inputs=self._inputs(owner, plan)), placed.hosts
+        plan = replace(plan, cast=placed.cast, inputs=self._inputs(owner, plan))
+        hosts = placed.hosts
         parents = filter(None, map(self.table.get, plan.earlier.values()))
         earlier = {parent.run: (parent.described, request_of(parent).data) for parent in parents}
+
         plan = plan.with_lineage(request.data, earlier, recorded)
         if HUB in hosts.values():
             self._policy.require_listed(
                 set(plan.summary.code) - set(plan.files.values())
             )  # input files are approved by the data owners
+
         require_enough(plan, request, [party for party in hosts if plan.is_one_of_several(party)])
         return plan, hosts
 
@@ -192,11 +199,14 @@ class Runs:
         self.table.add(run, name, owner, plan, encode(request), self.run_events.clock())
         if bundle:
             self.run_events.bundles.add(run, bundle)
+
         for party, host in hosts.items():
             self.table.add_seat(run, party, host)
+
         with self._mailbox.brought_by(" ".join(owner)):
             for input_name, file in uploads.items():
                 self._journal.give(run, input_name, file)
+
         self.run_events.record(run, "status", f"{event}; queued")
         self._begin_next()
         return run
@@ -219,7 +229,9 @@ class Runs:
                 raise ConfigError(
                     f"[inputs] {name}: you have no completed run named {reference!r}; see: hansa runs --all"
                 )
+
             inputs[name] = runs[-1]
+
         return inputs
 
     def stop(self, run: str, who: str) -> None:
@@ -246,6 +258,7 @@ class Runs:
         record = self.run_events.get(run)
         if record.status not in ("stopped", "failed"):
             raise ConfigError(f"run {run} is {record.status}; only a run that was stopped or failed can be resumed")
+
         self._require_capacity(record.owner)
         if record.anew:
             files = {name: self._journal.given(run, name) for name in record.described.files}
@@ -261,14 +274,23 @@ class Runs:
                 self.run_events.bundles.read(run),
             )
             self.table.set(run, remedy=f"it was restarted as run {new_run}")
+
             return new_run
+
         self.table.clear_answers(run)
         self.table.set(
-            run, status="queued", cause="", party="", remedy="", ended=None, attempt=record.attempt + 1,
+            run,
+            status="queued",
+            cause="",
+            party="",
+            remedy="",
+            ended=None,
+            attempt=record.attempt + 1,
             created=self.run_events.clock(),
-        )  # fmt: skip
+        )
         self.run_events.record(run, "status", f"resumed by {who}; queued")
         self._begin_next()
+
         return run
 
     def require_over(self, run: str) -> Record:
@@ -282,6 +304,7 @@ class Runs:
             raise ConfigError(
                 f"run {run} is {record.status}, and only a run that has ended can be forgotten; end it with: hansa stop {run}"
             )
+
         return record
 
     def forget(self, run: str) -> None:
@@ -296,15 +319,31 @@ class Runs:
         plan = record.described
         seats = tuple(
             Participant(
-                seat.party, seat.host, seat.answer, "" if record.ended and seat.answer == "accepted" else seat.reason,
-                seat.host == HUB or self._connected(seat.host),
+                party=seat.party,
+                host=seat.host,
+                answer=seat.answer,
+                reason="" if record.ended and seat.answer == "accepted" else seat.reason,
+                connected=seat.host == HUB or self._connected(seat.host),
             )
             for seat in self.table.seats(record.run)
-        )  # fmt: skip
+        )
+
         return RunView(
-            record.run, record.name, record.owner[1], record.status, record.cause, record.party, record.remedy,
-            record.round, plan.summary.terms.last, record.created, record.started, record.ended, plan.summary.digest, seats,
-        )  # fmt: skip
+            run=record.run,
+            name=record.name,
+            owner=record.owner[1],
+            status=record.status,
+            cause=record.cause,
+            party=record.party,
+            remedy=record.remedy,
+            round=record.round,
+            rounds=plan.summary.terms.last,
+            created=record.created,
+            started=record.started,
+            ended=record.ended,
+            digest=plan.summary.digest,
+            participants=seats,
+        )
 
     def _require_capacity(self, owner: tuple[str, str]) -> None:
         """Check that an owner may queue another run.
@@ -336,6 +375,7 @@ class Runs:
             raise MessageRefused(f"'{message.party}' is not hosted on this node")
         if record.status not in ACTIVE or (not isinstance(message, Report) and message.attempt != record.attempt):
             return  # stale: the run or attempt ended while the message was in flight
+
         if isinstance(message, Answer):
             self.joining.receive(record, node, message)
             self._announce_wait(self.run_events.get(message.run))
@@ -350,8 +390,10 @@ class Runs:
         """Record whom a joining run waits for, once every connected node has answered and whenever that changes."""
         if record.status != "joining":
             return
+
         view = self.view(record)
-        reasons, text = {wait.reason for wait in find_waits(view)}, describe_wait(view)
+        reasons = {wait.reason for wait in find_waits(view)}
+        text = describe_wait(view)
         if reasons - {"offline"} and "checking" not in reasons and text != self._announced_waits.get(record.run):
             self._announced_waits[record.run] = text
             self.run_events.record(record.run, "status", text)
@@ -377,6 +419,7 @@ class Runs:
                 continue
             if record.status == "queued" and record.attempt == 1:
                 continue  # no party was asked yet
+
             self.table.set(record.run, anew=1)
             if record.status == "queued":
                 remedy = f"restart it with: hansa resume {record.run}"
@@ -392,16 +435,18 @@ class Runs:
         Call this before serving the node's stream: a node that was offline may have an offer waiting in the mailbox.
         """
         self.peers[node] = peer
-        for run in [record.run for record in self.table.all(ACTIVE)] if peer.protocol < packets.PROTOCOL else ():
-            record = self.run_events.get(run)
-            reason = versions.explain_outdated(record.described, peer, node, "the hub")
-            if not reason or all(seat.host != node or seat.answer == "refused" for seat in self.table.seats(run)):
-                continue
-            self.run_events.withdraw(node, run)
-            if record.status == "joining":
-                self.joining.node_lost_state(record, node, reason)
-            elif record.status == "running":
-                self.running.node_lost_state(record, node, reason)
+        if peer.protocol < packets.PROTOCOL:
+            for run in [record.run for record in self.table.all(ACTIVE)]:
+                record = self.run_events.get(run)
+                reason = versions.explain_outdated(record.described, peer, node, "the hub")
+                if not reason or all(seat.host != node or seat.answer == "refused" for seat in self.table.seats(run)):
+                    continue
+
+                self.run_events.withdraw(node, run)
+                if record.status == "joining":
+                    self.joining.node_lost_state(record, node, reason)
+                elif record.status == "running":
+                    self.running.node_lost_state(record, node, reason)
 
     def do_without_revoked(self) -> None:
         """Remove revoked nodes from the active runs, which then continue or fail."""
@@ -443,6 +488,7 @@ class Runs:
                 self.joining.recover(record)
             else:
                 self.running.begin(record)
+
         self.do_without_revoked()
         for run, ending in restarts.items():
             self._end(run, ending, final=False)
@@ -451,6 +497,7 @@ class Runs:
             except ConfigError as error:
                 self.table.set(run, remedy=f"automatic resume failed: {error}")
                 self.on_finish(run)
+
         self._begin_next()
 
     def close(self) -> None:
@@ -485,10 +532,12 @@ class Runs:
         self.running.end(run)
         self.joining.end(run)
         self._announced_waits.pop(run, None)
+
         if ending.status == "completed":
             self._journal.complete(run)
         else:
             self._journal.rewind(run)
+
         self.table.set(
             run,
             status=ending.status,
@@ -503,22 +552,27 @@ class Runs:
         statement = self.run_events.get(run).described.statement if ending.status == "completed" else None
         for line in () if statement is None else statement.summarize():
             self.run_events.record(run, "status", line)
+
         self.run_events.record(run, "status", ending.status + detail, ending.party)
         if ending.status == "failed":
             self._metrics.failures.add(ending.kind)
         if final:
             self.on_finish(run)
+
         self._mailbox.drop(run)
         if self.on_end is not None:
             self.on_end(run)
+
         self._mailbox.end_run(run)
         for machine in dict.fromkeys(seat.host for seat in self.table.seats(run)):
             if machine != HUB:
                 self.run_events.withdraw(machine, run)
                 # Truncate the cause: it may quote many parties, and an oversized control message is rejected.
                 self.run_events.send(machine, End(run, record.attempt, ending.status, packets.sentence(ending.cause)))
+
         if record.status == "running":
             self.joining.reconsider()
+
         self._begin_next()
 
 

@@ -93,10 +93,13 @@ class Service:
             who = self._authenticate(context)
             with _naming_first_release(frame):
                 request = decode(frame, api.REQUESTS, packets.MAX_PACKET)
+
             reader = self._reader(who, context)
             if reader is not who and not isinstance(request, api.DELEGABLE):
                 refuse(who.identity.kind, who.identity.name, "represent", "member")
+
             answer = await self._answer(who, reader, request, self._visitors.address_of(context))
+
             # Make the effect durable before acknowledging it.
             self._hub.database.commit()
         except HansaError as error:
@@ -106,37 +109,44 @@ class Service:
         except Exception as error:
             self._hub.log.failed("internal error in RPC", error, peer=None if who is None else who.identity.name)
             answer = api.Problem("LinkError", _INTERNAL_ERROR)
+
         return encode(answer)
 
     async def submit(self, _: object, context: Context) -> bytes:
         """Handle the submission of a plan whose input model files follow in chunks."""
-        who, read, limits = await self._caller(context), rpc.reader(context.read), self._hub.settings.limits
+        who = await self._caller(context)
+        read = rpc.reader(context.read)
+        limits = self._hub.settings.limits
         async with self._aborting(who, context), self._while_valid(who):
             request = decode(await read() or b"", api.Submit, packets.MAX_PACKET)
             owner = f"{who.identity.kind} {who.identity.name}"
             largest = (rpc.LARGEST, str(limits.message))
             files = ModelUpload(
-                lambda: context.send_initial_metadata((largest,)),
-                read,
-                self._hub.spool,
-                self._hub.mailbox,
-                owner,
-                limits.message,
-                limits.spool,
+                request_files=lambda: context.send_initial_metadata((largest,)),
+                read=read,
+                spool=self._hub.spool,
+                mailbox=self._hub.mailbox,
+                owner=owner,
+                max_file_bytes=limits.message,
+                spool_bytes=limits.spool,
             )
             answer = await self._submit_run(who, request, files)
             self._hub.database.commit()
+
             return encode(answer)
+
         return b""  # the caller has gone
 
     async def _submit_run(
         self, who: Certificate, request: api.Submit, files: ModelUpload | None = None
     ) -> api.Submitted:
-        kind, name = who.identity.kind, who.identity.name
+        kind = who.identity.kind
+        name = who.identity.name
         allow(kind, name, "submit", Resource("run", (kind, name)))
         membership.record_visit(self._hub.members, who, self._hub.clock())
         run = await self._hub.runs.submit((kind, name), request, files)
         self._hub.record("submitted", who, run=run, name=request.name)
+
         return api.Submitted(run)
 
     async def watch(self, frame: bytes, context: Context) -> AsyncIterator[bytes]:
@@ -144,6 +154,7 @@ class Service:
         async with self._reading(context) as (_, who):
             request = decode(frame, api.ReadEvents, packets.MAX_PACKET)
             record = self._run(who, request.run, "watch")
+
             logs = may(who.identity.kind, who.identity.name, "see", _object("logs", record))
             after = request.after
             while True:
@@ -153,9 +164,11 @@ class Service:
                         after = event.number
                         if logs or event.kind in ("status", "round"):
                             yield encode(event)
+
                 current = self._hub.runs.table.get(request.run)
                 if not request.follow or current is None or current.status in TERMINAL:
                     return
+
                 await news.wait()
 
     async def fetch(self, frame: bytes, context: Context) -> AsyncIterator[bytes]:
@@ -163,11 +176,13 @@ class Service:
         async with self._reading(context) as (caller, who):
             with _naming_first_release(frame):
                 request = decode(frame, api.Fetch, packets.MAX_PACKET)
+
             record = self._run(who, request.run, "fetch", "metrics")
             access = Access.of(who.identity.kind, who.identity.name, self._object(record, "model"))
             model = request.model and access.result
             self._fetches.count(f"{caller.identity.name} {who.identity.name}", "fetches")
             self._hub.record("fetched", who, run=record.run, model=model, through=_name_console(caller, who))
+
             with contextlib.ExitStack() as stack:
                 # Every fetch of an active run rewrites its folder; files that are already open are unaffected.
                 async with self._writing:
@@ -188,10 +203,13 @@ class Service:
         folder = self._hub.home / "runs" / record.run
         if record.status in TERMINAL and self._complete.get(record.run) == record.ended and folder.is_dir():
             return folder
-        rounds, view = self._rounds(record.run, asyncio.get_running_loop()), self._hub.runs.view(record)
+
+        rounds = self._rounds(record.run, asyncio.get_running_loop())
+        view = self._hub.runs.view(record)
         traffic = self._hub.runs.table.traffic(record.run)
         accepted = (seat for seat in self._hub.runs.table.seats(record.run) if seat.answer == "accepted")
         shape = shape_of(record.described, accepted)
+
         writing = asyncio.ensure_future(
             asyncio.to_thread(write_run, folder, record, view, rounds, traffic, self._hub.spool, shape)
         )
@@ -206,12 +224,16 @@ class Service:
             deleted = self._hub.runs.table.get(record.run) is None
             if deleted:
                 shutil.rmtree(folder, ignore_errors=True)
+
         if deleted:
             raise ConfigError(f"run {record.run} was forgotten while its files were written")
-        if bundle := self._hub.runs.run_events.bundles.read(record.run):
+
+        bundle = self._hub.runs.run_events.bundles.read(record.run)
+        if bundle:
             (folder / BUNDLE_FILE).write_bytes(bundle)
         if record.status in TERMINAL and record.ended is not None:
             self._complete[record.run] = record.ended
+
         return folder
 
     def _rounds(self, run: str, loop: asyncio.AbstractEventLoop) -> Iterator[api.Event]:
@@ -234,12 +256,16 @@ class Service:
             )
             if self._hub.draining:
                 raise LinkError("the hub is shutting down; retry later")
+
             connected = self._hub.connected(who.identity.name)
             if not connected and self._hub.nodes() >= self._hub.settings.limits.connections:
                 raise LinkError(f"the hub has {self._hub.nodes()} nodes connected, which is its limit")
+
             self._streams.count(self._visitors.address_of(context), "streams")
             hello = await read_hello(rpc.reader(context.read))
-            hub, task, closed = self._hub, asyncio.current_task(), ""
+            hub = self._hub
+            task = asyncio.current_task()
+            closed = ""
             assert task is not None
 
             def close(reason: str) -> None:
@@ -259,12 +285,18 @@ class Service:
                     raise LinkError(closed) from None
 
     async def _answer(self, caller: Certificate, who: Actor, request: Message, address: str) -> Message:
-        hub, identity, by, through = self._hub, who.identity, describe_actor(who), _name_console(caller, who)
-        kind, name, owner = identity.kind, identity.name, (identity.kind, identity.name)
+        hub = self._hub
+        identity = who.identity
+        by = describe_actor(who)
+        through = _name_console(caller, who)
+        kind = identity.kind
+        name = identity.name
+        owner = (identity.kind, identity.name)
         if isinstance(request, api.Greet):
             return api.Greeting(
                 identity.federation, packets.SOFTWARE, packets.PROTOCOL, packets.OLDEST, hub.clock(), name, kind
             )
+
         if isinstance(request, api.Attest):
             allow(kind, name, "link", Resource("link", owner))
             self._attestations.count(name, "attestation requests")
@@ -272,58 +304,73 @@ class Service:
             return await evidence_from(
                 hub.settings.attestation.program, bound_data(request.nonce, hub.credentials.certificate.tls, plan)
             )
+
         if isinstance(request, api.Enrol):
             self._enrolments.count(address, "enrolments")
             allow(kind, name, "enrol", Resource("invitation", owner))
             return hub.enrol(caller, request)
+
         if isinstance(request, api.Renew):
             allow(kind, name, "renew", Resource("member", owner))
             self._renewals.count(name, "renewals")
             return hub.renew_member(caller, request)
+
         if isinstance(request, api.Submit):
             return await self._submit_run(caller, request)
         if isinstance(request, api.ListRuns):
             return page(hub.runs, kind, name, request)
+
         if isinstance(request, ListResults):
             record = self._run(who, request.run, "see")
             access = Access.of(kind, name, self._object(record, "model"))
             return list_results(record, hub.runs.table.seats(record.run), access)
+
         if isinstance(request, SummarizeRuns):
             return await self._summaries.answer(
                 request, lambda run: may(kind, name, "see", self._object(run, "metrics"))
             )
+
         if isinstance(request, api.StopRun):
             hub.runs.stop(self._run(who, request.run, "stop").run, by)
             hub.record("stopped", who, run=request.run, through=through)
             return api.Done()
+
         if isinstance(request, api.ReleaseParty):
             hub.runs.running.release(self._run(who, request.run, "release"), request.party, f"{kind} {name}")
             hub.record("released", who, run=request.run, name=request.party)
             return api.Done()
+
         if isinstance(request, api.ResumeRun):
             resumed_run = hub.runs.resume(self._run(who, request.run, "resume").run, by)
             hub.record("resumed", who, run=request.run, going=resumed_run, through=through)
             return api.Submitted(resumed_run)
+
         if isinstance(request, api.ForgetRun):
             hub.forget(self._run(who, request.run, "forget").run, f"{kind} {name}")
             return api.Done()
+
         if isinstance(request, api.Invite):
             allow(kind, name, "invite", Resource("invitation"))
             return hub.invite(request, describe_actor(who, with_kind=False), through=through)
+
         if isinstance(request, api.Revoke):
             allow(kind, name, "revoke", Resource("member"))
             await hub.revoke(request.name, describe_actor(who, with_kind=False), through=through)
             return api.Done()
+
         if isinstance(request, api.RecordBackup):
             allow(kind, name, "record", Resource("audit"))
             hub.record("backed-up", who)
             return api.Done()
+
         if isinstance(request, ListNodes):
             allow(kind, name, "see", Resource("catalogue", owner if kind == "node" else None))
             return hub.directory.list_nodes(kind, name, request)
+
         if isinstance(request, api.ListMembers):
             allow(kind, name, "see", Resource("member"))
             return api.MemberList(tuple(hub.member_view(member) for member in hub.members.all()))
+
         if isinstance(request, api.ListCredentials):
             allow(kind, name, "see", Resource("invitation"))
             return membership.list_credentials(hub.members, hub.authority.certificate_pem, hub.clock())
@@ -357,6 +404,7 @@ class Service:
         pems = list(context.auth_context().get("x509_pem_cert", ()))
         if len(pems) != 1:
             raise IdentityError("no client certificate; join the federation first")
+
         certificate = self._certificate_cache.get(pems[0])
         if certificate is None:
             certificate = self._hub.verified(pems[0])
@@ -365,6 +413,7 @@ class Service:
             self._certificate_cache[pems[0]] = certificate
         elif certificate.identity.kind != "invited" and not self._hub.members.is_valid(certificate.serial):
             return self._hub.verified(pems[0])  # raises if the certificate was revoked
+
         certificate.require_valid(self._hub.clock())
         return certificate
 
@@ -382,8 +431,10 @@ class Service:
         }
         if stated:
             allow(caller.identity.kind, caller.identity.name, "represent", Resource("member"))
+
         if rpc.USER in stated:
             return membership.admit_user(self._hub.members, self._hub.settings.oidc, caller, stated[rpc.USER])
+
         who = self._hub.verified(stated[rpc.MEMBER]) if stated else caller
         membership.record_visit(self._hub.members, who, self._hub.clock())
         return who
@@ -429,7 +480,8 @@ class Service:
         Raises:
             IdentityError: the certificate is no longer valid.
         """
-        task, closed = asyncio.current_task(), ""
+        task = asyncio.current_task()
+        closed = ""
         assert task is not None
 
         def close(reason: str) -> None:
@@ -458,6 +510,7 @@ class Service:
         )
         if not isinstance(error, NotAuthorized | IdentityError):
             return
+
         # Every denial is answered, but audit writes are rate-limited so that they cannot stall other callers.
         suppressed = self._audited_denials.take(peer or self._visitors.address_of(context))
         if suppressed is not None:
@@ -504,25 +557,31 @@ async def serving(hub: Hub, address: Address) -> AsyncIterator[Address]:
     tunnel = hub.settings.tunnel
     files_each = 1 if tunnel.listen is None else FILES_PER_TUNNEL
     max_connections = rpc.reserve_connections(hub.settings.limits.connections, files_each=files_each)
-    server, visitors = grpc.aio.server(options=rpc.server_options(max_connections)), IdleConnections(max_connections)
+    server = grpc.aio.server(options=rpc.server_options(max_connections))
+    visitors = IdleConnections(max_connections)
     server.add_generic_rpc_handlers((Service(hub, visitors).handlers(),))
+
     try:
         port = server.add_secure_port(str(address), rpc.server_credentials(lambda: hub.credentials))
     except RuntimeError:
         port = 0
+
     if port == 0:
         reason = os.strerror(errno.EADDRINUSE)
         try:
             await asyncio.to_thread(require_free, address)
         except ConfigError as error:
             reason = str(error)
+
         raise ConfigError(
             f"the hub cannot listen on {address}: {reason}; stop the process that uses it, or choose another "
             "local address"
         )
+
     await server.start()
     watcher = asyncio.ensure_future(visitors.watch(port))
     hub.address = Address(address.host, port)
+
     async with contextlib.AsyncExitStack() as stack:  # tunnels close last, so that they carry the goodbyes
         try:
             await stack.enter_async_context(

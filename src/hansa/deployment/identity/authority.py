@@ -69,6 +69,7 @@ class Authority:
         self._anchor: Anchor = read_anchor(certificate_pem)
         if public_der(key.public_key()) != public_der(self._anchor.public_key):
             raise IdentityError("the CA key does not match its certificate; restore the file from its backup")
+
         self.certificate_pem: bytes = self._anchor.pem
         self.federation: str = self._anchor.federation
 
@@ -86,6 +87,7 @@ class Authority:
         builder = builder.public_key(key.public_key())
         for extension in authority_extensions(federation, key.public_key()):
             builder = builder.add_extension(extension.value, extension.critical)
+
         authority = Authority(key, _pem(builder.sign(key, hashes.SHA256())))
         write_private(private_folder(folder) / _FILE, private_pem(key) + authority.certificate_pem)
         return authority
@@ -145,7 +147,8 @@ class Authority:
         Raises:
             IdentityError: the kind or name is invalid, or the CA certificate is not valid at ``now``.
         """
-        identity, key = Identity(self.federation, "invited", name, member_kind(kind)), make_tls_key()
+        identity = Identity(self.federation, "invited", name, member_kind(kind))
+        key = make_tls_key()
         return key, self._issue(identity, key.public_key(), None, now, lifetime)
 
     def _issue(
@@ -164,6 +167,7 @@ class Authority:
                 f"the CA of federation '{self.federation}' is valid from {date(anchor.not_before)} to "
                 f"{date(anchor.not_after)}, but the local time is {date(now)}; check the clock"
             )
+
         builder = _create_builder(max(now - BACKDATE, anchor.not_before), min(now + lifetime, anchor.not_after))
         builder = builder.subject_name(_distinguished_name(self.federation, identity.name)).issuer_name(
             anchor.certificate.subject
@@ -171,6 +175,7 @@ class Authority:
         builder = builder.public_key(require_p256(tls_public))
         for extension in member_extensions(identity, sealing, anchor.public_key):
             builder = builder.add_extension(extension.value, extension.critical)
+
         return _pem(builder.sign(self._key, hashes.SHA256()))
 
 

@@ -155,12 +155,15 @@ def _read_undated(pem: bytes, authority_pem: bytes) -> Certificate:
             f"certificate not issued by the CA of federation '{anchor.federation}'; it is corrupt or belongs to "
             "another federation"
         ) from None
+
     try:
         tls = require_p256(parsed.public_key())
-        identity, sealing = _identity(parsed), _sealing(parsed)
+        identity = _identity(parsed)
+        sealing = _sealing(parsed)
         _require_extensions(parsed, member_extensions(identity, sealing, anchor.public_key))
     except PARSE_ERRORS as error:
         raise IdentityError(f"not a Hansa certificate: {error}") from None
+
     if identity.federation != anchor.federation:
         raise IdentityError(
             f"certificate for federation '{identity.federation}' issued by the CA of '{anchor.federation}'"
@@ -169,10 +172,20 @@ def _read_undated(pem: bytes, authority_pem: bytes) -> Certificate:
         raise IdentityError(
             f"invalid certificate of {identity}: members must have sealing keys, and invitations must not"
         )
+
     not_before, not_after = _validity(parsed)
     if not_before < anchor.not_before or not_after > anchor.not_after:
         raise IdentityError(f"the certificate of {identity} exceeds its CA's validity period")
-    return Certificate(identity, parsed.serial_number, not_before, not_after, sealing, public_der(tls), _pem(parsed))
+
+    return Certificate(
+        identity=identity,
+        serial=parsed.serial_number,
+        not_before=not_before,
+        not_after=not_after,
+        sealing=sealing,
+        tls=public_der(tls),
+        pem=_pem(parsed),
+    )
 
 
 def read_anchor(pem: bytes) -> Anchor:
@@ -192,6 +205,7 @@ def read_anchor(pem: bytes) -> Anchor:
         raise IdentityError("not a CA certificate: it is not self-signed") from None
     except PARSE_ERRORS as error:
         raise IdentityError(f"not a Hansa CA certificate: {error}") from None
+
     return Anchor(federation, parsed, key, *_validity(parsed), _pem(parsed))
 
 
@@ -200,7 +214,8 @@ def member_extensions(
 ) -> list[x509.Extension[x509.ExtensionType]]:
     """Build the extensions of a certificate for ``identity``, for both issuance and validation."""
     names: list[x509.GeneralName] = [x509.UniformResourceIdentifier(identity.uri)]
-    server_auth, client_auth = ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH
+    server_auth = ExtendedKeyUsageOID.SERVER_AUTH
+    client_auth = ExtendedKeyUsageOID.CLIENT_AUTH
     usages = [client_auth]
     if identity.kind == "hub":
         names.append(x509.DNSName(HUB_TLS_NAME))
@@ -208,6 +223,7 @@ def member_extensions(
     elif identity.kind == "node":
         names.append(x509.DNSName(tls_name(identity.name)))
         usages = [client_auth, server_auth]
+
     extensions = [
         _extension(x509.BasicConstraints(ca=False, path_length=None), critical=True),
         _extension(_key_usage("digital_signature"), critical=True),
@@ -217,6 +233,7 @@ def member_extensions(
     ]
     if sealing is not None:
         extensions.append(_extension(x509.UnrecognizedExtension(SEALING_KEYS, sealing.raw)))
+
     return extensions
 
 
@@ -254,18 +271,23 @@ def date(time: float) -> str:
 def _parse(pem: bytes) -> x509.Certificate:
     if len(pem) > MAX_CERTIFICATE:
         raise IdentityError(f"certificate too large: {len(pem)} bytes, at most {MAX_CERTIFICATE} allowed")
+
     blocks = pem_blocks(pem)
     if [label for label, _ in blocks] != ["CERTIFICATE"]:
         raise IdentityError(
             "expected exactly one certificate in PEM; chains are not accepted, because the CA issues directly"
         )
+
     try:
         parsed = x509.load_pem_x509_certificate(blocks[0][1])
-        version, algorithm = parsed.version, parsed.signature_algorithm_oid
+        version = parsed.version
+        algorithm = parsed.signature_algorithm_oid
     except PARSE_ERRORS:
         raise IdentityError("malformed certificate") from None
+
     if version is not x509.Version.v3 or algorithm != SignatureAlgorithmOID.ECDSA_WITH_SHA256:
         raise IdentityError("not a Hansa certificate: it must be X.509 v3, signed with ECDSA and SHA-256")
+
     require_canonical_signature(parsed.public_bytes(serialization.Encoding.DER), parsed.signature)
     return parsed
 
@@ -306,6 +328,7 @@ def _require_extensions(parsed: x509.Certificate, expected: list[x509.Extension[
     actual = list(parsed.extensions)
     if actual == expected:
         return
+
     unexpected = [extension for extension in actual if extension not in expected]
     missing = [extension for extension in expected if extension not in actual]
     names = sorted({_oid_name(extension.oid) for extension in (*unexpected, *missing)}) or ["order of extensions"]
@@ -331,7 +354,14 @@ def _extension(value: x509.ExtensionType, *, critical: bool = False) -> x509.Ext
 
 def _key_usage(only: str) -> x509.KeyUsage:
     uses = (
-        "digital_signature", "content_commitment", "key_encipherment", "data_encipherment", "key_agreement",
-        "key_cert_sign", "crl_sign", "encipher_only", "decipher_only",
-    )  # fmt: skip
+        "digital_signature",
+        "content_commitment",
+        "key_encipherment",
+        "data_encipherment",
+        "key_agreement",
+        "key_cert_sign",
+        "crl_sign",
+        "encipher_only",
+        "decipher_only",
+    )
     return x509.KeyUsage(**{use: use == only for use in uses})

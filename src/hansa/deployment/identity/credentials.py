@@ -36,9 +36,12 @@ from hansa.deployment.process.disk import sync
 from hansa.deployment.process.formats import MARKER_FILE, require_folder_format
 from hansa.errors import IdentityError, StoreError
 
-_FOLDER, _AUTHORITY, _TLS, _SEALING, _HUB, _PINS = (
-    "identity", "authority.pem", "tls.pem", "sealing.pem", "hub.json", "pins.json",
-)  # fmt: skip
+_FOLDER = "identity"
+_AUTHORITY = "authority.pem"
+_TLS = "tls.pem"
+_SEALING = "sealing.pem"
+_HUB = "hub.json"
+_PINS = "pins.json"
 HOME_FORMAT: Final = "hansa.home/1"
 """The content of ``identity/format``: the version of a home's layout, and of its JSON and text files."""
 _RENEW_AT: Final = 2 / 3
@@ -113,8 +116,17 @@ class Credentials:
         """
         certificate = read_undated(certificate_pem, authority_pem)
         certificate.require_valid(now)
-        key_pem, authority_pem = private_pem(tls_key), read_anchor(authority_pem).pem
-        credentials = Credentials(home, authority_pem, certificate, key_pem, sealing, tuple(addresses), invitation)
+        key_pem = private_pem(tls_key)
+        authority_pem = read_anchor(authority_pem).pem
+        credentials = Credentials(
+            home=home,
+            authority_pem=authority_pem,
+            certificate=certificate,
+            tls_key_pem=key_pem,
+            sealing=sealing,
+            addresses=tuple(addresses),
+            invitation=invitation,
+        )
         contents = {
             MARKER_FILE: f"{HOME_FORMAT}\n".encode(),
             _AUTHORITY: authority_pem,
@@ -124,6 +136,7 @@ class Credentials:
         }
         if has_identity(home):
             raise IdentityError(f"{home} already has an identity; use another home, or move {home / _FOLDER} away")
+
         staging = private_folder(home) / f".{_FOLDER}.{secrets.token_hex(8)}"
         try:
             for name, data in contents.items():
@@ -134,6 +147,7 @@ class Credentials:
             raise StoreError(f"the identity in {home} cannot be written: {error.strerror}") from error
         finally:
             shutil.rmtree(staging, ignore_errors=True)
+
         return credentials
 
     @staticmethod
@@ -152,16 +166,20 @@ class Credentials:
         """
         folder = home / _FOLDER
         require_folder_format(folder, HOME_FORMAT)
-        authority_pem, tls = read_private(folder / _AUTHORITY), read_private(folder / _TLS)
+        authority_pem = read_private(folder / _AUTHORITY)
+        tls = read_private(folder / _TLS)
         sealing = SealingKeys.from_pem(read_private(folder / _SEALING))
+
         try:
             hub = msgspec.json.decode(read_private(folder / _HUB), type=_Hub)
         except msgspec.DecodeError as error:
             raise StoreError(f"{folder / _HUB} is damaged ({error}); restore it from its backup") from None
+
         certificates = b"".join(block for label, block in pem_blocks(tls) if label == "CERTIFICATE")
         certificate = read_undated(certificates, authority_pem)
         if not even_expired:
             certificate.require_valid(now)
+
         key_pem = private_pem(tls_key_from_pem(tls))
         return Credentials(home, authority_pem, certificate, key_pem, sealing, hub.addresses, hub.invitation)
 
@@ -191,6 +209,7 @@ class Credentials:
             raise IdentityError(
                 f"identity mismatch: {self.identity} received the certificate of {certificate.identity}"
             )
+
         renewed = replace(self, certificate=certificate, tls_key_pem=private_pem(new_key))
         write_private(self.home / _FOLDER / _TLS, renewed.tls_key_pem + certificate.pem, replace=True)
         return renewed

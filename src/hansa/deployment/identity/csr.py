@@ -69,10 +69,12 @@ def make_request(name: str, tls_key: ec.EllipticCurvePrivateKey, sealing: Sealin
         IdentityError: the name is invalid, or the TLS key is not on P-256.
     """
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, party_name(name))])
-    tls, public = public_der(require_p256(tls_key.public_key())), sealing.public
+    tls = public_der(require_p256(tls_key.public_key()))
+    public = sealing.public
     proof = public.raw + sealing.sign.sign(_proof_message(name, tls, public))
     builder = x509.CertificateSigningRequestBuilder(subject)
     builder = builder.add_extension(x509.UnrecognizedExtension(PROOF, proof), critical=False)
+
     return builder.sign(tls_key, hashes.SHA256()).public_bytes(serialization.Encoding.DER)
 
 
@@ -84,21 +86,26 @@ def read_request(data: bytes, max_bytes: int = MAX_REQUEST) -> EnrolmentRequest:
     """
     if len(data) > max_bytes:
         raise IdentityError(f"CSR too large: {len(data)} bytes, at most {max_bytes} allowed")
+
     try:
         parsed = x509.load_der_x509_csr(data)
-        name, proof = _subject(parsed), _proof(parsed)
+        name = _subject(parsed)
+        proof = _proof(parsed)
         tls = public_der(require_p256(parsed.public_key()))
         signed = parsed.signature_algorithm_oid == SignatureAlgorithmOID.ECDSA_WITH_SHA256 and parsed.is_signature_valid
         require_canonical_signature(data, parsed.signature)
     except PARSE_ERRORS as error:
         raise IdentityError(f"invalid CSR: {error}") from None
+
     if not signed:
         raise IdentityError(f"the CSR of '{name}' has an invalid TLS key signature; it was altered")
+
     sealing = SealingPublic.from_raw(proof[:64])
     try:
         Ed25519PublicKey.from_public_bytes(sealing.sign).verify(proof[64:], _proof_message(name, tls, sealing))
     except (InvalidSignature, ValueError):
         raise IdentityError(f"the CSR of '{name}' has an invalid proof of possession for its sealing keys") from None
+
     return EnrolmentRequest(name, tls, sealing)
 
 
@@ -134,10 +141,12 @@ def _subject(parsed: x509.CertificateSigningRequest) -> str:
 
 
 def _proof(parsed: x509.CertificateSigningRequest) -> bytes:
-    attributes, extensions = list(parsed.attributes), list(parsed.extensions)
+    attributes = list(parsed.attributes)
+    extensions = list(parsed.extensions)
     if [attribute.oid for attribute in attributes] == [_EXTENSION_REQUEST] and len(extensions) == 1:
         value = extensions[0].value
         is_proof = value.oid == PROOF and not extensions[0].critical
         if is_proof and isinstance(value, x509.UnrecognizedExtension) and len(value.value) == 128:
             return value.value
+
     raise IdentityError("invalid CSR: it must request exactly one extension, the proof of possession")

@@ -61,6 +61,7 @@ class Enrolment:
             return Enrolment(
                 home, invitation, tls_key_from_pem(b"".join(blocks[:1])), sealing or saved_sealing, again=True
             )
+
         enrolment = Enrolment(home, invitation, make_tls_key(), sealing or SealingKeys.make())
         write_private(path, private_pem(enrolment.tls_key) + enrolment.sealing.pem)
         return enrolment
@@ -82,6 +83,7 @@ class Enrolment:
                 f"identity mismatch: the invitation is for {_identity(self.invitation)}, but the hub sent a "
                 f"certificate of {certificate.identity}"
             )
+
         if has_identity(self.home):
             existing = Credentials.load(self.home, now, even_expired=True)
             credentials = existing.replace_certificate(certificate.pem, self.tls_key, now).joined_by(
@@ -98,6 +100,7 @@ class Enrolment:
                 now,
                 _serial(self.invitation),
             )
+
         _path(self.home, self.invitation).unlink(missing_ok=True)
         return credentials
 
@@ -116,9 +119,11 @@ def joined(home: Path, invitation: Invitation, now: float) -> Credentials | None
     """
     if not has_identity(home):
         return None
+
     credentials = Credentials.load(home, now, even_expired=True)
     if credentials.invitation != _serial(invitation) or credentials.authority_pem != invitation.authority_pem:
         return None
+
     _path(home, invitation).unlink(missing_ok=True)  # left behind if finish() crashed before deleting it
     credentials.certificate.require_valid(now)
     return credentials
@@ -140,6 +145,7 @@ def _load_existing_sealing_keys(home: Path, invitation: Invitation, now: float) 
     """Load the sealing keys of the identity in ``home``, which survive re-enrolment; None if there is no identity."""
     if not has_identity(home):
         return None
+
     credentials = Credentials.load(home, now, even_expired=True)
     invited = _identity(invitation)
     if credentials.identity != invited:
@@ -151,4 +157,5 @@ def _load_existing_sealing_keys(home: Path, invitation: Invitation, now: float) 
             f"the invitation for {invited} is from a different CA than the one in {home}, despite the same "
             "federation name; ask the operator whether the federation was recreated, and if so use another home"
         )
+
     return credentials.sealing

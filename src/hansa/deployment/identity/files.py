@@ -62,6 +62,7 @@ def read_private(path: Path, max_bytes: int = MAX_FILE) -> bytes:
         raise IdentityError(f"{path} does not exist; is this the home of a party that has joined?") from None
     except OSError as error:
         raise StoreError(f"{path} cannot be read: {error.strerror}") from error
+
     try:
         _require_owner_only(path, os.fstat(descriptor))  # fstat, not stat, to avoid a TOCTOU race
         with open(descriptor, "rb", closefd=False) as file:
@@ -70,6 +71,7 @@ def read_private(path: Path, max_bytes: int = MAX_FILE) -> bytes:
         raise StoreError(f"{path} cannot be read: {error.strerror}") from error
     finally:
         os.close(descriptor)
+
     if len(data) > max_bytes:
         raise StoreError(f"{path} is too large: more than {max_bytes} bytes")
     return data
@@ -87,6 +89,7 @@ def private_folder(path: Path) -> Path:
         status = path.stat()
     except OSError as error:
         raise StoreError(f"the folder {path} cannot be created: {error.strerror}") from error
+
     if status.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
         raise IdentityError(f"others can write to the folder {path}; run: chmod 700 {path}")
     return path

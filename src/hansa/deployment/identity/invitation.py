@@ -122,6 +122,7 @@ def make_invitation(
         key.private_numbers().private_value.to_bytes(32, "big"),
         _der(pem),
     )
+
     return _encode_token(msgspec.msgpack.encode(content)), certificate.serial
 
 
@@ -140,14 +141,17 @@ def read_invitation(token: str) -> Invitation:
         key = ec.derive_private_key(int.from_bytes(content.key, "big"), ec.SECP256R1())
     except (*PARSE_ERRORS, msgspec.DecodeError, RecursionError) as error:
         raise IdentityError(f"malformed invitation: {error}") from None
+
     if len(content.key) != 32 or msgspec.msgpack.encode(content) != raw:
         raise IdentityError("malformed invitation: non-canonical encoding")
+
     authority_pem = read_anchor(authority_pem).pem
     certificate = read_undated(pem, authority_pem)
     if certificate.identity.kind != "invited":
         raise IdentityError(f"invalid invitation: it contains the member certificate of {certificate.identity}")
     if public_der(key.public_key()) != certificate.tls:
         raise IdentityError("invalid invitation: its key does not match its certificate")
+
     return Invitation(_validate_addresses(content.addresses), authority_pem, certificate, key)
 
 
@@ -168,6 +172,7 @@ def hub_address(text: str) -> str:
         except ConfigError as error:
             raise IdentityError(str(error)) from None
         return text
+
     host, colon, port = text.rpartition(":")
     number = int(port) if re.fullmatch(r"[1-9][0-9]{0,4}", port, re.ASCII) else 0
     if not (colon and 1 <= number <= 65535 and _is_host(host)):
@@ -191,17 +196,21 @@ def _decode_token(token: str) -> bytes:
     """Decode a token, verify its checksum and return its payload."""
     if len(token) > MAX_TOKEN:
         raise IdentityError(f"invitation too long: {len(token)} characters, at most {MAX_TOKEN} allowed")
+
     text = "".join(token.split())
     if re.match(r"hansa[0-9]{1,3}-", text, re.ASCII) and not text.startswith(_PREFIX):
         raise IdentityError(f"unsupported invitation version {text[5 : text.index('-')]}; upgrade Hansa")
     if not text.startswith(_PREFIX):
         raise IdentityError(f"not an invitation: it must begin with '{_PREFIX}'")
+
     body = text[len(_PREFIX) :]
     try:
         raw = base64.b64decode(body.encode("ascii") + b"=" * (-len(body) % 4), altchars=b"-_", validate=True)
     except (binascii.Error, UnicodeEncodeError):
         raw = b""
-    content, checksum = raw[:-_CHECKSUM], raw[-_CHECKSUM:]
+
+    content = raw[:-_CHECKSUM]
+    checksum = raw[-_CHECKSUM:]
     if not hmac.compare_digest(checksum, _checksum(content)) or _encode_token(content) != text:
         raise IdentityError("invitation checksum mismatch: the token is mistyped or truncated; copy all of it again")
     return content

@@ -46,6 +46,7 @@ class Pins:
         """
         if name != HUB:
             party_name(name)
+
         pinned = self._pins.get(name)
         if pinned is None:
             self._write({**self._pins, name: sealing})
@@ -73,6 +74,7 @@ def _read(path: Path) -> dict[str, SealingPublic]:
         pins = {_validate_name(name): SealingPublic.from_raw(bytes.fromhex(text)) for name, text in hex_keys.items()}
     except (msgspec.DecodeError, ValueError, IdentityError) as error:
         raise StoreError(f"the pins in {path} are damaged ({error}); restore the file from its backup") from None
+
     return pins
 
 

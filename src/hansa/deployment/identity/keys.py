@@ -111,6 +111,7 @@ class SealingKeys:
             sign, agree = keys
             if isinstance(sign, Ed25519PrivateKey) and isinstance(agree, X25519PrivateKey):
                 return SealingKeys(sign, agree)
+
         raise IdentityError("a file of sealing keys must hold an Ed25519 and an X25519 private key, in this order")
 
 
@@ -128,9 +129,11 @@ def tls_key_from_pem(pem: bytes) -> ec.EllipticCurvePrivateKey:
     blocks = [block for label, block in pem_blocks(pem) if "PRIVATE KEY" in label]
     if len(blocks) != 1:
         raise IdentityError(f"expected one TLS private key, found {len(blocks)}")
+
     key = _load_private(blocks[0])
     if not isinstance(key, ec.EllipticCurvePrivateKey):
         raise IdentityError("unsupported TLS key: it must be on the curve P-256")
+
     require_p256(key.public_key())
     return key
 
@@ -164,13 +167,15 @@ def pem_blocks(pem: bytes) -> list[tuple[str, bytes]]:
     Raises:
         IdentityError: there is data before, between or after the blocks.
     """
-    blocks, offset = [], 0
+    blocks = []
+    offset = 0
     while offset < len(pem):
         match = _BLOCK.match(pem, offset)
         if match is None:
             raise IdentityError("invalid PEM: unexpected data outside the blocks; the file or message is damaged")
         blocks.append((match[1].decode("ascii"), match[0]))
         offset = match.end()
+
     return blocks
 
 

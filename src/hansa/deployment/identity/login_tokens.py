@@ -75,7 +75,8 @@ class LoginTokenVerifier:
     """
 
     def __init__(self, authority_pem: bytes, clock: Callable[[], float]) -> None:
-        self._authority, self._clock = authority_pem, clock
+        self._authority = authority_pem
+        self._clock = clock
         self._started_at = clock()
         self._used: dict[bytes, float] = {}
         self._lock = threading.Lock()
@@ -102,6 +103,7 @@ class LoginTokenVerifier:
             raise TrustError(
                 "this link is not valid: no member of the federation signed it for this console"
             ) from error
+
         with self._lock:
             # Used nonces are lost on restart, so reject tokens that predate it. A NaN timestamp fails these tests.
             fresh = -MAX_CLOCK_SKEW <= now - token.time <= TOKEN_LIFETIME and token.time >= self._started_at
@@ -112,6 +114,7 @@ class LoginTokenVerifier:
                 )
             self._used = {number: until for number, until in self._used.items() if until >= now}
             self._used[token.number] = token.time + TOKEN_LIFETIME
+
         return member
 
 

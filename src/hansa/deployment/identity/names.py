@@ -100,6 +100,7 @@ class Identity:
             party_name(self.name)
             if self.kind != "invited":
                 member_kind(self.kind)
+
         if self.kind == "invited":
             member_kind(self.admits or "")
         elif self.admits is not None:

@@ -90,4 +90,6 @@ def describe_actor(actor: Actor, *, with_kind: bool = True) -> str:
     """Return the ``by`` field of an audit record. ``with_kind=False`` names a member without its kind."""
     if isinstance(actor, Delegate):
         return actor.user.label
-    return f"{actor.identity.kind} {actor.identity.name}" if with_kind else actor.identity.name
+    if with_kind:
+        return f"{actor.identity.kind} {actor.identity.name}"
+    return actor.identity.name

@@ -56,8 +56,10 @@ class AbsentParties:
 
     def set_offline(self, parties: Collection[str], current: Mapping[str, int]) -> None:
         """Replace the set of offline parties; ``current`` as in :meth:`excuse`."""
-        added, self.offline = sorted(set(parties) - self.offline - self.gone), set(parties)
+        added = sorted(set(parties) - self.offline - self.gone)
+        self.offline = set(parties)
         self._queued = {key: numbers for key, numbers in self._queued.items() if key[1] in self.offline}
+
         for party in added:
             for sender, round in self._find_rounds(party, current).items():
                 if sender in self.collectors:
@@ -74,10 +76,13 @@ class AbsentParties:
         """
         key = sender, receiver
         if self._last_rounds.get(receiver, {}).get(sender, round) < round:
-            obsolete, self._queued[key] = self._queued.get(key, []), [number]
+            obsolete = self._queued.get(key, [])
+            self._queued[key] = [number]
             return obsolete
+
         if key in self._queued:
             self._queued[key].append(number)
+
         return []
 
     def note_sent(self, sender: str, receiver: str, round: int) -> None:
@@ -88,6 +93,7 @@ class AbsentParties:
             if round <= self._peer_rounds.get(sender, -1):
                 return
             self._peer_rounds[sender], absent = round, sorted(self.gone | self.offline)
+
         for party in absent:
             if party in self.gone:
                 self.deliver(party, sender, make_withdrawal(round, GONE))

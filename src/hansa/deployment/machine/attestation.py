@@ -85,11 +85,16 @@ class RequiredEvidence:
                     "platform is missing, so no attestation would be required; add it, or leave the table empty"
                 )
             return
+
         required = _REQUIRED[self.platform]
-        if missing := sorted(name for name in required if not settings[name]):
+        missing = sorted(name for name in required if not settings[name])
+        if missing:
             raise ConfigError(f"platform {self.platform!r} also needs {' and '.join(missing)}")
-        if unexpected := sorted(provided - {"gpu"} - required - _OPTIONAL.get(self.platform, set())):
+
+        unexpected = sorted(provided - {"gpu"} - required - _OPTIONAL.get(self.platform, set()))
+        if unexpected:
             raise ConfigError(f"platform {self.platform!r} does not support {' or '.join(unexpected)}")
+
         self._build_policy()
         if self.gpu is not None:
             GpuPolicy(_parse_indices(self.gpu))
@@ -110,6 +115,7 @@ class RequiredEvidence:
                 f"platform mismatch: the evidence is for {evidence.platform[:20]!a}, but the policy requires "
                 f"{self.platform!r}"
             )
+
         match self._build_policy():
             case SnpPolicy() as policy:
                 verify_snp(evidence.report, evidence.certificates, policy, data, at)
@@ -123,6 +129,7 @@ class RequiredEvidence:
                 measurement = verify_test_evidence(evidence.report, issuer, data).hex()
                 if measurement not in (self.measurements or ()):
                     raise TrustError(f"the policy does not list the measurement {measurement}")
+
         if self.gpu is not None:
             if not evidence.gpu:
                 raise TrustError("the evidence has no GPU report, but the policy requires one")
@@ -137,17 +144,20 @@ class RequiredEvidence:
         if self.platform == "sev-snp":
             min_versions = dict(self.least_firmware or {})
             fmc = min_versions.pop("fmc", None)
-            if {*min_versions} != {*Firmware._fields}:
+            if set(min_versions) != set(Firmware._fields):
                 raise ConfigError(
                     f"least_firmware needs exactly one version for each of {', '.join(Firmware._fields)}, and fmc for Turin"
                 )
             return SnpPolicy(measurements, Firmware(**min_versions), least_fmc=fmc)
+
         if self.platform == "sgx":
             return SgxPolicy(measurements, statuses)
+
         if self.platform == "test-issuer":
             if not re.fullmatch(r"[0-9a-f]{64}", issuer := self.issuer or ""):
                 raise ConfigError(f"issuer must be 64 hexadecimal digits, got {issuer[:80]!a}")
             return bytes.fromhex(issuer)
+
         registers = _parse_indices(self.registers or {})
         if self.platform == "tdx":
             return TdxPolicy(measurements, registers, statuses)
@@ -156,7 +166,8 @@ class RequiredEvidence:
 
 def _parse_indices(registers: Mapping[str, tuple[str, ...]]) -> dict[int, tuple[str, ...]]:
     """Convert TOML's string keys to register numbers."""
-    if invalid := [name for name in registers if not re.fullmatch(r"\d{1,3}", name, re.ASCII)]:
+    invalid = [name for name in registers if not re.fullmatch(r"\d{1,3}", name, re.ASCII)]
+    if invalid:
         raise ConfigError(f"register and measurement indices must be integers, got {invalid[0][:20]!a}")
     return {int(number): values for number, values in registers.items()}
 
@@ -171,12 +182,14 @@ async def evidence_from(program: Sequence[str], data: bytes) -> Evidence:
         raise ConfigError(
             "this hub has no attestation evidence; its operator must set [attestation] program in hub.toml"
         )
+
     try:
         process = await asyncio.create_subprocess_exec(
             *program, data.hex(), stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.PIPE
         )
     except OSError as error:
         raise ConfigError(f"the hub's attestation program cannot be started: {error.strerror}") from None
+
     try:
         async with asyncio.timeout(PROGRAM_TIMEOUT):
             output, _ = await process.communicate()

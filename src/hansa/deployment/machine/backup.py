@@ -112,15 +112,25 @@ def take(home: Path, file: Path, now: float) -> BackupResult:
         raise ConfigError(f"{home} is not a Hansa home: it has no hub or member identity")
     if os.path.lexists(file):
         raise ConfigError(f"{file} already exists; refusing to overwrite it")
+
     identity = Credentials.load(home, now, even_expired=True).identity
     recover_upgrade(home, identity.kind)
+
     temp_path = file.with_name(f".{file.name}.{secrets.token_hex(8)}")
     staged = file.with_name(f"{temp_path.name}.d")
     try:
         staged.mkdir(0o700)
         sources = _stage_files(home, staged, identity.kind)
         parts = tuple(Part(name, *_size_and_digest(path)) for name, path in sources.items())
-        manifest = Manifest(FORMAT, SOFTWARE, identity.kind, identity.federation, identity.name, now, parts)
+        manifest = Manifest(
+            format=FORMAT,
+            software=SOFTWARE,
+            kind=identity.kind,
+            federation=identity.federation,
+            name=identity.name,
+            time=now,
+            files=parts,
+        )
         _write(temp_path, manifest, sources, int(now))
         os.link(temp_path, file)  # unlike a rename, this fails if the target exists
         sync(file.parent)
@@ -132,6 +142,7 @@ def take(home: Path, file: Path, now: float) -> BackupResult:
     finally:
         temp_path.unlink(missing_ok=True)
         shutil.rmtree(staged, ignore_errors=True)
+
     return BackupResult(manifest, size, sum(part.name.startswith("spool/") for part in parts))
 
 
@@ -148,21 +159,25 @@ def _stage_files(home: Path, staged: Path, kind: str) -> dict[str, Path]:
             _snapshot_postgresql(url, sources[DATABASES[kind]])
         else:
             snapshot(home / DATABASES[kind], sources[DATABASES[kind]])
+
         bodies = list_referenced_blobs(sources[DATABASES[kind]])
         if store.objects:
             keys = Credentials.load(home, 0.0, even_expired=True).sealing
             copies = open_replicas(store.objects, epoch_of(sources[DATABASES[kind]]), keys)
             Spool(home / "spool", copies=copies).fetch(bodies)
+
     # Copy the cosigned and signed heads before the log, so that the copied log covers them even if it grows.
     for name in sorted(_list_files(home, kind), key=lambda name: (not name.startswith(COSIGNED), name)):
         if name.startswith("spool/") or name in DATABASES.values():
             continue
         sources[name] = staged / name.replace("/", "~")
         _copy(home / name, sources[name], whole_lines=name == LOG_FILE, locked=name == HEAD_FILE)
+
     for blob, size in bodies.items():
         path = sources[f"spool/{blob}"] = home / "spool" / blob
         if not path.is_file() or path.stat().st_size != size:
             raise StoreError(f"run result {path} is missing or truncated; the home is damaged")
+
     return sources
 
 
@@ -172,6 +187,7 @@ def _snapshot_postgresql(url: str, target: Path) -> None:
         from hansa.deployment.store.backends.pg_connection import Server
     except ModuleNotFoundError:
         raise MissingExtra("a backup of PostgreSQL", "postgresql") from None
+
     write_private(target, b"")
     postgresql.snapshot(Server(url), target)
 
@@ -190,6 +206,7 @@ def _copy(source: Path, target: Path, whole_lines: bool, locked: bool) -> None:
     with source.open("rb") as reader, _create_private(target) as writer:
         if locked:
             fcntl.flock(reader, fcntl.LOCK_SH)
+
         shutil.copyfileobj(reader, writer, _CHUNK_BYTES)
         if whole_lines:
             size = writer.tell()
@@ -200,6 +217,7 @@ def _copy(source: Path, target: Path, whole_lines: bool, locked: bool) -> None:
                 size = begin + end + 1 if end >= 0 else begin
                 if end >= 0:
                     break
+
             writer.truncate(size)
 
 
@@ -220,6 +238,7 @@ def _write(path: Path, manifest: Manifest, sources: dict[str, Path], time: int) 
                     archive.addfile(_member(part.name, part.size, time), cast(BinaryIO, hashing_reader))
                 if hashing_reader.digest.hexdigest() != part.sha256:
                     raise StoreError(f"{sources[part.name]} changed while it was being copied; retry the backup")
+
         file.flush()
         fsync(file.fileno())
 
@@ -230,7 +249,11 @@ def _create_private(path: Path) -> BinaryIO:
 
 def _member(name: str, size: int, time: int) -> tarfile.TarInfo:
     member = tarfile.TarInfo(name)
-    member.size, member.mode, member.mtime, member.uname = size, 0o600, time, MAGIC
+    member.size = size
+    member.mode = 0o600
+    member.mtime = time
+    member.uname = MAGIC
+
     return member
 
 

@@ -41,7 +41,7 @@ class GpuSelection:
 def check_gpus(gpus: Sequence[int | str]) -> list[str]:
     """Return the errors of a ``[limits] gpus`` setting."""
     valid = all(gpu >= 0 if isinstance(gpu, int) else gpu.startswith(("GPU-", "MIG-")) for gpu in gpus)
-    if [*gpus] == [_ALL] or (valid and len(set(gpus)) == len(gpus)):
+    if list(gpus) == [_ALL] or (valid and len(set(gpus)) == len(gpus)):
         return []
     return [f'gpus must be distinct, non-negative device indices, GPU-... or MIG-... UUIDs, or ["all"], not {[*gpus]}']
 
@@ -58,14 +58,18 @@ def select_gpus(gpus: Sequence[int | str]) -> GpuSelection:
         hidden = bool(allocation) or (inherited is None and has_nvidia_driver())
         warning = "[limits] gpus is empty and hides this machine's GPUs, so device 'auto' uses the CPU and 'cuda' fails"
         return GpuSelection("", f'{warning}; set gpus = ["all"] in node.toml' if hidden else "")
-    if [*gpus] == [_ALL]:
+
+    if list(gpus) == [_ALL]:
         return GpuSelection(inherited)
+
     names = [str(gpu) for gpu in gpus]
-    if inherited is None or {*names} <= {*allocation}:
+    if inherited is None or set(names) <= set(allocation):
         return GpuSelection(",".join(names))
+
     positions = [gpu for gpu in gpus if isinstance(gpu, int) and gpu < len(allocation)]
     if len(positions) == len(gpus):
         return GpuSelection(",".join(allocation[position] for position in positions))
+
     warning = (
         f'[limits] gpus names a GPU outside the node\'s own {_VARIABLE}={inherited}; set gpus = ["all"] to use those'
     )
@@ -77,10 +81,12 @@ def list_installed_gpus() -> list[str]:
     program = shutil.which("nvidia-smi")
     if program is None:
         return []
+
     try:
         result = subprocess.run([program, "-L"], capture_output=True, text=True, timeout=_QUERY_TIMEOUT, check=True)  # noqa: S603
     except (OSError, subprocess.SubprocessError):
         return []
+
     return [" ".join(line.split()) for line in result.stdout.splitlines() if "UUID" in line]
 
 

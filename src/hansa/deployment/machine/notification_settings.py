@@ -35,10 +35,12 @@ class Notifications:
     def __post_init__(self) -> None:
         if not self.url:
             return
+
         try:
             check_url(self.url)
         except ConfigError as error:
             raise ConfigError(f"url is an {error}") from None
+
         if bool(self.secret_file) == bool(self.secret_variable):
             raise ConfigError(f"url needs either secret_file or secret_variable, to sign its requests; {_HINT}")
 
@@ -55,14 +57,14 @@ class Notifications:
             except OSError as error:
                 raise ConfigError(f"{source} cannot be read: {error.strerror}; {_HINT}") from None
         else:
-            source, text = (
-                f"[notifications] secret_variable: {self.secret_variable}",
-                os.environ.get(self.secret_variable, ""),
-            )
+            source = f"[notifications] secret_variable: {self.secret_variable}"
+            text = os.environ.get(self.secret_variable, "")
+
         try:
             keys = [base64.b64decode(secret.removeprefix("whsec_"), validate=True) for secret in text.split()]
         except ValueError:
             keys = []
+
         if not keys or min(map(len, keys)) < MIN_SECRET_BYTES:
             raise ConfigError(f"{source} must hold whsec_ and at least {MIN_SECRET_BYTES} bytes in base64; {_HINT}")
         return keys

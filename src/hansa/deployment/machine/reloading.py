@@ -57,7 +57,8 @@ class SettingsReloader(Generic[S]):
 
     def __init__(self, path: Path, settings: S, log: Log) -> None:
         self.settings: S = settings
-        self._path, self._log = path, log
+        self._path = path
+        self._log = log
         self._seen = self._applied = self._stat()
         self._at_start: S = settings
         with contextlib.suppress(HansaError):
@@ -67,7 +68,8 @@ class SettingsReloader(Generic[S]):
         """Call ``apply`` after each valid change, until cancelled."""
         while True:
             await asyncio.sleep(POLL_INTERVAL)
-            if (reload := self.poll()) is not None:
+            reload = self.poll()
+            if reload is not None:
                 apply(reload)
 
     async def settle(self) -> None:
@@ -79,17 +81,21 @@ class SettingsReloader(Generic[S]):
 
     def poll(self) -> Reload[S] | None:
         """Check the file once, and return the reload if a change has settled and is valid."""
-        previous, self._seen = self._seen, self._stat()
+        previous = self._seen
+        self._seen = self._stat()
         if self._seen != previous or self._seen == self._applied:
             return None
+
         self._applied = self._seen
         try:
             loaded, digest = self._read()
         except HansaError as error:
             self._log.warning("settings not reloaded; the previous ones stay in force", reason=str(error))
             return None
+
         if self._stat() != self._seen:
             return None  # written again meanwhile
+
         settings, deferred = self._merge(loaded)
         changed = tuple(
             name for name in RELOADED if getattr(settings, name, None) != getattr(self.settings, name, None)
@@ -98,12 +104,14 @@ class SettingsReloader(Generic[S]):
         self._log.info("settings reloaded", changed=", ".join(changed) or None)
         if deferred:
             self._log.warning("some settings take effect only after a restart", settings=", ".join(deferred))
+
         return Reload(settings, changed, digest)
 
     def _merge(self, loaded: S) -> tuple[S, list[str]]:
         """Return the settings with the reloadable tables of ``loaded``, and the names of its other changes."""
         start: S = self._at_start
         names = [item.name for item in fields(loaded)]
+
         tables = {name: getattr(loaded, name) for name in names if name in RELOADED}
         deferred = [name for name in names if name not in tables and getattr(loaded, name) != getattr(start, name)]
         if isinstance(loaded, NodeSettings):
@@ -111,8 +119,11 @@ class SettingsReloader(Generic[S]):
             if loaded.policy.require_attestation != attestation:
                 deferred.append("policy.require_attestation")
                 tables["policy"] = replace(loaded.policy, require_attestation=attestation)
-        if variables := sorted({*list_inherited(loaded)} - {*list_inherited(start), *loaded.limits.environment}):
+
+        variables = sorted(set(list_inherited(loaded)) - {*list_inherited(start), *loaded.limits.environment})
+        if variables:
             deferred.append(f"the SQL sources that read {', '.join(variables)}")
+
         return replace(self.settings, **tables), deferred
 
     def _read(self) -> tuple[S, str]:
@@ -120,6 +131,7 @@ class SettingsReloader(Generic[S]):
             text = read_toml_text(self._path)
         except ConfigError as error:
             raise ConfigError(f"{self._path}: {error}") from None
+
         if not text.strip():  # truncated by a redirection; applying it would end every run
             raise ConfigError(f"{self._path} is empty")
         return parse(type(self.settings), text, self._path), hashlib.sha256(text.encode()).hexdigest()

@@ -73,6 +73,7 @@ def restore(file: Path, home: Path, now: float) -> Restored:
     is_new = not os.path.lexists(home)
     if not is_new and (not home.is_dir() or any(home.iterdir())):
         raise ConfigError(f"{home} is not empty; restore into a new home with --home")
+
     staging = private_folder(home) / f".restoring.{secrets.token_hex(8)}"
     try:
         manifest = _unpack_all(file, private_folder(staging))
@@ -88,6 +89,7 @@ def restore(file: Path, home: Path, now: float) -> Restored:
         if is_new:
             with contextlib.suppress(OSError):
                 home.rmdir()  # which succeeds only if the folder is still empty
+
     return restored
 
 
@@ -100,9 +102,11 @@ def _initialize_home(file: Path, home: Path, manifest: Manifest, now: float) -> 
             raise StoreError(f"its manifest is for {manifest.kind} '{manifest.name}', but its identity is {identity}")
         if identity.kind == "hub" and Authority.open(home / "authority").certificate_pem != credentials.authority_pem:
             raise StoreError("its CA does not match its identity")
+
         if os.path.lexists(home / "operator"):
             Credentials.load(home / "operator", now, even_expired=True)
             mark_home(home / "operator")
+
         mark_home(home)
         left = None
         if identity.kind in DATABASES:
@@ -129,9 +133,11 @@ def _unpack_all(file: Path, folder: Path) -> Manifest:
             manifest = _read_manifest(file, archive)
             for part in manifest.files:
                 _unpack(file, archive, _next_member(file, archive, part.name), part, folder)
+
             extra = archive.next()
             if extra is not None:
                 _refuse(file, f"member {extra.name[:100]!r} is not in the manifest")
+
             stream.seek(archive.offset)
             while data := stream.read(_CHUNK_BYTES):
                 if data.count(0) != len(data):
@@ -145,8 +151,10 @@ def _read_manifest(file: Path, archive: tarfile.TarFile) -> Manifest:
     member = _next_member(file, archive, MANIFEST)
     if member.size > _MAX_MANIFEST_BYTES:
         _refuse(file, f"manifest too large: {member.size} bytes, limit {_MAX_MANIFEST_BYTES}")
+
     source = archive.extractfile(member)
     assert source is not None
+
     text = source.read(_MAX_MANIFEST_BYTES)
     try:
         version = msgspec.json.decode(text, type=_Versioned).format
@@ -155,19 +163,25 @@ def _read_manifest(file: Path, archive: tarfile.TarFile) -> Manifest:
         manifest = msgspec.json.decode(text, type=Manifest)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         _refuse(file, f"invalid manifest: {error}")
+
     if manifest.format < 1 or manifest.kind not in NAMES:
         _refuse(file, f"unknown home kind {manifest.kind[:40]!r} or format {manifest.format}")
+
     names = [part.name for part in manifest.files]
     for name in names:
         if not re.fullmatch(NAMES[manifest.kind], name):
             _refuse(file, f"{name[:100]!r} is not allowed in a {manifest.kind} backup")
+
     if len(set(names)) != len(names):
         _refuse(file, "its manifest has a duplicate member")
+
     required = {"identity/authority.pem", "identity/tls.pem", "identity/sealing.pem", "identity/hub.json"}
     required |= {DATABASES[manifest.kind]} if manifest.kind in DATABASES else set()
     required |= {"authority/authority.key"} if manifest.kind == "hub" else set()
-    if missing := sorted(required - set(names)):
+    missing = sorted(required - set(names))
+    if missing:
         _refuse(file, f"{missing[0]} is missing")
+
     return manifest
 
 
@@ -180,18 +194,23 @@ def _next_member(file: Path, archive: tarfile.TarFile, name: str) -> tarfile.Tar
         _refuse(file, f"unexpected member {member.name[:100]!r}; the manifest lists {name}")
     if member.type != tarfile.REGTYPE or member.pax_headers or member.issparse():
         _refuse(file, f"{name} is not a regular file")
+
     return member
 
 
 def _unpack(file: Path, archive: tarfile.TarFile, member: tarfile.TarInfo, part: Part, folder: Path) -> None:
     if member.size != part.size:
         _refuse(file, f"size mismatch: {part.name} has {member.size} bytes, but the manifest says {part.size}")
+
     for parent in reversed(Path(part.name).parents[:-1]):
         private_folder(folder / parent)
+
     target = folder / part.name
-    digest, remaining = hashlib.sha256(), part.size
+    digest = hashlib.sha256()
+    remaining = part.size
     source = archive.extractfile(member)
     assert source is not None
+
     descriptor = os.open(target, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
     with open(descriptor, "wb") as output:
         while remaining and (data := source.read(min(remaining, _CHUNK_BYTES))):
@@ -200,6 +219,7 @@ def _unpack(file: Path, archive: tarfile.TarFile, member: tarfile.TarInfo, part:
             remaining -= len(data)
         output.flush()
         fsync(output.fileno())
+
     if remaining:
         _refuse(file, f"the archive is truncated in {part.name}")
     if digest.hexdigest() != part.sha256:

@@ -103,7 +103,8 @@ class Retention:
 
     def sweep(self) -> None:
         """Finish interrupted deletions, delete expired runs, and schedule the next sweep: daily, until :meth:`close`."""
-        self._backup_in_progress, wait = False, DAY
+        self._backup_in_progress = False
+        wait = DAY
         with contextlib.suppress(StoreError):  # the database has notified its owner, which shuts the process down
             for run, entry in self._db.read("SELECT run, entry FROM removals"):
                 self._finish(run, msgspec.json.decode(entry, type=dict[str, str]))
@@ -112,6 +113,7 @@ class Retention:
             for run, record in expired:
                 self.forget(run, record)
             wait = RETRY_DELAY if len(expired) == MAX_RUNS_PER_SWEEP or self._backup_in_progress else DAY
+
         self._schedule_sweep(wait)
 
     def close(self) -> None:
@@ -159,6 +161,7 @@ class Retention:
         if not self._db.scrub():
             self._backup_in_progress = True
             return
+
         self._audit.append("forgot", run=run, **entry)
         self._log.info("run forgotten", run=run, **entry)
         self._db.write("DELETE FROM removals WHERE run = ?", run)
@@ -174,6 +177,7 @@ class Retention:
         for folder in self._folders:
             with contextlib.suppress(OSError):  # no run has such files yet
                 names.update(path.name for path in folder.iterdir())
+
         for name in names:
             if _RUN.fullmatch(name) and not self._exists(name):
                 with contextlib.suppress(OSError):  # the next sweep retries

@@ -59,7 +59,8 @@ Kind = TypeVar("Kind")
 
 def _require(*checks: Iterable[str]) -> None:
     """Raise one ConfigError with all errors from the checks, one per line. Each must start with its setting's name."""
-    if errors := [error for check in checks for error in check]:
+    errors = [error for check in checks for error in check]
+    if errors:
         raise ConfigError("\n".join(errors))
 
 
@@ -181,6 +182,7 @@ class NodeSettings:
     def __post_init__(self) -> None:
         if self.listen is None and self.address is not None:
             raise ConfigError("address is set, but the node does not listen; set listen too")
+
         _require(
             _check_advertised(self.listen, self.address),
             _check_dialable("hubs", self.hubs),
@@ -188,6 +190,7 @@ class NodeSettings:
         )
         if sum(binding.publish for binding in self.data.values()) > MAX_DATASETS:
             raise ConfigError(f"data has more than {MAX_DATASETS} datasets with publish = true")
+
         if self.proxy:
             parse_proxy(self.proxy, "proxy")
 
@@ -394,6 +397,7 @@ def _check_console(console: str, health: Address | None) -> list[str]:
     """Return the errors in the ``console`` setting. Sessions must not leave the machine unencrypted."""
     if not console:
         return []
+
     parts = urlsplit(console)
     if parts.scheme not in ("http", "https") or not parts.hostname or parts.path.strip("/") or "@" in parts.netloc:
         return [f'console must be a URL such as "https://hub.example.org", not {console!r}']
@@ -401,6 +405,7 @@ def _check_console(console: str, health: Address | None) -> list[str]:
         return ["console is served on the health address; set health"]
     if parts.scheme == "http" and not health.loopback:
         return ["console needs TLS unless health is on loopback: put a TLS proxy in front, and use its https URL"]
+
     return []
 
 
@@ -446,6 +451,7 @@ def parse(kind: type[Kind], text: str, path: Path) -> Kind:
         table = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
         raise ConfigError(f"{path}: {describe_error(text, error)}") from None
+
     lines = Lines.of(text, path.name)
     errors: list[tuple[int, str]] = []
 
@@ -460,8 +466,10 @@ def parse(kind: type[Kind], text: str, path: Path) -> Kind:
     value = schema.build(kind, table, "", note)
     if isinstance(value, NodeSettings | HubSettings):
         value = _resolve(value, path, lines, note)
+
     if errors:
         raise ConfigError("\n".join(f"{path}: {message}" for _, message in sorted(errors, key=lambda m: m[0])))
+
     assert isinstance(value, kind)
     return value
 
@@ -475,6 +483,7 @@ def _check_names(table: Mapping[str, Any], note: schema.Note) -> None:
             note(
                 f"data.{name}", f"invalid dataset name {name!r}: use at most 63 lower-case letters, digits, '-' and '_'"
             )
+
     policy = table.get("policy")
     if isinstance(policy, Mapping):
         _check_policy_names(policy, "policy", note)
@@ -496,12 +505,13 @@ def _check_policy_names(policy: Mapping[str, Any], place: str, note: schema.Note
     }
     for setting, (what, names) in valid_names.items():
         entries = policy.get(setting)
-        for item in entries if isinstance(entries, list) else []:
-            name = item.get("stage") if isinstance(item, Mapping) else item
-            if isinstance(name, str) and name not in names and (name != ANY or what == "stage"):
-                note(f"{place}.{setting}", f"no {what} is named {name!r}; {registry.suggest(f'{what}s', name)}")
-            elif setting == "require" and isinstance(item, Mapping) and isinstance(name, str) and name != ANY:
-                _check_bounds(name, item, place, note)
+        if isinstance(entries, list):
+            for item in entries:
+                name = item.get("stage") if isinstance(item, Mapping) else item
+                if isinstance(name, str) and name not in names and (name != ANY or what == "stage"):
+                    note(f"{place}.{setting}", f"no {what} is named {name!r}; {registry.suggest(f'{what}s', name)}")
+                elif setting == "require" and isinstance(item, Mapping) and isinstance(name, str) and name != ANY:
+                    _check_bounds(name, item, place, note)
 
 
 def _check_bounds(stage: str, required: Mapping[str, Any], place: str, note: schema.Note) -> None:
@@ -524,8 +534,10 @@ def _resolve(
             data[name] = resolve_paths(binding, folder)
         except ConfigError as error:
             note(f"data.{name}.source", str(error))
+
     if isinstance(value, HubSettings):
         return replace(value, data=data, policy=replace(value.policy, lines=lines))
+
     value = replace(value, bundles=value.bundles.resolve_paths(folder))
     programs = {name: program.resolve_paths(folder) for name, program in value.programs.items()}
     value = replace(value, ca_file=resolve_ca_file(value.ca_file, folder))

@@ -29,4 +29,6 @@ class Signatures:
     def key(self, run: str, machine: str) -> bytes | None:
         """Return the public key of a machine, this one included."""
         credentials = self._credentials()
-        return credentials.sealing.public.sign if machine == credentials.identity.name else self._get_key(run, machine)
+        if machine == credentials.identity.name:
+            return credentials.sealing.public.sign
+        return self._get_key(run, machine)

@@ -22,7 +22,9 @@ from hansa.deployment.identity.files import private_folder, write_private
 from hansa.deployment.process.disk import sync
 from hansa.deployment.process.formats import require_format
 
-_DRAFT, _STAGED, _MANIFEST = ".upgrade.tmp", ".upgrade", "manifest"
+_DRAFT = ".upgrade.tmp"
+_STAGED = ".upgrade"
+_MANIFEST = "manifest"
 _FORMAT: Final = "hansa.upgrade/1"
 
 
@@ -44,6 +46,7 @@ def commit(home: Path, names: Sequence[str]) -> None:
     draft = home / _DRAFT
     for path in {*(draft / name for name in names), *((draft / name).parent for name in names)}:
         sync(path)
+
     write_private(draft / _MANIFEST, "\n".join([_FORMAT, *names, ""]).encode())
     draft.rename(home / _STAGED)
     sync(home)
@@ -60,9 +63,11 @@ def recover(home: Path) -> None:
     shutil.rmtree(home / _DRAFT, ignore_errors=True)
     if not (home / _STAGED).exists():
         return
+
     manifest = home / _STAGED / _MANIFEST
     marker, *names = manifest.read_text(encoding="ascii").splitlines()
     require_format(manifest, marker, _FORMAT)
+
     if (home / _STAGED / names[0]).exists():
         _discard(home)
     else:

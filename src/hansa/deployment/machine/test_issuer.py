@@ -30,9 +30,11 @@ def answer(arguments: Sequence[str]) -> str:
     file, measurement, *data = arguments
     if not Path(file).exists():
         write_private(Path(file), Ed25519PrivateKey.generate().private_bytes_raw())
+
     key = Ed25519PrivateKey.from_private_bytes(read_private(Path(file)))
     if not data:
         return key.public_key().public_bytes_raw().hex()
+
     report = make_test_evidence(key, bytes.fromhex(measurement), bytes.fromhex(data[0]))
     return msgspec.json.encode(Evidence("test-issuer", report)).decode()
 

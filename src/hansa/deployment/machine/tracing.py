@@ -83,10 +83,13 @@ class ProgramSpans:
         name, sent = _activity(message)
         if not name and not isinstance(message, Began | Ended | Failed):
             return
-        now, key = self._clock(), (run, attempt, party, role)
+
+        now = self._clock()
+        key = (run, attempt, party, role)
         part = self._parts.get(key)
         if part is None or isinstance(message, Began):
             part = self._parts[key] = _Part(now, now)
+
         # A program's own messages decide its round; a received one does so only for a program that answers it.
         if isinstance(message, Sent) or (part.round is None and name == "receive"):
             round = round_of(message)
@@ -94,8 +97,10 @@ class ProgramSpans:
                 self._end(key, part)
                 part = self._parts[key] = _Part(part.end, part.end)
             part.round = round if part.round is None else part.round
+
         if name:
             _extend(part.activities, _Activity(name, sent, part.end, now))
+
         part.end = now
         if isinstance(message, Ended | Failed):
             self._end(key, part, failed=isinstance(message, Failed))
@@ -109,22 +114,52 @@ class ProgramSpans:
     def round(self, run: str, attempt: int, round: int, start: float, end: float) -> None:
         """Add the span of a whole round, from POSIX seconds ``start`` to ``end``."""
         attributes: dict[str, str | float] = {"hansa.run": run, "hansa.round": round}
-        self._add(Span(trace_of(run, attempt, round), (), "round", int(start * 1e9), int(end * 1e9), attributes))
+        self._add(
+            Span(
+                trace=trace_of(run, attempt, round),
+                path=(),
+                name="round",
+                start=int(start * 1e9),
+                end=int(end * 1e9),
+                attributes=attributes,
+            )
+        )
 
     def _end(self, key: tuple[str, int, str, str], part: _Part, failed: bool = False) -> None:
         if part.round is None:
             return
+
         run, attempt, party, role = key
+
         # A party may run several programs in a round: it trains, and later evaluates.
-        trace, program = trace_of(run, attempt, part.round), f"{party}/{part.start}"
+        trace = trace_of(run, attempt, part.round)
+        program = f"{party}/{part.start}"
         attributes: dict[str, str | float] = {"hansa.run": run, "hansa.round": part.round, "hansa.party": party}
         for index, activity in enumerate(part.activities):
             extra: dict[str, str | float] = {"hansa.count": activity.count}
             extra |= {"hansa.message": activity.message} if activity.message else {}
             self._add(
-                Span(trace, (program, str(index)), activity.name, activity.start, activity.end, attributes | extra)
+                Span(
+                    trace=trace,
+                    path=(program, str(index)),
+                    name=activity.name,
+                    start=activity.start,
+                    end=activity.end,
+                    attributes=attributes | extra,
+                )
             )
-        self._add(Span(trace, (program,), role, part.start, part.end, attributes, failed))
+
+        self._add(
+            Span(
+                trace=trace,
+                path=(program,),
+                name=role,
+                start=part.start,
+                end=part.end,
+                attributes=attributes,
+                failed=failed,
+            )
+        )
 
 
 def _activity(message: Message) -> tuple[str, str]:

@@ -46,6 +46,7 @@ def upgrade_home(home: Path, now: float, *, restoring: bool = False) -> bool:
     with _locked(database) as acquired:
         if not acquired:
             return False
+
         staging.recover(home)
         legacy = is_legacy_database(database) or reader.is_legacy(home / reader.LOG_FILE)
         if legacy:
@@ -57,7 +58,9 @@ def upgrade_home(home: Path, now: float, *, restoring: bool = False) -> bool:
                 if database.name in names:
                     _checkpoint_wal(database)
                 staging.commit(home, names)
+
         mark_home(home)
+
     return legacy
 
 
@@ -82,20 +85,25 @@ def _convert(credentials: Credentials, database: Path, folder: Path, now: float,
     """Validate a home and write its converted files to ``folder``; return their names, the commit point first."""
     from hansa._compat.home.database import convert_database
 
-    home, names = credentials.home, list[str]()
+    home = credentials.home
+    names = list[str]()
     credentials.pins()
     if credentials.identity.kind == "hub":
         Authority.open(home / "authority")
+
     settings = home / f"{credentials.identity.kind}.toml"
     if settings.exists() and not restoring:
         (load_hub if credentials.identity.kind == "hub" else load_node)(settings)
+
     log = home / reader.LOG_FILE
     if reader.is_legacy(log):
         names = continue_legacy_log(log, folder, credentials.sealing.sign, now)
     elif log.exists():  # 0.2.0 began it after the old one was moved away
         AuditLog(_copy_of_log(log, folder), lambda: now, key=credentials.sealing.sign).close()
+
     if not is_legacy_database(database):
         return names[::-1]
+
     convert_database(database, folder / database.name, now, restoring=restoring)
     return [database.name, *(f"spool/{file.name}" for file in sorted((folder / "spool").iterdir())), *names]
 

@@ -108,8 +108,10 @@ class ActiveRuns:
         binding = self._settings().data.get(offer.data)
         if binding is None:
             return {}
+
         secret = sha256(self._sign(b"hansa.split-secret/1")).hexdigest()
         entries = signatures.make_entries(self._home, offer.run, offer.inputs)
+
         return {
             **binding.plain(codebook),
             **entries,
@@ -120,21 +122,27 @@ class ActiveRuns:
 
     def begin(self, run: str) -> None:
         """Start this node's programs for a run that it accepted and the hub has started."""
-        offer, start, described = self._runs.offer(run), self._runs.start(run), self._runs.described(run)
+        offer = self._runs.offer(run)
+        start = self._runs.start(run)
+        described = self._runs.described(run)
         if start is None or described is None:
             return
+
         settings = self._settings()
         try:
             if versions.began_under_old_rules(described):
                 cause = versions.explain_upgraded(described, self._name)
                 raise VersionMismatch(f"{cause}: upgrade the hub and the other nodes too")
+
             require_as_offered(start, offer, self._name)
+
             # Recheck the policy's minimum: the run may start with fewer parties than were offered.
             require_allowed(settings.policy, offer, described, start)
             require_bundle_allowed(settings, offer, described)
             require_listed_peers(settings.policy, offer, described, self._name, self._sealed_channel.read_fingerprints)
             if offer.hosts.get(self._name) == self._name:
                 self._budgets.begin(offer, start, described.summary)
+
             self._sealed_channel.pin(run, offer.certificates, self._runs.recalled(run))
             binds_plan = versions.required_protocol(described) > 1
             self._sealed_channel.bind(run, start.epochs, plan=offer.digest if binds_plan else "")
@@ -144,25 +152,35 @@ class ActiveRuns:
             self._decline(offer, error)
             self._on_slot_freed()
             return
+
         parties = {party for names in start.roles.values() for party in names}
         spec = RunSpec(
-            run, offer.attempt, described.plan, start.roles,
-            frozenset(name for name, role in described.roles.items() if role.starts),
-            {party: host for party, host in offer.hosts.items() if party in parties},
-            self.serialize_binding(offer, described.codebook), start.shape, described.vouched,
-            self._inputs(offer), importable(select_policy(settings, offer, described)),
-            Withdraw.tag in described.classes, self._name if self._budgets.counts(run) else "",
-            described.summary.secret,
-        )  # fmt: skip
+            run=run,
+            attempt=offer.attempt,
+            plan=described.plan,
+            roles=start.roles,
+            starting=frozenset(name for name, role in described.roles.items() if role.starts),
+            hosts={party: host for party, host in offer.hosts.items() if party in parties},
+            data=self.serialize_binding(offer, described.codebook),
+            shape=start.shape,
+            vouched=described.vouched,
+            inputs=self._inputs(offer),
+            code=importable(select_policy(settings, offer, described)),
+            withdraws=Withdraw.tag in described.classes,
+            counted=self._name if self._budgets.counts(run) else "",
+            secret=described.summary.secret,
+        )
         self._active[run] = ActiveRun(spec, start.addresses, described.classes)
         self._supervisor.begin(spec)
         for party in [party for party, host in spec.hosts.items() if host in self._runs.recalled(run)]:
             self._supervisor.excuse(run, party)
+
         self._direct_links.connect(self._name, start.addresses, set(offer.certificates) - {HUB})
         former = start.addresses.get(self._name)
         if former is not None and former != str(settings.address or self._direct_links.address):
             remedy = "restore listen and address in node.toml, or have the run stopped and resumed"
             self._log.warning("peers dial a former address", run=run, address=former, remedy=remedy)
+
         now = self._clock()
         start_time = self._runs.began(run)
         elapsed = max(0.0, now - (now if start_time is None else start_time))  # a clock may be set back
@@ -173,8 +191,11 @@ class ActiveRuns:
         """Withdraw from each active run that the reloaded policy no longer allows, as a restart would."""
         policy = self._settings().policy
         for run, active_run in list(self._active.items()):
-            offer, start, described = self._runs.offer(run), self._runs.start(run), self._runs.described(run)
+            offer = self._runs.offer(run)
+            start = self._runs.start(run)
+            described = self._runs.described(run)
             assert start is not None and described is not None
+
             try:
                 require_allowed(policy, offer, described, start)
                 require_bundle_allowed(self._settings(), offer, described)
@@ -197,20 +218,24 @@ class ActiveRuns:
         """Stop this node's programs in a run that has ended or continues without this node."""
         run = end.run
         stopped = self._supervisor.end(run)
+
         # A failed or stopped run may be resumed, so its state stays until the node forgets the run.
         self._spawn(self._supervisor.discard_state(run, stopped) if end.status == "completed" else stopped)
         if self._active.pop(run, None) is not None:
             self.on_finish(end)
+
         self._sealed_channel.forget(run)
         self._egress.forget(run)
         timer = self._timeouts.pop(run, None)
         if timer is not None:
             timer.cancel()
+
         self._runs.set_state(run, "ended", end.cause)
         self._audit.append("ended", run=run, status=end.status, cause=end.cause)
         self._log.info("run ended", run=run, status=end.status, cause=end.cause or None)
         self._drop(run)
         self._direct_links.forget(run)
+
         if end.status == "completed":
             self._journal.complete(run)
         else:
@@ -218,12 +243,15 @@ class ActiveRuns:
 
     def note_absences(self, absences: Absences) -> None:
         """Stop waiting for the parties that the hub reports as offline or gone."""
-        run, active_run = absences.run, self._active.get(absences.run)
+        run = absences.run
+        active_run = self._active.get(absences.run)
         if active_run is None or active_run.spec.attempt != absences.attempt:
             return
+
         remote = {party for party, host in active_run.spec.hosts.items() if host != self._name}
         for party in remote.intersection(absences.gone):
             self._supervisor.excuse(run, party, round=absences.round)
+
         self._supervisor.set_offline(run, remote.intersection(absences.offline), absences.round)
 
     def recall(self, name: str) -> None:
@@ -242,7 +270,8 @@ class ActiveRuns:
         If the node's parties only respond to the hub, they wait for its next message as if the last had never arrived.
         Otherwise other parties depend on the lost messages, so the node reports the loss to the hub.
         """
-        offer, described = self._runs.offer(run), self._runs.described(run)
+        offer = self._runs.offer(run)
+        described = self._runs.described(run)
         self._drop(run)
         self._journal.rewind(run)
         cause = "in-flight messages were lost in a power failure on the node"
@@ -254,6 +283,7 @@ class ActiveRuns:
             self._log.warning("messages lost", run=run, reason=cause)
             self._audit.append("set-back", run=run, cause=cause)
             return
+
         self._runs.set_state(run, "ended", cause)
         self._decline(offer, StoreError(cause))
 
@@ -269,11 +299,19 @@ class ActiveRuns:
         """Tell the hub that this node's parties withdraw from a run that they had accepted."""
         self._log.warning("run refused", run=offer.run, kind=type(error).__name__, reason=str(error))
         self._audit.append("refused", run=offer.run, reason=str(error))
+
         for party, host in offer.hosts.items():
             if host == self._name:
                 reason = packets.sentence(str(error))
                 self._egress.send_to_hub(
-                    Trouble(offer.run, offer.attempt, party, type(error).__name__, reason, fatal=True)
+                    Trouble(
+                        run=offer.run,
+                        attempt=offer.attempt,
+                        party=party,
+                        kind=type(error).__name__,
+                        cause=reason,
+                        fatal=True,
+                    )
                 )
 
     def _time_out(self, spec: RunSpec) -> None:
@@ -283,5 +321,6 @@ class ActiveRuns:
         for party, host in spec.hosts.items():
             if host == self._name:
                 self._egress.trouble(spec, party, failed, fatal=True)
+
         self.end(End(spec.run, spec.attempt, "failed", cause))
         self._on_slot_freed()

@@ -65,9 +65,10 @@ class Approvals:
 
     def text(self, offer: Offer) -> str:
         """Return the text that each approver signs."""
-        code = (
-            f"code: sha256:{hashlib.sha256(offer.bundle).hexdigest()}\n" if isinstance(offer, OfferWithBundle) else ""
-        )
+        if isinstance(offer, OfferWithBundle):
+            code = f"code: sha256:{hashlib.sha256(offer.bundle).hexdigest()}\n"
+        else:
+            code = ""
         return (
             f"approval of a run by {self._node}\n"
             f"run: {offer.run}, attempt {offer.attempt}\n"
@@ -79,7 +80,9 @@ class Approvals:
 
     def valid(self, offer: Offer) -> list[Approval]:
         """Return an offer's valid approvals: those signed by a currently configured approver with the configured key."""
-        approvers, text, approvals = self._approvers(offer), self.text(offer).encode(), []
+        approvers = self._approvers(offer)
+        text = self.text(offer).encode()
+        approvals = []
         for name, signature, time in self._runs.approvals(offer.run):
             try:
                 key = verify_ssh_signature(signature, text, NAMESPACE)
@@ -87,6 +90,7 @@ class Approvals:
                 continue
             if name in approvers and read_key(approvers[name]) == key:
                 approvals.append(Approval(name, fingerprint(key), time))
+
         return approvals
 
     def missing(self, offer: Offer) -> list[str]:
@@ -106,15 +110,19 @@ class Approvals:
                 f"this node requires signed approval from {' and '.join(approvers)}. Run: hansa approve {offer.run} "
                 "--key FILE"
             )
+
         try:
             key = verify_ssh_signature(signature, self.text(offer).encode(), NAMESPACE)
         except TrustError as error:
             raise ConfigError(f"invalid approval signature for run {offer.run}: {error}") from None
+
         name = next((name for name, line in approvers.items() if read_key(line) == key), None)
         if name is None:
             raise ConfigError(f"key {fingerprint(key)} does not belong to an approver ({', '.join(approvers)})")
+
         missing = self.missing(offer)
         if missing and name not in missing:
             raise ConfigError(f"{name} has already approved run {offer.run}; waiting for {' and '.join(missing)}")
+
         self._runs.keep_approval(offer.run, name, signature, self._clock())
         return Approval(name, fingerprint(key), self._clock())

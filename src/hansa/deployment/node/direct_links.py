@@ -32,7 +32,8 @@ from hansa.deployment.wire import packets
 from hansa.deployment.wire.packets import Welcome
 from hansa.errors import ConfigError, HansaError, IdentityError, LinkError
 
-INITIAL_BACKOFF, MAX_BACKOFF = 0.1, 10.0
+INITIAL_BACKOFF = 0.1
+MAX_BACKOFF = 10.0
 """Initial and maximum reconnection backoff, in seconds."""
 MAX_PEERS: Final = 1000
 """Maximum number of nodes that may connect to this one."""
@@ -45,7 +46,9 @@ Context: TypeAlias = "grpc.aio.ServicerContext[bytes, bytes]"
 def _read_port(file: Path | None) -> int:
     """Return the port recorded in a file, or 0 if there is none."""
     try:
-        return 0 if file is None else Address.of(f"localhost:{file.read_text(encoding='ascii').strip()}").port
+        if file is None:
+            return 0
+        return Address.of(f"localhost:{file.read_text(encoding='ascii').strip()}").port
     except (OSError, ValueError, ConfigError):
         return 0
 
@@ -113,19 +116,20 @@ class DirectLinks:
             ConfigError: the address cannot be bound.
         """
         max_connections = rpc.reserve_connections(MAX_PEERS)
-        server, self._idle_connections = (
-            grpc.aio.server(options=rpc.server_options(max_connections)),
-            IdleConnections(max_connections),
-        )
+        server = grpc.aio.server(options=rpc.server_options(max_connections))
+        self._idle_connections = IdleConnections(max_connections)
         method: grpc.RpcMethodHandler[bytes, bytes] = grpc.stream_stream_rpc_method_handler(self._answer)
         server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("hansa.Peer", {"Link": method}),))
         port = self._bind(server, Address(address.host, address.port or _read_port(port_file)))
         if port == 0 and address.port == 0:
             port = self._bind(server, address)
+
         if port == 0:
             raise ConfigError(f"this node cannot listen on {address}; check that the port is not in use")
+
         if address.port == 0 and port_file is not None:
             write_private(port_file, str(port).encode(), replace=True)
+
         await server.start()
         self._idle_watcher = asyncio.ensure_future(self._idle_connections.watch(port))
         self._server, self.address = server, Address(address.host, port)
@@ -142,6 +146,7 @@ class DirectLinks:
         tasks: list[asyncio.Task[None] | asyncio.Task[str]] = [*self._dial_tasks.values(), *self._streams.values()]
         for task in tasks:
             task.cancel()
+
         await asyncio.gather(*tasks, return_exceptions=True)
         if self._idle_watcher is not None:
             self._idle_watcher.cancel()
@@ -189,7 +194,12 @@ class DirectLinks:
             try:
                 async with rpc.channel_of(self._credentials(), address, node=peer_name) as channel:
                     await open_stream(
-                        channel, _PEER, address, self._instance, self._link(peer_name), self._accept(peer_name)
+                        channel,
+                        method=_PEER,
+                        address=address,
+                        instance=self._instance,
+                        link=self._link(peer_name),
+                        accept=self._accept(peer_name),
                     )
                 backoff = INITIAL_BACKOFF
             except HansaError as error:
@@ -197,6 +207,7 @@ class DirectLinks:
             except Exception as error:
                 # Log and retry even unexpected errors: without this stream the run would hang.
                 self._log.failed("no direct link", error, peer=peer_name, address=address)
+
             await asyncio.sleep(backoff * (0.5 + secrets.randbelow(1000) / 1000))
             backoff = min(MAX_BACKOFF, backoff * 2)
 
@@ -221,6 +232,7 @@ class DirectLinks:
             name = peer.identity.name
             reader = rpc.reader(context.read)
             hello = await read_hello(reader)
+
             while (previous := self._streams.get(name)) is not None:  # another caller may connect during this wait
                 previous.cancel()
                 await asyncio.gather(previous, return_exceptions=True)
@@ -233,6 +245,7 @@ class DirectLinks:
                 answer = welcome(self._credentials().identity.federation, self._clock(), link, protocol=hello.protocol)
                 await context.write(encode(answer))
                 self._log.info("connected directly", peer=name)
+
                 return await link.serve(reader, context.write, lanes_received(hello, link), protocol=hello.protocol)
 
             serving = self._streams[name] = asyncio.ensure_future(serve_stream())
@@ -259,9 +272,11 @@ class DirectLinks:
         """
         if self._idle_connections is not None:
             self._idle_connections.count(context)
+
         pems = list(context.auth_context().get("x509_pem_cert", ()))
         if len(pems) != 1:
             raise IdentityError("no client certificate; join the federation first")
+
         certificate = read(pems[0], self._credentials().authority_pem, self._clock())
         identity = certificate.identity
         if identity.kind != "node" or not self._shares_run(identity.name):
@@ -272,14 +287,15 @@ class DirectLinks:
         link = self._links.get(peer_name)
         if link is None:
             link = Link(
-                peer_name,
-                self._database,
-                self._mailbox,
-                self._spool,
-                self._ingress,
-                packets.LARGEST,
-                self._spool_capacity,
+                peer=peer_name,
+                database=self._database,
+                mailbox=self._mailbox,
+                spool=self._spool,
+                ingress=self._ingress,
+                largest=packets.LARGEST,
+                room=self._spool_capacity,
                 send_slots=self._send_slots,
             )
             self._links[peer_name] = link
+
         return link

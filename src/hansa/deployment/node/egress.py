@@ -36,9 +36,19 @@ from hansa.deployment.wire.worker_messages import Body, Failed
 from hansa.errors import SealError, StoreError
 
 _DATA_FREE_ERRORS: Final = frozenset(
-    ("ConfigError", "PlanError", "MissingExtra", "MessageRefused", "QuorumNotReached", "DeadlineExpired", "WorkerLost",
-     "StoreError", "Overdue", "OversizedMessage")
-)  # fmt: skip
+    (
+        "ConfigError",
+        "PlanError",
+        "MissingExtra",
+        "MessageRefused",
+        "QuorumNotReached",
+        "DeadlineExpired",
+        "WorkerLost",
+        "StoreError",
+        "Overdue",
+        "OversizedMessage",
+    )
+)
 """The errors whose messages describe the plan, the machine or a peer."""
 
 
@@ -59,7 +69,9 @@ class ActiveRun:
 
     def route(self, me: str, host: str) -> str:
         """Return the next hop towards ``host``: that machine itself if there is a direct link, otherwise the hub."""
-        return host if host != HUB and DirectLinks.is_direct(me, host, self.addresses) else HUB
+        if host != HUB and DirectLinks.is_direct(me, host, self.addresses):
+            return host
+        return HUB
 
 
 @final
@@ -106,7 +118,9 @@ class NodeEgress:
 
     def send(self, spec: RunSpec, sender: str, receiver: str, body: Body) -> None:
         """Send a message to a party on another machine, sealed unless that is the hub."""
-        host, active_run = spec.hosts[receiver], self._active[spec.run]
+        host = spec.hosts[receiver]
+        active_run = self._active[spec.run]
+
         outgoing = body
         if host != HUB:
             try:
@@ -117,11 +131,17 @@ class NodeEgress:
                 self._audit.append("withheld", run=spec.run, receiver=receiver, reason=str(error))
                 return
             self._mailbox.pin(outgoing.blob)
+
         entry = self._commit(spec, sender, body) if host == HUB else None
         self._audit.sent(
-            run=spec.run, receiver=receiver, tag=body.tag, discloses=active_run.discloses.get(body.tag, ""), bytes=outgoing.size,
-            sender=sender, entry=entry,
-        )  # fmt: skip
+            run=spec.run,
+            receiver=receiver,
+            tag=body.tag,
+            discloses=active_run.discloses.get(body.tag, ""),
+            bytes=outgoing.size,
+            sender=sender,
+            entry=entry,
+        )
         self._metrics.messages.add("out", body.tag)
         self._metrics.bytes.add("out", by=outgoing.size)
         self._mailbox.put(active_run.route(self._name, host), spec.run, sender, receiver, outgoing, sealed=host != HUB)
@@ -130,9 +150,11 @@ class NodeEgress:
 
     def _commit(self, spec: RunSpec, party: str, body: Body) -> str:
         """Send the hub a signed commitment to the next message, and return its entry in the party's update log."""
-        run, updates = spec.run, self._updates.get((spec.run, party))
+        run = spec.run
+        updates = self._updates.get((spec.run, party))
         if updates is None:
             updates = self._updates[run, party] = UpdateLog(run, party, self._key, self._recover_entries(spec, party))
+
         commitment = updates.append(self._mailbox.scan(body))
         self._mailbox.put(
             HUB, run, party, "", packets.control(Committed(commitment.salt, list(commitment.path), commitment.head))
@@ -145,8 +167,10 @@ class NodeEgress:
             return entries(self._audit.path, {spec.run}).get((spec.run, party), ())
         if not self._mailbox.has_lane(HUB, spec.run):
             return ()
+
         if self._recovered_entries is None:  # load all resumed runs at once, since each read scans the whole log
             self._recovered_entries = entries(self._audit.path, self._active)
+
         return self._recovered_entries.pop((spec.run, party), ())
 
     def forget(self, run: str) -> None:
@@ -161,6 +185,7 @@ class NodeEgress:
             reason = f"progress report dropped: {len(frame)} bytes exceed the limit of {MAX_PROGRESS}"
             self.trouble(spec, party, Failed("OversizedMessage", reason, "", 0.0), fatal=False)
             return
+
         kind = PooledProgress if body.tag == PooledProgress.tag else Progress
         self._audit.sent(run=spec.run, receiver="observer", tag=body.tag, discloses=kind.discloses, bytes=len(frame))
         self.send_to_hub(Report(spec.run, party, frame))
@@ -172,6 +197,7 @@ class NodeEgress:
         self._runs.keep_result(spec.run, party, result)
         if previous is not None:  # from an earlier attempt
             self._mailbox.release(previous.blob)
+
         self.send_to_hub(Finished(spec.run, spec.attempt, party))
 
     def trouble(self, spec: RunSpec, party: str, failed: Failed, fatal: bool) -> None:
@@ -184,7 +210,9 @@ class NodeEgress:
             failed = replace(failed, what="details are withheld under DP; see the node's log", remedy="")
         elif failed.private:
             failed = replace(failed, what=f"see the log of {self._name}: the message may quote its data")
-        cause, remedy = packets.sentence(failed.what), packets.sentence(failed.remedy)
+
+        cause = packets.sentence(failed.what)
+        remedy = packets.sentence(failed.remedy)
         if failed.kind != StoreError.__name__:  # a worker waits for disk space, which the record would need too
             self._audit.append(
                 "failed",
@@ -195,4 +223,5 @@ class NodeEgress:
                 cause=cause,
                 remedy=remedy,
             )
+
         self.send_to_hub(Trouble(spec.run, spec.attempt, party, failed.kind[:64], cause, failed.round, remedy, fatal))

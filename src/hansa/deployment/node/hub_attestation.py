@@ -103,6 +103,7 @@ class AttestedHub:
             )
         except IdentityError as error:  # anyone on the network path can cause this, so it must be retryable
             raise Unreachable(str(error)) from None
+
         multiple_hubs = len(credentials.addresses) > 1
         async with rpc.channel(
             address,

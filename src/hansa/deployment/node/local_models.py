@@ -50,6 +50,7 @@ def models(home: Path, run: str) -> dict[str, Params]:
             by_party[party] = result.params
         if result.best is not None:
             by_party[f"{party}{_BEST}"] = result.best
+
     return by_party
 
 
@@ -65,6 +66,7 @@ def tables(home: Path, run: str) -> dict[str, Message]:
     frames = {party: result.frame for party, result in _results(home, stored) if result.frame}
     if not frames:
         return {}
+
     roles = _load_accepted_plan(stored)[1].values()
     result_types = [role.result for role in roles if role.result is not None and issubclass(role.result, Message)]
     return {party: decode(frame, result_types) for party, frame in frames.items()}
@@ -120,15 +122,20 @@ def write_personal(home: Path, run: str, folder: Path) -> Path | None:
     stored = _query_node(home, run)
     if not stored.role:
         return None
+
     with registry.importing_only(stored.code):
         personal_model = _build_personal_model(stored, folder, Spool(home / "spool"))
+
     if personal_model is None:
         return None
-    path, signature = folder / personal_models.FETCHED, _read_signature(stored)
+
+    path = folder / personal_models.FETCHED
+    signature = _read_signature(stored)
     metadata = {model_file.PARTY: stored.party} | (
         {} if signature is None else model_file.serialize_signature(signature)
     )
     model_file.write(path, personal_model, metadata=metadata | model_file.serialize_learner(tables_of(stored.plan)))
+
     return path
 
 
@@ -138,39 +145,53 @@ def write_signature(home: Path, run: str, folder: Path) -> Path | None:
     The party's own statistics are withheld, because the global model is made to be shared. The arguments and errors are
     those of :func:`write_personal`. Returns None if the folder has no model, or the node recorded no signature.
     """
-    stored, path = _query_node(home, run), folder / model_file.FILE
+    stored = _query_node(home, run)
+    path = folder / model_file.FILE
     signature = _read_signature(stored)
     if signature is None or not path.is_file():
         return None
-    signature, (plan, roles) = signature.without_statistics(), _load_accepted_plan(stored)
+
+    signature = signature.without_statistics()
+    plan, roles = _load_accepted_plan(stored)
     metadata = model_file.serialize_signature(signature)
     with registry.importing_only(stored.code):
         if is_self_contained(plan, model_file.read(path)):
             metadata |= model_file.serialize_learner(tables_of(stored.plan))
+
     if stored.role and roles[stored.role].peers:
         metadata[model_file.PARTY] = stored.party
+
     for model in (path, folder / model_file.BEST):
         if model.is_file():
             model_file.update_metadata(model, metadata)
+
     (folder / prediction.FILE).write_bytes(prediction.serialize_schema(signature))
     return folder / prediction.FILE
 
 
 def _read_signature(stored: owner_socket.KeptList) -> Signature | None:
-    return signatures.read(Path(stored.data[signatures.RECORD])) if signatures.RECORD in stored.data else None
+    if signatures.RECORD in stored.data:
+        return signatures.read(Path(stored.data[signatures.RECORD]))
+    return None
 
 
 def _build_personal_model(stored: owner_socket.KeptList, folder: Path, spool: Spool) -> Params | None:
     """Build the party's personalized model from the node's state and the run's folder, or return None."""
     plan, roles = _load_accepted_plan(stored)
-    name, role = type(plan.protocol).__name__, roles[stored.role]
+    name = type(plan.protocol).__name__
+    role = roles[stored.role]
     if role.tuned is None and (role.personal is None or stored.state is None):
         return None
-    path, global_model, personal_model = folder / model_file.FILE, None, None
+
+    path = folder / model_file.FILE
+    global_model = None
+    personal_model = None
+
     if path.exists():
         global_model = _GlobalModel(
             model_file.read(path), max((record.round for record in read_tail(folder).records), default=0)
         )
+
     if role.personal is not None and role.saves is not None and stored.state is not None:
         state, _ = read(stored.state.body, (role.saves,), spool)
         try:
@@ -179,12 +200,14 @@ def _build_personal_model(stored: owner_socket.KeptList, folder: Path, spool: Sp
             raise ConfigError(
                 f"{name}: cannot build a personalized model: the global model does not match the party's saved state"
             ) from None
+
     if personal_model is not None or global_model is None or role.tuned is None:
         return personal_model
     if not stored.data:
         raise ConfigError(
             f"{name} fine-tunes the global model on the party's data, but node.toml no longer binds that dataset"
         )
+
     shard = binding.load_serialized(add_dp_unit(stored.data, plan), many=True)
     return role.tuned(global_model, shard.train, public_rng(plan.seed, stored.party, "tune", global_model.round))
 
@@ -210,4 +233,5 @@ def write(
         path = folder / f"{('best' if name.endswith(_BEST) else 'model') if single else name}.safetensors"
         model_file.write(path, params, unshared=unshared.get(name, {}))
         written.append(path)
+
     return written

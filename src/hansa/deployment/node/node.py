@@ -80,9 +80,12 @@ from hansa.errors import (
 )
 from hansa.monitoring.spans import AddSpan
 
-INITIAL_BACKOFF, MAX_BACKOFF = 0.1, 10.0
+INITIAL_BACKOFF = 0.1
+MAX_BACKOFF = 10.0
 """Initial and maximum reconnection backoff, in seconds."""
-PROBE_INTERVAL, MAX_PROBE_INTERVAL, FAILOVER_TIMEOUT = 1.0, 60.0, 1.0
+PROBE_INTERVAL = 1.0
+MAX_PROBE_INTERVAL = 60.0
+FAILOVER_TIMEOUT = 1.0
 """Initial and maximum interval between failover probes, and the connected hub's timeout once another answers (s)."""
 FAREWELL_TIMEOUT: Final = 2.0
 """Seconds that a node which shuts down waits for its ``Farewell`` to be sent."""
@@ -136,8 +139,10 @@ class Node:
                 f"{home} holds the identity of {self.credentials.identity.kind} '{self.name}', which is not a node. "
                 "Join with a node invitation."
             )
+
         if upgrade_home(home, clock()):
             log.info("home upgraded from Hansa 0.1.0")
+
         self.database = Database(home / "node.db")
         self.spool = Spool(home / "spool")
         self.mailbox = Mailbox(self.database, self.spool, on_duplicate=metrics.duplicates.add)
@@ -148,18 +153,45 @@ class Node:
         self.active: dict[str, ActiveRun] = {}
         self.sealed_channel = SealedChannel(lambda: self.credentials, self.mailbox, self.spool, clock)
         self.egress = NodeEgress(
-            self.name, self.active, self.sealed_channel, self.mailbox, self.runs, self.audit, log, metrics,
+            self.name,
+            self.active,
+            self.sealed_channel,
+            self.mailbox,
+            self.runs,
+            self.audit,
+            log,
+            metrics,
             self.credentials.sealing.sign,
-        )  # fmt: skip
+        )
         self.budgets = DataBudgets(self.database, lambda: self.settings.policy, self.audit, clock, self._get_target)
         limits = settings.limits
         self.supervisor = Supervisor(
-            self.name, self.database, self.mailbox, self.journal, workers, self.egress, self.spool, log, metrics,
-            Signatures(lambda: self.credentials, self.sealed_channel.signing_key), limits.threads, limits.memory,
-            limits.cpu * limits.threads, count=self.budgets.count,
+            name=self.name,
+            database=self.database,
+            mailbox=self.mailbox,
+            journal=self.journal,
+            workers=workers,
+            egress=self.egress,
+            spool=self.spool,
+            log=log,
+            metrics=metrics,
+            signatures=Signatures(lambda: self.credentials, self.sealed_channel.signing_key),
+            threads=limits.threads,
+            memory=limits.memory,
+            cpu=limits.cpu * limits.threads,
+            count=self.budgets.count,
             spans=None if add_span is None else ProgramSpans(add_span),
-        )  # fmt: skip
-        self.link = Link(HUB, self.database, self.mailbox, self.spool, self, packets.LARGEST, limits.spool, whole=True)
+        )
+        self.link = Link(
+            peer=HUB,
+            database=self.database,
+            mailbox=self.mailbox,
+            spool=self.spool,
+            ingress=self,
+            largest=packets.LARGEST,
+            room=limits.spool,
+            whole=True,
+        )
         self.attested_hub = AttestedHub(settings.policy.require_attestation, clock)
         self.connected = asyncio.Event()
         self.dialled = ""  # the address of the hub that is connected, or was tried last
@@ -167,29 +199,78 @@ class Node:
         metrics.link_connected.set(0)
         self._instance = secrets.token_hex(16)
         self.direct_links = DirectLinks(
-            self.database, self.mailbox, self.spool, self, lambda: self.credentials, self._shares_run,
-            self.sealed_channel.runs_with, self._instance, limits.spool, log, clock,
-        )  # fmt: skip
+            database=self.database,
+            mailbox=self.mailbox,
+            spool=self.spool,
+            ingress=self,
+            credentials=lambda: self.credentials,
+            shares_run=self._shares_run,
+            runs_with=self.sealed_channel.runs_with,
+            instance=self._instance,
+            spool_capacity=limits.spool,
+            log=log,
+            clock=clock,
+        )
         self.offers = Offers(
-            self.name, lambda: self.settings, workers, self.runs,
-            Approvals(self.credentials.identity, self._get_approvers, self.runs, clock),
-            self.sealed_channel, self.attested_hub, self.egress, self.budgets,
-            lambda: self.settings.address or self.direct_links.address, self.audit, log, clock, self._spawn,
-            hub_version=self._hub_version, home=home.resolve(),
-        )  # fmt: skip
+            name=self.name,
+            settings=lambda: self.settings,
+            workers=workers,
+            runs=self.runs,
+            approvals=Approvals(self.credentials.identity, self._get_approvers, self.runs, clock),
+            sealed_channel=self.sealed_channel,
+            attested_hub=self.attested_hub,
+            egress=self.egress,
+            budgets=self.budgets,
+            address=lambda: self.settings.address or self.direct_links.address,
+            audit=self.audit,
+            log=log,
+            clock=clock,
+            spawn=self._spawn,
+            hub_version=self._hub_version,
+            home=home.resolve(),
+        )
         self.active_runs = ActiveRuns(
-            self.name, lambda: self.settings, self.active, self.runs, self.journal, self.supervisor, self.sealed_channel, self.direct_links,
-            self.egress, self.budgets, self.audit, log, self._spawn, self._drop, self.offers.consider_next, clock, self.credentials.sealing.sign.sign, home.resolve(),
-        )  # fmt: skip
+            name=self.name,
+            settings=lambda: self.settings,
+            active=self.active,
+            runs=self.runs,
+            journal=self.journal,
+            supervisor=self.supervisor,
+            sealed_channel=self.sealed_channel,
+            direct_links=self.direct_links,
+            egress=self.egress,
+            budgets=self.budgets,
+            audit=self.audit,
+            log=log,
+            spawn=self._spawn,
+            drop=self._drop,
+            on_slot_freed=self.offers.consider_next,
+            clock=clock,
+            sign=self.credentials.sealing.sign.sign,
+            home=home.resolve(),
+        )
         self.owner_requests = OwnerRequests(self.name, self.active, self.supervisor, self.mailbox)
         self.witness = Witness(
-            home, lambda: self.credentials, self.sealed_channel.hub_keys, self.egress.send_to_hub, self.audit, log, clock,
-            lambda: self.settings.policy.require_witnesses,
-        )  # fmt: skip
+            home=home,
+            credentials=lambda: self.credentials,
+            hub_keys=self.sealed_channel.hub_keys,
+            send=self.egress.send_to_hub,
+            audit=self.audit,
+            log=log,
+            clock=clock,
+            required=lambda: self.settings.policy.require_witnesses,
+        )
         self.retention = Retention(
-            self.database, self.spool, self.audit, log, limits.keep, self._expired_runs, self._erase,
-            lambda run: bool(self.runs.state(run)), clock,
-        )  # fmt: skip
+            database=self.database,
+            spool=self.spool,
+            audit=self.audit,
+            log=log,
+            keep=limits.keep,
+            due=self._expired_runs,
+            erase=self._erase,
+            exists=lambda run: bool(self.runs.state(run)),
+            clock=clock,
+        )
         self.publisher = self._create_publisher(workers)
         self._refusals = Rates(MAX_AUDITED_REJECTIONS_PER_MINUTE, clock, "peer")
         self._tasks: set[asyncio.Future[Any]] = set()
@@ -198,9 +279,15 @@ class Node:
 
     def _create_publisher(self, workers: Workers) -> Publisher:
         return Publisher(
-            lambda: self.settings, workers, self.database, self.mailbox, self.audit, self.log, self._hub_version,
+            lambda: self.settings,
+            workers,
+            self.database,
+            self.mailbox,
+            self.audit,
+            self.log,
+            self._hub_version,
             self.clock,
-        )  # fmt: skip
+        )
 
     # Lifecycle.
 
@@ -212,11 +299,14 @@ class Node:
 
     def reload(self, reload: Reload[NodeSettings]) -> None:
         """Put reloaded settings in force, also for the runs that wait or are in progress."""
-        previous, self.settings = self.settings, reload.settings
+        previous = self.settings
+        self.settings = reload.settings
+
         if reload.changed:
             self.audit.append("reloaded", changed=list(reload.changed), sha256=reload.digest)
             self.active_runs.enforce_policy()
             self.offers.reconsider(previous)
+
         self.publisher.refresh()
 
     async def start(self) -> None:
@@ -225,10 +315,13 @@ class Node:
             for run in self.power_loss.doubtful():
                 self.active_runs.rewind(run)
             self.mailbox.sweep()
+
         if self.settings.listen is not None:
             await self.direct_links.listen(self.settings.listen, port_file=self.spool.folder.parent / PORT_FILE)
+
         for started in self.runs.all(("started",)):
             self.active_runs.begin(started.run)
+
         self.offers.consider_next()
         self.retention.sweep()
         self._spawn(self.publisher.run())
@@ -257,9 +350,11 @@ class Node:
                         if self._failure.done():
                             raise self._failure.result() from None
                         await self._log_disconnect(address, error)
+
                 self.metrics.reconnects.add()
                 if time.monotonic() - start_time > _STABLE_AFTER:
                     backoff = INITIAL_BACKOFF
+
                 # Jitter avoids a thundering herd after a hub restart.
                 await asyncio.sleep(backoff * (0.5 + secrets.randbelow(1000) / 1000))
                 backoff = min(MAX_BACKOFF, backoff * 1.5)
@@ -269,7 +364,8 @@ class Node:
 
     async def _hubs(self) -> Sequence[str]:
         """Return the addresses to dial: the leader's if one of several hubs answers, otherwise all."""
-        addresses, route = self.credentials.addresses, self.credentials.route
+        addresses = self.credentials.addresses
+        route = self.credentials.route
         leader = await find_leader(addresses, self.credentials.authority_pem, route=route) if len(addresses) > 1 else ""
         return (leader,) if leader else addresses
 
@@ -279,9 +375,11 @@ class Node:
         Raises:
             IdentityError: this node's certificate has expired, so no hub will accept it.
         """
-        cause, credentials = error, self.credentials
+        cause = error
+        credentials = self.credentials
         if isinstance(error, Unreachable) and address == credentials.addresses[-1]:  # the next one may answer meanwhile
             cause = await diagnose_member(credentials, address)
+
         self.log.warning("no link", peer=HUB, address=address, reason=str(cause))
         if isinstance(cause, IdentityError):
             credentials.certificate.require_valid(self.clock())
@@ -305,6 +403,7 @@ class Node:
         self.active_runs.close()
         for task in list(self._tasks):
             task.cancel()
+
         await asyncio.gather(*self._tasks, return_exceptions=True)
         await self.direct_links.close()
         await self.supervisor.close()
@@ -317,6 +416,7 @@ class Node:
         if self._drained is not None:
             self._drained.set()
             await asyncio.get_running_loop().create_future()  # until the shutdown cancels this task
+
         self.dialled = address
         serving = asyncio.ensure_future(self._serve(address))
         replaced = asyncio.ensure_future(self._wait_for_failover(address))
@@ -337,6 +437,7 @@ class Node:
         others = [other for other in credentials.addresses if other != address]
         if not others:
             await asyncio.get_running_loop().create_future()
+
         interval = PROBE_INTERVAL
         while True:
             await asyncio.sleep(interval)
@@ -360,14 +461,17 @@ class Node:
     async def _accept(self, hub: Caller, welcome: Welcome) -> None:
         if welcome.federation != self.credentials.identity.federation:
             raise IdentityError(f"federation mismatch: the hub belongs to '{welcome.federation}'")
+
         self._hub = versions.Peer(welcome.software, welcome.protocol)
         if self._hub.ambiguous:
             await hub.reject_first_release()
         if self.link.greet(welcome.epoch):
             self._on_hub_restored()
+
         skew = welcome.time - self.clock()
         if abs(skew) > MAX_CLOCK_SKEW:
             self.log.warning("clock skew", peer=HUB, seconds=round(skew, 1))
+
         self.connected.set()
         self.publisher.refresh(resend=True)
         self.metrics.link_connected.set(1)
@@ -381,12 +485,15 @@ class Node:
         """End all runs in progress, because the hub was restored from a backup and has lost them."""
         self.log.warning("the hub was restored from a backup", peer=HUB)
         self.audit.append("peer-restored", peer=HUB, head=self.witness.archive_checkpoint())
+
         for work in self.runs.all(UNDER_WAY):
             self.active_runs.end(
                 End(work.run, self.runs.attempt(work.run), "failed", "the hub was restored from a backup")
             )
+
         for run in self.journal.runs():
             self.journal.forget(run)
+
         self.offers.consider_next()
 
     async def _renew_periodically(self) -> None:
@@ -396,6 +503,7 @@ class Node:
             await asyncio.sleep(min(3600.0, max(0.0, self.credentials.renew_at() - self.clock())))
             if not self.credentials.renew_due(self.clock()):
                 continue
+
             try:
                 await self.renew()
                 continue
@@ -403,6 +511,7 @@ class Node:
                 self.log.warning("certificate not renewed", reason=str(error))
             except Exception as error:
                 self.log.failed("certificate not renewed", error)
+
             await asyncio.sleep(RENEWAL_RETRY_DELAY)
 
     async def _witness_periodically(self) -> None:
@@ -426,6 +535,7 @@ class Node:
         key = make_tls_key()
         async with self.attested_hub.calling(self.credentials, self.dialled or self.credentials.addresses[0]) as hub:
             certified = await hub.ask(api.Renew(make_request(self.name, key, self.credentials.sealing)), api.Certified)
+
         self.credentials = self.credentials.replace_certificate(certified.certificate, key, self.clock())
         self.audit.append("renewed", serial=f"{self.credentials.certificate.serial:x}")
         self.log.info("certificate renewed", until=self.credentials.certificate.not_after)
@@ -438,9 +548,11 @@ class Node:
             if peer != HUB:
                 raise MessageRefused("control messages are accepted only from the hub")
             return
+
         active_run = self.active.get(sending.run)
         if active_run is None and peer != HUB and self.runs.state(sending.run) == "accepted":
             raise LinkError(f"run {sending.run} has not started on this node yet; resend the message")
+
         hosts = {} if active_run is None else active_run.spec.hosts
         if active_run is None or hosts.get(sending.receiver) != self.name or sending.sender not in hosts:
             raise MessageRefused("this node does not participate in that run, or the run has no such party")
@@ -453,6 +565,7 @@ class Node:
         """See :class:`hansa.deployment.transport.link.Ingress`."""
         self.metrics.messages.add("in", parcel.body.tag)
         self.metrics.bytes.add("in", by=parcel.body.size)
+
         try:
             if not parcel.run:
                 self._control(decode(parcel.body.inline or b"", packets.TO_NODE, packets.MAX_PACKET))
@@ -472,6 +585,7 @@ class Node:
         except StoreError as error:
             self.database.abandon(error)
             raise
+
         self.mailbox.pin(body.blob)
         self.supervisor.deliver(parcel.run, parcel.sender, parcel.receiver, body)
         self.mailbox.unpin(body.blob)  # the file has no other reference if no program took the message
@@ -551,8 +665,6 @@ class Node:
 def _load_credentials(home: Path, settings: NodeSettings, now: float) -> Credentials:
     """Load the credentials in ``home``. Hub addresses in the settings override those from the invitation."""
     credentials = replace(Credentials.load(home, now), route=settings.route)
-    return (
-        replace(credentials, addresses=tuple(str(address) for address in settings.hubs))
-        if settings.hubs
-        else credentials
-    )
+    if settings.hubs:
+        return replace(credentials, addresses=tuple(str(address) for address in settings.hubs))
+    return credentials

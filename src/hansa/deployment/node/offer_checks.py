@@ -39,6 +39,7 @@ def require_new(offer: Offer, previous: Offer | None, state: str, waiting: int) 
         )
     if state in ("approved", "accepted", "started"):
         raise MessageRefused(f"run {offer.run} is in progress on this node; it must end before it is offered again")
+
     # Otherwise the owner could review the first offer and approve the second under the same run ID.
     if previous is not None and _approved_terms(offer) != _approved_terms(previous):
         raise MessageRefused(
@@ -78,29 +79,35 @@ def require_consistent(offer: Offer, plan: Described, me: str) -> None:
         raise MessageRefused("invalid offer: its roles differ from the roles of its plan")
     if set(offer.inputs) != set(plan.earlier):
         raise MessageRefused("invalid offer: its input runs differ from the plan's inputs")
+
     parties = [party for names in offer.roles.values() for party in names]
     if len(set(parties)) != len(parties) or set(parties) != set(offer.hosts):
         raise MessageRefused("invalid offer: each party must have exactly one role and one machine")
+
     for role, names in offer.roles.items():
         if not plan.roles[role].many and names != (role,):
             raise MessageRefused(f"invalid offer: role {role} must be held by a single party of the same name")
         if plan.roles[role].many and any(party in plan.roles or offer.hosts[party] != party for party in names):
             raise MessageRefused("invalid offer: a data-owning party must run on its own machine")
+
     try:
         for host in set(offer.hosts.values()) - {HUB}:
             party_name(host)
     except IdentityError as error:
         raise MessageRefused(f"invalid offer: invalid machine name: {error}") from None
+
     colocated = plan.together(offer.hosts)
     if colocated is not None:
         raise MessageRefused(f"invalid offer: {colocated[0]} and {colocated[1]} must run on separate machines")
     if me not in offer.hosts.values():
         raise MessageRefused("invalid offer: no party runs on this node")
+
     partners = plan.partners(plan.roles_at(me, offer.hosts), offer.hosts)
     if set(offer.certificates) != (partners | {HUB}) - {me}:
         raise MessageRefused(
             "invalid offer: it must include the certificates of exactly the machines that this node communicates with"
         )
+
     # The node must know all parties of the roles with which it exchanges messages.
     contact_roles = plan.contacts(plan.roles_at(me, offer.hosts))
     if any(role in contact_roles or role not in plan.roles or not plan.roles[role].many for role in offer.others):
@@ -115,11 +122,14 @@ def require_as_offered(start: Start, offer: Offer, me: str) -> None:
     """
     if set(start.roles) != set(offer.roles):
         raise MessageRefused("invalid start: the roles differ from the offer")
+
     for role, names in start.roles.items():
         if len(set(names)) != len(names) or not set(names) <= set(offer.roles[role]):
             raise MessageRefused(f"invalid start: the parties in role {role} differ from the offer")
+
     if any(count > offer.others.get(role, 0) for role, count in start.others.items()):
         raise MessageRefused("invalid start: more parties than were offered")
+
     starting_parties = {party for names in start.roles.values() for party in names}
     if not {party for party, host in offer.hosts.items() if host == me} <= starting_parties:
         raise MessageRefused("invalid start: it omits a party of this node")
@@ -140,6 +150,7 @@ def require_allowed(policy: Policy, offer: Offer, plan: Described, roster: Offer
     """
     servers = {offer.hosts[role] for role, kind in plan.roles.items() if not kind.owns and not kind.many}
     named = tuple(party for role, names in roster.roles.items() if plan.roles[role].owns for party in names)
+
     # Placeholders let the policy count the unnamed data owners; they are not valid party names.
     others = tuple(f"({number})" for number in range(sum(roster.others.values())))
     for server in servers or {""}:
@@ -175,6 +186,7 @@ def require_listed_peers(
     """
     if not policy.peers:
         return
+
     owner_hosts = {
         offer.hosts[party] for role, names in offer.roles.items() if plan.roles[role].owns for party in names
     }

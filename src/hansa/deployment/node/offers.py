@@ -159,13 +159,21 @@ class Offers:
             self._audit.append("refused", run=offer.run, reason=reason)
             self._egress.send_to_hub(Answer(offer.run, offer.attempt, "refused", reason))
             return
-        state, waiting = self._runs.state(offer.run), len(self._runs.all(("offered", "examined", "pending")))
+
+        state = self._runs.state(offer.run)
+        waiting = len(self._runs.all(("offered", "examined", "pending")))
         require_new(offer, self._runs.offer(offer.run) if state else None, state, waiting)
         self._runs.add(offer, self._clock())
         self._audit.append(
-            "asked", run=offer.run, plan=offer.digest, submitter=offer.submitter, data=offer.data, attempt=offer.attempt,
-            name=offer.name, hosts=dict(islice(((p, host) for p, host in offer.hosts.items() if p != host), 16)),
-        )  # fmt: skip
+            "asked",
+            run=offer.run,
+            plan=offer.digest,
+            submitter=offer.submitter,
+            data=offer.data,
+            attempt=offer.attempt,
+            name=offer.name,
+            hosts=dict(islice(((p, host) for p, host in offer.hosts.items() if p != host), 16)),
+        )
         self.consider_next()
 
     def pending(self) -> list[PendingOffer]:
@@ -176,23 +184,36 @@ class Offers:
             described = self._runs.described(run.run)
             cost = "" if described is None else self._budgets.cost(offer, described.summary, described.statement)
             facts = collect_facts(self._name, run, self._runs, self._settings(), self._budgets) if described else None
+
             pending_offer = PendingOffer(
-                run.run, offer.name, offer.submitter, offer.data, run.state, run.reason, offer.plan, privacy=cost,
+                run.run,
+                offer.name,
+                offer.submitter,
+                offer.data,
+                run.state,
+                run.reason,
+                offer.plan,
+                privacy=cost,
                 before=self._runs.offer(facts.related.run).plan if facts and facts.related else "",
-                statement=None if described is None else described.statement, facts=facts,
-            )  # fmt: skip
+                statement=None if described is None else described.statement,
+                facts=facts,
+            )
             if self._policy_for(offer).approvers:
-                approvals, missing = self._approvals.valid(offer), self._approvals.missing(offer)
+                approvals = self._approvals.valid(offer)
+                missing = self._approvals.missing(offer)
                 pending_offer = dataclasses.replace(
                     pending_offer, text=self._approvals.text(offer), approvals=tuple(approvals), missing=tuple(missing)
                 )
+
             pending_offers.append(pending_offer)
+
         return pending_offers
 
     def spent(self) -> list[tuple[str, float, float, str]]:
         """Return ``(dataset, composed epsilon, limit, what that epsilon covers)`` for each dataset with a privacy limit."""
         settings = self._settings()
         limits = {data: settings.policy.limit_of(data) for data in sorted(settings.data)}
+
         return [
             (data, self._budgets.spent(data), limit, self._budgets.balance(data).qualify())
             for data, limit in limits.items()
@@ -216,6 +237,7 @@ class Offers:
             self._audit.append("approved", run=run, by=by)
             self._accept(run)
             return ()
+
         approval = self._approvals.add(offer, signature)
         missing = tuple(self._approvals.missing(offer))
         self._audit.append(
@@ -223,6 +245,7 @@ class Offers:
         )
         if not missing:
             self._accept(run)
+
         return missing
 
     def refuse(self, run: str, reason: str, *, by: str = "owner") -> None:
@@ -259,9 +282,11 @@ class Offers:
 
     def stand_by(self, message: Standby) -> None:
         """Release an accepted run's slot and privacy budget reservation while it waits for others, or renew them."""
-        run, state = message.run, self._runs.state(message.run)
+        run = message.run
+        state = self._runs.state(message.run)
         if self._runs.attempt(run) != message.attempt or state != ("accepted" if message.waiting else "approved"):
             return
+
         self._runs.set_state(run, "approved", _ON_STANDBY if message.waiting else "")
         self.consider_next()
 
@@ -285,9 +310,11 @@ class Offers:
                 self._egress.send_to_hub(Answer(run.run, self._runs.attempt(run.run), "pending", reason))
 
     async def _consider(self, run: str) -> None:
-        offer, reason = self._runs.offer(run), ""
+        offer = self._runs.offer(run)
+        reason = ""
         if self.settle_settings is not None:
             await self.settle_settings()
+
         settings = self._settings()
         try:
             await self._examine(offer)
@@ -297,27 +324,33 @@ class Offers:
             reason = f"its dataset {offer.data!r} cannot be used; see the node's log"
         except HansaError as error:
             reason = str(error)
+
         if self._is_current(offer) and _select_terms(settings, offer) != _select_terms(self._settings(), offer):
             self._runs.set_state(run, "offered")  # reloaded meanwhile
+
         if not self._is_current(offer):
             self.consider_next()
             return
+
         policy = self._policy_for(offer)
         manual = policy.approval == "manual" and bool(policy.approvers or not self._runs.is_preapproved(offer))
         if not reason and (described := self._runs.described(run)) is not None and described.bundle:
             why = admission.explain_review(settings.bundles, self._runs.bundles, offer, described, code=policy.code)
             self._audit.append("code-judged", run=run, plan=offer.digest, code=described.bundle, needs_approval=why)
             manual = manual or bool(why)
+
         shape = None if reason else self._runs.shape(run)  # an acceptance sends it to the hub
         self._audit.append(
             "judged", run=run, plan=offer.digest, refused=bool(reason), reason=reason, shape=shape and str(shape)
         )
+
         if reason:
             self._answer(offer, "refused", reason)
         elif manual:
             self._answer(offer, "pending", f"hansa approve {run}")
         else:
             self._answer(offer, "accepted", "")
+
         self.consider_next()
 
     async def _examine(self, offer: Offer) -> None:
@@ -333,51 +366,64 @@ class Offers:
         )
         if not self._is_current(offer):
             return
+
         described = replace(described, cast={party: role for role, names in offer.roles.items() for party in names})
         self._runs.keep_described(offer.run, self._trace(offer, described))
         require_consistent(offer, described, self._name)
+
         if versions.required_protocol(described) > packets.OLDEST:
             # An older hub would admit older nodes to the same run.
             outdated = versions.explain_outdated(described, await self._hub_version(), "the hub", self._name)
             if outdated:
                 raise VersionMismatch(outdated)
-        settings, policy = self._settings(), self._policy_for(offer)
+
+        settings = self._settings()
+        policy = self._policy_for(offer)
         require_bundle_allowed(settings, offer, described)
         require_allowed(settings.policy, offer, described, offer)
         require_listed_peers(settings.policy, offer, described, self._name, self._sealed_channel.read_fingerprints)
         owns = any(described.roles[role].owns for role in described.roles_at(self._name, offer.hosts))
         if owns and offer.data not in settings.data:
             raise ConfigError(f"no dataset named {offer.data!r} is bound in node.toml")
+
         safeguards = described.summary.safeguards
-        for program in safeguards.programs if owns and safeguards else ():
-            if program not in settings.programs:
-                raise ConfigError(
-                    f"no program named {program!r} is defined in node.toml; its owner must add [programs.{program}]"
-                    " with a command"
-                )
+        if owns and safeguards:
+            for program in safeguards.programs:
+                if program not in settings.programs:
+                    raise ConfigError(
+                        f"no program named {program!r} is defined in node.toml; its owner must add [programs.{program}]"
+                        " with a command"
+                    )
+
         self._sealed_channel.require_known(offer.certificates, self._runs.recalled(offer.run))
         await self._attested_hub.verify_plan(offer.run, offer.digest)
+
         if owns:
             self._budgets.require_budget(offer, described.summary)
             table = settings.data[offer.data].plain(described.codebook)
             if described.dp_unit:
                 table |= {SCREEN: described.dp_unit, DECLARED_ONLY: settings.policy.limit_of(offer.data) is not None}
+
             table |= signatures.make_entries(self._home, offer.run, offer.inputs)
             table[PLAN] = [offer.plan, list(importable(policy))]
             data = await self._measure(offer, table)
             if isinstance(data.refusal, tuple):
                 self._log.warning("data cannot be used", run=offer.run, data=offer.data, reason=data.refusal[1])
                 raise ConfigError(data.refusal[0])
+
             smallest_batch = data.smallest_batch if isinstance(data.smallest_batch, int) else None
             if data.lazy is True:
                 check_lazy_batches(policy, described.summary, smallest_batch)
+
             rows = None if smallest_batch else data.train_rows  # the party's own loader ignores the plan's batch_size
             check_local_data(policy, described.summary, offer.data, rows, data.labelled)
             if described.summary.hides_rows:
                 require_independent_rows(data.mixed_by or (data.unstable_split if described.summary.learner else ""))
+
             shape = data.shape.without_spelling()
             if shape != data.shape and (await self._hub_version()).protocol > 1:
                 shape = data.shape
+
             if self._is_current(offer):
                 self._runs.keep_shape(offer.run, shape)
                 self._runs.keep_described(offer.run, replace(self._trace(offer, described), data_use=data.use))
@@ -388,7 +434,8 @@ class Offers:
         Raises:
             DataError: the data cannot be used, or loading was stopped.
         """
-        limit, task = self._settings().limits.reading, asyncio.ensure_future(self._workers.measure(table))
+        limit = self._settings().limits.reading
+        task = asyncio.ensure_future(self._workers.measure(table))
         notice: Answer | None = Answer(offer.run, offer.attempt, "pending", LOADING)
         try:
             async with asyncio.timeout(limit):
@@ -402,6 +449,7 @@ class Offers:
             raise DataError(f"loading timed out after {limit:g} s; raise [limits] reading") from None
         finally:
             task.cancel()
+
         return task.result()
 
     def _trace(self, offer: Offer, described: Described) -> Described:
@@ -422,22 +470,36 @@ class Offers:
     def _answer(self, offer: Offer, verdict: str, reason: str) -> None:
         described = self._runs.described(offer.run)
         if verdict == "accepted" and described is not None and versions.began_under_old_rules(described):
-            verdict, reason = "refused", versions.explain_upgraded(described, self._name)
+            verdict = "refused"
+            reason = versions.explain_upgraded(described, self._name)
+
         if verdict == "accepted" and described is not None and offer.hosts.get(self._name) == self._name:
             try:
                 self._budgets.reserve(offer, described.summary)
             except PolicyRefused as error:  # another run was accepted meanwhile
                 verdict, reason = "refused", str(error)
+
         if verdict == "accepted":
             admission.record_baseline(self._runs.bundles, offer, self._clock())
+
         self._runs.set_state(offer.run, verdict, reason)
         if verdict == "pending":
             self.on_pending(offer.run)
+
         self._log.info("answered", run=offer.run, verdict=verdict, reason=reason or None)
         address = self._address()
         advertised = "" if address is None else str(address)
         shape = self._runs.shape(offer.run) if verdict == "accepted" else None
-        self._egress.send_to_hub(Answer(offer.run, offer.attempt, verdict, packets.sentence(reason), advertised, shape))
+        self._egress.send_to_hub(
+            Answer(
+                run=offer.run,
+                attempt=offer.attempt,
+                verdict=verdict,
+                reason=packets.sentence(reason),
+                address=advertised,
+                shape=shape,
+            )
+        )
 
 
 def _select_terms(settings: NodeSettings, offer: Offer) -> tuple[object, ...]:

@@ -48,12 +48,15 @@ class OwnerRequests:
         matching = [name for name in self._active if run and name.startswith(run)]
         if len(matching) != 1:
             raise ConfigError(f"{len(matching)} active runs on this node match the prefix {run!r}; see: hansa runs")
+
         (run,) = matching
-        active_run, number = self._active[run], fields_of(frame).get("round")
+        active_run = self._active[run]
+        number = fields_of(frame).get("round")
         if tag not in active_run.discloses:
             raise ConfigError(f"run {run} does not accept this request; its protocol must be prediction_service")
         if type(number) is not int or len(frame) > INLINE or (run, number) in self._pending:
             raise MessageRefused(f"invalid request: it needs a unique request number and at most {INLINE:,} bytes")
+
         future = self._pending[run, number] = asyncio.get_running_loop().create_future()
         try:
             for party in [party for party, host in active_run.spec.hosts.items() if host == self._name]:

@@ -271,18 +271,22 @@ async def _answer(node: Node, frame: bytes) -> Message:
         request = decode(frame, _REQUESTS, MAX_FRAME_BYTES)
         if isinstance(request, ListAsked):
             return _list_offers(node, request.details)
+
         if isinstance(request, ShowKept):
             stored = _collect_results(node, request.run)
             if stored.results or stored.state:
                 node.audit.append("fetched", run=request.run, by="owner")
             return stored
+
         if isinstance(request, ShowBundle):
             policy = node.settings.policy
             return find_pending_bundle(
                 node.settings.bundles, node.runs, request.run, lambda *run: policy.select(*run).code
             )
+
         if isinstance(request, AskProgram):
             return ProgramAnswer(await node.owner_requests.ask(request.run, request.kind, request.frame))
+
         if isinstance(request, RecordBackup):
             node.audit.append("backed-up", by="owner")
         elif isinstance(request, Approve):
@@ -293,32 +297,44 @@ async def _answer(node: Node, frame: bytes) -> Message:
             node.offers.approve(request.run, by=request.user.label)
         elif isinstance(request, Decide):
             node.offers.refuse(request.run, request.reason, by=request.user.label)
+
         # Make the effect durable before acknowledging it.
         node.database.commit()
     except HansaError as error:
         return Problem("ConfigError" if isinstance(error, ConfigError | MessageError) else "StoreError", str(error))
+
     return answer
 
 
 def _collect_results(node: Node, run: str) -> KeptList:
     """Return what the node stores for a run."""
     results = tuple(Kept(party, body) for party, body in node.runs.results(run).items())
-    start, described = node.runs.start(run), node.runs.described(run)
+    start = node.runs.start(run)
+    described = node.runs.described(run)
     if start is None or described is None:
         return KeptList(results)
+
     role = next((role for role, names in start.roles.items() if node.name in names), "")
     _, state = node.journal.last_state(run, node.name) or ("", None)
+
     return KeptList(
-        results, None if state is None else Kept(node.name, state), node.name, role, described.plan,
-        importable(node.settings.policy), node.active_runs.serialize_binding(node.runs.offer(run), described.codebook),
-    )  # fmt: skip
+        results=results,
+        state=None if state is None else Kept(node.name, state),
+        party=node.name,
+        role=role,
+        plan=described.plan,
+        code=importable(node.settings.policy),
+        data=node.active_runs.serialize_binding(node.runs.offer(run), described.codebook),
+    )
 
 
 def _list_offers(node: Node, details: bool) -> PendingList | AskedList:
-    offers, spent = node.offers.pending(), node.offers.spent()
+    offers = node.offers.pending()
+    spent = node.offers.spent()
     if details:
         runs = tuple(PendingRun(**asdict(_to_waiting(offer, offer.statement)), facts=offer.facts) for offer in offers)
         return PendingList(runs, tuple(Spent(*entry) for entry in spent))
+
     # The commands of 0.2.0 can decode neither the statement's details nor the budget's scope.
     waiting = tuple(_to_waiting(offer, offer.statement and offer.statement.without_details()) for offer in offers)
     return AskedList(waiting, tuple(Spent(*entry[:3]) for entry in spent))
@@ -326,9 +342,18 @@ def _list_offers(node: Node, details: bool) -> PendingList | AskedList:
 
 def _to_waiting(offer: PendingOffer, statement: Statement | None) -> Waiting:
     return Waiting(
-        offer.run, offer.name, offer.submitter, offer.data, offer.plan, offer.text, offer.privacy, offer.approvals, offer.missing,
-        offer.before, statement,
-    )  # fmt: skip
+        offer.run,
+        offer.name,
+        offer.submitter,
+        offer.data,
+        offer.plan,
+        offer.text,
+        offer.privacy,
+        offer.approvals,
+        offer.missing,
+        offer.before,
+        statement,
+    )
 
 
 def _require_owner(peer: socket.socket) -> None:
@@ -373,10 +398,12 @@ def ask(home: Path, request: Message, answer: type[M]) -> M:
         raise NotAuthorized(f"the node in {home} belongs to another user; only its owner can control it") from None
     except (OSError, EOFError) as error:
         raise Unreachable(f"the node in {home} is not responding: {error}") from None
+
     if isinstance(response, Problem):
         if response.what.startswith((f"{request.tag}: ", f"a message tagged {request.tag!r}")):
             raise _version_mismatch(home, response.what)
         raise (ConfigError if response.kind == "ConfigError" else StoreError)(response.what)
+
     assert isinstance(response, answer)
     return response
 
@@ -418,4 +445,5 @@ def _recv_exactly(link: socket.socket, count: int) -> bytes:
         if not chunk:
             raise EOFError("connection closed; only the node's owner may connect")
         buffer += chunk
+
     return bytes(buffer)

@@ -24,7 +24,7 @@ def predict(home: Path, run: str, ids: Sequence[str | Sequence[str]]) -> Predict
         ConfigError: no such service is running on the node.
     """
     request = PredictionRequest(
-        secrets.randbits(62), [[row_id] if isinstance(row_id, str) else [*row_id] for row_id in ids]
+        secrets.randbits(62), [[row_id] if isinstance(row_id, str) else list(row_id) for row_id in ids]
     )
     envelope = owner_socket.AskProgram(run, request.tag, encode(request))
     return decode(owner_socket.ask(home, envelope, owner_socket.ProgramAnswer).frame, PredictionAnswer)

@@ -58,6 +58,7 @@ def compute_balance(policy: Policy, spent: Sequence[tuple[Expense, int]], unbudg
         "the hub invents no peers": bool(sources & {"distributed", "unknown"}) and not policy.peers,
     }
     delta = compose_deltas(spent, policy.max_delta, relation)
+
     return Balance(epsilon, delta, relation, unbudgeted, tuple(filter(assumptions.get, assumptions)))
 
 
@@ -97,7 +98,8 @@ class DataBudgets:
             if offer.hosts.get(name) == name:
                 self._table.add_unbudgeted(run, offer.data)
         for run in self._table.list_budgeted():
-            statement = described.statement if (described := runs.described(run)) else None
+            described = runs.described(run)
+            statement = described.statement if described else None
             if statement is not None and not statement.dp and REPLACE_ONE in statement.guarantee:
                 self._table.mark_replace_one(run)
 
@@ -120,23 +122,25 @@ class DataBudgets:
         self._table.mark_started(offer.run)
         if plan.expense is None:
             self._table.add_unbudgeted(offer.run, offer.data)
+
         if plan.question:
             all_named = not any(start.others.values())
             exact_cohort = all_named and plan.terms.quorum == 1
             answered = Answered(plan.question, _party_names(start), exact_cohort, plan.columns)
             self._questions.add(offer.run, offer.data, answered)
+
         if plan.terms.rows_a_day is not None:
             self._daily_row_limits[offer.run] = offer.data, plan.terms.rows_a_day
 
     def _require_query_allowed(self, offer: Offer, roster: Offer | Start, plan: PlanSummary) -> None:
         answered = self._questions.about(offer.data)
         check_question(
-            self._policy().select(offer.data, offer.submitter, plan.protocol),
-            plan,
-            offer.data,
-            offer.run,
-            _party_names(roster),
-            answered,
+            policy=self._policy().select(offer.data, offer.submitter, plan.protocol),
+            plan=plan,
+            data=offer.data,
+            run=offer.run,
+            parties=_party_names(roster),
+            answered=answered,
             target=self._get_target(offer.data),
         )
 
@@ -159,44 +163,61 @@ class DataBudgets:
         if rows and spec.run in self._daily_row_limits:
             data, daily_limit = self._daily_row_limits[spec.run]
             now = self._clock()
-            if (served := self._served.of(data, now)) + rows > daily_limit:
+            served = self._served.of(data, now)
+            if served + rows > daily_limit:
                 return f"daily row quota exceeded: served {served:,} of at most {daily_limit:,} rows of this dataset in 24 hours"
             self._served.add(data, now, rows)
         return self._count_privacy(spec, round) if self._table.data(spec.run) else ""
 
     def _count_privacy(self, spec: RunSpec, round: int) -> str:
-        data, previous_answers = self._table.data(spec.run), self._table.answers(spec.run)
+        data = self._table.data(spec.run)
+        previous_answers = self._table.answers(spec.run)
         if not self._table.answer(spec.run, spec.attempt, round):
             return f"privacy budget exhausted: the plan allows {previous_answers} answers"
-        if (answers := self._table.answers(spec.run)) > previous_answers:
+
+        answers = self._table.answers(spec.run)
+        if answers > previous_answers:
             balance = self.balance(data)
             self._audit.append(
-                "counted", run=spec.run, data=data, answers=answers, epsilon=self.spent(data),
-                delta=balance.delta, relation=str(balance.relation), unbudgeted=balance.unbudgeted,
-            )  # fmt: skip
+                "counted",
+                run=spec.run,
+                data=data,
+                answers=answers,
+                epsilon=self.spent(data),
+                delta=balance.delta,
+                relation=str(balance.relation),
+                unbudgeted=balance.unbudgeted,
+            )
+
         return ""
 
     def cost(self, offer: Offer, plan: PlanSummary, statement: Statement | None = None) -> str:
         """Describe a run's privacy cost for the data owner. Return an empty string if the plan has no privacy budget."""
         if plan.expense is None:
             return ""
-        policy, run = self._policy(), (plan.expense, plan.expense.answers)
+
+        policy = self._policy()
+        run = (plan.expense, plan.expense.answers)
         spent = [*self._table.of(offer.data, but=offer.run), run]
         total = compute_balance(policy, spent, self._table.count_unbudgeted(offer.data))
-        own, limit = lifetime([run], policy.max_delta, relation=total.relation), policy.limit_of(offer.data)
+        own = lifetime([run], policy.max_delta, relation=total.relation)
+        limit = policy.limit_of(offer.data)
         limit_text = "" if limit is None else f" (limit {limit:g})"
         runs = "the budgeted runs" if total.unbudgeted else "all runs"
         cost = f"epsilon {own:.3g}; {total.epsilon:.3g} composed over {runs} on {offer.data}{limit_text}, {total.qualify()}"
         guarantees = () if statement is None else statement.model_guarantees
+
         return cost + "".join(f"; model guarantee: {g}" for g in guarantees if g.voided_by or g.not_covered)
 
     def forecast(self, offer: Offer, plan: PlanSummary) -> tuple[Balance, Balance, float | None]:
         """Return a dataset's balance without an offered run and with all of it, and the run's own epsilon if it has a budget."""
-        policy, spent = self._policy(), self._table.of(offer.data, but=offer.run)
+        policy = self._policy()
+        spent = self._table.of(offer.data, but=offer.run)
         unbudgeted = self._table.count_unbudgeted(offer.data)
         before = compute_balance(policy, spent, unbudgeted)
         if plan.expense is None:
             return before, before, None
+
         run = plan.expense, plan.expense.answers
         after = compute_balance(policy, [*spent, run], unbudgeted)
         return before, after, lifetime([run], policy.max_delta, relation=after.relation)

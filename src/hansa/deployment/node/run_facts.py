@@ -129,24 +129,47 @@ def collect_facts(
     node: str, run: NodeRun, runs: NodeRunTable, settings: NodeSettings, budgets: DataBudgets
 ) -> RunFacts:
     """Return the facts of an offer that the node ``node`` has examined."""
-    offer, plan = runs.offer(run.run), runs.described(run.run)
+    offer = runs.offer(run.run)
+    plan = runs.described(run.run)
     assert plan is not None
-    summary, roles = plan.summary, {role: _locate_role(node, role, offer, plan) for role in plan.roles}
+
+    summary = plan.summary
+    roles = {role: _locate_role(node, role, offer, plan) for role in plan.roles}
     data = budget = None
     if any(facts.here and plan.roles[role].owns for role, facts in roles.items()) and offer.data in settings.data:
         data = _describe_binding(settings.data[offer.data], plan.data_use or DataUse())
         before, after, cost = budgets.forecast(offer, summary)
         limit = settings.policy.limit_of(offer.data)
+
         # A frame that holds an int for a float is not canonical, and would be rejected.
         budget = BudgetFacts(
-            _to_float(cost), float(before.epsilon), float(after.epsilon), _to_float(limit), after.describe_scope(), after.unbudgeted,
-        )  # fmt: skip
+            cost=_to_float(cost),
+            before=float(before.epsilon),
+            after=float(after.epsilon),
+            limit=_to_float(limit),
+            scope=after.describe_scope(),
+            unbudgeted=after.unbudgeted,
+        )
+
     reports_metrics = not plan.dp_unit or plan.statement is None or plan.statement.asks_for_exact_metrics
     return RunFacts(
-        node, summary.digest, run.since, offer.attempt, summary.terms.rounds, roles, data, budget,
-        find_related(offer, plan, runs), summary.code, summary.safeguards.programs if summary.safeguards else (),
-        bool(summary.question), "guest" in roles, reports_metrics, offer.plan == plan.plan, plan.bundle,
-    )  # fmt: skip
+        node=node,
+        digest=summary.digest,
+        asked=run.since,
+        attempt=offer.attempt,
+        rounds=summary.terms.rounds,
+        roles=roles,
+        data=data,
+        budget=budget,
+        related=find_related(offer, plan, runs),
+        code=summary.code,
+        programs=summary.safeguards.programs if summary.safeguards else (),
+        is_query=bool(summary.question),
+        is_vertical="guest" in roles,
+        reports_metrics=reports_metrics,
+        is_canonical=offer.plan == plan.plan,
+        bundle=plan.bundle,
+    )
 
 
 def find_related(offer: Offer, plan: Described, runs: NodeRunTable) -> RelatedRun | None:
@@ -154,13 +177,17 @@ def find_related(offer: Offer, plan: Described, runs: NodeRunTable) -> RelatedRu
 
     One that shares both is preferred. A diff against any other plan would mark every line as changed.
     """
-    best, best_score = None, 0
+    best = None
+    best_score = 0
     for run in islice(runs.list_approved(offer.data), _MAX_CANDIDATES):
-        earlier, described = runs.offer(run), runs.described(run)
+        earlier = runs.offer(run)
+        described = runs.described(run)
         same_protocol = described is not None and described.summary.protocol == plan.summary.protocol
         score = 2 * same_protocol + (earlier.name == offer.name)
         if score > best_score:
-            best, best_score = RelatedRun(run, earlier.name, earlier.submitter), score
+            best = RelatedRun(run, earlier.name, earlier.submitter)
+            best_score = score
+
     return best
 
 
@@ -183,6 +210,12 @@ def _describe_binding(binding: Binding, use: DataUse) -> DataFacts:
         if (value := options.get(key))
     }
     columns = use.columns[:MAX_NAMES]
+
     return DataFacts(
-        redact(binding.source), binding.description, use.rows, columns, len(use.columns[MAX_NAMES:]), named
+        source=redact(binding.source),
+        description=binding.description,
+        rows=use.rows,
+        columns=columns,
+        unnamed=len(use.columns[MAX_NAMES:]),
+        options=named,
     )

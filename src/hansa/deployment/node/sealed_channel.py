@@ -94,14 +94,18 @@ class SealedChannel:
         for name, pem in certificates.items():
             if name in recalled:
                 continue
+
             certificate = read_undated(pem.encode(), self._credentials().authority_pem)
             if check_expiry:
                 certificate.require_valid(self._clock())
+
             identity = certificate.identity
             if identity.name != name or identity.kind not in ("node", "hub") or certificate.sealing is None:
                 raise IdentityError(f"certificate mismatch: the certificate for '{name}' belongs to {identity}")
+
             self._pins.pin(name, certificate.sealing)
             keys[name] = certificate.sealing
+
         return keys
 
     def signing_key(self, run: str, machine: str) -> bytes | None:
@@ -148,7 +152,8 @@ class SealedChannel:
             SealError: the receiver's keys are unknown or revoked.
         """
         host = spec.hosts[receiver]
-        peer_keys, local_keys = self._peer_keys(spec, host), self._credentials().sealing
+        peer_keys = self._peer_keys(spec, host)
+        local_keys = self._credentials().sealing
         label = _sequence_scope(spec)
         context = self._context(spec, self._mailbox.epoch, self._epoch(spec, host))
         number = self._mailbox.next_number(label, sender, receiver)
@@ -156,6 +161,7 @@ class SealedChannel:
         if body.inline is not None:
             ciphertext = seal(envelope, body.inline, local_keys, peer_keys)
             return Body(body.tag, len(ciphertext), ciphertext)
+
         name = self._spool.fresh()
         seal(envelope, self._spool.path(body.blob), local_keys, peer_keys, to=self._spool.path(name))
         return Body(body.tag, self._spool.path(name).stat().st_size, None, name)
@@ -166,14 +172,17 @@ class SealedChannel:
         Raises:
             SealError: the envelope is out of sequence for this run, sender and receiver, or is not from the sender's machine.
         """
-        host, body = spec.hosts[parcel.sender], parcel.body
-        peer_keys, local_keys = self._peer_keys(spec, host), self._credentials().sealing
+        host = spec.hosts[parcel.sender]
+        body = parcel.body
+        peer_keys = self._peer_keys(spec, host)
+        local_keys = self._credentials().sealing
         label = _sequence_scope(spec)
         number = self._mailbox.last_number(label, parcel.sender, parcel.receiver) + 1
         source = body.inline if body.inline is not None else self._spool.path(body.blob)
         Sequence(number).accept(read_header(source).envelope.sequence)
         me = self._credentials().identity.name
         context = self._context(spec, self._epoch(spec, host), self._mailbox.epoch)
+
         expected = self._envelope(context, host, me, parcel.sender, parcel.receiver, body.tag, number)
         if isinstance(source, bytes):
             frame = open_sealed(source, expected, local_keys, peer_keys)
@@ -182,6 +191,7 @@ class SealedChannel:
             name = self._spool.fresh()
             open_sealed(source, expected, local_keys, peer_keys, to=self._spool.path(name), limit=LARGEST)
             plaintext = Body(body.tag, self._spool.path(name).stat().st_size, None, name)
+
         self._mailbox.next_number(label, parcel.sender, parcel.receiver)
         return plaintext
 
@@ -206,7 +216,16 @@ class SealedChannel:
         self, label: str, sender_host: str, receiver_host: str, sender: str, receiver: str, tag: str, number: int
     ) -> Envelope:
         federation = self._credentials().identity.federation
-        return Envelope(federation, label, sender_host, receiver_host, sender, receiver, tag, number)
+        return Envelope(
+            federation=federation,
+            run=label,
+            sender_host=sender_host,
+            receiver_host=receiver_host,
+            sender=sender,
+            receiver=receiver,
+            tag=tag,
+            sequence=number,
+        )
 
 
 def _sequence_scope(spec: RunSpec) -> str:

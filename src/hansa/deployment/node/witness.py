@@ -27,9 +27,12 @@ from hansa.deployment.process.logs import Log
 from hansa.deployment.wire.packets import Cosignature, LogHead, ReadHead
 from hansa.errors import AuditError
 
-MAX_INITIAL_DELAY, REQUEST_INTERVAL = 60.0, 3600.0
+MAX_INITIAL_DELAY = 60.0
+REQUEST_INTERVAL = 3600.0
 """Maximum delay before the first checkpoint request, and the interval between requests, in seconds."""
-SEEN, OTHER, BEFORE = "hub.head", "hub.head.other", "hub.head.before"
+SEEN = "hub.head"
+OTHER = "hub.head.other"
+BEFORE = "hub.head.before"
 """Files for the last cosigned checkpoint, a conflicting one, and the last one before the hub was restored."""
 HEADS: Final = "hub.heads"
 """File of the checkpoints that this node has cosigned since the last restore, one per line."""
@@ -83,7 +86,9 @@ class Witness:
     def seen(self) -> Checkpoint | None:
         """Return the last checkpoint that this node cosigned."""
         file = self._home / SEEN
-        return read_checkpoint(read_private(file).decode("utf-8", "replace")) if file.exists() else None
+        if file.exists():
+            return read_checkpoint(read_private(file).decode("utf-8", "replace"))
+        return None
 
     def receive(self, message: LogHead) -> None:
         """Cosign the requested checkpoint if it is consistent with the last one.
@@ -94,11 +99,14 @@ class Witness:
         """
         if self._requested_size != message.old:
             return  # unsolicited; an unanswered request is logged when the next one is sent
+
         self._requested_size = None
         if (self._home / OTHER).exists():  # a later checkpoint would overwrite the evidence
             raise AuditError("this node cosigns nothing until its owner has resolved the fork in the hub's audit log")
+
         key = Ed25519PublicKey.from_public_bytes(self._hub_keys(message.certificate).sign)
-        shown, seen = open_checkpoint(message.checkpoint, key), self.seen()
+        shown = open_checkpoint(message.checkpoint, key)
+        seen = self.seen()
         try:
             _require_consistent(seen, shown, message.proof)
         except AuditError as error:
@@ -114,9 +122,11 @@ class Witness:
                 reason=str(error),
             )
             raise
+
         self._required().require(message.checkpoint)
         credentials = self._credentials()
         line = cosign(message.checkpoint, credentials.identity.name, credentials.sealing.sign, int(self._clock()))
+
         # Persist before sending, so that a crash cannot lead this witness to cosign two inconsistent checkpoints.
         write_private(self._home / SEEN, (message.checkpoint + line).encode(), replace=True)
         if seen != shown:
@@ -125,18 +135,22 @@ class Witness:
             write_private(
                 file, b"".join([*history[1 - MAX_HISTORY :], f"{_format_checkpoint(shown)}\n".encode()]), replace=True
             )
+
         self._send(Cosignature(line))
 
     def archive_checkpoint(self) -> str:
         """Archive the last checkpoint after the hub was restored from a backup, and return it as a string."""
-        seen, self._requested_size = self.seen(), None
+        seen = self.seen()
+        self._requested_size = None
         if seen is None:
             return ""
         if (self._home / OTHER).exists():  # the two checkpoints are the evidence of a fork
             return _format_checkpoint(seen)
+
         before = self._home / BEFORE
         if before.exists():
             before.replace(next(file for n in count(1) if not (file := self._home / f"{BEFORE}.{n}").exists()))
+
         (self._home / SEEN).replace(before)
         (self._home / HEADS).unlink(missing_ok=True)
         return _format_checkpoint(seen)
@@ -147,6 +161,7 @@ def explain_restores(home: Path) -> str:
     names = sorted(file.name for file in home.glob(f"{BEFORE}*"))
     if not names:
         return ""
+
     return (
         "the hub reported a restore from backup, so its log may lack records that this node cosigned. Once its operator "
         f"has confirmed that, remove {', '.join(names)} from {home}"

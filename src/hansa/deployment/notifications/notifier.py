@@ -23,7 +23,8 @@ from hansa.deployment.wire.packets import End, Offer
 
 CHECK_INTERVAL: Final = 600.0
 """Maximum seconds between two checks of the certificates."""
-MEMBER_NOTICE, AUTHORITY_NOTICE = 14 * 86400.0, 90 * 86400.0
+MEMBER_NOTICE = 14 * 86400.0
+AUTHORITY_NOTICE = 90 * 86400.0
 """Seconds before its expiry at which a certificate is reported, capped at a sixth of its lifetime.
 
 Daemons renew theirs when a third is left, so a report about one means that its renewal is overdue.
@@ -57,17 +58,21 @@ class Notifier:
         self._machine = machine
         settings = machine.settings.notifications
         self._webhook = Webhook(settings, home, machine.database, machine.log, machine.clock) if settings.url else None
+
         if isinstance(machine, Hub):
             self._name = "hub"
-            machine.runs.on_pending, machine.runs.on_finish = self._report_hub_approval, self._report_hub_end
+            machine.runs.on_pending = self._report_hub_approval
+            machine.runs.on_finish = self._report_hub_end
         else:
             self._name = machine.name
-            machine.offers.on_pending, machine.active_runs.on_finish = self._report_node_approval, self._report_node_end
+            machine.offers.on_pending = self._report_node_approval
+            machine.active_runs.on_finish = self._report_node_end
 
     async def run(self) -> None:
         """Deliver notifications and check the certificates until cancelled."""
         tasks = [asyncio.ensure_future(self._check_periodically())]
         tasks += [] if self._webhook is None else [asyncio.ensure_future(self._webhook.run())]
+
         try:
             await asyncio.gather(*tasks)
         finally:
@@ -76,15 +81,24 @@ class Notifier:
 
     def check_certificates(self) -> float:
         """Report each certificate that is about to expire, once. Return the seconds until the next check."""
-        now, certificates = self._machine.clock(), list(self._list_certificates())
+        now = self._machine.clock()
+        certificates = list(self._list_certificates())
         expiring = [item for item in certificates if item.not_after - _compute_notice(item) <= now <= item.not_after]
         for kind in CERTIFICATE_KINDS:
             self._machine.metrics.certificates_expiring.set(sum(item.kind == kind for item in expiring), kind)
+
         for kind, name, _, not_after in expiring:
             holder = {"authority": "the federation's CA", "hub": "the hub"}.get(kind, name)
             text = f"the certificate of {holder} expires on {date(not_after)}; {_ADVICE[kind]}"
-            self._send("certificate.expiring", f"{kind} {name} {not_after}", text,
-                       kind=kind, member=name, expires=format_time(not_after))  # fmt: skip
+            self._send(
+                "certificate.expiring",
+                f"{kind} {name} {not_after}",
+                text,
+                kind=kind,
+                member=name,
+                expires=format_time(not_after),
+            )
+
         return max(1.0, min(CHECK_INTERVAL, *(_compute_notice(item) / 4 for item in certificates)))
 
     async def _check_periodically(self) -> None:
@@ -94,15 +108,18 @@ class Notifier:
 
     def _list_certificates(self) -> Iterator[_Validity]:
         machine = self._machine
-        own, authority_pem = machine.credentials.certificate, machine.credentials.authority_pem
+        own = machine.credentials.certificate
+        authority_pem = machine.credentials.authority_pem
         anchor = read_anchor(authority_pem)
         yield _Validity("authority", "", anchor.not_before, anchor.not_after)
         yield _Validity(own.identity.kind, self._name, own.not_before, own.not_after)
-        for member in machine.members.all() if isinstance(machine, Hub) else ():
-            if member.revoked is None:
-                certificate = read_undated(member.certificate, authority_pem)
-                kind = "node" if member.kind == "node" else "person"
-                yield _Validity(kind, member.name, certificate.not_before, certificate.not_after)
+
+        if isinstance(machine, Hub):
+            for member in machine.members.all():
+                if member.revoked is None:
+                    certificate = read_undated(member.certificate, authority_pem)
+                    kind = "node" if member.kind == "node" else "person"
+                    yield _Validity(kind, member.name, certificate.not_before, certificate.not_after)
 
     def _report_hub_approval(self, run: str, node: str) -> None:
         assert isinstance(self._machine, Hub)
@@ -118,8 +135,15 @@ class Notifier:
         text = (
             f"{_describe_run(run, name, submitter)} awaits approval at {node}; review it there: hansa pending {run[:6]}"
         )
-        self._send("approval.pending", f"{run} {attempt} {node}", text, run=run, name=_make_safe(name),
-                   submitter=_make_safe(submitter), node=node)  # fmt: skip
+        self._send(
+            "approval.pending",
+            f"{run} {attempt} {node}",
+            text,
+            run=run,
+            name=_make_safe(name),
+            submitter=_make_safe(submitter),
+            node=node,
+        )
 
     def _report_hub_end(self, run: str) -> None:
         assert isinstance(self._machine, Hub)
@@ -134,19 +158,29 @@ class Notifier:
     def _report_end(self, run: str, attempt: int, name: str, submitter: str, status: str) -> None:
         if status not in TERMINAL:
             return
+
         self._machine.metrics.run_finished.set(self._machine.clock(), status)
         command = f"hansa {'fetch' if status == 'completed' else 'doctor'} {run[:6]}"
         text = f"{_describe_run(run, name, submitter)} has {status}: {command}"
-        self._send("run.finished", f"{run} {attempt}", text, run=run, name=_make_safe(name),
-                   submitter=_make_safe(submitter), status=status)  # fmt: skip
+        self._send(
+            "run.finished",
+            f"{run} {attempt}",
+            text,
+            run=run,
+            name=_make_safe(name),
+            submitter=_make_safe(submitter),
+            status=status,
+        )
 
     def _send(self, event: str, key: str, text: str, **data: object) -> None:
         if self._webhook is not None:
             federation = self._machine.credentials.identity.federation
             self._webhook.add(
-                event, f"{federation} {self._name} {key}", f"[{federation}/{self._name}] {text}",
+                event,
+                f"{federation} {self._name} {key}",
+                f"[{federation}/{self._name}] {text}",
                 {"federation": federation, "machine": self._name, **data},
-            )  # fmt: skip
+            )
 
 
 def sample_gauges(machine: Hub | Node) -> None:
@@ -156,6 +190,7 @@ def sample_gauges(machine: Hub | Node) -> None:
         n_pending = sum(any(awaits_approval(seat) for seat in seats) for seats in runs)
     else:
         n_pending = len(machine.runs.all(("pending",)))
+
     machine.metrics.approvals_pending.set(n_pending)
     machine.metrics.notifications_queued.set(count_queued(machine.database))
 

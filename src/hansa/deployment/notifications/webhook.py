@@ -64,7 +64,11 @@ class Webhook:
         self, settings: Notifications, home: Path, database: Database, log: Log, clock: Callable[[], float]
     ) -> None:
         settings.read_secrets(home)
-        self._settings, self._home, self._db, self._log, self._clock = settings, home, database, log, clock
+        self._settings = settings
+        self._home = home
+        self._db = database
+        self._log = log
+        self._clock = clock
         self._wake = asyncio.Event()
 
     def add(self, event: str, key: str, text: str, data: Mapping[str, object]) -> None:
@@ -72,9 +76,11 @@ class Webhook:
         message_id = "msg_" + hashlib.sha256(f"{event} {key}".encode()).hexdigest()[:32]
         if event not in self._settings.events or self._db.read("SELECT 1 FROM notifications WHERE id = ?", message_id):
             return
+
         if count_queued(self._db) >= MAX_QUEUED:
             self._log.warning("notification dropped", reason=f"{MAX_QUEUED} earlier ones are undelivered")
             return
+
         now = self._clock()
         body = json.dumps({"type": event, "timestamp": format_time(now), "text": text, "data": data}).encode()
         self._db.write("INSERT INTO notifications VALUES (?, ?, ?, 0, ?)", message_id, body, now, now)
@@ -96,12 +102,14 @@ class Webhook:
             ):  # a longer one means that the clock was set back
                 await self._deliver(*rows[0][:4])
                 continue
+
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(delay):
                     await self._wake.wait()
 
     async def _deliver(self, message_id: str, body: bytes, created: float, attempts: int) -> None:
-        error, now = await _run_in_daemon_thread(lambda: self._post(message_id, bytes(body))), self._clock()
+        error = await _run_in_daemon_thread(lambda: self._post(message_id, bytes(body)))
+        now = self._clock()
         if error and now - created < GIVE_UP_AFTER:
             delay = RETRY_DELAYS[min(attempts, len(RETRY_DELAYS) - 1)]
             self._log.warning("notification not delivered; will retry", reason=error, seconds=delay)
@@ -109,8 +117,10 @@ class Webhook:
                 "UPDATE notifications SET attempts = ?, due = ? WHERE id = ?", attempts + 1, now + delay, message_id
             )
             return
+
         if error:
             self._log.warning("notification dropped", reason=error, attempt=attempts + 1)
+
         self._db.write("UPDATE notifications SET body = NULL WHERE id = ?", message_id)
         self._db.write("DELETE FROM notifications WHERE body IS NULL AND created < ?", now - REMEMBER_FOR)
 
@@ -119,8 +129,12 @@ class Webhook:
         timestamp = int(self._clock())
         try:
             signature = sign(self._settings.read_secrets(self._home), message_id, timestamp, body)
-            headers = {"content-type": "application/json", "webhook-id": message_id,
-                       "webhook-timestamp": str(timestamp), "webhook-signature": signature}  # fmt: skip
+            headers = {
+                "content-type": "application/json",
+                "webhook-id": message_id,
+                "webhook-timestamp": str(timestamp),
+                "webhook-signature": signature,
+            }
             response = http_client.request(
                 "POST", self._settings.url, body=body, headers=headers, timeout=REQUEST_TIMEOUT
             )
@@ -130,6 +144,7 @@ class Webhook:
             return str(error)
         except Exception as error:  # must not stop the daemon; its text may quote the URL, which is often a secret
             return type(error).__name__
+
         return "" if response.ok else response.status_text
 
 
@@ -149,7 +164,8 @@ def format_time(time: float) -> str:
 
 async def _run_in_daemon_thread(function: Callable[[], str]) -> str:
     """Unlike ``asyncio.to_thread``, this does not delay the process's shutdown while a receiver hangs."""
-    loop, results = asyncio.get_running_loop(), asyncio.Queue[str]()
+    loop = asyncio.get_running_loop()
+    results = asyncio.Queue[str]()
 
     def run() -> None:
         result = function()

@@ -21,6 +21,7 @@ def find_claim(claims: object, path: str) -> object:
         return None
     if path in claims:
         return claims[path]
+
     nested = (find_claim(value, path[len(name) + 1 :]) for name, value in claims.items() if path.startswith(f"{name}."))
     return next((value for value in nested if value is not None), None)
 
@@ -46,6 +47,7 @@ def authorize_user(settings: OidcSettings, id_token: Mapping[str, Any], userinfo
     """
     subject = id_token["sub"]
     name = find_display_name(id_token) or find_display_name(userinfo) or printable(subject)[:MAX_NAME_CHARS]
+
     for claim, accepted in (("acr", settings.acr), ("amr", settings.amr)):
         stated = _list_strings(id_token.get(claim))
         if accepted and not set(accepted) & set(stated):
@@ -53,6 +55,7 @@ def authorize_user(settings: OidcSettings, id_token: Mapping[str, Any], userinfo
                 f"this console requires a stronger login, such as a second factor: {claim} must be"
                 f" {' or '.join(accepted)}, and the provider states {printable(', '.join(stated)) or 'none'}"
             )
+
     values = (find_claim(claims, settings.groups_claim) for claims in (id_token, userinfo))
     value = next((value for value in values if value is not None), None)
     groups = _list_strings(value)
@@ -65,6 +68,7 @@ def authorize_user(settings: OidcSettings, id_token: Mapping[str, Any], userinfo
             f"you are logged in at the provider as {name} (subject {printable(subject)}), but none of your groups has"
             f" a role at this console ({found})"
         )
+
     submitter = _find_submitter(settings, id_token if settings.submitter_claim in id_token else userinfo)
     if submitter and "submitter" in roles and "operator" not in roles:
         return OidcUser(settings.issuer, subject, name, "submitter", submitter)
@@ -73,9 +77,12 @@ def authorize_user(settings: OidcSettings, id_token: Mapping[str, Any], userinfo
 
 def _find_submitter(settings: OidcSettings, claims: Mapping[str, Any]) -> str:
     value = claims.get(settings.submitter_claim)
+
     # Many providers let users enter any address. Amazon Cognito's UserInfo has the flag as a string.
     verified = settings.submitter_claim != "email" or claims.get("email_verified") in (True, "true")
-    return settings.submitters.get(value, "") if verified and isinstance(value, str) else ""
+    if verified and isinstance(value, str):
+        return settings.submitters.get(value, "")
+    return ""
 
 
 def _list_strings(value: object) -> list[str]:

@@ -66,7 +66,8 @@ class Provider:
     """
 
     def __init__(self, settings: OidcSettings, home: Path, route: Route = DEFAULT_ROUTE) -> None:
-        self.settings, self._home = settings, home
+        self.settings = settings
+        self._home = home
         self._route = replace(route, ca_file=str(home / settings.ca_file)) if settings.ca_file else route
         self._metadata: Mapping[str, Any] = {}
         self._metadata_expiry = 0.0
@@ -80,22 +81,28 @@ class Provider:
         """
         if self._metadata and time.monotonic() < self._metadata_expiry:
             return self._metadata
+
         # Anyone can start a login, and a provider that hangs must not occupy all of the console's threads.
         if not self._discovering.acquire(blocking=False):
             raise Unreachable("the provider is slow to answer; try again")
+
         issuer = self.settings.issuer
         try:
             metadata = self._get_json("discovery document", f"{issuer.rstrip('/')}/.well-known/openid-configuration")
         finally:
             self._discovering.release()
+
         if metadata.get("issuer") != issuer:
             stated = printable(str(metadata.get("issuer")))
             raise ConfigError(f"the provider's issuer is {stated}, not {issuer}; [oidc] issuer must match it exactly")
+
         for name in (*_ENDPOINTS, *metadata.keys() & {"userinfo_endpoint"}):
             url = metadata.get(name)
             if not isinstance(url, str) or not is_secure_url(url, allow_loopback=not issuer.startswith("https:")):
                 raise ConfigError(f"the provider's {name} is missing, or is not an https URL")
-        self._metadata, self._metadata_expiry = metadata, time.monotonic() + METADATA_TTL
+
+        self._metadata = metadata
+        self._metadata_expiry = time.monotonic() + METADATA_TTL
         return metadata
 
     def make_authorization_url(self, request: AuthorizationRequest, *, reauthenticate: bool = False) -> str:
@@ -125,6 +132,7 @@ class Provider:
         tokens = self._request_tokens(code, request.redirect_uri, request.code_verifier)
         if "error" in tokens or not isinstance(tokens.get("id_token"), str):
             raise IdentityError(f"the provider issued no ID token: {describe_oauth_error(tokens)}")
+
         access_token = str(tokens.get("access_token", ""))
         claims = self._verify(tokens["id_token"], request.nonce, access_token)
         return authorize_user(self.settings, claims, self._complete_claims(claims, access_token))
@@ -149,7 +157,8 @@ class Provider:
             raise ConfigError(f"the provider rejects [oidc] client_id or its secret: {describe_oauth_error(answer)}")
 
     def _request_tokens(self, code: str, redirect_uri: str, code_verifier: str) -> dict[str, Any]:
-        metadata, secret = self.discover(), self.settings.read_secret(self._home)
+        metadata = self.discover()
+        secret = self.settings.read_secret(self._home)
         supported = metadata.get("token_endpoint_auth_methods_supported") or ["client_secret_basic"]
         method = "client_secret_basic" if "client_secret_basic" in supported else "client_secret_post"
         client = ClientAuth(self.settings.client_id, secret, method if secret else "none")
@@ -162,10 +171,12 @@ class Provider:
         response = http_client.request(
             "POST", url, body=body.encode(), headers=headers, timeout=TIMEOUT, route=self._route
         )
+
         return _parse_json("token response", response, accept_errors=True)
 
     def _verify(self, id_token: str, nonce: str, access_token: str) -> Mapping[str, Any]:
-        keys, client_id = self.fetch_keys(), self.settings.client_id
+        keys = self.fetch_keys()
+        client_id = self.settings.client_id
         registry = jws.JWSRegistry(algorithms=ALGORITHMS, strict_check_header=False)  # providers add their own headers
         try:
             token = jwt.decode(id_token, keys, registry=registry)
@@ -182,6 +193,7 @@ class Provider:
             claims.validate(leeway=CLOCK_SKEW)
         except _INVALID as error:
             raise IdentityError(f"the provider's ID token is invalid: {printable(str(error))}") from None
+
         if claims["iss"] != self.settings.issuer:  # the library also accepts a list that contains it
             raise IdentityError("the provider's ID token is invalid: its 'iss' is not the issuer")
         if not isinstance(claims["sub"], str) or not 0 < len(claims["sub"]) <= MAX_SUBJECT_CHARS:
@@ -190,18 +202,21 @@ class Provider:
 
     def _complete_claims(self, claims: Mapping[str, Any], access_token: str) -> Mapping[str, Any]:
         """Return the UserInfo response if the ID token lacks a claim that the console uses."""
-        settings, url = self.settings, self.discover().get("userinfo_endpoint")
+        settings = self.settings
+        url = self.discover().get("userinfo_endpoint")
         is_required = find_claim(claims, settings.groups_claim) is None or (
             bool(settings.submitters) and settings.submitter_claim not in claims
         )
         if not url or (not is_required and find_display_name(claims)):
             return {}
+
         try:
             userinfo = self._get_json("UserInfo response", url, {"Authorization": f"Bearer {access_token}"})
         except HansaError:
             if is_required:
                 raise
             return {}
+
         if userinfo.get("sub") != claims["sub"]:
             raise IdentityError("the provider's UserInfo response is about another subject than its ID token")
         return userinfo
@@ -222,7 +237,9 @@ def _parse_json(what: str, response: http_client.Response, *, accept_errors: boo
         value = json.loads(response.body)
     except (ValueError, RecursionError):
         value = None
+
     if isinstance(value, dict) and (response.ok or (accept_errors and "error" in value)):
         return value
+
     problem = "it is not a JSON object" if response.ok else response.status_text
     raise Unreachable(f"the provider's {what} cannot be read: {problem}")

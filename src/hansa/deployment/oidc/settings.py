@@ -63,7 +63,8 @@ class OidcSettings:
     submitters: Mapping[str, str] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        if errors := list(self._find_errors()):
+        errors = list(self._find_errors())
+        if errors:
             raise ConfigError("\n".join(errors))
 
     def _find_errors(self) -> Iterator[str]:
@@ -71,6 +72,7 @@ class OidcSettings:
             if self.exclusive:
                 yield "exclusive needs an issuer, or nobody could log in"
             return
+
         if not is_secure_url(self.issuer) or set("?#") & set(self.issuer):
             yield 'issuer must be an https URL without a query, such as "https://id.example.org"; http only on loopback'
         if not self.client_id:
@@ -81,6 +83,7 @@ class OidcSettings:
             yield "roles names no group, so nobody could log in; list the groups of at least one role"
         if not MIN_SESSION <= self.session <= MAX_SESSION:
             yield f'session must be between "1min" and "8h", not {self.session:g} seconds'
+
         for member in self.submitters.values():
             try:
                 party_name(member)
@@ -103,6 +106,7 @@ class OidcSettings:
         """
         if not self.issuer:
             return
+
         require("single sign-on", [Need("oidc")])
         self.read_secret(home)
         if self.ca_file and not (home / self.ca_file).is_file():
@@ -125,6 +129,7 @@ class OidcSettings:
             secret = os.environ.get(self.client_secret_variable, "")
         else:
             return ""
+
         if not secret.strip():
             raise ConfigError(f"[oidc] {source} is empty; it must hold the secret that the provider issued")
         return secret.strip()
@@ -140,11 +145,14 @@ def is_secure_url(url: str, *, allow_loopback: bool = True) -> bool:
         check_url(url)
     except ConfigError:
         return False
+
     parts = urlsplit(url)
     if "@" in parts.netloc:
         return False
+
     try:
         loopback = ipaddress.ip_address(parts.hostname or "").is_loopback
     except ValueError:
         loopback = parts.hostname == "localhost"
+
     return parts.scheme == "https" or (allow_loopback and loopback)

@@ -59,13 +59,16 @@ class Address:
             raise ConfigError(f"invalid address {text!r}; write host:port, such as 127.0.0.1:7400")
         if host in ("", "*"):
             raise ConfigError(f"{text!r} has no host; to listen everywhere write 0.0.0.0:{port} or [::]:{port}")
+
         bracketed = host.startswith("[") and host.endswith("]")
         if bracketed != (":" in host):
             raise ConfigError(f"invalid address {text!r}; put an IPv6 address in brackets, such as [::1]:{port}")
         return Address(host[1:-1] if bracketed else host, int(port))
 
     def __str__(self) -> str:
-        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+        if ":" in self.host:
+            return f"[{self.host}]:{self.port}"
+        return f"{self.host}:{self.port}"
 
     @property
     def ip(self) -> IPv4Address | IPv6Address | None:
@@ -91,7 +94,9 @@ class Address:
     @property
     def local(self) -> Address:
         """The address at which this machine reaches a listener bound here: loopback in place of a wildcard."""
-        return Address("::1" if ":" in self.host else "127.0.0.1", self.port) if self.wildcard else self
+        if self.wildcard:
+            return Address("::1" if ":" in self.host else "127.0.0.1", self.port)
+        return self
 
 
 @final
@@ -159,11 +164,14 @@ def parse_hub_address(text: str) -> Address | TunnelUrl:
     """
     if "://" not in text:
         return Address.of(text)
-    if (match := _TUNNEL_URL.fullmatch(text)) is None:
+
+    match = _TUNNEL_URL.fullmatch(text)
+    if match is None:
         shown = re.sub(r"(?s)//.*@", "//...@", text)[:80]
         raise ConfigError(
             f"invalid address {shown!a}; write host:port, or for a hub behind an ingress wss://HOST[:PORT][/PATH]"
         )
+
     scheme, host, port, path = match.groups()
     return TunnelUrl(Address.of(f"{host}:{port or (443 if scheme == 'wss' else 80)}"), path or "/", scheme == "wss")
 
@@ -175,4 +183,6 @@ def parse_ip(text: str) -> IpAddress:
         ValueError: it is not an IP address.
     """
     address = ip_address(text.partition("%")[0])
-    return (address.ipv4_mapped or address) if isinstance(address, IPv6Address) else address
+    if isinstance(address, IPv6Address):
+        return address.ipv4_mapped or address
+    return address

@@ -17,7 +17,8 @@ from typing import Final, final
 
 from hansa.deployment.process.logs import Log
 
-ROOT, PROC_CGROUP = Path("/sys/fs/cgroup"), Path("/proc/self/cgroup")
+ROOT = Path("/sys/fs/cgroup")
+PROC_CGROUP = Path("/proc/self/cgroup")
 STATUS_FILE: Final = "cgroups"
 """The file in a home that says why the last start could not use cgroups; empty if it could."""
 REMEDY: Final = (
@@ -55,6 +56,7 @@ class MemoryGroups:
             Log("worker").warning("limiting address space instead of memory", reason=_describe(error))
             self.forget(pid)
             return False
+
         return True
 
     def forget(self, pid: int) -> None:
@@ -73,12 +75,15 @@ def set_up_memory_groups(home: Path, memory: int, log: Log) -> MemoryGroups | No
     """
     if not memory or sys.platform != "linux":
         return None
+
     outcome = _enable_controller(ROOT, PROC_CGROUP)
     with contextlib.suppress(OSError):  # only hansa doctor reads it, from another cgroup
         (home / STATUS_FILE).write_text("" if isinstance(outcome, Path) else outcome, "utf-8", "replace")
+
     if isinstance(outcome, Path):
         log.info("limiting the workers' memory with cgroups", folder=outcome)
         return MemoryGroups(outcome)
+
     log.warning("limiting address space instead of memory", reason=outcome, remedy=REMEDY)
     return None
 
@@ -100,9 +105,11 @@ def _enable_controller(root: Path, proc_cgroup: Path) -> Path | str:
             return f"{root} is not a cgroup v2 hierarchy that contains this process"
         if "memory" not in (folder / "cgroup.controllers").read_text(encoding="ascii").split():
             return f"the memory controller is not delegated to {folder}"
+
         # A cgroup with member processes cannot enable controllers, so move this one (and no other) to a leaf.
         if (folder / "cgroup.procs").read_text(encoding="ascii").split() != [str(os.getpid())]:
             return f"other processes share the cgroup {folder}"
+
         (folder / "owner").mkdir(exist_ok=True)
         (folder / "owner" / "cgroup.procs").write_text(str(os.getpid()), encoding="ascii")
         (folder / "cgroup.subtree_control").write_text("+memory", encoding="ascii")

@@ -42,4 +42,5 @@ def require_folder_format(folder: Path, supported: str) -> None:
         return
     except OSError as error:
         raise StoreError(f"{file} cannot be read: {error.strerror}") from None
+
     require_format(file, marker, supported)

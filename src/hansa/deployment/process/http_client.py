@@ -86,6 +86,7 @@ def check_url(url: str) -> str:
     with contextlib.suppress(ValueError):  # its text may quote the password
         parts = urlsplit(url)
         host = parts.netloc.rpartition("@")[2]
+
         # In user:123/4@host, an unescaped password passes for a port and a path.
         cut_password = "@" not in parts.netloc and parts.port is not None and re.search(r"[^/]@", url)
         if (
@@ -151,13 +152,16 @@ def request(
     # Socket timeouts bound neither the resolver nor a server that trickles bytes.
     thread = threading.Thread(target=run, name=_THREAD_NAME, daemon=True)
     thread.start()
+
     try:
         thread.join(timeout)
-        result = (
-            outcome[0] if outcome else Unreachable(f"{exchange.route} does not answer: timed out after {timeout:g} s")
-        )
+        if outcome:
+            result = outcome[0]
+        else:
+            result = Unreachable(f"{exchange.route} does not answer: timed out after {timeout:g} s")
     finally:
         exchange.close()
+
     if isinstance(result, Exception):
         raise result from None  # the libraries' errors quote the URL
     return result
@@ -176,9 +180,14 @@ class _Exchange:
             import urllib3
         except ImportError:
             raise MissingExtra("an HTTP request", "net") from None
-        self._requests, self._failures = requests, (OSError, ValueError, HTTPException, urllib3.exceptions.HTTPError)
-        self._timeout, self._max_bytes, self._settings = timeout, max_bytes, settings
-        self._lock, self._closed = threading.Lock(), False
+
+        self._requests = requests
+        self._failures = (OSError, ValueError, HTTPException, urllib3.exceptions.HTTPError)
+        self._timeout = timeout
+        self._max_bytes = max_bytes
+        self._settings = settings
+        self._lock = threading.Lock()
+        self._closed = False
         self._sockets: list[socket.socket] = []
         self.route = check_url(url)
         for name in ("connection", "connectionpool", "response"):
@@ -189,37 +198,49 @@ class _Exchange:
         auth = None
         if parts.username or parts.password:
             auth = (unquote_to_bytes(parts.username or ""), unquote_to_bytes(parts.password or ""))
+
         for _ in range(MAX_REDIRECTS + 1):
-            origin, parts = check_url(url), urlsplit(url)
+            origin = check_url(url)
+            parts = urlsplit(url)
             url = parts._replace(netloc=parts.netloc.rpartition("@")[2]).geturl()
             response = self._send(method, url, body, headers, auth)
             if response.status not in _REDIRECTS or "location" not in response.headers:
                 return response
+
             try:
                 url = urljoin(url, response.headers["location"])
                 target = check_url(url)
             except (ValueError, ConfigError):
                 return response
+
             if origin.startswith("https:") and not target.startswith("https:"):
                 return response
             if method not in {"GET", "HEAD"} and (target != origin or response.status < 307):
                 return response
+
             if target != origin:
-                auth, headers = None, {name: value for name, value in headers.items() if name.lower() == "accept"}
+                auth = None
+                headers = {name: value for name, value in headers.items() if name.lower() == "accept"}
+
         raise Unreachable(f"{self.route} redirects more than {MAX_REDIRECTS} times")
 
     def _send(self, method: str, url: str, body: bytes | None, headers: dict[str, str], auth: Any) -> Response:
-        requests, origin, proxy = self._requests, check_url(url), ""
+        requests = self._requests
+        origin = check_url(url)
+        proxy = ""
         proxies = requests.utils.get_environ_proxies(url)
         if self._settings.proxy and not requests.utils.should_bypass_proxies(url, None):
             proxies["https"] = self._settings.proxy
         if self._settings.no_proxy and requests.utils.should_bypass_proxies(url, ",".join(self._settings.no_proxy)):
             proxies = {}
-        if proxy_url := requests.utils.select_proxy(url, proxies):
+
+        proxy_url = requests.utils.select_proxy(url, proxies)
+        if proxy_url:
             try:
                 proxy = check_url(proxy_url if "://" in proxy_url else f"http://{proxy_url}")
             except ConfigError:
                 raise Unreachable(f"{origin} cannot be reached: the proxy variable has an {_INVALID_URL}") from None
+
         self.route = f"{origin} (through the proxy {proxy})" if proxy else origin
         headers = {"User-Agent": "hansa", "Accept-Encoding": "gzip", **headers}
         verify = self._settings.ca_file or os.environ.get("REQUESTS_CA_BUNDLE") or True
@@ -234,9 +255,11 @@ class _Exchange:
                     data += reply.raw.read(1, decode_content=True)  # raises if the body ended early
         except self._failures as error:
             raise Unreachable(self._explain(error, origin, proxy)) from None
+
         relay = proxy if origin.startswith("http:") else ""
         if relay and reply.status_code == HTTPStatus.PROXY_AUTHENTICATION_REQUIRED:
             raise Unreachable(_describe_refusal(relay, origin, reply.status_code))
+
         reply_headers = {name.lower(): value for name, value in reply.headers.items()}
         response = Response(reply.status_code, reply_headers, data[: self._max_bytes], relay)
         if response.ok and len(data) > self._max_bytes:
@@ -245,7 +268,8 @@ class _Exchange:
 
     def _make_adapter(self) -> Any:
         adapter: Any = self._requests.adapters.HTTPAdapter()
-        get_pool, register = adapter.get_connection_with_tls_context, self._register
+        get_pool = adapter.get_connection_with_tls_context
+        register = self._register
 
         def get_abortable_pool(*arguments: Any, **options: Any) -> Any:
             pool = get_pool(*arguments, **options)
@@ -253,6 +277,7 @@ class _Exchange:
             pool.ConnectionCls = type(base.__name__, (base,), {"_new_conn": lambda it: register(base._new_conn(it))})
             if pool.scheme == "https":
                 pool.conn_kw["ssl_context"] = ssl.create_default_context()
+
             return pool
 
         adapter.get_connection_with_tls_context = get_abortable_pool
@@ -283,14 +308,17 @@ class _Exchange:
             reason = "the response's compression is invalid"
         elif names & {"InvalidHeader", "InvalidURL", "UnicodeEncodeError"}:
             reason = "the URL or a header has invalid characters"
+
         for cause in causes:
-            if refusal := re.match(r"Tunnel connection failed: (\d{3})", str(cause)):
+            refusal = re.match(r"Tunnel connection failed: (\d{3})", str(cause))
+            if refusal:
                 return _describe_refusal(proxy, origin, int(refusal[1]))
             if isinstance(cause, ssl.SSLCertVerificationError):
                 return (
                     f"the TLS certificate of {self.route} is not trusted: {cause.verify_message}; "
                     "for a private CA, add it to the system's trust store or set REQUESTS_CA_BUNDLE"
                 )
+
             if isinstance(cause, TimeoutError):
                 reason = f"timed out after {self._timeout:g} s"
             elif isinstance(cause, RemoteDisconnected):
@@ -299,6 +327,7 @@ class _Exchange:
                 reason = cause.strerror
             elif str(cause).startswith("Could not find a suitable TLS CA"):
                 reason = f"the file in {'ca_file' if self._settings.ca_file else 'REQUESTS_CA_BUNDLE'} does not exist"
+
         if proxy and names & {"NewConnectionError", "NameResolutionError", "ConnectTimeoutError"}:
             return f"the proxy {proxy} for {origin} does not answer: {reason}"
         return f"{self.route} does not answer: {reason}"

@@ -103,10 +103,12 @@ class HttpServer:
     ) -> None:
         self._requested_address = address
         self._application = application
-        self._timeout, self._max_connections = timeout, connections
+        self._timeout = timeout
+        self._max_connections = connections
         self._log = Log("http") if log is None else log
         self._relay = relay
-        self._max_body, self._name = max_body, name
+        self._max_body = max_body
+        self._name = name
         self._proxied: set[asyncio.Task[None]] = set()
         self._open: dict[asyncio.Task[None], asyncio.StreamWriter] = {}
         self._server: asyncio.Server | None = None
@@ -125,12 +127,16 @@ class HttpServer:
             raise ConfigError(
                 f"{self._name} cannot listen on {self._requested_address}: {reason}; use another address, or port 0 for a free port"
             ) from error
+
         bound = self._server.sockets[0].getsockname()
         self.address = f"[{bound[0]}]:{bound[1]}" if ":" in bound[0] else f"{bound[0]}:{bound[1]}"
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        server, self._server, self.address = self._server, None, ""
+        server = self._server
+        self._server = None
+        self.address = ""
+
         if server is not None:
             server.close()
             for writer in self._open.values():
@@ -145,10 +151,12 @@ class HttpServer:
         if self._server is None:
             writer.transport.abort()
             return
+
         while len(self._open) >= self._max_connections:
             oldest = next(iter(self._open))
             self._open.pop(oldest).transport.abort()
             oldest.cancel()
+
         task = asyncio.get_running_loop().create_task(self._serve(reader, writer))
         self._open[task] = writer
         task.add_done_callback(self._forget)
@@ -161,7 +169,8 @@ class HttpServer:
             self._log.failed("a connection failed", error)
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        parser, relay = h11.Connection(h11.SERVER, max_incomplete_event_size=MAX_HEAD_BYTES), self._relay
+        parser = h11.Connection(h11.SERVER, max_incomplete_event_size=MAX_HEAD_BYTES)
+        relay = self._relay
         try:
             with contextlib.suppress(OSError):  # includes the timeout
                 async with asyncio.timeout(self._timeout):
@@ -176,9 +185,11 @@ class HttpServer:
                         # Closing with unread data sends a TCP reset, which could discard the response.
                         await _drain(reader)
                         return
+
                 self._mark_proxied()
                 if not await relay.join(received, reader, writer):
                     writer.write(_error_response(HTTPStatus.SERVICE_UNAVAILABLE))
+
                 async with asyncio.timeout(self._timeout):
                     writer.close()
                     await writer.wait_closed()  # flush the end of the response
@@ -200,13 +211,16 @@ class HttpServer:
         """Return the body of a request, or the status with which it is rejected."""
         if not self._max_body or scope["method"] != "POST":
             return b""
+
         headers = dict(scope["headers"])
         if b"content-length" not in headers and b"transfer-encoding" not in headers:
             return HTTPStatus.LENGTH_REQUIRED
         if int(headers.get(b"content-length", 0)) > self._max_body:
             return HTTPStatus.REQUEST_ENTITY_TOO_LARGE
+
         if parser.they_are_waiting_for_100_continue:
             writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+
         body = bytearray()
         try:
             while not isinstance(event := parser.next_event(), h11.EndOfMessage):
@@ -218,6 +232,7 @@ class HttpServer:
                     return HTTPStatus.REQUEST_ENTITY_TOO_LARGE
         except h11.RemoteProtocolError as error:
             return HTTPStatus(error.error_status_hint)
+
         return bytes(body)
 
     async def _answer(
@@ -232,6 +247,7 @@ class HttpServer:
             writer.write(_error_response(body))
             await writer.drain()
             return
+
         assert isinstance(scope, dict)
         started = False
 
@@ -245,6 +261,7 @@ class HttpServer:
                 writer.write(_head(event["status"], event.get("headers", ())))
             else:
                 writer.write(event.get("body", b""))
+
             await writer.drain()
 
         try:
@@ -264,11 +281,13 @@ def _host_and_port(address: str, name: str) -> tuple[str, int]:
         host = str(ipaddress.ip_address(match[1].strip("[]"))) if match else ""
     except ValueError:
         host = ""
+
     if match is None or not host or int(match[2]) > 65_535 or (":" in host) != (match[1][0] == "["):
         raise ConfigError(
             f"invalid address {printable(address, 80)!r} for {name}: write an IP address and a port, such as "
             "'127.0.0.1:9464' or '[::1]:9464'; port 0 picks a free port"
         )
+
     return host, int(match[2])
 
 
@@ -284,12 +303,14 @@ async def _read_request(parser: h11.Connection, reader: asyncio.StreamReader) ->
             parser.receive_data(data)
     except h11.RemoteProtocolError as error:
         return HTTPStatus(error.error_status_hint), received
+
     if (
         not isinstance(request, h11.Request)
         or request.http_version not in (b"1.0", b"1.1")
         or len(request.target) > _MAX_TARGET_BYTES
     ):
         return HTTPStatus.BAD_REQUEST, received
+
     path, _, query = request.target.partition(b"?")
     scope = {
         "type": "http",

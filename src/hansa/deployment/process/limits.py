@@ -22,12 +22,14 @@ def raise_file_limit(target: int = _MAX_FILES) -> int:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft == resource.RLIM_INFINITY:
         return target
+
     ceiling = target if hard == resource.RLIM_INFINITY else min(target, hard)
     for limit in (ceiling, min(ceiling, _OPEN_MAX)):
         if limit > soft:
             with contextlib.suppress(ValueError, OSError):
                 resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
                 return limit
+
     return min(soft, target)
 
 

@@ -49,10 +49,12 @@ async def resolve_listener(address: Address, name: str) -> Address:
     """
     if address.ip is not None:
         return address
+
     try:
         candidates = await asyncio.get_running_loop().getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM)
     except OSError as error:
         raise ConfigError(f"{name} cannot listen on {address}: {error.strerror}") from None
+
     return Address(str(min(candidates, key=lambda info: info[0] != socket.AF_INET)[4][0]), address.port)
 
 
@@ -86,6 +88,7 @@ def local_socket(path: Path) -> Iterator[socket.socket]:
                 os.umask(old_umask)
         except OSError as error:
             raise StoreError(f"cannot create the socket {path}: {error.strerror or error}") from None
+
         listener.setblocking(False)
         yield listener
 
@@ -99,8 +102,10 @@ def short_path(path: Path) -> Iterator[str]:
     if len(os.fsencode(path)) <= _MAX_SOCKET_PATH:
         yield str(path)
         return
+
     if sys.platform != "linux":
         raise OSError(f"the path {path} is too long for a socket; choose a shorter --home")
+
     descriptor = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         yield f"/proc/self/fd/{descriptor}/{path.name}"

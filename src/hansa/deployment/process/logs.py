@@ -46,9 +46,25 @@ _NAMES: Final[Mapping[int, str]] = {10: "debug", 20: "info", 30: "warning", 40: 
 _LEADING_FIELDS: Final = ("run", "round", "party", "peer")
 _RESERVED_FIELDS: Final = frozenset({"time", "level", "log", "event"})
 _SECRET: Final = frozenset(
-    ("token", "tokens", "key", "keys", "secret", "secrets", "password", "passphrase", "passwd", "private", "pin",
-     "credential", "credentials", "invitation", "authorization", "cookie")
-)  # fmt: skip
+    (
+        "token",
+        "tokens",
+        "key",
+        "keys",
+        "secret",
+        "secrets",
+        "password",
+        "passphrase",
+        "passwd",
+        "private",
+        "pin",
+        "credential",
+        "credentials",
+        "invitation",
+        "authorization",
+        "cookie",
+    )
+)
 _NAME: Final = re.compile(r"[a-z][a-z0-9_]{0,39}", re.ASCII)
 _BARE: Final = re.compile(r"[^\s\"=\\]+")
 _ROOT: Final = "hansa"
@@ -135,6 +151,7 @@ def write_logs(
     handler = logging.StreamHandler(sys.stderr if stream is None else stream)
     handler.setFormatter(_Json() if form == "json" else _Text())
     handler.addFilter(_rate_limit_filter(clock))
+
     if clock is not time.time:
 
         def stamp(record: logging.LogRecord) -> bool:
@@ -142,11 +159,14 @@ def write_logs(
             return True
 
         handler.addFilter(stamp)
-    root, hansa_logger = logging.getLogger(), logging.getLogger(_ROOT)
+
+    root = logging.getLogger()
+    hansa_logger = logging.getLogger(_ROOT)
     old_levels = root.level, hansa_logger.level
     root.addHandler(handler)
     root.setLevel(logging.WARNING)
     hansa_logger.setLevel(_LEVELS[level])
+
     try:
         yield
     finally:
@@ -167,9 +187,11 @@ def _rate_limit_filter(clock: Callable[[], float]) -> Callable[[logging.LogRecor
         source = fields.get("peer") or fields.get("address")
         if source is None:
             return True
+
         suppressed = rates.take(f"{record.name} {record.getMessage()} {source}")
         if suppressed:
             record.__dict__["fields"] = {**fields, "left_out": suppressed}
+
         return suppressed is not None
 
     return allow
@@ -198,8 +220,12 @@ def _to_scalar(value: Value) -> str | int | float | bool:
     """Convert a value to a length-limited scalar, without ever calling an object's ``repr``."""
     if isinstance(value, bool):
         return value
+
     if isinstance(value, int):
-        return int(value) if value.bit_length() <= 64 else f"(integer of {value.bit_length()} bits)"
+        if value.bit_length() <= 64:
+            return int(value)
+        return f"(integer of {value.bit_length()} bits)"
+
     if isinstance(value, float):
         return float(value) if math.isfinite(value) else str(float(value))
     if isinstance(value, str | PurePath):
@@ -208,11 +234,14 @@ def _to_scalar(value: Value) -> str | int | float | bool:
         return _truncate(_redact(f"{type(value).__name__}: {value}"))
     if isinstance(value, bytes):
         return f"({len(value)} bytes)"
+
     return f"({type(value).__name__})"
 
 
 def _truncate(text: str) -> str:
-    return text if len(text) <= LONGEST else f"{text[:LONGEST]}...(+{len(text) - LONGEST})"
+    if len(text) <= LONGEST:
+        return text
+    return f"{text[:LONGEST]}...(+{len(text) - LONGEST})"
 
 
 def _fields_of(record: logging.LogRecord) -> tuple[str, str, dict[str, str | int | float | bool]]:
@@ -221,10 +250,12 @@ def _fields_of(record: logging.LogRecord) -> tuple[str, str, dict[str, str | int
     name = record.name.removeprefix(f"{_ROOT}.")
     if fields is not None:
         return name, record.getMessage(), fields
+
     error = record.exc_info[1] if record.exc_info else None
     error_fields = {} if error is None else {"error": _to_scalar(error)}
     if error is not None:
         error_fields["traceback"] = _safe_tail("".join(traceback.format_exception(error)))
+
     return name, _redact(record.getMessage()), error_fields
 
 
@@ -237,9 +268,11 @@ def _time(record: logging.LogRecord) -> str:
 def _format_value(value: str | int | float | bool, max_length: int) -> str:
     if isinstance(value, bool):
         return "yes" if value else "no"
+
     text = str(value)
     if text.isprintable() and _BARE.fullmatch(text):
         return text
+
     quoted = text.replace("\\", "\\\\").replace('"', '\\"')
     return f'"{printable(quoted, max_length)}"'
 
@@ -256,6 +289,7 @@ class _Text(logging.Formatter):
             f" {field}={_format_value(value, 4 * MAX_TRACEBACK_LENGTH)}" for field, value in values.items()
         )
         level = _NAMES.get(record.levelno, "info")
+
         return f"{_time(record)} {level:<7} {printable(name)}: {shown}{fields}"
 
 

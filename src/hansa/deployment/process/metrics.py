@@ -51,11 +51,13 @@ class _Bounded(Generic[M]):
     """A metric of the client library, outside its global registry and with bounded label cardinality."""
 
     def __init__(self, name: str, labels: Labels, metric: M) -> None:
-        self.name, self.labels = name, labels
+        self.name = name
+        self.labels = labels
         self._metric: M = metric
         self._seen = {label: set[str]() for label in labels}
         self._series: dict[tuple[str, ...], M] = {}  # by admitted label values, which are bounded
         self._lock = threading.Lock()
+
         # Export zeros from the start where all series are known, so that rate() sees the first increment.
         if len(labels) == 1 and not isinstance(allowed := next(iter(labels.values())), int):
             for value in allowed:
@@ -63,18 +65,22 @@ class _Bounded(Generic[M]):
 
     def _select(self, values: tuple[str, ...]) -> M:
         """Return the series under which these label values are counted."""
-        if (series := self._series.get(values)) is not None:
+        series = self._series.get(values)
+        if series is not None:
             return series
         if len(values) != len(self.labels):
             raise ValueError(f"{self.name} has the labels {list(self.labels)}, but got {len(values)} values")
+
         admitted = tuple(map(self._admit, self.labels, values))
         series = self._series[admitted] = self._metric.labels(*admitted) if values else self._metric
         return series
 
     def _admit(self, label: str, value: str) -> str:
-        allowed, seen = self.labels[label], self._seen[label]
+        allowed = self.labels[label]
+        seen = self._seen[label]
         if not isinstance(allowed, int):
             return value if value in allowed else OTHER
+
         with self._lock:
             if value not in seen and len(seen) < allowed and _VALUE.fullmatch(value):
                 seen.add(value)

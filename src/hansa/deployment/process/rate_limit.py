@@ -53,4 +53,5 @@ class Rates:
         self._buckets[client] = (tokens - 1, now, 0) if allowed else (tokens, now, rejected + 1)
         if len(self._buckets) > _MAX_BUCKETS:
             self._buckets.pop(next(iter(self._buckets)))
+
         return rejected if allowed else None

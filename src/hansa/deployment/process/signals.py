@@ -67,6 +67,7 @@ def _catch_signals() -> Iterator[asyncio.Queue[str]]:
 
     for signum in SHUTDOWN_SIGNALS:
         loop.add_signal_handler(signum, take, signum.name)
+
     try:
         yield received
     finally:
@@ -98,6 +99,7 @@ async def run_until_signal(
             if working.done():
                 working.result()
                 return Ending("done")
+
             name = first.result()
             log.info("draining; a second signal stops immediately", signal=name, seconds=within)
             how = await _await_drain(drain(name), working, received, within, log)
@@ -110,7 +112,8 @@ async def run_until_signal(
 async def _await_drain(
     drain: Awaitable[None], working: asyncio.Future[None], received: asyncio.Queue[str], grace_period: float, log: Log
 ) -> Literal["drained", "stopped"]:
-    draining, second = asyncio.ensure_future(drain), asyncio.ensure_future(received.get())
+    draining = asyncio.ensure_future(drain)
+    second = asyncio.ensure_future(received.get())
     pending: tuple[asyncio.Future[None] | asyncio.Future[str], ...] = (draining, second)
     try:
         loop = asyncio.get_running_loop()
@@ -121,12 +124,15 @@ async def _await_drain(
                 log.warning("stopping: drain timed out", seconds=grace_period)
                 return "stopped"
             await asyncio.wait(pending, timeout=remaining, return_when=asyncio.FIRST_COMPLETED)
+
         if not draining.done():
             log.warning("stopping immediately", signal=second.result())
             return "stopped"
+
         draining.result()
         if working.done():
             working.result()
+
         log.info("drained")
         return "drained"
     finally:
@@ -152,10 +158,12 @@ def die_with(parent: int) -> None:
     if MACOS:
         threading.Thread(target=_poll_parent, args=(parent,), name="parent watch", daemon=True).start()
         return
+
     if sys.platform != "linux":
         return
     if ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_PDEATHSIG, int(signal.SIGKILL), 0, 0, 0) != 0:
         raise OSError(ctypes.get_errno(), "prctl(PR_SET_PDEATHSIG) failed")
+
     if os.getppid() != parent:
         os.kill(os.getpid(), signal.SIGKILL)
 

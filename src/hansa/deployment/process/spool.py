@@ -37,7 +37,8 @@ _SHARED: Final = ".shared"
 """The file that marks such a folder, for all processes that write there."""
 _PLAIN_NAME_LENGTH: Final = 32
 """Characters of a name without a checksum."""
-_FREE, _PART = ".free", ".part"
+_FREE = ".free"
+_PART = ".part"
 _MIN_RECYCLE_BYTES: Final = 1 << 20
 """Minimum size for recycling, in bytes; a smaller file is as fast to create as to reuse."""
 _MAX_WRITE_BYTES: Final = 1 << 24
@@ -98,6 +99,7 @@ class Spool:
         self._lost: set[str] = set()  # neither here nor in the replica store, which is not asked again
         self._lock = threading.Lock()
         self._cleanup_thread: threading.Thread | None = None
+
         try:
             self.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
             if shared or copies is not None:
@@ -136,6 +138,7 @@ class Spool:
                 descriptor = os.open(part, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
         except OSError as error:
             raise StoreError(f"cannot create a frame in the spool {self.folder}: {error.strerror}") from None
+
         return Draft(self.folder, name, descriptor, self.shared)
 
     def write(self, parts: Iterable[bytes | memoryview], size: int = 0, durable: bool = False) -> str:
@@ -186,11 +189,13 @@ class Spool:
         """
         if self.copies is None:
             return
+
         self._replicated = set(self.copies.names())
         for name in kept:
             if name not in self._replicated and self.path(name).exists():
                 self.copies.put(name, self.path(name))
                 self._replicated.add(name)
+
         for name in needed:
             try:
                 self.verify(name)
@@ -224,6 +229,7 @@ class Spool:
         path = self.path(name)
         if self.copies is not None and name not in self._lost and not path.exists():
             self.copies.get(name, path)
+
         try:
             descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW)
             try:
@@ -257,10 +263,12 @@ class Spool:
         """
         if len(name) == _PLAIN_NAME_LENGTH or self._checksum_matches(name):
             return
+
         if self.copies is not None:  # only this machine's file is damaged
             self.path(name).unlink(missing_ok=True)
             if self._checksum_matches(name):
                 return
+
         raise StoreError(f"checksum mismatch: frame {name} in the spool {self.folder} is corrupt or truncated")
 
     def sync(self, name: str) -> None:
@@ -295,6 +303,7 @@ class Spool:
             pass
         except OSError as error:
             raise StoreError(f"the spool's frame {name} cannot be removed: {error.strerror}") from None
+
         self._remove_replicas([name])  # after the file, whose absence tells an in-flight upload to delete its replica
 
     def _remove_replicas(self, names: Collection[str]) -> None:
@@ -315,8 +324,10 @@ class Spool:
         """
         for _, path in self._recyclable_files():
             Path(path).unlink(missing_ok=True)
+
         with self._lock:
             names = list(self._removed)
+
         if self.copies is not None and names:
             try:
                 self.copies.remove(names)  # the background thread repeats this, which is harmless
@@ -344,21 +355,25 @@ class Spool:
                 if self.copies is None or not names:
                     self._cleanup_thread = None
                     return
+
             try:
                 self.copies.remove(list(names))
             except StoreError:
                 with self._lock:
                     self._cleanup_thread = None
                 return
+
             with self._lock:
                 self._removed -= names
 
     def _checksum_matches(self, name: str) -> bool:
         if self.path(name).is_file() and not self.path(name).stat().st_size:  # an empty file cannot be mapped
             return False
+
         checksum = 0
         for chunk in self.scan(name):
             checksum = zlib.crc32(chunk, checksum)
+
         return f"{checksum:08x}" == name[_PLAIN_NAME_LENGTH:]
 
     def _recyclable_files(self) -> list[tuple[int, str]]:
@@ -370,6 +385,7 @@ class Spool:
                         files.append((entry.stat(follow_symlinks=False).st_size, entry.path))
                     except FileNotFoundError:  # another process took it
                         continue
+
         return files
 
     def _reuse_file(self, part: Path, size: int) -> int | None:
@@ -379,12 +395,14 @@ class Spool:
                 descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW)
             except FileNotFoundError:
                 continue
+
             try:
                 fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 os.rename(path, part)  # of two writers that take this file, one succeeds
             except (BlockingIOError, FileNotFoundError):
                 os.close(descriptor)
                 continue
+
             return descriptor
         return None
 
@@ -411,6 +429,7 @@ class Draft:
         view = memoryview(part).cast("B")
         if self._checksum is not None:
             self._checksum = zlib.crc32(view, self._checksum)
+
         try:
             while view:
                 written = os.write(self._descriptor, view[:_MAX_WRITE_BYTES])
@@ -429,10 +448,12 @@ class Draft:
             os.ftruncate(self._descriptor, self.size)
             if durable:
                 fsync(self._descriptor)
+
             self._close()
             part = self._folder / (self.name + _PART)
             if self._checksum is not None:
                 self.name += f"{self._checksum:08x}"
+
             part.rename(self._folder / self.name)
             if durable:
                 sync(self._folder)
@@ -446,6 +467,7 @@ class Draft:
         (self._folder / (self.name + _PART)).unlink(missing_ok=True)
 
     def _close(self) -> None:
-        descriptor, self._descriptor = self._descriptor, -1
+        descriptor = self._descriptor
+        self._descriptor = -1
         if descriptor >= 0:
             os.close(descriptor)

@@ -28,7 +28,8 @@ class Relay:
     """
 
     def __init__(self, socket: Path, local_paths: Collection[str], url: str = "") -> None:
-        self._socket, self._local_paths = socket, frozenset(local_paths)
+        self._socket = socket
+        self._local_paths = frozenset(local_paths)
         self._public = urlsplit(url).hostname if url.startswith("https:") else None
         self._open: dict[asyncio.Future[None], None] = {}
 
@@ -56,8 +57,10 @@ class Relay:
             oldest = next(iter(self._open))
             del self._open[oldest]
             oldest.cancel()
+
         slot = asyncio.get_running_loop().create_future()
         self._open[slot] = None
+
         try:
             with short_path(self._socket) as name:
                 upstream_reader, upstream_writer = await asyncio.open_unix_connection(name)

@@ -64,6 +64,7 @@ class PowerLoss:
             return []
         if self._spool.shared:
             return self._damaged()
+
         rows = self._db.read(
             "SELECT run FROM deliveries WHERE blob != '' UNION SELECT run FROM outbox WHERE blob != '' ORDER BY run"
         )
@@ -85,6 +86,7 @@ class PowerLoss:
                     self._spool.verify(blob)
                 except StoreError:
                     damaged.add(run)
+
         return sorted(damaged)
 
     def settle(self) -> None:

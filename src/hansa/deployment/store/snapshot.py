@@ -112,8 +112,10 @@ def require_ours(copy: Path) -> None:
             steps = (STEP_1, *MIGRATIONS[1:]) if has_legacy_schema(connection) else MIGRATIONS
             for script in steps[: _read_version(connection, copy)]:
                 reference.executescript(script)
+
             if _read_schema(connection) != _read_schema(reference):
                 raise StoreError(f"{copy.name} does not match Hansa's database schema")
+
             ((verdict, *_),) = connection.execute("PRAGMA quick_check(1)")
             if verdict != "ok":
                 raise StoreError(f"{copy.name} is damaged: {verdict}")
@@ -133,7 +135,9 @@ def reset_after_restore(database: Database, spool: Spool, taken: float, now: flo
     """
     for name in _CLEARED_TABLES:
         database.write(f"DELETE FROM {name}")  # noqa: S608 - our own names
+
     database.write("UPDATE epochs SET epoch = ? WHERE peer = ''", secrets.token_hex(16))
+
     # Active runs may have spent the rest of their privacy reservation since the backup, so charge it in full.
     database.write(
         "UPDATE expenses SET answers = max(answers, most)"
@@ -141,25 +145,31 @@ def reset_after_restore(database: Database, spool: Spool, taken: float, now: flo
     )
     members = MemberTable(database)
     members.add_restoration(taken, now)
+
     table = RunTable(database, Mailbox(database, spool))
-    failed, cause = table.all(("queued", *ACTIVE)), f"restored from a backup of {date(taken)}"
+    failed = table.all(("queued", *ACTIVE))
+    cause = f"restored from a backup of {date(taken)}"
     for record in failed:
         remedy = f"restart it with: hansa resume {record.run}"
         table.set(record.run, status="failed", cause=cause, party="", remedy=remedy, ended=now)
         table.set(record.run, tag="", size=0, inline=None, blob="")
         table.add_event(now, record.run, "status", f"failed: {cause}")
+
     # Stopped and failed runs may also have been resumed since the backup, with a different outcome.
     database.write("UPDATE runs SET anew = 1 WHERE status != 'completed'")
     lost = [str(run) for (run,) in database.read(f"SELECT run FROM node_runs WHERE state IN ({_NODE_ACTIVE_STATES})")]  # noqa: S608
     for run in lost:
         database.write("DELETE FROM results WHERE run = ?", run)
         database.write("UPDATE node_runs SET state = 'ended', reason = ? WHERE run = ?", cause, run)
+
     database.write("DELETE FROM blobs")
     database.write(f"INSERT INTO blobs SELECT blob, COUNT(*), MAX(size) FROM ({_NEEDED}) GROUP BY blob")  # noqa: S608
+
     for name, size in database.read("SELECT name, size FROM blobs"):
         path = spool.path(name)
         if not path.is_file() or path.stat().st_size != size:
             raise StoreError(f"a result of {size} bytes is missing from the spool, or truncated: {name}")
+
     count = {
         what: int(database.read(f"SELECT COUNT(*) FROM {where}")[0][0])  # noqa: S608 - constant SQL
         for what, where in (
@@ -170,8 +180,13 @@ def reset_after_restore(database: Database, spool: Spool, taken: float, now: flo
         )
     }
     return RestoreSummary(
-        count["members"], count["runs"], count["models"] + count["own"], failed, lost, members.void_invitations(now)
-    )  # fmt: skip
+        members=count["members"],
+        runs=count["runs"],
+        results=count["models"] + count["own"],
+        failed=failed,
+        lost=lost,
+        invitations=members.void_invitations(now),
+    )
 
 
 def _read_version(connection: sqlite3.Connection, path: Path) -> int:
@@ -180,6 +195,7 @@ def _read_version(connection: sqlite3.Connection, path: Path) -> int:
         raise StoreError(
             f"{path.name} was written by a newer Hansa (schema {version}, this one knows {len(MIGRATIONS)}); upgrade Hansa"
         )
+
     return int(version)
 
 

@@ -26,7 +26,8 @@ async def bridge(dialer: Dialer) -> AsyncIterator[str]:
         StoreError: the socket cannot be created.
         Unreachable: the block raised it. gRPC knows only that the socket closed, so the dialer's error replaces its own.
     """
-    loop, connections = asyncio.get_running_loop(), dict[asyncio.Task[None], socket.socket]()
+    loop = asyncio.get_running_loop()
+    connections = dict[asyncio.Task[None], socket.socket]()
     failure: HansaError | None = None
 
     async def forward(connection: socket.socket) -> None:
@@ -59,6 +60,7 @@ async def bridge(dialer: Dialer) -> AsyncIterator[str]:
             listener.setblocking(False)
         except OSError as error:
             raise StoreError(f"cannot create a temporary socket: {error.strerror or error}; check TMPDIR") from None
+
         loop.add_reader(listener, accept)
         try:
             yield f"unix:{path}"

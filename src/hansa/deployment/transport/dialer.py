@@ -82,10 +82,13 @@ class Dialer:
         self.tunnel = self.target if isinstance(self.target, TunnelUrl) else None
         self.endpoint = self.target.endpoint if isinstance(self.target, TunnelUrl) else self.target
         self.proxy = find_proxy(self.endpoint, route)
-        self._ca_file, self._peer = route.ca_file, peer
+        self._ca_file = route.ca_file
+        self._peer = peer
 
     def __str__(self) -> str:
-        return str(self.target) if self.proxy is None else f"{self.target} through {self.proxy}"
+        if self.proxy is None:
+            return str(self.target)
+        return f"{self.target} through {self.proxy}"
 
     @property
     def direct(self) -> bool:
@@ -105,10 +108,12 @@ class Dialer:
             try:
                 stream: Stream = await self._open_socket(deadline, seconds)
                 stack.callback(stream.socket.abort)
+
                 if self.proxy is not None:
                     with _explaining(str(self.proxy), seconds):
                         async with asyncio.timeout_at(deadline):
                             stream = await self._pass_proxy(stream, self.proxy)
+
                 if self.tunnel is not None:
                     with _explaining(f"the ingress{f', reached through {self.proxy},' if self.proxy else ''}", seconds):
                         async with asyncio.timeout_at(deadline):
@@ -136,11 +141,13 @@ class Dialer:
                 )
         except (OSError, UnicodeError) as error:
             reason = os.strerror(error.errno) if isinstance(error, OSError) and error.errno else str(error)
+
         raise Unreachable(reason if self.proxy is None else f"{self.proxy}: {reason}")
 
     async def _pass_proxy(self, stream: Stream, proxy: Proxy) -> Stream:
         if proxy.tls:
             stream = await self._start_tls(stream, proxy.host)
+
         authority = str(self.endpoint)
         headers = [
             ("Host", authority),
@@ -149,6 +156,7 @@ class Dialer:
         response, _ = await _exchange(stream, h11.Request(method="CONNECT", target=authority, headers=headers))
         if not 200 <= response.status_code < 300:
             raise Unreachable(f"answered {_name_status(response)}{self._advise_on_proxy(response, proxy)}")
+
         return stream
 
     def _advise_on_proxy(self, response: h11.Response | h11.InformationalResponse, proxy: Proxy) -> str:
@@ -159,27 +167,33 @@ class Dialer:
             if proxy.authorization:
                 return ": it rejected the user name or password"
             return ": add your credentials to its URL, as in http://USER:PASSWORD@HOST:PORT"
+
         if response.status_code >= HTTPStatus.INTERNAL_SERVER_ERROR:
             return f": it cannot connect to {self.endpoint}; check the address, and that {self._peer} is running"
+
         tunnel = f", or {USE_TUNNEL}" if self.tunnel is None and self._peer == "the hub" else ""
         return f": ask its administrator to allow CONNECT to {self.endpoint}{tunnel}"
 
     async def _open_tunnel(self, stream: Stream, url: TunnelUrl) -> Stream:
         if url.secure:
             stream = await self._start_tls(stream, url.endpoint.host.removesuffix("."))
+
         protocol = ClientProtocol(
             parse_uri(str(url)), subprotocols=[SUBPROTOCOL], max_size=FRAME_BYTES, logger=WEBSOCKET_LOGGER
         )
+
         # Web application firewalls commonly reject a request without a User-Agent.
         headers = [*protocol.connect().headers.raw_items(), ("User-Agent", "hansa")]
         response, received = await _exchange(stream, h11.Request(method="GET", target=url.path, headers=headers))
-        if (status := response.status_code) != HTTPStatus.SWITCHING_PROTOCOLS:
+        status = response.status_code
+        if status != HTTPStatus.SWITCHING_PROTOCOLS:
             hint = _TUNNEL_HINTS.get(status, "")
             if status < HTTPStatus.MULTIPLE_CHOICES:
                 hint = "the ingress does not upgrade to WebSocket, or serves something else at this path"
             elif status < HTTPStatus.BAD_REQUEST:
                 hint = "redirects are not followed; use the final address, and exempt its path from any login"
             raise Unreachable(f"answered {_name_status(response)}{f': {hint}' if hint else ''}")
+
         protocol.receive_data(received)
         if protocol.handshake_exc is not None or protocol.subprotocol != SUBPROTOCOL:
             raise Unreachable("leads to a WebSocket server that is not a hub's tunnel; check the path")
@@ -203,6 +217,7 @@ async def open_socket(host: str, port: int, deadline: float) -> SocketStream:
     loop = asyncio.get_running_loop()
     async with asyncio.timeout_at(deadline):
         candidates = [str(info[4][0]) for info in await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)]
+
     while True:
         try:
             async with asyncio.timeout((deadline - loop.time()) / len(candidates)):
@@ -235,18 +250,22 @@ def _build_context(ca_file: str, _cache_key: object) -> ssl.SSLContext:
     context.set_alpn_protocols(["http/1.1"])
     if ca_file:
         context.load_verify_locations(ca_file)
+
     return context
 
 
 async def _exchange(stream: Stream, request: h11.Request) -> tuple[h11.Response | h11.InformationalResponse, bytes]:
     """Send a request without a body. Return the head of the response, and all bytes that were read."""
-    connection, received = h11.Connection(h11.CLIENT, max_incomplete_event_size=FRAME_BYTES), b""
+    connection = h11.Connection(h11.CLIENT, max_incomplete_event_size=FRAME_BYTES)
+    received = b""
     stream.write((connection.send(request) or b"") + (connection.send(h11.EndOfMessage()) or b""))
+
     while True:
         event = connection.next_event()
         if isinstance(event, h11.Response | h11.InformationalResponse):
             return event, received
-        if not (data := await stream.read()):
+        data = await stream.read()
+        if not data:
             raise ConnectionResetError
         received += data
         connection.receive_data(data)

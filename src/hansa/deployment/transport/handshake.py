@@ -27,20 +27,27 @@ def hello(instance: str, link: Link) -> Hello:
     """Build the Hello packet of the process ``instance``."""
     mailbox = link.mailbox
     return Hello(
-        packets.PROTOCOL,
-        packets.OLDEST,
-        packets.SOFTWARE,
-        instance,
-        mailbox.epoch,
-        mailbox.epoch_of(link.peer),
-        link.lanes(),
+        protocol=packets.PROTOCOL,
+        oldest=packets.OLDEST,
+        software=packets.SOFTWARE,
+        instance=instance,
+        epoch=mailbox.epoch,
+        known=mailbox.epoch_of(link.peer),
+        lanes=link.lanes(),
     )
 
 
 def welcome(federation: str, time: float, link: Link, *, protocol: int = packets.PROTOCOL) -> Welcome:
     """Build the reply to a Hello whose newest supported version is ``protocol``."""
     negotiated = min(protocol, packets.PROTOCOL)
-    return Welcome(negotiated, packets.SOFTWARE, federation, time, link.mailbox.epoch, link.lanes())
+    return Welcome(
+        protocol=negotiated,
+        software=packets.SOFTWARE,
+        federation=federation,
+        time=time,
+        epoch=link.mailbox.epoch,
+        lanes=link.lanes(),
+    )
 
 
 def lanes_received(hello: Hello, link: Link) -> list[Lane]:
@@ -60,8 +67,10 @@ async def read_hello(read: Callable[[], Awaitable[bytes | None]]) -> Hello:
             packet = await read()
     except TimeoutError:
         raise LinkError(f"handshake timed out: no Hello within {HELLO_TIMEOUT:g} s") from None
+
     if packet is None:
         raise LinkError("stream closed before the Hello")
+
     hello = decode(packet, Hello, packets.MAX_PACKET)
     if hello.protocol < packets.OLDEST or hello.oldest > packets.PROTOCOL:
         raise reject_protocol(hello.protocol, hello.oldest, Peer(hello.software, hello.protocol).release)
@@ -104,11 +113,15 @@ async def _serve(
                 first = await read()
         except TimeoutError:
             raise Unreachable(f"handshake timed out: {address} sent nothing within {WELCOME_TIMEOUT:g} s") from None
+
         if first is None:
             raise rpc.from_grpc(await _status(call), address)
+
         reply = decode(first, Welcome, packets.MAX_PACKET)
-        if (accepting := accept(reply)) is not None:
+        accepting = accept(reply)
+        if accepting is not None:
             await accepting
+
         reason = await link.serve(read, call.write, reply.lanes, protocol=reply.protocol)
         if call.done() and (status := await _status(call)).code() is not grpc.StatusCode.OK:
             raise rpc.from_grpc(status, address)

@@ -75,9 +75,11 @@ class Caller:
                 frame = await method(encode(request), timeout=seconds, metadata=self._metadata)
         except grpc.aio.AioRpcError as error:
             raise rpc.from_grpc(error, self.address) from None
+
         response = decode(frame, (answer, api.Problem), packets.MAX_PACKET)
         if isinstance(response, api.Problem):
             raise rpc.parse_error(f"{response.kind}: {response.what}")
+
         assert isinstance(response, answer)
         return response
 
@@ -106,6 +108,7 @@ class Caller:
         if UPLOAD in files:
             greeting = await self.ask(api.Greet(version("hansa"), packets.PROTOCOL), api.Greeting)
             versions.require_bundle_support(versions.Peer(greeting.software, greeting.protocol))
+
         method: grpc.aio.StreamUnaryMultiCallable[bytes, bytes] = self._channel.stream_unary(rpc.SUBMIT)
         with contextlib.ExitStack() as stack:
             handles = {name: stack.enter_context(path.open("rb")) for name, path in sorted(files.items())}
@@ -117,10 +120,12 @@ class Caller:
                 max_bytes = str(dict(await call.initial_metadata()).get(rpc.LARGEST, ""))
                 if not max_bytes.isdecimal():
                     return  # the hub refuses the plan
+
                 oversized = [name for name, path in files.items() if path.stat().st_size > int(max_bytes)]
                 if oversized:
                     rejection = rpc.too_large(oversized[0], int(max_bytes))
                     return
+
                 for name, file in handles.items():
                     async for part in rpc.file_parts(name, file):
                         yield part
@@ -131,6 +136,7 @@ class Caller:
                     frame = await call
             except grpc.aio.AioRpcError as error:
                 raise rejection or rpc.from_grpc(error, self.address) from None
+
         return decode(frame, api.Submitted, packets.MAX_PACKET)
 
     async def events(self, run: str, after: int = 0, follow: bool = True) -> AsyncIterator[api.Event]:
@@ -170,6 +176,7 @@ class Caller:
                     written.append(path)
         finally:
             call.cancel()
+
         return written
 
     async def _next(self, frames: AsyncIterator[bytes]) -> bytes | None:
@@ -188,9 +195,20 @@ class Caller:
 
 
 FILES: Final = frozenset(
-    ("model.safetensors", "best.safetensors", "metrics.jsonl", "metrics.csv", "parties.csv", "messages.json", "report.html", "plan.toml",
-     "status.json", "environment.json", "code.bundle")
-)  # fmt: skip
+    (
+        "model.safetensors",
+        "best.safetensors",
+        "metrics.jsonl",
+        "metrics.csv",
+        "parties.csv",
+        "messages.json",
+        "report.html",
+        "plan.toml",
+        "status.json",
+        "environment.json",
+        "code.bundle",
+    )
+)
 """Allowlist of the file names that a hub may send for a run."""
 
 
@@ -208,6 +226,7 @@ async def calling(credentials: Credentials) -> AsyncIterator[Caller]:
     if len(addresses) > 1:
         leader = await find_leader(addresses, credentials.authority_pem, route=credentials.route)
         addresses = sorted(addresses, key=lambda address: address != leader)
+
     for address in addresses:
         async with rpc.channel_of(credentials, address) as channel:
             caller = Caller(channel, address, credentials.member, user=credentials.user)
@@ -223,6 +242,7 @@ async def calling(credentials: Credentials) -> AsyncIterator[Caller]:
                 if isinstance(error, Unreachable | rpc.DeadlineExceeded) and address == addresses[-1]:
                     last_error = await diagnose_member(credentials, address)
                 continue
+
             try:
                 yield caller
             except (Unreachable, VersionMismatch):
@@ -232,7 +252,9 @@ async def calling(credentials: Credentials) -> AsyncIterator[Caller]:
                 if versions.Peer(greeting.software, greeting.protocol).ambiguous:
                     await _explain_failure(caller)
                 raise
+
             return
+
     raise last_error
 
 
@@ -252,12 +274,14 @@ def _require_delegation(greeting: api.Greeting, credentials: Credentials) -> Non
     Raises:
         VersionMismatch: the hub is too old.
     """
-    if user := credentials.user:
+    user = credentials.user
+    if user:
         if (greeting.kind, greeting.name) != (user.role, user.hub_name):
             raise VersionMismatch(
                 f"this hub (Hansa {greeting.software[:40]}) has no single sign-on; upgrade it to 0.3.0"
             )
         return
+
     member = read_undated(credentials.member.encode(), credentials.authority_pem).identity
     if (greeting.kind, greeting.name) != (member.kind, member.name):
         raise VersionMismatch(
@@ -283,6 +307,7 @@ async def join(home: Path, invitation: Invitation, now: float) -> Credentials:
     existing = joined(home, invitation, now)
     if existing is not None:
         return apply_node_network(existing)
+
     enrolment = Enrolment.begin(home, invitation, now)
     maybe_certified = enrolment.again
     last_error: HansaError = IdentityError("the invitation contains no hub address")
@@ -303,9 +328,11 @@ async def join(home: Path, invitation: Invitation, now: float) -> Credentials:
                     address, invitation.authority_pem, invitation.certificate.pem, invitation.key_pem, route=route
                 )
                 continue
+
             credentials = apply_node_network(enrolment.finish(certified.certificate, now))
             await _pin_hub(credentials, address)
             return credentials
+
     raise last_error
 
 

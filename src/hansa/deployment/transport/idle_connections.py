@@ -41,8 +41,10 @@ class IdleConnections:
     def __init__(self, connections: int) -> None:
         self._max_connections = connections - min(rpc.EXTRA_CONNECTIONS, connections // 5)
         self._calls: Counter[int] = Counter()
+
         # Remote ports of connections that have carried a call; these are evicted last.
         self._used: set[int] = set()
+
         # The connections, in the order in which they were first seen.
         self._seen: dict[Peer, None] = {}
         self.origins: Origins = {}
@@ -53,7 +55,10 @@ class IdleConnections:
         if self.origins:
             client = self.origins.get((parse_ip(unquote(address).partition(":")[2].strip("[]")), int(port)))
             if client is not None:
-                return f"ipv4:{client}" if client.version == 4 else f"ipv6:{quote(f'[{client}]', safe=':')}"
+                if client.version == 4:
+                    return f"ipv4:{client}"
+                return f"ipv6:{quote(f'[{client}]', safe=':')}"
+
         return address
 
     def count(self, context: Any) -> None:
@@ -91,11 +96,14 @@ class IdleConnections:
         ]
         self._seen = dict.fromkeys(order)
         self._used.intersection_update([peer[1] for peer in descriptors])
-        newer, ranked = Counter[bytes](), list[tuple[bool, int, Peer]]()
+
+        newer = Counter[bytes]()
+        ranked = list[tuple[bool, int, Peer]]()
         for peer in reversed(order):
             if peer[1] not in busy:
                 ranked.append((peer[1] not in self._used, newer[peer[0]], peer))
                 newer[peer[0]] += 1
+
         ranked.sort(key=lambda entry: entry[:2], reverse=True)
         for _, _, peer in ranked[: max(0, len(descriptors) - self._max_connections)]:
             with contextlib.suppress(OSError), _dup_socket(descriptors[peer]) as entry:
@@ -121,6 +129,7 @@ def _dup_socket(fd: int) -> Iterator[socket.socket]:
     except OSError:
         os.close(duplicate)
         raise
+
     with sock:
         yield sock
 

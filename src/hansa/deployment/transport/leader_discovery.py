@@ -37,7 +37,8 @@ async def find_leader(
     try:
         async with asyncio.timeout(seconds):
             for attempt in asyncio.as_completed(attempts):
-                if leader := await attempt:
+                leader = await attempt
+                if leader:
                     return leader
     except TimeoutError:
         pass
@@ -45,6 +46,7 @@ async def find_leader(
         for task in attempts:
             task.cancel()
         await asyncio.gather(*attempts, return_exceptions=True)
+
     return ""
 
 

@@ -167,6 +167,7 @@ class Link:
         self._received.clear()
         for run in [run for run, transfer in self._incoming.items() if transfer.draft is None]:
             del self._incoming[run]  # a rejected body is not resumed on a new stream
+
         for lane in received:
             if lane.received > (last := self.mailbox.sent(self.peer, lane.run)):
                 raise LinkError(
@@ -176,11 +177,13 @@ class Link:
                 )
             self._lanes[lane.run] = _Outgoing(lane.received, lane.partial, lane.offset)
             self.mailbox.acknowledge(self.peer, lane.run, lane.received)
+
         self._ready_lanes.extend(self.mailbox.waiting(self.peer))
         self._wake.set()
         self.mailbox.listen(self.peer, self._ready)
         self.connected.set()
         loops = self._read_loop(read), self._write_loop(write, batching=protocol >= 2)
+
         tasks = [asyncio.ensure_future(loop) for loop in loops]
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -190,6 +193,7 @@ class Link:
             self.mailbox.listen(self.peer, None)
             for task in tasks:
                 task.cancel()
+
             try:
                 await asyncio.gather(*tasks, return_exceptions=True)
             finally:  # release the send slots even if cancelled again, because other links wait for them
@@ -217,6 +221,7 @@ class Link:
                 await self.probed.wait()
         except TimeoutError:
             return self._packets > before
+
         return True
 
     def forget(self, run: str) -> None:
@@ -224,6 +229,7 @@ class Link:
         lane = self._lanes.get(run)
         if lane is not None and lane.parcel is not None:
             self._finish_send(run, lane)
+
         self.send_slots.leave((self.peer, run))
         transfer = self._incoming.get(run)
         if transfer is not None and transfer.draft is not None:
@@ -246,6 +252,7 @@ class Link:
         while True:
             await self._wake.wait()
             self._wake.clear()
+
             while self._received or self._messages or self._ready_lanes:
                 # Commit before each packet, so that a crash cannot undo what the peer knows. No parcel is queued lazily,
                 # and acknowledgements are queued after their commit, which a Farewell must not overtake.
@@ -282,18 +289,23 @@ class Link:
         lane = self._lanes.setdefault(run, _Outgoing(0))
         if lane.parcel is not None:
             return []
-        parcels, headers, size = self.mailbox.list_next(self.peer, run, lane.sent, packets.MAX_BATCH), [], 0
+
+        parcels = self.mailbox.list_next(self.peer, run, lane.sent, packets.MAX_BATCH)
+        headers = []
+        size = 0
         for parcel in parcels:
             size += parcel.body.size
             if parcel.body.inline is None or size > _MAX_BATCH_BYTES:
                 break
             headers.append(_make_header(parcel, 0))
             lane.sent = parcel.seq
+
         if headers:
             self.send_slots.leave((self.peer, run))  # in case it waited with a large parcel that was withdrawn
             self._ready_lanes.remove(run)
             if len(headers) < len(parcels) or len(parcels) == packets.MAX_BATCH:
                 self._ready_lanes.append(run)
+
         return headers
 
     async def _send_next(self, write: Write) -> None:
@@ -301,6 +313,7 @@ class Link:
         run = self._next_lane()
         self._ready_lanes.remove(run)
         lane = self._lanes.setdefault(run, _Outgoing(0))
+
         packet = self._next_header(run, lane) if lane.parcel is None else self._next_piece(run, lane, lane.parcel)
         if packet is not None:
             self._ready_lanes.append(run)
@@ -315,33 +328,42 @@ class Link:
             self.send_slots.leave((self.peer, run))  # its parcel was withdrawn
         elif not self.send_slots.enter((self.peer, run), partial(self._ready, run)):
             return None
+
         if parcel is None:
             return None
+
         body = parcel.body
         if body.inline is None:
             lane.parcel, lane.data = parcel, self.spool.map(body.blob)
             if lane.partial != parcel.seq or lane.offset >= body.size:
-                lane.partial, lane.offset = parcel.seq, 0
+                lane.partial = parcel.seq
+                lane.offset = 0
         else:
             lane.sent = parcel.seq
+
         return encode(_make_header(parcel, 0 if lane.parcel is None else lane.offset))
 
     def _next_piece(self, run: str, lane: _Outgoing, parcel: Parcel) -> bytes:
         """Return the next piece of the large body in flight."""
         assert lane.data is not None
-        start, end = lane.offset, min(lane.offset + packets.PIECE_BYTES, parcel.body.size)
+        start = lane.offset
+        end = min(lane.offset + packets.PIECE_BYTES, parcel.body.size)
         with memoryview(lane.data) as data, data[start:end] as part:
             packet = packets.piece(run, parcel.seq, start, part)
+
         # Sent pages are not read again, but would count as this process's memory for as long as the file is mapped.
         lane.data.madvise(mmap.MADV_DONTNEED, start - start % mmap.PAGESIZE, end - start + start % mmap.PAGESIZE)
         lane.offset = end
         if end == parcel.body.size:
             self._finish_send(run, lane)
+
         return packet
 
     def _finish_send(self, run: str, lane: _Outgoing) -> None:
         assert lane.parcel is not None
-        lane.sent, lane.parcel, lane.data = lane.parcel.seq, None, None
+        lane.sent = lane.parcel.seq
+        lane.parcel = None
+        lane.data = None
         self.send_slots.leave((self.peer, run))
 
     async def _read_loop(self, read: Read) -> str:
@@ -349,9 +371,11 @@ class Link:
             packet = await read()
             if packet is None:
                 return ""
+
             self._packets += 1
             if len(self._messages) > _MAX_QUEUED_MESSAGES:
                 raise LinkError(f"{self.peer} is not reading its replies; closing the stream")
+
             if packets.is_piece(packet):
                 completed = self._on_piece(packets.read_piece(packet))
                 if completed is not None:
@@ -360,6 +384,7 @@ class Link:
                     # Check again: a parcel that was admitted when its transfer began may be rejected by now.
                     self._deliver(parcel, self._check_header(sending))
                 continue
+
             message = decode(packet, packets.LINK, packets.MAX_PACKET)
             if isinstance(message, Batch):
                 for ack in message.received:
@@ -387,11 +412,19 @@ class Link:
     def _on_ack(self, run: str, seq: int) -> bool:
         """Record the peer's cumulative acknowledgement up to ``seq``, and return whether it is new."""
         lane = self._lanes.get(run)
-        last = 0 if lane is None else lane.sent if lane.parcel is None else lane.parcel.seq
+        if lane is None:
+            last = 0
+        elif lane.parcel is None:
+            last = lane.sent
+        else:
+            last = lane.parcel.seq
+
         if lane is None or seq > last:
             raise LinkError(f"invalid acknowledgement: {self.peer} acknowledged {seq}, but the last sent was {last}")
+
         if lane.parcel is not None and lane.parcel.seq <= seq:
             self._finish_send(run, lane)
+
         with self.database.lazily:  # if this is lost, the next handshake repeats it
             return self.mailbox.acknowledge(self.peer, run, seq)
 
@@ -407,8 +440,10 @@ class Link:
             with self.database.lazily if sending.run else contextlib.nullcontext():
                 self._deliver(parcel, refusal)
             return
+
         if sending.size < 1 or not sending.run:
             raise MalformedMessage("invalid large body: it is empty, or on the control lane")
+
         refusal = self._check_header(sending)
         previous = self._incoming.get(sending.run)
         if previous is not None:
@@ -416,6 +451,7 @@ class Link:
             if is_resumed and refusal is None:
                 return  # the transfer resumes at this offset
             self._abandon(sending.run)
+
         if refusal is not None:
             # Its pieces may already be in flight; they will be discarded.
             rejected_runs = [run for run, transfer in self._incoming.items() if transfer.draft is None]
@@ -424,11 +460,14 @@ class Link:
             self._incoming[sending.run] = _Incoming(parcel, sending, None)
             self._deliver(parcel, refusal)
             return
+
         if sending.offset:
             raise LinkError(f"{self.peer} resumed an unknown transfer at offset {sending.offset}")
+
         self.mailbox.require_room(self.peer, sending.size, self.room, self.whole)
         if sum(transfer.draft is not None for transfer in self._incoming.values()) >= _MAX_PARTIAL_BODIES:
             raise LinkError(f"{self.peer} has more than {_MAX_PARTIAL_BODIES} large bodies in flight")
+
         self._incoming[sending.run] = _Incoming(parcel, sending, self.spool.draft(sending.size))
         self._update_incoming_bytes()
 
@@ -440,18 +479,22 @@ class Link:
             raise LinkError(f"{self.peer} sent a piece of a body without its header")
         if transfer.draft is None:
             return None
+
         parcel = transfer.parcel
         end = piece.offset + len(piece.data)
         if piece.offset != transfer.offset or end > parcel.body.size:
             raise LinkError(f"piece offset mismatch: {self.peer} sent {piece.offset}, expected {transfer.offset}")
+
         transfer.draft.write(piece.data)
         transfer.offset = end
         if end < parcel.body.size:
             return None
+
         del self._incoming[run]
         self._update_incoming_bytes()
         body = Body(parcel.body.tag, parcel.body.size, None, transfer.draft.finish())
         completed = Parcel(parcel.run, parcel.seq, parcel.sender, parcel.receiver, parcel.sealed, body)
+
         return completed, transfer.sending
 
     def _check_header(self, sending: Sending) -> Refusal | None:
@@ -478,6 +521,7 @@ class Link:
                     self.ingress.take(self.peer, parcel)
             except (MessageError, TrustError) as error:
                 refusal = error
+
         self.mailbox.unpin(parcel.body.blob)  # the application holds the file by now, if it needs it
         if refusal is None:
             self.database.after_commit(lambda: self._confirm(parcel.run, parcel.seq))
@@ -503,5 +547,7 @@ class Link:
 
 
 def _make_header(parcel: Parcel, offset: int) -> Sending:
-    run, seq, body = parcel.run, parcel.seq, parcel.body
+    run = parcel.run
+    seq = parcel.seq
+    body = parcel.body
     return Sending(run, seq, parcel.sender, parcel.receiver, parcel.sealed, body.tag, body.size, body.inline, offset)

@@ -57,18 +57,24 @@ def parse_proxy(url: str, source: str) -> Proxy:
     )
     try:
         parts = urlsplit(url.strip() if "://" in url else f"http://{url.strip()}")
-        host, port = parts.hostname or "", parts.port
+        host = parts.hostname or ""
+        port = parts.port
     except ValueError:
         raise invalid from None
+
     if parts.scheme.startswith("socks"):
         raise ConfigError(f"{source} names a SOCKS proxy, which is not supported; use an HTTP proxy with CONNECT")
+
     has_extras = parts.path.strip("/") or parts.query or parts.fragment
     if parts.scheme not in ("http", "https") or has_extras or port == 0 or not re.fullmatch(r"[\w.:-]{1,253}", host):
         raise invalid
-    tls, authorization = parts.scheme == "https", ""
+
+    tls = parts.scheme == "https"
+    authorization = ""
     if parts.username:
         pair = unquote_to_bytes(f"{parts.username}:{parts.password or ''}".encode(errors="surrogateescape"))
         authorization = f"Basic {base64.b64encode(pair).decode()}"
+
     return Proxy(host, port or (443 if tls else 80), tls, source, authorization)
 
 
@@ -101,15 +107,19 @@ def is_exempt(target: Address, patterns: Iterable[str]) -> bool:
 def _matches(target: Address, pattern: str) -> bool:
     if pattern == "*":
         return True
-    if with_port := re.fullmatch(r"(\[.*\]|[^:]*):([0-9]{1,5})", pattern):
+
+    with_port = re.fullmatch(r"(\[.*\]|[^:]*):([0-9]{1,5})", pattern)
+    if with_port:
         if int(with_port[2]) != target.port:
             return False
         pattern = with_port[1]
+
     if target.ip is not None:
         try:
             return target.ip in ip_network(pattern.strip("[]"), strict=False)
         except ValueError:
             return False
+
     domain = pattern.removeprefix("*").strip(".")
     return bool(domain) and f".{target.host.lower().removesuffix('.')}".endswith(f".{domain}")
 

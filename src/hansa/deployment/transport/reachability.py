@@ -28,7 +28,9 @@ STEP_TIMEOUT: Final = 5.0
 """Default timeout for each step, in seconds."""
 
 _PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes((0, 0, 0, 4, 0, 0, 0, 0, 0))
-_EXPIRED, _NOT_YET_VALID, _HOSTNAME_MISMATCH = 10, 9, 62
+_EXPIRED = 10
+_NOT_YET_VALID = 9
+_HOSTNAME_MISMATCH = 62
 """OpenSSL's codes for a certificate that has expired, is not valid yet, or has another name (x509_vfy.h)."""
 _ALERTS: Final = {
     "CERTIFICATE_EXPIRED": "the hub rejected our certificate: it has expired",
@@ -93,7 +95,8 @@ async def shown_certificate(
     Raises:
         HansaError: one of the errors that :func:`diagnose_connection` returns.
     """
-    dialer, context = Dialer(address, route), _context(authority_pem, certificate_pem, key_pem)
+    dialer = Dialer(address, route)
+    context = _context(authority_pem, certificate_pem, key_pem)
     async with dialer.connect() as stream:
         der = (await _handshake(context, stream, dialer, STEP_TIMEOUT)).peer_certificate
     return read_undated(ssl.DER_cert_to_PEM_cert(der).encode("ascii"), authority_pem)
@@ -103,6 +106,7 @@ def _context(authority_pem: bytes, certificate_pem: bytes, key_pem: bytes) -> ss
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.set_alpn_protocols(["h2"])
+
     try:
         context.load_verify_locations(cadata=authority_pem.decode("ascii"))
         with tempfile.TemporaryDirectory(prefix="hansa-") as folder:  # ssl can only load keys from files
@@ -114,6 +118,7 @@ def _context(authority_pem: bytes, certificate_pem: bytes, key_pem: bytes) -> ss
         raise IdentityError("our certificate does not match its private key; join again") from None
     except OSError as error:
         raise StoreError(f"cannot write a temporary file: {error.strerror}") from None
+
     return context
 
 
@@ -130,10 +135,12 @@ async def _handshake(context: ssl.SSLContext, stream: Stream, dialer: Dialer, se
                 f"the certificate of the hub at {dialer} {problem} (local time: {date(time.time())}): probable "
                 "clock skew; sync both clocks with NTP"
             ) from None
+
         if error.verify_code == _HOSTNAME_MISMATCH:
             raise IdentityError(
                 f"the server at {dialer} is not a hub: its certificate belongs to another member"
             ) from None
+
         raise await _explain_unknown_ca(dialer, seconds) from None
     except (ssl.SSLEOFError, ssl.SSLZeroReturnError):
         raise _closed_error(dialer) from None
@@ -148,6 +155,7 @@ async def _handshake(context: ssl.SSLContext, stream: Stream, dialer: Dialer, se
         raise Unreachable(f"TLS handshake with {dialer} timed out; check that it is a running hub") from None
     except OSError:
         raise _closed_error(dialer) from None
+
     return secure
 
 
@@ -162,6 +170,7 @@ async def _explain_unknown_ca(dialer: Dialer, seconds: float) -> IdentityError:
         )
     if dialer.tunnel is not None:
         return IdentityError(f"{problem} ({issuer}): something answers inside the tunnel in the hub's place")
+
     return IdentityError(
         f"{problem} ({issuer}): a proxy inspects TLS, or an ingress terminates it. Have the hub exempted from "
         f"inspection, or {USE_TUNNEL}"
@@ -171,8 +180,12 @@ async def _explain_unknown_ca(dialer: Dialer, seconds: float) -> IdentityError:
 async def _read_foreign_issuer(dialer: Dialer, seconds: float) -> str:
     """Return the issuer of the server's certificate; "" if it cannot be read, or looks like a federation's CA."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE  # nothing is sent, and the result is only shown
+
+    # nothing is sent, and the result is only shown
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
     context.set_alpn_protocols(["h2", "http/1.1"])
+
     try:
         async with dialer.connect(seconds) as stream, asyncio.timeout(seconds):
             secure = TlsStream(stream, context, HUB_TLS_NAME)
@@ -180,11 +193,14 @@ async def _read_foreign_issuer(dialer: Dialer, seconds: float) -> str:
         issuer = x509.load_der_x509_certificate(secure.peer_certificate).issuer.rfc4514_string()
     except (HansaError, OSError, *PARSE_ERRORS):
         return ""
+
     return "" if issuer.startswith("CN=authority,O=") else printable(issuer, 120)
 
 
 def _suggest_tunnel(dialer: Dialer) -> str:
-    return "" if dialer.tunnel is not None else f". If a proxy inspects TLS or an ingress terminates it, {USE_TUNNEL}"
+    if dialer.tunnel is not None:
+        return ""
+    return f". If a proxy inspects TLS or an ingress terminates it, {USE_TUNNEL}"
 
 
 def _closed_error(dialer: Dialer) -> Unreachable:
@@ -206,19 +222,20 @@ async def _probe(secure: TlsStream, certificate: Certificate, dialer: Dialer, se
         )
     except ssl.SSLError as error:
         alert = _alert(error)
-        return (
-            IdentityError(f"{alert}, at {dialer}")
-            if alert
-            else Unreachable(f"the hub at {dialer} closed the connection")
-        )
+        if alert:
+            return IdentityError(f"{alert}, at {dialer}")
+        return Unreachable(f"the hub at {dialer} closed the connection")
     except OSError:
         response = b""
+
     if response:
         return Unreachable(f"the hub at {dialer} was unreachable, but accepts connections now; try again")
+
     try:
         certificate.require_valid(time.time())
     except HansaError as error:
         return error
+
     return IdentityError(
         f"the hub at {dialer} closed the connection on receiving our certificate ({certificate.identity}), "
         f"although its own CA issued it and it is valid here from {date(certificate.not_before)} to "

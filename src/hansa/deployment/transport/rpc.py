@@ -155,7 +155,8 @@ def channel(
     options = dict(client_options(tls_name(node) if node else HUB_TLS_NAME)) | (_FAILOVER_KEEPALIVE if failover else {})
     if failover or not dialer.direct:
         options |= _FIXED_WINDOW
-    return _open_channel(dialer, credentials, [*options.items()])
+
+    return _open_channel(dialer, credentials, list(options.items()))
 
 
 @contextlib.asynccontextmanager
@@ -173,9 +174,14 @@ async def _open_channel(
 def channel_of(credentials: Credentials, address: str, *, node: str = "") -> Opening:
     """Return a context manager for a channel to a hub, or to ``node``, that authenticates with ``credentials``."""
     return channel(
-        address, credentials.authority_pem, credentials.certificate.pem, credentials.tls_key_pem,
-        failover=not node and len(credentials.addresses) > 1, route=credentials.route, node=node,
-    )  # fmt: skip
+        address,
+        credentials.authority_pem,
+        credentials.certificate.pem,
+        credentials.tls_key_pem,
+        failover=not node and len(credentials.addresses) > 1,
+        route=credentials.route,
+        node=node,
+    )
 
 
 def server_credentials(get_credentials: Callable[[], Credentials]) -> grpc.ServerCredentials:
@@ -200,6 +206,7 @@ def server_credentials(get_credentials: Callable[[], Credentials]) -> grpc.Serve
         latest = get_credentials()
         if latest is active:
             return None
+
         active = latest
         return configuration(latest)
 
@@ -256,6 +263,7 @@ def cancellable() -> Iterator[None]:
     """
     task = asyncio.current_task()
     assert task is not None
+
     before = task.cancelling()
     try:
         yield
@@ -277,9 +285,12 @@ def parse_error(text: str) -> HansaError:
     IdentityError('the invitation was used already')
     """
     kind, colon, message = text.partition(": ")
+
     # The text is untrusted and may be printed to a terminal.
     lines = [printable(line, 1000) for line in message.splitlines()[:100]]
-    return ERRORS[kind]("\n".join(lines)) if colon and kind in ERRORS else LinkError(printable(text, 1000))
+    if colon and kind in ERRORS:
+        return ERRORS[kind]("\n".join(lines))
+    return LinkError(printable(text, 1000))
 
 
 class DeadlineExceeded(LinkError):
@@ -288,15 +299,18 @@ class DeadlineExceeded(LinkError):
 
 def from_grpc(error: grpc.aio.AioRpcError, address: str) -> HansaError:
     """Convert a failed gRPC call into a HansaError."""
-    code, details = error.code(), error.details() or ""
+    code = error.code()
+    details = error.details() or ""
     if code is not grpc.StatusCode.ABORTED:
         details = printable(details)
+
     if code is grpc.StatusCode.UNAVAILABLE:
         return Unreachable(f"{address} cannot be reached: {_explain_unavailable(details)}")
     if code is grpc.StatusCode.ABORTED:
         return parse_error(details)
     if code is grpc.StatusCode.RESOURCE_EXHAUSTED:
         return LinkError(f"{address} is out of resources: {details}")
+
     kind = DeadlineExceeded if code is grpc.StatusCode.DEADLINE_EXCEEDED else LinkError
     return kind(f"RPC to {address} failed: {code.name.lower().replace('_', ' ')}: {details}")
 
@@ -308,4 +322,5 @@ def _explain_unavailable(details: str) -> str:
             "TLS handshake failed: one side rejected the other's certificate (hansa doctor shows which): "
             + details[:300]
         )
+
     return details[:300]

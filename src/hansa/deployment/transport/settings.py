@@ -49,11 +49,13 @@ class Tunnel:
         errors = []
         if not (isfinite(self.keepalive) and self.keepalive >= MIN_KEEPALIVE):
             errors.append(f"keepalive must be at least {MIN_KEEPALIVE:g}, not {self.keepalive:g}")
+
         for network in self.trusted_proxies:
             try:
                 ip_network(network, strict=False)
             except ValueError:
                 errors.append(f'trusted_proxies takes IP addresses or networks such as "10.0.0.0/8", not {network!r}')
+
         if errors:
             raise ConfigError("\n".join(errors))
 
@@ -78,19 +80,23 @@ def read_node_network(home: Path) -> tuple[tuple[str, ...], Route]:
     file = home / "node.toml"
     if not file.exists():
         return (), Route()
+
     try:
         text = read_toml_text(file)
     except ConfigError as error:
         raise ConfigError(f"{file}: {error}") from None
+
     try:
         table = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
         raise ConfigError(f"{file}: {describe_error(text, error)}") from None
+
     errors: list[str] = []
     known = {name: table[name] for name in _NodeNetwork.__dataclass_fields__ if name in table}
     network = schema.build(_NodeNetwork, known, "", lambda place, message: errors.append(f"{file}: {place}: {message}"))
     if errors:
         raise ConfigError("\n".join(errors))
+
     route = Route(network.proxy, network.no_proxy, resolve_ca_file(network.ca_file, home))
     return tuple(str(address) for address in network.hubs), route
 

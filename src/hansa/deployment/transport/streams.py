@@ -31,7 +31,8 @@ STALL_TIMEOUT: Final = 120.0
 """Seconds for which a receiver may accept no data. gRPC's keepalive has given such a connection up by then."""
 FLUSH_TIMEOUT: Final = 5.0
 """Seconds for sending the last buffered bytes when a connection ends."""
-_EMPTY_FRAME_BURST, _EMPTY_FRAMES_PER_SECOND = 100, 20
+_EMPTY_FRAME_BURST = 100
+_EMPTY_FRAMES_PER_SECOND = 20
 
 WEBSOCKET_LOGGER: Final = logging.Logger("websockets", logging.CRITICAL)
 """A silent logger outside the hierarchy: the library would log every connection, and at debug level every frame."""
@@ -59,7 +60,8 @@ class SocketStream:
     """A TCP or Unix connection."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self._reader, self._writer = reader, writer
+        self._reader = reader
+        self._writer = writer
 
     @property
     def socket(self) -> SocketStream:
@@ -107,7 +109,8 @@ class TlsStream:
 
     def __init__(self, inner: Stream, context: ssl.SSLContext, server_name: str) -> None:
         self._inner = inner
-        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._incoming = ssl.MemoryBIO()
+        self._outgoing = ssl.MemoryBIO()
         self._session = context.wrap_bio(self._incoming, self._outgoing, server_hostname=server_name)
 
     @property
@@ -173,7 +176,9 @@ class WebSocketStream:
     """
 
     def __init__(self, inner: Stream, protocol: websocket.Protocol, early: Iterable[websocket.Event] = ()) -> None:
-        self._inner, self._protocol, self._events = inner, protocol, list(early)
+        self._inner = inner
+        self._protocol = protocol
+        self._events = list(early)
         self._opened = self._last_write = time.monotonic()
         self._empty_frames = 0
 
@@ -185,7 +190,8 @@ class WebSocketStream:
     async def read(self) -> bytes:
         """Return the payload of the next frames; empty at the end of the stream."""
         while not (payload := self._take_payload()) and self._protocol.state is websocket.State.OPEN:
-            if not (data := await self._inner.read()):
+            data = await self._inner.read()
+            if not data:
                 break
             self._protocol.receive_data(data)
             self._events = self._protocol.events_received()
@@ -195,12 +201,16 @@ class WebSocketStream:
         return payload
 
     def _take_payload(self) -> bytes:
-        events, self._events, payloads = self._events, [], []
+        events = self._events
+        self._events = []
+
+        payloads = []
         for frame in events:
             if isinstance(frame, Frame) and frame.opcode in (Opcode.BINARY, Opcode.CONT) and frame.data:
                 payloads.append(frame.data)
             else:
                 self._empty_frames += 1
+
         # Frames without payload never reach gRPC, so its limits do not apply to them.
         if self._empty_frames > _EMPTY_FRAME_BURST + _EMPTY_FRAMES_PER_SECOND * (time.monotonic() - self._opened):
             raise ConnectionAbortedError("too many WebSocket frames without payload")
@@ -238,9 +248,11 @@ async def splice(first: Stream, second: Stream) -> None:
         for task in tasks:
             task.cancel()
         outcomes = await asyncio.gather(*tasks, return_exceptions=True)
+
     for outcome in outcomes:
         if isinstance(outcome, Exception) and not isinstance(outcome, OSError):
             raise outcome
+
     for stream in (first, second):
         with contextlib.suppress(OSError):
             async with asyncio.timeout(FLUSH_TIMEOUT):

@@ -49,7 +49,10 @@ class _Endpoint:
     """Takes WebSocket upgrades over from the HTTP server."""
 
     def __init__(self, settings: Tunnel, hub: Address, origins: Origins, max_tunnels: int, log: Log) -> None:
-        self._keepalive, self._hub, self._origins, self._log = settings.keepalive, hub, origins, log
+        self._keepalive = settings.keepalive
+        self._hub = hub
+        self._origins = origins
+        self._log = log
         self._trusted = [ip_network(network, strict=False) for network in settings.trusted_proxies]
         self._vacancies = max_tunnels
         self._warned = False
@@ -62,27 +65,33 @@ class _Endpoint:
         """Serve one tunnel until it ends. Return False if the hub has no room for it."""
         if not self._vacancies:
             return False
+
         protocol = ServerProtocol(subprotocols=[SUBPROTOCOL], max_size=FRAME_BYTES, logger=WEBSOCKET_LOGGER)
         protocol.receive_data(head)
         events = protocol.events_received()
-        request, early = next(iter(events), None), events[1:]
+        request = next(iter(events), None)
+        early = events[1:]
         peer = writer.get_extra_info("peername")
         if not isinstance(request, Request) or not peer:
             return False
+
         response = protocol.accept(request)
         if response.status_code != HTTPStatus.SWITCHING_PROTOCOLS or protocol.parser_exc is not None:
             writer.write(protocol.reject(HTTPStatus.BAD_REQUEST, "invalid WebSocket handshake\n").serialize())
             return True
+
         client = self._identify(parse_ip(peer[0]), request.headers.get_all("X-Forwarded-For"))
         with contextlib.ExitStack() as stack:
             self._vacancies -= 1
             stack.callback(self._vacate)
+
             try:
                 hub = await open_socket(
                     self._hub.host, self._hub.port, asyncio.get_running_loop().time() + DIAL_TIMEOUT
                 )
             except OSError:
                 return False
+
             stack.callback(hub.abort)
             stand_in = parse_ip(hub.local_address[0]), hub.local_address[1]
             self._origins[stand_in] = client
@@ -92,6 +101,7 @@ class _Endpoint:
             tunnel = WebSocketStream(SocketStream(reader, writer), protocol, early)
             stack.callback(asyncio.ensure_future(tunnel.keep_alive(self._keepalive)).cancel)
             await splice(tunnel, hub)
+
         return True
 
     def _vacate(self) -> None:
@@ -106,6 +116,7 @@ class _Endpoint:
                 address=str(peer),
                 reason="if this is the ingress, list it in [tunnel] trusted_proxies and have it set X-Forwarded-For",
             )
+
         return client
 
 
@@ -115,7 +126,8 @@ def find_client(peer: IpAddress, forwarded: Sequence[str], trusted: Sequence[IPv
     >>> find_client(parse_ip("10.0.0.1"), ["192.0.2.66, 198.51.100.7, 10.0.0.2"], [ip_network("10.0.0.0/8")])
     IPv4Address('198.51.100.7')
     """
-    client, hops = peer, [hop.strip() for header in forwarded for hop in header.split(",")]
+    client = peer
+    hops = [hop.strip() for header in forwarded for hop in header.split(",")]
     while hops and any(client in network for network in trusted):
         hop = hops.pop()
         if hop.startswith("[") or hop.count(":") == 1:  # some load balancers append the port
@@ -124,6 +136,7 @@ def find_client(peer: IpAddress, forwarded: Sequence[str], trusted: Sequence[IPv
             client = parse_ip(hop)
         except ValueError:
             break
+
     return client
 
 
@@ -157,7 +170,9 @@ async def serve_tunnel(
     if settings.listen is None:
         yield
         return
-    name, endpoint = "the hub's tunnel", _Endpoint(settings, hub.local, origins, max_tunnels, log)
+
+    name = "the hub's tunnel"
+    endpoint = _Endpoint(settings, hub.local, origins, max_tunnels, log)
     address = str(await resolve_listener(settings.listen, name))
     async with HttpServer(
         address, _answer_plain_request, connections=MAX_HANDSHAKES, log=log, relay=endpoint, name=name

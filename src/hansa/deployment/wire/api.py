@@ -555,14 +555,54 @@ class Problem(Message, frozen=True):
 
 
 REQUESTS: Final[tuple[type[Message], ...]] = (
-    Submit, ListRuns, StopRun, ReleaseParty, ResumeRun, ForgetRun, ReadEvents, Invite, Revoke, RecordBackup, ListMembers, Enrol, Renew, Greet,
-    Attest, ListNodes, ListCredentials, ListResults, SummarizeRuns,
-)  # fmt: skip
+    Submit,
+    ListRuns,
+    StopRun,
+    ReleaseParty,
+    ResumeRun,
+    ForgetRun,
+    ReadEvents,
+    Invite,
+    Revoke,
+    RecordBackup,
+    ListMembers,
+    Enrol,
+    Renew,
+    Greet,
+    Attest,
+    ListNodes,
+    ListCredentials,
+    ListResults,
+    SummarizeRuns,
+)
 DELEGABLE: Final = (
-    Greet, ListRuns, ListResults, ListMembers, ListNodes, ListCredentials, StopRun, ResumeRun, Invite, Revoke, SummarizeRuns,
-)  # fmt: skip
+    Greet,
+    ListRuns,
+    ListResults,
+    ListMembers,
+    ListNodes,
+    ListCredentials,
+    StopRun,
+    ResumeRun,
+    Invite,
+    Revoke,
+    SummarizeRuns,
+)
 """Requests that an operator's console may make on a member's behalf. It may also watch runs and fetch their files."""
 ANSWERS: Final[tuple[type[Message], ...]] = (
-    Submitted, RunList, Done, Event, FilePart, Invited, MemberList, Certified, Greeting, Evidence, Problem, NodeList, CredentialList, ResultList,
+    Submitted,
+    RunList,
+    Done,
+    Event,
+    FilePart,
+    Invited,
+    MemberList,
+    Certified,
+    Greeting,
+    Evidence,
+    Problem,
+    NodeList,
+    CredentialList,
+    ResultList,
     RunSummaries,
-)  # fmt: skip
+)

@@ -93,10 +93,12 @@ class DataShape(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
             raise DataError(f"data shape too large: examples of shape {self.features} with {self.classes} classes")
         if self.is_lazy:
             return LocalData.empty(self.features)
+
         x = np.zeros((rows, *self.features), np.int64 if self.tokens else np.float32)
         y = np.zeros((rows, *self.targets), np.int64 if self.classes else np.float32)
         if self.classes:
             y.reshape(rows, -1)[:] = np.arange(rows)[:, None]
+
         return Examples(x, y, np.zeros(0, np.int64))
 
     def __str__(self) -> str:
@@ -104,15 +106,17 @@ class DataShape(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
             return "the columns of the query"
         if self.is_lazy:
             return "examples that the learner reads lazily"
+
         targets = f"{self.classes} classes" if self.classes else f"targets of shape {self.targets or (1,)}"
         if self.classes and math.prod(self.targets) > 1:
             targets = f"integer targets of shape {self.targets}"
+
         return f"features of shape {self.features} and {targets}"
 
     def matches_ignoring_case(self, features: Sequence[str], classes: Sequence[str], codes: Sequence[str]) -> bool:
         """Return whether the data has these names and codes, except for their case."""
         columns, labels = ([text.lower() for text in texts] for texts in (features, classes))
-        folded = _digest_encoding(columns, labels, [*map(_fold_code, codes)])
+        folded = _digest_encoding(columns, labels, list(map(_fold_code, codes)))
         return _digest_shortly(json.dumps(folded)) == self._folded
 
     def require_same_names(self, earlier: DataShape) -> None:
@@ -139,6 +143,7 @@ class DataShape(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
                 "it numbers the categories of a queried column differently from the other parties; list them in the"
                 " plan's codebook, or query 'COLUMN=CATEGORY'"
             )
+
         if self.is_lazy or other.is_lazy:
             digests = {shape.names for shape in (self, other) if shape.is_lazy} - {"", _LAZY}
             if len(digests) > 1:
@@ -147,10 +152,12 @@ class DataShape(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
                     " [codebook] label.categories"
                 )
             return
+
         if self.standardize != other.standardize:
             raise DataError(
                 f"its features use standardize={self.standardize}, but the other parties use standardize={other.standardize}"
             )
+
         is_respelled = self._folded == other._folded
         mismatched = [
             column
@@ -163,8 +170,11 @@ class DataShape(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
                 "other parties'; add a codebook to the plan"
             )
         if (self.features, self.tokens, self.targets, self._class_count) != (
-            other.features, other.tokens, other.targets, other._class_count,
-        ):  # fmt: skip
+            other.features,
+            other.tokens,
+            other.targets,
+            other._class_count,
+        ):
             raise DataError(f"its dataset has {self}, but the other parties have {other}")
         if not is_respelled and (self.names != other.names or len(self.codes) != len(other.codes)):
             raise DataError("its feature or class names, or their order, differ from the other parties'")
@@ -204,11 +214,9 @@ def _digest_encoding(
 
 def _fold_code(code: str) -> str:
     """Lower the categories in a column's code, which is a JSON list if the column is categorical."""
-    return (
-        json.dumps(json.loads(json.dumps(json.loads(code), ensure_ascii=False).lower()))
-        if code.startswith("[")
-        else code
-    )
+    if code.startswith("["):
+        return json.dumps(json.loads(json.dumps(json.loads(code), ensure_ascii=False).lower()))
+    return code
 
 
 def shape_of_reading(reading: Reading) -> DataShape:
@@ -216,7 +224,14 @@ def shape_of_reading(reading: Reading) -> DataShape:
     orders = sha256(
         json.dumps({name.lower(): order for name, order in reading.orders.items()}, sort_keys=True).encode()
     ).hexdigest()[:16]
-    return DataShape((1,), False, (), 0, _QUERY + "weighted" * reading.weighted, codes=(orders,))
+    return DataShape(
+        features=(1,),
+        tokens=False,
+        targets=(),
+        classes=0,
+        names=_QUERY + "weighted" * reading.weighted,
+        codes=(orders,),
+    )
 
 
 def shape_of(data: FederatedData) -> DataShape:
@@ -233,19 +248,38 @@ def shape_of(data: FederatedData) -> DataShape:
     if isinstance(data.example, LocalData):
         digest = sha256(json.dumps(list(data.classes)).encode()).hexdigest()[:32] if data.classes else ""
         features = data.example.shape
-        return DataShape(features if len(features) <= 8 and all(features) else (), False, (), 0, _LAZY + digest)
+
+        return DataShape(
+            features=features if len(features) <= 8 and all(features) else (),
+            tokens=False,
+            targets=(),
+            classes=0,
+            names=_LAZY + digest,
+        )
+
     x, y = data.example.base
     is_regression = y.dtype.kind == "f"
     names, codes = _digest_encoding(data.features, data.classes, data.codes)
     classes = 0 if is_regression else len(data.classes) or int(y.max(initial=0)) + 1
     if math.prod(y.shape[1:]) > 1:
         classes = min(classes, 1)
+
     features = x.shape[1:] if all(x.shape[1:]) else ()  # a table may hold only ids and labels
-    shape = DataShape(features, x.dtype.kind in "iu", y.shape[1:], classes, names, data.standardize, codes)
+    shape = DataShape(
+        features=features,
+        tokens=x.dtype.kind in "iu",
+        targets=y.shape[1:],
+        classes=classes,
+        names=names,
+        standardize=data.standardize,
+        codes=codes,
+    )
     if "reading" in data.recipe:
         columns, labels = ([text.lower() for text in texts] for texts in (data.features, data.classes))
-        if (folded := _digest_encoding(columns, labels, [*map(_fold_code, data.codes)])) != (names, codes):
+        folded = _digest_encoding(columns, labels, list(map(_fold_code, data.codes)))
+        if folded != (names, codes):
             shape = msgspec.structs.replace(shape, folded=_digest_shortly(json.dumps(folded)))
+
     try:
         return msgspec.convert(msgspec.to_builtins(shape), DataShape)
     except msgspec.ValidationError as error:

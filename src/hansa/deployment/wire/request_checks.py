@@ -22,18 +22,21 @@ def check_request(request: Submit) -> None:
     for role, placement in request.roles.items():
         names += [("the role name", role, MAX_MEMBER_LENGTH), ("the dataset name", placement.data, MAX_NAME_LENGTH)]
         names += [("the node name", node, MAX_MEMBER_LENGTH) for node in placement.nodes]
+
     for what, name, limit in names:
         if len(name) > limit:
             raise ConfigError(
                 f"{what} {name[:20] + '...'!r} has {len(name):,} characters; shorten it to at most {limit}"
             )
+
     if abs(request.least) > MAX_INTEGER:
         raise ConfigError("min_parties must be between 0 and the number of invited parties")
 
 
 def check_integers(table: Mapping[str, Any]) -> None:
     """Raise ``PlanError`` if a plan has an integer beyond 64 bits. A seed may be larger, since no message carries it."""
-    if keys := list(_find_oversized(table, "")):
+    keys = list(_find_oversized(table, ""))
+    if keys:
         raise PlanError([f"[{key}] is too large; the maximum is {MAX_INTEGER:,}" for key in keys[:10]])
 
 

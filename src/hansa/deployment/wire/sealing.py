@@ -49,13 +49,17 @@ from hansa.errors import SealError, StoreError
 SEGMENT: Final = 1 << 20
 """Default segment size, in plaintext bytes."""
 
-_MAGIC, _VERSION = b"HNSE", 1
+_MAGIC = b"HNSE"
+_VERSION = 1
 _FIXED: Final = struct.Struct("<4sBBHQQ32s32s32s")
 _MIN_LOG2_SEGMENT, _MAX_LOG2_SEGMENT = (
     10,
     20,
 )  # log2 of bytes; tiny segments would let a sender waste the receiver's CPU
-_KEY_BYTES, _TAG_BYTES, _SIGNATURE_BYTES, _MAX_NAME_BYTES = 32, 16, 64, 255
+_KEY_BYTES = 32
+_TAG_BYTES = 16
+_SIGNATURE_BYTES = 64
+_MAX_NAME_BYTES = 255
 
 _Read: TypeAlias = "Callable[[int, int], bytes | memoryview]"
 _Write: TypeAlias = Callable[[bytes], object]
@@ -110,6 +114,7 @@ class Sequence:
             raise SealError(
                 f"out-of-order message {number}: expected {self.next} (messages were reordered or withheld)"
             )
+
         return Sequence(self.next + 1)
 
 
@@ -153,14 +158,26 @@ def key_id(keys: SealingPublic) -> bytes:
 
 @overload
 def seal(
-    envelope: Envelope, plaintext: bytes | Path, mine: SealingKeys, theirs: SealingPublic, *, to: None = None,
-    segment: int = SEGMENT, ephemeral: X25519PrivateKey | None = None,
-) -> bytes: ...  # fmt: skip
+    envelope: Envelope,
+    plaintext: bytes | Path,
+    mine: SealingKeys,
+    theirs: SealingPublic,
+    *,
+    to: None = None,
+    segment: int = SEGMENT,
+    ephemeral: X25519PrivateKey | None = None,
+) -> bytes: ...
 @overload
 def seal(
-    envelope: Envelope, plaintext: bytes | Path, mine: SealingKeys, theirs: SealingPublic, *, to: Path,
-    segment: int = SEGMENT, ephemeral: X25519PrivateKey | None = None,
-) -> None: ...  # fmt: skip
+    envelope: Envelope,
+    plaintext: bytes | Path,
+    mine: SealingKeys,
+    theirs: SealingPublic,
+    *,
+    to: Path,
+    segment: int = SEGMENT,
+    ephemeral: X25519PrivateKey | None = None,
+) -> None: ...
 def seal(
     envelope: Envelope,
     plaintext: bytes | Path,
@@ -192,7 +209,9 @@ def seal(
     sender = _public(mine)
     with _open_source(plaintext) as (size, read):
         fresh = X25519PrivateKey.generate() if ephemeral is None else ephemeral
-        header = _build_header(envelope, size, segment, fresh, sender, theirs)
+        header = _build_header(
+            envelope, length=size, segment=segment, ephemeral_key=fresh, sender=sender, receiver=theirs
+        )
         transcript = _hash_transcript(header, sender, theirs)
         key, commitment = _derive_key_and_commitment(_exchange(fresh, theirs.agree), transcript)
         with _open_target(to) as (write, result):
@@ -205,14 +224,24 @@ def seal(
 
 @overload
 def open_sealed(
-    sealed: bytes | Path, expected: Envelope, mine: SealingKeys, theirs: SealingPublic, *, to: None = None,
+    sealed: bytes | Path,
+    expected: Envelope,
+    mine: SealingKeys,
+    theirs: SealingPublic,
+    *,
+    to: None = None,
     limit: int = MAX_FRAME,
-) -> bytes: ...  # fmt: skip
+) -> bytes: ...
 @overload
 def open_sealed(
-    sealed: bytes | Path, expected: Envelope, mine: SealingKeys, theirs: SealingPublic, *, to: Path,
+    sealed: bytes | Path,
+    expected: Envelope,
+    mine: SealingKeys,
+    theirs: SealingPublic,
+    *,
+    to: Path,
     limit: int = MAX_FRAME,
-) -> None: ...  # fmt: skip
+) -> None: ...
 def open_sealed(
     sealed: bytes | Path,
     expected: Envelope,
@@ -250,6 +279,7 @@ def open_sealed(
         key, commitment = _derive_key_and_commitment(_exchange(mine.agree, header.ephemeral), transcript)
         if not hmac.compare_digest(commitment, _read_exactly(read, len(header.raw), _KEY_BYTES)):
             raise _decryption_error()
+
         with _open_target(to) as (write, result):
             cipher = ChaCha20Poly1305(key)
             for number, start, count in _iter_segments(header):
@@ -283,6 +313,7 @@ def _build_header(
         raise SealError(f"segment size must be a power of two from 1 KiB to 1 MiB, got {segment} bytes")
     if not 1 <= envelope.sequence < 2**64:
         raise SealError(f"sequence number must be in [1, 2**64), got {envelope.sequence}")
+
     names = b""
     for name in _NAMES:
         text: str = getattr(envelope, name)
@@ -290,15 +321,19 @@ def _build_header(
             raw = text.encode()
         except UnicodeEncodeError:
             raw = b""
+
         if not 1 <= len(raw) <= _MAX_NAME_BYTES:
             raise SealError(
                 f"envelope {name.replace('_', ' ')} must be 1 to {_MAX_NAME_BYTES} bytes of UTF-8, got {text[:300]!r}"
             )
+
         names += bytes([len(raw)]) + raw
+
     ephemeral = ephemeral_key.public_key().public_bytes_raw()
     ids = key_id(sender), key_id(receiver)
     size = _FIXED.size + len(names)
     raw = _FIXED.pack(_MAGIC, _VERSION, log2_segment, size, envelope.sequence, length, ephemeral, *ids) + names
+
     return Header(envelope, length, segment, ephemeral, *ids, raw)
 
 
@@ -310,6 +345,7 @@ def _read_header(size: int, read: _Read) -> Header:
         raise SealError(f"unsupported envelope version {prefix[4]}; expected {_VERSION}")
     if len(prefix) < _FIXED.size:
         raise SealError(f"malformed envelope header: truncated after {size} bytes")
+
     _, _, log2_segment, header_size, sequence, length, ephemeral, sender, receiver = _FIXED.unpack(prefix)
     if not (
         _MIN_LOG2_SEGMENT <= log2_segment <= _MAX_LOG2_SEGMENT
@@ -319,6 +355,7 @@ def _read_header(size: int, read: _Read) -> Header:
         raise SealError("malformed envelope header: field out of range")
     if size < header_size:
         raise SealError(f"malformed envelope header: truncated after {size} bytes")
+
     raw = prefix + _read_exactly(read, _FIXED.size, header_size - _FIXED.size)
     names: dict[str, str] = {}
     offset = _FIXED.size
@@ -331,9 +368,19 @@ def _read_header(size: int, read: _Read) -> Header:
         if not offset + 1 < end <= header_size:
             raise SealError("malformed envelope header: name length out of bounds")
         offset = end
+
     if offset != header_size:
         raise SealError("malformed envelope header: trailing bytes")
-    return Header(Envelope(sequence=sequence, **names), length, 1 << log2_segment, ephemeral, sender, receiver, raw)
+
+    return Header(
+        envelope=Envelope(sequence=sequence, **names),
+        length=length,
+        segment=1 << log2_segment,
+        ephemeral=ephemeral,
+        sender_keys=sender,
+        receiver_keys=receiver,
+        raw=raw,
+    )
 
 
 def _check_size(header: Header, size: int, limit: int) -> None:
@@ -345,7 +392,8 @@ def _check_size(header: Header, size: int, limit: int) -> None:
 
 def _check_context(actual: Envelope, expected: Envelope) -> None:
     for name in _NAMES:
-        actual_value, expected_value = getattr(actual, name), getattr(expected, name)
+        actual_value = getattr(actual, name)
+        expected_value = getattr(expected, name)
         if actual_value != expected_value:
             raise SealError(
                 f"envelope context mismatch: {name.replace('_', ' ')} is {actual_value!r}, expected {expected_value!r}"
@@ -359,10 +407,12 @@ def _check_signature(header: Header, read: _Read, sender: SealingPublic, receive
         raise SealError("envelope key mismatch: the sender's key ID does not match its certificate")
     if header.receiver_keys != key_id(receiver):
         raise SealError("envelope key mismatch: the receiver's key ID does not match its certificate")
+
     transcript = _hash_transcript(header, sender, receiver)
     digest = hashlib.sha256()
     for _, start, count in _iter_segments(header):
         digest.update(hashlib.sha256(_read_exactly(read, start, count)).digest())
+
     signed = _build_signed_data(transcript, bytes(_read_exactly(read, len(header.raw), _KEY_BYTES)), digest.digest())
     try:
         _verifier(sender.sign).verify(
@@ -370,6 +420,7 @@ def _check_signature(header: Header, read: _Read, sender: SealingPublic, receive
         )
     except (InvalidSignature, ValueError):
         raise SealError("invalid envelope signature: the message was forged or altered") from None
+
     return transcript
 
 
@@ -382,6 +433,7 @@ def _write_segments(header: Header, read: _Read, write: _Write, cipher: ChaCha20
         ciphertext = cipher.encrypt(_nonce(header, index), plaintext, transcript)
         digest.update(hashlib.sha256(ciphertext).digest())
         write(ciphertext)
+
     return digest.digest()
 
 
@@ -412,7 +464,8 @@ def _nonce(header: Header, index: int) -> bytes:
 
 def _iter_segments(header: Header) -> Iterator[tuple[int, int, int]]:
     """Yield the index, offset and size of each ciphertext segment."""
-    first_offset, stride = len(header.raw) + _KEY_BYTES, header.segment + _TAG_BYTES
+    first_offset = len(header.raw) + _KEY_BYTES
+    stride = header.segment + _TAG_BYTES
     for index in range(header.segments):
         start = index * header.segment
         yield index, first_offset + index * stride, min(header.segment, header.length - start) + _TAG_BYTES
@@ -447,10 +500,12 @@ def _open_source(source: bytes | Path) -> Iterator[tuple[int, _Read]]:
         view = memoryview(source)
         yield len(view), lambda start, count: view[start : start + count]
         return
+
     try:
         file = source.open("rb")
     except OSError as error:
         raise _store_error(source, error) from error
+
     buffer = bytearray()
 
     def read(start: int, count: int) -> memoryview:
@@ -458,12 +513,15 @@ def _open_source(source: bytes | Path) -> Iterator[tuple[int, _Read]]:
         nonlocal buffer
         if len(buffer) < count:
             buffer = bytearray(count)
-        view, done = memoryview(buffer)[:count], 0
+
+        view = memoryview(buffer)[:count]
+        done = 0
         try:
             while done < count and (more := os.preadv(file.fileno(), [view[done:]], start + done)):
                 done += more
         except OSError as error:
             raise _store_error(source, error) from error
+
         return view[:done]
 
     with file:
@@ -480,11 +538,13 @@ def _open_target(to: Path | None) -> Iterator[tuple[_Write, Callable[[], bytes |
         pieces: list[bytes] = []
         yield pieces.append, lambda: b"".join(pieces)
         return
+
     part = to.with_name(f".{secrets.token_hex(8)}.part")
     try:
         descriptor = os.open(part, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     except OSError as error:
         raise _store_error(to, error) from error
+
     try:
         with open(descriptor, "wb", buffering=0) as file:
             yield lambda piece: _write_all(to, file, piece), lambda: None

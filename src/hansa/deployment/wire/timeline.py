@@ -41,15 +41,19 @@ class Timeline:
     def add(self, event: Event) -> RoundRecord | None:
         """Take the next event, and return its record if it reports a round."""
         if event.kind == "status" and event.text.startswith(_STARTING):
-            self.began, self._since = self.began or event.time, event.time
+            self.began = self.began or event.time
+            self._since = event.time
         elif event.kind == "status" and event.text == _INVITING:
             self._since = None
+
         if event.progress is None:
             return None
+
         progress = decode_progress(event.progress)
         seconds = 0.0 if self._since is None else max(0.0, event.time - self._since)
         self.began, self._since, self._elapsed = self.began or event.time, event.time, self._elapsed + seconds
         self.counted = progress if isinstance(progress, PooledProgress) else self.counted
+
         return build_round_record(progress, self._elapsed, seconds, decode_timing(event.pace))
 
     def measure_seconds(self, now: float | None) -> float:

@@ -177,10 +177,11 @@ def _name_feature(plan: Described, required: int) -> tuple[str, str]:
         tag.startswith(_SECURE_TAGS) for tag in plan.classes
     ):
         return "LoRA", release
-    if {*_BINNING_TAGS} & {*plan.classes} and not any(
+    if set(_BINNING_TAGS) & set(plan.classes) and not any(
         tag.startswith(_SECURE_TAGS + _LABEL_PROTECTION_TAGS) for tag in plan.classes
     ):
         return "feature binning", release
+
     return "label protection" if _VERTICAL_TAG in plan.classes else feature, release
 
 
@@ -193,9 +194,11 @@ def explain_outdated(plan: Described, peer: Peer, old: str, new: str) -> str:
     """Return why the machine ``old`` cannot take part in a run, or "" if it can; ``new`` names this machine."""
     if peer == UNSUPPORTED:
         return str(reject_first_release(old, new))
+
     required = required_protocol(plan)
     if peer.protocol >= required:
         return ""
+
     feature, release = _name_feature(plan, required)
     return (
         f"{old} runs Hansa {peer.release} and {new} {SOFTWARE}; {feature} needs protocol {required} (Hansa {release}) "

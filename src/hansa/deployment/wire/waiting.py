@@ -81,7 +81,10 @@ def join_names(names: Sequence[str]) -> str:
 
 def _find_reason(status: str, participant: Participant) -> Reason | None:
     if status == "running":
-        return "offline" if participant.answer == "accepted" and not participant.connected else None
+        if participant.answer == "accepted" and not participant.connected:
+            return "offline"
+        return None
+
     if status != "joining" or participant.answer == "refused":
         return None
     if participant.answer == "accepted":  # with a reason, it is on standby and must answer again
@@ -92,4 +95,5 @@ def _find_reason(status: str, participant: Participant) -> Reason | None:
         return "checking"
     if participant.reason == LOADING:
         return "loading"
+
     return "busy" if participant.reason.startswith(BUSY) else "approval"

@@ -113,21 +113,25 @@ class Binding:
     def __post_init__(self) -> None:
         for name in ("source", "train", "public"):
             object.__setattr__(self, name, add_scheme(getattr(self, name)))
+
         if ":" not in self.source:
             raise DataError(
                 f"invalid data source {redact(self.source)!r}; write scheme:location, such as sklearn:digits or csv:table.csv"
             )
+
         check_test_fraction(self.test)
         if len(self.description) > MAX_DESCRIPTION_CHARS:
             raise DataError(f"description has {len(self.description)} characters; the limit is {MAX_DESCRIPTION_CHARS}")
         if len(set(self.classes)) < len(self.classes):
             raise DataError("classes contains a duplicate name")
+
         if self.partition is None:
             for name in ("party", "parties"):
                 if getattr(self, name) is not None:
                     raise DataError(f"{name} is set, but the binding has no partition")
         elif self.party is None:
             raise DataError("partition requires party: set it to this party's index or name")
+
         if isinstance(self.party, int) and self.party < 0:
             raise DataError(f"party must be a non-negative index or a name, not {self.party}")
         if self.parties is not None and self.parties < 1:
@@ -181,26 +185,31 @@ def resolve_paths(binding: Binding, folder: Path) -> Binding:
         binding = replace(binding, train=resolve_paths(Binding(binding.train), folder).source)
     if binding.public:
         binding = replace(binding, public=resolve_paths(Binding(binding.public), folder).source)
+
     scheme, rest, query = split_source(binding.source)
     if scheme in LAZY:
         resolved = resolve_lazy_options(scheme, binding.options, folder)
         return replace(binding, source=resolve_lazy_source(binding.source, folder), options=resolved)
+
     options = dict(binding.options)
     prefix, path = split_path(scheme, rest)
     if path:
         rest = prefix + _resolve_path(path, folder)
     elif scheme == "hf" and (folder / rest).is_dir():
         rest = str(folder / rest)
+
     if scheme in TABLE_SCHEMES:
         for key in FILE_OPTIONS:
             if isinstance(options.get(key), str) and options[key]:
                 options[key] = str(folder / options[key])
+
         pairs = parse_qsl(query.replace("+", "%2B") if scheme == "sql" else query, keep_blank_values=True)
         if any(key in FILE_OPTIONS for key, _ in pairs):
             query = urlencode(
                 [(key, str(folder / value) if key in FILE_OPTIONS and value else value) for key, value in pairs],
                 quote_via=quote,
             )
+
     if "?" in rest and (path or scheme != "sql"):
         raise DataError(f"{rest}: a path cannot contain '?', which starts the options; move the file")
     return replace(binding, source=f"{scheme}:{rest}{'?' if query else ''}{query}", options=options)
@@ -242,10 +251,12 @@ def _list_patterns(binding: Binding) -> list[str]:
     patterns = [path] if path else []
     for source in filter(None, (binding.train, binding.public)):
         patterns += _list_patterns(Binding(source))
+
     if scheme in TABLE_SCHEMES:
         option_paths = [binding.options.get(key) for key in FILE_OPTIONS]
         option_paths += [value for key, value in parse_qsl(query) if key in FILE_OPTIONS]
         patterns += [candidate for candidate in option_paths if isinstance(candidate, str) and candidate]
+
     return patterns
 
 
@@ -260,7 +271,9 @@ def read_serialized(table: Mapping[str, Any]) -> Binding:
 
 def load_serialized(table: Mapping[str, Any], many: bool) -> Shard:
     """Like :func:`load`, for a serialized binding that may hold the entries of a machine."""
-    unit, secret = table.get(DP_UNIT, ""), bytes.fromhex(table.get(SPLIT_SECRET, ""))
+    unit = table.get(DP_UNIT, "")
+    secret = bytes.fromhex(table.get(SPLIT_SECRET, ""))
+
     return load(
         read_serialized(table),
         many,
@@ -311,11 +324,13 @@ def load(
     federated = _load_partitioned(binding, screen if many else "", lazy, form=form)
     if form == "table":
         federated = convert_form(federated, form)
+
     if binding.partition is not None and not isinstance(federated, Tables):
         require_independent_clients(find_dependence(federated, unit) if unit == "client" else "")
         federated = split_for_unit(federated, unit)
     elif many and not isinstance(federated, Tables):
         federated = split_for_unit(federated, unit, secret=secret)
+
     federated = signatures.align_to_earlier(convert_form(federated, form), entries)
     if many:
         shard = _get_own_shard(binding, federated)
@@ -324,13 +339,18 @@ def load(
         central = federated.central_test
         train = load_one(binding.train).all_rows if binding.train else make_empty_like(central)
         shard = Shard(train, central, federated.features)
-    return structs.replace(shard, public=_load_public(binding)) if binding.public else shard
+
+    if binding.public:
+        return structs.replace(shard, public=_load_public(binding))
+    return shard
 
 
 def _get_own_shard(binding: Binding, data: FederatedData) -> Shard:
     """Return this party's shard. Its owner bound the party, weight and split columns for other uses than queries."""
     shard = data.shard(_get_party_index(binding, data))
-    return shard if shard.table is None else structs.replace(shard, table=shard.table.hide_auxiliary())
+    if shard.table is None:
+        return shard
+    return structs.replace(shard, table=shard.table.hide_auxiliary())
 
 
 def _load_public(binding: Binding) -> Examples:
@@ -382,6 +402,7 @@ def measure(
     require_form(data, form)
     if admit is not None:
         admit(data)
+
     if check is not None:
         return _measure_for_query(binding, convert_form(data, form), check, declared_only)
     if declared_only and (settings := format_declarations(data)):
@@ -389,6 +410,7 @@ def measure(
             "the privacy budget does not cover classes and categories that are inferred from the rows; declare every"
             f" possible value in the binding (codebook goes into its options). The rows hold:\n{settings}"
         )
+
     aligned = data if form == "table" else signatures.align_to_earlier(data, entries)
     mixed_by = find_dependence(aligned, "example", trains=False)
     shape = add_units(shape_of(aligned), get_units(data.recipe))
@@ -399,6 +421,7 @@ def measure(
         shape = structs.replace(shape, features=()) if screen else shape
         rows = len(train) if train.has_size else None
         return Measured(shape, train_rows=rows, lazy=True, smallest_batch=_find_smallest_batch(train))
+
     train_rows = len(train)
     rows = train_rows + len(_get_own_shard(binding, data).test)
     use = DataUse(tuple(data.recipe.get("columns", data.features)), rows)
@@ -416,6 +439,7 @@ def _measure_for_query(binding: Binding, data: FederatedData, check: _Check, dec
             raise  # it may quote a cell
         public = f"{error.public}; see the node's log" if isinstance(error, ColumnError) else str(error)
         return Measured(shape_of_reading(Reading()), refusal=(public, str(error)))
+
     rows = len(shard.train if shard.table is None else shard.table)
     mixed_by = find_dependence(data, "example", trains=False) if shard.table is None else ""
     return Measured(shape, mixed_by, train_rows=rows, use=DataUse(tuple(sorted(reading.columns)), rows))
@@ -425,7 +449,9 @@ def _find_smallest_batch(train: LocalData) -> int | UnsetType:
     """Return :attr:`Measured.smallest_batch`. It is known for a map-style torch dataset, and a standard loader of one."""
     if not (train.has_loader and train.has_size):
         return UNSET
-    source, data = train.open(), sys.modules.get("torch.utils.data")
+
+    source = train.open()
+    data = sys.modules.get("torch.utils.data")
     if data is None or isinstance(getattr(source, "dataset", source), data.IterableDataset):
         return UNSET
     if isinstance(source, data.Dataset):
@@ -434,6 +460,7 @@ def _find_smallest_batch(train: LocalData) -> int | UnsetType:
         return UNSET
     if not isinstance(batches.sampler, Sized):
         return UNSET
+
     return int((not batches.drop_last and len(batches.sampler) % batches.batch_size) or batches.batch_size)
 
 
@@ -443,6 +470,7 @@ def _load_partitioned(
     read: Callable[[], Dataset | LocalDataset] = partial(_read_source, binding, lazy)
     if form == "table":
         read = partial(read_for_query, binding.source, binding.partition, read)
+
     try:
         # A partitioned source is shared, and every machine must assign the same rows.
         with screen_rows(screen if binding.partition is None else "", binding.classes):
@@ -451,12 +479,14 @@ def _load_partitioned(
             if isinstance(source, LocalDataset):
                 return _partition_lazily(source, binding)
             dataset = _reindex_classes(source, binding.classes)
+
         if binding.partition is None:
             if dataset.ids is not None:  # vertical FL splits the intersection, which no party knows in advance
                 return Columns({"party": dataset})
             if form != "table":
                 _reject_global_standardization(dataset)
             return dataset.partition(IID(), parties=1, seed=binding.seed, test=binding.test)
+
         return dataset.partition(binding.partition, parties=binding.parties, seed=binding.seed, test=binding.test)
     except HansaError:
         raise
@@ -471,6 +501,7 @@ def _read_source(binding: Binding, lazy: str) -> Dataset | LocalDataset:
     source = load_party(binding.source, **binding.options)
     if not isinstance(source, DeferredDataset):
         return source
+
     stays_lazy = not binding.classes and (lazy == "all" or (lazy and not source.in_memory))
     opened = source.open() if stays_lazy else None
     return source.read() if opened is None else opened
@@ -481,6 +512,7 @@ def _partition_lazily(source: LocalDataset, binding: Binding) -> FederatedData:
         if source.with_classes is None:
             raise DataError(f"{source.name} numbers its own labels, so the binding cannot set classes")
         source = source.with_classes(binding.classes)
+
     if binding.partition is None:
         return federate({"party": source}, binding.seed, binding.test)
     return source.partition(binding.partition, parties=binding.parties, seed=binding.seed, test=binding.test)
@@ -509,6 +541,7 @@ def _get_party_index(binding: Binding, federated: FederatedData) -> int:
         return 0
     if isinstance(binding.party, int):
         return binding.party
+
     assert binding.party is not None
     names = list(federated.names)
     if binding.party not in names:
@@ -520,18 +553,23 @@ def _reindex_classes(dataset: Dataset, classes: tuple[str, ...]) -> Dataset:
     """Re-encode the labels in the order of ``classes``, which may be a superset of the data set's classes."""
     if not classes:
         return dataset
+
     raw = replace(dataset.raw, derived=None) if dataset.has_table else dataset.raw
     if raw.table is not None:
         raw = replace(raw, table=raw.table.with_classes(classes))
+
     if raw.error:
         return replace(dataset, raw=raw)
     if not dataset.classes:
         raise DataError(f"{dataset.name} has real-valued targets, so the binding cannot set classes")
+
     unknown = [name for name in dataset.classes if name not in classes]
     if unknown:
         raise DataError(f"{dataset.name} has the class {unknown[0]!r}, which is missing from the binding's classes")
+
     label_map = np.array([classes.index(name) for name in dataset.classes], dtype=np.int64)
     test = dataset.test
+
     return replace(
         dataset,
         y=label_map[dataset.y],

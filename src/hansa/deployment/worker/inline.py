@@ -97,6 +97,7 @@ class InlineWorker:
         if self._task is not asyncio.current_task():
             self._task.cancel()
             await asyncio.wait([self._task])
+
         if isinstance(self._learner, SupportsSite):  # no worker process ends, so nothing else would stop its scripts
             self._learner.close()
 
@@ -108,8 +109,10 @@ class InlineWorker:
         except Exception as error:
             self._report(unusable(setup, error))
             return
+
         for delivery in self._backlog:
             self._party.deliver(delivery)
+
         with registry.importing_only(setup.code):
             await self._party.run()
 

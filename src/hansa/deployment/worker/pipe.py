@@ -91,6 +91,7 @@ class ReportBuffer:
         """Queue a report."""
         self._reports.append(msgspec.Raw(_ENCODER.encode((_INDICES[type(report)], report))))
         self._size += len(self._reports[-1])
+
         if self._size >= _MAX_BUFFERED_BYTES:
             self.flush()
         elif self._due:
@@ -107,4 +108,8 @@ class ReportBuffer:
             self._timer.cancel()
         if self._reports:
             _write_frame(self._writer, _REPORTS_MAGIC + _ENCODER.encode(self._reports))
-        self._reports, self._size, self._due, self._timer = [], 0, False, None
+
+        self._reports = []
+        self._size = 0
+        self._due = False
+        self._timer = None

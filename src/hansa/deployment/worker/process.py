@@ -41,13 +41,60 @@ M = TypeVar("M", bound=Message)
 
 COMMAND: Final = (sys.executable, "-m", "hansa.deployment.worker")
 INHERITED_ENV: Final = (
-    "PATH", "HOME", "USER", "LOGNAME", "LANG", "LC_*", "TZ", "TMPDIR", "PYTHONPATH", "PYTHONDONTWRITEBYTECODE",
-    "PYTHONNOUSERSITE", "VIRTUAL_ENV", "CONDA_PREFIX", "LD_LIBRARY_PATH", "DYLD_LIBRARY_PATH", "XDG_*", "SSL_CERT_*",
-    "*_CA_BUNDLE", "HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY", "http_proxy", "https_proxy", "no_proxy", "DO_NOT_TRACK",
-    "CUDA_*", "CUBLAS_*", "CUDNN_*", "NVIDIA_*", "NCCL_*", "GLOO_*", "ROCM_*", "HSA_*", "TRITON_*", "TORCH*", "PYTORCH_*",
-    "HF_*", "TRANSFORMERS_*", "TOKENIZERS_*", "ACCELERATE_*", "BNB_*", "KERAS_*", "JAX_*", "XLA_*", "TF_*", "FLWR_*",
-    "MONAI_*", "SCIKIT_LEARN_DATA", "WANDB_MODE", "SLURM_CONF", "DOCKER_HOST", "HANSA_CRYPTO_CORES", "HANSA_MAX_*",
-)  # fmt: skip
+    "PATH",
+    "HOME",
+    "USER",
+    "LOGNAME",
+    "LANG",
+    "LC_*",
+    "TZ",
+    "TMPDIR",
+    "PYTHONPATH",
+    "PYTHONDONTWRITEBYTECODE",
+    "PYTHONNOUSERSITE",
+    "VIRTUAL_ENV",
+    "CONDA_PREFIX",
+    "LD_LIBRARY_PATH",
+    "DYLD_LIBRARY_PATH",
+    "XDG_*",
+    "SSL_CERT_*",
+    "*_CA_BUNDLE",
+    "HTTP_PROXY",
+    "HTTPS_PROXY",
+    "NO_PROXY",
+    "http_proxy",
+    "https_proxy",
+    "no_proxy",
+    "DO_NOT_TRACK",
+    "CUDA_*",
+    "CUBLAS_*",
+    "CUDNN_*",
+    "NVIDIA_*",
+    "NCCL_*",
+    "GLOO_*",
+    "ROCM_*",
+    "HSA_*",
+    "TRITON_*",
+    "TORCH*",
+    "PYTORCH_*",
+    "HF_*",
+    "TRANSFORMERS_*",
+    "TOKENIZERS_*",
+    "ACCELERATE_*",
+    "BNB_*",
+    "KERAS_*",
+    "JAX_*",
+    "XLA_*",
+    "TF_*",
+    "FLWR_*",
+    "MONAI_*",
+    "SCIKIT_LEARN_DATA",
+    "WANDB_MODE",
+    "SLURM_CONF",
+    "DOCKER_HOST",
+    "HANSA_CRYPTO_CORES",
+    "HANSA_MAX_*",
+)
 """Patterns of the environment variables that a worker inherits. Others may hold secrets."""
 _SECRET_NAME: Final = re.compile(r"(TOKEN|KEY|SECRET|PASSWORD|CREDENTIALS?)(_|$)")
 _URL_WITH_PASSWORD: Final = re.compile(r"[^/@]*(//[^/@]*)?:[^/@]*@")
@@ -151,14 +198,17 @@ class Workers:
         except BaseException:
             child.discard()  # the caller was cancelled, and no other task knows this process
             raise
+
         if isinstance(reply, reply_type):
             # Reuse this process first: it has already imported the libraries that the run will need.
             self._spare_tasks.insert(0, _wrap_in_task(child))
             return reply
+
         child.discard()
         await child.ended()
         if isinstance(reply, Unusable):
             return reply.reason
+
         timed_out = "" if seconds is None else f", or timed out after {round(seconds, 1):g} s"
         return f"the worker that was reading it crashed{timed_out}"
 
@@ -175,6 +225,7 @@ class Workers:
         child = await self._child()
         if self._groups is not None and setup.memory and self._groups.limit(child.process.pid, setup.memory):
             setup = replace(setup, memory=0)
+
         worker = Worker(child, setup, receive, self._ended)
         self._started.add(worker)
         self.warm()
@@ -187,9 +238,11 @@ class Workers:
 
     async def close(self) -> None:
         """Kill all workers."""
-        waiting, self._spare_tasks = self._spare_tasks, []
+        waiting = self._spare_tasks
+        self._spare_tasks = []
         for worker in list(self._started):
             await worker.stop(0.0)
+
         for child in await asyncio.gather(*waiting, return_exceptions=True):
             if isinstance(child, _Child):
                 child.kill()
@@ -220,6 +273,7 @@ class Workers:
             raise StoreError(f"cannot start a worker: {error.strerror or error}") from None
         finally:
             child_socket.close()
+
         return _Child(process, reader, writer)
 
 
@@ -293,6 +347,7 @@ class Worker:
         self._child.writer.close()
         if grace > 0:
             await asyncio.wait([self._listening], timeout=grace)
+
         self._child.kill()
         if self._listening is not asyncio.current_task():
             await asyncio.wait([self._listening])
@@ -320,6 +375,7 @@ class Worker:
             status = await ended
             self._child.writer.close()
             self._forget(self)
+
         if self._receive is not None:
             self._receive(Lost(self._failure_reason or _describe_exit(status), spent=status == -signal.SIGXCPU))
 

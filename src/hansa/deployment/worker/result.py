@@ -43,6 +43,7 @@ def wrap_message(result: object, role: Role) -> Result:
         answer["frame"] = b64encode(encode(result)).decode()
     if not answer and not role.owns and isinstance(result, Tabular):
         answer = {"csv": to_csv(result)}
+
     return Result(None, encode(result) if isinstance(result, Message) else b"", answer=answer or UNSET)
 
 
@@ -54,9 +55,11 @@ def fit_result(final: Params, best: Params | None, state: Message | None, max_by
     result = Result(final, best=best)
     if not max_bytes or wire_size(result) <= max_bytes or not isinstance(state, HasParams):
         return result
+
     layout = state.params.layout
     if not layout.frozen or final.layout.names[: len(layout.names)] != layout.names:
         return result
+
     return Result(
         Params(final.flat[: layout.size], layout),
         best=None if best is None else Params(best.flat[: layout.size], layout),

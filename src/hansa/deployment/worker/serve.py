@@ -36,7 +36,8 @@ from hansa.deployment.worker.party import Runtime
 from hansa.deployment.worker.setup import EMPTY, Load, describe, measure_binding, prepare, unusable
 from hansa.errors import ConfigError, MessageError
 
-_BAD_PIPE, _USAGE = 3, 2
+_BAD_PIPE = 3
+_USAGE = 2
 _BUFFER: Final = 1 << 20
 
 
@@ -49,6 +50,7 @@ def main(arguments: Sequence[str], load: Load | None = None) -> NoReturn:
     """
     if not arguments or not arguments[0].isdecimal():
         _exit(_USAGE, "expected a socket's file descriptor as the first argument")
+
     die_with(os.getppid())
     os.umask(0o077)
     _raise_oom_score()
@@ -56,14 +58,17 @@ def main(arguments: Sequence[str], load: Load | None = None) -> NoReturn:
     hide_paths()
     for module in ("hansa.plan", *arguments[1:]):
         importlib.import_module(module)
+
     link = socket.socket(fileno=int(arguments[0]))
     link.set_inheritable(False)
+
     try:
         asyncio.run(_serve(link, load or _load_binding))
     except KeyboardInterrupt:
         pass
     except MessageError as error:
         _exit(_BAD_PIPE, f"invalid message from the owner process: {error}")
+
     os._exit(0)
 
 
@@ -94,8 +99,10 @@ async def _serve(link: socket.socket, load: Load) -> None:
             await writer.drain()
             await _read_message(reader)  # wait until the owner process ends this one
             return
+
         with registry.importing_only(first.code):  # inherited by the task and its computations
             task = asyncio.get_running_loop().create_task(party.run())
+
         task.add_done_callback(_exit_on_failure)
         while True:
             message = await _read_message(reader)
@@ -133,11 +140,13 @@ def _apply_limits(setup: Setup) -> None:
     # Libraries that are imported later read their number of threads here.
     for name in ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"):
         os.environ[name] = str(setup.threads)
+
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # a core file would hold the party's data
     if setup.cpu:
         usage = resource.getrusage(resource.RUSAGE_SELF)
         seconds = math.ceil(usage.ru_utime + usage.ru_stime + setup.cpu)
         resource.setrlimit(resource.RLIMIT_CPU, (seconds, seconds + 10))
+
     if setup.memory:
         baseline = _address_space()
         if setup.memory <= baseline:
@@ -195,7 +204,9 @@ class _ComputeThread:
                     result = function()
                 except BaseException as error:
                     failure = error
+
                 self._loop.call_soon_threadsafe(_resolve_future, future, result, failure)
+
                 # Drop the references now, or they stay alive until the next call.
                 del function, future, result, failure
 

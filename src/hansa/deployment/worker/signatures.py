@@ -57,6 +57,7 @@ def align_to_earlier(data: FederatedData, table: Mapping[str, Any]) -> Federated
     earlier = next(filter(None, map(read, folders)), None)
     if earlier is None or not _has_features(data):
         return data
+
     try:
         return align(data, earlier, is_own=data.standardize != "global")
     except DataError as error:
@@ -67,9 +68,12 @@ def record(data: FederatedData, party: str, table: Mapping[str, Any]) -> None:
     """Record the signature of the data with which a run's program starts."""
     if RECORD not in table or not _has_features(data):
         return
-    folder, signature = Path(table[RECORD]), describe(data)
+
+    folder = Path(table[RECORD])
+    signature = describe(data)
     if party in signature.recipe.get("parties", ()):  # a partitioned source has the moments of every party
         signature = structs.replace(signature, recipe=dict(get_party_recipe(signature.recipe, party)))
+
     folder.parent.mkdir(mode=0o700, exist_ok=True)
     folder.mkdir(mode=0o700, exist_ok=True)
     temporary = folder / f"{prediction.FILE}.new"
@@ -89,7 +93,9 @@ def check_model_file(signature: Signature | None, shape: DataShape | None) -> No
     """
     if signature is None or shape is None or shape.is_lazy or has_index_names(signature.features):
         return
-    features, classes = signature.features, signature.classes
+
+    features = signature.features
+    classes = signature.classes
     unnamed = [[str(index) for index in range(len(names))] for names in (features, classes)]
     digests = {digest_names(f, c) for f in (features, unnamed[0]) for c in (classes, unnamed[1])}
     if shape.names not in digests and not shape.matches_ignoring_case(features, classes, signature.codes):
@@ -97,7 +103,8 @@ def check_model_file(signature: Signature | None, shape: DataShape | None) -> No
         raise ConfigError(
             "[inputs] model: the parties' columns or classes differ in name or order from those of the model, which has"
             f" the features {listed}" + f" and the classes {', '.join(classes[:_MAX_LISTED])}" * bool(classes)
-        )  # fmt: skip
+        )
+
     is_unscaled = shape.standardize == "none" and not shape.codes and shape.names == digest_names(features, classes)
     if is_unscaled and "parties" not in signature.recipe and Affine.of(signature.recipe).scales:
         raise ConfigError(

@@ -22,6 +22,7 @@ def load(key: str, read: Callable[[], T], keep: bool) -> T:
     _kept.clear()
     if source is not None:
         return source
+
     started = time.monotonic()
     source = read()
     if keep and (seconds := time.monotonic() - started) >= MIN_SECONDS:
@@ -29,4 +30,5 @@ def load(key: str, read: Callable[[], T], keep: bool) -> T:
         timer = threading.Timer(max(_MIN_LIFETIME, seconds), _kept.clear)
         timer.daemon = True
         timer.start()
+
     return source

@@ -39,24 +39,33 @@ def describe_schema(binding: Binding) -> DatasetEntry:
     scheme, _, query = split_source(binding.source)
     if scheme in LAZY:
         return DatasetEntry("", classes=_limit_classes(binding.classes))
+
     with warnings.catch_warnings(action="ignore"):  # a run that reads the data reports them
         source = read_for_query(binding.source, None, lambda: load_party(binding.source, **binding.options))
         if isinstance(source, DeferredDataset) and source.in_memory:
             source = source.read()
+
         if not isinstance(source, Dataset) or not source.has_table:
             return DatasetEntry("", classes=_limit_classes(binding.classes))
-        table, options = source.raw.get_table(), {**dict(parse_qsl(query)), **binding.options}
+
+        table = source.raw.get_table()
+        options = {**dict(parse_qsl(query)), **binding.options}
         names = [name for name in table.names if name not in table.auxiliary and name != table.weight]
         if len(names) + len(table.ids) > MAX_COLUMNS or any(len(n) > MAX_LABEL_CHARS for n in (*names, *table.ids)):
             raise DataError(
                 f"the catalogue holds at most {MAX_COLUMNS} columns, of {MAX_LABEL_CHARS} characters a name"
             )
+
         if source.raw.table is not None and not (table.target or table.ids or "header" in options):
             _require_header(table)
+
         columns = [ColumnEntry(name, _find_type(table, name), _find_role(table, name)) for name in names]
-    declared = (
-        table.ordinal.get(table.target, ()) if table.threshold is None else name_threshold_classes(table.threshold)
-    )
+
+    if table.threshold is None:
+        declared = table.ordinal.get(table.target, ())
+    else:
+        declared = name_threshold_classes(table.threshold)
+
     return DatasetEntry(
         "",
         columns=(*(ColumnEntry(name, "unknown", "id") for name in table.ids), *columns),
@@ -67,11 +76,15 @@ def describe_schema(binding: Binding) -> DatasetEntry:
 
 
 def _limit_classes(classes: tuple[str, ...]) -> tuple[str, ...]:
-    return classes if len(classes) <= MAX_CLASSES and all(len(name) <= MAX_LABEL_CHARS for name in classes) else ()
+    if len(classes) <= MAX_CLASSES and all(len(name) <= MAX_LABEL_CHARS for name in classes):
+        return classes
+    return ()
 
 
 def _find_role(table: Table, name: str) -> ColumnRole:
-    return "target" if name == table.target else "outcome" if name in table.outcomes else "feature"
+    if name == table.target:
+        return "target"
+    return "outcome" if name in table.outcomes else "feature"
 
 
 def _find_type(table: Table, name: str) -> ColumnType:
@@ -79,10 +92,12 @@ def _find_type(table: Table, name: str) -> ColumnType:
         column = table[name]
     except DataError:
         return "unknown"
+
     if column.kind != "string":
         return "date" if column.kind == "date" else "number"  # one row can turn integers into reals
     if column.categories and {text.lower() for text in column.categories} <= {"false", "true"}:
         return "boolean"
+
     has_codes = table.infers_ordinal or name in table.ordinal or all(map(_is_number, column.categories))
     return "category" if has_codes else "string"
 

@@ -40,9 +40,11 @@ class TrailFormat:
             for piece in pieces:
                 checksum = zlib.crc32(piece, checksum)
             return (size << 32 | checksum).to_bytes(_DIGEST_BYTES)
+
         hasher = blake2b(digest_size=_DIGEST_BYTES)
         for piece in pieces:
             hasher.update(piece)
+
         return hasher.digest()
 
     def serialize(self, head: bytes) -> bytes:

@@ -72,10 +72,16 @@ class RateLimitedModel:
             raise ConfigError(f"{type(learner).__name__} does not support prediction")
         if rows < 1:
             raise ConfigError(f"RateLimitedModel: rows must be at least 1, not {rows}")
-        self._learner, self._params, self._numbers = learner, params, numbers
-        self._log, self._rows, self._clock = log, rows, clock
+
+        self._learner = learner
+        self._params = params
+        self._numbers = numbers
+        self._log = log
+        self._rows = rows
+        self._clock = clock
         self._answered: defaultdict[str, deque[tuple[float, int]]] = defaultdict(deque)
         self._lock = threading.Lock()
+
         try:
             lines = log.read_text(encoding="utf-8").splitlines() if log.exists() else []
             for line in map(json.loads, lines):
@@ -99,9 +105,11 @@ class RateLimitedModel:
             StoreError: the request cannot be logged.
         """
         with self._lock:
-            now, window = self._clock(), self._answered[caller]
+            now = self._clock()
+            window = self._answered[caller]
             while window and window[0][0] <= now - _DAY:
                 window.popleft()
+
             remaining = self._rows - sum(rows for _, rows in window)
             allowed = len(x) <= remaining
             self._write({"time": now, "caller": caller, "rows": len(x), "answered": allowed})
@@ -109,11 +117,13 @@ class RateLimitedModel:
                 raise NotAuthorized(
                     f"rate limit exceeded: {caller!r} requested {len(x):,} rows, but has {remaining:,} of {self._rows:,} left in this 24-hour window"
                 )
+
             window.append((now, len(x)))
         return self._without_confidences(x, np.asarray(self._learner.predict(self._params, x)))
 
     def _without_confidences(self, x: Array, output: Array) -> Array:
         rows = len(x)
+
         # A network also accepts extra batch dimensions, which would bypass the per-row quota.
         if output.ndim not in (1, 2) or len(output) != rows:
             raise ConfigError(
@@ -125,7 +135,10 @@ class RateLimitedModel:
             raise ConfigError(
                 "the model has a single output: pass RateLimitedModel numbers=True for regression, or False for binary classification"
             )
-        return output.reshape(rows) if self._numbers else predict_classes(self._learner, self._params, x, output)
+        if self._numbers:
+            return output.reshape(rows)
+
+        return predict_classes(self._learner, self._params, x, output)
 
     def _write(self, line: dict[str, object]) -> None:
         try:

@@ -70,6 +70,7 @@ class PublicKeys:
             keys = base64.b64decode(text.strip(), validate=True)
         except (binascii.Error, ValueError):
             keys = b""
+
         if len(keys) != 64:
             raise ConfigError("invalid address: expected the 88 base64 characters that 'hansa model key' prints")
         return PublicKeys(keys[:32], keys[32:])
@@ -123,6 +124,7 @@ def sign_manifest(encrypted: BinaryIO, name: str, sender: KeyPair, recipients: S
     """
     if len(name.splitlines()) != 1:
         raise ConfigError("the name of an encrypted file must be one line")
+
     lines = [
         _HEAD,
         f"name: {name}",
@@ -142,10 +144,12 @@ def check_manifest(manifest: str, encrypted: BinaryIO, sender: PublicKeys, recip
         text = open_note(manifest, _SENDER, Ed25519PublicKey.from_public_bytes(sender.sign))
     except AuditError as error:
         raise SealError(f"the manifest is not signed by this sender: {error}") from None
+
     head, *lines = text.splitlines()
     FORMAT.check(dict(line.split(": ", 1) for line in lines if ": " in line).get(KEY), "the manifest")
     if head != _HEAD or len(lines) < 2:
         raise SealError("the note signed by the sender is not a manifest")
+
     name, digest, *others = lines
     if not hmac.compare_digest(digest, f"sha256: {_digest(encrypted)}"):
         raise SealError("the manifest belongs to another file, or the file was changed")

@@ -81,6 +81,7 @@ class Watermark:
         size = sum(tensors[name].size for name in self.tensors)
         if size < _MIN_WEIGHTS:
             raise ConfigError(f"a watermark needs {_MIN_WEIGHTS:,} weights in matrices, and this model has {size:,}")
+
         sums, counts = self._project(tensors)
         sqrt_counts = np.sqrt(np.maximum(counts, 1))
         shift = np.maximum(0.0, _MARGIN - sums / sqrt_counts) / sqrt_counts
@@ -88,12 +89,14 @@ class Watermark:
         views = marked.tensors()
         for name, groups, signs, scale in self._iter_keyed_tensors(tensors):
             views[name][...] += (shift[groups] * signs * scale).reshape(views[name].shape).astype(marked.flat.dtype)
+
         marked = marked.replaced(marked.flat)
         matched = self.matches(marked.tensors())
         if matched < BITS:
             raise ConfigError(
                 f"only {matched} of {BITS} watermark bits survive: the weights are zero, or their dtype is too coarse"
             )
+
         return marked
 
     def matches(self, tensors: Mapping[str, Array]) -> int:
@@ -111,11 +114,14 @@ class Watermark:
         """Return each group's sum of signed weights, and its number of weights."""
         if not any(name in tensors for name in self.tensors):
             raise ConfigError(f"the model has none of the marked tensors: {', '.join(self.tensors)}")
-        sums, counts = np.zeros(BITS), np.zeros(BITS, np.int64)
+
+        sums = np.zeros(BITS)
+        counts = np.zeros(BITS, np.int64)
         for name, groups, signs, scale in self._iter_keyed_tensors(tensors):
             values = tensors[name].astype(np.float64).ravel()
             sums += np.bincount(groups, signs * values / scale, BITS)
             counts += np.bincount(groups, minlength=BITS)
+
         return sums, counts
 
     def _iter_keyed_tensors(self, tensors: Mapping[str, Array]) -> Iterator[tuple[str, Array, Array, float]]:
@@ -123,11 +129,13 @@ class Watermark:
         for name in self.tensors:
             if name not in tensors:
                 continue
+
             scale = math.sqrt(np.square(tensors[name], dtype=np.float64).sum() / max(tensors[name].size, 1))
             if not math.isfinite(scale):
                 raise ConfigError(f"the tensor {name!r} has non-finite weights")
             if scale == 0:
                 continue
+
             key_bytes = np.frombuffer(keystream(subkey(self.secret, name), 2 * tensors[name].size), np.uint8).reshape(
                 -1, 2
             )

@@ -195,6 +195,7 @@ def positive(mean: Mean[Any], name: str, round: int) -> float:
             round=round,
             remedy="lower the algorithm's factor on the loss; if that does not help, a client reports false values",
         )
+
     return value
 
 
@@ -247,6 +248,7 @@ def finalize_model(params: Params, flat: Array, delta: Array, round: int, server
     if trained < params.size:
         statistics = params.flat[trained:] + delta[trained - params.size :].astype(params.flat.dtype, copy=False)
         flat = np.concatenate([flat[:trained], statistics])
+
     if not all_finite(flat):
         raise NonFinite(
             "the model after this round holds NaN or infinity",
@@ -254,4 +256,5 @@ def finalize_model(params: Params, flat: Array, delta: Array, round: int, server
             round=round,
             remedy="lower the learning rate or clip the updates",
         )
+
     return params.replaced(flat)

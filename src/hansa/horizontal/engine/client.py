@@ -141,12 +141,15 @@ def make_client_role(
     """
     if uses_dp_sgd(learner):
         _check_dp_sgd_coverage(algorithm, None if allowance else comparison)
+
     if comparison is not None:
-        tunes, remedy = "tuned" in comparison.models, "remove 'tuned' and 'local' from its models"
+        tunes = "tuned" in comparison.models
+        remedy = "remove 'tuned' and 'local' from its models"
         epochs = tunes or "local" in comparison.models
         require_work(
             learner, "Comparison", remedy=remedy, epochs=epochs, learning_rate=tunes and comparison.tuning_rate != 1
         )
+
     invitations: tuple[type[Message], ...] = (TrainTask,) if broadcast is None else (TrainTask, ChangeTask)
     if allowance is None:
         invitations += (EvaluateTask,)
@@ -154,6 +157,7 @@ def make_client_role(
     def personal(server_state: Any, state: Any) -> Params | None:
         if server_state is None:
             return None
+
         shared = _to_arrays({name: server_state.slots[name] for name in algorithm.shared if name in server_state.slots})
         model = assemble_model(
             algorithm, learner, ClientRound(state.round, server_state.params, shared, _to_arrays(state.slots))
@@ -187,6 +191,7 @@ def _check_dp_sgd_coverage(algorithm: Algorithm, comparison: Comparison | None) 
         problem = "Comparison: 'prior' counts the parties' labels without noise; remove it from models"
     elif comparison is not None and "neighbours" in comparison.models:
         problem = "Comparison: 'neighbours' uses the parties' examples without noise; remove it from models"
+
     if problem:
         raise PlanError([f"{problem}, or remove 'private'"])
 
@@ -212,11 +217,14 @@ def make_round_context(
     hints = task.told
     if task.shared:
         hints = {**hints, **{f"{_SHARED_PREFIX}{name}": tensor for name, tensor in task.shared.items()}}
+
     scalars = _list_scalars(algorithm, learner)
-    still, layout = _keeps_statistics(algorithm, learner, task.params), task.params.layout
+    still = _keeps_statistics(algorithm, learner, task.params)
+    layout = task.params.layout
     if layout.buffers and not still and aggregation is not None and needs_bounded_buffers(aggregation):
         require_constant_buffers(me, learner, task.params, algorithm.layers(layout))
         still = True
+
     context = RoundContext(task.round, me.agreement, task.params, task.seconds, task.quorum, scalars, hints, still)
     return omit_local_tensors(context, learner)
 
@@ -314,7 +322,10 @@ class _Client(CohortProgram):
 
     def vectorize(self, invitation: Message, cohort: Cohort) -> CohortStep | None:
         assert isinstance(invitation, TrainTask)
-        task, algorithm, allowance = invitation, self.algorithm, self.allowance
+        task = invitation
+        algorithm = self.algorithm
+
+        allowance = self.allowance
         if allowance is not None or any(cohort.saved):
             for state in cohort.saved:
                 saved = state if isinstance(state, PartyState) else _EMPTY_STATE
@@ -322,68 +333,92 @@ class _Client(CohortProgram):
                     return None
                 if allowance is not None:
                     _check_budget(saved, task.round, allowance)
+
         works = list_cohort_works(algorithm, cohort, task.round, task.params, _to_arrays(task.shared))
         if works is None:
             return None
+
         make_state = None
         if self.once or allowance is not None:
             attempt = _make_attempt(cohort.agreement) if self.once else {}
             make_state = partial(PartyState, task.round, {}, memory_before=attempt)
+
         keys = cohort.derive_keys("fit", task.round)
         return CohortStep(self.learner, task.params, works, keys, partial(self._make_replies, task), make_state)
 
     def _make_replies(self, task: TrainTask, updates: Sequence[Update]) -> list[Contribution]:
         """Return the messages that the aggregation's ``contribute`` would send."""
-        round, layout = task.round, task.params.layout
+        round = task.round
+        layout = task.params.layout
         if is_noisy(self.aggregation):
             scalars = _list_scalars(self.algorithm, self.learner)
             updates = [sanitize_update(update, scalars) for update in updates]
+
         if self._clips:
-            (clip,), statistics = self._clips, layout.size - layout.trained
+            (clip,) = self._clips
+            statistics = layout.size - layout.trained
             return [make_contribution(round, layout, clip_update(update, clip.bound, statistics)) for update in updates]
+
         if layout.dtype in HALF_DTYPES:
             return [make_contribution(round, layout, update) for update in updates]
         return [Contribution(round, update.delta, update.weight, update.scalars) for update in updates]
 
 
 async def _run_client(client: _Client, me: Party) -> None:
-    algorithm, learner, aggregation = client.algorithm, client.learner, client.aggregation
-    allowance, broadcast, origin = client.allowance, client.broadcast, client.origin
+    algorithm = client.algorithm
+    learner = client.learner
+    aggregation = client.aggregation
+    allowance = client.allowance
+    broadcast = client.broadcast
+    origin = client.origin
     server, received = await me.recv((TrainTask, ChangeTask, EvaluateTask), within=None)
     if isinstance(received, EvaluateTask):
         await evaluate(algorithm, learner, client.comparison, me, server, received)
         return
+
     saved = me.saved if isinstance(me.saved, PartyState) else _load_initial_state(me)
     task = received.task if isinstance(received, ChangeTask) else received
+
     # Stale task: the server has already invited this client to a later round.
     if task.round < saved.round:
         return
-    once, confirmed = client.once, client.confirmed
+
+    once = client.once
+    confirmed = client.confirmed
     attempt = _make_attempt(me.agreement) if once else {}
     is_repeated = once and task.round == saved.round and saved.memory_before.get(_ATTEMPT) == attempt[_ATTEMPT]
     if is_repeated and allowance is None:
         return  # under a budget, _check_budget rejects the repetition
-    slots, memory = saved.slots, saved.memory
+
+    slots = saved.slots
+    memory = saved.memory
     if confirmed and task.counted < saved.round:
-        slots, memory = saved.before, {name: value for name, value in saved.memory_before.items() if name != _ATTEMPT}
+        slots = saved.before
+        memory = {name: value for name, value in saved.memory_before.items() if name != _ATTEMPT}
+
     state = PartyState(task.round, {}, memory_before=attempt)
     if confirmed:
         state = replaced(state, before=dict(slots), memory_before={**memory, **attempt})
+
     try:
         if allowance is not None:
             _check_budget(saved, task.round, allowance)
+
         if broadcast is not None:
             if isinstance(received, ChangeTask):
                 model = apply_changes(broadcast, saved.model, saved.round, received.changes, received.digest)
                 task = replaced(task, params=model)
             state = replaced(state, model=task.params)
+
         if origin is not None:
             origin.check(learner, me.data.train, task.round, task.params)
+
         context = make_round_context(me, algorithm, learner, task, aggregation=aggregation)
         local = make_client_round(me, task.round, task.params, _to_arrays(task.shared), _to_arrays(slots))
         if is_model_requested(task.told) and can_send_model(algorithm, learner, aggregation, task.params):
             await send_model(algorithm, learner, me, server, local)
             return
+
         training = _train_or_zero(client, me, local) if once else train(algorithm, learner, me, local)
         update, new_slots = await training
         if context.still and client.bounds_buffers:
@@ -392,6 +427,7 @@ async def _run_client(client: _Client, me: Party) -> None:
             state = replaced(state, slots={name: Tensor(value) for name, value in new_slots.items()})
         if new_slots or once or allowance is not None or broadcast is not None:
             await me.save(replaced(state, memory=dict(memory)))
+
         new_memory = await aggregation.contribute(me, server, context, reduce_update(update, context), memory)
         if new_memory or memory:
             await me.save(replaced(state, memory=dict(new_memory)))
@@ -417,7 +453,9 @@ async def _train_or_zero(client: _Client, me: Party, local: ClientRound) -> tupl
 def _load_initial_state(me: Party) -> PartyState:
     """Return a client's initial state: its state in the run named by ``[inputs] history``, or an empty one."""
     earlier = me.inputs.get("history")
-    return PartyState(0, earlier.slots) if isinstance(earlier, PartyState) else _EMPTY_STATE
+    if isinstance(earlier, PartyState):
+        return PartyState(0, earlier.slots)
+    return _EMPTY_STATE
 
 
 def _check_budget(saved: PartyState, round: int, allowance: Allowance) -> None:
@@ -439,7 +477,8 @@ async def evaluate(
 ) -> None:
     """Answer a request to evaluate a model on this client's test examples."""
     slots = _to_arrays(me.saved.slots if isinstance(me.saved, PartyState) else {})
-    local, metrics = make_client_round(me, task.round, task.params, _to_arrays(task.shared), slots), dict[str, float]()
+    local = make_client_round(me, task.round, task.params, _to_arrays(task.shared), slots)
+    metrics = dict[str, float]()
     examples = 0
     try:
         if me.data.test.total:
@@ -451,11 +490,14 @@ async def evaluate(
     except Exception:
         await me.send(server, Scores(task.round, {}, 0))
         raise
+
     await me.send(server, Scores(task.round, add_total_weight(metrics, me.data.test), examples))
 
 
 def _to_arrays(tensors: Mapping[str, Tensor]) -> Slots:
-    return {name: tensor.array for name, tensor in tensors.items()} if tensors else _NO_SLOTS
+    if tensors:
+        return {name: tensor.array for name, tensor in tensors.items()}
+    return _NO_SLOTS
 
 
 _NO_SLOTS: Slots = {}

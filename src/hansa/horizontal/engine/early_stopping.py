@@ -37,7 +37,9 @@ class Best(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     def holding(self, params: Params) -> Best:
         """Return a copy that stores the best model, before a round replaces the current model ``params``."""
-        return self if self.value is None or self.model is not None else replace(self, model=params)
+        if self.value is None or self.model is not None:
+            return self
+        return replace(self, model=params)
 
 
 @final
@@ -106,9 +108,11 @@ class Stop:
         """
         if not self.ends:
             return
+
         if self.metric not in reported and not self.metric.startswith("train_"):
             hint = nearest(self.metric, reported) if reported else "it reports no metric"
             raise ConfigError(f"Stop: this run does not report '{self.metric}', so it would never stop; {why or hint}")
+
         if self.mode == "auto" and direction(self.metric, known) is None:
             raise ConfigError(f"Stop: is a larger '{self.metric}' better, or a smaller? Set mode to 'max' or 'min'")
 
@@ -117,6 +121,7 @@ class Stop:
         value = metrics.get(best.metric or self.metric)
         if value is None:
             return best
+
         # NaN is never better, and must not become the value to beat.
         if not math.isnan(value) and (best.value is None or self._better(best, value, best.value)):
             return replace(best, value=value, round=round, rounds_since=0, model=None)

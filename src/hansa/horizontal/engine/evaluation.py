@@ -94,7 +94,9 @@ class Evaluation:
     def reads_rows(self) -> str:
         """Why a baseline needs the examples as arrays; empty if none does."""
         names = [name for name in (self.compare.models if self.compare else ()) if name in ("prior", "neighbours")]
-        return f"compares with the baseline {names[0]!r}, which reads individual examples" if names else ""
+        if names:
+            return f"compares with the baseline {names[0]!r}, which reads individual examples"
+        return ""
 
     def divided(self, me: Party, clients: Sequence[str]) -> tuple[Sequence[str], Sequence[str]]:
         """Split the clients into training and held-out ones, identically in every round.
@@ -108,6 +110,7 @@ class Evaluation:
             raise ConfigError(
                 f"Evaluation: {self.unseen} unseen parties of {len(clients)} leave none to train; lower unseen"
             )
+
         unseen = frozenset(Uniform().draw(me.rng("unseen"), clients, self.unseen))
         return [name for name in clients if name not in unseen], [name for name in clients if name in unseen]
 
@@ -163,15 +166,18 @@ def check_stop(
     Raises:
         ConfigError: the rule could never trigger; the message says why.
     """
-    evaluation, rule = settings.evaluation, settings.stop
+    evaluation = settings.evaluation
+    rule = settings.stop
     if not rule.ends:
         return
+
     central = tested()
     reported = {f"test_{name}" for name in metrics if central and evaluation.every}
     if evaluation.parties and evaluation.parties_every:
         reported |= {
             f"party_{name}{suffix}" for name in metrics for suffix in ("", "_mean", "_median", "_worst_decile")
         }
+
     reason = ""
     if rule.metric.startswith("test_") and not central:
         reason = (
@@ -182,6 +188,7 @@ def check_stop(
         reason = "set evaluation.every to 1"
     elif rule.metric.startswith("party_") and not evaluation.parties_every:
         reason = "the parties evaluate after the last round only: set evaluation.parties_every to 1"
+
     rule.check(reported, own_metrics(learner), reason)
 
 
@@ -238,12 +245,17 @@ async def report(
     Raises:
         ConfigError: the stopping rule could never trigger.
     """
-    metrics, rule, metric_defs = dict(metrics), settings.stop, own_metrics(learner)
-    notes, parties, counts = dict(notes), dict[str, dict[str, float]](), pool_counts(())
+    metrics = dict(metrics)
+    rule = settings.stop
+    metric_defs = own_metrics(learner)
+    notes = dict(notes)
+    parties = dict[str, dict[str, float]]()
+    counts = pool_counts(())
     if not round and settings.evaluation.compare is not None:
         settings.evaluation.compare.check(partial or has_local_statistics(learner, params))
     if not round:
         notes |= _collect_warnings(learner, me.data, params)
+
     tested = len(me.data.test) > 0 and not partial and not has_local_statistics(learner, params)
     if settings.evaluation.central_due(round, last) and tested:
         central, _ = split_count(values(await me.compute(learner.evaluate, params, me.data.test)), me.data.test)
@@ -251,14 +263,17 @@ async def report(
     elif settings.evaluation.central_due(round, last) and len(me.data.test) and not round:
         local_part = "layers of the model" if partial else "the running statistics"
         notes["central test set"] = f"not evaluated, because {local_part} stay with the parties"
+
     if not round:
         # Without a central test set, only the clients know the metric names.
         names = {name.removeprefix("test_") for name in metrics} or {rule.metric.removeprefix("party_")}
         check_stop(settings, learner, names, lambda: tested)
         regular = {"party_loss"} if settings.evaluation.parties_due(round, last) else set()
         best = rule.begun(metrics.keys() | regular, metric_defs)
+
     if rule.ends and rule.metric.startswith("train_") and "train_loss" in metrics and rule.metric not in metrics:
         raise ConfigError(f"Stop: the parties do not report '{rule.metric}'; {nearest(rule.metric, metrics)}")
+
     new_best = rule.updated(best, round, metrics)
     if settings.evaluation.parties_due(round, last or rule.reached(new_best)):
         task = EvaluateTask(round, params, dict(shared or {}))
@@ -268,6 +283,7 @@ async def report(
         parties = {name: values(client_scores) for name, client_scores in scores.items()}
         counts = pool_counts(client_scores for name, client_scores in scores.items() if name not in unseen)
         new_best = rule.updated(best, round, metrics)
+
     if last or rule.reached(new_best):
         if new_best.value is not None:
             metrics["best_round"] = float(new_best.round)
@@ -275,6 +291,7 @@ async def report(
             notes["evaluation"] = (
                 "nothing was measured: the server has no test rows, and no party gave metrics of its own"
             )
+
     note = "; ".join(f"{party}: {text}" for party, text in notes.items())
     client_results = dict(verdicts or {}), _limit_invited(invited or {}), _hash_model(params), dict(credits or {})
     await me.send(OBSERVER, attach_counts(Progress(round, metrics, parties, note, *client_results), counts))
@@ -284,12 +301,14 @@ async def report(
 def _collect_warnings(learner: Learner, data: Shard, params: Params) -> dict[str, str]:
     """Return warnings for the run's owner before training starts, by topic."""
     warnings = {"training": get_learner_note(learner, params, data.test)}
-    if column := _find_unscaled_column(learner, data):
+    column = _find_unscaled_column(learner, data)
+    if column:
         warnings["data"] = (
             f"{column} has large values, with which training by gradients may learn nothing;"
             " standardize=party in the data's"
             " source brings all columns to one scale"
         )
+
     return {topic: text for topic, text in warnings.items() if text}
 
 
@@ -297,14 +316,19 @@ def _find_unscaled_column(learner: Learner, data: Shard) -> str:
     """Return the name of the largest tabular feature if it is too large for gradient descent, else ``""``."""
     if isinstance(data.test, LocalData):
         return ""
+
     x = data.test.subset(np.arange(min(len(data.test), 1000))).x
     if not len(x) or x.ndim != 2 or x.dtype.kind != "f" or not isinstance(learner, BatchLearner):  # trees need no scale
         return ""
+
     sizes = np.abs(x).mean(axis=0)
     column = int(sizes.argmax())
     if not sizes[column] > MAX_FEATURE_SCALE:
         return ""
-    return f"column '{data.features[column]}'" if data.features else f"column {column} of the features"
+    if data.features:
+        return f"column '{data.features[column]}'"
+
+    return f"column {column} of the features"
 
 
 def _limit_invited(invited: Mapping[str, str]) -> dict[str, str]:
@@ -326,6 +350,7 @@ def _summarize_scores(
         group = {name: client_scores for name, client_scores in scores.items() if (name in unseen) == held_out}
         summary = distribution(group, metric_defs) | compute_win_rates(group, metric_defs)
         metrics |= {f"{prefix}{name.removeprefix('party_')}": value for name, value in summary.items()}
+
     return metrics
 
 
@@ -342,8 +367,10 @@ async def _evaluate_parties(
     chosen = Uniform().draw(me.rng("evaluate", round), clients, min(count + len(busy), len(clients)))
     if busy:
         chosen = Uniform().draw(me.rng("evaluate-idle", round), [name for name in chosen if name not in busy], count)
+
     chosen = [*chosen, *unseen]
     await broadcast(me, chosen, task)
+
     deadline = me.now() + settings.deadline
     pending = set(chosen)
     scores: dict[str, dict[str, float]] = {}
@@ -352,16 +379,21 @@ async def _evaluate_parties(
             sender, answer = await me.recv((Scores, Withdraw), within=deadline - me.now())
         except DeadlineExpired:
             break
+
         if sender not in pending or answer.round != round:
             continue
+
         if isinstance(answer, Withdraw):  # refers to its training, unless the client is absent
             pending -= {sender} if answer.reason in (GONE, OFFLINE) else set()
             continue
+
         pending.discard(sender)
         try:
             check_scalar_count(values(answer.metrics))
         except MessageError:
             continue  # too many metrics for the run's tables
+
         if answer.examples > 0:
             scores[sender] = {**answer.metrics, "examples": float(answer.examples)}
+
     return {name: scores[name] for name in chosen if name in scores}

@@ -40,6 +40,7 @@ def evaluate_knn_per(learner: Learner, params: Params, train: Examples, test: Ex
         raise ConfigError(
             "Comparison: 'neighbours' needs a classifier with a representation, MLP or Torch; remove it from models"
         )
+
     p_model: Array = softmax(learner.predict(params, train.x))
     keys = learner.represent(params, train.x)
     indices, distances = _find_nearest(keys, keys, leave_one_out=True)
@@ -50,6 +51,7 @@ def evaluate_knn_per(learner: Learner, params: Params, train: Examples, test: Ex
     indices, distances = _find_nearest(learner.represent(params, test.x), keys)
     votes = _vote(train, indices, distances, bandwidth, p_model.shape[1])
     probs = lam * votes + (1 - lam) * softmax(learner.predict(params, test.x))
+
     return {
         "loss": _log_loss(probs, test),
         "accuracy": float(np.average(probs.argmax(1) == test.y, weights=test.shares())),
@@ -58,7 +60,8 @@ def evaluate_knn_per(learner: Learner, params: Params, train: Examples, test: Ex
 
 def _find_nearest(queries: Array, keys: Array, leave_one_out: bool = False) -> tuple[Array, Array]:
     """Return the indices and distances of each query's nearest keys; ``leave_one_out`` excludes the query itself."""
-    squared_norms, blocks = (keys**2).sum(1), []
+    squared_norms = (keys**2).sum(1)
+    blocks = []
     for start in range(0, len(queries), _BLOCK_SIZE):  # all distances at once may not fit into memory
         block = queries[start : start + _BLOCK_SIZE]
         distances = np.sqrt(np.maximum((block**2).sum(1)[:, None] + squared_norms - 2 * block @ keys.T, 0.0))
@@ -66,15 +69,18 @@ def _find_nearest(queries: Array, keys: Array, leave_one_out: bool = False) -> t
             distances[np.arange(len(block)), np.arange(start, start + len(block))] = np.inf
         indices = np.argsort(distances, axis=1, kind="stable")[:, :_K].copy()  # frees the full argsort
         blocks.append((indices, np.take_along_axis(distances, indices, axis=1)))
+
     return np.concatenate([indices for indices, _ in blocks]), np.concatenate([distances for _, distances in blocks])
 
 
 def _vote(train: Examples, indices: Array, distances: Array, bandwidth: float, classes: int) -> Array:
     """Return the kNN class probabilities, shape (queries, classes), from the neighbours' indices and distances."""
     # The bandwidth is 0 if most examples have duplicates.
-    weights, sample_weights = np.exp(-distances / (bandwidth or 1.0)), train.shares()
+    weights = np.exp(-distances / (bandwidth or 1.0))
+    sample_weights = train.shares()
     if sample_weights is not None:
         weights = weights * sample_weights[indices]
+
     probs = np.full((len(indices), classes), _MIN_PROB)
     np.add.at(probs, (np.arange(len(indices))[:, None], train.y[indices]), weights)
     probs /= probs.sum(1, keepdims=True)

@@ -31,14 +31,18 @@ def declare_groups(learner: Learner, params: Params, example: Examples, groups: 
     Raises:
         ConfigError: the head is needed, and the user's own program hides the model's graph.
     """
-    layout, declared = params.layout, dict[str, tuple[str, ...]]()
+    layout = params.layout
+    declared = dict[str, tuple[str, ...]]()
     for group in groups:
         names = learner.find_layers(group, params, example) if isinstance(learner, SupportsLayers) else None
         if names is None and group == "head":
             _report_unknown_head(learner, layout, example)
         if names is not None and names != _get_conventional(layout, group):
             declared[group] = tuple(name for name in layout.names if name in names)
-    return params if declared == layout.groups else Params(params.flat, replace(layout, groups=declared))
+
+    if declared == layout.groups:
+        return params
+    return Params(params.flat, replace(layout, groups=declared))
 
 
 def require_group_support(me: Party, layout: Layout) -> None:
@@ -69,6 +73,7 @@ def _report_unknown_head(learner: Learner, layout: Layout, example: Examples) ->
     )
     if not example.shape and getattr(learner, "reads_local_data", False):
         raise ConfigError(problem)
+
     # Hansa's learners without find_layers list their layers in forward order.
     if isinstance(learner, SupportsLayers) or not type(learner).__module__.startswith("hansa."):
         _log.warning("%s. Until then, the head is the layer of that tensor, which is the last in the layout", problem)
@@ -86,11 +91,13 @@ def select_head(layout: Layout, patterns: Sequence[str]) -> frozenset[str]:
     """
     if patterns:
         return match_tensors(layout, patterns)
+
     names = _get_group(layout, "head")
     if names == frozenset(layout.names):
         raise ConfigError(
             "the model has one layer, so its head would be all of it; use a model of several layers, or Ditto"
         )
+
     return names
 
 
@@ -117,26 +124,32 @@ def select_batch_norm(layout: Layout) -> frozenset[str]:
     Raises:
         ConfigError: the model has none.
     """
-    if not (names := _get_group(layout, "batch_norm")):
+    names = _get_group(layout, "batch_norm")
+    if not names:
         raise ConfigError(
             "the model has no batch normalization, so no layer would stay with the parties; use FedAvg, and keep other"
             " layers local with the learner's roles"
         )
+
     return names
 
 
 def _get_group(layout: Layout, group: LayerGroup) -> frozenset[str]:
-    return frozenset(layout.groups[group]) if group in layout.groups else _get_conventional(layout, group)
+    if group in layout.groups:
+        return frozenset(layout.groups[group])
+    return _get_conventional(layout, group)
 
 
 def _get_conventional(layout: Layout, group: LayerGroup) -> frozenset[str]:
     """Return the tensors of a group that the layout omits."""
     if group == "first_dense":
         return frozenset(layout.list_dense_weights()[:1])
+
     if group == "head":
         layers = {[name for name in layout.names if name not in layout.buffers][-1].rpartition(".")[0]}
     elif group == "batch_norm":
         layers = {name.rpartition(".")[0] for name in layout.buffers if name.endswith("running_mean")}
     else:
         return frozenset()
+
     return frozenset(name for name in layout.names if name.rpartition(".")[0] in layers)

@@ -69,6 +69,7 @@ class Comparison:
         coerce_fields(self)
         for name in self.models:
             validation.choice("Comparison.models", name, (*DEFAULT_BASELINES, "neighbours"))
+
         validation.count("Comparison.tuning_epochs", self.tuning_epochs)
         validation.positive("Comparison.tuning_rate", self.tuning_rate)
         validation.count("Comparison.local_epochs", self.local_epochs)
@@ -97,6 +98,7 @@ async def evaluate_baselines(
             knn_metrics = await me.compute(evaluate_knn_per, learner, params, me.data.train, me.data.test)
             metrics |= {f"{name}_{metric}": value for metric, value in knn_metrics.items()}
             continue
+
         model = params
         if name == "prior":
             model = await _apply_label_prior(learner, me, round, params)
@@ -106,8 +108,10 @@ async def evaluate_baselines(
             start = params if name == "tuned" else _init_local_model(learner, me, params)
             update: Update = await me.compute(learner.fit, start, me.data.train, work, me.rng(name, round))
             model = start + update.delta.array
+
         measured, _ = split_count(values(await me.compute(learner.evaluate, model, me.data.test)), me.data.test)
         metrics |= {f"{name}_{metric}": value for metric, value in measured.items()}
+
     return metrics
 
 
@@ -123,11 +127,14 @@ def compute_win_rates(
     with_baseline = [scores for scores in parties.values() if any(name.startswith("common_") for name in scores)]
     if not with_baseline:
         return {}
+
     metrics = [name.removeprefix("common_") for name in with_baseline[0] if name.startswith("common_")]
     candidates = sorted((name for name in metrics if direction(name, metric_defs)), key=lambda name: name == "loss")
     if not candidates:
         return {}
-    metric, sign = candidates[0], -1.0 if direction(candidates[0], metric_defs) == "smaller" else 1.0
+
+    metric = candidates[0]
+    sign = -1.0 if direction(candidates[0], metric_defs) == "smaller" else 1.0
     fractions: dict[str, float] = {}
     for prefix in ("", "tuned_", "prior_", "local_", "neighbours_"):
         pairs = [(s[f"{prefix}{metric}"], s[f"common_{metric}"]) for s in with_baseline if f"{prefix}{metric}" in s]
@@ -135,6 +142,7 @@ def compute_win_rates(
             fractions[f"party_{prefix}helped"] = float(
                 np.mean([sign * score > sign * global_score for score, global_score in pairs])
             )
+
     return fractions
 
 
@@ -155,8 +163,11 @@ async def _apply_label_prior(learner: Learner, me: Party, round: int, params: Pa
     for weight in _PRIOR_STRENGTHS:
         shifted = shift_logits(params, estimate_log_prior(fit_half, classes, weight), end=end)
         losses[weight] = float((await me.compute(learner.evaluate, shifted, validation_half))["loss"])
+
     best = min(losses, key=lambda weight: losses[weight])
-    return shift_logits(params, estimate_log_prior(train, classes, best), end=end) if best else params
+    if best:
+        return shift_logits(params, estimate_log_prior(train, classes, best), end=end)
+    return params
 
 
 def estimate_log_prior(examples: Examples, classes: int, weight: float) -> Array:
@@ -176,10 +187,12 @@ def _init_local_model(learner: Learner, me: Party, params: Params) -> Params:
     if not isinstance(example, LocalData) and example.y.dtype.kind in "iu" and example.y.ndim == 1:
         last = [name for name in params.layout.names if name not in params.layout.buffers][-1]
         example = Examples(example.x, np.full(1, max(1, len(params[last]) - 1), example.y.dtype))
+
     fresh = learner.init(me.rng("local-init"), example)
     if fresh.layout != params.layout:
         raise ConfigError(
             "Comparison: the learner cannot initialize a model with the global model's layout;"
             " remove 'local' from models"
         )
+
     return fresh

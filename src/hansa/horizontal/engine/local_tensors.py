@@ -31,18 +31,29 @@ def omit_local_tensors(context: RoundContext, learner: Learner) -> RoundContext:
 
     Its binding still covers them: inconsistent initial values could otherwise single out one party's update in a sum.
     """
-    model, layout = context.params, context.params.layout
+    model = context.params
+    layout = context.params.layout
     local = list_local(learner, layout)
     if not local:
         return context
+
     is_local = make_personal_mask(layout, local, statistics=False)
     if is_local is None or is_local[: layout.trained].all():  # the stages need a trainable tensor
         return context
+
     shapes = {name: shape for name, shape in zip(layout.names, layout.shapes, strict=True) if name not in local}
     groups = {group: tuple(name for name in names if name in shapes) for group, names in layout.groups.items()}
-    sent = Layout((*shapes,), (*shapes.values(),), layout.dtype, layout.buffers - local, layout.frozen, groups=groups)
+    sent = Layout(
+        names=tuple(shapes),
+        shapes=tuple(shapes.values()),
+        dtype=layout.dtype,
+        buffers=layout.buffers - local,
+        frozen=layout.frozen,
+        groups=groups,
+    )
     told = {**context.told, _MODEL_HASH: Tensor(np.frombuffer(hash_model(model), np.uint8))}
     fields = asdict(context) | {"params": Params(model.flat[~is_local], sent), "told": told}
+
     return ReducedContext(**fields, model=model, is_sent=~is_local)
 
 
@@ -59,6 +70,7 @@ def expand_vector(vector: Array, context: RoundContext) -> Array:
     """Invert :func:`reduce_update`, with zeros for the local tensors."""
     if not isinstance(context, ReducedContext):
         return vector
+
     is_sent = _repeat_mask(context, (vector.size - context.params.size) // context.params.layout.trained)
     whole = np.zeros(is_sent.size, vector.dtype)
     whole[is_sent] = vector
@@ -69,7 +81,9 @@ def expand_aggregate(collected: Collected[Any], context: RoundContext) -> Collec
     """Return the aggregate of reduced updates as one of the whole model."""
     if not isinstance(context, ReducedContext):
         return collected
-    mean, value = unwrap_mean(collected), collected.value
+
+    mean = unwrap_mean(collected)
+    value = collected.value
     mean = replace(mean, delta=expand_vector(mean.delta, context))
     return replace(collected, value=replace(value, mean=mean) if isinstance(value, Noised) else mean)
 

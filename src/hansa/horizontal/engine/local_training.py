@@ -56,16 +56,20 @@ def _insert_local(algorithm: Algorithm, learner: Learner, local: ClientRound) ->
 
     The global model holds only their initial values, to which a proximal term would otherwise pull them back.
     """
-    params, layout = local.params, local.params.layout
+    params = local.params
+    layout = local.params.layout
     names = list_local(learner, layout)
     if not names:
         return local
+
     mask = make_personal_mask(layout, algorithm.layers(layout), has_local_statistics(learner, params))
     assert mask is not None, "the algorithm's layers include the local tensors"
-    own, flat = insert_personal(params, local.own, mask), params.flat.copy()
+    own = insert_personal(params, local.own, mask)
+    flat = params.flat.copy()
     for name, view in layout.views(flat).items():
         if name in names:
             view[...] = own[name]
+
     return replace(local, params=params.replaced(flat))
 
 
@@ -83,20 +87,33 @@ async def train(
     """
     if PERSONAL_KEY in local.own:
         local = _insert_local(algorithm, learner, local)
-    params, key = local.params, fit_key(me, learner, local.round)
+
+    params = local.params
+    key = fit_key(me, learner, local.round)
     if algorithm.judges is not None:
         local = await _add_losses(algorithm.judges, learner, me, local)
+
     local_statistics = has_local_statistics(learner, params)
     mask = make_personal_mask(params.layout, algorithm.layers(params.layout), local_statistics)
     received = params.flat
     if mask is not None and (local_statistics or algorithm.layers(params.layout) - list_local(learner, params.layout)):
         received = insert_personal(params, local.own, mask).flat
+
     passes = [Pass(algorithm.work(local))] if algorithm.passes is None else algorithm.passes(local)
     changes: dict[str, Array] = {}
     personal: dict[str, Array] = {}
-    end, sent, last = received, None, len(passes) - 1
+
+    end = received
+    sent = None
+    last = len(passes) - 1
     for index, local_pass in enumerate(passes):
-        start = end if local_pass.follows else received if local_pass.work.start is None else local_pass.work.start
+        if local_pass.follows:
+            start = end
+        elif local_pass.work.start is None:
+            start = received
+        else:
+            start = local_pass.work.start
+
         work = replace(
             local_pass.work,
             round=0 if late else local_pass.work.round,
@@ -107,24 +124,31 @@ async def train(
         data = me.data.train
         if data.site is not None and not local_pass.sends:  # each pass has its own optimizer state
             data = data.at(dataclasses.replace(data.site, folder=data.site.folder / f"pass-{index}"))
+
         update: Update = await me.compute(local_pass.fit or algorithm.fit or learner.fit, params, data, work, pass_key)
         if work.reports_gradient:
             update, gradient = _split_gradient(update, params.size, mask)
             local = replace(local, gradient=gradient) if local_pass.sends else local
+
         if mask is not None or (index < last and passes[index + 1].follows):
             # Only when needed: a plain round never materializes this vector.
             end = start + update.delta.array
+
         if local_pass.sends:
             if local_pass.follows and params.layout.buffers:
                 # Earlier passes moved the statistics too, and the server adds the update to those that it sent.
-                delta, trained = update.delta.array.copy(), params.layout.trained
+                delta = update.delta.array.copy()
+                trained = params.layout.trained
                 delta[trained:] += (start - received)[trained:]
                 update = Update(Tensor(delta), update.weight, update.scalars)
+
             sent = update
             if mask is not None:
                 sent, personal = split_personal(update, end, mask)
+
         if local_pass.name:
             changes[local_pass.name] = update.delta.array
+
     assert sent is not None, "one pass sends"
     sent, state = algorithm.report(replace(local, changes=changes) if changes else local, sent)
     return sent, {**state, **personal}
@@ -139,6 +163,7 @@ def list_cohort_works(
     """
     if algorithm.has_default_work:
         return [algorithm.work(ClientRound(round, params, shared, {}))] * len(cohort.names)
+
     works = []
     for name, data in zip(cohort.names, cohort.train, strict=True):
         draw = partial(cohort.derive_key, name, "algorithm", round)
@@ -146,6 +171,7 @@ def list_cohort_works(
         if work.reports_gradient or work.statistics or work.start is not None:
             return None
         works.append(work)
+
     return works
 
 
@@ -177,6 +203,7 @@ async def _compute_loss(learner: Learner, me: Party, local: ClientRound, flat: A
     metrics = await me.compute(learner.evaluate, model, me.data.train.after_round(local.round - 1))
     if "loss" not in metrics:
         raise ConfigError("the algorithm needs each party's loss, but the learner's evaluation returns no 'loss'")
+
     return float(metrics["loss"])
 
 
@@ -186,19 +213,25 @@ async def personalize(algorithm: Algorithm, learner: Learner, me: Party, local: 
     A client that has not participated yet trains as in a round and discards the resulting state. One round is too short
     for its local running statistics to converge, so it estimates them in extra steps.
     """
-    params, state, local_statistics = local.params, local.own, has_local_statistics(learner, local.params)
+    params = local.params
+    state = local.own
+    local_statistics = has_local_statistics(learner, local.params)
     mask = make_personal_mask(params.layout, algorithm.layers(params.layout), local_statistics)
     needs_statistics = mask is not None and PERSONAL_KEY not in state and bool(mask[params.layout.trained :].any())
+
     if algorithm.personal is not None and algorithm.judges is not None:
         local = await _add_losses(algorithm.judges, learner, me, local)
     elif algorithm.personalizes(params.layout) and not state:
         _, state = await train(algorithm, learner, me, local, late=True)
+
     model = assemble_model(algorithm, learner, replace(local, own=state))
     work = None if algorithm.tune is None else algorithm.tune(local)
     if work is None and needs_statistics and (local_statistics or getattr(learner, "trains_parts", False)):
         work = LocalWork(steps=STATISTICS_STEPS, learning_rate=0.0)
+
     if work is None:
         return model
+
     work = replace(work, statistics=True, start=None if model is params else model.flat)
     update: Update = await me.compute(learner.fit, params, me.data.train, work, me.rng("tune", local.round))
     return model + update.delta.array
@@ -224,6 +257,7 @@ def assemble_model(algorithm: Algorithm, learner: Learner, local: ClientRound) -
     mask = make_personal_mask(params.layout, algorithm.layers(params.layout), has_local_statistics(learner, params))
     if mask is not None:
         params = insert_personal(params, local.own, mask)
+
     if algorithm.personal is None:
         return params
     return params.replaced(algorithm.personal(replace(local, params=params)))

@@ -21,7 +21,8 @@ def shift_logits(params: Params, offsets: Array, *, end: int | None = None) -> P
     >>> shift_logits(Params.of({"weight": np.ones((2, 1)), "bias": np.zeros(2)}), np.array([3.0, 4.0])).flat.tolist()
     [1.0, 1.0, 3.0, 4.0]
     """
-    flat, last = params.flat.copy(), end or params.layout.trained
+    flat = params.flat.copy()
+    last = end or params.layout.trained
     flat[last - len(offsets) : last] += offsets.astype(flat.dtype)
     return params.replaced(flat)
 
@@ -57,13 +58,13 @@ def find_output_bias(learner: Learner, params: Params, data: Examples, feature: 
         params = params.replaced(blank)
         logits = learner.predict(params, data.x[:1])
         classes = logits.shape[-1]
+
         offsets = np.arange(1.0, classes + 1)
         layout = params.layout
         ends = {end for start, end in pairwise(layout.offsets) if end - start == classes and end <= layout.trained}
-        for end in (
-            sorted(ends | {layout.trained}, reverse=True) if logits.ndim == 2 and layout.trained > classes else ()
-        ):
-            shift = learner.predict(shift_logits(params, offsets, end=end), data.x[:1]) - logits
-            if np.allclose(shift, offsets, atol=1e-2):
-                return int(classes), end
+        if logits.ndim == 2 and layout.trained > classes:
+            for end in sorted(ends | {layout.trained}, reverse=True):
+                shift = learner.predict(shift_logits(params, offsets, end=end), data.x[:1]) - logits
+                if np.allclose(shift, offsets, atol=1e-2):
+                    return int(classes), end
     raise ConfigError(f"{feature} needs a classifier whose last layer has a bias for each class")

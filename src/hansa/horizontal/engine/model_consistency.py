@@ -66,6 +66,7 @@ class Origin:
         """
         if not 1 <= round <= self.rounds:
             raise MessageRefused(f"the server asks for round {round}, and the plan has {self.rounds}")
+
         initial = learner.init(self.key, example)
         if initial.layout != params.layout:
             raise MessageRefused(
@@ -75,6 +76,7 @@ class Origin:
             )
         if round > 1 and self.reach is None:
             return
+
         # Clipping does not bound running statistics, so they are checked in round 1 only.
         size = params.size if round == 1 else params.layout.trained
         distance = float(np.linalg.norm(params.flat[:size].astype(np.float64) - initial.flat[:size]))
@@ -100,6 +102,7 @@ def make_origin(
     """
     if seed is None:
         return None
+
     # A server optimizer, DP noise or coarse quantization can step beyond the clip norm. So can a robust rule: a
     # coordinate-wise median may have a larger norm than every update.
     unbounded = any(isinstance(stage, Mechanism | Rule) for stage in stages(aggregation)) or _quantizes_coarsely(

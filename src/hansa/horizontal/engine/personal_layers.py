@@ -32,9 +32,11 @@ def make_personal_mask(layout: Layout, layers: frozenset[str], statistics: bool)
     """
     if not layers and not (statistics and layout.buffers):
         return None
+
     mask = np.zeros(layout.size, np.bool_)
     for name, view in layout.views(mask).items():
         view[...] = name in layers or (statistics and name in layout.buffers)
+
     return mask if mask.any() else None
 
 

@@ -118,17 +118,31 @@ async def gather(
     invited = protocol.invited(key, clients, round)
     if not invited and not secret:
         return None
-    shared, model = {name: state.slots[name] for name in algorithm.shared}, state.params
+
+    shared = {name: state.slots[name] for name in algorithm.shared}
+    model = state.params
     if state.broadcast is not None:
         model = state.broadcast.params
+
     target = min(protocol.cohort, len(invited)) if protocol.over_selection > 1 else len(invited)
     announced_quorum = quorum = share_of(target, protocol.quorum)
     if secret:  # the cohort size would leak who was sampled, and so would a round without fresh noise
-        announced_quorum, quorum = 1, quorum if invited and protocol.missed_quorum == "stop" else 0
+        announced_quorum = 1
+        quorum = quorum if invited and protocol.missed_quorum == "stop" else 0
+
     needs_updates = len(clients) > 1 or protocol.attribution is not None or state.broadcast is not None
     accepts_model = not needs_updates and can_send_model(algorithm, learner, aggregation, model)
     hints = MODEL_REQUEST if accepts_model else aggregation.tell(state.memory)
-    task = TrainTask(round, model, shared, 0, protocol.deadline, announced_quorum, dict(hints))
+
+    task = TrainTask(
+        round=round,
+        params=model,
+        shared=shared,
+        counted=0,
+        seconds=protocol.deadline,
+        quorum=announced_quorum,
+        told=dict(hints),
+    )
     if algorithm.confirmed or aggregation.remembers or state.broadcast is not None:
         for name in invited:
             await me.send(
@@ -136,6 +150,7 @@ async def gather(
             )
     else:
         await broadcast(me, invited, task)
+
     updates: Seen | None = None if protocol.attribution is None else {}
     context = make_round_context(me, algorithm, learner, task, aggregation=aggregation)
     layout = context.params.layout
@@ -160,14 +175,18 @@ async def gather(
     if protocol.attribution is not None and updates:
         updates = {names: (expand_vector(vector, context), weight) for names, (vector, weight) in updates.items()}
         collected = await _add_credits(protocol.attribution, algorithm, learner, me, state, collected, updates, round)
-    notes, contributors = {**collected.refused, **collected.notes}, set(collected.contributors)
+
+    notes = {**collected.refused, **collected.notes}
+    contributors = set(collected.contributors)
     default_reason = _TIMEOUT_NOTE if len(contributors) < target else "the round had enough without it"
+
     outcomes = {name: "" if name in contributors else notes.get(name, default_reason) for name in invited}
     if len(collected.contributors) < target:
         dropouts = [name for name in invited if name not in notes and name not in contributors]
         notes |= dict.fromkeys(dropouts[:_MAX_NAMED_DROPOUTS], _TIMEOUT_NOTE)
         if len(dropouts) > _MAX_NAMED_DROPOUTS:
             notes["others"] = f"{_TIMEOUT_NOTE} from {len(dropouts) - _MAX_NAMED_DROPOUTS} more"
+
     return collected, notes, outcomes
 
 
@@ -182,11 +201,20 @@ async def _add_credits(
     round: int,
 ) -> Collected[Any]:
     """Return ``collected`` with each contributor's valuation and the notes from computing it."""
-    mean, layout = unwrap_mean(collected), state.params.layout
+    mean = unwrap_mean(collected)
+    layout = state.params.layout
 
     def model(delta: Array) -> Params:
         subset = Collected(replace(mean, delta=delta), ())
-        return apply_step(algorithm, False, state, subset, round, mean.divisor, me.name).params
+        return apply_step(
+            algorithm,
+            confirmed=False,
+            state=state,
+            collected=subset,
+            round=round,
+            population=mean.divisor,
+            server=me.name,
+        ).params
 
     evaluated = None
     if len(me.data.test) and not algorithm.layers(layout) and not has_local_statistics(learner, state.params):
@@ -196,6 +224,7 @@ async def _add_credits(
             lambda params: values(split_count(learner.evaluate(params, me.data.test), me.data.test)[0]),
             own_metrics(learner),
         )
+
     # A bound method stays in this process, where the updates are.
     credits, notes, valuation = await me.compute(
         attribution.credits, updates, layout.trained, evaluated, me.rng("attribution", round), state.valuation
@@ -208,7 +237,7 @@ def _make_invitation(name: str, task: TrainTask, broadcast: Broadcast | None) ->
     changes = [] if broadcast is None else broadcast.get_missing_changes(name)
     if not changes:
         return task
-    return ChangeTask(replaced(task, params=_NO_PARAMS), [*changes], hash_model(task.params))
+    return ChangeTask(replaced(task, params=_NO_PARAMS), list(changes), hash_model(task.params))
 
 
 def apply_step(
@@ -230,12 +259,15 @@ def apply_step(
                 round=round,
                 remedy="use an aggregation without noise, or FedAvg",
             )
+
     arrays: Slots = {name: tensor.array for name, tensor in state.slots.items()}
     if mean.is_model:
-        params, slots = state.params.replaced(mean.delta), arrays
+        params = state.params.replaced(mean.delta)
+        slots = arrays
     else:
         flat, slots = algorithm.step(state.params, arrays, mean, round, mean.divisor / population)
         params = finalize_model(state.params, flat, mean.delta, round, server)
+
     not_aggregated = algorithm.layers(params.layout) | algorithm.still(params.layout)
     if not_aggregated:  # restore them, since DP noise is added to every coordinate
         flat = params.flat.copy()
@@ -243,9 +275,11 @@ def apply_step(
             if name in not_aggregated:
                 part[...] = state.params[name]
         params = params.replaced(flat)
+
     counted = state.counted
     if confirmed:
         counted = {**counted, **dict.fromkeys(collected.contributors, round)}
+
     return replaced(
         state,
         round=round,

@@ -54,6 +54,7 @@ class Uniform(Sampling):
     def draw(self, rng: Key, population: Sequence[str], cohort: int, round: int = 1) -> list[str]:
         if cohort >= len(population):
             return list(population)
+
         if rng.secret:
             smallest = np.argpartition(_draw_secret_words(rng, len(population)), cohort)[:cohort]
             return [population[int(i)] for i in np.sort(smallest)]
@@ -83,6 +84,7 @@ class Weighted(Sampling):
             raise ConfigError(
                 f"Weighted: {len(self.weights)} weights for {len(population)} parties; give one per party"
             )
+
         # Exponential clocks: the smallest cohort of Exp(w_i) draws is a weighted sample without replacement
         # (Efraimidis and Spirakis, "Weighted random sampling with a reservoir", 2006).
         clocks = rng.generator().exponential(size=len(population)) / np.asarray(self.weights)
@@ -106,7 +108,9 @@ class Poisson(Sampling):
             # The threshold is rounded down, so the rate never exceeds the one that the accountant uses.
             sampled = _draw_secret_words(rng, count) < np.uint64((cohort << 64) // count)
             return [population[int(i)] for i in np.flatnonzero(sampled)]
+
         generator = rng.generator()
+
         # A binomial cohort size and a uniform subset give the same distribution without a coin flip per client.
         size = int(generator.binomial(count, min(1.0, cohort / count)))
         return [population[int(i)] for i in np.sort(generator.choice(count, size, replace=False))]
@@ -128,10 +132,12 @@ class RoundRobin(Sampling):
         count = len(population)
         if cohort >= count:
             return list(population)
+
         # A stride coprime to the count visits every client once, without materializing a permutation.
         stride = int(count * _GOLDEN)
         while math.gcd(stride, count) > 1:
             stride += 1
+
         start = (round - 1) * cohort
         return [population[index * stride % count] for index in range(start, start + cohort)]
 

@@ -127,17 +127,20 @@ class Synchronous(Protocol):
             value = getattr(self, setting)
             if value < 1:
                 raise ConfigError(f"{name}: {setting} must be at least 1, not {value}")
+
         if not 1 <= self.over_selection < math.inf:
             raise ConfigError(f"{name}: over_selection must be at least 1, not {self.over_selection}")
         if not 0 < self.quorum <= 1:
             raise ConfigError(f"{name}: quorum must be a fraction of the cohort in (0, 1], not {self.quorum}")
         if not 0 < self.deadline < math.inf:
             raise ConfigError(f"{name}: deadline must be a positive number of seconds, not {self.deadline}")
+
         if self.evaluation.unseen and isinstance(self.sampling, Fixed | Weighted):
             kind = type(self.sampling).__name__
             raise ConfigError(
                 f"{name}: {kind} sampling names or weights every party, so none can be unseen; remove evaluation.unseen"
             )
+
         if not isinstance(self.broadcast, Codec | None):
             raise ConfigError(
                 f"{name}: broadcast must be a codec such as quantize, not {type(self.broadcast).__name__}"
@@ -148,13 +151,15 @@ class Synchronous(Protocol):
     @property
     def most_rounds(self) -> int:
         """The maximum number of rounds, capped by the privacy budget."""
-        return self.rounds if self.allowance is None else min(self.rounds, self.allowance.rounds)
+        if self.allowance is None:
+            return self.rounds
+        return min(self.rounds, self.allowance.rounds)
 
     def invited(self, key: Key, clients: Sequence[str], round: int) -> list[str]:
         """Sample the clients to invite to a round, using ``key``."""
         if round == 1 and self.attribution is not None and self.attribution.invites_all:
             self.attribution.check_parties(len(clients))
-            return [*clients]
+            return list(clients)
         return self.sampling.draw(key, clients, share_of(self.cohort, self.over_selection), round)
 
     def list_personal_layers(self, learner: Learner, layout: Layout) -> frozenset[str]:
@@ -164,20 +169,28 @@ class Synchronous(Protocol):
         return partial(compute_stateless_update, add_local_tensors(self.algorithm(learner), learner), learner)
 
     def terms(self) -> Terms:
-        skips, allowance, rounds = self.missed_quorum == "skip", self.allowance, self.most_rounds
+        skips = self.missed_quorum == "skip"
+        allowance = self.allowance
+        rounds = self.most_rounds
         if isinstance(self.sampling, Fixed):
             return Terms(rounds, self.deadline, None, self.quorum, named=self.sampling.names, skips=skips)
+
         drawing = self.sampling.drawing
+
         # Over-selection keeps the fastest clients and unseen clients shrink the population, so the sample is no longer
         # uniform, Poisson or round-robin over all clients.
         if self.over_selection > 1 or self.evaluation.unseen:
             drawing = _WEAKENED_SAMPLING.get(drawing, drawing)
-        needs, setting = self.cohort + self.evaluation.unseen, "" if self.evaluation.unseen else "cohort"
+
+        needs = self.cohort + self.evaluation.unseen
+        setting = "" if self.evaluation.unseen else "cohort"
         if allowance is not None and allowance.population > needs:
-            needs, setting = allowance.population, ""
+            needs = allowance.population
+            setting = ""
+
         return Terms(
             rounds, self.deadline, self.cohort, self.quorum, drawing, skips=skips, needs=needs, setting=setting
-        )  # fmt: skip
+        )
 
     def within(self, allowance: Allowance | None) -> Synchronous:
         """Return a copy that enforces this privacy budget."""
@@ -194,7 +207,7 @@ class Synchronous(Protocol):
 
     def check_inputs(self, names: Collection[str]) -> None:
         """Reject an input model together with ``init_seed``."""
-        if self.init_seed is not None and {"model", "layers"} & {*names}:
+        if self.init_seed is not None and {"model", "layers"} & set(names):
             raise ConfigError(
                 "with init_seed each party builds the initial model itself and rejects any other;"
                 " remove init_seed or the input"
@@ -249,7 +262,15 @@ class Synchronous(Protocol):
 
         async def server(me: Party) -> Params:
             notes = {"noise": noise_warning} if noise_warning else {}
-            return await serve(self, algorithm, learner, aggregation, me, me.roster["client"], notes=notes)
+            return await serve(
+                protocol=self,
+                algorithm=algorithm,
+                learner=learner,
+                aggregation=aggregation,
+                me=me,
+                clients=me.roster["client"],
+                notes=notes,
+            )
 
         roles = {
             "server": Role(
@@ -266,8 +287,8 @@ class Synchronous(Protocol):
                 aggregation,
                 self.allowance,
                 self.broadcast,
-                self.evaluation.compare,
-                make_origin(
+                comparison=self.evaluation.compare,
+                origin=make_origin(
                     self.init_seed, self.rounds, algorithm, aggregation, free=self.broadcast is not None or self.retrain
                 ),
             ),
@@ -293,7 +314,9 @@ async def serve(
         noisy: whether the clients' updates already contain DP noise, as those of edge servers do.
         notes: notes for the record of round 0, by topic.
     """
-    terms, allowance, roster = protocol.terms(), protocol.allowance, clients
+    terms = protocol.terms()
+    allowance = protocol.allowance
+    roster = clients
     clients, _ = protocol.evaluation.divided(me, roster)
     if protocol.cohort > len(clients) and terms.named is None:
         raise ConfigError(
@@ -302,8 +325,10 @@ async def serve(
         )
     if terms.needs > len(roster):
         raise ConfigError(f"privacy: the budget counts on {terms.needs} parties with data, and {len(roster)} take part")
+
     aggregation.admit(clients)
     secret = needs_secret_cohorts(terms, aggregation, len(clients))
+
     state = me.saved
     if not isinstance(state, RoundState):
         state = _init_state(protocol, algorithm, learner, aggregation, me)
@@ -313,12 +338,14 @@ async def serve(
         private = noisy or allowance is not None or uses_dp_sgd(learner)
         state = _resume(state, aggregation, private, me.agreement)
         await me.save(state)  # otherwise a further attempt would repeat this one's first round
+
     while state.round < protocol.most_rounds and not protocol.stop.reached(state.best):
         round = state.round + 1
         state = replaced(state, best=protocol.evaluation.holding(state.best, state.params))
         if protocol.broadcast is not None:
             downlink = state.broadcast or Broadcast(state.params)
             state = replaced(state, broadcast=downlink.advance(protocol.broadcast, me, state.params, round))
+
         metrics: dict[str, float] = {}
         client_results: dict[str, Any] = {}
         try:
@@ -330,35 +357,46 @@ async def serve(
             state = _reset_downlink(state)  # clients may have withdrawn because they lost their copies
         else:
             if gathered is None:
-                state, notes = replaced(state, round=round), {"cohort": "no party was drawn, the model stays"}
+                state = replaced(state, round=round)
+                notes = {"cohort": "no party was drawn, the model stays"}
             else:
                 collected, notes, outcomes = gathered
                 confirmed = algorithm.confirmed or aggregation.remembers
-                state = apply_step(algorithm, confirmed, state, collected, round, len(clients), me.name)
+                state = apply_step(
+                    algorithm, confirmed, state, collected, round, population=len(clients), server=me.name
+                )
                 if protocol.retrain:
                     state = replaced(state, params=await embed_watermark(algorithm, learner, me, state.params, round))
+
                 mean = unwrap_mean(collected)
                 metrics = {f"train_{name}": value for name, value in sorted(mean.scalars.items())}
                 metrics |= algorithm.metrics({name: tensor.array for name, tensor in state.slots.items()})
                 if not secret:
                     metrics["contributors"] = mean.count
                     client_results = {"verdicts": collected.verdicts, "credits": collected.credits, "invited": outcomes}
+
                 del gathered, collected, mean  # model-sized: free them before the next round
+
         last = round == protocol.most_rounds
         if secret and notes:
             notes = {"cohort": "not all answered"}  # names would reveal the secret cohort
+
         if allowance is not None:
             epsilon = await me.compute(spent, allowance, round)
             metrics |= {"epsilon": epsilon, "epsilon_limit": allowance.epsilon}
             if last and round < protocol.rounds:
                 notes["privacy"] = f"the budget ends the run after {round} of {protocol.rounds} rounds"
+
         state = await _finish_round(protocol, algorithm, learner, me, state, metrics, notes, last, **client_results)
+
     return get_full_model(learner, state.params, me.data.test)
 
 
 def _name_head(algorithm: Algorithm, layout: Layout) -> dict[str, str]:
     """Return a note that lists the head's tensors, if the plan leaves their choice to the learner."""
-    return {"head": ", ".join(sorted(select_head(layout, ())))} if "head" in algorithm.groups else {}
+    if "head" in algorithm.groups:
+        return {"head": ", ".join(sorted(select_head(layout, ())))}
+    return {}
 
 
 def _resume(state: RoundState, aggregation: Aggregation[Any, Any], private: bool, agreement: bytes) -> RoundState:
@@ -379,9 +417,11 @@ def _resume(state: RoundState, aggregation: Aggregation[Any, Any], private: bool
             "cannot resume an interrupted run whose noise is correlated between rounds",
             remedy="submit the plan again",
         )
+
     if private or releases:
         # Skip a round: the interrupted attempt may have released its sum, and epsilon covers one release per round.
         state = replaced(state, round=state.round + 1)
+
     # Clients may be ahead of the checkpoint, or may have lost their copies of the model.
     return _reset_downlink(replaced(state, agreement=agreement))
 
@@ -403,6 +443,7 @@ def _init_state(
     slots = {name: Tensor(value) for name, value in algorithm.slots(params).items()}
     if protocol.evaluation.stores_best(protocol.rounds, len(me.data.test) > 0):
         require_fits(me, params, 2, "set evaluation.keep_best = false")
+
     return RoundState(0, params, slots, Best(), agreement=me.agreement)
 
 

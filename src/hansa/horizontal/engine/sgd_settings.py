@@ -52,6 +52,7 @@ def require_sgd(
         actual = "no attribute 'optimizer'" if optimizer is None else type(optimizer).__name__
         problem = f"{algorithm} needs a learner whose optimizer is SGD, this one has {actual}"
         raise PlanError([f"{problem}: {reason}; use FedAvg with this {type(learner).__name__} learner"])
+
     if getattr(learner, "rates", None) or getattr(learner, "unfreezes", None):
         raise PlanError(
             [f"{algorithm} needs one learning rate for all layers, so remove rates and unfreezes: {reason}"]
@@ -60,10 +61,12 @@ def require_sgd(
         raise PlanError([f"{algorithm} needs SGD without momentum, not {optimizer.momentum}: {reason}"])
     if optimizer.weight_decay and not decay:
         raise PlanError([f"{algorithm} needs SGD without weight decay, not {optimizer.weight_decay}: {reason}"])
+
     if not isinstance(optimizer.schedule, Constant) and optimizer.schedule.over not in schedules:
         units = " or ".join(schedules)
         actual = f"a learning-rate schedule over {optimizer.schedule.over}"
         raise PlanError([f"{algorithm} cannot follow {actual}: {reason}; use one over {units}"])
+
     return optimizer
 
 
@@ -72,7 +75,9 @@ def find_sgd(learner: Learner, algorithm: str, reason: str, **allowed: Any) -> S
 
     The algorithm then sets ``LocalWork.traces_sgd``, and reads the true step sizes from the update's scalars.
     """
-    return None if supports_work(learner, "traces_sgd") else require_sgd(learner, algorithm, reason, **allowed)
+    if supports_work(learner, "traces_sgd"):
+        return None
+    return require_sgd(learner, algorithm, reason, **allowed)
 
 
 def require_stable_proximal(learner: Learner, algorithm: str, mu: float, name: str = "pull") -> None:
@@ -93,6 +98,7 @@ def require_stable_proximal(learner: Learner, algorithm: str, mu: float, name: s
     optimizer = learner.optimizer if isinstance(learner, HasOptimizer) else None
     if not isinstance(optimizer, SGD):
         return
+
     limit = 2 * (1 + optimizer.momentum) / (1 + 2 * optimizer.momentum * optimizer.nesterov)
     if mu * optimizer.learning_rate >= limit:
         settings = f"{name} {mu:g} and learning rate {optimizer.learning_rate:g}"

@@ -74,9 +74,11 @@ class QFedAvg(Synchronous):
             validation.positive("QFedAvg.client_learning_rate", self.client_learning_rate)
 
     def algorithm(self, learner: Learner) -> Algorithm:
-        q, declared = self.q, self.client_learning_rate
+        q = self.q
+        declared = self.client_learning_rate
         if declared is not None and uses_dp_sgd(learner):
             raise PlanError(["q-FedAvg reveals each client's loss, which DP-SGD does not cover"])
+
         reason = "it estimates the Lipschitz constant from the SGD learning rate"
         optimizer = find_sgd(learner, "q-FedAvg", reason) if declared is None else SGD(declared)
 
@@ -86,6 +88,7 @@ class QFedAvg(Synchronous):
         def report(local: ClientRound, update: Update) -> tuple[Update, Slots]:
             if declared is not None and "loss" not in update.scalars:
                 raise ConfigError("QFedAvg.client_learning_rate needs a learner that reports its training loss")
+
             loss = (local.losses[0] if declared is None else update.scalars["loss"]) + _EPS
             trained = local.params.layout.trained
             square = float(np.square(update.delta.array[:trained], dtype=np.float64).sum())
@@ -93,6 +96,7 @@ class QFedAvg(Synchronous):
             rate = update.scalars["base_rate"] if optimizer is None else get_learning_rate(optimizer, local.round)
             curvature = factor * (1 + q * square / (loss * rate))
             delta = update.delta.scaled(factor, trained) if q else update.delta
+
             return Update(delta, 1.0, {**update.scalars, "curvature": curvature}), local.own
 
         def step(params: Params, slots: Slots, mean: Mean[Any], round: int, share: float) -> tuple[Array, Slots]:

@@ -43,6 +43,7 @@ def make_tilted_average(
                 f" its weight would be exp({log_weight:.3g}) relative to the previous round's mean",
                 remedy="lower the factor on the loss",
             )
+
         factor = math.exp(log_weight)
         delta = update.delta.scaled(factor, local.params.layout.trained)
         return Update(delta, update.weight, {**update.scalars, "tilt": factor}), keep(local) if keep else {}

@@ -77,6 +77,7 @@ def grow_local_trees(
         trees = learner.grow(model, codes, y, scores, rng)
     else:
         trees = learner.grow(model, codes, y, scores, rng, weights=data.weights)
+
     share = 1.0 if task.total_weight is None else data.total / task.total_weight
     return encode_without_covers(model, [replace(tree, value=tree.value * share) for tree in trees])
 
@@ -85,16 +86,19 @@ async def gather_trees(
     me: Party, learner: BoostedTrees, parties: Sequence[str], task: TreeTask, seconds: float, *, quorum: int = 1
 ) -> tuple[list[Tree], Arrived]:
     """Return the responders' trees in the order of ``parties``, averaged unless the clients have scaled them."""
-    before, by_party = learner.trees(task.grown), dict[str, Trees]()
+    before = learner.trees(task.grown)
+    by_party = dict[str, Trees]()
 
     def take(party: str, answer: OwnTrees) -> str | None:
         try:
             local_trees = learner.trees(answer.trees)
         except ConfigError as error:
             return str(error)
+
         shapes = [(len(model.start), len(model.bins.edges), model.bins.count) for model in (local_trees, before)]
         if len(local_trees.trees) != len(before.start) * learner.forest or shapes[0] != shapes[1]:
             return "trees of another model"
+
         by_party[party] = local_trees
         return None
 
@@ -104,4 +108,5 @@ async def gather_trees(
     )
     local_trees = [tree for party in parties if party in by_party for tree in by_party[party].trees]
     divisor = len(by_party) if task.total_weight is None else 1
+
     return [replace(tree, value=tree.value / divisor) for tree in local_trees], arrived

@@ -60,13 +60,17 @@ async def run_tree_client(learner: GrowsTrees, aggregation: Aggregation[Any, Any
     except DeadlineExpired:
         await run_histogram_client(learner.form, aggregation, None, me)
         return
+
     try:
-        state, rng = await _update_scores(learner.form, me, task), me.rng("rows", task.number)
-        codes, scores = state.codes.array, state.scores.array
+        state = await _update_scores(learner.form, me, task)
+        rng = me.rng("rows", task.number)
+        codes = state.codes.array
+        scores = state.scores.array
         trees = await me.compute(grow_local_trees, learner, _select_rows(me), codes, scores, task, rng)
     except Exception as error:
         await me.send(server, Withdraw(task.round, type(error).__name__))
         raise
+
     await me.send(server, OwnTrees(task.round, trees))
 
 
@@ -76,12 +80,14 @@ async def run_histogram_client(
     """Run the client program for histogram-based training: answer one request."""
     server, task = await me.recv((SumTask, EvaluateTask), within=None)
     if isinstance(task, EvaluateTask):
-        await evaluate(_PLAIN, learner, None, me, server, task)
+        await evaluate(algorithm=_PLAIN, learner=learner, comparison=None, me=me, server=server, task=task)
         return
+
     assert isinstance(task, BinTask | LeafTask | RiskTask | MedianTask)
     if not isinstance(task, BinTask) and isinstance(me.saved, RowScores) and task.number < me.saved.number:
         await me.send(server, Withdraw(task.round, "MessageError"))  # a delayed duplicate of an earlier round's task
         return
+
     try:
         data = _select_rows(me)
         if isinstance(task, BinTask):
@@ -96,6 +102,7 @@ async def run_histogram_client(
             build = build_histograms if noise is None else _build_bounded_histograms
             local_sums = await me.compute(build, learner, data, state, task, rng)
             local_sums = local_sums if noise is None else await _add_noise(noise, me, state, task, local_sums)
+
         await make_exact_sum(aggregation, task, local_sums.size).contribute(me, server, local_sums.ravel())
     except Exception as error:
         # Withdraw so that the server stops waiting. The runtime keeps the traceback for the client's owner.
@@ -110,7 +117,9 @@ _PLAIN: Final = Algorithm(lambda params, slots, *_: (params.flat, slots))
 def _select_rows(me: Party) -> Examples:
     """Return the training rows with a positive weight; the others count neither in a bin nor in a leaf."""
     weights = me.data.train.weights
-    return me.data.train if weights is None or weights.all() else me.data.train.subset(np.flatnonzero(weights))
+    if weights is None or weights.all():
+        return me.data.train
+    return me.data.train.subset(np.flatnonzero(weights))
 
 
 async def _update_scores(
@@ -126,11 +135,14 @@ async def _update_scores(
             or not (from_scratch or task.number == (1 if state is None else state.number + 1))
         ):
             raise MessageError(f"trees of round {task.number}, and this party has no scores of the round before")
+
         if from_scratch and state is not None:
             start = learner.trees(task.grown).start
             state = replaced(state, scores=Tensor(np.tile(start, (len(state.scores.array), 1))))
+
         state = await me.compute(_add_trees, learner, _select_rows(me), state, task.number, task.grown)
         await me.save(state)
+
     return state
 
 
@@ -146,27 +158,36 @@ async def _add_noise(noise: HistogramNoise, me: Party, state: RowScores, task: L
     """Return the client's histograms with DP noise, rounded to fixed-point units."""
     noise.require_allowed(task.round, state.answered, task.leaves.array, task.units[:2])
     await me.save(replaced(state, answered=task.round))
-    units, trees = task.units, len(np.unique(task.leaves.array[:, 0]))
+    units = task.units
+    trees = len(np.unique(task.leaves.array[:, 0]))
     return np.rint(noise.add_noise(me, sums * units, task.round, trees) / units)
 
 
 def build_histograms(learner: BoostedTrees, data: Examples, state: RowScores, task: LeafTask, rng: Key) -> Array:
     """Return a client's (gradient, Hessian, count) histograms in fixed point, shape (leaves, columns, bins, 3)."""
-    growing, leaves, scores = learner.trees(task.growing), task.leaves.array, state.scores.array
-    codes, y, weights = state.codes.array, learner.targets(len(growing.start), data), get_weights(data)
+    growing = learner.trees(task.growing)
+    leaves = task.leaves.array
+    scores = state.scores.array
+    codes = state.codes.array
+
+    y = learner.targets(len(growing.start), data)
+    weights = get_weights(data)
     with np.errstate(invalid="ignore"):
         if growing.loss == "cox" and task.hazards is not None:
             hazards = task.hazards.array[np.searchsorted(task.hazards.array[:, 0], np.abs(y)), 1:]
             grad_hess = np.stack(compute_cox_grad_hess(scores, y, weights, hazards), axis=2) * weights[:, None, None]
         else:
             grad_hess = LOSSES[growing.loss].differentiate(scores, y, weights)
+
     # Infinite scores give NaN gradients, which no noise would mask.
     grad_hess = np.rint(np.nan_to_num(grad_hess) / task.units[:2])
     histograms = np.empty((len(leaves), *codes.shape[:1], growing.bins.count, 3))
     for tree in np.unique(leaves[:, 0]).tolist():
-        in_tree, leaf = np.flatnonzero(leaves[:, 0] == tree), _route_sample(learner, growing, tree, codes, rng)
+        in_tree = np.flatnonzero(leaves[:, 0] == tree)
+        leaf = _route_sample(learner, growing, tree, codes, rng)
         rows = [np.flatnonzero(leaf == node) for node in leaves[in_tree, 1]]
         histograms[in_tree] = bin_sums(codes, rows, grad_hess[:, tree % len(growing.start)], growing.bins.count)
+
     return histograms
 
 
@@ -191,21 +212,27 @@ def _build_bounded_histograms(
     if data.y.ndim == 1 and not (known := np.isin(data.y, classes)).all():
         data = data.subset(np.flatnonzero(known))
         state = replaced(state, codes=Tensor(state.codes.array[:, known]), scores=Tensor(state.scores.array[known]))
+
     return build_histograms(learner, data, state, task, rng)
 
 
 def _sum_risks(learner: BoostedTrees, data: Examples, state: RowScores, task: RiskTask) -> Array:
     """Return a client's weighted events and relative risks per time bin, in limbs of shape (2, bins, LIMBS)."""
-    y, times = learner.targets(1, data), task.times.array
-    bins, terms = np.searchsorted(times, np.abs(y)), compute_risk_terms(state.scores.array, y, get_weights(data))
+    y = learner.targets(1, data)
+    times = task.times.array
+    bins = np.searchsorted(times, np.abs(y))
+    terms = compute_risk_terms(state.scores.array, y, get_weights(data))
     return np.stack([sum_to_limbs(values, bins, len(times)) for values in terms.T])
 
 
 def _count_residuals(learner: BoostedTrees, data: Examples, state: RowScores, task: MedianTask, rng: Key) -> Array:
     """Return the fixed-point weight of each leaf's residuals up to each threshold and in total, shape (leaves, 16)."""
-    growing, leaves = learner.trees(task.growing), task.leaves.array
+    growing = learner.trees(task.growing)
+    leaves = task.leaves.array
     residuals = (learner.targets(1, data) - state.scores.array[:, 0]) / task.scale
-    weights, order = np.rint(get_weights(data) / task.weight_step), np.argsort(residuals)
+    weights = np.rint(get_weights(data) / task.weight_step)
+    order = np.argsort(residuals)
+
     thresholds = QuantileSearch(task.low.array, task.high.array).thresholds[:, 0]
     routes = [
         _route_sample(learner, growing, tree, state.codes.array, rng)[order] for tree in range(len(growing.trees))
@@ -215,4 +242,5 @@ def _count_residuals(learner: BoostedTrees, data: Examples, state: RowScores, ta
         rows = order[routes[tree] == node]
         ranks = np.searchsorted(residuals[rows], np.append(leaf_thresholds, np.inf), side="right")
         counts.append(np.append(0.0, weights[rows].cumsum())[ranks])
+
     return np.stack(counts)

@@ -130,8 +130,10 @@ class HistogramNoise:
                 f"Boosting.ranges has {len(self.ranges)} pairs, and the data {columns} columns; give one for each,"
                 " or one for all"
             )
+
         ranges = self.ranges * (columns if len(self.ranges) == 1 else 1)
         edges = [np.linspace(*bounds, self.learner.bins)[1:-1] for bounds in ranges]
+
         # Move each edge to a float32 rounding boundary, if there is one within a thousandth of a bin.
         margins = [1e-3 * (high - low) / self.learner.bins for low, high in ranges]
         moved = [(at, to_rounding_boundary(at), margin) for at, margin in zip(edges, margins, strict=True)]
@@ -139,7 +141,8 @@ class HistogramNoise:
 
     def limits(self, columns: int, trees: int, parties: int) -> Limits:
         """Return the learner's growth limits, tightened so that noise does not dominate any leaf."""
-        base, bins = self.learner.limits, self.learner.bins
+        base = self.learner.limits
+        bins = self.learner.bins
         noise = self.deviation(columns, trees) * math.sqrt(parties * bins)
         return replace(base, min_samples_leaf=max(base.min_samples_leaf, math.ceil(noise)), l2=base.l2 + noise)
 

@@ -198,6 +198,7 @@ class Boosting(Protocol):
             raise ConfigError("Boosting: evaluation.compare needs models that a party can train alone; remove it")
         if self.bagging and self.cyclic:
             raise ConfigError("Boosting: bagging and cyclic are mutually exclusive; set bagging or cyclic")
+
         if self.row_noise is not None:
             require_histograms_only(self.apart, self.evaluation)
             object.__setattr__(self, "evaluation", replace(self.evaluation, parties=0))
@@ -242,6 +243,7 @@ class Boosting(Protocol):
     def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:
         if not isinstance(learner, GrowsTrees):
             raise ConfigError(f"Boosting grows trees, and {type(learner).__name__} has none; use 'boosted_trees'")
+
         form = learner.form
         if not (isinstance(learner, BoostedTrees) or self.apart):
             raise ConfigError(
@@ -249,12 +251,14 @@ class Boosting(Protocol):
                 " or use 'boosted_trees' for the trees of"
                 " all parties' rows"
             )
+
         require_linear("Boosting", aggregation)
         if is_noisy(aggregation):
             raise ConfigError(
                 "Boosting: every row enters the quantile search and every level of every tree, and the aggregation's"
                 " privacy budget does not compose these releases; use row_noise instead of the aggregation's noise"
             )
+
         noise = None if self.row_noise is None else HistogramNoise(self.row_noise, self.ranges, form, self.rounds)
         if not (aggregation.hides or self.shown or (self.row_noise is not None and self.row_noise.suffices)):
             raise ConfigError(
@@ -263,7 +267,7 @@ class Boosting(Protocol):
             )
 
         async def server(me: Party) -> Params:
-            return await _Server(self, form, aggregation, noise, me).run()
+            return await _Server(protocol=self, learner=form, aggregation=aggregation, noise=noise, me=me).run()
 
         async def client(me: Party) -> None:
             if self.apart:
@@ -276,17 +280,26 @@ class Boosting(Protocol):
         answers: tuple[type[Message], ...] = (*aggregation.messages, Withdraw, Scores)
         if self.apart:
             answers += (OwnTrees,)
+
         roles = {
             "server": Role(
-                server, sent_by("client", kinds=answers), starts=True, saves=GroveState,
-                result=Params, best=make_best_model_getter(self, learner),
+                server,
+                sent_by("client", kinds=answers),
+                starts=True,
+                saves=GroveState,
+                result=Params,
+                best=make_best_model_getter(self, learner),
             ),
             "client": Role(
-                client, sent_by("server", kinds=(*requests, *aggregation.answers)), invitations=requests,
-                several=True, owns=True,
-                vouched=("client",) if aggregation.signed else (), saves=RowScores,
+                client,
+                sent_by("server", kinds=(*requests, *aggregation.answers)),
+                invitations=requests,
+                several=True,
+                owns=True,
+                vouched=("client",) if aggregation.signed else (),
+                saves=RowScores,
             ),
-        }  # fmt: skip
+        }
         return aggregation.roles(roles, "client", "server")
 
 
@@ -303,15 +316,30 @@ class _Server:
 
     async def run(self) -> Params:
         """Grow the trees, and return the model."""
-        protocol, learner, me = self.protocol, self.learner, self.me
+        protocol = self.protocol
+        learner = self.learner
+        me = self.me
         self.aggregation.admit(me.roster["client"])
         if self.noise is not None:
             require_unweighted(me.data.test)
+
         state = me.saved
         if not isinstance(state, GroveState):
             params = get_initial_model(me, learner, me.rng("init"), me.data.test)
-            best = await report(protocol, learner, me, 0, params, Best(), {}, self._describe_loss(), last=False)
-            state = GroveState(0, params, best, 0, [*me.roster["client"]], agreement=me.agreement)
+            best = await report(
+                settings=protocol,
+                learner=learner,
+                me=me,
+                round=0,
+                params=params,
+                best=Best(),
+                metrics={},
+                notes=self._describe_loss(),
+                last=False,
+            )
+            state = GroveState(
+                round=0, params=params, best=best, sums=0, parties=list(me.roster["client"]), agreement=me.agreement
+            )
             await me.save(state)
         elif state.agreement != me.agreement:
             # The interrupted attempt may have revealed the next sum, so from now on no client may be missing. With DP,
@@ -319,36 +347,44 @@ class _Server:
             skipped = 1 if self.noise is None else self.noise.sums
             state = replaced(state, sums=state.sums + skipped, agreement=me.agreement)
             await me.save(state)
+
         if not state.binned:
             state = replaced(await self._compute_bins(state), binned=True)
             await me.save(state)
+
         while state.round < protocol.rounds and not protocol.stop.reached(state.best):
             before = replaced(state, best=protocol.evaluation.holding(state.best, state.params))
             grown, state = await self._grow_round(before)
             while grown is None:
                 grown, state = await self._grow_round(state)
+
             state = replaced(state, round=state.round + 1, params=grown)
             notes = dict.fromkeys(
-                sorted({*before.parties} - {*state.parties}), "sent nothing usable, and is in no later tree"
+                sorted(set(before.parties) - set(state.parties)), "sent nothing usable, and is in no later tree"
             )
             count = 1 if protocol.cyclic else len(state.parties)
-            metrics, last = {"contributors": float(count)}, state.round == protocol.rounds
+            metrics = {"contributors": float(count)}
+            last = state.round == protocol.rounds
             best = await report(protocol, learner, me, state.round, state.params, state.best, metrics, notes, last)
             state = replaced(state, best=best)
             await me.save(state)
+
         return state.params
 
     def _describe_loss(self) -> dict[str, str]:
         """Return the note that says which Cox model the run fits."""
         pooled = f"risk sets span all parties, with Breslow's ties within each of at most {TIME_BINS} time bins"
         stratified = "stratified by party: a risk set holds one party's rows"
-        return {"Cox loss": stratified if self.protocol.apart else pooled} if self.learner.loss == "cox" else {}
+        if self.learner.loss == "cox":
+            return {"Cox loss": stratified if self.protocol.apart else pooled}
+        return {}
 
     async def _compute_bins(self, state: GroveState) -> GroveState:
         """Run the setup; return the state with the bin edges, the base score and the fixed-point units."""
         model = self.learner.trees(state.params)
         if self.noise is not None:
             return replaced(state, params=encode_trees(replace(model, bins=self.noise.bins(len(model.bins.edges)))))
+
         search = BinSearch(self.learner, model)
         while not search.done:
             task = BinTask(*self._make_task_fields(state), *search.make_task_fields())
@@ -357,6 +393,7 @@ class _Server:
                 search = BinSearch(self.learner, model)
             else:
                 search.update(total)
+
         model, step, setup = search.finish()
         return replaced(state, params=encode_trees(model), step=step, memory=state.memory | setup.to_tensors())
 
@@ -368,11 +405,19 @@ class _Server:
         Raises:
             QuorumNotReached: too few parties are left.
         """
-        model, cyclic, active = self.learner.trees(state.params), self.protocol.cyclic, state.parties
+        model = self.learner.trees(state.params)
+        cyclic = self.protocol.cyclic
+        active = state.parties
         invited = [active[state.round % len(active)]] if cyclic else active
         before = model.trees if cyclic else model.trees[-len(active) * self.learner.forest * len(model.start) :]
         total_weight = None if cyclic or state.setup is None else state.setup.weight
-        task = TreeTask(state.sums + 1, state.round + 1, encode_without_covers(model, before), cyclic, total_weight)
+        task = TreeTask(
+            round=state.sums + 1,
+            number=state.round + 1,
+            grown=encode_without_covers(model, before),
+            whole=cyclic,
+            total_weight=total_weight,
+        )
         quorum = share_of(len(self.me.roster["client"]), self.protocol.quorum)
         n_needed = quorum - (len(active) - len(invited))
         trees, arrived = await gather_trees(
@@ -380,6 +425,7 @@ class _Server:
         )
         if state.setup is not None:
             trees = [estimate_cover(tree, state.setup.bin_rows.array) for tree in trees]
+
         parties = [party for party in active if party in arrived.parties or party not in invited]
         if len(parties) < quorum:
             missing = "; ".join([*arrived.silent, *(f"{party}: {reason}" for party, reason in arrived.refused.items())])
@@ -388,6 +434,7 @@ class _Server:
                 party=self.me.name,
                 round=state.round + 1,
             )
+
         state = replaced(state, sums=task.round, parties=parties)
         return (append_trees(state.params, model, trees) if trees else None), state
 
@@ -395,20 +442,27 @@ class _Server:
         """Run a boosting round; return the new model and state. The model is None if a dropout forces a restart."""
         if self.protocol.apart:
             return await self._collect_local_trees(state)
-        learner, model = self.learner, self.learner.trees(state.params)
-        count, frontiers = len(model.start) * learner.forest, list[Frontier]()
-        before, growing = encode_without_covers(model, model.trees[-count:]), [_ROOT] * count
+
+        learner = self.learner
+        model = self.learner.trees(state.params)
+        count = len(model.start) * learner.forest
+        frontiers = list[Frontier]()
+        before = encode_without_covers(model, model.trees[-count:])
+        growing = [_ROOT] * count
         leaves = np.array([(number, 0) for number in range(count)], np.int32)
         if self.noise is not None:
             self.noise.require_left(state.sums)
+
         hazards = None
         if model.loss == "cox":
             hazards, state = await self._compute_hazards(state, before)
             if hazards is None:
                 return None, state
+
         hessian_step = 2.0**-PRECISION if state.setup is None else state.setup.hessian_step
         while len(leaves):
             parts = list[Array]()
+
             # With DP a level is never split across requests: the budget covers one release per level.
             n_batches = -(-len(leaves) * self._histogram_size(model) // _MAX_ENTRIES) if self.noise is None else 1
             for batch in np.array_split(leaves, n_batches):
@@ -426,15 +480,20 @@ class _Server:
                 total, state = await self._aggregate(state, task, len(batch) * self._histogram_size(model))
                 if total is None:
                     return None, state
+
                 parts.append(np.rint(total).reshape(len(batch), -1, model.bins.count, 3) * task.units)
+
             sums = np.concatenate(parts)
             if not frontiers:
                 frontiers = [self._start_tree(state, number, count, root) for number, root in enumerate(sums)]
+
             for number, frontier in enumerate(frontiers):
                 if frontier.pending:
                     frontier.find_splits(sums[leaves[:, 0] == number])
+
             leaves = _split_leaves(frontiers)
             growing = [frontier.tree(learner.learning_rate / learner.forest) for frontier in frontiers]
+
         if model.loss == "absolute_error":
             return await self._refit_medians(state, model, growing)
         return append_trees(state.params, model, growing), state
@@ -447,18 +506,22 @@ class _Server:
         total, state = await self._aggregate(state, task, 2 * len(times.array) * LIMBS)
         if total is None:
             return None, state
+
         return Tensor(np.column_stack([times.array, accumulate_hazards(from_limbs(total).reshape(2, -1).T)])), state
 
     async def _refit_medians(
         self, state: GroveState, model: Trees, trees: Sequence[Tree]
     ) -> tuple[Params | None, GroveState]:
         """Set each leaf to its pooled median residual; return the new model (None after a dropout) and state."""
-        setup, growing = state.setup, encode_without_covers(model, trees)
+        setup = state.setup
+        growing = encode_without_covers(model, trees)
         assert setup is not None
+
         leaves = np.array(
             [(index, node) for index, tree in enumerate(trees) for node in np.flatnonzero(tree.column < 0)], np.int32
         )
-        search, is_filled = QuantileSearch.begin(len(leaves), 1), np.ones((len(leaves), 1), np.bool_)
+        search = QuantileSearch.begin(len(leaves), 1)
+        is_filled = np.ones((len(leaves), 1), np.bool_)
         while not search.ended(_RESOLUTION_ULPS):
             fields = Tensor(leaves), Tensor(search.low), Tensor(search.high), setup.spread, setup.hessian_step
             task = MedianTask(*self._make_task_fields(state), state.round + 1, growing, *fields)
@@ -466,10 +529,13 @@ class _Server:
             if total is None:
                 return None, state
             counts = np.rint(total).reshape(len(leaves), 1, -1)
-            search, is_filled = search.narrowed(counts[..., :-1], np.ceil(counts[..., -1] / 2)), counts[..., -1] > 0
+            search = search.narrowed(counts[..., :-1], np.ceil(counts[..., -1] / 2))
+            is_filled = counts[..., -1] > 0
+
         values = (search.found * is_filled)[:, 0] * setup.spread * self.learner.learning_rate / self.learner.forest
         for (index, node), value in zip(leaves.tolist(), values.tolist(), strict=True):
             trees[index].value[node] = value
+
         return append_trees(state.params, model, trees), state
 
     def _histogram_size(self, model: Trees) -> int:
@@ -481,9 +547,14 @@ class _Server:
         column_sampler = make_column_sampler(
             self.me.rng("columns", state.round, number), len(root), self.learner.columns
         )
-        total, limits = root[0].sum(axis=0), self.learner.limits  # each row is in one bin of the first column
+
+        # each row is in one bin of the first column
+        total = root[0].sum(axis=0)
+        limits = self.learner.limits
         if self.noise is not None:  # each column's total has independent noise, so average them
-            total, limits = root.sum(axis=1).mean(axis=0), self.noise.limits(len(root), trees, len(state.parties))
+            total = root.sum(axis=1).mean(axis=0)
+            limits = self.noise.limits(len(root), trees, len(state.parties))
+
         return Frontier(total, limits, np.zeros(len(root), np.bool_), column_sampler)
 
     def _make_task_fields(self, state: GroveState) -> tuple[int, float, int, int, dict[str, Tensor]]:
@@ -501,11 +572,16 @@ class _Server:
         total, responders, memory = await exact_sum.collect(self.me, state.parties, state.stage_memory)
         setup = {key: tensor for key, tensor in state.memory.items() if key in SETUP_KEYS}
         after = replaced(state, sums=task.round, parties=responders, memory={**memory, **setup})
+
         return (total if len(responders) == len(state.parties) else None), after
 
 
 _ROOT: Final = Tree(
-    np.full(1, -1, np.int32), np.zeros((1, 1), np.bool_), np.zeros(1, np.int32), np.zeros(1), np.zeros(1)
+    column=np.full(1, -1, np.int32),
+    left=np.zeros((1, 1), np.bool_),
+    child=np.zeros(1, np.int32),
+    value=np.zeros(1),
+    gain=np.zeros(1),
 )
 """A tree before its first split."""
 
@@ -520,4 +596,5 @@ def _split_leaves(frontiers: Sequence[Frontier]) -> Array:
         for frontier, split in splits:
             frontier.apply_split(split)
         needed = [(output, node) for output, frontier in enumerate(frontiers) for node in frontier.pending]
+
     return np.array(needed, np.int32).reshape(-1, 2)

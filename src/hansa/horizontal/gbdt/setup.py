@@ -75,15 +75,21 @@ class Setup:
 
 def count_for_binning(learner: BoostedTrees, data: Examples, task: BinTask) -> Array:
     """Return a client's answer to a round of the search."""
-    y, weights, columns = learner.targets(task.outputs, data), get_weights(data), [*data.x.T]
+    y = learner.targets(task.outputs, data)
+    weights = get_weights(data)
+    columns = list(data.x.T)
+
     if learner.numbers:
         targets = [sum_to_limbs(weights * values) for values in (y, np.abs(y - task.centre))]
     else:
         targets = [sum_to_limbs(weights, y, max(task.outputs, 2))]
+
     if learner.loss in _SEARCHES_TARGET:
         columns.append(np.abs(y) if learner.loss == "cox" else y)
+
     if len(columns) != len(task.ends.array):
         raise MessageError(f"a search in {len(task.ends.array)} columns, and this party has {len(columns)}")
+
     units = np.rint(weights / task.weight_step) if task.weight_step else None
     counts = [
         count_up_to(column, thresholds, units)
@@ -105,6 +111,7 @@ def count_up_to(column: Array, thresholds: Array, weights: Array | None) -> Arra
     ranks = np.searchsorted(np.clip(values, -_MAX, _MAX, out=values), thresholds, side="right")
     if weights is None:
         return ranks[:, None]
+
     return np.stack([ranks, np.append(0.0, weights[order].cumsum())[ranks]], axis=1)
 
 
@@ -113,11 +120,17 @@ class BinSearch:
     """The server's side of the setup: it sends :meth:`make_task_fields` and passes the sum to :meth:`update`."""
 
     def __init__(self, learner: BoostedTrees, model: Trees) -> None:
-        self._learner, self._model, self._columns = learner, model, len(model.bins.edges)
+        self._learner = learner
+        self._model = model
+        self._columns = len(model.bins.edges)
         self._thresholds = [make_first_thresholds()] * (self._columns + (learner.loss in _SEARCHES_TARGET))
         self._grids = list[ValueGrid]()
         self._targets: Array = np.zeros(2 if learner.numbers else max(len(model.start), 2))
-        self._rounds, self._rows, self._weight, self._centre, self._weight_step = 0, 0.0, 0.0, 0.0, 0.0
+        self._rounds = 0
+        self._rows = 0.0
+        self._weight = 0.0
+        self._centre = 0.0
+        self._weight_step = 0.0
 
     @property
     def done(self) -> bool:
@@ -147,21 +160,27 @@ class BinSearch:
             RunError: no client has a row.
         """
         (self._rows, weighted_rows), limbs, counts = np.split(np.rint(total), [2, self._summary_size])
-        sums, self._rounds = from_limbs(limbs), self._rounds + 1
-        self._weight, self._targets = float(sums[0]), sums[1:]
+        sums = from_limbs(limbs)
+        self._rounds = self._rounds + 1
+        self._weight = float(sums[0])
+        self._targets = sums[1:]
         if not self._weight > 0:
             raise RunError("the parties have no rows to train on")
+
         if self._learner.numbers:
             self._centre = float(self._targets[0] / self._weight)
+
         if weighted_rows and not self._weight_step:  # repeat the first round with weights, now that their unit is known
             self._weight_step = _choose_step(self._weight)
             return
+
         cumulative = counts.reshape(-1, 2) if self._weight_step else np.stack([counts, counts], axis=1)
-        answers = [*zip(self._thresholds, np.split(cumulative, self.make_task_fields()[1].array[:-1]), strict=True)]
+        answers = list(zip(self._thresholds, np.split(cumulative, self.make_task_fields()[1].array[:-1]), strict=True))
         if self._grids:
             self._grids = [grid.refine(*answer) for grid, answer in zip(self._grids, answers, strict=True)]
         else:
             self._grids = [ValueGrid.begin(*answer) for answer in answers]
+
         self._thresholds = [
             grid.propose_thresholds(self._model.bins.count - 1) for grid in self._grids[: self._columns]
         ]
@@ -173,30 +192,45 @@ class BinSearch:
 
     def finish(self) -> tuple[Trees, float, Setup]:
         """Return the model with its bins and base score, the fixed-point unit of the gradients, and the rest."""
-        count, grids, loss = self._model.bins.count, self._grids, self._learner.loss
+        count = self._model.bins.count
+        grids = self._grids
+        loss = self._learner.loss
+
         edges = [grid.choose_edges(count - 1) for grid in grids[: self._columns]]
         bin_rows = np.zeros((self._columns, count))
         for rows, grid, column_edges in zip(bin_rows, grids, edges, strict=False):
             padded = np.append(column_edges, [column_edges[-1] if len(column_edges) else 0.0] * count)[: count - 2]
             rows[:-1] = grid.count_rows(padded)
             rows[-1] = self._rows - rows.sum()
+
         start, step, hessian_step = self._choose_start_and_steps()
         spread = float(self._targets[1] / self._weight) if self._learner.numbers else 0.0
         times = np.append(grids[-1].choose_edges(TIME_BINS), _MAX) if loss == "cox" else np.zeros(0)
-        setup = Setup(hessian_step, self._weight, spread or 1.0, Tensor(times), Tensor(bin_rows))
+        setup = Setup(
+            hessian_step=hessian_step,
+            weight=self._weight,
+            spread=spread or 1.0,
+            times=Tensor(times),
+            bin_rows=Tensor(bin_rows),
+        )
+
         return replace(self._model, bins=Bins(count, tuple(edges)), start=start), step, setup
 
     def _choose_start_and_steps(self) -> tuple[Array, float, float]:
         """Return the base score, and the fixed-point units of the gradients and the Hessians."""
-        loss, step = self._model.loss, _choose_step(self._weight)
+        loss = self._model.loss
+        step = _choose_step(self._weight)
         if loss == "squared_error":
             return np.array([self._centre]), _choose_step(self._targets[1] or self._weight), step
+
         if loss == "poisson":
             start = compute_log_mean(self._centre)
             step = _choose_step(self._weight * math.exp(start[0]))
             return start, step, step
+
         if loss in _SEARCHES_TARGET:
             return np.array([0.0 if loss == "cox" else self._grids[-1].median]), step, step
+
         step = self._weight_step or 2.0**-PRECISION
         return (
             LOSSES[loss].start(np.arange(len(self._targets)), self._targets * (self._rows / self._weight)),

@@ -127,6 +127,15 @@ def make_exact_sum(aggregation: Aggregation[Any, Any], task: SumTask, size: int)
         if isinstance(value, Params | Tensor | float | int):
             tensor = value.tensor if isinstance(value, Params) else value
             hints[f"task/{name}"] = tensor if isinstance(tensor, Tensor) else Tensor(np.array(float(tensor)))
+
     return ExactSum(
-        aggregation, task.round, size, task.parties, task.quorum, task.seconds, _MAX_SUM, hints, integers=True
+        aggregation=aggregation,
+        round=task.round,
+        size=size,
+        parties=task.parties,
+        quorum=task.quorum,
+        seconds=task.seconds,
+        largest=_MAX_SUM,
+        told=hints,
+        integers=True,
     )

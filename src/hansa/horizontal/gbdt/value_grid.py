@@ -58,7 +58,8 @@ class ValueGrid:
     @staticmethod
     def begin(thresholds: Array, cumulative: Array) -> ValueGrid:
         """Return the grid from the row count and weight up to each threshold, shape (thresholds, 2)."""
-        low, before = np.append(-np.inf, thresholds[:-1]), np.concatenate([np.zeros((1, 2)), cumulative[:-1]])
+        low = np.append(-np.inf, thresholds[:-1])
+        before = np.concatenate([np.zeros((1, 2)), cumulative[:-1]])
         filled = cumulative[:, 0] > before[:, 0]
         return ValueGrid(low[filled], thresholds[filled], before[filled], (cumulative - before)[filled])
 
@@ -76,10 +77,12 @@ class ValueGrid:
         """Return the next round's thresholds for this many bins; none if the grid is fine enough."""
         masses = self.masses
         bin_mass = compute_bin_mass(masses, bins)
+
         with np.errstate(over="ignore", invalid="ignore"):
             gaps = self.low[1:] - self.high[:-1]
             # A light cell far from its neighbours is most likely one value, and would share a bin anyway.
             isolated = 16 * (self.high - self.low) < np.minimum(np.append(np.inf, gaps), np.append(gaps, np.inf))
+
         heavy = (masses > bin_mass) | ((masses > bin_mass / 4) & ~isolated)
         return self._subdivide(heavy & (self.totals[:, 0] > 1), _THRESHOLDS_PER_BIN * max(bins, 32))
 
@@ -112,29 +115,37 @@ class ValueGrid:
         selected = selected & (np.nextafter(self.low, np.inf) < self.high)
         if not selected.any():
             return np.zeros(0)
-        low, high = self.low[selected, None], self.high[selected, None]
+
+        low = self.low[selected, None]
+        high = self.high[selected, None]
         fanout = min(max(budget // len(low), 4), _MAX_FANOUT)
-        first, last = _to_ordinals(low), _to_ordinals(high)
+        first = _to_ordinals(low)
+        last = _to_ordinals(high)
         even = _from_ordinals(first + np.ceil((last - first) * (np.arange(1, fanout) / fanout)).astype(np.int64))
+
         # Prefer float32 rounding boundaries, so that an edge treats a value and its float32 rounding alike.
-        boundaries, lowest = to_rounding_boundary(even), to_rounding_boundary(np.nextafter(low, np.inf))
+        boundaries = to_rounding_boundary(even)
+        lowest = to_rounding_boundary(np.nextafter(low, np.inf))
         even = np.where(
             (lowest < high) & np.isfinite(boundaries), np.where(boundaries < high, boundaries, lowest), even
         )
         thresholds = np.concatenate([even, _probe_repeated_values(low, high)], axis=1)
+
         return np.unique(thresholds[(low < thresholds) & (thresholds < high)])
 
 
 def _probe_repeated_values(low: Array, high: Array) -> Array:
     """Return thresholds that isolate each cell's shortest decimal and its float32 rounding, shape (cells, 6)."""
     with np.errstate(all="ignore"):
-        middle, digits = low / 2 + high / 2, np.floor(-np.log10(high - low))
+        middle = low / 2 + high / 2
+        digits = np.floor(-np.log10(high - low))
         power = 10.0 ** np.abs(digits)
         decimal = np.where(digits >= 0, np.rint(middle * power) / power, np.rint(middle / power) * power)
         is_narrow = to_rounding_boundary(np.nextafter(low, np.inf)) >= high
         single = to_float32(np.where(is_narrow, high, decimal))
         boundaries = [to_rounding_boundary(values) for values in (single, np.nextafter(single, np.float32(-np.inf)))]
         candidates = np.concatenate([decimal, single], axis=1)
+
         return np.concatenate([candidates, np.nextafter(candidates, -np.inf), *boundaries], axis=1)
 
 

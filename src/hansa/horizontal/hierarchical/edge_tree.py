@@ -46,6 +46,7 @@ def build_balanced_tree(counts: Sequence[int]) -> EdgeTree:
     below = {SERVER: tuple(levels[0])}
     for parents, children, count in zip(levels, levels[1:], counts[1:], strict=False):
         below |= {parent: tuple(children[i * count : (i + 1) * count]) for i, parent in enumerate(parents)}
+
     depths = {edge: depth for depth, level in enumerate(levels, 1) for edge in level}
     return EdgeTree(below, dict.fromkeys(levels[-1], ()), depths)
 
@@ -68,18 +69,24 @@ def build_named_tree(members: Mapping[str, Sequence[str]]) -> EdgeTree:
             raise ConfigError(
                 f"Hierarchical: {edge!r} has parties and edges; put its parties under an edge of their own"
             )
+
         for name in names:
             if name in parents:
                 raise ConfigError(f"Hierarchical: {name!r} belongs to two edges; name each once")
             parents[name] = edge
+
     below = {SERVER: tuple(edge for edge in members if edge not in parents)}
     below |= {edge: tuple(names) for edge, names in members.items() if names[0] in members}
-    depths, level = dict[str, int](), below[SERVER]
+    depths = dict[str, int]()
+    level = below[SERVER]
     while level:
         depths |= dict.fromkeys(level, 1 + depths.get(parents.get(level[0], ""), 0))
         level = tuple(child for edge in level for child in below.get(edge, ()))
-    if cycle := [edge for edge in members if edge not in depths]:
+
+    cycle = [edge for edge in members if edge not in depths]
+    if cycle:
         raise ConfigError(
             f"Hierarchical: the edges {', '.join(cycle)} form a cycle and are not connected to the server"
         )
+
     return EdgeTree(below, {edge: tuple(names) for edge, names in members.items() if edge not in below}, depths)

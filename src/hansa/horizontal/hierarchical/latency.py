@@ -88,7 +88,8 @@ def _add_handler(
 
 async def _measure_links(me: Party, parties: Sequence[str], task: LinksTask) -> Links:
     """Measure an edge's RTTs sequentially, so that no probe queues behind another."""
-    probe, rtts = Probe(make_payload(me)), np.full(len(parties), math.inf)
+    probe = Probe(make_payload(me))
+    rtts = np.full(len(parties), math.inf)
 
     async def receive_echo(party: str, sent_at: float) -> None:
         await me.recv(Probe, within=task.seconds / len(parties), sender=party)
@@ -96,6 +97,7 @@ async def _measure_links(me: Party, parties: Sequence[str], task: LinksTask) -> 
     # Each edge starts at a different offset, so that few clients get two probes at once.
     for i in np.roll(np.arange(len(parties)), -(task.place * len(parties) // task.edges)).tolist():
         rtts[i] = await measure_round_trip(me, parties[i], probe, receive_echo)
+
     return Links(Tensor(rtts))
 
 
@@ -103,7 +105,10 @@ async def gather_links(me: Party, edges: Sequence[str], parties: int, seconds: f
     """Return the RTTs of all edges, shape (edges, parties); infinite where none was reported in time."""
     for index, edge in enumerate(edges):
         await me.send(edge, LinksTask(seconds, index, len(edges)))
-    rtts, missing, deadline = np.full((len(edges), parties), math.inf), {*edges}, me.now() + 2 * seconds
+
+    rtts = np.full((len(edges), parties), math.inf)
+    missing = set(edges)
+    deadline = me.now() + 2 * seconds
     while missing:
         try:
             edge, links = await me.recv(Links, within=deadline - me.now(), sender=missing)
@@ -112,6 +117,7 @@ async def gather_links(me: Party, edges: Sequence[str], parties: int, seconds: f
         missing.discard(edge)
         if is_valid_report(links.seconds.array, parties):
             rtts[edges.index(edge)] = links.seconds.array
+
     return rtts
 
 
@@ -128,15 +134,19 @@ def assign_edges(links: Array) -> Array:
     """
     edges, parties = links.shape
     rtts = np.where(np.isfinite(links), links, 1e9)
-    ranked, order = np.sort(rtts, axis=0), np.argsort(rtts, axis=0, kind="stable")
+    ranked = np.sort(rtts, axis=0)
+    order = np.argsort(rtts, axis=0, kind="stable")
     regret = ranked[min(1, edges - 1)] - ranked[0]
-    capacity, spare = np.full(edges, parties // edges), parties % edges
+
+    capacity = np.full(edges, parties // edges)
+    spare = parties % edges
     assignment = np.zeros(parties, np.int64)
     for party in np.argsort(-regret, kind="stable").tolist():
         edge = next(edge for edge in order[:, party].tolist() if capacity[edge] > 0 or (capacity[edge] == 0 and spare))
         spare -= capacity[edge] == 0
         capacity[edge] -= 1
         assignment[party] = edge
+
     return assignment
 
 
@@ -144,8 +154,10 @@ def describe_regions(regions: Mapping[str, Sequence[str]], links: Array) -> dict
     """Return run notes: each edge's clients (just a count if there are many), and how many were unreachable."""
     many = sum(map(len, regions.values())) > MAX_LISTED_PARTIES
     notes = {edge: f"{len(names)} parties" if many else ", ".join(names) for edge, names in regions.items()}
-    if unreachable := int(np.isinf(links).all(axis=0).sum()):
+    unreachable = int(np.isinf(links).all(axis=0).sum())
+    if unreachable:
         notes["links"] = (
             f"{unreachable} parties returned no probe in time and are at any edge; a longer deadline gives them more"
         )
+
     return notes

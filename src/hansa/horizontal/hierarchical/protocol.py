@@ -113,15 +113,18 @@ class Hierarchical(Protocol):
             if not isinstance(value, Mapping):
                 for number in value if isinstance(value, tuple) and value else (value,):
                     validation.count(f"Hierarchical.{setting}", number)
+
         if self._fan_outs and self.cohort is None:
             raise ConfigError("Hierarchical: give a cohort, or the names of the parties of each edge")
         if isinstance(self.edges, Mapping) and (not self.edges or _RESERVED_NAMES & self.edges.keys()):
             raise ConfigError("Hierarchical: edges must name at least one edge, and none of them 'server' or 'client'")
+
         validation.choice("Hierarchical.grouping", self.grouping, ("order", "links"))
         if self._groups_by_latency and not self._fan_outs:
             raise ConfigError(
                 "Hierarchical: grouping = 'links' conflicts with edges that name their parties; remove grouping"
             )
+
         depth = max(self.tree.depths.values())
         if isinstance(self.edge_rounds, tuple) and len(self.edge_rounds) != depth:
             raise ConfigError(f"Hierarchical: edge_rounds must have a number for each of the {depth} levels of edges")
@@ -129,6 +132,7 @@ class Hierarchical(Protocol):
             raise ConfigError(
                 "Hierarchical: each edge samples from its whole region, so no party is unseen; remove evaluation.unseen"
             )
+
         for name in (SERVER, *self.tree.depths):
             _ = self.collecting(name, self._min_cohort)  # validates the remaining settings
 
@@ -142,7 +146,9 @@ class Hierarchical(Protocol):
     @cached_property
     def tree(self) -> EdgeTree:
         """The tree of edge servers."""
-        return build_named_tree(self.edges) if isinstance(self.edges, Mapping) else build_balanced_tree(self._fan_outs)
+        if isinstance(self.edges, Mapping):
+            return build_named_tree(self.edges)
+        return build_balanced_tree(self._fan_outs)
 
     @property
     def _min_cohort(self) -> int:
@@ -184,9 +190,11 @@ class Hierarchical(Protocol):
             }
         else:
             named = {name for names in members.values() for name in names}
-            if mismatched := sorted(named ^ set(clients)):
+            mismatched = sorted(named ^ set(clients))
+            if mismatched:
                 problem = "belongs to no edge" if mismatched[0] in clients else "takes no part in the run"
                 raise ConfigError(f"Hierarchical.edges: the party {mismatched[0]!r} {problem}")
+
         for name, region in members.items():
             if len(region) < self._min_cohort:
                 raise ConfigError(
@@ -194,12 +202,15 @@ class Hierarchical(Protocol):
                     f" {name}; lower cohort, or take"
                     " fewer edges"
                 )
+
         return members
 
     def repeats(self, edge: str) -> int:
         """Return how many rounds an edge runs per round of its parent."""
         depth = self.tree.depths[edge]
-        return self.edge_rounds[depth - 1] if isinstance(self.edge_rounds, tuple) else self.edge_rounds
+        if isinstance(self.edge_rounds, tuple):
+            return self.edge_rounds[depth - 1]
+        return self.edge_rounds
 
     def collecting(self, name: str, members: int) -> FedAvg:
         """Return the FedAvg protocol that the server or an edge runs with its ``members`` children."""
@@ -212,8 +223,10 @@ class Hierarchical(Protocol):
                 evaluation=self.evaluation,
                 stop=self.stop,
             )
+
         parent_rounds = self.collecting(self.tree.get_parent(name), 1).rounds
         is_leaf = name in self.tree.regions
+
         return FedAvg(
             rounds=parent_rounds * self.repeats(name),
             cohort=self.cohort if is_leaf and self.cohort is not None else members,
@@ -255,25 +268,37 @@ class Hierarchical(Protocol):
         check_stop(self.collecting(SERVER, 1), learner, metrics, tested)
 
     def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:
-        central, tree = self.collecting(SERVER, 1), self.tree
+        central = self.collecting(SERVER, 1)
+        tree = self.tree
         algorithm = replace(central.algorithm(learner), nested=True)
 
         async def server(me: Party) -> Params:
-            clients, noisy, notes = me.roster["client"], is_noisy(aggregation), dict[str, str]()
+            clients = me.roster["client"]
+            noisy = is_noisy(aggregation)
+            notes = dict[str, str]()
             for region in self.regions(clients).values():
                 aggregation.admit(region)
+
             places = np.zeros(0, np.int64)
             if self._groups_by_latency and me.saved is None:
-                links = await gather_links(me, [*tree.regions], len(clients), self.deadline)
+                links = await gather_links(me, list(tree.regions), len(clients), self.deadline)
                 places = assign_edges(links)
                 notes = describe_regions(self.regions(clients, places), links)
-            root_algorithm = (
-                replace(algorithm, slots=lambda _: {_ASSIGNMENT: places}, shared=(_ASSIGNMENT,))
-                if self._groups_by_latency
-                else algorithm
-            )
+
+            if self._groups_by_latency:
+                root_algorithm = replace(algorithm, slots=lambda _: {_ASSIGNMENT: places}, shared=(_ASSIGNMENT,))
+            else:
+                root_algorithm = algorithm
+
             return await serve(
-                central, root_algorithm, learner, mean(), me, tree.below[SERVER], noisy=noisy, notes=notes
+                protocol=central,
+                algorithm=root_algorithm,
+                learner=learner,
+                aggregation=mean(),
+                me=me,
+                clients=tree.below[SERVER],
+                noisy=noisy,
+                notes=notes,
             )
 
         async def edge(me: Party) -> None:
@@ -284,15 +309,26 @@ class Hierarchical(Protocol):
                 return sent_by("client", kinds=(*aggregation.messages, Withdraw))
             return sent_by(*tree.below[name], kinds=(Contribution, Withdraw))
 
-        client = make_client_role(algorithm, learner, aggregation, None, None, self.evaluation.compare)
+        client = make_client_role(
+            algorithm, learner, aggregation, allowance=None, broadcast=None, comparison=self.evaluation.compare
+        )
         if self.cohort is None and aggregation.hides:
             programs = dict[str, Callable[[Party], Coroutine[Any, Any, Any]]]()
             for edge_name, region in tree.regions.items():
                 pipeline = self.bind_region(aggregation, edge_name)
-                role = make_client_role(algorithm, learner, pipeline, None, None, self.evaluation.compare)
+                role = make_client_role(
+                    algorithm,
+                    learner,
+                    aggregation=pipeline,
+                    allowance=None,
+                    broadcast=None,
+                    comparison=self.evaluation.compare,
+                )
                 programs |= dict.fromkeys(region, role.program)
+
             default = client.program
             client = replace(client, program=lambda me: programs.get(me.name, default)(me))
+
         roles = {
             SERVER: Role(
                 server,
@@ -319,6 +355,7 @@ class Hierarchical(Protocol):
         }
         if self._groups_by_latency:
             roles = add_latency_probing(roles, SERVER, tuple(tree.regions), "client")
+
         extended = aggregation.roles(roles, "client", next(iter(tree.regions)))
         if extended.keys() != roles.keys():
             raise PlanError(
@@ -328,6 +365,7 @@ class Hierarchical(Protocol):
             raise PlanError(
                 ["Hierarchical: operators cannot inspect an edge's quarantine or release a party from it; use 'screen'"]
             )
+
         return roles
 
 
@@ -344,28 +382,55 @@ def _weighs_by_cohort(aggregation: Aggregation[Any, Any]) -> bool:
 async def _run_edge(protocol: Hierarchical, learner: Learner, aggregation: Aggregation[Any, Any], me: Party) -> None:
     """Run an edge's local rounds for one round of its parent, and contribute the resulting update."""
     parent, task = await me.recv(TrainTask, within=None)
-    tree, assignment = protocol.tree, task.shared.get(_ASSIGNMENT)
+    tree = protocol.tree
+    assignment = task.shared.get(_ASSIGNMENT)
     once = answers_once(learner, aggregation)
-    if is_inner := me.name in tree.below:
-        members, aggregation = tree.below[me.name], mean()
+
+    is_inner = me.name in tree.below
+    if is_inner:
+        members = tree.below[me.name]
+        aggregation = mean()
     else:
         members = protocol.regions(me.roster["client"], None if assignment is None else assignment.array)[me.name]
         aggregation = protocol.bind_region(aggregation, me.name)
-    rounds, repeats = protocol.collecting(me.name, len(members)), protocol.repeats(me.name)
+
+    rounds = protocol.collecting(me.name, len(members))
+    repeats = protocol.repeats(me.name)
     algorithm = replace(rounds.algorithm(learner), shared=tuple(task.shared) if is_inner else ())
     state = me.saved if isinstance(me.saved, RoundState) else RoundState(0, task.params, {}, Best())
     if once and state.agreement == me.agreement and state.round >= task.round * repeats:
         return  # a repeated invitation: the clients would not answer these rounds again
+
     state = replaced(state, params=task.params, slots=task.shared)
-    weights, scalars = list[float](), dict[str, float]()
+    weights = list[float]()
+    scalars = dict[str, float]()
     first = (task.round - 1) * repeats + 1
     try:
         for round in range(first, first + repeats):
-            gathered = await gather(rounds, algorithm, learner, aggregation, me, members, state, round, secret=False)
+            gathered = await gather(
+                protocol=rounds,
+                algorithm=algorithm,
+                learner=learner,
+                aggregation=aggregation,
+                me=me,
+                clients=members,
+                state=state,
+                round=round,
+                secret=False,
+            )
             if gathered is not None:
-                state = apply_step(algorithm, aggregation.remembers, state, gathered[0], round, len(members), me.name)
+                state = apply_step(
+                    algorithm,
+                    confirmed=aggregation.remembers,
+                    state=state,
+                    collected=gathered[0],
+                    round=round,
+                    population=len(members),
+                    server=me.name,
+                )
                 if "rounding" in gathered[0].notes:  # only the server writes to the run's record
                     _log.warning("%s, round %d: %s", me.name, round, gathered[0].notes["rounding"])
+
                 aggregate = unwrap_mean(gathered[0])
                 weight = rounds.terms().wanted(members) if _weighs_by_cohort(aggregation) else aggregate.weight
                 weights, scalars = [*weights, weight], dict(aggregate.scalars)
@@ -378,6 +443,7 @@ async def _run_edge(protocol: Hierarchical, learner: Learner, aggregation: Aggre
         if isinstance(error, QuorumNotReached):
             return
         raise
+
     await me.save(replaced(state, round=task.round * repeats, agreement=me.agreement))
     update = Update(Tensor(state.params.flat - task.params.flat), math.fsum(weights) / len(weights), scalars)
     await mean().contribute(me, parent, make_round_context(me, algorithm, learner, task), update, NOTHING)

@@ -41,21 +41,27 @@ def find_adapters(layout: Layout, folds: bool = True) -> list[Adapter]:
     Raises:
         ConfigError: the model has no adapters, an adapter lacks its base weight, or its layer is not linear.
     """
-    shapes, result = dict(zip(layout.names, layout.shapes, strict=True)), []
+    shapes = dict(zip(layout.names, layout.shapes, strict=True))
+    result = []
     for name in layout.names:
         layer, adapted, rest = name.partition("lora_A")
         if not adapted:
             continue
+
         adapter = Adapter(f"{layer}base_layer.weight", f"{layer}lora_B{rest}", name)
         if folds and adapter.w not in shapes:
             raise ConfigError(
                 f"the base weight {adapter.w!r} of the adapter {name!r} is not part of the exchanged model;"
                 " use LoRA with folds=True, or make that weight trainable in your own model"
             )
-        b, a = shapes.get(adapter.b, ()), shapes[name]
+
+        b = shapes.get(adapter.b, ())
+        a = shapes[name]
         if (len(b), len(a)) != (2, 2) or b[1] != a[0] or shapes.get(adapter.w, (b[0], a[1])) != (b[0], a[1]):
             raise ConfigError(f"the adapter {name!r} does not belong to a linear layer; adapt only linear layers")
+
         result.append(adapter)
+
     if not result:
         raise ConfigError("the model has no adapters (no tensor name contains 'lora_A'); use LoRA, or FedAvg")
     return result
@@ -82,6 +88,7 @@ def resolve_scale(learner: Learner, plan_scale: float | None, protocol: str) -> 
             f"{protocol}.scale is {plan_scale}, but the adapters of LoRA have alpha / rank = {learner_scale};"
             " remove scale"
         )
+
     scale = plan_scale if learner_scale is None else learner_scale
     assert scale is not None, "checked above"
     return scale
@@ -119,7 +126,8 @@ def add_roster_check(protocol: str, ranks: Mapping[str, int], roles: Mapping[str
     program = roles["server"].program
 
     async def server(me: Party) -> Any:
-        if unknown := sorted({*ranks} - {*me.roster["client"]}):
+        unknown = sorted(set(ranks) - set(me.roster["client"]))
+        if unknown:
             raise ConfigError(f"{protocol}.ranks: the party {unknown[0]!r} takes no part in the run")
         return await program(me)
 

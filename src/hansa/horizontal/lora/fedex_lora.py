@@ -76,11 +76,13 @@ class FedExLoRA(Synchronous):
             )
 
         def report(local: ClientRound, update: Update) -> tuple[Update, Slots]:
-            before, change = local.params, update.delta.array.copy()
+            before = local.params
+            change = update.delta.array.copy()
             after = before + change
             views = before.layout.views(change)
             for adapter in find_adapters(before.layout):
                 views[adapter.w][...] = compute_delta(after, adapter, scale) - compute_delta(before, adapter, scale)
+
             return Update(Tensor(change), update.weight, update.scalars), local.own
 
         def step(params: Params, slots: Slots, mean: Mean[Any], round: int, share: float) -> tuple[Array, Slots]:

@@ -86,11 +86,13 @@ class FLoRA(Synchronous):
 
         def reinitialize(local: ClientRound) -> Params:
             """Return the received model with reinitialized adapters at the client's rank."""
-            model, generator = local.params.replaced(local.params.flat.copy()), local.rng.child("adapters").generator()
+            model = local.params.replaced(local.params.flat.copy())
+            generator = local.rng.child("adapters").generator()
             for adapter in find_adapters(model.layout):
                 a = model[adapter.a]
                 a[...] = generator.permutation(a.ravel()).reshape(a.shape)
                 truncate_rank(model, adapter, self.ranks.get(local.party))
+
             return model
 
         def work(local: ClientRound) -> LocalWork:
@@ -100,10 +102,12 @@ class FLoRA(Synchronous):
 
         def report(local: ClientRound, update: Update) -> tuple[Update, Slots]:
             change = update.delta.array.copy()
-            after, views = reinitialize(local) + change, local.params.layout.views(change)
+            after = reinitialize(local) + change
+            views = local.params.layout.views(change)
             for adapter in find_adapters(after.layout):
                 views[adapter.w][...] = compute_delta(after, adapter, scale)
                 views[adapter.a][...] = views[adapter.b][...] = 0
+
             return Update(Tensor(change), update.weight, update.scalars), local.own
 
         return Algorithm(fedavg_step, self._validate, work=work, report=report, still=_list_factors)
@@ -115,6 +119,7 @@ class FLoRA(Synchronous):
                 raise ConfigError(
                     f"FLoRA needs untrained adapters, but {adapter.b!r} is not 0; merge them into the base first"
                 )
+
         check_model_rank("FLoRA", self.ranks, params)
         return {}
 

@@ -86,10 +86,12 @@ class HetLoRA(Synchronous):
             return LocalWork(local.round, start=truncate(local).flat)
 
         def report(local: ClientRound, update: Update) -> tuple[Update, Slots]:
-            after, layout = truncate(local) + update.delta.array, local.params.layout
+            after = truncate(local) + update.delta.array
+            layout = local.params.layout
             products = [compute_delta(after, adapter, 1.0) for adapter in find_adapters(layout, folds=False)]
             norm = float(np.sqrt(sum(float(np.square(ba, dtype=np.float64).sum()) for ba in products)))
             change = Tensor(after.flat - local.params.flat).scaled(norm, layout.trained)
+
             return Update(change, 1.0, {**update.scalars, "norm": norm}), local.own
 
         def step(params: Params, slots: Slots, mean: Mean[Any], round: int, share: float) -> tuple[Array, Slots]:

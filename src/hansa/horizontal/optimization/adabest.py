@@ -73,6 +73,7 @@ class AdaBest(Synchronous):
                 # State restored from an earlier run may carry a later round number.
                 staleness = max(1, local.round - int(local.own["round"][0]))
                 correction += local.own["h"] / delta.dtype.type(staleness)
+
             return update, {"h": correction, "round": np.array([local.round])}
 
         def step(params: Params, slots: Slots, mean: Mean[Any], round: int, share: float) -> tuple[Array, Slots]:

@@ -64,7 +64,8 @@ class FedCM(Synchronous):
     def algorithm(self, learner: Learner) -> Algorithm:
         optimizer = find_sgd(learner, "FedCM", "its client-level momentum assumes vanilla SGD steps")
         require_work(learner, "FedCM", linear=True, learning_rate=True)
-        alpha, scalar = self.alpha, "displacement" if optimizer is None else "steps"
+        alpha = self.alpha
+        scalar = "displacement" if optimizer is None else "steps"
 
         def slots(params: Params) -> Slots:
             return {"direction": np.zeros_like(params.flat)}

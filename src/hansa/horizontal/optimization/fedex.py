@@ -116,10 +116,13 @@ class FedEx(Synchronous):
         Synchronous.__post_init__(self)
         for value in self.learning_rates:
             validation.positive("FedEx.learning_rates", value)
+
         for epochs in self.local_epochs:
             validation.count("FedEx.local_epochs", epochs)
+
         for mu in self.proximal:
             validation.not_negative("FedEx.proximal", mu)
+
         validation.not_negative("FedEx.rate", self.rate)
         validation.count("FedEx.halve_every", self.halve_every, 0)
         validation.in_unit("FedEx.held_out", self.held_out, zero=False, one=False)
@@ -147,14 +150,16 @@ class FedEx(Synchronous):
     def algorithm(self, learner: Learner) -> Algorithm:
         if uses_dp_sgd(learner):
             raise PlanError(["FedEx uses the parties' losses without noise; use FedAvg, or remove 'private'"])
+
         require_work(
             learner,
             "FedEx",
             proximal=any(self.proximal),
             epochs=self.local_epochs,
-            learning_rate={*self.learning_rates} != {1},
+            learning_rate=set(self.learning_rates) != {1},
         )
-        settings, numbers = self.settings, range(1, len(self.settings) + 1)
+        settings = self.settings
+        numbers = range(1, len(self.settings) + 1)
 
         def passes(local: ClientRound) -> Sequence[Pass]:
             chosen = settings[sample_setting(local)]
@@ -162,11 +167,13 @@ class FedEx(Synchronous):
             return (Pass(work, fit=partial(_fit, learner, self.held_out)),)
 
         def report(local: ClientRound, update: Update) -> tuple[Update, Slots]:
-            scalars, number = dict(update.scalars), sample_setting(local) + 1
+            scalars = dict(update.scalars)
+            number = sample_setting(local) + 1
             ratio = scalars.pop("ratio")
             for j in numbers:
                 scalars[f"tried {j}"] = float(j == number)
                 scalars[f"ratio {j}"] = ratio * (j == number)
+
             return Update(update.delta, update.weight, scalars), local.own
 
         def step(params: Params, slots: Slots, mean: Mean[Any], round: int, share: float) -> tuple[Array, Slots]:
@@ -174,14 +181,21 @@ class FedEx(Synchronous):
             theta, squares = update_theta(slots["chances"], slots["squares"], stats, self.rate)
             totals = slots["judged"] + stats
             if self.halve_every and round % self.halve_every == 0:
-                theta, totals = halve_settings(theta, totals), np.zeros_like(totals)
+                theta = halve_settings(theta, totals)
+                totals = np.zeros_like(totals)
+
             return moved(params, mean), {"chances": theta, "squares": squares, "judged": totals}
 
         names = tuple(f"{prefix} {j}" for prefix in ("tried", "ratio") for j in numbers)
         return Algorithm(
-            step, partial(_init_slots, len(settings)), ("chances",),
-            passes=passes, report=report, scalars=names, metrics=_metrics,
-        )  # fmt: skip
+            step,
+            partial(_init_slots, len(settings)),
+            ("chances",),
+            passes=passes,
+            report=report,
+            scalars=names,
+            metrics=_metrics,
+        )
 
 
 def sample_setting(local: ClientRound) -> int:
@@ -206,6 +220,7 @@ def update_theta(theta: Array, squares: Array, stats: Array, rate: float) -> tup
     squares = squares + np.abs(gradient).max() ** 2
     if not squares[0]:
         return theta, squares
+
     weights = theta * np.exp(-rate * math.sqrt(2 * math.log(len(theta)) / squares[0]) * gradient)
     return weights / weights.sum(), squares
 
@@ -221,6 +236,7 @@ def halve_settings(theta: Array, stats: Array) -> Array:
     survivors = alive[np.argsort(mean, kind="stable")[: (len(alive) + 1) // 2]]
     renormalized = np.zeros_like(theta)
     renormalized[survivors] = theta[survivors] / theta[survivors].sum()
+
     return renormalized
 
 
@@ -240,18 +256,24 @@ def _fit(learner: Learner, held_out: float, params: Params, data: Examples, work
     count = min(len(data) - 1, math.ceil(held_out * len(data)))
     if count < 1:
         return _attach_ratio(learner.fit(params, data, work, rng), 1.0)
-    validation_split, training_split = data.subset(order[:count]), data.subset(order[count:])
+
+    validation_split = data.subset(order[:count])
+    training_split = data.subset(order[count:])
     update = learner.fit(params, training_split, work, rng)
-    before, after = float(learner.evaluate(params, validation_split)["loss"]), math.inf
+    before = float(learner.evaluate(params, validation_split)["loss"])
+    after = math.inf
     if all_finite(update.delta.array):
         after = float(learner.evaluate(params + update.delta.array, validation_split)["loss"])
+
     if min(before, after) < 0:
         raise ConfigError(
             "FedEx compares losses by their ratio, and the loss of this learner can be below 0; use FedAvg"
         )
+
     ratio = (after + _EPS) / (before + _EPS)
     if ratio < 1:
         return _attach_ratio(update, ratio)
+
     # Send a zero update, or one client's bad configuration could wreck the global model.
     zero_update = Update(Tensor(np.zeros_like(update.delta.array)), update.weight, {**update.scalars, "loss": before})
     return _attach_ratio(zero_update, min(MAX_LOSS_RATIO, ratio))  # also maps NaN to the cap

@@ -79,11 +79,15 @@ class FedNova(Synchronous):
 
         def report(local: ClientRound, update: Update) -> tuple[Update, Slots]:
             if optimizer is None:
-                displacement, base_rate = update.scalars["displacement"], update.scalars["base_rate"]
+                displacement = update.scalars["displacement"]
+                base_rate = update.scalars["base_rate"]
             else:
                 rate = partial(get_learning_rate, optimizer, local.round)
-                momentum, nesterov, base_rate = optimizer.momentum, optimizer.nesterov, rate(0)
+                momentum = optimizer.momentum
+                nesterov = optimizer.nesterov
+                base_rate = rate(0)
                 displacement = compute_displacement(count_steps(update), rate, momentum, nesterov, self.mu)
+
             a_norm = displacement / base_rate  # one vanilla SGD step counts as 1
             delta = update.delta.scaled(1.0 / a_norm, local.params.layout.trained)
             return Update(delta, update.weight, {**update.scalars, "reach": a_norm}), local.own
@@ -118,14 +122,17 @@ def compute_displacement(
     >>> compute_displacement(2, lambda step: 0.5, mu=1.0)
     0.75
     """
-    displacement, velocity = 0.0, 0.0
+    displacement = 0.0
+    velocity = 0.0
     for step in range(steps):
         gradient = 1.0 - mu * displacement
         velocity = momentum * velocity + gradient
         displacement += rate(step) * (gradient + momentum * velocity if nesterov else velocity)
+
     if not (math.isfinite(displacement) and displacement > 0):
         raise RunError(
             f"{steps} local steps with mu={mu:g} and momentum={momentum:g} do not move along the gradient",
             remedy="lower mu or the learning rate",
         )
+
     return displacement

@@ -72,11 +72,16 @@ def _fit(
     settings: FedSAM, learner: Any, optimizer: SGD, params: Params, data: Examples, work: LocalWork, rng: Key
 ) -> Update:
     """Run the local SAM steps; return the update, with the loss of the received model."""
-    lr, model, steps = get_learning_rate(optimizer, work.round), params, 0
+    lr = get_learning_rate(optimizer, work.round)
+    model = params
+    steps = 0
     for batch in iter_minibatches(data, settings.epochs, settings.batch_size, rng):
         gradient = learner.gradient(model, batch)
-        if norm := float(np.linalg.norm(gradient)):
+        norm = float(np.linalg.norm(gradient))
+        if norm:
             gradient = learner.gradient(model + settings.rho / norm * gradient, batch)
-        model, steps = model + -lr * gradient, steps + 1
+        model = model + -lr * gradient
+        steps = steps + 1
+
     loss = float(learner.evaluate(params, data)["loss"])
     return Update(Tensor(model.flat - params.flat), data.total, {"loss": loss, "steps": float(steps)})

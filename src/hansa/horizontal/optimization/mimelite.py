@@ -63,7 +63,8 @@ class MimeLite(Synchronous):
         validation.in_unit("MimeLite.momentum", self.momentum, one=False)
 
     def algorithm(self, learner: Learner) -> Algorithm:
-        optimizer, beta = require_sgd(learner, "MimeLite", "its momentum is the server's"), self.momentum
+        optimizer = require_sgd(learner, "MimeLite", "its momentum is the server's")
+        beta = self.momentum
         require_gradients(learner, "MimeLite")
 
         def slots(params: Params) -> Slots:
@@ -73,6 +74,7 @@ class MimeLite(Synchronous):
             momentum = local.shared["momentum"]
             linear = momentum * momentum.dtype.type(beta / (1 - beta))
             gradient_step = LocalWork(local.round, steps=1, full_batch=True)
+
             return (
                 Pass(gradient_step, sends=False, name="slope"),
                 Pass(LocalWork(local.round, learning_rate=1 - beta, linear=linear)),
@@ -84,7 +86,8 @@ class MimeLite(Synchronous):
             return Update(pack_vectors(update.delta.array, gradient), update.weight, update.scalars), {}
 
         def step(params: Params, slots: Slots, mean: Mean[Any], round: int, share: float) -> tuple[Array, Slots]:
-            dtype, trained = params.flat.dtype.type, params.layout.trained
+            dtype = params.flat.dtype.type
+            trained = params.layout.trained
             gradient = mean.delta[trained : 2 * trained]
             momentum = add_to_trainable(slots["momentum"] * dtype(beta), dtype(1 - beta) * gradient)
             return add_to_trainable(params.flat, mean.delta[:trained]), {"momentum": momentum}

@@ -111,23 +111,30 @@ def _fit(
     rng: Key,
 ) -> Update:
     """Run the local steps; return the update, with the loss of the received model."""
-    lr, model, steps = get_learning_rate(optimizer, work.round), params, 0
+    lr = get_learning_rate(optimizer, work.round)
+    model = params
+    steps = 0
     for batch in iter_minibatches(data, settings.epochs, settings.batch_size, rng):
         gradient = learner.gradient(model, batch)
         if settings.mu:
             z, z_glob, z_prev = (learner.represent(variant, batch.x) for variant in (model, params, previous))
             grad_z = compute_contrastive_gradient(z, z_glob, z_prev, settings.temperature)
-            if (shares := batch.shares()) is not None:
+            shares = batch.shares()
+            if shares is not None:
                 grad_z = grad_z * shares[:, None].astype(grad_z.dtype)
             gradient = gradient + learner.pulled(model, batch.x, settings.mu / len(batch) * grad_z)
-        model, steps = model + -lr * gradient, steps + 1
+
+        model = model + -lr * gradient
+        steps = steps + 1
+
     loss = float(learner.evaluate(params, data)["loss"])
     return Update(Tensor(model.flat - params.flat), data.total, {"loss": loss, "steps": float(steps)})
 
 
 def compute_contrastive_gradient(z: Array, z_glob: Array, z_prev: Array, temperature: float) -> Array:
     """Return the gradient of each example's contrastive loss with respect to ``z``. Arrays have shape (n, width)."""
-    (s_g, grad_s_g), (s_p, grad_s_p) = _cosine(z, z_glob), _cosine(z, z_prev)
+    s_g, grad_s_g = _cosine(z, z_glob)
+    s_p, grad_s_p = _cosine(z, z_prev)
     p_negative = 1 / (1 + np.exp((s_g - s_p) / temperature))
     return p_negative / temperature * (grad_s_p - grad_s_g)
 
@@ -136,6 +143,8 @@ def _cosine(z: Array, other: Array) -> tuple[Array, Array]:
     """Return the cosine similarities, shape (n, 1), and their gradients with respect to ``z``; 0 for a zero vector."""
     norms = [np.linalg.norm(vectors, axis=1, keepdims=True) for vectors in (z, other)]
     z_norm, other_norm = (np.where(norm, norm, np.inf) for norm in norms)
-    z_unit, other_unit = z / z_norm, other / other_norm
+    z_unit = z / z_norm
+    other_unit = other / other_norm
     cosine = (z_unit * other_unit).sum(axis=1, keepdims=True)
+
     return cosine, (other_unit - cosine * z_unit) / z_norm

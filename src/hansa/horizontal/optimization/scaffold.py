@@ -82,7 +82,8 @@ class Scaffold(Synchronous):
         reason = "its control variates are derived from a sum of vanilla SGD steps"
         optimizer = None if supports_work(learner, "reports_gradient") else require_sgd(learner, "SCAFFOLD", reason)
         require_work(learner, "SCAFFOLD", linear=True)
-        server_rate, weighted = self.server_learning_rate, self.weights == "examples"
+        server_rate = self.server_learning_rate
+        weighted = self.weights == "examples"
 
         def slots(params: Params) -> Slots:
             return {"c": np.zeros_like(params.flat)}
@@ -100,13 +101,15 @@ class Scaffold(Synchronous):
             else:
                 k_eta = update.scalars["steps"] * get_learning_rate(optimizer, local.round)
                 delta_c = -local.shared["c"][:trained] - delta[:trained] * delta.dtype.type(1.0 / k_eta)
+
             weight = update.weight if weighted else 1.0
             return Update(pack_vectors(delta, delta_c), weight, update.scalars), {
                 "c": add_to_trainable(_get_c_i(local), delta_c)
             }
 
         def step(params: Params, slots: Slots, mean: Mean[Any], round: int, share: float) -> tuple[Array, Slots]:
-            dtype, trained = params.flat.dtype.type, params.layout.trained
+            dtype = params.flat.dtype.type
+            trained = params.layout.trained
             delta_c = mean.delta[trained : 2 * trained]
             flat = add_to_trainable(params.flat, dtype(server_rate) * mean.delta[:trained])
             return flat, {"c": add_to_trainable(slots["c"], dtype(share) * delta_c)}

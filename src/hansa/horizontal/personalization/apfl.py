@@ -74,7 +74,8 @@ class APFL(Synchronous):
             return float(local.own[_ALPHA][0]) if _ALPHA in local.own else self.share
 
         def mix(local: ClientRound) -> Array:
-            w, alpha = local.params.flat, get_alpha(local)
+            w = local.params.flat
+            alpha = get_alpha(local)
             dtype = w.dtype.type
             return dtype(alpha) * local.own.get(_LOCAL_MODEL, w) + dtype(1 - alpha) * w
 
@@ -85,16 +86,21 @@ class APFL(Synchronous):
             if self.adaptive:
                 step = LocalWork(local.round, steps=1, start=mixed.start)
                 local_passes.append(Pass(step, sends=False, name=_GRADIENT_STEP))
+
             return local_passes
 
         def report(local: ClientRound, update: Update) -> tuple[Update, Slots]:
-            change, w, alpha = local.changes[_LOCAL_MODEL], local.params.flat, get_alpha(local)
+            change = local.changes[_LOCAL_MODEL]
+            w = local.params.flat
+
+            alpha = get_alpha(local)
             v = local.own.get(_LOCAL_MODEL, w)
             state = {_LOCAL_MODEL: v + change / change.dtype.type(alpha)}
             if self.adaptive:
                 trained = local.params.layout.trained
                 alpha += float((v - w)[:trained] @ local.changes[_GRADIENT_STEP][:trained])
                 state[_ALPHA] = np.array([min(1.0, max(_MIN_ALPHA, alpha))])
+
             return update, state
 
         return Algorithm(fedavg_step, passes=passes, report=report, personal=mix)

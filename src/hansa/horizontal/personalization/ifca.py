@@ -61,7 +61,8 @@ class IFCA(Synchronous):
     def algorithm(self, learner: Learner) -> Algorithm:
         require_personalization(learner, "IFCA")
         others = [f"cluster_{number}" for number in range(1, self.clusters)]
-        names, refuse_statistics = ["cluster_0", *others], forbid_running_statistics("IFCA")
+        names = ["cluster_0", *others]
+        refuse_statistics = forbid_running_statistics("IFCA")
 
         def slots(params: Params) -> Slots:
             return {**refuse_statistics(params), **dict.fromkeys(others, params.flat)}
@@ -73,13 +74,12 @@ class IFCA(Synchronous):
             return LocalWork(local.round, start=models(local)[_select_cluster(local)])
 
         def report(local: ClientRound, update: Update) -> tuple[Update, Slots]:
-            cluster, blocks = (
-                _select_cluster(local),
-                np.zeros((self.clusters, local.params.size), local.params.flat.dtype),
-            )
+            cluster = _select_cluster(local)
+            blocks = np.zeros((self.clusters, local.params.size), local.params.flat.dtype)
             blocks[cluster] = update.delta.array
             one_hot = {name: float(number == cluster) for number, name in enumerate(names)}
             contribution = Update(Tensor(blocks.reshape(-1)), update.weight, {**update.scalars, **one_hot})
+
             return contribution, {
                 "cluster": np.array([cluster]),
                 _LAST_TRAINED: models(local)[cluster] + update.delta.array,
@@ -88,15 +88,17 @@ class IFCA(Synchronous):
         def step(params: Params, slots: Slots, mean: Mean[Any], round: int, share: float) -> tuple[Array, Slots]:
             cluster_models = [params.flat, *(slots[name] for name in others)]
             for number, (name, change) in enumerate(zip(names, np.split(mean.delta, self.clusters), strict=True)):
-                if fraction := mean.scalars[name]:
+                fraction = mean.scalars[name]
+                if fraction:
                     cluster_models[number] = cluster_models[number] + change / change.dtype.type(fraction)
+
             return cluster_models[0], dict(zip(others, cluster_models[1:], strict=True))
 
         def personal(local: ClientRound) -> Array:
             # A node receives only cluster 0's model, so it falls back to the one it last trained.
-            return (
-                models(local)[_select_cluster(local)] if len(local.shared) == len(others) else local.own[_LAST_TRAINED]
-            )
+            if len(local.shared) == len(others):
+                return models(local)[_select_cluster(local)]
+            return local.own[_LAST_TRAINED]
 
         return Algorithm(
             step,

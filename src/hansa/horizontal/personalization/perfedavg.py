@@ -103,16 +103,20 @@ def _fit(
     Raises:
         ConfigError: the client has too few examples for disjoint minibatches.
     """
-    alpha, lr, start = settings.inner_rate, get_learning_rate(optimizer, work.round), params
+    alpha = settings.inner_rate
+    lr = get_learning_rate(optimizer, work.round)
+    start = params
     data = data.drop_zero_weights()
     n_batches = 3 if settings.approximation == "hessian_free" else 2
     size = min(settings.batch_size, len(data) // n_batches)
     if not size:
         raise ConfigError(f"Per-FedAvg needs {n_batches} training examples at each party, and one has {len(data)}")
+
     for step in range(settings.local_steps):
         order = rng.permutation(len(data), step)
         batches = [data.subset(order[size * i : size * (i + 1)]) for i in range(n_batches)]
         adapted = params + -alpha * learner.gradient(params, batches[0])
+
         gradient = learner.gradient(adapted, batches[1])
         if n_batches == 3 and (norm := float(np.linalg.norm(gradient))):
             perturbation = _HVP_DELTA / norm * gradient
@@ -120,6 +124,8 @@ def _fit(
                 params + -perturbation, batches[2]
             )
             gradient = gradient - alpha * norm / (2 * _HVP_DELTA) * gradient_difference
+
         params = params + -lr * gradient
+
     loss = float(learner.evaluate(start, data)["loss"])
     return Update(Tensor(params.flat - start.flat), data.total, {"loss": loss, "steps": float(settings.local_steps)})

@@ -126,17 +126,21 @@ class _LocalTrainer:
         """
         if not all(map(len, datas)):
             raise ConfigError("pFedMe needs training examples at each party, and one has none")
+
         datas = [data.drop_zero_weights() for data in datas]
-        settings, losses = self.settings, np.zeros(len(datas))
-        local_models, fit = np.repeat(params.flat[None], len(datas), axis=0), self._select_fit_many()
+        settings = self.settings
+        losses = np.zeros(len(datas))
+        local_models = np.repeat(params.flat[None], len(datas), axis=0)
+        fit = self._select_fit_many()
         keys_by_size = {
             size: [rng for data, rng in zip(datas, rngs, strict=True) if len(data) == size]
-            for size in {*map(len, datas)}
+            for size in set(map(len, datas))
         }
         work_by_round = {
             work.round: LocalWork(work.round, proximal=settings.pull, steps=settings.inner_steps, full_batch=True)
             for work in works
         }
+
         inner_works = [work_by_round[work.round] for work in works]  # learners plan identical LocalWork objects once
         for step in range(settings.local_steps):
             orders = {size: iter(permutations(keys, size, step)) for size, keys in keys_by_size.items()}
@@ -146,8 +150,11 @@ class _LocalTrainer:
             for w, update in zip(local_models, to_theta, strict=True):
                 w += update.delta.scaled(settings.rate * settings.pull).array
             losses += [update.scalars["loss"] for update in to_theta]
+
         local_models -= params.flat
-        rows, steps = Dense(local_models), float(settings.local_steps)
+        rows = Dense(local_models)
+        steps = float(settings.local_steps)
+
         return [
             Update(Tensor(None, rows, index), 1.0, {"loss": loss / steps, "steps": steps})
             for index, loss in enumerate(losses.tolist())

@@ -52,6 +52,7 @@ class Bins:
             raise DataError(f"boosting needs a table of numbers, rows by columns, not {x.dtype} of shape {x.shape}")
         if categorical and not 0 <= min(categorical) <= max(categorical) < x.shape[1]:
             raise DataError(f"categorical={categorical} names a column that is not among the {x.shape[1]} from 0")
+
         edges = list[Array]()
         for index, column in enumerate(x.T):
             values, masses = _count_distinct(column.astype(np.float64), weights)
@@ -60,6 +61,7 @@ class Bins:
             else:
                 cuts = choose_cuts(masses, count - 1)
                 edges.append(place_edges(values[cuts], values[cuts + 1]))
+
         return Bins(count, tuple(edges), categorical)
 
     @property
@@ -77,6 +79,7 @@ class Bins:
             raise DataError(
                 f"feature count mismatch: got shape {x.shape}, but the model was trained on {len(self.edges)} columns"
             )
+
         x = to_float32(x) if self.float32 else x
         binned = np.empty((len(self.edges), len(x)), np.uint8)
         for index, (column, exact) in enumerate(zip(x.astype(np.float64).T, self.edges, strict=True)):
@@ -86,6 +89,7 @@ class Bins:
             if index in self.categorical:
                 missing |= np.append(edges, np.nan)[codes] != column
             binned[index] = np.where(missing, self.count - 1, codes)
+
         return binned
 
 
@@ -124,21 +128,29 @@ def choose_cuts(masses: Array, bins: int) -> Array:
     """
     if len(masses) <= bins:
         return np.arange(len(masses) - 1)
+
     # Relative masses are rounded so that ties do not depend on the scale of the weights.
     masses = np.maximum(np.rint(masses / compute_bin_mass(masses, bins) * 2.0**30), 1.0) / 2.0**30
-    heavy, bounds = np.flatnonzero(masses >= 1), {0, len(masses)}
+    heavy = np.flatnonzero(masses >= 1)
+    bounds = {0, len(masses)}
     for index in heavy[np.argsort(-masses[heavy], kind="stable")].tolist():
-        if len(isolated := bounds | {index, index + 1}) <= bins + 1:
+        isolated = bounds | {index, index + 1}
+        if len(isolated) <= bins + 1:
             bounds = isolated
+
     cumulative = np.append(0.0, np.minimum(masses, 1.0).cumsum())
     ends = np.array(sorted(bounds))
-    shares, spans, widths = np.ones(len(ends) - 1, np.int64), np.diff(cumulative[ends]), np.diff(ends)
+    shares = np.ones(len(ends) - 1, np.int64)
+    spans = np.diff(cumulative[ends])
+    widths = np.diff(ends)
     for _ in range(bins - len(shares)):  # apportion the other bins to the runs of lighter values
         shares[np.where(shares < widths, spans / (shares + 0.5), -1.0).argmax()] += 1
+
     for (first, last), share in zip(pairwise(ends.tolist()), shares.tolist(), strict=True):
         targets = np.linspace(cumulative[first], cumulative[last], share + 1)[1:-1]
         above = np.searchsorted(cumulative, targets)
         bounds.update((above - (targets - cumulative[above - 1] <= cumulative[above] - targets)).tolist())
+
     return np.array(sorted(bounds)[1:-1], np.intp) - 1
 
 
@@ -149,7 +161,9 @@ def place_edges(below: Array, above: Array) -> Array:
     """
     below, above = (np.nan_to_num(values) for values in (below, above))
     middle = np.maximum(np.minimum(below / 2 + above / 2, np.nextafter(above, -np.inf)), below)
-    boundary, first = to_rounding_boundary(middle), to_rounding_boundary(below)
+    boundary = to_rounding_boundary(middle)
+    first = to_rounding_boundary(below)
+
     # The export takes an edge that is a float32 to be exact, so one that float32 cannot resolve must not be one.
     nudged = np.nextafter(middle, np.inf)
     inexact = np.where((to_float32(middle) == middle) & (nudged < above), nudged, middle)

@@ -90,19 +90,24 @@ class BoostedTrees:
         validation.positive("BoostedTrees.learning_rate", self.learning_rate)
         for name in ("depth", "min_samples_leaf", "forest"):
             validation.count(f"BoostedTrees.{name}", getattr(self, name))
+
         for name in ("min_split_gain", "l2"):
             validation.not_negative(f"BoostedTrees.{name}", getattr(self, name))
+
         for name in ("rows", "columns"):
             validation.in_unit(f"BoostedTrees.{name}", getattr(self, name), zero=False)
+
         for name in ("leaves", "classes"):
             if getattr(self, name) is not None:
                 validation.count(f"BoostedTrees.{name}", getattr(self, name), least=2)
+
         if not 3 <= self.bins <= 256:
             raise ConfigError(f"BoostedTrees.bins must be between 3 and 256, not {self.bins}")
         if self.numbers and self.classes is not None:
             raise ConfigError(f"BoostedTrees.classes has no meaning with loss = {self.loss!r}; remove it")
         if self.forest > 1 and self.rows == self.columns == 1:
             raise ConfigError("BoostedTrees: the trees of a forest would be equal; set rows or columns below 1")
+
         self._resolve_metrics()
 
     @property
@@ -129,15 +134,19 @@ class BoostedTrees:
 
     def loss_name(self, outputs: int) -> str:
         """Return the key of :data:`hansa.learners.boosting.losses.LOSSES` for a model with this number of outputs."""
-        return self.loss if self.numbers else "logistic" if outputs == 1 else "softmax"
+        if self.numbers:
+            return self.loss
+        return "logistic" if outputs == 1 else "softmax"
 
     def init(self, rng: Key, example: Examples) -> Params:
         """Return a model without trees, whose scores are 0."""
         if len(example.shape) != 1:
             raise DataError(f"boosting needs a table of numbers, rows by columns, not rows of shape {example.shape}")
+
         classes = self.classes or 0
         if not self.numbers and not classes:
             classes = infer_class_count("BoostedTrees", example.base[1], "set loss = 'squared_error'")
+
         bins = Bins(self.bins, (np.zeros(self.bins - 2),) * example.shape[0])
         start = np.zeros(1 if classes <= 2 else classes)
         return encode_trees(Trees(self.loss_name(len(start)), bins, start, ()))
@@ -152,9 +161,12 @@ class BoostedTrees:
 
     def evaluate(self, params: Params, data: Examples) -> Metrics:
         """Return the mean ``loss``, and the metrics: by default ``accuracy``, ``mse`` and ``mae``, or ``c_index``."""
-        trees, weights = self.trees(params), get_weights(data)
+        trees = self.trees(params)
+        weights = get_weights(data)
         y = self.targets(len(trees.start), data)
-        packed, loss = PackedTrees(params, trees.bins.count), LOSSES[trees.loss]
+        packed = PackedTrees(params, trees.bins.count)
+
+        loss = LOSSES[trees.loss]
         scores = _SCORES.score(packed, trees.start, trees.bins.codes(data.x))
         if data.weights is None:
             metrics = measures.measure(self._resolve_metrics(), y, loss.inverse_link(scores), numbers=self.numbers)
@@ -162,6 +174,7 @@ class BoostedTrees:
             metrics = measure_weighted(self._resolve_metrics(), y, loss.inverse_link(scores), weights)
         else:
             return dict.fromkeys(("loss", *self._resolve_metrics()), float("nan"))
+
         return {"loss": float(np.average(loss.pointwise(scores, y, weights), weights=data.shares())), **metrics}
 
     def predict(self, params: Params, x: Array) -> Array:
@@ -176,24 +189,34 @@ class BoostedTrees:
         self, model: Trees, codes: Array, y: Array, scores: Array, rng: Key, *, weights: Array | None = None
     ) -> Sequence[Tree]:
         """Grow one round's trees on one party's rows; see :class:`~hansa.learners.boosting.external_trees.GrowsTrees`."""
-        outputs, columns, trees = len(model.start), len(codes), list[Tree]()
+        outputs = len(model.start)
+        columns = len(codes)
+
+        trees = list[Tree]()
         weights = np.ones(len(y)) if weights is None else weights
         grad_hess = LOSSES[model.loss].differentiate(scores, y, weights)
         for index in range(outputs * self.forest):
-            key, sampled = rng.child("tree", index), np.ones(len(y), np.bool_)
+            key = rng.child("tree", index)
+            sampled = np.ones(len(y), np.bool_)
             sampled[key.permutation(len(y))[round(self.rows * len(y)) :]] = False
-            quantized, sample_columns = (
-                quantize(grad_hess[:, index % outputs]),
-                make_column_sampler(key, columns, self.columns),
+            quantized = quantize(grad_hess[:, index % outputs])
+            sample_columns = make_column_sampler(key, columns, self.columns)
+            growth = Growth(
+                grad_hess=quantized,
+                sampled=sampled,
+                limits=self.limits,
+                categorical=np.zeros(columns, np.bool_),
+                sample_columns=sample_columns,
             )
-            growth = Growth(quantized, sampled, self.limits, np.zeros(columns, np.bool_), sample_columns)
             grow_tree(growth, codes, model.bins.count)
             rate = self.learning_rate / self.forest
             tree = growth.tree(rate)
             if self.loss == "absolute_error":
                 tree = refit_medians(tree, np.where(sampled, tree.leaves(codes), -1), y - scores[:, 0], weights, rate)
+
             # A root with too few rows is no valid leaf: its value would disclose them.
             trees.append(tree if sampled.sum() >= self.min_samples_leaf else replace(tree, value=0 * tree.value))
+
         return trees
 
     def trees(self, params: Params) -> Trees:
@@ -215,12 +238,14 @@ class BoostedTrees:
             raise DataError(f"boosting needs one finite target for each row, not an array of shape {y.shape}")
         if self.numbers:
             return check_numeric_targets(self.loss, y)
+
         labels = y.astype(np.int64)
         if (labels != y).any() or ((labels < 0) | (labels >= max(outputs, 2))).any():
             raise DataError(
                 f"the learner expects classes numbered from 0 to {max(outputs, 2) - 1}, but the targets have others; "
                 "set its number of classes, or use a regression loss"
             )
+
         return labels
 
     def _resolve_metrics(self) -> dict[str, measures.Metric]:
@@ -252,7 +277,8 @@ def encode_trees(trees: Trees) -> Params:
     Args:
         trees: the ensemble; every feature is numeric. One with fewer than ``bins.count - 2`` edges repeats its last.
     """
-    count, ensemble = trees.bins.count, trees.trees
+    count = trees.bins.count
+    ensemble = trees.trees
     left = [np.zeros((len(tree.column), count), np.bool_) for tree in ensemble]
     last_bins = np.array([len(edges) for edges in trees.bins.edges])
     for padded, tree in zip(left, ensemble, strict=True):
@@ -260,6 +286,7 @@ def encode_trees(trees: Trees) -> Params:
         # Padding moves a feature's largest values to the last bin before that of missing values.
         last = last_bins[tree.column]
         padded[:, :-1] = np.take_along_axis(padded, np.minimum(np.arange(count - 1), last[:, None]), axis=1)
+
     tensors = {
         "edges": np.stack([_pad_edges(edges, count - 2) for edges in trees.bins.edges]),
         "start": trees.start,
@@ -273,6 +300,7 @@ def encode_trees(trees: Trees) -> Params:
     if not trees.bins.float32:  # a model of 0.2.0 keeps its layout, which marks its inputs as float32
         covers = [np.zeros((len(tree.column), 2)) if tree.cover is None else tree.cover for tree in ensemble]
         tensors["cover"] = np.concatenate([np.zeros((0, 2)), *covers])
+
     return Params.of(tensors, dtype="float64")
 
 
@@ -305,13 +333,23 @@ def decode_trees(params: Params, loss: LossName) -> Trees:
     """
     if not _has_valid_layout(params.layout) or not np.isfinite(params.flat).all():
         raise ConfigError(_INVALID_PARAMS)
-    edges, start = params["edges"], params["start"]
+
+    edges = params["edges"]
+    start = params["start"]
     has_covers = "cover" in params.layout.names
     bins = Bins(edges.shape[1] + 2, tuple(edges), float32=not has_covers)
     trees = PackedTrees(params, bins.count)
     if not trees.is_well_formed(len(edges)):
         raise ConfigError(_INVALID_PARAMS)
-    name = loss if loss != "log_loss" else "logistic" if len(start) == 1 else "softmax"
+
+    name: str
+    if loss != "log_loss":
+        name = loss
+    elif len(start) == 1:
+        name = "logistic"
+    else:
+        name = "softmax"
+
     return Trees(name, bins, start, trees)
 
 
@@ -320,10 +358,14 @@ _TENSOR_NAMES: Final = ("edges", "start", "ends", "column", "child", "value", "g
 
 
 def _has_valid_layout(layout: Layout) -> bool:
-    names, shapes = layout.names, layout.shapes
+    names = layout.names
+    shapes = layout.shapes
     if names[-1:] == ("cover",) and len(shapes) > 4 and shapes[-1] == (*shapes[3], 2):
-        names, shapes = names[:-1], shapes[:-1]
+        names = names[:-1]
+        shapes = shapes[:-1]
+
     if names != _TENSOR_NAMES or [len(shape) for shape in shapes] != [2, 1, 1, 1, 1, 1, 1, 2]:
         return False
+
     (columns, edges), (outputs,), _, *nodes, (_, width) = shapes
     return bool(columns and outputs) and len({shape[0] for shape in nodes}) == 1 and width == -(-(edges + 2) // 8)

@@ -24,19 +24,26 @@ def compute_c_index(target: Array, risk: Array, weights: Array | None = None) ->
         weights: the sample weights; a pair has the product of its two.
     """
     weights = np.ones(len(target)) if weights is None else weights
-    is_event, risks = target > 0, np.unique(risk, return_inverse=True)[1]
+    is_event = target > 0
+    risks = np.unique(risk, return_inverse=True)[1]
     times = np.unique(2 * np.unique(np.abs(target), return_inverse=True)[1] + ~is_event, return_inverse=True)[1]
     concordant = pairs = 0.0
+
     # Each pair of times is counted at the highest bit in which their ranks differ, which takes O(n log^2 n).
     for bit in range(int(times.max(initial=0)).bit_length()):
-        is_later, blocks = (times >> bit) % 2 == 1, (times >> (bit + 1)) * len(target)
-        keys, earlier = (blocks + risks)[is_later], is_event & ~is_later
+        is_later = (times >> bit) % 2 == 1
+        blocks = (times >> (bit + 1)) * len(target)
+        keys = (blocks + risks)[is_later]
+        earlier = is_event & ~is_later
         order = np.argsort(keys)
-        cumulative, block = np.append(0.0, weights[is_later][order].cumsum()), blocks[earlier]
+        cumulative = np.append(0.0, weights[is_later][order].cumsum())
+        block = blocks[earlier]
         bounds = (block, block + risks[earlier], block + risks[earlier] + 1, block + len(target))
         ends = [cumulative[np.searchsorted(keys[order], bound)] for bound in bounds]
         lower, tied, higher = (float(weights[earlier] @ (end - start)) for start, end in pairwise(ends))
-        concordant, pairs = concordant + lower + tied / 2, pairs + lower + tied + higher
+        concordant = concordant + lower + tied / 2
+        pairs = pairs + lower + tied + higher
+
     return concordant / pairs if pairs else float("nan")
 
 

@@ -29,11 +29,14 @@ def estimate_cover(tree: Tree, bin_rows: Array) -> Tree:
     rows = np.full(len(tree.column), bin_rows[0].sum(), np.float64)
     reachable = {0: dict[int, Array]()}  # per node, the bin counts of the features on its path
     for node in np.flatnonzero(tree.column >= 0).tolist():
-        column, child, path = int(tree.column[node]), int(tree.child[node]), reachable.get(node, {})
+        column = int(tree.column[node])
+        child = int(tree.child[node])
+        path = reachable.get(node, {})
         counts = path.get(column, bin_rows[column])
         for side, mask in ((child, tree.left[node]), (child + 1, ~tree.left[node])):
             reachable[side] = {**path, column: counts * mask}
             rows[side] = rows[node] * counts[mask].sum() / (counts.sum() or 1.0)
+
     return replace(tree, cover=np.stack([np.zeros(len(rows)), rows], axis=1))
 
 
@@ -46,11 +49,13 @@ def compute_covers(tree: Tree, bins: Bins) -> Array:
     if cover is None:
         cover = estimate_cover(tree, _assume_equal_bins(bins) if len(tree.column) > 1 else np.ones((1, 1))).cover
         assert cover is not None
+
     rows = np.maximum(np.rint(cover[:, 1]), 1.0)
     hessians = np.maximum(cover[:, 0], 1e-6 * cover[0, 0]) if cover[0, 0] > 0 else rows
     covers = np.stack([hessians, rows], axis=1)
     for node in np.flatnonzero(tree.column >= 0)[::-1]:
         covers[node] = covers[tree.child[node]] + covers[tree.child[node] + 1]
+
     return covers
 
 

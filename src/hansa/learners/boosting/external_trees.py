@@ -197,12 +197,16 @@ def resolve_objective(name: str, params: Mapping[str, Any], tasks: Mapping[str, 
     kind = tasks.get(params.get("objective", ""))
     if kind is None:
         raise ConfigError(f"{name}: set 'objective' to one of {', '.join(tasks)}")
+
     classes = params.get("num_class")
     if kind == "multiclass" and (not isinstance(classes, int) or classes < 3):
         raise ConfigError(f"{name}: {params['objective']!r} needs 'num_class' of at least 3")
     if kind != "multiclass" and classes not in (None, 0, 1):
         raise ConfigError(f"{name}: remove 'num_class'; it does not apply to {params['objective']!r}")
-    return (kind, None) if kind in LOSSES else ("log_loss", classes if kind == "multiclass" else 2)
+    if kind in LOSSES:
+        return (kind, None)
+
+    return ("log_loss", classes if kind == "multiclass" else 2)
 
 
 def compute_gradients(
@@ -222,6 +226,7 @@ def compute_gradients(
     weights = np.ones(len(y)) if weights is None else weights
     if loss == "logistic":
         weights = np.where(y == 1, positive_weight, 1.0) * weights
+
     gradient, hessian = np.moveaxis(LOSSES[loss].differentiate(scores, y, weights), 2, 0)
     size = np.abs(gradient).sum() / hessian.sum() if loss == "squared_error" else 0.0
     unit = float(np.ldexp(1.0, np.frexp(size)[1]))
@@ -264,10 +269,9 @@ def dry_run(learner: GrowsTrees, params: Mapping[str, Any], error: type[Exceptio
     Raises:
         ConfigError: with the first line of the library's ``error``, or if a constraint names features other than by index.
     """
-    form, x = (
-        learner.form,
-        np.repeat(np.arange(8.0)[:, None], _count_constrained_columns(type(learner).__name__, params), axis=1),
-    )
+    form = learner.form
+    x = np.repeat(np.arange(8.0)[:, None], _count_constrained_columns(type(learner).__name__, params), axis=1)
+
     example = Examples(x, x[:, 0] if form.numbers else np.arange(8) % (form.classes or 2))
     model = form.trees(form.init(Key.root(0), example))
     outputs = len(model.start)
@@ -283,12 +287,14 @@ def _count_constrained_columns(name: str, params: Mapping[str, Any]) -> int:
     """Return the number of features that the constraints refer to, or 1 if there are none."""
     signs, groups = (params.get(f"{kind}_constraints", "") for kind in ("monotone", "interaction"))
     signed = len(re.findall(r"\d+", str(signs)))
+
     # A plan may come from another party: its numbers must not decide how much memory the trial takes.
     if signed >= _MAX_COLUMNS or re.search(r"[A-Za-z]|\d{5}", f"{signs}{groups}"):
         raise ConfigError(
             f"{name}: constraints must name columns by indices below {_MAX_COLUMNS}, as in monotone_constraints = [1, 0, -1] and"
             " interaction_constraints = [[0, 1], [2]]"
         )
+
     return max(signed, 1 + max(map(int, re.findall(r"\d+", str(groups))), default=0))
 
 
@@ -316,7 +322,9 @@ def convert_tree(root: Any, parse_node: Callable[[Any], ParsedNode], bins: int) 
         parse_node: returns the content of a node.
         bins: the number of bins per feature.
     """
-    nodes, rows, left = [root], list[tuple[int, int, float, float]](), list[Array]()
+    nodes = [root]
+    rows = list[tuple[int, int, float, float]]()
+    left = list[Array]()
     for index, node in enumerate(nodes):  # the list grows with each split
         content = parse_node(node)
         if isinstance(content, tuple):
@@ -326,9 +334,13 @@ def convert_tree(root: Any, parse_node: Callable[[Any], ParsedNode], bins: int) 
         else:
             mask = np.zeros(bins, np.bool_)
             rows.append((-1, index, content, 0.0))
+
         left.append(mask)
+
     columns, child, value, gains = (np.array(part) for part in zip(*rows, strict=True))
-    return Tree(columns.astype(np.int32), np.stack(left), child.astype(np.int32), value, gains)
+    return Tree(
+        column=columns.astype(np.int32), left=np.stack(left), child=child.astype(np.int32), value=value, gain=gains
+    )
 
 
 def make_leaf(bins: int, value: float = 0.0) -> Tree:

@@ -67,6 +67,7 @@ class Trees:
         for tree in self.trees:
             inner = tree.column >= 0
             np.add.at(gains, tree.column[inner], tree.gain[inner])
+
         gains /= max(gains.sum(), np.finfo(float).tiny)
         return gains
 
@@ -120,15 +121,18 @@ class GradientBoosting:
         coerce_fields(self)
         for name in ("rounds", "depth", "min_samples_leaf", "patience"):
             validation.count(f"GradientBoosting.{name}", getattr(self, name))
+
         validation.positive("GradientBoosting.learning_rate", self.learning_rate)
         for name in ("min_split_gain", "l2"):
             validation.not_negative(f"GradientBoosting.{name}", getattr(self, name))
+
         validation.choice("GradientBoosting.loss", self.loss, LOSS_NAMES)
         validation.in_unit("GradientBoosting.held_out", self.held_out, one=False)
         validation.in_unit("GradientBoosting.top_rate", self.top_rate)
         validation.in_unit("GradientBoosting.other_rate", self.other_rate)
         if self.leaves is not None:
             validation.count("GradientBoosting.leaves", self.leaves, least=2)
+
         if not 3 <= self.bins <= 256:
             raise ConfigError(f"GradientBoosting.bins must be between 3 and 256, not {self.bins}")
         if not 0 < self.top_rate + self.other_rate <= 1:
@@ -165,12 +169,14 @@ class GradientBoosting:
             raise DataError(f"length mismatch: x has {len(x)} rows, but y or weights has a different number")
         if weights is not None and not (np.isfinite(weights).all() and (weights >= 0).all()):
             raise DataError("sample weights must be finite and non-negative")
+
         bins = bins or Bins.of(x, self.bins, self.categorical, weights=weights)
         codes = bins.codes(x)
-        state = Training(self, y, weights, bins.is_categorical, rng or Key.root(0))
+        state = Training(settings=self, y=y, weights=weights, categorical=bins.is_categorical, rng=rng or Key.root(0))
         while growth := state.next_tree():
             grow_tree(growth, codes, bins.count)
             state.add(growth)
+
         return Trees(state.loss, bins, state.start, state.trees[: state.best_tree_count], state.history)
 
 
@@ -193,7 +199,9 @@ class Training:
     def __init__(
         self, settings: GradientBoosting, y: Array, weights: Array | None, categorical: Array, rng: Key, n_test: int = 0
     ) -> None:
-        self.settings, self.categorical, self.rng = settings, categorical, rng
+        self.settings = settings
+        self.categorical = categorical
+        self.rng = rng
         self.loss, self.y = resolve_loss(settings.loss, y)
         self.weights = np.ones(len(y)) if weights is None else weights.astype(np.float64)
         order = rng.child("held out").permutation(len(y))
@@ -203,6 +211,7 @@ class Training:
         )
         if not len(self.train_rows):
             raise DataError("boosting needs a training row with a positive weight")
+
         train_weights = self.weights[self.train_rows]
         self.start = LOSSES[self.loss].start(self.y[self.train_rows], train_weights / train_weights.mean())
         self.scores = np.tile(self.start, (len(y) + n_test, 1))
@@ -223,28 +232,35 @@ class Training:
             stale = len(self.history) - self.best_tree_count // len(self.start)
             if round == self.settings.rounds or (self.history and stale >= self.settings.patience):
                 return None
-            train, self._grad_hess = self.train_rows, np.zeros((len(self.y), len(self.start), 2))
+            train = self.train_rows
+            self._grad_hess = np.zeros((len(self.y), len(self.start), 2))
             self._grad_hess[train] = LOSSES[self.loss].differentiate(
                 self.scores[train], self.y[train], self.weights[train]
             )
+
         grad_hess, rows = self._sample_goss(self._grad_hess[:, output], self.rng.child("sample", round, output))
         sampled = None if len(rows) == len(self.scores) else np.isin(np.arange(len(self.scores)), rows)
         padded = np.zeros((len(self.scores), 2))
         padded[: len(grad_hess)] = quantize(grad_hess)
+
         return Growth(padded, sampled, self.settings.limits, self.categorical)
 
     def add(self, growth: Growth) -> None:
         """Add a fully grown tree, and update the scores."""
         tree = growth.tree(self.settings.learning_rate)
         output = len(self.trees) % len(self.start)
+
         if self.loss == "absolute_error":
-            leaves, train = np.zeros(len(self.scores), np.intp), self.train_rows
+            leaves = np.zeros(len(self.scores), np.intp)
+            train = self.train_rows
             for leaf, rows in growth.rows.items():
                 leaves[rows] = leaf
             residuals = self.y[train] - self.scores[train, 0]
             tree = refit_medians(tree, leaves[train], residuals, self.weights[train], self.settings.learning_rate)
+
         for leaf, rows in growth.rows.items():
             self.scores[rows, output] += tree.value[leaf]
+
         self.trees.append(tree)
         if output == len(self.start) - 1 and len(self.validation_rows):
             rows = self.validation_rows
@@ -253,13 +269,16 @@ class Training:
 
     def _sample_goss(self, grad_hess: Array, rng: Key) -> tuple[Array, Array]:
         """Apply GOSS: return all rows' gradients and Hessians, with the small-gradient sample upweighted, and the sample."""
-        rows, settings = self.train_rows, self.settings
+        rows = self.train_rows
+        settings = self.settings
         if settings.top_rate == 1:
             return grad_hess, rows
+
         by_gradient = rows[np.argsort(-np.abs(grad_hess[rows, 0]), kind="stable")]
         n_top = round(settings.top_rate * len(rows))
         rest = by_gradient[n_top:]
         sampled = rest[rng.permutation(len(rest))[: round(settings.other_rate * len(rows))]]
         grad_hess = grad_hess.copy()
         grad_hess[sampled] *= len(rest) / max(len(sampled), 1)
+
         return grad_hess, np.concatenate([by_gradient[:n_top], sampled])

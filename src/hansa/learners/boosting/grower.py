@@ -110,10 +110,12 @@ class Tree:
 
     def leaves(self, codes: Array) -> Array:
         """Return the leaf of each row, given the bin indices of shape (columns, rows)."""
-        rows, nodes = np.arange(codes.shape[1]), np.zeros(codes.shape[1], np.intp)
+        rows = np.arange(codes.shape[1])
+        nodes = np.zeros(codes.shape[1], np.intp)
         while (inner := self.column[nodes] >= 0).any():
             rows_left = self.left[nodes, codes[self.column[nodes], rows]]
             nodes = np.where(inner, self.child[nodes] + ~rows_left, nodes)
+
         return nodes
 
 
@@ -161,6 +163,7 @@ def build_histograms(codes: Array, leaves: Sequence[Array], grad_hess: Array, bi
     rows = np.concatenate([np.zeros(0, np.intp), *leaves])
     starts = np.repeat(np.arange(len(leaves)) * bins, [len(leaf_rows) for leaf_rows in leaves])
     gradients, hessians = grad_hess[rows].T
+
     cells = len(leaves) * bins
     columns_per_block = max(1, _BLOCK // max(len(rows), cells, 1))
     histograms = np.empty((len(leaves), len(codes), bins, 3))
@@ -172,6 +175,7 @@ def build_histograms(codes: Array, leaves: Sequence[Array], grad_hess: Array, bi
             histograms[:, start : start + columns_per_block, :, statistic] = sums.reshape(
                 len(block), len(leaves), bins
             ).swapaxes(0, 1)
+
     return histograms
 
 
@@ -196,10 +200,13 @@ class Frontier:
     def __init__(
         self, total: Array, limits: Limits, categorical: Array, sample_columns: Callable[[int], Array] | None = None
     ) -> None:
-        self.limits, self.categorical, self._sample_columns = limits, categorical, sample_columns
+        self.limits = limits
+        self.categorical = categorical
+        self._sample_columns = sample_columns
         self.leaves = {0}
         self._totals = [total]
-        self._depths, self._children = [0], [0]
+        self._depths = [0]
+        self._children = [0]
         self._splits: dict[int, Split] = {}
         self._applied: dict[int, Split] = {}
         self._histograms: dict[int, Array] = {}
@@ -215,8 +222,10 @@ class Frontier:
         histograms = dict(zip(self.pending, sums, strict=True))
         for small, (parent, large) in self._siblings.items():
             histograms[large] = self._histograms[parent] - histograms[small]
+
         for parent, _ in self._siblings.values():
             del self._histograms[parent]
+
         nodes = [node for node in histograms if self._may_split(node)]
         if nodes:
             sums, totals = (np.stack([by_node[node] for node in nodes]) for by_node in (histograms, self._totals))
@@ -224,7 +233,9 @@ class Frontier:
             best = find_best_splits(nodes, sums, totals, self.limits, self.categorical, allowed)
             self._splits |= {split.node: split for split in best}
             self._histograms |= {split.node: histograms[split.node] for split in best}
-        self.pending, self._siblings = [], {}
+
+        self.pending = []
+        self._siblings = {}
 
     def select_splits(self) -> list[Split]:
         """Return the splits to apply next, ordered by node; empty if the tree is complete."""
@@ -243,27 +254,43 @@ class Frontier:
         self._children += [child, child + 1]
         self._depths += [self._depths[node] + 1] * 2
         self._totals += [split.sums, self._totals[node] - split.sums]
+
         if self._may_split(child) or self._may_split(child + 1):
             small = child + bool(self._totals[child + 1][2] < self._totals[child][2])
             self.pending.append(small)
             self._siblings[small] = (node, 2 * child + 1 - small)
         else:
             del self._histograms[node]
+
         return child
 
     def tree(self, learning_rate: float) -> Tree:
         """Return the tree, with the leaf values -G / (H + l2) scaled by ``learning_rate``."""
         count = len(self._children)
         bins = len(next(iter(self._applied.values())).left) if self._applied else 1
-        column, gain = np.full(count, -1, np.int32), np.zeros(count)
-        left, value = np.zeros((count, bins), np.bool_), np.zeros(count)
+        column = np.full(count, -1, np.int32)
+        gain = np.zeros(count)
+        left = np.zeros((count, bins), np.bool_)
+        value = np.zeros(count)
+
         for node, split in self._applied.items():
-            column[node], gain[node], left[node] = split.column, split.gain, split.left
+            column[node] = split.column
+            gain[node] = split.gain
+            left[node] = split.left
+
         for node in self.leaves:
             grad_sum, hess_sum, _ = self._totals[node]
             value[node] = -learning_rate * grad_sum / (hess_sum + self.limits.l2) if hess_sum > 0 else 0.0
+
         value = np.clip(value, -learning_rate * self.limits.max_step, learning_rate * self.limits.max_step)
-        return Tree(column, left, np.array(self._children, np.int32), value, gain, np.stack(self._totals)[:, 1:])
+        return Tree(
+            column=column,
+            left=left,
+            child=np.array(self._children, np.int32),
+            value=value,
+            gain=gain,
+            cover=np.stack(self._totals)[:, 1:],
+        )
 
     def _may_split(self, node: int) -> bool:
         enough = self._totals[node][2] >= 2 * self.limits.min_samples_leaf
@@ -291,7 +318,8 @@ class Growth:
         categorical: Array,
         sample_columns: Callable[[int], Array] | None = None,
     ) -> None:
-        self.grad_hess, self._sampled = grad_hess, sampled
+        self.grad_hess = grad_hess
+        self._sampled = sampled
         all_rows = np.arange(len(grad_hess))
         self.rows = {0: all_rows}
         root_rows = self._filter_sampled(all_rows)
@@ -319,7 +347,8 @@ class Growth:
             directions: for each split, whether each row of ``rows[split.node]`` goes left.
         """
         for split, left in zip(splits, directions, strict=True):
-            rows, child = self.rows.pop(split.node), self._frontier.apply_split(split)
+            rows = self.rows.pop(split.node)
+            child = self._frontier.apply_split(split)
             self.rows |= {child: rows[left], child + 1: rows[~left]}
 
     def tree(self, learning_rate: float) -> Tree:
@@ -358,27 +387,34 @@ def find_best_splits(
         categorical: whether each feature is categorical.
         allowed: whether each node may split on each feature; None allows all.
     """
-    bins, missing = sums[:, :, :-1], sums[:, :, -1:]
+    bins = sums[:, :, :-1]
+    missing = sums[:, :, -1:]
     order = np.broadcast_to(np.arange(bins.shape[2]), bins.shape[:3])
     if categorical.any():
         order = np.where(categorical[:, None], _order_categories(bins, totals), order)
         bins = np.take_along_axis(bins, order[..., None], axis=2)
+
     cumulative = bins.cumsum(axis=2)
     left = np.stack([cumulative, cumulative + missing], axis=2) if missing.any() else cumulative[:, :, None]
     gain = _split_gains(left, totals[:, None, None, None], limits)
     if allowed is not None:
         gain[~allowed] = -np.inf
+
     flat = gain.reshape(len(nodes), -1)
     splits = []
     for index, choice in enumerate(flat.argmax(axis=1).tolist()):
         if flat[index, choice] <= limits.min_split_gain:
             continue
+
         column, missing_left, cut = map(int, np.unravel_index(choice, gain.shape[1:]))
         goes_left = np.zeros(sums.shape[2], np.bool_)
         goes_left[order[index, column, : cut + 1]] = True
         goes_left[-1] = missing_left == 1
         left_sums = left[index, column, missing_left, cut].copy()
-        splits.append(Split(nodes[index], float(flat[index, choice]), column, goes_left, left_sums))
+        splits.append(
+            Split(node=nodes[index], gain=float(flat[index, choice]), column=column, left=goes_left, sums=left_sums)
+        )
+
     return splits
 
 
@@ -400,6 +436,7 @@ def _score_leaves(gradient: Array, hessian: Array, max_step: float) -> Array:
     scores: Array = gradient**2 / hessian
     if max_step == np.inf:
         return scores
+
     return np.where(
         np.abs(gradient) > max_step * hessian, max_step * (2 * np.abs(gradient) - max_step * hessian), scores
     )

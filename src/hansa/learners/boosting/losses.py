@@ -141,7 +141,8 @@ def accumulate_hazards(sums: Array) -> Array:
 
 def compute_cox_grad_hess(scores: Array, y: Array, weights: Array, hazards: Array) -> tuple[Array, Array]:
     """Return the gradient and Hessian of the Cox loss, given A and B at each row's time, shape (rows, 2)."""
-    risk, (a, b) = _exp(scores), hazards.T
+    risk = _exp(scores)
+    a, b = hazards.T
     return (risk * a - (y > 0))[:, None], np.maximum(risk * (a - weights * risk * b), 0.0)[:, None]
 
 
@@ -170,7 +171,7 @@ _LOGISTIC: Final = Loss(
 )
 _SOFTMAX: Final = Loss(
     lambda y, weights: np.log(_class_priors(y, weights)), _softmax_grad_hess, _softmax_loss, _softmax
-)  # fmt: skip
+)
 _SQUARED: Final = Loss(
     lambda y, weights: np.average(y, weights=weights, keepdims=True),
     lambda scores, y, _: (scores - y[:, None], np.ones_like(scores)),
@@ -223,9 +224,11 @@ def resolve_loss(name: LossName, y: Array) -> tuple[str, Array]:
         raise DataError(f"boosting needs one finite target for each row, not an array of shape {y.shape}")
     if name != "log_loss":
         return name, check_numeric_targets(name, y)
+
     classes = y.astype(np.int64)
     if (classes != y).any() or classes.min() < 0 or not classes.max():
         raise DataError(
             "log_loss needs two classes or more, numbered from 0; for other targets use loss='squared_error'"
         )
+
     return "logistic" if classes.max() == 1 else "softmax", classes

@@ -66,24 +66,28 @@ def xgboost_model(trees: Trees, recipe: Mapping[str, Any] | None = None, names: 
     Warns:
         UserWarning: float32, to which XGBoost rounds its inputs, cannot resolve the splits on some features.
     """
-    if coarse := _find_unresolved_columns(trees, recipe or {}):
+    coarse = _find_unresolved_columns(trees, recipe or {})
+    if coarse:
         listed = ", ".join(repr(names[column]) if names else str(column) for column in coarse)
         warnings.warn(
             f"XGBoost rounds features to float32, which cannot resolve the splits on column {listed}, so its"
             " predictions differ from the model's; export for LightGBM (.txt), or subtract the column's offset",
             stacklevel=2,
         )
-    outputs, columns = len(trees.start), len(trees.bins.edges)
+
+    outputs = len(trees.start)
+    columns = len(trees.bins.edges)
     encoded = [
         _encode_xgboost_tree(trees, tree, index, recipe or {}) for index, tree in enumerate(_prepend_base_scores(trees))
     ]
     model = {
         "gbtree_model_param": {"num_parallel_tree": "1", "num_trees": str(len(encoded))},
-        "iteration_indptr": [*range(0, len(encoded) + 1, outputs)],
+        "iteration_indptr": list(range(0, len(encoded) + 1, outputs)),
         "tree_info": [index % outputs for index in range(len(encoded))],
         "trees": encoded,
     }
     sizes = {"num_class": str(outputs if outputs > 1 else 0), "num_feature": str(columns), "num_target": "1"}
+
     objective: dict[str, Any] = {"name": _XGBOOST_OBJECTIVES[trees.loss]}
     if trees.loss == "softmax":
         objective["softmax_multiclass_param"] = {"num_class": str(outputs)}
@@ -91,6 +95,7 @@ def xgboost_model(trees: Trees, recipe: Mapping[str, Any] | None = None, names: 
         objective["poisson_regression_param"] = {"max_delta_step": "0.7"}
     elif trees.loss in ("logistic", "squared_error"):
         objective["reg_loss_param"] = {"scale_pos_weight": "1"}
+
     base = _ZERO_MARGINS.get(trees.loss, "0.5")
     learner = {
         "attributes": {"cover": describe_covers(trees)},
@@ -105,13 +110,15 @@ def xgboost_model(trees: Trees, recipe: Mapping[str, Any] | None = None, names: 
 
 def _deduplicate(names: Sequence[str], cleaned: Sequence[str]) -> list[str]:
     """Return the cleaned names, with ``_`` appended to each changed name that would collide with another."""
-    unique, taken = list[str](), {name for name, clean in zip(names, cleaned, strict=True) if name == clean}
+    unique = list[str]()
+    taken = {name for name, clean in zip(names, cleaned, strict=True) if name == clean}
     for name, clean in zip(names, cleaned, strict=True):
         candidate = clean
         while name != clean and candidate in taken:
             candidate += "_"
         taken.add(candidate)
         unique.append(candidate)
+
     return unique
 
 
@@ -129,10 +136,18 @@ def _find_unresolved_columns(trees: Trees, recipe: Mapping[str, Any]) -> list[in
         used = used[(to_float32(used) != used) & (to_rounding_boundary(used) != used)]
         distances = np.abs(used[:, None] - edges)
         widths = np.where(distances > 0, distances, np.inf).min(axis=1, initial=np.inf)
+
         # A lone edge has no bin to compare with: a scaled one has the column's spread, any other splits equal float32s.
-        lone = recipe["deviation"][column] if "mean" in recipe else np.inf if recipe.get("scale", 1.0) != 1 else 0.0
+        if "mean" in recipe:
+            lone = recipe["deviation"][column]
+        elif recipe.get("scale", 1.0) != 1:
+            lone = np.inf
+        else:
+            lone = 0.0
+
         if (np.abs(used) * 2.0**-24 > 1e-3 * np.where(np.isfinite(widths), widths, lone)).any():
             unresolved.append(column)
+
     return unresolved
 
 
@@ -140,18 +155,27 @@ def _prepend_base_scores(trees: Trees) -> list[Tree]:
     """Return the trees, preceded by one single-leaf tree per output that holds the base score."""
     no_gain = np.zeros(1)
     base_trees = [
-        Tree(np.array([-1]), np.zeros((1, trees.bins.count), np.bool_), np.array([0]), np.array([score]), no_gain)
+        Tree(
+            column=np.array([-1]),
+            left=np.zeros((1, trees.bins.count), np.bool_),
+            child=np.array([0]),
+            value=np.array([score]),
+            gain=no_gain,
+        )
         for score in trees.start
     ]
+
     # Both libraries define the gain without the factor 1/2.
     return [*base_trees, *(replace(tree, gain=2 * tree.gain) for tree in trees.trees)]
 
 
 def _encode_xgboost_tree(trees: Trees, tree: Tree, index: int, recipe: Mapping[str, Any]) -> dict[str, Any]:
-    count, inner = len(tree.column), tree.column >= 0
+    count = len(tree.column)
+    inner = tree.column >= 0
     parents = np.full(count, _NO_PARENT)
     for node in np.flatnonzero(inner):
         parents[tree.child[node] + np.arange(2)] = node
+
     conditions = [
         _xgboost_threshold(trees.bins.edges[column], left, column, recipe) if column >= 0 else _round_to_float32(value)
         for column, left, value in zip(tree.column.tolist(), tree.left, tree.value.tolist(), strict=True)
@@ -223,7 +247,8 @@ def lightgbm_model(trees: Trees, recipe: Mapping[str, Any] | None = None, names:
         trees, recipe, names: as in :func:`xgboost_model`. LightGBM allows no space, comma, colon, bracket or quote in a
             feature name; each becomes ``_``.
     """
-    outputs, columns = len(trees.start), len(trees.bins.edges)
+    outputs = len(trees.start)
+    columns = len(trees.bins.edges)
     cleaned = [re.sub(r'[\s,:"\[\]{}]', "_", name) for name in names]
     feature_names = _deduplicate(names, cleaned) or [f"Column_{index}" for index in range(columns)]
     head = {
@@ -242,13 +267,15 @@ def lightgbm_model(trees: Trees, recipe: Mapping[str, Any] | None = None, names:
         for index, tree in enumerate(_prepend_base_scores(trees))
     ]
     strings = ["\n".join(f"{key}={value}" for key, value in block.items()) for block in (head, *blocks)]
+
     return ("tree\n" + "\n\n".join(strings) + "\n\nend of trees\n").encode()
 
 
 def _encode_lightgbm_tree(trees: Trees, tree: Tree, recipe: Mapping[str, Any]) -> dict[str, Any]:
     """Return a tree's fields. LightGBM numbers splits and leaves separately, and refers to leaf ``n`` as ``-n - 1``."""
     inner = tree.column >= 0
-    splits, leaves = np.flatnonzero(inner), np.flatnonzero(~inner)
+    splits = np.flatnonzero(inner)
+    leaves = np.flatnonzero(~inner)
     node_ids = np.where(inner, np.cumsum(inner) - 1, 0 - np.cumsum(~inner))
     edges = [
         _raw_threshold(trees.bins.edges[tree.column[node]], tree.left[node], tree.column[node], recipe)
@@ -270,4 +297,5 @@ def _encode_lightgbm_tree(trees: Trees, tree: Tree, recipe: Mapping[str, Any]) -
         "internal_count": rows[splits].astype(np.int64).tolist(),
     }
     strings = {name: " ".join(map(repr, values)) for name, values in fields.items() if len(values)}
+
     return {"num_leaves": len(leaves), "num_cat": 0, **strings, "is_linear": 0, "shrinkage": 1}

@@ -23,9 +23,12 @@ class PackedTrees(Sequence[Tree]):
     """A view of the trees in the result of :func:`~hansa.learners.boosting.boosted_trees.encode_trees`."""
 
     def __init__(self, params: Params, bins: int) -> None:
-        self._bins, self._offsets = bins, np.append(0, params["ends"].astype(np.int64))
+        self._bins = bins
+        self._offsets = np.append(0, params["ends"].astype(np.int64))
         self._column, self._child = (params[name].astype(np.int32) for name in ("column", "child"))
-        self._left, self._value, self._gain = params["left"], params["value"], params["gain"]
+        self._left = params["left"]
+        self._value = params["value"]
+        self._gain = params["gain"]
         self._cover = params["cover"] if "cover" in params.layout.names else np.zeros((0, 2))
 
     def __len__(self) -> int:
@@ -38,24 +41,35 @@ class PackedTrees(Sequence[Tree]):
     def __getitem__(self, index: int | slice) -> Tree | list[Tree]:
         if isinstance(index, slice):
             return [self[number] for number in range(len(self))[index]]
+
         number = range(len(self))[index]
         nodes = slice(*self._offsets[number : number + 2])
         left = np.unpackbits(self._left[nodes].astype(np.uint8), axis=1, count=self._bins).view(np.bool_)
         cover = self._cover[nodes] if self._cover[nodes].any() else None
-        return Tree(self._column[nodes], left, self._child[nodes], self._value[nodes], self._gain[nodes], cover)
+
+        return Tree(
+            column=self._column[nodes],
+            left=left,
+            child=self._child[nodes],
+            value=self._value[nodes],
+            gain=self._gain[nodes],
+            cover=cover,
+        )
 
     def is_well_formed(self, columns: int) -> bool:
         """Return whether every path reaches a leaf: each split tests an existing feature and points to later nodes."""
         sizes = np.diff(self._offsets)
         if self._offsets[-1] != len(self._column) or ((sizes <= 0) | (sizes > len(self._column))).any():
             return False
+
         node = np.arange(len(self._column)) - np.repeat(self._offsets[:-1], sizes)
         valid = (self._child > node) & (self._child < np.repeat(sizes, sizes) - 1) & (self._column < columns)
         return bool(valid[self._column >= 0].all())
 
     def digest(self, count: int) -> bytes:
         """Return a hash of all that determines the predictions of the first ``count`` trees."""
-        end, digest = self._offsets[count], sha256(self._offsets[: count + 1].tobytes())
+        end = self._offsets[count]
+        digest = sha256(self._offsets[: count + 1].tobytes())
         for array in (self._column[:end], self._child[:end], self._value[:end], self._left[:end].astype(np.uint8)):
             digest.update(array.tobytes())
         return digest.digest()
@@ -77,13 +91,18 @@ class ScoreCache:
         key = sha256(repr((start.tolist(), codes.shape, codes.dtype.str)).encode() + codes.tobytes()).digest()
         with self._lock:
             count, digest, scores = self._entries.pop(key, (0, b"", start))
+
         if count > len(trees) or digest != trees.digest(count):
-            count, scores = 0, np.tile(start, (codes.shape[1], 1))
+            count = 0
+            scores = np.tile(start, (codes.shape[1], 1))
+
         for index, tree in enumerate(trees[count:], count):
             scores[:, index % len(start)] += tree.value[tree.leaves(codes)]
+
         with self._lock:
             self._entries[key] = len(trees), trees.digest(len(trees)), scores.copy()
             held = sum(entry[2].nbytes for entry in self._entries.values())
             while len(self._entries) > _CACHE_ENTRIES or (held > _CACHE_BYTES and len(self._entries) > 1):
                 held -= self._entries.popitem(last=False)[1][2].nbytes
+
         return scores

@@ -71,4 +71,5 @@ def measure_weighted(
             results |= {name: metric.value(sums), **{f"{name}:{n}": float(part) for n, part in enumerate(sums)}}
         else:
             results[name] = float(_VALUES[metric](y, score, weights))
+
     return results

@@ -110,10 +110,12 @@ class Flower:
             raise ConfigError("Flower needs either app, to run in Hansa's process, or program, for its own environment")
         if self.program and not self.program.replace("-", "_").isidentifier():
             raise ConfigError(f"Flower.program must name a [programs.NAME] table, not {self.program!r}")
+
         for name in ("app", "initial"):
             value = getattr(self, name)
             if not (value is None or callable(value) or (isinstance(value, str) and all(value.partition(":")))):
                 raise ConfigError(f"Flower.{name} must be callable or named as 'package.module:name', not {value!r}")
+
         for name in ("run_config", "train_config", "evaluate_config"):
             for key, value in getattr(self, name).items():
                 if not isinstance(value, int | float | str | list):
@@ -121,6 +123,7 @@ class Flower:
                         f"Flower.{name}[{key!r}] must be a number, string or list, not {type(value).__name__};"
                         ' write a nested setting as one quoted key, such as "model.depth"'
                     )
+
         for key, values in (*self.train_schedule.items(), *self.evaluate_schedule.items()):
             if not isinstance(values, list | tuple) or not values:
                 raise ConfigError(f"Flower: the schedule of {key!r} must list one value per round, not {values!r}")
@@ -192,10 +195,12 @@ class Flower:
         """Return the model that ``initial`` builds; without it an empty one, which :meth:`adopt` replaces."""
         if self.initial is None or (self.code is not None and self.code.bundle is None):
             return Params.of({})
+
         with importing(self.code):
             build = _load("initial", self.initial)
             with seed_globals(_draw_seed(rng)):
                 model = build()
+
         return pack_arrays(read_arrays(model), read_roles(model) if hasattr(model, "named_buffers") else {}, self.roles)
 
     def adopt(self, given: Params) -> Params:
@@ -237,20 +242,25 @@ class Flower:
         statistics_only = work.statistics and work.learning_rate == 0  # for a party that evaluates before it trains
         if not statistics_only:
             require_plain(replace(work, start=None), "a Flower app", "FedAvg or a server-side algorithm")
+
         if work.epochs is not None:
             raise ConfigError("the algorithm sets the local epochs, but a Flower app takes them from its own config")
+
         start = params if work.start is None else params.replaced(work.start)
-        before, site = unpack_arrays(start), data.site
+        before = unpack_arrays(start)
+        site = data.site
         request = self._make_request("train", params, data, work.round, _draw_seed(rng))
         with ExitStack() as stack:
             state = None if site is None else site.find_state(before=work.round or None)
             open_state = None if site is None else _open_state_lazily(stack, site, work.round)
             reply = self._call(request, data, before, state, open_state)
+
         delta = _compute_delta(start, None if work.returns_model else before, reply.arrays)
         if statistics_only:
             delta[: params.layout.trained] = 0
         if self.keeps_statistics and not work.statistics:
             delta[params.layout.trained :] = 0
+
         loss = {"loss": reply.metrics.pop(self.loss_key)} if self.loss_key in reply.metrics else {}
         return Update(Tensor(delta), reply.weight, _strip_prefix("train_", reply.metrics) | loss)
 
@@ -260,6 +270,7 @@ class Flower:
         round = None if site is None else site.round
         if round == 0:  # Flower never has clients evaluate the initial model, so an app may rely on its state
             return {"examples": 0.0}
+
         state = None if site is None else site.find_state(before=None if round is None else round + 1)
         request = self._make_request("evaluate", params, data, round or 0, 0)
         reply = self._call(request, data, unpack_arrays(params), state, None)
@@ -286,7 +297,9 @@ class Flower:
     def _make_request(self, kind: str, params: Params, data: Examples, round: int, seed: int) -> Request:
         if not isinstance(data, LocalData):
             raise ConfigError("a Flower app reads its own data; use hs.data.local, or a 'site:' source")
-        site, training = data.site, kind == "train"
+
+        site = data.site
+        training = kind == "train"
         schedule = self.train_schedule if training else self.evaluate_schedule
         config = {
             **(self.train_config if training else self.evaluate_config),
@@ -296,11 +309,20 @@ class Flower:
         simulated = None if site is None else site.partition
         partition = {} if simulated is None else dict(zip(("partition-id", "num-partitions"), simulated, strict=True))
         options = {key: str(value) if isinstance(value, Path) else value for key, value in data.options.items()}
+
         return Request(
-            kind, round, "" if site is None else site.name, config, dict(self.run_config), partition | options,
-            self.arrays_key, self.config_key, self.weight_key, list(read_signature(params.layout).counters),
-            None if simulated is None else seed,
-        )  # fmt: skip
+            kind=kind,
+            round=round,
+            party="" if site is None else site.name,
+            config=config,
+            run_config=dict(self.run_config),
+            node_config=partition | options,
+            arrays_key=self.arrays_key,
+            config_key=self.config_key,
+            weight_key=self.weight_key,
+            counters=list(read_signature(params.layout).counters),
+            seed=None if simulated is None else seed,
+        )
 
     def _call(
         self,
@@ -317,6 +339,7 @@ class Flower:
                 "Flower.app needs flwr in Hansa's environment (see docs/migrate.md); install it, or set program to run"
                 " the app in its own environment"
             )
+
         try:
             return _check_reply(request, arrays, call_app(_load("app", self.app), request, arrays, state, open_state))
         except ClientAppError as error:
@@ -333,17 +356,28 @@ class Flower:
         site = data.site
         if site is None or (self.code is None and self.program not in site.run.programs):
             raise ConfigError(f"the party has no program {self.program!r}; define [programs.{self.program}]")
+
         if site.folder not in self._processes:
             if self.code is None:
-                program, launch = read_program(self.program, site.run.programs[self.program]), None
+                program = read_program(self.program, site.run.programs[self.program])
+                launch = None
             else:
                 app = self.app or _find_client_app(Bundle.decode(site.run.bundle, self.code.digest))
                 program, launch = find_launcher(self.code, site, app, call_app.__module__)
-            self._processes[site.folder] = ScriptProcess(self.programs[0], program, site, request.node_config, launch)
+            self._processes[site.folder] = ScriptProcess(
+                name=self.programs[0], program=program, site=site, options=request.node_config, launch=launch
+            )
+
         header = {
-            "kind": request.kind, "round": request.round, "total_rounds": site.rounds, "seed": 0, "party": site.name,
-            "config": {"params_format": "numpy"}, "options": {}, "flower": asdict(request),
-        }  # fmt: skip
+            "kind": request.kind,
+            "round": request.round,
+            "total_rounds": site.rounds,
+            "seed": 0,
+            "party": site.name,
+            "config": {"params_format": "numpy"},
+            "options": {},
+            "flower": asdict(request),
+        }
         with self._processes[site.folder].request(header, arrays, state) as answer:
             returned = {name: answer.file.get_tensor(name) for name in answer.header["dtypes"]}
             try:
@@ -352,8 +386,10 @@ class Flower:
                 )
             except ClientAppError as error:
                 raise Fault("sent an invalid reply", str(error)) from None
+
             if open_state is not None and any(answer.state.iterdir()):
                 shutil.copytree(answer.state, open_state(), dirs_exist_ok=True)
+
         return reply
 
 
@@ -407,10 +443,13 @@ def _check_reply(request: Request, sent: Mapping[str, Array], reply: Reply) -> R
         raise ClientAppError(f"the ClientApp reported {reply.weight} examples")
     if request.kind != "train":
         return reply
-    if mismatches := set(reply.arrays) ^ set(sent):
+
+    mismatches = set(reply.arrays) ^ set(sent)
+    if mismatches:
         raise ClientAppError(
             f"the ClientApp must return the arrays that it received; they differ in {min(mismatches)!r}"
         )
+
     for name, array in reply.arrays.items():
         if array.shape != sent[name].shape:
             raise ClientAppError(
@@ -418,6 +457,7 @@ def _check_reply(request: Request, sent: Mapping[str, Array], reply: Reply) -> R
             )
         if name not in request.counters and not np.isfinite(array).all():
             raise ClientAppError(f"the ClientApp returned NaN or infinite values in {name!r}")
+
     return reply
 
 

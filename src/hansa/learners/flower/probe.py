@@ -33,7 +33,8 @@ class Started(BaseException):
     """Unwinds the ``ServerApp`` when it starts a strategy. An app's ``except Exception`` does not catch it."""
 
     def __init__(self, strategy: Any, **arguments: Any) -> None:
-        self.strategy, self.arguments = strategy, arguments
+        self.strategy = strategy
+        self.arguments = arguments
 
 
 def read_arrays(model: Any) -> Arrays:
@@ -46,6 +47,7 @@ def read_arrays(model: Any) -> Arrays:
         model = model.state_dict()
     elif hasattr(model, "tensor_type"):
         model = importlib.import_module("flwr.common").parameters_to_ndarrays(model)
+
     items = model.items() if hasattr(model, "items") else enumerate(model)
     detached = {str(name): value.detach().cpu() if hasattr(value, "detach") else value for name, value in items}
     return {name: np.asarray(value.numpy() if hasattr(value, "numpy") else value) for name, value in detached.items()}
@@ -67,7 +69,8 @@ def _load(reference: str) -> Any:
 def _record_modules() -> list[Any]:
     """Return a list that receives each torch module whose ``state_dict`` the app takes."""
     modules: list[Any] = []
-    if (torch := sys.modules.get("torch")) is not None:
+    torch = sys.modules.get("torch")
+    if torch is not None:
         original = torch.nn.Module.state_dict
 
         def state_dict(self: Any, *args: Any, **kwargs: Any) -> Any:
@@ -76,6 +79,7 @@ def _record_modules() -> list[Any]:
             return original(self, *args, **kwargs)
 
         torch.nn.Module.state_dict = state_dict
+
     return modules
 
 
@@ -85,6 +89,7 @@ def _declare_roles(arrays: Arrays, modules: list[Any], named: bool) -> tuple[Arr
         state = module.state_dict()
         if len(state) != len(arrays) and not (named and set(arrays) <= set(state)):
             continue
+
         names = list(arrays) if set(arrays) <= set(state) else list(state)
         own = read_arrays({name: state[name] for name in names})
         if all(np.array_equal(ours, theirs) for ours, theirs in zip(own.values(), arrays.values(), strict=True)):
@@ -160,6 +165,7 @@ def _describe_strategy(strategy: Any) -> dict[str, Any]:
     built_in = next((kind for kind in kinds if kind.__module__.startswith("flwr.")), object)
     own = {name for kind in kinds[: kinds.index(built_in)] for name in vars(kind) if callable(getattr(kind, name))}
     attributes = vars(strategy)
+
     return {
         "name": type(strategy).__name__,
         "base": built_in.__name__,
@@ -187,6 +193,7 @@ def _ask_client_for_parameters(app: Any, request: dict[str, Any]) -> Any:
     metadata = Metadata(1, "", 1, 2, "", "0", time.time(), 1e9, "get_parameters")
     context = Context(1, 2, request["node_config"], RecordDict(), request["run_config"])
     (record,) = app(Message(content=content, metadata=metadata), context).content.array_records.values()
+
     return [array.data for name, array in record.items() if name != "_empty"]
 
 
@@ -194,10 +201,12 @@ def _read_legacy_start(started: Started, client: Any, request: dict[str, Any]) -
     from flwr.common import Parameters
     from flwr.server import SimpleClientManager
 
-    strategy, config = started.strategy, started.arguments["config"]
+    strategy = started.strategy
+    config = started.arguments["config"]
     model = strategy.initialize_parameters(SimpleClientManager())
     if model is None:
         model = Parameters(_ask_client_for_parameters(client, request), "numpy.ndarray")
+
     while hasattr(strategy, "strategy"):
         strategy = strategy.strategy
 
@@ -237,9 +246,11 @@ def main(exchange: Path) -> None:
     sys.path[0] = os.getcwd()
     from flwr.app import Context, RecordDict
 
-    server, client = _load(request["serverapp"]), _load(request["clientapp"])
+    server = _load(request["serverapp"])
+    client = _load(request["clientapp"])
     modules = _record_modules()
     _intercept_starts()
+
     started = Started(None)
     try:
         server(_Grid(request["parties"]), Context(1, 1, {}, RecordDict(), dict(request["run_config"])))
@@ -248,6 +259,7 @@ def main(exchange: Path) -> None:
     except RuntimeError as error:  # a new Message needs the identity that only Flower's runtime sets
         if "TaskIdentity" not in str(error):
             raise
+
     result: dict[str, Any] = {}
     if started.strategy is not None:
         legacy = "config" in started.arguments
@@ -257,6 +269,7 @@ def main(exchange: Path) -> None:
         mods = [getattr(mod, "__name__", type(mod).__name__) for mod in getattr(client, "_mods", ())]
         result |= {"legacy": legacy, "names": list(arrays), "roles": roles, "mods": mods}
         result["strategy"] = _describe_strategy(started.strategy)
+
     (exchange / "result.json").write_text(json.dumps(result, default=_reject_value), encoding="utf-8")
 
 

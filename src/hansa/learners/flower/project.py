@@ -100,23 +100,28 @@ def import_project(
     folder = folder.parent if folder.name == "pyproject.toml" else folder
     pyproject = _read_pyproject(folder / "pyproject.toml")
     flwr = _get_table(pyproject, "tool", "flwr")
+
     components = {name: _get_table(flwr, "app", "components").get(name) for name in ("serverapp", "clientapp")}
     for name, reference in components.items():
         if not (isinstance(reference, str) and all(reference.partition(":"))):
             raise ConfigError(
                 f'{folder / "pyproject.toml"} needs {name} = "package.module:app" in [tool.flwr.app.components]'
             )
+
     run_config = _flatten(_get_table(flwr, "app", "config"))
     for key, value in _flatten(overrides).items():
         if key not in run_config:
             raise ConfigError(f"[tool.flwr.app.config] has no {key!r} to override; {nearest(key, run_config)}")
         run_config[key] = value
+
     declared = _read_num_supernodes(flwr) if parties is None else parties
     if declared is not None and (type(declared) is not int or declared < 1):
         raise ConfigError(f"the number of parties (num-supernodes) must be a positive integer, not {declared!r}")
+
     count = declared or _DEFAULT_PARTIES
     node_config = {"partition-id": 0, "num-partitions": count}
     request = {**components, "run_config": run_config, "parties": count, "node_config": node_config}
+
     start, arrays = _run_probe(folder, request, python or sys.executable)
     notes = []
     if declared is None:
@@ -124,6 +129,7 @@ def import_project(
         notes.append(
             f"the project sets no num-supernodes, so the plan has the strategy's minimum of {count}; see --parties"
         )
+
     tables = map_strategy(start, count, ignore_overrides)
     if start.roles is None:
         notes.append(
@@ -131,6 +137,7 @@ def import_project(
         )
     if any(array.dtype.kind != "f" for array in arrays.values()):
         notes.append("integer arrays, such as batch counters, stay with each party and are not averaged")
+
     client_app = str(components["clientapp"])
     plan: dict[str, Any] = {
         "name": str(subtable(pyproject, "project").get("name") or folder.resolve().name),
@@ -141,7 +148,14 @@ def import_project(
     }
     plan["learner"] |= ({"run_config": run_config} if run_config else {}) | tables.learner
     params = pack_arrays(arrays, start.roles or {}, {})
-    return Project(folder, client_app, plan, params, tuple(dict.fromkeys([*tables.notes, *notes])))
+
+    return Project(
+        folder=folder,
+        client_app=client_app,
+        tables=plan,
+        params=params,
+        notes=tuple(dict.fromkeys([*tables.notes, *notes])),
+    )
 
 
 def _read_pyproject(path: Path) -> dict[str, Any]:
@@ -179,6 +193,7 @@ def _flatten(table: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
             raise ConfigError(
                 f"the run config's {prefix + key!r} must be a number, a string or a boolean, not {value!r}"
             )
+
     return flat
 
 
@@ -188,25 +203,34 @@ def _read_num_supernodes(flwr: Mapping[str, Any]) -> Any:
     names = [name for name in federations if name != "default"]
     if default is not None and default not in names:
         raise ConfigError(f"[tool.flwr.federations] has no federation {default!r}; {nearest(str(default), names)}")
+
     return _get_table(federations, str(default), "options").get("num-supernodes")
 
 
 def _run_probe(folder: Path, request: Mapping[str, Any], python: str) -> tuple[Start, dict[str, Array]]:
     """Run the ``ServerApp`` until it starts its strategy; return that start and the initial arrays."""
     environment = {"FLWR_TELEMETRY_ENABLED": "0", **os.environ}
+
     # Relative paths would break in the project's folder. Not resolve(), which follows a venv's link to its base.
     python = os.path.abspath(python) if os.sep in python else python
-    if paths := environment.get("PYTHONPATH"):
+    paths = environment.get("PYTHONPATH")
+    if paths:
         environment["PYTHONPATH"] = os.pathsep.join(map(os.path.abspath, paths.split(os.pathsep)))
+
     with tempfile.TemporaryDirectory(prefix="hansa-") as exchange:
         Path(exchange, "request.json").write_text(json.dumps(request), encoding="utf-8")
         try:
             process = subprocess.run(  # noqa: S603 - the user's own interpreter and project
                 [python, probe.__file__, exchange],
-                cwd=folder, env=environment, stdin=subprocess.DEVNULL, capture_output=True, check=False,
-            )  # fmt: skip
+                cwd=folder,
+                env=environment,
+                stdin=subprocess.DEVNULL,
+                capture_output=True,
+                check=False,
+            )
         except OSError as error:
             raise ConfigError(f"{python} cannot be run: {error.strerror}") from None
+
         if not Path(exchange, "result.json").exists():
             output = "\n".join(process.stderr.decode(errors="replace").strip().splitlines()[-8:])
             if "ModuleNotFoundError" in output:
@@ -214,6 +238,7 @@ def _run_probe(folder: Path, request: Mapping[str, Any], python: str) -> tuple[S
                     "\nInstall the app's dependencies and flwr 1.21 or later, or name its interpreter with --python"
                 )
             raise ConfigError(f"the ServerApp {request['serverapp']} failed before it started a strategy:\n{output}")
+
         result = json.loads(Path(exchange, "result.json").read_text(encoding="utf-8"))
         if not result:
             raise ConfigError(
@@ -221,6 +246,8 @@ def _run_probe(folder: Path, request: Mapping[str, Any], python: str) -> tuple[S
                 f' plan with [learner] name = "flower", app = "{request["clientapp"]}" and initial = "module:function",'
                 " and a protocol from 'hansa list protocols' or your own (docs/extend.md)"
             )
+
         with np.load(Path(exchange, "arrays.npz"), allow_pickle=False) as file:
             arrays = {name: file[f"arr_{index}"] for index, name in enumerate(result["names"])}
+
     return msgspec.convert(result, Start), arrays

@@ -54,14 +54,18 @@ def pack_arrays(
             raise ConfigError(f"the Flower app's array {name!r} has dtype {array.dtype}, which cannot be averaged")
         role: TensorRole = declared.get(name, "trainable") if array.dtype.kind == "f" else "counter"
         specs.append(TensorSpec(name, array.shape, array.dtype.name, role))
+
     specs = override_roles(specs, overrides)
     if not any(spec.role == "trainable" for spec in specs):
         raise ConfigError(
             "the Flower app's initial model has no trainable floating-point array; for trees, use the XGBoost learner"
         )
+
     sent = {spec.name: arrays[spec.name] for spec in specs if spec.role != "counter" and spec.dtype.startswith("float")}
-    if invalid := [name for name, array in sent.items() if not np.isfinite(array).all()]:
+    invalid = [name for name, array in sent.items() if not np.isfinite(array).all()]
+    if invalid:
         raise ConfigError(f"the Flower app's array {invalid[0]!r} is not finite; give it the role 'counter' in roles")
+
     counters = {
         name: array.astype(array.dtype.newbyteorder("<")).tobytes()
         for name, array in arrays.items()
@@ -70,6 +74,7 @@ def pack_arrays(
     buffers = [spec.name for spec in specs if spec.name in sent and spec.role != "trainable"]
     params = Params.of(sent, buffers, np.result_type(*{array.dtype for array in sent.values()}).name)
     signature = _MAGIC + msgspec.msgpack.encode(Signature(specs, counters))
+
     return Params(params.flat, dataclasses.replace(params.layout, frozen=signature))
 
 
@@ -90,7 +95,8 @@ def read_signature(layout: Layout) -> Signature:
 
 def unpack_arrays(params: Params) -> dict[str, Array]:
     """Return the arrays in the app's order and dtypes. Counters have their initial values."""
-    tensors, signature = params.tensors(), read_signature(params.layout)
+    tensors = params.tensors()
+    signature = read_signature(params.layout)
     arrays = {}
     for spec in signature.specs:
         if spec.name in signature.counters:
@@ -98,4 +104,5 @@ def unpack_arrays(params: Params) -> dict[str, Array]:
             arrays[spec.name] = stored.reshape(spec.shape).astype(spec.dtype)
         else:
             arrays[spec.name] = tensors[spec.name].astype(spec.dtype, copy=False)
+
     return arrays

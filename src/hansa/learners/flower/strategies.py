@@ -33,11 +33,16 @@ _CALLBACK_NOTES: Final[Mapping[str, str]] = {
     "evaluate_fn": "evaluate_fn does not run, because the hub runs no app code; apply it to run.model() afterwards",
     "accountant": "the accountant is not imported; for a budget, replace the stages by a [privacy] table",
     **dict.fromkeys(
-        ("train_metrics_aggr_fn", "evaluate_metrics_aggr_fn", "fit_metrics_aggregation_fn", "evaluate_metrics_aggregation_fn"),
+        (
+            "train_metrics_aggr_fn",
+            "evaluate_metrics_aggr_fn",
+            "fit_metrics_aggregation_fn",
+            "evaluate_metrics_aggregation_fn",
+        ),
         "the metrics aggregation functions do not run; each metric is averaged, weighted by examples",
     ),
     **dict.fromkeys(("selection_rule", "first_aggregation_rule"), "Bulyan selects with Krum, not with the app's rule"),
-}  # fmt: skip
+}
 
 
 class Strategy(msgspec.Struct, frozen=True):
@@ -111,6 +116,7 @@ def map_strategy(start: Start, parties: int, ignore_overrides: bool) -> Tables:
         )
     if strategy.base not in _MAPPERS or (wrapper and (wrapper.base not in _WRAPPERS or wrapper.inner is not strategy)):
         raise _make_unsupported_error(strategy if strategy.base not in _MAPPERS else start.strategy)
+
     tables = Tables(_map_rounds(start, parties), _map_configs(start), notes=notes)
     _MAPPERS[strategy.base](start, tables)
     if wrapper is not None:
@@ -119,6 +125,7 @@ def map_strategy(start: Start, parties: int, ignore_overrides: bool) -> Tables:
         _map_secagg(start.secagg_max_weight, tables)
     if start.evaluates_centrally:
         notes.append(_CALLBACK_NOTES["evaluate_fn"])
+
     notes += [
         f"remove {mod} from the ClientApp: it expects Flower's SecAgg messages, and secure_sum replaces it"
         for mod in start.mods
@@ -126,6 +133,7 @@ def map_strategy(start: Start, parties: int, ignore_overrides: bool) -> Tables:
     ]
     if "statistic" in (start.roles or {}).values() and strategy.base not in _IGNORES_ROLES:
         notes.append(f"Flower's {strategy.base} treats running statistics as weights; Hansa aggregates them separately")
+
     return tables
 
 
@@ -137,17 +145,18 @@ def _check_built_in(strategy: Strategy, ignore_overrides: bool) -> list[str]:
         return notes
     if ignore_overrides and has_equivalent:
         return [*notes, f"{strategy.name} runs as {strategy.base}, without its {', '.join(strategy.overrides)}"]
+
     lines = [
         f"\n  {name}: {advice}"
         for name in strategy.overrides
         for names, advice in _REPLACEMENTS.items()
         if name in names
     ]
-    remedy = (
-        f"Import it as {strategy.base} with --ignore-overrides"
-        if has_equivalent
-        else "Start FedAvg in its place and import again"
-    )
+    if has_equivalent:
+        remedy = f"Import it as {strategy.base} with --ignore-overrides"
+    else:
+        remedy = "Start FedAvg in its place and import again"
+
     raise ConfigError(
         f"the strategy {strategy.name} is custom: it overrides {', '.join(strategy.overrides)}. The ClientApp can stay"
         f" unchanged. {remedy}, then replace its methods:{''.join(lines)}"
@@ -166,13 +175,16 @@ def _make_unsupported_error(strategy: Strategy) -> ConfigError:
 
 def _map_rounds(start: Start, parties: int) -> dict[str, Any]:
     strategy = start.core
-    train, evaluate = strategy.get("fraction_train", "fraction_fit"), strategy.get("fraction_evaluate")
+    train = strategy.get("fraction_train", "fraction_fit")
+    evaluate = strategy.get("fraction_evaluate")
     if not train and not start.legacy:
         raise ConfigError("the strategy has fraction_train = 0 and trains nothing; use the protocol cross_site")
+
     cohort = max(int(parties * train), strategy.get("min_train_nodes", "min_fit_clients"))
     evaluators = max(int(parties * evaluate), strategy.get("min_evaluate_nodes", "min_evaluate_clients"))
     if cohort > parties:
         raise ConfigError(f"the strategy trains on at least {cohort} nodes, but there are {parties}; raise --parties")
+
     quorum = strategy.settings.get("completion_rate_fit", 0 if strategy.settings.get("accept_failures", True) else 1)
     return {
         "name": "fedavg",
@@ -194,15 +206,18 @@ def _map_configs(start: Start) -> dict[str, Any]:
         for key in dict.fromkeys(key for config in configs for key in config):
             if any(key not in config for config in configs):
                 raise ConfigError(f"the {kind} config has {key!r} in only some rounds; give it a value in every round")
+
             values = [config[key] for config in configs]
             if all(value == values[0] for value in values):
                 learner.setdefault(f"{kind}_config", {})[key] = values[0]
-            elif [*map(repr, values)] == [*map(repr, range(1, len(values) + 1))]:
+            elif list(map(repr, values)) == list(map(repr, range(1, len(values) + 1))):
                 round_keys.append(key)
             else:
                 learner.setdefault(f"{kind}_schedule", {})[key] = values
+
     if round_keys != ["server-round"]:
         learner["round_keys"] = list(dict.fromkeys(round_keys))
+
     for ours, theirs, default in (
         ("arrays_key", "arrayrecord_key", "arrays"),
         ("config_key", "configrecord_key", "config"),
@@ -211,6 +226,7 @@ def _map_configs(start: Start) -> dict[str, Any]:
     ):
         if start.core.settings.get(theirs, default) != default:
             learner[ours] = start.core.settings[theirs]
+
     return learner
 
 
@@ -219,7 +235,8 @@ def _map_fedavg(start: Start, tables: Tables) -> None:
 
 
 def _map_fedavgm(start: Start, tables: Tables) -> None:
-    learning_rate, momentum = start.core.get("server_learning_rate"), start.core.get("server_momentum")
+    learning_rate = start.core.get("server_learning_rate")
+    momentum = start.core.get("server_momentum")
     tables.protocol |= {"name": "fedavgm", "server_learning_rate": float(learning_rate), "momentum": float(momentum)}
 
 
@@ -236,8 +253,10 @@ def _map_fedprox(start: Start, tables: Tables) -> None:
 
 
 def _map_qfedavg(start: Start, tables: Tables) -> None:
-    q, learning_rate = start.core.get("q", "q_param"), start.core.get("client_learning_rate", "learning_rate")
+    q = start.core.get("q", "q_param")
+    learning_rate = start.core.get("client_learning_rate", "learning_rate")
     tables.protocol |= {"name": "qfedavg", "q": float(q), "client_learning_rate": float(learning_rate)}
+
     if start.legacy:
         tables.notes.append(
             "the older QFedAvg gives all clients the loss of evaluate_fn; here fit must report each client's own, as"
@@ -255,14 +274,23 @@ def _map_trimmed_mean(start: Start, tables: Tables) -> None:
 
 
 def _map_krum(start: Start, tables: Tables) -> None:
-    strategy, cohort = start.core, tables.protocol["cohort"]
+    strategy = start.core
+    cohort = tables.protocol["cohort"]
     byzantine = strategy.get("num_malicious_nodes", "num_malicious_clients")
     if not byzantine:
         raise ConfigError(f"{strategy.name} is set to tolerate 0 malicious nodes; set at least 1, or use FedAvg")
+
     selected = strategy.settings.get("num_nodes_to_select", strategy.settings.get("num_clients_to_keep", 0))
-    name = "bulyan" if strategy.base == "Bulyan" else "multi_krum" if selected > 1 else "krum"
+    if strategy.base == "Bulyan":
+        name = "bulyan"
+    elif selected > 1:
+        name = "multi_krum"
+    else:
+        name = "krum"
+
     tables.stages = [{"name": name, "byzantine": byzantine}]
     tables.protocol["quorum"] = 1.0
+
     if name == "multi_krum":
         tables.notes.append(
             f"multi_krum averages the best n - f = {cohort - byzantine} updates uniformly; Flower averages the best"
@@ -273,12 +301,15 @@ def _map_krum(start: Start, tables: Tables) -> None:
 
 
 def _map_dp(start: Start, tables: Tables) -> None:
-    wrapper, cohort = start.strategy, tables.protocol["cohort"]
+    wrapper = start.strategy
+    cohort = tables.protocol["cohort"]
     if tables.stages != [{"name": "mean"}]:
         raise ConfigError(
             f"{wrapper.name} around {start.core.name} has no DP guarantee; wrap FedAvg or a FedOpt strategy"
         )
-    noise_multiplier, clip_norm = float(wrapper.get("noise_multiplier")), float(wrapper.get("clipping_norm"))
+
+    noise_multiplier = float(wrapper.get("noise_multiplier"))
+    clip_norm = float(wrapper.get("clipping_norm"))
     clip: dict[str, Any] = {"name": "clip", "bound": clip_norm}
     if "Adaptive" in wrapper.base:
         clip = {"name": "adaptive_clip", "initial_bound": clip_norm}
@@ -287,8 +318,10 @@ def _map_dp(start: Start, tables: Tables) -> None:
             noise_multiplier = round(
                 (noise_multiplier**-2 + (2 * wrapper.get("clipped_count_stddev")) ** -2) ** -0.5, 9
             )
+
     if "ClientSide" in wrapper.base:  # the app's mod needs the key, but only Hansa's stage knows an adaptive norm
         tables.add_train_config("clipping_norm", _NO_CLIPPING)
+
     noise = [{"name": "gaussian", "noise_multiplier": noise_multiplier}] if noise_multiplier else []
     tables.stages = [clip, {"name": "mean", "weights": "uniform"}, *noise]
     tables.notes.append(
@@ -296,6 +329,7 @@ def _map_dp(start: Start, tables: Tables) -> None:
     )
     if wrapper.get("num_sampled_clients") != cohort:
         tables.notes.append(f"the noise is scaled to the cohort of {cohort}, not to num_sampled_clients")
+
     if noise and "statistic" in (start.roles or {}).values():
         tables.learner["buffers"] = "local"
         tables.notes.append("running statistics stay with each party, because noise could make a variance negative")

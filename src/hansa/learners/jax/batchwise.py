@@ -18,30 +18,39 @@ from hansa.learners.jax.training import Batch, Traced, TrainConfig, take_optimiz
 
 def train(config: TrainConfig, start: Array, batch: Batch) -> tuple[Array, Array]:
     """Return what :func:`hansa.learners.jax.training.train` returns."""
-    layout, parties = config.structure.layout, len(batch.x)
-    deltas, losses = np.zeros((parties, layout.size), layout.dtype), np.zeros(parties)
+    layout = config.structure.layout
+    parties = len(batch.x)
+    deltas = np.zeros((parties, layout.size), layout.dtype)
+    losses = np.zeros(parties)
     for party in range(parties):
-        origin, zeros = start if start.ndim == 1 else start[party], np.zeros(layout.size, layout.dtype)
+        origin = start if start.ndim == 1 else start[party]
+        zeros = np.zeros(layout.size, layout.dtype)
         linear = zeros if batch.linear is None else batch.linear[party]
         frozen = np.zeros(layout.size, np.bool_) if batch.frozen is None else batch.frozen[party]
+
         terms = jax.device_put((origin, batch.proximal[party], linear, frozen))
-        flat, state = origin, (zeros, zeros)
+        flat = origin
+        state = (zeros, zeros)
         for index in range(batch.steps[party]):
             rows = batch.indices[party, index][batch.indices[party, index] >= 0]
             key = None if batch.keys is None else jax.random.fold_in(batch.keys[party], index)
             examples = batch.x[party, rows], batch.y[party, rows], batch.weights[party, rows]
             flat, state, loss = _step(config, flat, state, terms, examples, key, batch.rates[party, index], index)
             losses[party] += float(loss) * len(rows)
+
         deltas[party] = flat - origin
+
     return deltas, losses
 
 
 def compute_loss(config: TrainConfig, flat: Traced, examples: Traced, key: Traced = None) -> tuple[Traced, Traced]:
     """Return a batch's mean loss plus the auxiliary losses, and the flat model with updated statistics."""
-    (x, y, weights), structure = examples, config.structure
+    x, y, weights = examples
+    structure = config.structure
     kwargs = {} if key is None else {"rngs": {"dropout": key}, **dict(config.training)}
     output, variables, extra = config.model.call(structure.variables(flat), x, **kwargs)
     loss = jnp.mean(jax.vmap(config.loss.per_example)(output, y) * weights) + sum(jnp.sum(term) for term in extra)
+
     return loss, structure.flatten(variables)
 
 
@@ -56,13 +65,15 @@ def _step(
     rate: Traced,
     index: Traced,
 ) -> tuple[Traced, Traced, Traced]:
-    (start, proximal, linear, frozen), structure = terms, config.structure
+    start, proximal, linear, frozen = terms
+    structure = config.structure
     (loss, updated), grad = jax.value_and_grad(partial(compute_loss, config), has_aux=True)(flat, examples, key)
     flat, state = take_optimizer_step(
         config.optimizer, flat, grad + proximal * (flat - start) + linear, state, rate, index
     )
     if config.model.keras is not None:
         flat = structure.flatten(config.model.keras.constrain(structure.variables(flat)))
+
     trained = structure.layout.trained
     return jnp.concatenate([jnp.where(frozen, start, flat)[:trained], updated[trained:]]), state, loss
 

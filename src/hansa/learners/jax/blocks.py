@@ -27,6 +27,7 @@ def choose_block_size(config: TrainConfig, batch_size: int, shape: tuple[int, ..
     jaxpr = jax.make_jaxpr(lambda flat, x: jax.vmap(partial(config.output, flat))(x))(flat, x)
     largest = max((size // _TRACED_ROWS for size in _iter_sizes(jaxpr.jaxpr) if not size % _TRACED_ROWS), default=1)
     rows = choose_evaluation_batch_size(batch_size, math.prod(shape), largest)
+
     return 1 << (rows.bit_length() - 1)  # a power of two needs no padding
 
 
@@ -34,7 +35,8 @@ def _iter_sizes(jaxpr: Any) -> Iterator[int]:
     for equation in jaxpr.eqns:
         yield from (math.prod(getattr(variable.aval, "shape", ())) for variable in equation.outvars)
         for value in equation.params.values():
-            if hasattr(inner := getattr(value, "jaxpr", value), "eqns"):
+            inner = getattr(value, "jaxpr", value)
+            if hasattr(inner, "eqns"):
                 yield from _iter_sizes(inner)
 
 
@@ -45,4 +47,5 @@ def map_blocks(function: Callable[..., Any], size: int, *arrays: Array) -> Array
         parts = [array[first : first + size] for array in arrays]
         length = bucket_size(max(len(parts[0]), 1))
         results.append(np.asarray(function(*(pad_and_stack([part], 1, length)[0] for part in parts)))[: len(parts[0])])
+
     return np.concatenate(results)

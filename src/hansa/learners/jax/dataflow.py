@@ -24,6 +24,7 @@ def find_layers(model: Model, group: LayerGroup, x: Array) -> frozenset[str] | N
         # Flax and Keras both keep a layer's statistics under the path of its parameters.
         layers = {_get_layer(name, model) for name in layout.buffers}
         return frozenset(name for name in layout.names if _get_layer(name, model) in layers)
+
     tensors = layout.views(np.zeros(layout.size, layout.dtype))
     jaxpr = jax.make_jaxpr(lambda leaves, x: model.apply(jax.tree_util.tree_unflatten(structure.tree, leaves), x))(
         [tensors[name] for name in structure.leaves], np.zeros((1, *x.shape[1:]), x.dtype)
@@ -33,6 +34,7 @@ def find_layers(model: Model, group: LayerGroup, x: Array) -> frozenset[str] | N
     (output,) = _propagate(jaxpr, inputs, dense)
     if group == "head":
         return output.head or None
+
     matrices = [name for name in dense if tensors[name].ndim == 2]
     return frozenset(matrices[:1] if group == "first_dense" else (name for name in matrices if not dense[name])) or None
 
@@ -47,17 +49,21 @@ def _propagate(jaxpr: Any, inputs: Sequence[Flow], dense: dict[str, int]) -> lis
     flows = dict(zip(map(id, jaxpr.invars), inputs, strict=True))
     sources = set(flows)
     for equation in jaxpr.eqns:
-        operands, name = [flows.get(id(value), Flow()) for value in equation.invars], equation.primitive.name
+        operands = [flows.get(id(value), Flow()) for value in equation.invars]
+        name = equation.primitive.name
         inner = equation.params.get("jaxpr") or equation.params.get("call_jaxpr")
         inner = getattr(inner, "jaxpr", inner)
         if inner is not None and name not in _WEIGHTED and len(inner.invars) == len(operands):
             results = _propagate(inner, operands, dense)
         else:
             results = [merge_flows(operands, name in _WEIGHTED)] * len(equation.outvars)
+
         if name == "dot_general":
             axes = equation.params["dimension_numbers"][0]
             for value, flow, axis in zip(equation.invars, operands, axes, strict=True):
                 if id(value) in sources and not flow.is_activation and len(flow.last) == len(axis) == 1:
                     dense.setdefault(min(flow.last), axis[0])
+
         flows |= zip(map(id, equation.outvars), results, strict=True)
+
     return [flows.get(id(value), Flow()) for value in jaxpr.outvars]

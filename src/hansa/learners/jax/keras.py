@@ -65,15 +65,18 @@ class KerasAdapter:
 
     def call(self, variables: Any, x: Any, rngs: Any = None, training: bool = False) -> tuple[Any, Any, list[Any]]:
         """Return the outputs, the variables with updated statistics, and the losses of regularizers and ``add_loss``."""
-        model, others = self._model, self._model.non_trainable_variables
+        model = self._model
+        others = self._model.non_trainable_variables
         values = {id(variable): variable.value for variable in others}
         values |= {id(entry.variable): variables[layer][name] for (layer, name), entry in self._exchanged.items()}
+
         if rngs is not None:
             seeds = [variable for variable in others if variable.name == "seed_generator_state"]
             keys = jax.random.split(rngs["dropout"], max(len(seeds), 1))
             values |= {
                 id(seed): jax.random.key_data(key).astype(seed.dtype) for key, seed in zip(keys, seeds, strict=False)
             }
+
         trainable, state = ([values[id(variable)] for variable in part] for part in (model.trainable_variables, others))
         output, state, losses = model.stateless_call(trainable, state, x, training=training, return_losses=True)
         values |= zip(map(id, others), state, strict=True)
@@ -131,9 +134,11 @@ def _build_model(make: Callable[[], Any], seed: int) -> Stateless:
             f"Jax trains Keras models on the backend 'jax', but Keras runs on {keras.backend.backend()!r}; set KERAS_BACKEND=jax"
             " before keras is imported, or use the learner Keras"
         )
+
     with forked() as set_seed:
         set_seed(seed)
         model: Stateless = make()
+
     if not model.built:
         raise ConfigError(f"the Keras model {model.name} is not built; start it with keras.Input(shape)")
     return model
@@ -157,6 +162,7 @@ def _name_exchanged(model: Stateless) -> dict[tuple[str, str], Entry]:
             count = sum(re.sub(r"_\d+$", "", other) == stem for other in layer_names.values())
             layer_names[id(entry.layer), path] = f"{stem}_{count}" if count else stem
         named[layer_names[id(entry.layer), path], entry.spec.name.rpartition(".")[2]] = entry
+
     return named
 
 

@@ -45,7 +45,8 @@ from hansa.learners.numpy.inputs import check_finite
 from hansa.learners.numpy.training import Pool
 from hansa.learners.optimizers import SGD, Adam, AdamW, Optimizer
 
-_CHUNK_BYTES, _MAX_PARTIES_PER_CALL = 160 * 2**20, 128
+_CHUNK_BYTES = 160 * 2**20
+_MAX_PARTIES_PER_CALL = 128
 _FORKED: Final[list[int]] = []
 if not WINDOWS:
     os.register_at_fork(after_in_child=lambda: _FORKED.append(os.getpid()))
@@ -114,14 +115,17 @@ class Jax:
         coerce_fields(self, "batch_size", "epochs")
         if not isinstance(self.optimizer, SGD | Adam | AdamW):
             raise ConfigError(f"Jax.optimizer must be SGD, Adam or AdamW, not {self.optimizer!r}")
+
         validation.count("Jax.batch_size", self.batch_size)
         validation.count("Jax.epochs", self.epochs)
         if self.metrics is not None:
             specs = (self.metrics,) if isinstance(self.metrics, str) else tuple(self.metrics)
             object.__setattr__(self, "metrics", specs)
+
         for name, value in self.training.items():
             if not isinstance(value, bool | int | float | str):
                 raise ConfigError(f"Jax.training[{name!r}] must be a boolean, a number or a string, not {value!r}")
+
         object.__setattr__(self, "resolved_model", resolve(self.model))
         object.__setattr__(self, "resolved_loss", resolve_loss(self.loss))
         self._metrics()
@@ -137,6 +141,7 @@ class Jax:
                 f"Jax.model {self.resolved_model.name} has statistics, which only training mode updates; set training to the"
                 " arguments that select it, such as {'train': True}"
             )
+
         return params
 
     def restored(self, params: Params) -> Any:
@@ -162,6 +167,7 @@ class Jax:
         params, works = apply_start_values(params, works)
         if not datas:
             return []
+
         model, start = get_initial_values(params)
         matrix = np.zeros((len(datas), model.size), model.flat.dtype)
         scalars = [{"loss": 0.0, "steps": 0.0}] * len(datas)
@@ -172,14 +178,17 @@ class Jax:
             batch = self._pack_batch(config, nonempty_datas, [works[i] for i in nonempty], [rngs[i] for i in nonempty])
             if start.ndim == 2:
                 start = pad_and_stack([start[nonempty]], 1, len(batch.x))[0]
+
             train = batchwise.train if config.structure.is_batchwise else training.train
             deltas, losses = (np.asarray(part)[: len(nonempty)] for part in train(config, start, batch))
             if not (np.isfinite(deltas).all() and np.isfinite(losses).all()):
                 _check_finite(nonempty_datas)
+
             matrix[nonempty] = deltas
             example_counts = np.maximum((batch.indices >= 0).sum((1, 2)), 1)
             for party, loss, count, steps in zip(nonempty, losses, example_counts, batch.steps, strict=False):
                 scalars[party] = {"loss": float(loss) / int(count), "steps": float(steps)}
+
         rows = Dense(matrix)
         return [Update(Tensor(None, rows, i), data.total, scalars[i]) for i, data in enumerate(datas)]
 
@@ -193,36 +202,46 @@ class Jax:
             return []
         if not all(len(data) for data in datas):
             raise DataError("Jax has no examples to evaluate on; exclude parties with an empty test set")
+
         config = self._make_config(params, datas[0])
         x = features(np.concatenate([data.x for data in datas]), params.layout)
         y = config.loss.targets(np.concatenate([data.y for data in datas]), config.structure.output)
-        size, blocks, outputs = self._choose_block_size(config, x), [], []
+
+        size = self._choose_block_size(config, x)
+        blocks = []
+        outputs = []
         for start in range(0, len(x), size):
             output = map_blocks(partial(training.outputs, config, params.flat), size, x[start : start + size])
             target = y[start : start + size]
             blocks.append(
                 {"loss": map_blocks(partial(training.losses, config), size, output, target).astype(np.float64)}
             )
+
             if self.metrics is None:
                 blocks[-1] |= config.loss.compute_default_metrics(output, target)
             else:
                 outputs.append(output)
+
         per_example = {name: np.concatenate([block[name] for block in blocks]) for name in blocks[0]}
         output = np.concatenate(outputs or [output])
         if not np.isfinite(per_example["loss"]).all():
             _check_finite(datas)
+
         results: list[Metrics] = []
         first = 0
         for data in datas:
-            rows, sample_weights = slice(first, first + len(data)), data.shares()
+            rows = slice(first, first + len(data))
+            sample_weights = data.shares()
             metrics = {
                 name: float(np.average(column[rows], weights=sample_weights)) for name, column in per_example.items()
             }
             if self.metrics is not None:
                 target, score = config.loss.to_metric_inputs(y[rows], output[rows])
                 metrics |= measures.measure(self._metrics(), target, score, numbers=config.loss.kind == "numbers")
+
             results.append(metrics)
             first += len(data)
+
         return results
 
     def check_weights(self) -> None:
@@ -253,8 +272,11 @@ class Jax:
         loss = self.resolved_loss
         if loss.kind != "free":
             return "numbers" if loss.kind == "numbers" else "logits"
+
         x = features(x[:0], params.layout)
-        return "probabilities" if last_activation(self.resolved_model, x.shape[1:], x.dtype) else "logits"
+        if last_activation(self.resolved_model, x.shape[1:], x.dtype):
+            return "probabilities"
+        return "logits"
 
     def gradient(self, params: Params, data: Examples) -> Array:
         """Return the gradient of :meth:`evaluate`'s loss, shape (size,)."""
@@ -267,13 +289,16 @@ class Jax:
         if config.structure.is_batchwise:
             parties = [tuple(part[i, : len(data)] for part in (x, y, weights)) for i, data in enumerate(datas)]
             return Dense(np.stack([batchwise.gradient(config, params.flat, examples) for examples in parties]))
+
         sizes = np.ones((len(x), 1), weights.dtype)
         sizes[: len(datas), 0] = [max(len(data), 1) for data in datas]
-        weights, width = weights / sizes, bucket_size(max(1, self._choose_block_size(config, x[0]) // len(x)), digits=1)
+        weights = weights / sizes
+        width = bucket_size(max(1, self._choose_block_size(config, x[0]) // len(x)), digits=1)
         grads = sum(
             np.asarray(training.gradients(config, params.flat, *(a[:, first : first + width] for a in (x, y, weights))))
             for first in range(0, x.shape[1], width)
         )
+
         return Dense(np.asarray(grads)[: len(datas)])
 
     def forward(self, params: Params, x: Array, rng: Key) -> Array:
@@ -293,8 +318,10 @@ class Jax:
             raise ConfigError(
                 f"the output gradient has shape {slope.shape}, but the output has shape {(len(x), *config.structure.output)}"
             )
+
         x = features(x, params.layout)
         grad_params, grad_input = training.backpropagate(config, params.flat, x, self._keys(rng, len(x)), slope)
+
         return np.asarray(grad_params), np.asarray(grad_input) if x.dtype.kind == "f" else np.zeros(
             x.shape, params.flat.dtype
         )
@@ -344,14 +371,22 @@ class Jax:
             raise ConfigError(
                 f"the parameters do not match Jax.model {self.resolved_model.name}; create them with the learner's init()"
             )
-        return TrainConfig(self.resolved_model, structure, self.resolved_loss, self.optimizer, self._training)
+
+        return TrainConfig(
+            model=self.resolved_model,
+            structure=structure,
+            loss=self.resolved_loss,
+            optimizer=self.optimizer,
+            training=self._training,
+        )
 
     def _pack_batch(
         self, config: TrainConfig, datas: Sequence[Examples], works: Sequence[LocalWork], rngs: Sequence[Key]
     ) -> Batch:
         """Pack the local trainings of non-empty parties into a padded batch."""
         x, y, weights = _pack_examples(config, datas)
-        layout, parties = config.structure.layout, len(x)
+        layout = config.structure.layout
+        parties = len(x)
         schedules = [
             minibatches(len(d), w, batch_size=self.batch_size, epochs=self.epochs, steps=None, drop_last=False)
             for d, w in zip(datas, works, strict=True)
@@ -362,19 +397,20 @@ class Jax:
         indices[: len(datas), : table.shape[1]] = table
         masks = [make_frozen_mask(layout, work.trains) for work in works]
         frozen = [None if mask is None else np.pad(mask, (0, layout.size - mask.size)) for mask in masks]
+
         return Batch(
-            x,
-            y,
-            weights,
-            indices,
-            pad_and_stack([np.array([schedule.steps], np.int32) for schedule in schedules], parties, 1)[:, 0],
-            pad_and_stack(
-                [*rate_table(self.optimizer, works, schedules, table.shape[1]).astype(layout.dtype)], parties, steps
+            x=x,
+            y=y,
+            weights=weights,
+            indices=indices,
+            steps=pad_and_stack([np.array([schedule.steps], np.int32) for schedule in schedules], parties, 1)[:, 0],
+            rates=pad_and_stack(
+                list(rate_table(self.optimizer, works, schedules, table.shape[1]).astype(layout.dtype)), parties, steps
             ),
-            pad_and_stack([np.array([work.proximal], layout.dtype) for work in works], parties, 1)[:, 0],
-            _stack_rows([work.linear for work in works], np.zeros(layout.size, layout.dtype), parties),
-            _stack_rows(frozen, np.zeros(layout.size, np.bool_), parties),
-            to_jax_keys([*rngs, *[rngs[0]] * (parties - len(rngs))]) if self._training else None,
+            proximal=pad_and_stack([np.array([work.proximal], layout.dtype) for work in works], parties, 1)[:, 0],
+            linear=_stack_rows([work.linear for work in works], np.zeros(layout.size, layout.dtype), parties),
+            frozen=_stack_rows(frozen, np.zeros(layout.size, np.bool_), parties),
+            keys=to_jax_keys([*rngs, *[rngs[0]] * (parties - len(rngs))]) if self._training else None,
         )
 
 
@@ -393,6 +429,7 @@ def _pack_examples(config: TrainConfig, datas: Sequence[Examples]) -> tuple[Arra
     sample_weights = [
         np.ones(len(data)) if (party_weights := data.shares()) is None else party_weights for data in datas
     ]
+
     return (
         pad_and_stack([features(data.x, layout) for data in datas], *size),
         pad_and_stack([config.loss.targets(data.y, config.structure.output) for data in datas], *size),

@@ -43,6 +43,7 @@ class Loss:
         """
         if self.kind == "free":
             return y
+
         if self.kind == "classes":
             if len(output) != 1:
                 raise ConfigError(
@@ -51,6 +52,7 @@ class Loss:
             labels = y[:, 0] if y.ndim == 2 and y.shape[1] == 1 else y
             check_labels("Jax", labels, output[0])
             return labels.astype(np.int32)
+
         targets = values("Jax", int(np.prod(output)), y).reshape(len(y), *output)
         if self.kind == "binary" and not ((targets >= 0) & (targets <= 1)).all():
             raise DataError(f"loss {self.name!r} needs targets between 0 and 1; encode binary labels as 0 and 1")
@@ -60,19 +62,21 @@ class Loss:
         """Return the default metrics per example."""
         if self.kind == "classes":
             return {"accuracy": output.argmax(1) == target}
-        output, target = output.reshape(len(output), -1), target.reshape(len(target), -1)
+
+        output = output.reshape(len(output), -1)
+        target = target.reshape(len(target), -1)
         if self.kind == "binary":
             return {"accuracy": ((output > 0) == (target > 0.5)).mean(1)}
-        return (
-            {"mse": np.square(output - target).mean(1), "mae": np.abs(output - target).mean(1)}
-            if self.kind == "numbers"
-            else {}
-        )
+        if self.kind == "numbers":
+            return {"mse": np.square(output - target).mean(1), "mae": np.abs(output - target).mean(1)}
+
+        return {}
 
     def to_metric_inputs(self, target: Array, output: Array) -> tuple[Array, Array]:
         """Return targets and scores as :mod:`hansa.learners.metrics` takes them."""
         if self.kind == "classes":
             return target, probabilities(output)
+
         shape = (len(output), -1) if output[:1].size > 1 else (len(output),)
         score = output.reshape(shape).astype(np.float64)
         score = 1.0 / (1.0 + np.exp(-np.clip(score, -700.0, 700.0))) if self.kind == "binary" else score
@@ -111,6 +115,7 @@ def resolve_loss(loss: LossSpec) -> Loss:
         if loss not in LOSSES:
             raise ConfigError(f"Jax.loss {loss!r} is unknown; {nearest(loss, LOSSES)}")
         return LOSSES[loss]
+
     if not callable(loss):
         raise ConfigError(f"Jax.loss must be a name or a function (output, target) -> number, not {loss!r}")
     return Loss(getattr(loss, "__name__", "loss"), "free", loss)

@@ -68,15 +68,20 @@ class Model:
         """Return the outputs, the variables with updated statistics, and the auxiliary losses."""
         if self.keras is not None:
             return self.keras.call(variables, x, **kwargs)
-        if not (collections := _list_collections(variables)):
+
+        collections = _list_collections(variables)
+        if not collections:
             return self.apply(variables, x, **kwargs), variables, ()
+
         output, updated = self.apply(variables, x, mutable=collections, **kwargs)
         return output, {**variables, **updated}, ()
 
 
 def _list_collections(variables: Any) -> list[str]:
     """Return the Flax collections other than ``params``, such as ``batch_stats``."""
-    return sorted(variables.keys() - {"params"}) if isinstance(variables, Mapping) and "params" in variables else []
+    if isinstance(variables, Mapping) and "params" in variables:
+        return sorted(variables.keys() - {"params"})
+    return []
 
 
 @final
@@ -120,25 +125,32 @@ def resolve(spec: ModelSpec) -> Model:
         init, apply = (import_object(part) if isinstance(part, str) else part for part in candidate)
         if callable(init) and callable(apply):
             return Model(getattr(apply, "__qualname__", "apply"), init, apply)
+
     if isinstance(candidate, Stateless) or (isinstance(candidate, Module) and not isinstance(spec, str | type)):
         # A plan can store a factory's import path, but not an instance.
         raise ConfigError(f"Jax.model is an instance of {type(candidate).__name__}; pass a factory function instead")
+
     if callable(candidate) and (isinstance(candidate, type) or not isinstance(candidate, Module)):
         make = candidate
         try:
             candidate = candidate()
         except TypeError as error:
             raise ConfigError(f"Jax.model {spec!r} must be callable with no arguments ({error})") from error
+
         if isinstance(candidate, tuple):
             return resolve(candidate)
+
         if isinstance(candidate, Stateless):
-            adapter, training = KerasAdapter(make), (("training", True),)
+            adapter = KerasAdapter(make)
+            training = (("training", True),)
             return Model(type(candidate).__name__, adapter.init, adapter.apply, adapter.restore, training, adapter)
+
     if not isinstance(candidate, Module):
         raise ConfigError(
             f"Jax.model must be a factory of a Flax Linen module or a Keras model, a pair of functions (init, apply), or"
             f" 'package.module:Name', not {spec!r}"
         )
+
     return Model(type(candidate).__name__, candidate.init, candidate.apply)
 
 
@@ -151,10 +163,12 @@ def import_object(name: str) -> Any:
     module, colon, attribute = name.partition(":")
     if not (colon and module and attribute):
         raise ConfigError(f"Jax.model {name!r} must have the form 'package.module:Name'")
+
     try:
         return getattr(registry.module_of(name), attribute)
     except (ImportError, AttributeError) as error:
-        if extra := extra_of(error):
+        extra = extra_of(error)
+        if extra:
             raise MissingExtra(f"Jax.model {name!r}", extra) from error
         raise ConfigError(
             f"Jax.model {name!r} cannot be imported ({error}); put its file beside the plan, or install it"
@@ -167,8 +181,10 @@ def init_params(model: Model, rng: Key, x: Array) -> Params:
     leaves = jax.tree_util.tree_leaves(
         jax.jit(partial(model.init, to_jax_keys([rng])[0]))(np.zeros((1, *x.shape[1:]), x.dtype))
     )
-    tensors, layout = dict(zip(structure.leaves, map(np.asarray, leaves), strict=True)), structure.layout
-    return Params(Params.of(tensors, [*layout.buffers], layout.dtype).flat, layout)
+    tensors = dict(zip(structure.leaves, map(np.asarray, leaves), strict=True))
+    layout = structure.layout
+
+    return Params(Params.of(tensors, list(layout.buffers), layout.dtype).flat, layout)
 
 
 @lru_cache(maxsize=64)
@@ -185,6 +201,7 @@ def infer_structure(model: Model, shape: tuple[int, ...], dtype: Any) -> Form:
             f"Jax.model {model.name} updates its statistics in evaluation; give it an argument such as train=False that"
             " selects use_running_average, and set training = {'train': True}"
         )
+
     output = _eval_shape(model, shape, model.apply, variables, x)
     if not isinstance(output, jax.ShapeDtypeStruct) or output.shape[:1] != (1,):
         description = f"shape {output.shape}" if isinstance(output, jax.ShapeDtypeStruct) else type(output).__name__
@@ -192,6 +209,7 @@ def infer_structure(model: Model, shape: tuple[int, ...], dtype: Any) -> Form:
             f"Jax.model {model.name} must return one array with one row per example, got {description} for a batch of 1;"
             " return only the loss's input"
         )
+
     leaves, tree = jax.tree_util.tree_flatten_with_path(variables)
     dtypes = {str(leaf.dtype) for _, leaf in leaves}
     if len(dtypes) != 1 or not dtypes <= {"float32", "float64"}:
@@ -199,8 +217,10 @@ def infer_structure(model: Model, shape: tuple[int, ...], dtype: Any) -> Form:
             f"the parameters of Jax.model {model.name} are {' and '.join(sorted(dtypes)) or 'none'}; all must be float32, or all"
             " float64"
         )
+
     names = tuple(_leaf_name(model, path) for path, _ in leaves)
-    shapes, adapter = {name: leaf.shape for name, (_, leaf) in zip(names, leaves, strict=True)}, model.keras
+    shapes = {name: leaf.shape for name, (_, leaf) in zip(names, leaves, strict=True)}
+    adapter = model.keras
     if adapter is None:
         statistics = frozenset(name for name in names if name.partition(".")[0] in _list_collections(variables))
         has_terms = False
@@ -209,15 +229,19 @@ def infer_structure(model: Model, shape: tuple[int, ...], dtype: Any) -> Form:
         has_terms = adapter.has_constraints() or bool(
             jax.eval_shape(partial(adapter.call, training=True), variables, x)[2]
         )
+
     ordered = tuple(sorted(names, key=lambda name: name in statistics))
     layout = Layout(
-        ordered,
-        tuple(map(shapes.__getitem__, ordered)),
-        dtypes.pop(),
-        statistics,
-        adapter.fingerprint if adapter else b"",
+        names=ordered,
+        shapes=tuple(map(shapes.__getitem__, ordered)),
+        dtype=dtypes.pop(),
+        buffers=statistics,
+        frozen=adapter.fingerprint if adapter else b"",
     )
-    return Form(tree, layout, output.shape[1:], names, has_terms or bool(statistics))
+
+    return Form(
+        tree=tree, layout=layout, output=output.shape[1:], leaves=names, is_batchwise=has_terms or bool(statistics)
+    )
 
 
 def _is_immutable(model: Model, variables: Any, x: Any) -> bool:
@@ -250,9 +274,13 @@ def _activation(jaxpr: Any, index: int) -> str:
     value, name, equation = source(jaxpr.outvars[index])
     if name == "logistic":
         return "sigmoid"
+
     if name == "div":
         (numerator, exp, _), (_, total, summed) = map(source, equation.invars)
-        return "softmax" if (exp, total) == ("exp", "reduce_sum") and source(summed.invars[0])[0] is numerator else ""
+        if (exp, total) == ("exp", "reduce_sum") and source(summed.invars[0])[0] is numerator:
+            return "softmax"
+        return ""
+
     inner = None if equation is None else equation.params.get("jaxpr") or equation.params.get("call_jaxpr")
     if inner is None:
         return ""
@@ -277,12 +305,13 @@ def _leaf_name(model: Model, path: tuple[Any, ...]) -> str:
     for part in path:
         if isinstance(part, jax.tree_util.SequenceKey):
             name += f"[{part.idx}]"
-        elif isinstance(part, jax.tree_util.DictKey) and isinstance(part.key, str) and not set(part.key) & {*".[]"}:
+        elif isinstance(part, jax.tree_util.DictKey) and isinstance(part.key, str) and not set(part.key) & set(".[]"):
             name += f".{part.key}"
         else:
             raise ConfigError(
                 f"the variables of Jax.model {model.name} must be nested dicts, lists and tuples; unsupported pytree key {part}"
             )
+
     return name.removeprefix(".")
 
 
@@ -296,8 +325,9 @@ def unflatten_names(tensors: Mapping[str, Array]) -> Any:
     for name, value in tensors.items():
         first, rest = re.fullmatch(r"(\[\d+\]|[^.\[]*)\.?(.*)", name).groups()  # type: ignore[union-attr]
         groups.setdefault(first, {})[rest] = value
+
     tree = {first: children[""] if "" in children else unflatten_names(children) for first, children in groups.items()}
-    return [*tree.values()] if all(first.startswith("[") for first in tree) else tree
+    return list(tree.values()) if all(first.startswith("[") for first in tree) else tree
 
 
 def to_jax_keys(rngs: Sequence[Key]) -> jax.Array:

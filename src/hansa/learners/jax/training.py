@@ -124,15 +124,18 @@ def take_optimizer_step(
         flat = flat - rate * optimizer.weight_decay * flat
     elif optimizer.weight_decay:
         grad = grad + optimizer.weight_decay * flat
+
     if isinstance(optimizer, SGD):
         if not optimizer.momentum:
             return flat - rate * grad, state
         m = optimizer.momentum * m + grad
         return flat - rate * (grad + optimizer.momentum * m if optimizer.nesterov else m), (m, v)
+
     beta_1, beta_2 = optimizer.betas
     m = beta_1 * m + (1 - beta_1) * grad
     v = beta_2 * v + (1 - beta_2) * jnp.square(grad)
     denominator = jnp.sqrt(v / (1 - beta_2 ** (index + 1))) + optimizer.eps
+
     return flat - rate * m / (1 - beta_1 ** (index + 1)) / denominator, (m, v)
 
 

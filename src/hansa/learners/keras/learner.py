@@ -123,16 +123,19 @@ class Keras:
                 f"the Keras model {local.model.name} is subclassed, so it has no graph; set {setting} to names from"
                 f" {', '.join(params.layout.names)}"
             )
-        ids = {*map(id, variables)}
-        return frozenset(entry.spec.name for entry in local.entries if id(entry.variable) in ids) & {
-            *params.layout.names
-        }
+
+        ids = set(map(id, variables))
+        return frozenset(entry.spec.name for entry in local.entries if id(entry.variable) in ids) & set(
+            params.layout.names
+        )
 
     def fit(self, params: Params, data: Examples, work: LocalWork, rng: Key) -> Update:
         """Train one party; a party without examples returns a zero update of weight 0."""
         if not len(data):
             return Update(Tensor(np.zeros_like(params.flat)), 0.0, {"loss": 0.0, "steps": 0.0})
-        start, seed = params if work.start is None else params.replaced(work.start), _draw_seed(rng)
+
+        start = params if work.start is None else params.replaced(work.start)
+        seed = _draw_seed(rng)
         has_terms = bool(work.proximal) or work.linear is not None or work.trains is not None
         local = self._load(start, fresh=has_terms)
         from hansa.learners.keras.model import reseed_on_start, seeded
@@ -140,20 +143,24 @@ class Keras:
 
         if has_terms:
             local.add_terms(params, start, work)
+
         saved = read_state(data.site, work.round)
         first_epoch = int(saved.pop(_EPOCHS, 0))
         local.load_state(saved, seed)
         feed = Feed(data, None if work.full_batch else self.batch_size, self.shuffle)
         if work.full_batch and isinstance(data, LocalData):
             raise ConfigError("the algorithm needs full batches, but the data is read lazily; use arrays, or FedAvg")
-        callbacks = [] if self.callbacks is None else [*_resolve("callbacks", self.callbacks)()]
+
+        callbacks = [] if self.callbacks is None else list(_resolve("callbacks", self.callbacks)())
         callbacks.append(reseed_on_start(seed))
+
         options = {"class_weight": dict(enumerate(self.class_weight)) or None}
         epochs = range(first_epoch, first_epoch + (work.steps or work.epochs or self.epochs))
         with _discarding_on_error(), seeded(seed):
             progress = run_fit(local.model, feed, work, epochs, callbacks, options)
             trained = local.read_params().flat
             delta = trained if work.returns_model else trained - start.flat
+
         state = {name: value for name, value in local.read_state().items() if self.keep_optimizer or "counter/" in name}
         write_state(data.site, work.round, state | {_EPOCHS: np.array(first_epoch + len(progress.losses))})
         scalars = {"loss": float(np.mean(progress.losses)), "steps": float(progress.steps)}
@@ -163,6 +170,7 @@ class Keras:
         """Return what the model's ``evaluate`` returns: ``loss`` and the compiled metrics that are scalars."""
         if not len(data):
             raise DataError("Keras has no examples to evaluate on; exclude parties with an empty test set")
+
         local = self._load(params)
         from hansa.learners.keras.model import seeded
         from hansa.learners.keras.training import Feed, run_evaluate
@@ -171,6 +179,7 @@ class Keras:
         local.load_state({}, 0)
         with _discarding_on_error(), seeded(0):
             logs = run_evaluate(local.model, feed)
+
         metrics = {name: float(value) for name, value in logs.items() if np.ndim(value) == 0}
         return metrics | ({"examples": float(feed.examples)} if isinstance(data, LocalData) else {})
 
@@ -193,6 +202,7 @@ class Keras:
         shape = example.shape or (shapes[0] if len(shapes) == 1 else ())
         if not shape or not all(shape):
             return params.layout.buffers
+
         local.model(Key.root(0).generator().random((4, *shape), np.float32), training=True)
         after = local.read_params()
         return frozenset(name for name in params.layout.buffers if not np.array_equal(after[name], params[name]))
@@ -205,6 +215,7 @@ class Keras:
             if error.name == "keras":
                 raise MissingExtra("Keras", "keras") from error
             raise ConfigError(f"Keras cannot load its backend ({error}); set KERAS_BACKEND to jax or torch") from error
+
         return LocalModel(factory, self.roles, seed)
 
     def _load(self, params: Params, *, fresh: bool = False) -> LocalModel:
@@ -238,6 +249,7 @@ def _resolve(setting: str, function: str | Callable[[], Any]) -> Callable[[], An
     """Return the function that a setting holds or names."""
     if not isinstance(function, str):
         return function
+
     try:
         resolved: Callable[[], Any] = getattr(registry.module_of(function), function.partition(":")[2])
     except (ImportError, AttributeError) as error:
@@ -245,4 +257,5 @@ def _resolve(setting: str, function: str | Callable[[], Any]) -> Callable[[], An
             f"Keras.{setting} {function!r} cannot be imported ({error}); write 'package.module:name', put its file"
             " beside the plan or install it, and set KERAS_BACKEND"
         ) from error
+
     return resolved

@@ -65,8 +65,10 @@ def build_model(factory: Callable[[], Any], seed: int) -> Any:
     """
     if os.getpid() != _IMPORTING_PROCESS and keras.backend.backend() != "torch":
         raise ConfigError(f"{keras.backend.backend()} would deadlock in a forked process; set workers = 1")
+
     with seeded(seed):
         model = factory()
+
     if not isinstance(model, keras.Model):
         raise ConfigError(f"Keras.model must return a keras.Model, not {type(model).__name__}")
     if not model.built or not model.weights:
@@ -89,8 +91,10 @@ class LocalModel:
     """
 
     def __init__(self, factory: Callable[[], Any], roles: Mapping[str, TensorRole], seed: int) -> None:
-        self._factory, self._seed = factory, seed
+        self._factory = factory
+        self._seed = seed
         self.model = build_model(factory, seed)
+
         declared = list_variables(self.model)
         specs = override_roles([entry.spec for entry in declared], roles)
         self.entries = [replace(entry, spec=spec) for entry, spec in zip(declared, specs, strict=True)]
@@ -102,14 +106,16 @@ class LocalModel:
                     entry.layer._trainable = (
                         entry.spec.role == "statistic"
                     )  # the setter would also change gamma and beta
+
         self._variables = {entry.spec.name: entry.variable for entry in self.entries}
         self._fixed = self._select("frozen", "constant")
-        self.layout = make_layout(specs, fingerprint_frozen(seed, [*self._fixed.values()]))
+        self.layout = make_layout(specs, fingerprint_frozen(seed, list(self._fixed.values())))
         self._checksums = self._checksum_fixed()
         self.optimizers = [value for value in vars(self.model).values() if isinstance(value, keras.Optimizer)]
         for optimizer in self.optimizers:  # now, so that a party's state can be restored before its first step
             if not optimizer.built:
                 optimizer.build(self.model.trainable_variables)
+
         self._initial = self.read_state()
 
     def _select(self, *roles: TensorRole) -> dict[str, Any]:
@@ -129,6 +135,7 @@ class LocalModel:
                 raise ConfigError(
                     f"training changes the frozen variable {name!r}; set roles = {{{name!r}: 'statistic'}}"
                 )
+
         flat = np.concatenate([read_value(self._variables[name]).ravel() for name in self.layout.names])
         return Params(flat, self.layout).replaced(flat)
 
@@ -158,6 +165,7 @@ class LocalModel:
                 f"frozen parameter mismatch: the local values of {self.model.name} differ from those that these"
                 " parameters were trained with; load the same weights, on the same Keras backend, at every party"
             )
+
         for name, value in params.tensors().items():
             self._variables[name].assign(value.copy())  # a backend may alias the array, and then write to it
 
@@ -173,9 +181,12 @@ class LocalModel:
 
     def load_state(self, saved: Mapping[str, Array], seed: int) -> None:
         """Assign a party's saved state, and reset the rest; a generator without a fixed seed gets one from ``seed``."""
-        values, rng = dict(self._initial), Key.root(seed).generator()
-        for name in self._unseeded if not saved.keys() >= {*self._unseeded} else ():
-            values[name] = np.array([rng.integers(2**31), 0], values[name].dtype)
+        values = dict(self._initial)
+        rng = Key.root(seed).generator()
+        if not saved.keys() >= set(self._unseeded):
+            for name in self._unseeded:
+                values[name] = np.array([rng.integers(2**31), 0], values[name].dtype)
+
         values |= saved
         for name, variable in self._list_state().items():
             variable.assign(values[name].copy())
@@ -185,6 +196,7 @@ class LocalModel:
         """The random states that the factory does not fix. Parties must not share them, or their dropout masks."""
         names = [name for name, variable in self._select("counter").items() if variable.name == "seed_generator_state"]
         other = list_variables(build_model(self._factory, self._seed + 1)) if names else []
+
         return [
             f"counter/{entry.spec.name}"
             for entry in other

@@ -28,12 +28,15 @@ class Feed:
     """
 
     def __init__(self, data: Examples, batch_size: int | None, shuffle: bool) -> None:
-        self._data, self._batch_size, self._shuffle = data, batch_size, shuffle
+        self._data = data
+        self._batch_size = batch_size
+        self._shuffle = shuffle
         self._source = data.open() if isinstance(data, LocalData) else None
         self.examples = 0.0
         """The number of examples in an epoch, or their total weight; for a stream, known after a pass."""
         self.is_stream = False
         """Whether each epoch needs its own call, with a new generator."""
+
         source = self._source
         if source is None:
             self.examples = data.total
@@ -48,7 +51,8 @@ class Feed:
 
     def make_arguments(self) -> dict[str, Any]:
         """Return the keyword arguments that describe the data."""
-        data, source = self._data, self._source
+        data = self._data
+        source = self._source
         if source is None:
             arrays = {"x": data.x, "y": data.y if data.labelled else None, "sample_weight": data.weights}
         elif _is_arrays(source):
@@ -62,6 +66,7 @@ class Feed:
             if isinstance(self._source, Iterator):
                 self._source = _Exhausted()
             return {"x": stream, "shuffle": False}
+
         return arrays | {"batch_size": self._batch_size or _count_rows(arrays["x"]), "shuffle": self._shuffle}
 
     def _count(self, batches: Iterable[Any]) -> Iterator[Any]:
@@ -99,6 +104,7 @@ def run_fit(
             model.fit(**arguments, callbacks=[*callbacks, progress], verbose=0)
             if model.stop_training:
                 break
+
     return progress
 
 
@@ -116,7 +122,10 @@ class Progress(keras.callbacks.Callback):  # type: ignore[misc]
 
     def __init__(self, max_steps: int | None, factor: float) -> None:
         super().__init__()
-        self._max_steps, self._factor, self._rate, self._before = max_steps, factor, 0.0, 0
+        self._max_steps = max_steps
+        self._factor = factor
+        self._rate = 0.0
+        self._before = 0
         self.steps = 0
         self.losses: list[float] = []
 

@@ -38,7 +38,8 @@ class Entry:
 
 def list_variables(model: Any) -> list[Entry]:
     """Return all variables of a built model, including the states of its seed generators."""
-    trainable, entries = {id(variable) for variable in model.trainable_variables}, dict[int, Entry]()
+    trainable = {id(variable) for variable in model.trainable_variables}
+    entries = dict[int, Entry]()
     for prefix, layer, is_frozen in _walk(model, "", False):
         inner = {id(variable) for child in _get_children(layer) for variable in child.variables}
         own = [variable for variable in layer.variables if id(variable) not in inner]
@@ -46,7 +47,8 @@ def list_variables(model: Any) -> list[Entry]:
             role = "trainable" if id(variable) in trainable else _get_role(variable, layer, is_frozen)
             spec = TensorSpec(prefix + name, tuple(variable.shape), str(variable.dtype), role)
             entries.setdefault(id(variable), Entry(variable, layer, spec))
-    return [*entries.values()]
+
+    return list(entries.values())
 
 
 def _get_role(variable: Any, layer: Any, is_frozen: bool) -> TensorRole:
@@ -55,9 +57,11 @@ def _get_role(variable: Any, layer: Any, is_frozen: bool) -> TensorRole:
         return "constant"
     if "float" not in str(variable.dtype):
         return "counter"
+
     if isinstance(layer, keras.layers.BatchNormalization):  # only its own flag selects inference mode
         is_moving = variable is layer.moving_mean or variable is layer.moving_variance
         return "statistic" if is_moving and layer.trainable else "frozen"
+
     is_built_in = type(layer).__module__.startswith("keras.")
     is_updated = not is_built_in or isinstance(layer, keras.layers.SpectralNormalization)
     return "statistic" if is_updated and not is_frozen else "frozen"
@@ -67,6 +71,7 @@ def _walk(layer: Any, prefix: str, is_frozen: bool) -> Iterator[tuple[str, Any, 
     """Yield each layer with the prefix of its variables' names, and whether it or a layer around it is frozen."""
     is_frozen = is_frozen or not layer.trainable
     yield prefix, layer, is_frozen
+
     children = _get_children(layer)
     for name, child in zip(
         _renumber([(child.name, type(child).__name__) for child in children]), children, strict=True
@@ -75,7 +80,7 @@ def _walk(layer: Any, prefix: str, is_frozen: bool) -> Iterator[tuple[str, Any, 
 
 
 def _get_children(layer: Any) -> list[Any]:
-    return [*layer._flatten_layers(include_self=False, recursive=False)]  # only models have a public list
+    return list(layer._flatten_layers(include_self=False, recursive=False))  # only models have a public list
 
 
 def _renumber(names: Sequence[tuple[str, str]]) -> list[str]:
@@ -84,7 +89,8 @@ def _renumber(names: Sequence[tuple[str, str]]) -> list[str]:
     >>> _renumber([("dense_7", "Dense"), ("block_3", "Dense"), ("dense_9", "Dense"), ("block_3", "Dense")])
     ['dense', 'block_3', 'dense_1', 'block_3_1']
     """
-    counts, result = Counter[str](), list[str]()
+    counts = Counter[str]()
+    result = list[str]()
     for name, kind in names:
         stem = re.sub(r"_\d+$", "", name)
         is_generated = stem.replace("_", "") == kind.lower().replace("_", "")
@@ -93,6 +99,7 @@ def _renumber(names: Sequence[tuple[str, str]]) -> list[str]:
             counts[stem] += 1
             candidate = f"{stem}_{counts[stem]}"
         result.append(candidate)
+
     return result
 
 
@@ -100,6 +107,7 @@ def find_variables(model: Any, entries: Sequence[Entry], group: LayerGroup) -> l
     """Return the variables of a layer group; None if it needs the graph, which a subclassed model does not have."""
     if group == "batch_norm":
         return [entry.variable for entry in entries if isinstance(entry.layer, keras.layers.BatchNormalization)]
+
     kernels = [
         entry.variable
         for entry in entries
@@ -109,8 +117,11 @@ def find_variables(model: Any, entries: Sequence[Entry], group: LayerGroup) -> l
         return kernels
     if group == "first_dense":  # a functional model lists its layers in topological order
         return kernels[:1] if _has_graph(model) else None
+
     head = _find_head(model)
-    return None if head is None else [variable for layer in head for variable in layer.weights]
+    if head is None:
+        return None
+    return [variable for layer in head for variable in layer.weights]
 
 
 def _has_graph(layer: Any) -> bool:
@@ -121,27 +132,33 @@ def _find_head(model: Any) -> list[Any] | None:
     """Return the layers with a trainable matrix that no other such layer follows, and the layers after them."""
     if not _has_graph(model):
         return None
+
     seen: set[tuple[int, int, bool]] = set()
-    last, earlier = dict[int, Any](), set[int]()
+    last = dict[int, Any]()
+    earlier = set[int]()
     pending = [(tensor, False) for tensor in model.outputs]
     while pending:
         tensor, is_earlier = pending.pop()
         operation, index, _ = tensor._keras_history
         if (id(operation), index, is_earlier) in seen:
             continue
+
         seen.add((id(operation), index, is_earlier))
         if is_earlier:
             earlier.add(id(operation))
         elif isinstance(operation, keras.Layer):
             last[id(operation)] = operation
+
         has_matrix = any(len(weight.shape) > 1 for weight in getattr(operation, "trainable_weights", ()))
         pending += [(source, is_earlier or has_matrix) for source in operation._inbound_nodes[index].input_tensors]
+
     head: list[Any] = []
     for layer in (layer for key, layer in last.items() if key not in earlier and layer.trainable_weights):
         inner = _find_head(layer) if isinstance(layer, keras.Model) else [layer]
         if inner is None:
             return None
         head += inner
+
     return head or None
 
 
@@ -156,12 +173,16 @@ def fingerprint_frozen(seed: int, variables: Sequence[Any]) -> bytes:
 
     The sketch detects accidental differences between the parties, such as another file of pretrained weights.
     """
-    rng, sums = Key.root(0).child("frozen").generator(), np.zeros(_SKETCH_BINS)
+    rng = Key.root(0).child("frozen").generator()
+    sums = np.zeros(_SKETCH_BINS)
     for variable in variables:
         values = read_value(variable).ravel()
         signed = np.where(rng.integers(0, 2, values.size, dtype=np.int8), values, -values.astype(np.float32))
         sums += np.pad(signed, (0, -signed.size % _SKETCH_BINS)).reshape(-1, _SKETCH_BINS).sum(0, dtype=np.float64)
-    return seed.to_bytes(SEED_BYTES, "little") + sums.astype("<f8").tobytes() if variables else b""
+
+    if variables:
+        return seed.to_bytes(SEED_BYTES, "little") + sums.astype("<f8").tobytes()
+    return b""
 
 
 def is_same_frozen(left: bytes, right: bytes) -> bool:

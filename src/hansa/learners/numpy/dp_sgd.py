@@ -31,7 +31,9 @@ ClipAndSum: TypeAlias = Callable[[Network, Array, Array, Array, Array | None, fl
 
 def release(privacy: DPSGDConfig | None, examples: int, batch_size: int, epochs: int) -> NoisySteps | None:
     """Return the privacy event of one local training, or None without ``privacy``."""
-    return None if privacy is None else _plan_steps(privacy, examples, batch_size, epochs).release
+    if privacy is None:
+        return None
+    return _plan_steps(privacy, examples, batch_size, epochs).release
 
 
 def fit(
@@ -61,9 +63,19 @@ def fit(
         loss_weights = None if pool.weights is None else pool.weights[0]
         with np.errstate(over="ignore", invalid="ignore"):
             deltas[index] = _train_party(
-                config, private_steps, starts[index], pool, pool.rows[0], loss_weights, work, key, clip_and_sum
+                config,
+                private_steps,
+                start=starts[index],
+                pool=pool,
+                rows=pool.rows[0],
+                loss_weights=loss_weights,
+                work=work,
+                key=key,
+                clip_and_sum=clip_and_sum,
             )
+
         scalars.append({"steps": float(private_steps.steps)})
+
     dense = Dense(deltas)
     return [
         Update(Tensor(None, dense, index), float(len(data)), party_scalars)
@@ -73,20 +85,28 @@ def fit(
 
 def _pool_valid_examples(name: str, network: Network, data: Examples) -> Pool:
     """Pool one party's examples; those with a non-finite value or an invalid label become zeros of loss weight 0."""
-    x, y = data.x, data.y
+    x = data.x
+    y = data.y
     if x.dtype.kind not in "biuf" or y.dtype.kind not in "biuf":
         return inputs.pool(name, network, [data])  # raises, whatever the values
-    valid_targets = (
-        np.isfinite(y) if network.loss == "mse" else (y >= 0) & (y < network.widths[-1]) & (y == np.floor(y))
-    )
+
+    if network.loss == "mse":
+        valid_targets = np.isfinite(y)
+    else:
+        valid_targets = (y >= 0) & (y < network.widths[-1]) & (y == np.floor(y))
+
     valid = np.ones(len(x), bool)
     valid &= np.isfinite(x).all(axis=tuple(range(1, x.ndim))) & valid_targets.all(axis=tuple(range(1, y.ndim)))
     if valid.all():
         return inputs.pool(name, network, [data])
+
     log_invalid_examples(valid)
-    x, y = x.copy(), y.copy()
-    x[~valid], y[~valid] = 0, 0
+    x = x.copy()
+    y = y.copy()
+    x[~valid] = 0
+    y[~valid] = 0
     pool = inputs.pool(name, network, [Examples(x, y)])
+
     return Pool(pool.x, pool.y, pool.rows, [valid * (1.0 if pool.weights is None else pool.weights[0])])
 
 
@@ -112,7 +132,8 @@ def _train_party(
     per_epoch = -(-len(rows) // config.batch_size)
     for step in range(private_steps.steps):
         batch = private_steps.batch(key, step)
-        x, y = pool.x[rows[batch]].astype(flat.dtype, copy=False), pool.y[rows[batch]]
+        x = pool.x[rows[batch]].astype(flat.dtype, copy=False)
+        y = pool.y[rows[batch]]
         total = clip_and_sum(
             config.network,
             flat,
@@ -122,14 +143,18 @@ def _train_party(
             private_steps.privacy.bound,
         )
         gradient = private_steps.mean(total, key, step)
+
         # These terms do not depend on the batch, so they need no noise.
         for layer, part in zip(layers, config.network.layers(gradient[None]), strict=True):
             part.weight[...] += config.network.l2 * layer.weight
+
         gradient += work.proximal * (flat - start)
         if work.linear is not None:
             gradient += work.linear
+
         rate = learning_rate(config.optimizer, work, step // per_epoch, step)
         optimizer_step.step(config.optimizer, flat[None], gradient[None], state, rate, step)
+
     return flat - start
 
 
@@ -144,9 +169,13 @@ def clipped_sum(network: Network, flat: Array, x: Array, y: Array, factors: Arra
     grad = loss_and_grad(network.loss, output[None], targets[None])[1][0]
     if factors is not None:
         grad = grad * factors.astype(flat.dtype)[:, None]
-    grads, squared_norms = [grad], np.zeros(len(x))
+
+    grads = [grad]
+    squared_norms = np.zeros(len(x))
     for index in reversed(range(len(layers))):
-        activation, grad = activations[index], grads[0]
+        activation = activations[index]
+        grad = grads[0]
+
         # The 1 is the bias input. Use float64: a tiny gradient's square would underflow against a huge input.
         grad_squares, input_squares = (
             np.einsum("ni,ni->n", part, part, dtype=np.float64) for part in (grad, activation)
@@ -155,14 +184,17 @@ def clipped_sum(network: Network, flat: Array, x: Array, y: Array, factors: Arra
         if index:
             derivative = (activation > 0) if network.activation == "relu" else 1.0 - np.square(activation)
             grads.insert(0, (grad @ layers[index].weight[0]) * derivative)
+
     finite = np.isfinite(squared_norms.astype(flat.dtype))
     if not finite.all():
         rest = None if factors is None else factors[finite]
-        return clipped_sum(network, flat, x[finite], y[finite], rest, bound)
+        return clipped_sum(network, flat, x=x[finite], y=y[finite], factors=rest, bound=bound)
+
     total = np.zeros_like(flat)
     scale = (bound / np.maximum(np.sqrt(squared_norms), bound)).astype(flat.dtype)[:, None]
     for part, grad, activation in zip(network.layers(total[None]), grads, activations, strict=True):
         grad *= scale
         part.weight[0] = grad.T @ activation
         part.bias[0] = grad.sum(axis=0)
+
     return total

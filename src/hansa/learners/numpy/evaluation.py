@@ -30,9 +30,11 @@ def evaluate_parties(
     """
     if not datas:
         return []
+
     pool = inputs.pool(name, network, datas)
     if not all(len(rows) for rows in pool.rows):
         raise DataError(f"{name} has no examples to evaluate on; exclude parties with an empty test set")
+
     layers = network.layers(params.flat[None])
     all_rows = np.concatenate(pool.rows)
     starts = range(0, len(all_rows), _EVAL_BATCH_SIZE)
@@ -42,6 +44,7 @@ def evaluate_parties(
             _measure(name, network, layers, pool, all_rows[s : s + _EVAL_BATCH_SIZE], params.flat.dtype, scores)
             for s in starts
         ]
+
     columns = np.concatenate(blocks, axis=1)
     if pool.weights is not None:
         shares = [data.shares() for data in datas]
@@ -49,10 +52,12 @@ def evaluate_parties(
             np.ones(len(rows)) if share is None else share for rows, share in zip(pool.rows, shares, strict=True)
         ]
         columns *= np.stack([np.concatenate(pool.weights), np.concatenate(sample_weights)])
+
     sizes = np.array([len(rows) for rows in pool.rows])
     means = np.add.reduceat(columns, np.cumsum(sizes) - sizes, axis=1) / sizes
     if not np.isfinite(means).all():
         inputs.check_finite(name, pool)
+
     is_regression = network.loss == "mse"
     if metrics is not None:
         parts = np.split(np.concatenate(scores), np.cumsum(sizes)[:-1]) if scores else [np.zeros(0)] * len(sizes)
@@ -61,6 +66,7 @@ def evaluate_parties(
             for rows, part in zip(pool.rows, parts, strict=True)
         ]
         return [{"loss": loss, **results} for loss, results in zip(means[0].tolist(), party_metrics, strict=True)]
+
     if is_regression:
         return [{"loss": loss, "mse": loss, "mae": mae} for loss, mae in means.T.tolist()]
     return [{"loss": loss, "accuracy": accuracy} for loss, accuracy in means.T.tolist()]
@@ -70,7 +76,8 @@ def _compute_metrics(
     metrics: Mapping[str, Metric], target: Array, score: Array, is_regression: bool
 ) -> dict[str, float]:
     if is_regression and target.shape[1] == 1:
-        target, score = target[:, 0], score[:, 0]
+        target = target[:, 0]
+        score = score[:, 0]
     return measure(metrics, target, score, numbers=is_regression)
 
 
@@ -87,11 +94,13 @@ def _measure(
     x = pool.x[rows].astype(dtype, copy=False)
     if not np.isfinite(x).all():
         inputs.check_finite(name, pool)
+
     output = forward(network, layers, x[None])[-1]
     target = pool.y[rows]
     regression = network.loss == "mse"
     if scores is not None:
         scores.append(output[0].astype(np.float64) if regression else probabilities(output[0]))
+
     default_metric = np.abs(output[0] - target).mean(axis=1) if regression else output[0].argmax(axis=1) == target
     losses, _ = loss_and_grad(network.loss, output, target[None])
     return np.stack([losses[0].astype(np.float64), default_metric.astype(np.float64)])
@@ -111,20 +120,25 @@ def backpropagate(name: str, network: Network, params: Params, x: Array, grad_ou
         raise ConfigError(
             f"{name}: the output gradient has shape {grad_output.shape}, but the output has shape {output.shape}"
         )
-    layers, grad = network.layers(params.flat[None]), np.empty_like(params.flat)
+
+    layers = network.layers(params.flat[None])
+    grad = np.empty_like(params.flat)
     activations = [value[None] for value in values]
     first_layer_grad = backward(
         network, layers, network.layers(grad[None]), activations, grad_output[None].astype(grad.dtype, copy=False)
     )
+
     return grad, (first_layer_grad @ layers[0].weight)[0].reshape(x.shape)
 
 
 def backpropagate_features(name: str, network: Network, params: Params, x: Array, grad_features: Array) -> Array:
     """Backpropagate a gradient from the last layer's input; return the gradient with respect to the parameters."""
     *values, last, _ = outputs(name, network, params, x)
-    layers, grad = network.layers(params.flat[None])[:-1], np.zeros_like(params.flat)
+    layers = network.layers(params.flat[None])[:-1]
+    grad = np.zeros_like(params.flat)
     grad_features = grad_features * ((last > 0) if network.activation == "relu" else (1.0 - np.square(last)))
-    unregularized, activations = replace(network, l2=0.0), [value[None] for value in values]
+    unregularized = replace(network, l2=0.0)
+    activations = [value[None] for value in values]
     backward(
         unregularized,
         layers,
@@ -132,6 +146,7 @@ def backpropagate_features(name: str, network: Network, params: Params, x: Array
         activations,
         grad_features[None].astype(grad.dtype, copy=False),
     )
+
     return grad
 
 
@@ -141,5 +156,7 @@ def mean_loss_and_grad(name: str, network: Network, output: Array, y: Array) -> 
     losses, grad_output = loss_and_grad(network.loss, np.array(output[None]), target[None])
     if network.class_weights is not None:
         factors = inputs.class_factors(network, target).astype(output.dtype)
-        losses, grad_output = losses * factors, grad_output * factors[:, None]
+        losses = losses * factors
+        grad_output = grad_output * factors[:, None]
+
     return float(losses.mean(dtype=np.float64)), grad_output[0] / output.dtype.type(len(output))

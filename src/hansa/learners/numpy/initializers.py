@@ -20,16 +20,20 @@ def init_params(name: str, network: Network, dtype: str, rng: Key, example: Exam
     """
     if network.widths[0] == 0:
         raise DataError(f"{name} needs at least one feature; the examples have none")
+
     if example.labelled:
         inputs.check_finite(name, inputs.pool(name, network, [example]))
+
     layout = network.layout(dtype)
     params = Params(np.zeros(layout.size, dtype), layout)
     if len(network.widths) == 2:
         return params
+
     generator = rng.generator()
     for fan_in, fan_out, weight in zip(
         network.widths[:-1], network.widths[1:], list(params.tensors().values())[0::2], strict=True
     ):
         limit = (6.0 / (fan_in if network.activation == "relu" else fan_in + fan_out)) ** 0.5
         weight[...] = generator.uniform(-limit, limit, weight.shape)
+
     return params

@@ -33,12 +33,14 @@ def pool(name: str, network: Network, datas: Sequence[Examples]) -> Pool:
         rows = [np.arange(len(y)) if data.rows is None else np.asarray(data.rows, np.int64) for data in datas]
         labels = targets(name, network, y, np.concatenate(rows))
         return Pool(features(name, network, x), labels, rows, _loss_weights(network, datas, labels, rows))
+
     xs = [features(name, network, data.x) for data in datas]
     ys = [targets(name, network, data.y, None) for data in datas]
     ends = np.cumsum([0, *map(len, ys)])
     rows = [np.arange(start, end) for start, end in pairwise(ends.tolist())]
     y = np.concatenate(ys)
     factors = _loss_weights(network, datas, y, rows)
+
     return Pool(np.concatenate([x.reshape(len(x), network.widths[0]) for x in xs]), y, rows, factors)
 
 
@@ -46,6 +48,7 @@ def _loss_weights(network: Network, datas: Sequence[Examples], y: Array, rows: S
     sample_weights = [data.shares() for data in datas]
     if network.class_weights is None and all(weights is None for weights in sample_weights):
         return None
+
     factors = [
         np.ones(len(party_rows)) if weights is None else weights
         for party_rows, weights in zip(rows, sample_weights, strict=True)
@@ -67,11 +70,13 @@ def targets(name: str, network: Network, y: Array, used: Array | None) -> Array:
     """Return integer class indices, or regression targets of shape (n, outputs); validate rows ``used`` (None: all)."""
     if network.loss == "mse":
         return values(name, network.widths[-1], y)
+
     labels = y[:, 0] if y.ndim == 2 and y.shape[1] == 1 else y
     used_labels = labels if used is None else labels[used]
     check_labels(name, used_labels, network.widths[-1])
     if labels.dtype.kind == "i":
         return labels
+
     # Only the rows in use are validated as class indices, so only they are converted to integers.
     indices = np.zeros(len(labels), np.int64)
     indices[slice(None) if used is None else used] = used_labels.astype(np.int64)
@@ -95,11 +100,14 @@ def check_labels(name: str, labels: Array, classes: int | None) -> None:
         )
     if labels.size == 0:
         return
+
     with np.errstate(invalid="ignore"):
         if labels.dtype.kind == "f" and not np.all(labels == np.floor(labels)):
             invalid = labels[~(labels == np.floor(labels))][0]
             raise DataError(f"{name} got the non-integer label {invalid}; encode the classes as integers from 0")
-    low, high = labels.min(), labels.max()
+
+    low = labels.min()
+    high = labels.max()
     if low < 0 or (classes is not None and high >= classes):
         invalid = low if low < 0 else high
         limit = "0 or above" if classes is None else f"from 0 to {classes - 1}"
@@ -134,4 +142,5 @@ def features(name: str, network: Network, x: Array) -> Array:
             f"{name} expects {network.widths[0]} features but the examples have {flat.shape[1]};"
             f" use the same columns at every party"
         )
+
     return flat

@@ -56,6 +56,7 @@ class NetworkLearner(ABC):
         name = self._name
         if not isinstance(self.optimizer, SGD | Adam | AdamW):
             raise ConfigError(f"{name}.optimizer must be SGD, Adam or AdamW, not {self.optimizer!r}")
+
         validation.count(f"{name}.batch_size", self.batch_size)
         validation.count(f"{name}.epochs", self.epochs)
         validation.choice(f"{name}.engine", self.engine, ("batched", "book"))
@@ -83,8 +84,10 @@ class NetworkLearner(ABC):
         """Train many parties together, all from one model or each from its own."""
         if not datas:
             return []
+
         if self.private is not None or self.engine == "book":
             params, works = apply_start_values(params, works)
+
         first, flat = get_initial_values(params)
         for work in works:
             for term, vector in (("linear term", work.linear), ("start", work.start)):
@@ -93,10 +96,12 @@ class NetworkLearner(ABC):
                         f"the {term} of LocalWork has shape {vector.shape};"
                         f" the parameters of {self._name} have shape {first.flat.shape}"
                     )
+
         config = TrainConfig(self.network(first), self.optimizer, self.batch_size, self.epochs)
         if self.private is not None:
             clip_and_sum = reference.clipped_sum if self.engine == "book" else private.clipped_sum
             return private.fit(self._name, config, self.private, clip_and_sum, flat, datas, works, rngs)
+
         pool = inputs.pool(self._name, config.network, datas)
         if self.engine == "book":
             models = [params] * len(datas) if isinstance(params, Params) else params
@@ -106,13 +111,19 @@ class NetworkLearner(ABC):
                 reference.train(config, model, pool.x[r], pool.y[r], work, rng, factor)
                 for (model, r, work, rng), factor in zip(rows, factors, strict=True)
             ]
-            matrix, losses, steps = np.stack([r[0] for r in results]), [r[1] for r in results], [r[2] for r in results]
+            matrix = np.stack([r[0] for r in results])
+            losses = [r[1] for r in results]
+            steps = [r[2] for r in results]
         else:
             trained = train(config, flat, pool, works, rngs)
-            matrix, losses, steps = trained.delta, trained.loss.tolist(), trained.steps.tolist()
+            matrix = trained.delta
+            losses = trained.loss.tolist()
+            steps = trained.steps.tolist()
+
         if not (np.isfinite(losses).all() and all_finite(matrix)):
             # Non-finite data is an input error. If training merely diverged, the protocol checks the update.
             inputs.check_finite(self._name, pool)
+
         dense = Dense(matrix)
         return [
             Update(Tensor(None, dense, i), data.total, {"loss": losses[i], "steps": float(steps[i])})
@@ -183,7 +194,8 @@ class NetworkLearner(ABC):
         shapes = params.layout.shapes[0::2]
         if shapes and all(len(shape) == 2 for shape in shapes):
             network = self.shaped(shapes[0][1], shapes[-1][0])
-            weights, classes = network.class_weights, network.widths[-1]
+            weights = network.class_weights
+            classes = network.widths[-1]
             if len(shapes) == len(network.widths) - 1:
                 if isinstance(weights, tuple) and len(weights) != classes:
                     raise ConfigError(
@@ -191,6 +203,7 @@ class NetworkLearner(ABC):
                     )
                 if network.layout(params.layout.dtype) == params.layout:
                     return network
+
         tensors = ", ".join(f"{n} {shape}" for n, shape in zip(params.layout.names, params.layout.shapes, strict=True))
         raise ConfigError(f"the parameters do not match this {self._name}: {tensors}; create them with its init()")
 
@@ -211,6 +224,7 @@ class NetworkLearner(ABC):
         network = replace(self.shaped(int(np.prod(example.shape, dtype=np.int64)), num_outputs), class_weights=None)
         if self.private is not None:  # validate only the shapes, because an error would reveal a row
             example = example.subset(np.arange(0))
+
         params = init_params(self._name, network, self.dtype, rng, example)
         self.network(params)  # checks that there is one class weight per class
         return params

@@ -137,7 +137,13 @@ class Softmax(NetworkLearner):
 
     def shaped(self, features: int, last: int) -> Network:
         """Return the network for this many features and classes."""
-        return Network((features, last), "relu", "cross_entropy", self.l2, self.class_weights)
+        return Network(
+            widths=(features, last),
+            activation="relu",
+            loss="cross_entropy",
+            l2=self.l2,
+            class_weights=self.class_weights,
+        )
 
 
 @final
@@ -194,14 +200,17 @@ class MLP(NetworkLearner):
             raise ConfigError(
                 f"MLP.hidden must list the width of at least one hidden layer, such as (32,), not {self.hidden!r}"
             )
+
         for index, width in enumerate(self.hidden):
             validation.count(f"MLP.hidden[{index}]", width)
+
         validation.choice("MLP.activation", self.activation, ("relu", "tanh"))
         validation.choice("MLP.loss", self.loss, ("cross_entropy", "mse"))
         self._metrics()
         _check_class_weights("MLP", self.class_weights, self.private)
         if self.classes is not None:
             validation.count("MLP.classes", self.classes, least=2)
+
         if self.loss == "mse" and (self.classes is not None or self.class_weights is not None):
             setting = "classes" if self.classes is not None else "class_weights"
             raise ConfigError(f"MLP.{setting} does not apply with loss 'mse'; remove it or use loss 'cross_entropy'")
@@ -240,12 +249,15 @@ def _check_class_weights(name: str, class_weights: ClassWeights, private: DPSGDC
 
 def _outputs(example: Examples) -> int:
     """Return the number of targets of an example; 1 where another party has the targets."""
-    return max(int(np.prod(example.base[1].shape[1:], dtype=np.int64)), 1) if example.labelled else 1
+    if example.labelled:
+        return max(int(np.prod(example.base[1].shape[1:], dtype=np.int64)), 1)
+    return 1
 
 
 def _classes(name: str, classes: int | None, example: Examples) -> int:
     if classes is not None:
         return classes
+
     labels = example.base[1]
     labels = labels[:, 0] if labels.ndim == 2 and labels.shape[1] == 1 else labels
     inputs.check_labels(name, labels, None)

@@ -53,11 +53,14 @@ class Network:
 
     def layers(self, flat: Array) -> list[Layer]:
         """Return views into ``flat``, shape (parties, size)."""
-        layers, start = [], 0
+        layers = []
+        start = 0
         for fan_out, fan_in in zip(self.widths[1:], self.widths[:-1], strict=True):
-            middle, end = start + fan_out * fan_in, start + fan_out * fan_in + fan_out
+            middle = start + fan_out * fan_in
+            end = start + fan_out * fan_in + fan_out
             layers.append(Layer(flat[:, start:middle].reshape(-1, fan_out, fan_in), flat[:, middle:end]))
             start = end
+
         return layers
 
 
@@ -70,6 +73,7 @@ def forward(network: Network, layers: Sequence[Layer], x: Array) -> list[Array]:
         if index < len(layers) - 1:
             z = np.maximum(z, 0.0, out=z) if network.activation == "relu" else np.tanh(z, out=z)
         activations.append(z)
+
     return activations
 
 
@@ -88,6 +92,7 @@ def loss_and_grad(loss: Loss, output: Array, target: Array) -> tuple[Array, Arra
         grad_output = output * (2.0 / output.shape[-1])
         squares: Array = np.einsum("pno,pno->pn", output, output) / output.shape[-1]
         return squares, grad_output
+
     rows = output.reshape(-1, output.shape[-1])
     target_index = np.arange(len(rows)), target.ravel()
     rows -= rows.max(axis=1, keepdims=True)
@@ -97,6 +102,7 @@ def loss_and_grad(loss: Loss, output: Array, target: Array) -> tuple[Array, Arra
     rows /= total[:, None]
     rows[target_index] -= 1.0
     losses: Array = (np.log(total) - target_logits).reshape(target.shape)
+
     return losses, output
 
 
@@ -133,11 +139,13 @@ def backward(
         grad_output: the gradient with respect to the output, shape (parties, examples, outputs).
     """
     for index in reversed(range(len(layers))):
-        layer, activation = layers[index], activations[index]
+        layer = layers[index]
+        activation = activations[index]
         np.matmul(grad_output.swapaxes(1, 2), activation, out=grads[index].weight)
         np.sum(grad_output, axis=1, out=grads[index].bias)
         if network.l2:
             grads[index].weight[...] += network.l2 * layer.weight
+
         if index:
             grad_output = grad_output @ layer.weight
             grad_output *= (activation > 0) if network.activation == "relu" else (1.0 - np.square(activation))

@@ -58,11 +58,13 @@ def step(optimizer: Optimizer, weights: Array, gradient: Array, state: State, ra
 def _momentum(optimizer: SGD, gradient: Array, state: State) -> Array:
     if not optimizer.momentum:
         return gradient
+
     (buffer,) = state
     buffer *= optimizer.momentum
     buffer += gradient
     if not optimizer.nesterov:
         return buffer
+
     gradient += optimizer.momentum * buffer
     return gradient
 
@@ -78,4 +80,5 @@ def _adam_direction(optimizer: Adam | AdamW, gradient: Array, state: State, inde
     denominator /= (1.0 - beta_2 ** (index + 1)) ** 0.5
     denominator += optimizer.eps
     denominator *= 1.0 - beta_1 ** (index + 1)
+
     return m / denominator

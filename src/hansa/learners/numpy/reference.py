@@ -31,16 +31,21 @@ def train(
         rng: the key that shuffles the minibatches.
         weights: per-example loss weights, shape (n,); None for 1.
     """
-    n, start, frozen = len(x), params.flat, make_frozen_mask(params.layout, work.trains)
+    n = len(x)
+    start = params.flat
+    frozen = make_frozen_mask(params.layout, work.trains)
     if n == 0:
         return np.zeros_like(start), 0.0, 0
+
     batch = n if work.full_batch else config.batch_size
     per_epoch = -(-n // batch)
     epochs = config.epochs if work.epochs is None else work.epochs
     steps = per_epoch * epochs if work.steps is None else work.steps
     flat = start.copy()
+
     state = optimizer_step.start(config.optimizer, flat[None])
-    total, examples_seen = 0.0, 0
+    total = 0.0
+    examples_seen = 0
     for index in range(steps):
         epoch, batch_index = divmod(index, per_epoch)
         indices = rng.permutation(n, epoch)[batch_index * batch : (batch_index + 1) * batch]
@@ -49,17 +54,22 @@ def train(
         grad = grad + work.proximal * (flat - start)
         if work.linear is not None:
             grad = grad + work.linear
+
         rate = learning_rate(config.optimizer, work, epoch, index)
         optimizer_step.step(config.optimizer, flat[None], grad.astype(flat.dtype)[None], state, rate, index)
         if frozen is not None:
             flat[frozen] = start[frozen]
-        total, examples_seen = total + float(losses.sum()), examples_seen + len(indices)
+
+        total = total + float(losses.sum())
+        examples_seen = examples_seen + len(indices)
+
     return flat - start, total / max(examples_seen, 1), steps
 
 
 def clipped_sum(network: Network, flat: Array, x: Array, y: Array, factors: Array | None, bound: float) -> Array:
     """Compute each per-sample gradient explicitly, clip it to L2 norm ``bound``, and return the sum."""
-    network, total = replace(network, l2=0.0), np.zeros_like(flat)
+    network = replace(network, l2=0.0)
+    total = np.zeros_like(flat)
     params = Params(flat, network.layout(flat.dtype.name))
     for index in range(len(x)):
         row = slice(index, index + 1)
@@ -67,6 +77,7 @@ def clipped_sum(network: Network, flat: Array, x: Array, y: Array, factors: Arra
         norm = float(np.linalg.norm(gradient))
         if math.isfinite(norm):
             total += gradient * min(1.0, bound / max(norm, 1e-30))
+
     return total
 
 
@@ -78,7 +89,9 @@ def value_and_gradient(
     ``factors`` are per-example loss weights, shape (n,).
     """
     tensors = list(params.tensors().values())
-    weights, biases = tensors[0::2], tensors[1::2]
+    weights = tensors[0::2]
+
+    biases = tensors[1::2]
     inputs: list[Array] = []
     z = x.astype(params.flat.dtype)
     for weight, bias in zip(weights, biases, strict=True):
@@ -86,9 +99,12 @@ def value_and_gradient(
             z = np.maximum(z, 0) if network.activation == "relu" else np.tanh(z)
         inputs.append(z)
         z = z @ weight.T + bias
+
     losses, grad = _loss(network, z, y)
     if factors is not None:
-        losses, grad = losses * factors, (grad * factors[:, None]).astype(grad.dtype)
+        losses = losses * factors
+        grad = (grad * factors[:, None]).astype(grad.dtype)
+
     grad = grad / len(x)
     parts: list[Array] = []
     for index in reversed(range(len(weights))):
@@ -96,6 +112,7 @@ def value_and_gradient(
         if index:
             derivative = (inputs[index] > 0) if network.activation == "relu" else 1 - inputs[index] ** 2
             grad = (grad @ weights[index]) * derivative
+
     return losses, np.concatenate(parts)
 
 
@@ -103,6 +120,7 @@ def _loss(network: Network, z: Array, y: Array) -> tuple[Array, Array]:
     if network.loss == "mse":
         error = z - y
         return np.mean(error**2, axis=1), 2 * error / z.shape[1]
+
     shifted = z - z.max(axis=1, keepdims=True)
     probabilities = np.exp(shifted) / np.exp(shifted).sum(axis=1, keepdims=True)
     losses = np.log(np.exp(shifted).sum(axis=1)) - shifted[np.arange(len(y)), y]

@@ -85,47 +85,71 @@ def train(config: TrainConfig, flat: Array, pool: Pool, works: Sequence[LocalWor
     rank = np.empty(parties, np.int64)
     rank[order] = np.arange(parties)
     ordered = [works[i] for i in order]
-    batches = _Batches(pool, [rngs[i] for i in order], order, sizes[order], batch[order], per_epoch[order])
+    batches = _Batches(
+        pool=pool,
+        rngs=[rngs[i] for i in order],
+        order=order,
+        sizes=sizes[order],
+        batch=batch[order],
+        per_epoch=per_epoch[order],
+    )
     centre = np.broadcast_to(flat, (parties, flat.shape[-1]))
     if flat.ndim > 1 and (np.diff(order) < 0).any():
         centre = centre[order]
+
     start = _starts(centre, ordered)
     weights = start.copy()
     grads = np.empty_like(weights)
     state = optimizer_step.start(config.optimizer, weights)
-    terms, is_plain_sgd = _Terms(ordered, centre), optimizer_step.is_plain(config.optimizer)
+    terms = _Terms(ordered, centre)
+    is_plain_sgd = optimizer_step.is_plain(config.optimizer)
     frozen = _frozen_mask(ordered, config.network, flat.dtype.name)
     total = np.zeros(parties)
-    by_round, first = config.optimizer.schedule.over == "rounds", np.zeros(parties, np.int64)
+    by_round = config.optimizer.schedule.over == "rounds"
+    first = np.zeros(parties, np.int64)
+
     round_rate = _rates(config.optimizer, ordered, first, 0, flat.dtype) if by_round else None
     with np.errstate(over="ignore", invalid="ignore", divide="ignore", under="ignore"):
         for index in range(int(steps.max(initial=0))):
             active = int(np.count_nonzero(steps > index))
-            w, g = weights[:active], grads[:active]
+            w = weights[:active]
+            g = grads[:active]
             x, y, valid, count, factors = batches.read(index, active, flat.dtype)
             example_weights = valid / count[:, None]
             example_weights = (example_weights if factors is None else example_weights * factors).astype(flat.dtype)
-            losses = gradient(config.network, config.network.layers(w), config.network.layers(g), x, y, example_weights)
+            losses = gradient(
+                config.network,
+                layers=config.network.layers(w),
+                grads=config.network.layers(g),
+                x=x,
+                target=y,
+                example_weights=example_weights,
+            )
             losses = losses if factors is None else losses * factors
             total[:active] += np.where(valid, losses, 0.0).sum(axis=1, dtype=np.float64)
             rate = round_rate
             if not isinstance(rate, float):  # else one rate holds for all parties and steps
                 rate = _rates(config.optimizer, ordered[:active], index // per_epoch[order[:active]], index, flat.dtype)
+
             for rows in _cache_blocks(active, flat.shape[-1]):
-                block, block_grad = w[rows], g[rows]
+                block = w[rows]
+                block_grad = g[rows]
                 block_rate = rate if isinstance(rate, float) else rate[rows]
                 if is_plain_sgd and terms.shared_proximal and isinstance(block_rate, float):
                     # The loss gradient is already computed, so moving the weights first is equivalent and cheaper.
                     optimizer_step.apply_proximal_step(block, centre[0], block_rate * terms.shared_proximal)
                 else:
                     terms.add(block, block_grad, rows)
+
                 optimizer_step.step(
                     config.optimizer, block, block_grad, tuple(s[rows] for s in state), block_rate, index
                 )
                 if frozen is not None:
                     np.copyto(block, start[rows], where=frozen[rows])
         weights -= start
+
     examples_seen = np.maximum(batches.examples_seen, 1)
+
     # Reuse the gradient buffer: an allocation of this size costs as much as a step.
     sorted_already = (rank == np.arange(parties)).all()
     delta = weights if sorted_already else np.take(weights, rank, axis=0, out=grads, mode="clip")
@@ -150,21 +174,25 @@ def gradients(network: Network, flat: Array, pool: Pool) -> Array:
         factors = valid / sizes[group, None]
         if pool.weights is not None:
             factors[valid] *= np.concatenate([pool.weights[party] for party in group])
+
         example_weights = factors.astype(flat.dtype)
         x = np.take(pool.x, indices, axis=0).astype(flat.dtype, copy=False)
         x[~valid] = 0
+
         y = np.take(pool.y, indices, axis=0)
         part = grads[group]
         with np.errstate(over="ignore", invalid="ignore", under="ignore"):
             gradient(
                 network,
                 layers,
-                network.layers(part),
-                x,
-                y if y.dtype.kind == "i" else y.astype(flat.dtype),
-                example_weights,
+                grads=network.layers(part),
+                x=x,
+                target=y if y.dtype.kind == "i" else y.astype(flat.dtype),
+                example_weights=example_weights,
             )
+
         grads[group] = part
+
     return grads
 
 
@@ -208,13 +236,16 @@ class _Terms:
         proximal = np.array([[work.proximal] for work in works], centre.dtype)
         self.proximal = proximal if proximal.any() else None
         self.linear: Array | None = None
+
         if any(work.linear is not None for work in works):
             self.linear = np.zeros(centre.shape, centre.dtype)
             for row, work in zip(self.linear, works, strict=True):
                 if work.linear is not None:
                     row += work.linear
+
         self.scratch = np.empty((0, 0), centre.dtype)
         factors = {work.proximal for work in works}
+
         # A row stride of 0 means that one centre is broadcast to all parties.
         self.shared_proximal = (
             factors.pop() if len(factors) == 1 and self.linear is None and not centre.strides[0] else 0.0
@@ -252,6 +283,7 @@ def _rates(
         if key not in cache:
             cache[key] = learning_rate(optimizer, work, epoch, index)
         rates.append(cache[key])
+
     if len(set(rates)) == 1:
         return rates[0]
     return np.array(rates, dtype)[:, None]
@@ -261,7 +293,10 @@ class _Batches:
     """The minibatches of parties in training order; each party's key shuffles its epochs."""
 
     def __init__(self, pool: Pool, rngs: Sequence[Key], order: Ints, sizes: Ints, batch: Ints, per_epoch: Ints) -> None:
-        self.pool, self.rngs, self.sizes, self.batch = pool, rngs, sizes, batch
+        self.pool = pool
+        self.rngs = rngs
+        self.sizes = sizes
+        self.batch = batch
         self.per_epoch = np.maximum(per_epoch, 1)
         self.rows = np.zeros((len(order), int((self.per_epoch * batch).max(initial=0))), np.int64)
         self.unshuffled_rows = [pool.rows[i] for i in order]
@@ -275,11 +310,13 @@ class _Batches:
     ) -> tuple[Array, Array, npt.NDArray[np.bool_], Ints, Array | None]:
         """Return features, targets, padding mask, batch sizes and loss weights for the first ``active`` parties."""
         epoch, batch_index = np.divmod(index, self.per_epoch[:active])
+
         # A full batch needs no reshuffling.
         full_batch = (self.epoch[:active] >= 0) & (self.per_epoch[:active] == 1)
         stale = np.flatnonzero((self.epoch[:active] != epoch) & ~full_batch)
         if len(stale):
             self._shuffle(stale, epoch[stale])
+
         start = batch_index * self.batch[:active]
         count = np.minimum(self.batch[:active], self.sizes[:active] - start)
         self.examples_seen[:active] += count
@@ -291,6 +328,7 @@ class _Batches:
         y = np.take(self.pool.y, rows, axis=0)
         if not valid.all():
             x[~valid] = 0
+
         factors = None if self.factors is None else np.take_along_axis(self.factors[:active], positions, axis=1)
         return x, y if y.dtype.kind == "i" else y.astype(dtype, copy=False), valid, count, factors
 
@@ -299,6 +337,7 @@ class _Batches:
         groups: dict[tuple[int, int], list[int]] = {}
         for party, epoch in zip(parties.tolist(), epochs.tolist(), strict=True):
             groups.setdefault((int(self.sizes[party]), epoch), []).append(party)
+
         for (size, epoch), members in groups.items():
             orders = permutations([self.rngs[party] for party in members], size, epoch)
             plain = np.stack([self.unshuffled_rows[party] for party in members])
@@ -306,4 +345,5 @@ class _Batches:
             if self.factors is not None:
                 factors = np.stack([self.unshuffled_factors[party] for party in members])
                 self.factors[members, :size] = np.take_along_axis(factors, orders, axis=1)
+
         self.epoch[parties] = epochs

@@ -55,11 +55,13 @@ class Launch:
             ConfigError: the bytes do not match the digest.
         """
         Bundle.decode(self.encoded, self.digest).unpack(folder / "code")
-        start, work = folder / "start", folder / "work"
+        start = folder / "start"
+        work = folder / "work"
         start.mkdir()
         work.mkdir()
         for path in (folder / "code").iterdir():
             (work / path.name).symlink_to(Path("..", "code", path.name))
+
         launch = {"runner": self.runner, "target": self.target, "environment": dict(environment)}
         (start / "launch.json").write_text(json.dumps(launch), encoding="utf-8")
         return Path(shutil.copyfile(entry.__file__, start / "main.py"))
@@ -107,6 +109,7 @@ def importing(code: Code | None) -> Iterator[None]:
     if bundle is None:
         yield
         return
+
     names = {path.partition("/")[0].removesuffix(".py") for path in bundle.files if path.endswith(".py")}
     names -= {*sys.stdlib_module_names, "__main__"}
 
@@ -121,9 +124,11 @@ def importing(code: Code | None) -> Iterator[None]:
             atexit.register(remove_tree, scratch)
             bundle.unpack(scratch / "code")
             _UNPACKED[bundle.digest] = scratch / "code", {}
+
         folder, modules = _UNPACKED[bundle.digest]
         others = swap(modules)
         sys.path.insert(0, str(folder))
+
         try:
             yield
         finally:

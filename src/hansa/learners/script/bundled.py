@@ -79,12 +79,14 @@ class Bundled:
         """
         if code is None:
             raise ConfigError("the learner belongs to a code bundle, but the plan has no code")
+
         learner = replace(self, code=code)
         if code.bundle is not None and not any(map(code.bundle.provides, _list_strings(self.table))):
             raise ConfigError(
                 'the learner names nothing in the code bundle; write model = "module:Name" for a class in its module.py,'
                 " or use the learner script"
             )
+
         return learner
 
     @property
@@ -122,6 +124,7 @@ class Bundled:
             raise ConfigError(
                 "the learner needs the shape of an example; add a [data] table of sample data to the plan"
             )
+
         with importing(self.code):
             return self.learner.init(rng, example)
 
@@ -142,15 +145,18 @@ class Bundled:
         """
         if work.linear is not None or work.start is not None or work.trains is not None:
             raise ConfigError("the algorithm keeps or corrects parts of the model, which a bundle does not support")
+
         if self.code.bundle is not None:
             with importing(self.code):
                 return _fit(self.learner, params, data, work, rng)
+
         header = {"round": work.round, "work": msgspec.to_builtins(work), "rng": rng.digest.hex()}
         with self._request("train", header, params, data) as answer:
             weight, scalars = read_metrics(answer)
             delta = answer.file.get_tensor("delta")
             if delta.shape != params.flat.shape or delta.dtype.kind != "f":
                 raise Fault("sent a wrong shape", f"{delta.dtype} {delta.shape}, expected {params.flat.shape}")
+
         return Update(Tensor(delta), weight, scalars)
 
     def evaluate(self, params: Params, data: Examples) -> Metrics:
@@ -162,8 +168,10 @@ class Bundled:
         if self.code.bundle is not None:
             with importing(self.code):
                 return self.learner.evaluate(params, data)
+
         if not params.size or data.site is None or not data.site.run.bundle:
             return {}
+
         with self._request("evaluate", {"round": data.site.round or 0}, params, data) as answer:
             return read_metrics(answer)[1]
 
@@ -171,7 +179,9 @@ class Bundled:
         """Return the wrapped learner's native model, or else the arrays by name."""
         with importing(self.code):
             learner = self.learner
-            return learner.restored(params) if isinstance(learner, SupportsNativeModel) else params.tensors()
+            if isinstance(learner, SupportsNativeModel):
+                return learner.restored(params)
+            return params.tensors()
 
     def complete(self, params: Params) -> Mapping[str, Array]:
         """Return all tensors of the model; without the bundle, only the exchanged ones."""
@@ -199,14 +209,24 @@ class Bundled:
         site = data.site
         if site is None:
             raise ConfigError(f"the files of the code bundle {self.code.digest[:19]} are not available here")
+
         if site.folder not in self._processes:
             program, launch = find_launcher(self.code, site, dict(self.table), __name__)
-            self._processes[site.folder] = ScriptProcess("learner", program, site, {}, launch)
+            self._processes[site.folder] = ScriptProcess(
+                name="learner", program=program, site=site, options={}, launch=launch
+            )
+
         arrays = {"flat": params.flat, "x": data.x, "y": data.y if data.labelled else None, "weights": data.weights}
         task = {
-            **header, "kind": kind, "total_rounds": site.rounds, "seed": 0, "party": site.name, "options": {},
-            "config": {"params_format": "numpy"}, "layout": serialize_layout(params.layout),
-        }  # fmt: skip
+            **header,
+            "kind": kind,
+            "total_rounds": site.rounds,
+            "seed": 0,
+            "party": site.name,
+            "options": {},
+            "config": {"params_format": "numpy"},
+            "layout": serialize_layout(params.layout),
+        }
         tensors = {name: np.ascontiguousarray(array) for name, array in arrays.items() if array is not None}
         with self._processes[site.folder].request(task, tensors, None) as answer:
             yield answer
@@ -224,6 +244,7 @@ def wrap_learner(learner: Learner | Mapping[str, Any], code: Code) -> Bundled:
                 f"with a code bundle, the learner's {key} must be a class, a function or its name 'module:Name', not an"
                 f" instance of {type(value).__name__}"
             )
+
     table = to_canonical({"learner": schema.write(learner)})["learner"]
     name = table.get("name")
     if not isinstance(name, str) or name not in registry.names("learners"):
@@ -237,6 +258,7 @@ def serve(table: Mapping[str, Any]) -> None:
     assert session.folder is not None
     folder = session.folder / "code"
     paths = (path.relative_to(folder).as_posix() for path in folder.rglob("*.py"))
+
     learner = _build_learner(table, Bundle(dict.fromkeys(paths, "")).provides)
     while (task := session.fetch(advance=True)) is not None:
         params = Params(task.tensors["flat"], _parse_layout(task.header["layout"]))
@@ -244,7 +266,9 @@ def serve(table: Mapping[str, Any]) -> None:
         if task.kind == "evaluate":
             session.answer({}, len(data), learner.evaluate(params, data))
             continue
-        work, rng = LocalWork(**task.header["work"]), Key(bytes.fromhex(task.header["rng"]))
+
+        work = LocalWork(**task.header["work"])
+        rng = Key(bytes.fromhex(task.header["rng"]))
         update = _fit(learner, params, data, work, rng)
         session.answer({"delta": update.delta.array}, update.weight, update.scalars)
 
@@ -255,11 +279,17 @@ def _fit(learner: Learner, params: Params, data: Examples, work: LocalWork, rng:
 
 
 def _parse_layout(table: Mapping[str, Any]) -> Layout:
-    shapes, groups = tuple(map(tuple, table["shapes"])), table.get("groups", {})
+    shapes = tuple(map(tuple, table["shapes"]))
+    groups = table.get("groups", {})
+
     return Layout(
-        tuple(table["names"]), shapes, table["dtype"], frozenset(table["buffers"]), bytes.fromhex(table["frozen"]),
+        names=tuple(table["names"]),
+        shapes=shapes,
+        dtype=table["dtype"],
+        buffers=frozenset(table["buffers"]),
+        frozen=bytes.fromhex(table["frozen"]),
         groups={group: tuple(names) for group, names in groups.items()},
-    )  # fmt: skip
+    )
 
 
 def _build_learner(table: Mapping[str, Any], provides: Callable[[str], bool]) -> Learner:
@@ -274,6 +304,7 @@ def _build_learner(table: Mapping[str, Any], provides: Callable[[str], bool]) ->
         )
     if isinstance(learner, TreeLearner) or has_local_tensors(learner) or getattr(learner, "keeps_statistics", False):
         raise ConfigError("a code bundle supports neither trees nor tensors that stay local; use the learner script")
+
     # Learners cache models by their factory. Two bundles may use the same name for it, but never the same object.
     names = {key: value for key, value in _list_settings(learner).items() if isinstance(value, str) and provides(value)}
     objects = {key: _import_object(name) for key, name in names.items() if ":" in name}
@@ -282,11 +313,9 @@ def _build_learner(table: Mapping[str, Any], provides: Callable[[str], bool]) ->
 
 
 def _list_settings(learner: Any) -> dict[str, Any]:
-    return (
-        {item.name: getattr(learner, item.name) for item in fields(learner) if item.init}
-        if is_dataclass(learner)
-        else {}
-    )
+    if is_dataclass(learner):
+        return {item.name: getattr(learner, item.name) for item in fields(learner) if item.init}
+    return {}
 
 
 def _import_object(reference: str) -> Any:

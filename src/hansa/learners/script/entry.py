@@ -18,9 +18,11 @@ from pathlib import Path
 def main() -> None:
     """Run the script, Flower app or learner that ``launch.json`` names."""
     start = Path(__file__).absolute().parent
-    exchange, launch = start.parent, json.loads((start / "launch.json").read_text(encoding="utf-8"))
+    exchange = start.parent
+    launch = json.loads((start / "launch.json").read_text(encoding="utf-8"))
     paths = [str(exchange / "code"), str(exchange / "lib")]
     inherited = [path for path in os.environ.get("PYTHONPATH", "").split(os.pathsep) if path and path not in paths]
+
     # Set here, so that a container needs no -e options and child processes inherit them.
     os.environ.update(launch["environment"], PYTHONPATH=os.pathsep.join(paths + inherited), PYTHONDONTWRITEBYTECODE="1")
     sys.dont_write_bytecode = True
@@ -29,6 +31,7 @@ def main() -> None:
     if launch["runner"]:
         importlib.import_module(launch["runner"]).serve(launch["target"])
         return
+
     script = exchange / "code" / launch["target"]
     sys.path.insert(0, str(script.parent))
     runpy.run_path(str(script), run_name="__main__")

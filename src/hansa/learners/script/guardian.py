@@ -36,9 +36,11 @@ def list_descendants(root: int) -> list[int]:
     children: dict[int, list[int]] = {}
     for pid, parent in _read_parents().items():
         children.setdefault(parent, []).append(pid)
+
     tree = [root]
     for pid in tree:
         tree += children.get(pid, [])
+
     return tree[1:]
 
 
@@ -47,10 +49,12 @@ def _read_parents() -> dict[int, int]:
         with subprocess.Popen(["/bin/ps", "-axo", "pid=,ppid="], stdout=subprocess.PIPE) as ps:
             rows = map(bytes.split, ps.communicate()[0].splitlines())
         return {int(pid): int(parent) for pid, parent in rows if int(pid) != ps.pid}
+
     parents = {}
     for pid in filter(str.isdecimal, os.listdir("/proc")):
         with contextlib.suppress(OSError, IndexError):
             parents[int(pid)] = int(Path("/proc", pid, "stat").read_bytes().rpartition(b")")[2].split()[1])
+
     return parents
 
 
@@ -81,17 +85,21 @@ def _reap(script: subprocess.Popen[bytes]) -> None:
 
 def _terminate(script: subprocess.Popen[bytes]) -> None:
     """Send SIGTERM, which srun and docker forward to their jobs, and then SIGKILL until no descendant is left."""
-    deadline, warned = time.monotonic() + _TERM_GRACE, set[int]()
+    deadline = time.monotonic() + _TERM_GRACE
+    warned = set[int]()
     while pids := list_descendants(os.getpid()):
         is_overdue = time.monotonic() > deadline
         for pid in pids if is_overdue else set(pids) - warned:
             with contextlib.suppress(OSError):
                 os.kill(pid, signal.SIGKILL if is_overdue else signal.SIGTERM)
+
         if time.monotonic() > deadline + _CANCEL_TIMEOUT:  # another user's process, as under sudo, or stuck in I/O
             return
+
         warned.update(pids)
         time.sleep(_POLL_INTERVAL)
         _reap(script)
+
     if sys.platform != "linux":  # orphans were not adopted, but most share the script's process group
         with contextlib.suppress(OSError):
             os.killpg(script.pid, signal.SIGKILL)
@@ -99,17 +107,21 @@ def _terminate(script: subprocess.Popen[bytes]) -> None:
 
 def _supervise(script: subprocess.Popen[bytes], spec: Mapping[str, Any], signals: list[int]) -> None:
     """Write heartbeats until the script exits or must be stopped."""
-    folder, beat, deadline = Path(spec["exchange"]), 0, float("inf")
+    folder = Path(spec["exchange"])
+    beat = 0
+    deadline = float("inf")
     while script.returncode is None and time.monotonic() < deadline:
         with contextlib.suppress(OSError):
             if beat != int(time.monotonic()):
                 beat = int(time.monotonic())
                 (folder / spec["heartbeat"]).write_text(str(beat))
+
         if deadline == float("inf") and (signals or os.getppid() != spec["parent"]):
             deadline = time.monotonic()
             with contextlib.suppress(OSError):
                 (folder / spec["stop"]).touch()
                 deadline += 0.0 if (folder / BUSY).exists() else EXIT_GRACE
+
         time.sleep(_POLL_INTERVAL)
         _reap(script)
 
@@ -122,6 +134,7 @@ def _run(spec: Mapping[str, Any], signals: list[int]) -> int:
     except (OSError, ValueError) as error:
         sys.stderr.write(f"hansa: cannot launch {spec['command'][0]}: {error}\n")
         return 127
+
     _supervise(script, spec, signals)
     status = script.returncode
     if status != 0 and spec["cancel"]:  # a killed launcher leaves its job running
@@ -129,8 +142,11 @@ def _run(spec: Mapping[str, Any], signals: list[int]) -> int:
             subprocess.run(spec["cancel"], timeout=_CANCEL_TIMEOUT, check=False, **options)  # noqa: S603
         except (OSError, subprocess.TimeoutExpired) as error:
             sys.stderr.write(f"hansa: the cancel command failed: {error}\n")
+
     _terminate(script)
-    return 128 + signal.SIGTERM if status is None else status if status >= 0 else 128 - status
+    if status is None:
+        return 128 + signal.SIGTERM
+    return status if status >= 0 else 128 - status
 
 
 def main() -> int:
@@ -138,8 +154,10 @@ def main() -> int:
     signals: list[int] = []
     for signum in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
         signal.signal(signum, lambda number, _: signals.append(number))
+
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+
     spec = json.load(sys.stdin)
     try:
         return _run(spec, signals)

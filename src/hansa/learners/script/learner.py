@@ -128,9 +128,11 @@ class Script:
         """Return the model of ``initial``; without it an empty one, which :meth:`adopt` replaces."""
         if self.initial is None or (self.code is not None and self.code.bundle is None):
             return Params.of({})
+
         with importing(self.code):
             factory = _import_factory(self.initial) if isinstance(self.initial, str) else self.initial
             tensors, statistics = ModelView(_call_seeded(factory, rng)).get_exchanged()
+
         return self._build_params({name: to_array(tensor)[0] for name, tensor in tensors.items()}, statistics)
 
     def adopt(self, given: Params) -> Params:
@@ -154,10 +156,12 @@ class Script:
         require_plain(replace(work, start=None, proximal=0.0), "a script", "TorchLoop or Torch")
         if work.epochs is not None:
             raise ConfigError("the algorithm sets the local epochs, which a script does not support; use Torch")
+
         process, header, site = self._prepare_task("train", data, work.round, int(rng.generator().integers(2**31)))
         header["proximal_mu"] = work.proximal
         if process.last_round and process.last_round >= work.round:
             process.stop()  # a replayed round must start from the committed state, not from the script's memory
+
         with process.request(header, params.tensors(), site.find_state(before=work.round or None)) as answer:
             weight, metrics = read_metrics(answer)
             if work.proximal and weight and not answer.header["uses_proximal"]:
@@ -165,10 +169,14 @@ class Script:
                     "ignored the proximal term",
                     "call hansa.client.patch(optimizer), or add task.proximal_mu / 2 * ||w - w0||^2 to the loss",
                 )
+
             update = Update(Tensor(self._compute_delta(params, answer, work.returns_model)), weight, metrics)
             with site.write_state(work.round) as folder:
                 shutil.copytree(answer.state, folder, dirs_exist_ok=True)
-            process.evaluates, process.last_round = answer.header["evaluates"], work.round or math.inf
+
+            process.evaluates = answer.header["evaluates"]
+            process.last_round = work.round or math.inf
+
         return update
 
     def evaluate(self, params: Params, data: Examples) -> Metrics:
@@ -181,12 +189,15 @@ class Script:
         process, header, site = self._prepare_task("evaluate", data, round or 0, 0)
         if not process.evaluates:
             return {"examples": 0.0}
+
         state = site.find_state(before=None if round is None else round + 1)
         with process.request(header, params.tensors(), state) as answer:
             examples, metrics = read_metrics(answer)
             if not answer.header["evaluates"]:  # it took the task for training
-                process.evaluates, process.last_round = False, math.inf
+                process.evaluates = False
+                process.last_round = math.inf
                 return {"examples": 0.0}
+
         return {**metrics, "examples": examples}
 
     def _prepare_task(
@@ -200,6 +211,7 @@ class Script:
             )
         if self.code is None and self.program not in site.run.programs:
             raise ConfigError(f"{site.name} has no program {self.program!r}; define [programs.{self.program}] there")
+
         if site.folder not in self._processes:
             program, launch = (
                 (read_program(self.program, site.run.programs[self.program]), None)
@@ -207,10 +219,16 @@ class Script:
                 else find_launcher(self.code, site, self.entry)
             )
             self._processes[site.folder] = ScriptProcess(self.program, program, site, data.options, launch)
+
         header = {
-            "kind": kind, "round": round, "total_rounds": site.rounds, "seed": seed, "party": site.name,
-            "config": dict(self.config), "options": dict(data.options),
-        }  # fmt: skip
+            "kind": kind,
+            "round": round,
+            "total_rounds": site.rounds,
+            "seed": seed,
+            "party": site.name,
+            "config": dict(self.config),
+            "options": dict(data.options),
+        }
         return self._processes[site.folder], header, site
 
     def _build_params(self, tensors: Mapping[str, Array], statistics: Collection[str]) -> Params:
@@ -220,30 +238,37 @@ class Script:
             specs.append(
                 TensorSpec(name, tensor.shape, tensor.dtype.name, role if tensor.dtype.kind == "f" else "counter")
             )
+
         # The initial model may already lack the tensors that are never sent.
         patterns = {p: role for p, role in self.roles.items() if role not in _UNSENT or fnmatch.filter(tensors, p)}
         layout = make_layout(override_roles(specs, patterns))
         shared = {name: tensors[name] for name in layout.names}
         dtype = "float64" if any(tensor.dtype == np.float64 for tensor in shared.values()) else "float32"
-        params = Params.of(shared, [*layout.buffers], dtype)
+        params = Params.of(shared, list(layout.buffers), dtype)
         if not np.isfinite(params.flat).all():
             raise ConfigError("Script: the initial model has NaN or infinite values")
+
         return params
 
     def _compute_delta(self, params: Params, answer: Answer, returns_model: bool) -> Array:
         """Return the change of the script's model, or with ``returns_model`` the model itself: shape (size,)."""
         dtypes: dict[str, str] = answer.header["dtypes"]
-        start, delta = params.tensors(), params.flat.copy() if returns_model else np.zeros_like(params.flat)
-        if missing := [name for name in start if name not in dtypes]:
+        start = params.tensors()
+        delta = params.flat.copy() if returns_model else np.zeros_like(params.flat)
+        missing = [name for name in start if name not in dtypes]
+        if missing:
             raise Fault("sent wrong tensor names", f"{missing[0]!r} is missing; it sent {list(dtypes)[:5]}")
+
         for name, dtype in dtypes.items():
             if name not in start and "float" in dtype and match_role(name, self.roles) not in _UNSENT:
                 detail = f"the run's model has no {name!r}; if it is frozen or constant, say so in the learner's roles"
                 raise Fault("sent wrong tensor names", detail)
+
         for name, view in params.layout.views(delta).items():
             trained = answer.file.get_tensor(name)
             if trained.shape != view.shape:
                 raise Fault("sent a wrong shape", f"{name!r} has shape {trained.shape}, expected {view.shape}")
+
             with np.errstate(over="ignore", invalid="ignore"):
                 if answer.header["is_delta"]:
                     view += trained
@@ -251,8 +276,10 @@ class Script:
                     view[...] = trained
                 elif trained.dtype.kind == "f":  # a counter that a model file included stays unchanged
                     np.subtract(trained, _round_to(start[name], dtypes[name]), out=view, casting="same_kind")
+
             if not np.isfinite(view).all():
                 raise Fault("sent NaN or infinity", f"in {name!r}")
+
         return delta
 
 
@@ -268,7 +295,8 @@ def _call_seeded(factory: Callable[[], Any], rng: Key) -> Any:
     seed = int(rng.generator().integers(2**31))
     with forked() as set_seed, ExitStack() as stack:
         set_seed(seed)
-        if (torch := sys.modules.get("torch")) is not None:
+        torch = sys.modules.get("torch")
+        if torch is not None:
             stack.enter_context(torch.random.fork_rng([]))
             torch.default_generator.manual_seed(seed)
         return factory()

@@ -39,7 +39,8 @@ class Fault(Exception):
 
     def __init__(self, summary: str, detail: str) -> None:
         super().__init__(summary, detail)
-        self.summary, self.detail = summary, detail
+        self.summary = summary
+        self.detail = detail
 
 
 @final
@@ -66,7 +67,10 @@ class ScriptProcess:
     ) -> None:
         require_posix("the learner Script")
         self._bundle = launch
-        self._name, self._program, self._site, self._options = name, program, site, options
+        self._name = name
+        self._program = program
+        self._site = site
+        self._options = options
         self._guardian: subprocess.Popen[bytes] | None = None
         self._folder = Path()
         self._number = 0
@@ -107,11 +111,15 @@ class ScriptProcess:
     def stop(self) -> None:
         """End the script and all its descendants. An idle script may first run the code after its loop."""
         self.signal_stop()
-        process, self._guardian, self.last_round = self._guardian, None, 0.0
+        process = self._guardian
+        self._guardian = None
+        self.last_round = 0.0
         if process is None:
             return
+
         if process.wait() < 0:
             guardian.kill_marked(exchange.FOLDER_VARIABLE, str(self._folder))
+
         remove_tree(self._folder)
 
     def _run_task(self, header: Mapping[str, Any], tensors: Mapping[str, Array], state: Path | None) -> None:
@@ -121,23 +129,27 @@ class ScriptProcess:
             was_running = self._guardian is not None
             if not was_running:
                 self._launch()
+
             self._post(header, tensors, state)
-            if (status := self._wait(was_running)) is None:
+            status = self._wait(was_running)
+            if status is None:
                 return
+
             if not was_running or self._get_path("taken").exists():  # a script may end between two tasks
                 if not retries:
                     raise Fault("ended before it answered", f"exit status {status}")
                 retries -= 1
                 self._log(f"exit status {status}; retrying the task")
+
             self.stop()
 
     def _launch(self) -> None:
-        program, job = self._program, f"hansa-{secrets.token_hex(6)}"
-        self._folder, self._number = (
-            Path(program.exchange or self._site.run.exchange or self._site.folder).resolve() / job,
-            0,
-        )
+        program = self._program
+        job = f"hansa-{secrets.token_hex(6)}"
+        self._folder = Path(program.exchange or self._site.run.exchange or self._site.folder).resolve() / job
+        self._number = 0
         builtins = {"party": self._site.name, "python": sys.executable, "exchange": self._folder, "job": job}
+
         values = {**self._options, **builtins}
         try:
             self._site.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -148,6 +160,7 @@ class ScriptProcess:
         except (OSError, ConfigError) as error:
             remove_tree(self._folder)
             raise Fault("cannot be launched", str(error)) from None
+
         spec: dict[str, Any] = {
             "command": [_substitute(argument, values) for argument in program.command],
             "cancel": [_substitute(argument, values) for argument in program.cancel],
@@ -159,17 +172,24 @@ class ScriptProcess:
             "stop": exchange.STOP,
         }
         self._log(f"launching {job}: {' '.join(spec['command'])}")
+
         try:
             (self._folder / exchange.HEARTBEAT).touch()
+
             # A namespace package, so that a complete Hansa in the script's environment stays importable.
             client = self._folder / "lib" / "hansa" / "client"
             shutil.copytree(Path(exchange.__file__).parent, client, ignore=shutil.ignore_patterns("__pycache__"))
             client.chmod(0o755)  # the source may be read-only, and the copy must be removable
+
             with self._site.log.open("ab") as log:
                 self._guardian = subprocess.Popen(  # noqa: S603
                     [sys.executable, "-I", "-S", guardian.__file__],
-                    stdin=subprocess.PIPE, stdout=log, stderr=log, start_new_session=True,
-                )  # fmt: skip
+                    stdin=subprocess.PIPE,
+                    stdout=log,
+                    stderr=log,
+                    start_new_session=True,
+                )
+
             assert self._guardian.stdin is not None
             with self._guardian.stdin as pipe:
                 pipe.write(json.dumps(spec).encode())
@@ -179,11 +199,13 @@ class ScriptProcess:
     def _build_environment(self, values: Mapping[str, Any]) -> dict[str, str]:
         # If Hansa itself runs as a rank of some job, the script must not take that rank for its own.
         environment = {name: value for name, value in os.environ.items() if name not in RANK_VARIABLES}
+
         # As if Hansa's environment were activated, which it is not under systemd.
         environment["PATH"] = os.pathsep.join([str(Path(sys.executable).parent), environment.get("PATH", os.defpath)])
         environment["PYTHONUNBUFFERED"] = "1"
         environment |= {name: _substitute(value, values) for name, value in self._program.environment.items()}
         paths = filter(None, [str(self._folder / "lib"), environment.get("PYTHONPATH")])
+
         return environment | {"PYTHONPATH": os.pathsep.join(paths)} | self._describe_site()
 
     def _describe_site(self) -> dict[str, str]:
@@ -197,6 +219,7 @@ class ScriptProcess:
     def _post(self, header: Mapping[str, Any], tensors: Mapping[str, Array], state: Path | None) -> None:
         self._number += 1
         self._log(f"{header['kind']}, round {header['round']}")
+
         try:
             (self._folder / guardian.BUSY).touch()
             if state is None:
@@ -212,20 +235,27 @@ class ScriptProcess:
     def _wait(self, was_running: bool) -> int | None:
         """Wait for the answer and return None; or return the exit status if the script ends first."""
         assert self._guardian is not None
-        timeout, start_timeout = self._program.timeout or self._site.run.deadline, self._program.start_timeout
-        has_started, since = was_running, time.monotonic()
+        timeout = self._program.timeout or self._site.run.deadline
+
+        start_timeout = self._program.start_timeout
+        has_started = was_running
+        since = time.monotonic()
         while True:
             status = self._guardian.poll()  # read first: a script may answer and exit at once
             if self._get_path("answer").exists():
                 return None
             if status is not None:
                 return status
+
             if not has_started and self._get_path("taken").exists():
-                has_started, since = True, time.monotonic()
+                has_started = True
+                since = time.monotonic()
+
             limit, setting = (timeout, "timeout") if has_started else (start_timeout, "start_timeout")
             if limit and time.monotonic() - since > limit:
                 table = f"programs.{self._name}" if self._bundle is None else "bundles.launcher"
                 raise Fault("timed out", f"no answer within {limit:g} s; see [{table}] {setting}")
+
             time.sleep(exchange.POLL_INTERVAL)
 
     def _finish(self, kind: str) -> None:
@@ -233,13 +263,16 @@ class ScriptProcess:
         if self._program.lifetime == "round":
             self.stop()
             return
+
         self._get_path("answer").unlink()
+
         # A slow rank may still read earlier tasks, until training has synchronized the ranks.
-        for task in self._folder.glob("*.task") if kind == "train" else ():
-            if int(task.stem) < self._number:
-                task.unlink()
-                task.with_suffix(".taken").unlink(missing_ok=True)
-                shutil.rmtree(task.with_suffix(".state"), ignore_errors=True)
+        if kind == "train":
+            for task in self._folder.glob("*.task"):
+                if int(task.stem) < self._number:
+                    task.unlink()
+                    task.with_suffix(".taken").unlink(missing_ok=True)
+                    shutil.rmtree(task.with_suffix(".state"), ignore_errors=True)
 
     def _get_path(self, suffix: str) -> Path:
         return self._folder / f"{self._number}.{suffix}"
@@ -251,20 +284,24 @@ class ScriptProcess:
             log.write(f"hansa: {time.strftime('%Y-%m-%d %H:%M:%S')} {line}\n")
 
     def _report(self, fault: Fault) -> ProgramFailed:
-        what, path = f"the program {self._name!r} {fault.summary}", self._site.log
+        what = f"the program {self._name!r} {fault.summary}"
+        path = self._site.log
         self._log(f"{what}: {fault.detail}")
         if not self._site.run.is_simulated:
             return ProgramFailed(
                 what, remedy=f"its owner finds the cause in {Path(*path.parts[-3:])} in the node's home"
             )
+
         with path.open("rb") as log:
             log.seek(max(0, path.stat().st_size - _LOG_TAIL_BYTES))
             lines = log.read().decode(errors="replace").rpartition("launching hansa-")[2].splitlines()[1:]
+
         output = [line for line in lines if not line.startswith("hansa: 2")]
         last_line = f"; its last output: {output[-1].strip()}" if output else ""
         remedy = f"see {path}" if self._site.run.keeps_logs else "a run with a folder keeps the whole log"
         error = ProgramFailed(f"{what} ({fault.detail}){last_line}", remedy=remedy)
         error.add_note("\n".join(output))
+
         return error
 
 

@@ -31,9 +31,12 @@ def choose_batch_size(config: TrainConfig, cached: CachedModule, shape: tuple[in
     if config.evaluation_batch_size is not None:
         size = config.evaluation_batch_size
         return min(size, config.batch_size) if backward else size
+
     sizes, convolves = cached.steps.get(("activations", shape), lambda: _measure_activations(cached, shape))
     rows = choose_evaluation_batch_size(config.batch_size, math.prod(shape), sum(sizes) if backward else max(sizes))
-    return min(rows, _MAX_CONV_ROWS) if convolves and cached.device.type == "cpu" else rows
+    if convolves and cached.device.type == "cpu":
+        return min(rows, _MAX_CONV_ROWS)
+    return rows
 
 
 def _measure_activations(cached: CachedModule, shape: tuple[int, ...]) -> tuple[list[int], bool]:
@@ -45,9 +48,11 @@ def _measure_activations(cached: CachedModule, shape: tuple[int, ...]) -> tuple[
 
     x = cached.features(np.zeros((_TRIAL_ROWS, *shape), np.int64))
     layers = [layer for layer in cached.module.modules() if not isinstance(layer, torch.jit.ScriptModule)]
-    hooks = [layer.register_forward_hook(record) for layer in layers if not [*layer.children()]]
-    start, was_training = cached.flat.clone(), cached.module.training
+    hooks = [layer.register_forward_hook(record) for layer in layers if not list(layer.children())]
+    start = cached.flat.clone()
+    was_training = cached.module.training
     cached.set_training(False)
+
     try:
         with torch.no_grad(), forked(cached.device, cached.runs_user_code):
             cached.module(x)
@@ -56,4 +61,5 @@ def _measure_activations(cached: CachedModule, shape: tuple[int, ...]) -> tuple[
             hook.remove()
         cached.load(start)
         cached.set_training(was_training)
+
     return sizes, any(isinstance(layer, nn.Conv1d | nn.Conv2d | nn.Conv3d) for layer in layers)

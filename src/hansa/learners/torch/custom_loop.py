@@ -118,10 +118,12 @@ class TorchLoop:
         coerce_fields(self, "batch_size", "device")
         validation.count("TorchLoop.batch_size", self.batch_size)
         validation.choice("TorchLoop.buffers", self.buffers, ("average", "local", "frozen"))
+
         for name in ("train", "test"):
             function = getattr(self, name)
             if not (callable(function) or isinstance(function, str) or (function is None and name == "test")):
                 raise ConfigError(f"TorchLoop.{name} must be a function (model, batches), not {function!r}")
+
         plain = Torch(
             model=self.model,
             loss=self.loss,
@@ -191,9 +193,13 @@ class TorchLoop:
     def find_layers(self, group: LayerGroup, params: Params, example: Examples) -> frozenset[str] | None:
         """Return the tensors of a layer group; None if that needs a forward pass, and Hansa cannot call the model."""
         if group == "batch_norm" and not params.layout.omits_base:
-            return find_batch_norm(build_module(self._spec, _get_shape(example), 0)) & {*params.layout.names}
+            return find_batch_norm(build_module(self._spec, _get_shape(example), 0)) & set(params.layout.names)
+
         with suppress(ConfigError):
-            return self._on_cpu().find_layers(group, params, example) if example.shape or group == "head" else None
+            if example.shape or group == "head":
+                return self._on_cpu().find_layers(group, params, example)
+            return None
+
         return None
 
     def list_running_statistics(self, params: Params, example: Examples) -> frozenset[str]:
@@ -204,15 +210,19 @@ class TorchLoop:
             layers = list_norm_layers(module).keys() - list_pinned_layers(module).keys()
             return frozenset(name for name in params.layout.buffers if name.rpartition(".")[0] in layers)
 
-        return frozenset() if self.buffers == "frozen" else _RUNNING_STATISTICS.get((self._spec, params.layout), find)
+        if self.buffers == "frozen":
+            return frozenset()
+        return _RUNNING_STATISTICS.get((self._spec, params.layout), find)
 
     def fit(self, params: Params, data: Examples, work: LocalWork, rng: Key) -> Update:
         """Train one party; a party without examples returns a zero update of weight 0."""
         require_plain(LocalWork(full_batch=work.full_batch), "a custom training loop", "Torch")
         if not len(data):
             return Update(Tensor(make_idle_delta(params, work)), 0.0, {"steps": 0.0})
+
         models, (work,) = apply_start_values(params, [work])
-        params, seed = models if isinstance(models, Params) else models[0], seed_from(rng.child("torch"))
+        params = models if isinstance(models, Params) else models[0]
+        seed = seed_from(rng.child("torch"))
         with (
             torch.enable_grad(),
             self._open(params, data, seed, shuffle=True) as (module, batches, counter),
@@ -220,12 +230,16 @@ class TorchLoop:
         ):
             start_training(module, freeze_statistics=self.buffers == "frozen")
             versions = [(parameter, parameter._version) for parameter in module.parameters()]
+
             with hook_gradients(module, params, work) as hook:
-                context.device, context._hook = counter.device, hook
+                context.device = counter.device
+                context._hook = hook
                 train = partial(call_loop, "train", self.train, module, batches, context)
                 scalars = run_training(train, work, hook, counter)
+
             module.zero_grad()  # frees the gradients before the delta is allocated
             delta = compute_delta(module, params, "TorchLoop.train", returns_model=work.returns_model)
+
             # A loop may restore its initial weights, so a zero delta is fine if a parameter was written.
             is_written = hook.steps or any(parameter._version != version for parameter, version in versions)
             trained = params.layout.trained
@@ -234,10 +248,13 @@ class TorchLoop:
                 raise ConfigError(
                     "TorchLoop.train left the model unchanged; build the optimizer from model.parameters(), and do not train a copy"
                 )
+
             weight = _count_examples("train", data, scalars, counter, has_run=bool(is_written))
             scalars |= {"steps": float(counter.batches or hook.max_steps), **hook.summarize_steps()}
+
         if self.keeps_statistics and not work.statistics:
             delta[trained:] = 0
+
         return Update(Tensor(hook.append_gradient(delta)), weight, scalars)
 
     def fit_many(
@@ -256,6 +273,7 @@ class TorchLoop:
             return self.plain.evaluate(params, data)
         if not len(data):
             raise DataError("TorchLoop has no examples to evaluate on; exclude parties with an empty test set")
+
         with torch.no_grad(), self._open(params, data, 0, shuffle=False) as (module, batches, counter):
             module.eval()
             if self.test is None:
@@ -264,11 +282,14 @@ class TorchLoop:
             context = read_context(data, 0, 0)
             context.device = counter.device
             result = call_loop("test", self.test, module, batches, context)
+
         if not isinstance(result, Mapping):
             raise ConfigError(f"TorchLoop.test must return a dict such as {{'loss': 0.3}}, not {type(result).__name__}")
+
         metrics = to_scalars("test", result)
         if isinstance(data, LocalData):
             metrics["examples"] = _count_examples("test", data, metrics, counter, has_run=True)
+
         return metrics
 
     def evaluate_many(self, params: Params, datas: Sequence[Examples]) -> list[Metrics]:
@@ -325,9 +346,11 @@ def _count_examples(
     """
     if not isinstance(data, LocalData):
         return float(len(data))
+
     count = scalars.pop("examples", counter.size or counter.examples)
     if count is None or (has_run and not count and not counter.batches) or not 0 <= count < np.inf:
         raise ConfigError(
             f"TorchLoop cannot count the examples of this party's data; let {name} return their number as 'examples'"
         )
+
     return float(count)

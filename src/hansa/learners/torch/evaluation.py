@@ -38,15 +38,18 @@ def evaluate_parties(
     if needs_all_outputs and not can_hold_outputs(cached, datas):
         if len(datas) == 1:
             return [_evaluate_by_batch(config, cached, loss, metrics, datas[0], size)]
-        start, separate = cached.flat.clone(), []
+        start = cached.flat.clone()
+        separate = []
         for data in datas:
             cached.load(start)
             separate += evaluate_parties(config, cached, loss, metrics, [data])
         return separate
+
     per_example = {"loss": loss.each} | {metric.name: metric.each for metric in metrics}
     columns: dict[str, list[torch.Tensor]] = {
         name: [] for name, function in per_example.items() if function is not None
     }
+
     outputs: list[torch.Tensor] = []
     targets: list[torch.Tensor] = []
     label_fractions: list[torch.Tensor] = []
@@ -54,22 +57,28 @@ def evaluate_parties(
         for x, y in iter_batches(cached, loss, datas, size, seed):
             with config.make_autocast():
                 output = cached.module(x).to(cached.loss_dtype)
+
             for name, function in per_example.items():
                 if function is not None:
                     columns[name].append(function(output, y))
+
             label_fractions.append(labelled_fraction(loss, y))
             if needs_all_outputs:
                 outputs.append(output)
                 targets.append(y)
+
         starts = np.cumsum([0, *(len(data) for data in datas)])
         means = _means(columns, label_fractions, starts)
+
         results = [{name: values[party] for name, values in means.items()} for party in range(len(datas))]
         if needs_all_outputs:
-            output, target = torch.cat(outputs), torch.cat(targets)
+            output = torch.cat(outputs)
+            target = torch.cat(targets)
             for values, first, last in zip(results, starts, starts[1:], strict=False):
                 if loss.each is None:
                     values["loss"] = float(loss.mean(output[first:last], target[first:last]))
                 values |= compute_dataset_metrics(metrics, loss, output[first:last], target[first:last])
+
     order = ["loss", *(metric.name for metric in metrics)]
     return [{name: values[name] for name in (*order, *(values.keys() - order))} for values in results]
 
@@ -87,7 +96,8 @@ def _evaluate_by_batch(
         for x, y in iter_batches(cached, loss, [data], size, seed):
             with config.make_autocast():
                 output = cached.module(x).to(cached.loss_dtype)
-            if terms := count_terms(loss, y):
+            terms = count_terms(loss, y)
+            if terms:
                 running.add_loss(float(loss.mean(output, y)), terms)
             running.add_outputs(output, y)
         return running.compute()
@@ -97,6 +107,7 @@ def predict_outputs(config: TrainConfig, cached: CachedModule, x: Array) -> Arra
     """Return the loaded model's outputs for features ``x``, in batches."""
     size = choose_batch_size(config, cached, x.shape[1:])
     cached.set_training(False)
+
     outputs = np.zeros((0, *cached.output_shape(x.shape[1:])), np.float32)
     with torch.no_grad(), config.make_autocast(), forked(cached.device, cached.runs_user_code) as seed:
         seed(0)
@@ -105,6 +116,7 @@ def predict_outputs(config: TrainConfig, cached: CachedModule, x: Array) -> Arra
             if not first:
                 outputs = np.empty((len(x), *output.shape[1:]), output.dtype)
             outputs[first : first + size] = output
+
     return outputs
 
 
@@ -125,6 +137,7 @@ def iter_batches(
             x = cached.features(np.take(base_x, rows[first : first + limit], axis=0))
             yield x, cached.targets(loss, tuple(x.shape[1:]), np.take(base_y, rows[first : first + limit], axis=0))
         return
+
     start = cached.flat.clone() if separate else None
     for data in datas:
         if start is not None:
@@ -144,9 +157,11 @@ def _means(
     """Return each column's mean per party, weighting each example by its fraction of labelled positions."""
     if not columns:
         return {}
+
     weights = np.add.reduceat(torch.cat(label_fractions).cpu().double().numpy(), starts[:-1])
     if not weights.all():
         raise DataError("the evaluation examples have no labels; exclude parties without labels")
+
     return {
         name: (np.add.reduceat(torch.cat(parts).cpu().double().numpy(), starts[:-1]) / weights).tolist()
         for name, parts in columns.items()

@@ -27,6 +27,7 @@ def compute_gradient(config: TrainConfig, cached: CachedModule, loss: Loss, data
     fits_one_batch = len(data) <= min(config.batch_size, config.evaluation_batch_size or config.batch_size)
     size = max(1, len(data)) if fits_one_batch else choose_batch_size(config, cached, data.shape, backward=True)
     cached.set_training(False)
+
     total = torch.zeros(cached.trained_size, dtype=cached.loss_dtype, device=cached.device)
     with (
         forked(cached.device, cached.runs_user_code or loss.each is None) as seed,
@@ -37,19 +38,24 @@ def compute_gradient(config: TrainConfig, cached: CachedModule, loss: Loss, data
             start = cached.flat.clone()
             with torch.no_grad():
                 pairs = [(cached.module(x), y) for x, y in iter_batches(cached, loss, [data], size, seed)]
+
             output, target = (torch.cat(parts) for parts in zip(*pairs, strict=True))
             output = output.to(cached.loss_dtype).requires_grad_()
             output_grads = torch.split(torch.autograd.grad(loss.mean(output, target), output)[0], size)
             cached.load(start)
             for (x, _), output_grad in zip(iter_batches(cached, loss, [data], size, seed), output_grads, strict=True):
                 total += _backpropagate(cached.module(x).to(cached.loss_dtype), cached.trained, output_grad)
+
             return array_of(total)
+
         terms = 0.0
         for x, y in iter_batches(cached, loss, [data], size, seed):
-            if count := count_terms(loss, y):
+            count = count_terms(loss, y)
+            if count:
                 share = 1.0 if loss.is_sum else count / len(data)
                 total += _backpropagate(loss.mean(cached.module(x).to(cached.loss_dtype), y) * share, cached.trained)
                 terms += count
+
     return array_of(total if loss.is_sum or terms in (0, len(data)) else total * (len(data) / terms))
 
 
@@ -57,6 +63,7 @@ def compute_representation(config: TrainConfig, cached: CachedModule, x: Array) 
     """Return the input of the loaded model's last trained layer in evaluation, shape (n, width)."""
     size = choose_batch_size(config, cached, x.shape[1:])
     cached.set_training(False)
+
     with torch.no_grad(), forked(cached.device, cached.runs_user_code) as seed:
         seed(0)
         starts = range(0, max(len(x), 1), size)
@@ -67,12 +74,14 @@ def backpropagate_representation(config: TrainConfig, cached: CachedModule, x: A
     """Return the gradient of ``(representation * output_grad).sum()`` with respect to the trainable parameters."""
     size = choose_batch_size(config, cached, x.shape[1:], backward=True)
     cached.set_training(False)
+
     total = torch.zeros(cached.trained_size, dtype=cached.loss_dtype, device=cached.device)
     with forked(cached.device, cached.runs_user_code) as seed, allow_rnn_backward(cached.module, cached.device):
         seed(0)
         for first in range(0, len(x), size):
             features = _represent(config, cached, x[first : first + size])
             total += _backpropagate(features, cached.trained, tensor_of(output_grad[first : first + size]).to(features))
+
     return array_of(total)
 
 
@@ -82,19 +91,25 @@ def _represent(config: TrainConfig, cached: CachedModule, x: Array) -> torch.Ten
     Raises:
         ConfigError: that layer is not linear, or has no part in the output.
     """
-    head, trained = find_layers(cached, "head", x.shape[1:]), cached.layout.names[: len(cached.trained)]
+    head = find_layers(cached, "head", x.shape[1:])
+    trained = cached.layout.names[: len(cached.trained)]
     name = [name for name in trained if head is None or name in head][-1].rpartition(".")[0]
-    layer, captured, features = cached.module.get_submodule(name), list[torch.Tensor](), cached.features(x)
+    layer = cached.module.get_submodule(name)
+    captured = list[torch.Tensor]()
+
+    features = cached.features(x)
     handle = layer.register_forward_pre_hook(lambda _, inputs: captured.append(inputs[0]))
     try:
         with config.make_autocast():
             cached.module(features)
     finally:
         handle.remove()
+
     if not (isinstance(layer, nn.Linear) and captured):
         raise ConfigError(
             f"the last layer of model {type(cached.module).__name__} is not linear, so its input cannot be used as a representation"
         )
+
     return captured[-1].flatten(1).to(cached.loss_dtype)
 
 
@@ -109,12 +124,15 @@ def forward_segment(config: TrainConfig, cached: CachedModule, x: torch.Tensor, 
             f"model {type(cached.module).__name__} has running statistics, which split learning does not support;"
             f" use GroupNorm or LayerNorm instead of BatchNorm"
         )
+
     cached.output_shape(tuple(x.shape[1:]))
     cached.set_training(True)
+
     with forked(cached.device, cached.runs_user_code) as seed, allow_rnn_backward(cached.module, cached.device):
         seed(seed_from(rng.child("torch")))
         with config.make_autocast():
             output: torch.Tensor = cached.module(x)
+
     return output.to(cached.loss_dtype)
 
 
@@ -132,6 +150,7 @@ def backward_segment(
         raise ConfigError(
             f"the output gradient has shape {output_grad.shape}, but the output has shape {tuple(output.shape)}"
         )
+
     grads = torch.autograd.grad(output, leaves, tensor_of(output_grad).to(output), materialize_grads=True)
     flat_grad = torch.cat([part.reshape(-1) for part in grads[: len(cached.trained)]])
     return array_of(flat_grad), array_of(grads[-1]) if features.requires_grad else None

@@ -58,7 +58,9 @@ class _Cache:
         self.trainers: OrderedDict[Hashable, Any] = OrderedDict()
 
     def clear(self) -> None:
-        self.key, self.model, self.verified = None, None, b""
+        self.key = None
+        self.model = None
+        self.verified = b""
         self.trainers.clear()
 
 
@@ -113,6 +115,7 @@ class HuggingFace:
     def __post_init__(self) -> None:
         coerce_fields(self, "server_builds")
         check_roles("HuggingFace.roles", self.roles)
+
         for name, value in (("model", self.model), ("trainer", self.trainer)):
             if not (isinstance(value, str) or callable(value)):
                 raise ConfigError(
@@ -139,7 +142,9 @@ class HuggingFace:
         """Return the trainable tensors of the model that the factory builds from ``rng``."""
         if example.shape and not isinstance(example, LocalData):
             require_options("HuggingFace.trainer", example)
-        return self.build_initial_model(seed_from(rng)) if self.server_builds else Params.of({})
+        if self.server_builds:
+            return self.build_initial_model(seed_from(rng))
+        return Params.of({})
 
     def build_initial_model(self, seed: int = 0) -> Params:
         """Return the trainable tensors and the base's fingerprint, which ``hansa.artifacts.model_file.write`` saves."""
@@ -159,7 +164,9 @@ class HuggingFace:
 
     def init_at_party(self, rng: Key, data: Examples) -> Params | None:
         """Return the initial model if this party's trainer adds adapters that :meth:`init` would lack; else None."""
-        return self._init_added_adapters(seed_from(rng), data) if self.server_builds else None
+        if self.server_builds:
+            return self._init_added_adapters(seed_from(rng), data)
+        return None
 
     def has_added_layers(self, params: Params) -> bool:
         """Return whether the parameters belong to adapters that the trainer adds."""
@@ -181,6 +188,7 @@ class HuggingFace:
             return None
         if self.has_added_layers(params):
             return find_task_head(self.restored(params), params.layout)
+
         with _CACHE.lock:
             model = self._get_model(with_roles(self.model, self.roles), get_frozen_seed(params.layout))
             return find_task_head(model, params.layout)
@@ -191,12 +199,14 @@ class HuggingFace:
         params = models if isinstance(models, Params) else models[0]
         if not len(data) or 0 in (work.steps, work.epochs):
             return Update(Tensor(make_idle_delta(params, work)), 0.0, {"loss": 0.0, "steps": 0.0})
+
         with _CACHE.lock, torch.enable_grad(), forked(resolve_device("HuggingFace", "auto"), user_code=True):
             party = self._load(params, data)
             with hook_gradients(party.model, params, work) as hook:
                 scalars, examples = party.train(Continuation(data, work), work)
             delta = compute_delta(party.model, params, "HuggingFace.trainer", returns_model=work.returns_model)
             delta = hook.append_gradient(delta)
+
         return Update(
             Tensor(delta), float(examples), {**scalars, "steps": float(hook.max_steps), **hook.summarize_steps()}
         )
@@ -213,7 +223,9 @@ class HuggingFace:
         key = (model, self.trainer, seed)  # a trainer that adds adapters freezes the cached base
         if _CACHE.model is None or _CACHE.key != key:
             _CACHE.clear()  # first, so that two bases are never in memory
-            _CACHE.model, _CACHE.key = build(model, None, seed), key
+            _CACHE.model = build(model, None, seed)
+            _CACHE.key = key
+
         return _CACHE.model
 
     def _init_added_adapters(self, seed: int, data: Examples) -> Params | None:
@@ -224,18 +236,24 @@ class HuggingFace:
             base = self._get_model(self.model, seed)
             if added_adapters.has_adapters(base):
                 return None
+
             model = added_adapters.copy_structure(base)
             trained: Any = getattr(self._call_factory(model, local, trains=True), "model", None)
-            if not (config := added_adapters.record_config(trained, model)):
+            config = added_adapters.record_config(trained, model)
+            if not config:
                 return None
+
             if added_adapters.modifies_base(config):
                 _CACHE.clear()
                 base = copy.deepcopy(base)  # it shares its storage with the trainer's model
+
             added_adapters.require_rebuildable(trained, base, config)
             return read_params(added_adapters.assign_roles(trained, base, self.roles, seed), seed)
 
     def _get_factory(self) -> Any:
-        return import_object(self.trainer, "HuggingFace.trainer") if isinstance(self.trainer, str) else self.trainer
+        if isinstance(self.trainer, str):
+            return import_object(self.trainer, "HuggingFace.trainer")
+        return self.trainer
 
     def _gets_datasets(self, data: LocalData) -> bool:
         return data.has_loader and "train_dataset" in inspect.signature(self._get_factory()).parameters
@@ -247,12 +265,15 @@ class HuggingFace:
 
     def _load(self, params: Params, data: Examples, trains: bool = True) -> Any:
         """Return the party's trainer, with ``params`` in its model."""
-        config, local = get_adapter_config(params.layout.frozen), require_options("HuggingFace.trainer", data)
+        config = get_adapter_config(params.layout.frozen)
+        local = require_options("HuggingFace.trainer", data)
         spec = self.model if config else with_roles(self.model, self.roles)
         original = self._get_model(spec, get_frozen_seed(params.layout))
         if not config:
             _verify_base(spec, original, params)
+
         trainers = _CACHE.trainers
+
         # An evaluation holds only the test set, so its trainer cannot serve for training.
         has_training_set = self._gets_datasets(local) and trains
         key = (repr(local.options), data.site and data.site.name, has_training_set, config, repr(self.roles))
@@ -262,8 +283,10 @@ class HuggingFace:
             with forked(torch.device("cpu"), user_code=True) as set_seed:
                 set_seed(0)
                 trainers[key] = self._make_trainer(original, params.layout, local, trains)
+
         if config:
             _verify_base(with_roles(spec, self.roles), trainers[key].model, params)
+
         load_params(trainers[key].model, params, "HuggingFace.model")
         return trainers[key]
 
@@ -275,6 +298,7 @@ class HuggingFace:
             shared = [p for p in original.parameters() if not p.requires_grad]
         else:  # peft will freeze the matrices, but may train biases
             shared = [] if added_adapters.modifies_base(config) else [p for p in original.parameters() if p.ndim > 1]
+
         # A copy, because trainers alter their model: DPOTrainer adds a reference adapter, and SFTTrainer patches it.
         model = copy.deepcopy(original, {id(p): p for p in shared})
         trainer = self._call_factory(model, data, trains)
@@ -286,8 +310,10 @@ class HuggingFace:
                 f"HuggingFace.trainer has another peft_config than the run, whose is {config.decode()}; every party needs"
                 " the same"
             )
+
         if config:
             model = added_adapters.assign_roles(trainer.model, original, self.roles, get_frozen_seed(layout))
+
         return PartyTrainer(trainer, model)
 
 

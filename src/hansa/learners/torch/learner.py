@@ -84,7 +84,10 @@ from hansa.learners.torch.model.roles import check_lora_roles, list_module_tenso
 from hansa.privacy.dp_sgd import DPSGDConfig, PrivateSteps, refuse_private, require_noise
 
 _PRECISIONS = {"float32": None, "bfloat16": torch.bfloat16, "float16": torch.float16}
-_CHUNK_BYTES, _MAX_CHUNK, _MAX_CHUNK_LARGE_MODEL, _SMALL_MODEL_SIZE = 160 * 2**20, 100, 25, 10_000
+_CHUNK_BYTES = 160 * 2**20
+_MAX_CHUNK = 100
+_MAX_CHUNK_LARGE_MODEL = 25
+_SMALL_MODEL_SIZE = 10_000
 
 
 @final
@@ -198,16 +201,21 @@ class Torch:
             raise ConfigError(
                 f"Torch.optimizer must be SGD, Adam or AdamW from hansa.learners.optimizers, not {self.optimizer!r}"
             )
+
         if isinstance(self.optimizer, Adam | AdamW):  # a plan gives a list, but learners must be hashable
             beta_1, beta_2 = self.optimizer.betas
             object.__setattr__(self, "optimizer", replace(self.optimizer, betas=(beta_1, beta_2)))
+
         for name in ("batch_size", "epochs", "accumulate"):
             validation.count(f"Torch.{name}", getattr(self, name))
+
         for name in ("steps", "evaluation_batch_size"):
             if getattr(self, name) is not None:
                 validation.count(f"Torch.{name}", getattr(self, name))
+
         if self.clip_gradient is not None:
             validation.positive("Torch.clip_gradient", self.clip_gradient)
+
         validation.count("Torch.expected_fits", self.expected_fits, least=0)
         for name, value, choices in (
             ("buffers", self.buffers, ("average", "local")),
@@ -216,6 +224,7 @@ class Torch:
         ):
             if value not in choices:
                 raise ConfigError(f"Torch.{name} {value!r} is unknown; {nearest(str(value), choices)}")
+
         if self.private is not None and (self.engine not in ("auto", "sequential") or self.precision != "float32"):
             raise ConfigError("Torch.private needs engine 'auto' or 'sequential', and precision 'float32'")
         if self.private is not None and self.accumulate > 1:
@@ -223,20 +232,24 @@ class Torch:
                 "Torch.private splits each batch into microbatches itself; remove Torch.accumulate, and multiply"
                 " batch_size by it"
             )
+
         check_layers(self.rates, self.unfreezes)
         check_roles("Torch.roles", self.roles)
         if self.private is not None and (self.rates or self.unfreezes):
             raise ConfigError(
                 "Torch.private does not support per-layer settings; remove Torch.rates and Torch.unfreezes"
             )
+
         if isinstance(self.metrics, str):
             object.__setattr__(self, "metrics", (self.metrics,))
         elif self.metrics is not None:
             object.__setattr__(self, "metrics", tuple(self.metrics))
+
         object.__setattr__(self, "loss", serialize_loss(self.loss))
         loss = resolve_loss(self.loss)
         if self.private is not None:
             loss = make_stateless(loss)
+
         object.__setattr__(self, "resolved_loss", loss)
         object.__setattr__(self, "resolved_metrics", resolve_metrics(self.metrics, loss))
 
@@ -248,23 +261,28 @@ class Torch:
         """
         if isinstance(example, LocalData):
             self._check_lazy()
+
         if isinstance(self.model, LoRA):  # a trial would load the base, so the parties check the rest
             if self.model.classes:
                 check_class_weights(self.resolved_loss, (self.model.classes,))
             require_noise(self.private)
             return check_lora_roles(init_lora(self.model, rng), self.roles)
+
         if isinstance(example, LocalData):  # only its batches tell how to call the model
             return init_params(with_roles(self.model, self.roles), example.shape or None, rng, trial=False)
+
         params = init_params(with_roles(self.model, self.roles), example.shape, rng)
         cached = get_cached_module(self._make_config(), params, example.shape)
         check_class_weights(self.resolved_loss, cached.output_shape(example.shape))
         check_last_layer(self.resolved_loss, cached.traced_output(example.shape))
         require_noise(self.private)
+
         if self.private is not None:
             weights = tensor_of(params.flat).to(cached.device)
             check_model(cached, weights, example)
             if example.labelled:
                 select_method(self.resolved_loss, cached, weights, example, use_loop=True)
+
         return params
 
     def restored(self, params: Params) -> nn.Module:
@@ -279,16 +297,19 @@ class Torch:
         model = with_roles(self.model, self.roles)
         module = build(select_factory(model, params.layout), None, get_frozen_seed(params.layout))
         verify_frozen(model, module, params.layout)
+
         tensors = {name: tensor_of(np.asarray(value)) for name, value in params.tensors().items()}
         try:
             unexpected = module.load_state_dict(tensors, strict=False).unexpected_keys
         except RuntimeError as error:
             raise ConfigError(f"the parameters do not match Torch.model: {' '.join(str(error).split())}") from error
+
         if unexpected:
             raise ConfigError(
                 f"the parameters do not match Torch.model: {type(module).__name__} has no {unexpected[0]!r}; if the plan's"
                 f" model was an instance, load the file into such a module with load_state_dict"
             )
+
         return module.eval()
 
     def complete(self, params: Params) -> dict[str, Array]:
@@ -315,6 +336,7 @@ class Torch:
             if group == "head" and isinstance(self.model, LoRA):
                 return find_head(build(self.model.build_without_base, None, 0), params.layout)
             return None
+
         if group == "head" and not example.shape:
             return find_head(build(with_roles(self.model, self.roles), None, 0), params.layout)
         return find_layers(self._load(params, example.shape)[1], group, example.shape)
@@ -323,6 +345,7 @@ class Torch:
         """Train from ``params`` on ``data``; ``scalars`` holds ``steps`` and, without :attr:`private`, ``loss``."""
         if not isinstance(data, LocalData):
             return self.fit_many(params, [data], [work], [rng])[0]
+
         self._check_lazy()
         models, works = apply_start_values(params, [work])
         model = get_initial_values(models)[0]
@@ -333,6 +356,7 @@ class Torch:
         exchanged = cached.extract_exchanged(model)
         origin = tensor_of(exchanged.flat).to(cached.device)
         duration = Duration(self.epochs, self.steps, self.drop_last)
+
         return pad_updates([fit_lazy(config, cached, origin, data, work, duration, rng)], exchanged, model)[0]
 
     @property
@@ -342,7 +366,8 @@ class Torch:
         return fast_engine if self.private is None else "private (DP-SGD)"
 
     def _check_lazy(self) -> None:
-        if setting := self.reads_rows:
+        setting = self.reads_rows
+        if setting:
             raise ConfigError(
                 f"Torch.{setting} needs arrays, but the data is read lazily; remove the setting, or load the data with"
                 " hs.data.arrays or from an npz, csv or parquet source"
@@ -369,17 +394,20 @@ class Torch:
         """
         if not datas:
             return []
-        if any(issubclass(kind, LocalData) for kind in {*map(type, datas)}):
+        if any(issubclass(kind, LocalData) for kind in set(map(type, datas))):
             return fit_sequentially(self.fit, params, datas, works, rngs)
+
         params, works = apply_start_values(params, works)
         works = apply_unfreezing(works, get_initial_values(params)[0].layout, self.rates, self.unfreezes)
         if len({work.trains for work in works}) > 1:  # an engine needs one trainable set for all parties
             return self._fit_by_trainable_set(params, datas, works, rngs)
-        counts = [*map(len, datas)]
+
+        counts = list(map(len, datas))
         model, start = get_initial_values(params)
         make_frozen_mask(model.layout, works[0].trains)
         if not any(counts):
             return [make_zero_update(model, self.private is not None) for _ in datas]
+
         example = datas[next(index for index, count in enumerate(counts) if count)]
         config = self._make_config(training=True)
         cached = get_cached_module(config, model, example.shape)
@@ -387,20 +415,34 @@ class Torch:
         if self.private is None:  # both depend on the examples, which DP-SGD allows only for the clipped gradient
             config = replace(config, loss=mask_unlabelled(config.loss, datas))
             cached.check_reproducible(example)
+
         if not isinstance(params, Params) and exchanged.size < model.size:  # frozen values differ by party
             return fit_sequentially(self.fit, params, datas, works, rngs)
+
         origin = tensor_of(exchanged.flat if start.ndim == 1 else start).to(cached.device)
         if self.private is not None:
             steps = [self._minibatches(n, work) if n else None for n, work in zip(counts, works, strict=True)]
             use_loop = self.engine == "sequential"
-            updates = fit_private(config, cached, self.private, origin, datas, works, steps, rngs, use_loop)
+            updates = fit_private(
+                config,
+                cached,
+                privacy=self.private,
+                start=origin,
+                datas=datas,
+                works=works,
+                schedules=steps,
+                rngs=rngs,
+                use_loop=use_loop,
+            )
             return pad_updates(updates, exchanged, model)
+
         dispatcher = Dispatcher(config, cached, self.engine, self.expected_fits, example)
         results = dispatcher.train(origin, datas, counts, works, rngs, self._minibatches)
         updates = [make_zero_update(exchanged, is_private=False) if update is None else update for update in results]
         if config.loss.normalizing_weights or [data for data in datas if data.weights is not None]:
             weights = [aggregation_weight(config.loss, data) for data in datas]
             updates = [Update(u.delta, weight, u.scalars) for u, weight in zip(updates, weights, strict=True)]
+
         return pad_updates(updates, exchanged, model)
 
     def _fit_by_trainable_set(
@@ -419,6 +461,7 @@ class Torch:
                 models, [datas[i] for i in members], [works[i] for i in members], [rngs[i] for i in members]
             )
             by_party |= zip(members, updates, strict=True)
+
         return [by_party[index] for index in range(len(datas))]
 
     def _minibatches(self, count: int, work: LocalWork) -> Minibatches:
@@ -444,8 +487,10 @@ class Torch:
                 raise DataError(
                     f"party {index} of {len(datas)} in this call has no examples to evaluate on; exclude it"
                 )
+
         if not datas or any(isinstance(data, LocalData) for data in datas):
             return [self.evaluate(params, data) for data in datas]
+
         config, cached = self._load(params, datas[0].shape)
         loss = with_sample_weights(config.loss, datas)
         metrics = tuple(with_sample_weights(metric, datas) for metric in self.resolved_metrics)
@@ -529,6 +574,7 @@ class Torch:
                 row[: cached.trained_size] = compute_gradient(
                     config, cached, with_sample_weights(config.loss, [data]), data
                 )
+
         return Dense(grads)
 
     def represent(self, params: Params, x: Array) -> Array:
@@ -582,16 +628,16 @@ class Torch:
 
     def _make_config(self, training: bool = False) -> TrainConfig:
         return TrainConfig(
-            with_roles(self.model, self.roles),
-            resolve_device("Torch", self.device, required=training),
-            self.resolved_loss,
-            self.optimizer,
-            self.batch_size,
-            self.clip_gradient,
-            _PRECISIONS[self.precision],
-            self.buffers,
-            tuple(sorted(self.rates.items())) if {*self.rates.values()} - {0, 1} else (),
-            self.private is not None,
-            self.accumulate,
-            self.evaluation_batch_size,
+            model=with_roles(self.model, self.roles),
+            device=resolve_device("Torch", self.device, required=training),
+            loss=self.resolved_loss,
+            optimizer=self.optimizer,
+            batch_size=self.batch_size,
+            clip_gradient=self.clip_gradient,
+            autocast=_PRECISIONS[self.precision],
+            buffers=self.buffers,
+            rates=tuple(sorted(self.rates.items())) if set(self.rates.values()) - {0, 1} else (),
+            private=self.private is not None,
+            accumulate=self.accumulate,
+            evaluation_batch_size=self.evaluation_batch_size,
         )

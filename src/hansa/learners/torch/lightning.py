@@ -114,10 +114,12 @@ class Lightning:
         validation.count("Lightning.epochs", self.epochs)
         if not (self.data is None or isinstance(self.data, str) or callable(self.data)):
             raise ConfigError("Lightning.data must be a DataModule class or factory, so that each party builds its own")
+
         if isinstance(self.trainer, Mapping):
             check_settings(self.trainer, from_function=False)
         elif not (self.trainer is None or isinstance(self.trainer, str) or callable(self.trainer)):
             raise ConfigError("Lightning.trainer must be a dict of Trainer arguments, or a function that returns one")
+
         check_roles("Lightning.roles", self.roles)
         object.__setattr__(
             self,
@@ -145,10 +147,13 @@ class Lightning:
         for name in ("training_step", "configure_optimizers"):
             if not callable(getattr(module, name, None)):
                 raise ConfigError(f"Lightning.model {name_of(module)} has no {name}; for a plain module use Torch")
-        if not [*module.parameters()]:
+
+        if not list(module.parameters()):
             raise ConfigError(f"Lightning.model {name_of(module)} has no parameters to train; {REMEDY}")
+
         if self._runs_without_trainer(module):
             duck_typed.configure_optimizer(module)
+
         return read_params(module, seed)
 
     def restored(self, params: Params) -> Any:
@@ -169,9 +174,13 @@ class Lightning:
     def find_layers(self, group: LayerGroup, params: Params, example: Examples) -> frozenset[str] | None:
         """Return the tensors of a layer group; None if that needs a forward pass, and Hansa cannot call the model."""
         if group == "batch_norm":
-            return find_batch_norm(self._load(params, example)) & {*params.layout.names}
+            return find_batch_norm(self._load(params, example)) & set(params.layout.names)
+
         with suppress(ConfigError, NotImplementedError):
-            return self.plain.find_layers(group, params, example) if example.shape or group == "head" else None
+            if example.shape or group == "head":
+                return self.plain.find_layers(group, params, example)
+            return None
+
         return None
 
     def list_running_statistics(self, params: Params, example: Examples) -> frozenset[str]:
@@ -189,33 +198,44 @@ class Lightning:
         epochs = self.epochs if work.epochs is None else work.epochs
         if not len(data) or not (epochs if work.steps is None else work.steps):
             return Update(Tensor(make_idle_delta(params, work)), float(len(data)), {"loss": 0.0, "steps": 0.0})
-        continuation, device = Continuation(data, work), resolve_device("Lightning", self.device)
-        module, exchanged = self._load(params, data), frozenset(params.layout.names)
+
+        continuation = Continuation(data, work)
+        device = resolve_device("Lightning", self.device)
+        module = self._load(params, data)
+        exchanged = frozenset(params.layout.names)
         if self._runs_without_trainer(module):
             return duck_typed.fit(
                 module, params, data, work, rng, batch_size=self.batch_size, epochs=epochs, device=device
             )
-        package, checksums = find_package(module), checksum_unexchanged(module, exchanged)
+
+        package = find_package(module)
+        checksums = checksum_unexchanged(module, exchanged)
         _load_local_tensors(module, continuation, exchanged)
         preserve_weights(module, exchanged)
         if not module.training:  # submodules that the constructor put in evaluation mode stay there, as in Lightning
             module.train()
+
         with torch.enable_grad(), forked(device, user_code=True) as set_seed, embedded():
             set_seed(seed_from(rng.child("torch")))
             sources = self._open_training(package, module, data, work, rng)
-            is_lazy, own_validation = isinstance(data, LocalData), "train_dataloaders" not in sources
+            is_lazy = isinstance(data, LocalData)
+            own_validation = "train_dataloaders" not in sources
             callback = make_callback(package, RoundCallback, continuation, epochs, work.steps, is_lazy, own_validation)
             length = {"max_epochs": continuation.rounds * (work.steps or epochs)}
             if work.steps is not None:
                 length["max_steps"] = continuation.rounds * work.steps
+
             trainer = make_trainer(package, self._get_settings(), device, callback, **length)
             with hook_gradients(module, params, work) as hook:
                 trainer.fit(module, **sources)
+
         delta = compute_delta(module, params, "Lightning.model", returns_model=work.returns_model)
         if callback.state:
-            state, after = module.state_dict(), checksum_unexchanged(module, exchanged)
+            state = module.state_dict()
+            after = checksum_unexchanged(module, exchanged)
             changed = {name: state[name] for name, checksum in after.items() if checksum != checksums.get(name)}
             continuation.write(trainer=callback.state, tensors=changed)
+
         weight = _count_examples(trainer.train_dataloader, callback) if is_lazy else len(data)
         scalars = {**callback.loss.report(), "steps": float(hook.max_steps), **hook.summarize_steps()}
         return Update(Tensor(hook.append_gradient(delta)), float(weight), scalars)
@@ -234,11 +254,14 @@ class Lightning:
         """Return ``loss``, and what the module logs in validation."""
         if not len(data):
             raise DataError("Lightning has no examples to evaluate on; exclude parties with an empty test set")
+
         module: Any = self._load(params, data)
         if self._runs_without_trainer(module):
             device = resolve_device("Lightning", self.device, required=False)
             return duck_typed.evaluate(module, data, batch_size=self.batch_size, device=device)
-        package, continuation = find_package(module), Continuation(data, LocalWork())
+
+        package = find_package(module)
+        continuation = Continuation(data, LocalWork())
         _load_local_tensors(module, continuation, frozenset(params.layout.names))
         preserve_weights(module, frozenset(params.layout.names))
         device, settings = resolve_device("Lightning", self.device, required=False), self._get_settings()
@@ -250,18 +273,22 @@ class Lightning:
             trainer.validate(module, verbose=False, **sources)
             logged = {name: float(value) for name, value in trainer.callback_metrics.items()}
             loss = {"loss": logged["val_loss"]} if "val_loss" in logged else callback.loss.report()
+
             return loss | logged, callback.loss.examples
 
-        metrics, examples = dict[str, float](), 0
+        metrics = dict[str, float]()
+        examples = 0
         with forked(device, user_code=True) as set_seed, embedded():
             set_seed(0)
             sources = self._open(package, module, data, "dataloaders", self.batch_size, None)
             if "dataloaders" not in sources and not is_overridden("val_dataloader", sources.get("datamodule", module)):
                 return {"examples": 0.0}
+
             # Here the limit would turn evaluation off, where the user meant validation during training.
             settings = {name: value for name, value in settings.items() if name != "limit_val_batches" or value}
             if is_overridden("validation_step", module):
                 metrics, examples = validate(settings)
+
             if "loss" not in metrics and module.automatic_optimization:
                 _validate_with_training_step(module)
                 try:
@@ -269,7 +296,10 @@ class Lightning:
                     metrics |= loss
                 except (AttributeError, IndexError) as error:  # it reads the optimizers, which validation lacks
                     warnings.warn(f"training_step failed in evaluation ({error}); log 'val_loss'", stacklevel=2)
-        return metrics | {"examples": float(examples)} if isinstance(data, LocalData) else metrics
+
+        if isinstance(data, LocalData):
+            return metrics | {"examples": float(examples)}
+        return metrics
 
     def evaluate_many(self, params: Params, datas: Sequence[Examples]) -> list[Metrics]:
         """Evaluate each party as :meth:`evaluate` does."""
@@ -306,12 +336,14 @@ class Lightning:
     def _get_settings(self) -> Mapping[str, Any]:
         if self.trainer is None or isinstance(self.trainer, Mapping):
             return self.trainer or {}
+
         function = import_object(self.trainer, "Lightning.trainer") if isinstance(self.trainer, str) else self.trainer
         settings = function()
         if not isinstance(settings, Mapping):
             raise ConfigError(
                 f"Lightning.trainer must return a dict of Trainer arguments, not a {type(settings).__name__}"
             )
+
         check_settings(settings, from_function=True)
         return settings
 
@@ -329,6 +361,7 @@ class Lightning:
             return {keyword: make_array_loader(module, data, batch_size, rng)}
         if not data.has_loader and package.utilities.model_helpers.is_overridden("train_dataloader", module):
             return {}
+
         batches, _ = open_batches(module, data, batch_size, shuffle=rng is not None)
         if isinstance(batches, package.LightningDataModule):
             return {"datamodule": batches}
@@ -341,6 +374,7 @@ class Lightning:
             raise ConfigError(
                 "the algorithm needs full-batch gradients, but the party's loader sets the batches; use arrays"
             )
+
         sources = self._open(
             package, module, data, "train_dataloaders", len(data) if work.full_batch else self.batch_size, rng
         )
@@ -351,6 +385,7 @@ class Lightning:
             vars(module)["val_dataloader"] = lambda: self._open(
                 package, module, validation_data, "batches", self.batch_size, None
             )["batches"]
+
         return sources
 
 
@@ -363,13 +398,16 @@ def _load_local_tensors(module: nn.Module, continuation: Continuation, exchanged
 def _count_examples(loader: Any, callback: RoundCallback) -> int:
     """Return a loader's number of examples; for a stream or a collection of loaders, those that an epoch read."""
     size = count_examples(loader) if isinstance(loader, torch.utils.data.DataLoader) else None
-    return callback.loss.examples // max(1, callback.epochs_run) if size is None else size
+    if size is None:
+        return callback.loss.examples // max(1, callback.epochs_run)
+    return size
 
 
 def _validate_with_training_step(module: Any) -> None:
     """Make ``Trainer.validate`` run ``training_step``, with the batch transfer hooks but without logging."""
     vars(module).update(dict.fromkeys(_MUTED, lambda *_, **__: None))
-    step, takes_index = module.training_step, len(inspect.signature(module.training_step).parameters) > 1
+    step = module.training_step
+    takes_index = len(inspect.signature(module.training_step).parameters) > 1
 
     def validation_step(batch: Any, batch_idx: int, dataloader_idx: int = 0) -> Any:
         return step(batch, batch_idx) if takes_index else step(batch)

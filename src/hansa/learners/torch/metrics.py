@@ -100,6 +100,7 @@ def resolve_metrics(metrics: tuple[MetricSpec, ...] | None, loss: Loss) -> tuple
             chosen.append(Metric(name, on_dataset=spec))
         else:
             chosen.append(Metric(name, standard=metric))
+
     return tuple(chosen)
 
 
@@ -116,6 +117,7 @@ def compute_dataset_metrics(
             _regression_arrays(output, target) if is_regression else _scores(kind, output, target, loss.ignore_index)
         )
         results |= measures.measure(common, y, score, numbers=is_regression)
+
     return results
 
 
@@ -130,8 +132,10 @@ def _regression_arrays(output: torch.Tensor, target: torch.Tensor) -> tuple[Arra
             f"Torch.metrics compare outputs of shape {tuple(output.shape)} with targets of shape {tuple(target.shape)};"
             f" the model needs one output per target"
         )
+
     shape = (len(target), -1) if target.numel() > len(target) else (len(target),)
-    y, score = target.reshape(shape).cpu().numpy(), output.reshape(shape).cpu().double().numpy()
+    y = target.reshape(shape).cpu().numpy()
+    score = output.reshape(shape).cpu().double().numpy()
     return y, score
 
 
@@ -142,14 +146,18 @@ def _scores(kind: Outputs, output: torch.Tensor, target: torch.Tensor, ignored: 
         score = output.movedim(1, -1).reshape(-1, output.shape[1]).cpu().double().numpy()
         labelled = labels != ignored
         if not labelled.all():
-            labels, score = labels[labelled], score[labelled]
+            labels = labels[labelled]
+            score = score[labelled]
+
         # The model may already end in a softmax.
         if (score >= 0).all() and np.abs(score.sum(axis=1) - 1.0).max(initial=0.0) < _PROBABILITY_TOLERANCE:
             return labels, score[:, 1] if score.shape[1] == 2 else score
         return labels, measures.probabilities(score)
+
     y, score = _regression_arrays(output, target)
     if not ((y >= 0) & (y <= 1)).all():
         invalid = y[(y < 0) | (y > 1)].flat[0]
         raise DataError(f"binary targets must be between 0 and 1, got {invalid:g}; encode the labels as 0 and 1")
+
     score = 1.0 / (1.0 + np.exp(-np.clip(score, -700.0, 700.0))) if kind == "logits" else score
     return (y > 0.5).astype(np.int64), score

@@ -24,7 +24,8 @@ class RunningMetrics:
     """
 
     def __init__(self, loss: Loss, metrics: Sequence[Metric]) -> None:
-        self._loss, self._metrics = loss, metrics
+        self._loss = loss
+        self._metrics = metrics
         self._loss_sum = self._terms = self._positions = 0.0
         self._sums = {metric.name: 0.0 for metric in metrics if metric.each is not None}
         self._retained: list[tuple[torch.Tensor, torch.Tensor]] = []
@@ -41,6 +42,7 @@ class RunningMetrics:
         for metric in self._metrics:
             if metric.each is not None:
                 self._sums[metric.name] += positions * float(metric.each(output, target).sum())
+
         if len(self._sums) < len(self._metrics):
             self._retained.append((output.cpu(), target.cpu()))
 
@@ -52,11 +54,13 @@ class RunningMetrics:
         """
         if not self._terms:
             raise DataError("the evaluation examples have no labels; exclude parties without labels")
+
         results = {"loss": self._loss_sum if self._loss.is_sum else self._loss_sum / self._terms}
         if self._positions:
             results |= {name: total / self._positions for name, total in self._sums.items()}
         if self._retained:
             results |= compute_dataset_metrics(self._metrics, self._loss, *self._concatenate())
+
         return results
 
     def _concatenate(self) -> tuple[torch.Tensor, torch.Tensor]:
@@ -66,4 +70,5 @@ class RunningMetrics:
             pairs = [
                 (o.movedim(1, -1).flatten(0, -2) if o.ndim > t.ndim else o.flatten(), t.flatten()) for o, t in pairs
             ]
+
         return torch.cat([output for output, _ in pairs]), torch.cat([target for _, target in pairs])

@@ -43,8 +43,10 @@ class Job:
         self.function = function
         self.arguments = arguments
         self.batch = batch
+
         # Whether to deliver this result only after the messages triggered by the previous batch.
         self.deferred = False
+
         # For an unbatched call offloaded to a worker, a callable that blocks for the result.
         self.outcome: Any = None
 
@@ -147,14 +149,18 @@ class Batching:
         self.detach = detach
         self.on_batch = on_batch
         self.placement = placement
+
         # Open batches, keyed by learner, method and model.
         self.open_batches: dict[tuple[int, str, int], Batch] = {}
+
         # Whether each class implements SupportsBatchFit.
         self._supports_batch_fit: dict[type, bool] = {}
+
         # Pure functions classified by the duration of their first call, and the calls awaiting that measurement.
         self._slow: set[Callable[..., Any]] = set()
         self._fast: set[Callable[..., Any]] = set()
         self._untimed: list[Job] = []
+
         # The most recent full batch, until its first result is consumed.
         self._full: Batch | None = None
 
@@ -167,20 +173,25 @@ class Batching:
             if self.pool is not None and isinstance(function, FunctionType) and "." not in function.__qualname__:
                 self._offload(job, self.pool)
             return job
+
         params = arguments[0]
         batch = self.open_batches.get((id(learner), function.__name__, id(params)))
         if batch is None:
             batch = Batch(learner, function.__name__, params, _get_capacity(learner, params))
             self.open_batches[batch.key] = batch
+
         job = Job(function, arguments, batch)
         full = self._full
         if full is not None and full.params is params and full.name == batch.name:
             job.deferred = True
+
         batch.jobs.append(job)
+
         # Dispatch a full batch immediately, so that workers start before the whole cohort has been invited.
         if len(batch.jobs) >= batch.capacity:
             self._close_batch(batch, is_alone=False)
             self._full = batch
+
         return job
 
     def submit_cohort(
@@ -188,13 +199,16 @@ class Batching:
     ) -> deque[Batch]:
         """Start the batches that :meth:`submit` would form of these calls to the learner's ``fit``."""
         assert self.batched is not None
-        calls: list[tuple[Any, ...]] = [*zip(examples, works, keys, strict=True)]
-        capacity, batches = _get_capacity(self.batched, params), deque[Batch]()
+        calls: list[tuple[Any, ...]] = list(zip(examples, works, keys, strict=True))
+        capacity = _get_capacity(self.batched, params)
+        batches = deque[Batch]()
         for start in range(0, len(calls), capacity):
             batch = Batch(self.batched, "fit", params, capacity)
-            batch.calls, batch.closed = calls[start : start + capacity], True
+            batch.calls = calls[start : start + capacity]
+            batch.closed = True
             self._dispatch(batch, is_alone=len(calls) <= capacity)
             batches.append(batch)
+
         return batches
 
     def take_outcomes(self, batch: Batch) -> list[Any]:
@@ -212,19 +226,27 @@ class Batching:
         owner = getattr(function, "__self__", None)
         if owner is self.learner or owner is None:
             return self.batched if owner is not None else None
+
         if type(owner) not in self._supports_batch_fit:  # isinstance on a runtime protocol is slow
             self._supports_batch_fit[type(owner)] = isinstance(owner, SupportsBatchFit)
-        return owner if self._supports_batch_fit[type(owner)] and function.__name__ == "fit" else None
+
+        if self._supports_batch_fit[type(owner)] and function.__name__ == "fit":
+            return owner
+        return None
 
     def result(self, job: Job) -> Any:
         """Return the result of a call, or raise its exception; run the call first if it has not run."""
         batch = job.batch
         if batch is None:
-            return self._call(job) if self.on_batch is None else self._call_and_report(job, self.on_batch)
+            if self.on_batch is None:
+                return self._call(job)
+            return self._call_and_report(job, self.on_batch)
+
         if not batch.done:
             self.run(batch)
         if batch is self._full:
             self._full = None
+
         outcome = job.outcome
         if isinstance(outcome, Exception):
             raise outcome
@@ -238,10 +260,12 @@ class Batching:
         """Set a job's outcome, such as one restored from a snapshot, without running the call."""
         batch = job.batch
         assert batch is not None
+
         if not batch.closed:
             batch.jobs.remove(job)
             if not batch.jobs:
                 del self.open_batches[batch.key]
+
         job.batch = Batch(batch.learner, batch.name, batch.params, 1)
         job.batch.closed = job.batch.done = True
         job.outcome = outcome
@@ -250,25 +274,36 @@ class Batching:
         """Run a batch, if it has not run."""
         if batch.done:
             return
+
         if not batch.closed:
             self._close_batch(batch, is_alone=not batch.jobs[0].deferred)
-        start, count = time_ns(), len(batch.calls)
+
+        start = time_ns()
+        count = len(batch.calls)
+
         if batch.ticket is not None and self.pool is not None:
             outcomes = self.pool.finish(batch)
         else:
             outcomes = run_batch(batch.learner, batch.name, batch.params, batch.calls)
             batch.seconds = (time_ns() - start) / 1e9
+
         if len(outcomes) != count:
             raise ValueError(f"{batch.name}_many returned {len(outcomes)} results for {count} parties")
+
         if self.placement is not None and batch.learner is self.batched:
             self.placement.record(batch.name, count, batch.seconds)
         if self.detach:
             outcomes = [_detach_update(outcome) if isinstance(outcome, Update) else outcome for outcome in outcomes]
+
         for job, outcome in zip(batch.jobs, outcomes, strict=False):
             job.outcome = outcome
+
         batch.outcomes = [] if batch.jobs else outcomes
+
         # Break the job-batch reference cycle, which would keep the model alive until the next garbage collection.
-        batch.jobs, batch.calls, batch.done = [], [], True
+        batch.jobs = []
+        batch.calls = []
+        batch.done = True
         if self.on_batch is not None:
             self.on_batch(batch.name, count, start, time_ns())
 
@@ -285,12 +320,14 @@ class Batching:
             return job.outcome()
         if self.pool is None or job not in self._untimed:
             return job.function(*job.arguments)
+
         start = perf_counter()
         try:
             return job.function(*job.arguments)
         finally:
             (self._slow if perf_counter() - start > MIN_OFFLOAD_SECONDS else self._fast).add(job.function)
-            untimed, self._untimed = self._untimed, []
+            untimed = self._untimed
+            self._untimed = []
             for pending in untimed:
                 if pending is not job:
                     self._offload(pending, self.pool)
@@ -303,7 +340,8 @@ class Batching:
             on_batch(getattr(job.function, "func", job.function).__name__, 1, start, time_ns())
 
     def _close_batch(self, batch: Batch, is_alone: bool) -> None:
-        batch.calls, batch.closed = [job.arguments[1:] for job in batch.jobs], True
+        batch.calls = [job.arguments[1:] for job in batch.jobs]
+        batch.closed = True
         del self.open_batches[batch.key]
         self._dispatch(batch, is_alone)
 
@@ -355,9 +393,10 @@ def _stack_updates(updates: Sequence[Update]) -> list[Update]:
     rows = updates[0].delta.rows if updates else None
     deltas = [update.delta for update in updates]
     same_count = rows is not None and rows.count == len(updates)
-    if same_count and [d.index for d in deltas if d.rows is rows and d.scale == 1.0] == [*range(len(deltas))]:
+    if same_count and [d.index for d in deltas if d.rows is rows and d.scale == 1.0] == list(range(len(deltas))):
         return list(updates)
     if not updates:
         return []
+
     dense = Dense(np.stack([delta.array for delta in deltas]))
     return [Update(Tensor(None, dense, index), update.weight, update.scalars) for index, update in enumerate(updates)]

@@ -133,6 +133,7 @@ class _MessageTable:
             self.pieces += pieces
             self.sizes.append(sum(map(len, pieces)))
             self._referenced.append(message)
+
         return index
 
     def get(self, index: int, kinds: Iterable[type[Message]]) -> Message:
@@ -167,7 +168,8 @@ def take(scheduler: Scheduler, starter: str, digest: str) -> list[Piece]:
         starter: the party that is saving; after a restore it starts from that state.
         digest: the run's fingerprint, checked on restore.
     """
-    runtime, messages = scheduler.runtime, _MessageTable()
+    runtime = scheduler.runtime
+    messages = _MessageTable()
     waiting = {id(job): index for index, job in enumerate(scheduler.batching.jobs())}
     parties = [party for name, party in scheduler.parties.items() if name != starter]
     parties.sort(key=lambda party: waiting.get(id(party.job), -1))
@@ -203,6 +205,7 @@ def take(scheduler: Scheduler, starter: str, digest: str) -> list[Piece]:
         sizes=messages.sizes,
     )
     header = encode(snapshot)
+
     return [len(header).to_bytes(LENGTH_PREFIX_BYTES, "little"), header, *messages.pieces]
 
 
@@ -239,20 +242,27 @@ def restore(
 
 
 def _restore(scheduler: Scheduler, snapshot: Snapshot, view: memoryview, end: int) -> None:
-    ends = [*accumulate(snapshot.sizes, initial=end)]
-    runtime, messages = scheduler.runtime, _MessageTable([view[start:end] for start, end in pairwise(ends)])
+    ends = list(accumulate(snapshot.sizes, initial=end))
+    runtime = scheduler.runtime
+
+    messages = _MessageTable([view[start:end] for start, end in pairwise(ends)])
     for name, index in snapshot.finished.items():
         ended = messages.get(index, [Ended])
         assert isinstance(ended, Ended)
         scheduler.results[name] = ended.params
         scheduler.unfinished.discard(name)
+
     dropped = [program_state for program_state in snapshot.standing if not _recover(scheduler, program_state, messages)]
     snapshot = _drop_programs(snapshot, dropped) if dropped else snapshot
     for name, index in snapshot.states.items():
         scheduler.states[name] = _load_state(scheduler, name, index, messages)
+
     scheduler.log.before = {name: Traffic(*counts) for name, counts in snapshot.traffic.items()}
-    scheduler.programs_started, scheduler.stale = snapshot.begun, snapshot.stale
-    runtime.clock, runtime.sequence, runtime.order = snapshot.clock, snapshot.sequence, snapshot.order
+    scheduler.programs_started = snapshot.begun
+    scheduler.stale = snapshot.stale
+    runtime.clock = snapshot.clock
+    runtime.sequence = snapshot.sequence
+    runtime.order = snapshot.order
     runtime.refused.update({(sender, kind, to): count for sender, kind, to, count in snapshot.refused})
     runtime.ready.clear()
     runtime.results.clear()
@@ -260,10 +270,12 @@ def _restore(scheduler: Scheduler, snapshot: Snapshot, view: memoryview, end: in
     runtime.stale_timers = 0
     if scheduler.network is not None:
         scheduler.network.down.update(snapshot.down)
+
     runtime.ready.extend(_deserialize_event(scheduler, event, messages) for event in snapshot.ready)
     runtime.results.extend(_deserialize_event(scheduler, event, messages) for event in snapshot.results)
     for event in snapshot.later:
         heapq.heappush(runtime.heap, (event.time, event.order, *_deserialize_event(scheduler, event, messages)))
+
     kinds = scheduler.roles[runtime.find(snapshot.starter)[1]].receives
     unread = [(sender, messages.get(index, kinds)) for sender, index in snapshot.unread]
     scheduler.restored = (snapshot.starter, snapshot.number, unread)
@@ -274,11 +286,13 @@ def _get_sort_key(event: tuple[float, int, int, Any, Any]) -> tuple[float, int]:
 
 
 def _serialize_program(scheduler: Scheduler, party: SimulatedParty, messages: _MessageTable) -> Standing:
-    journal, outcome = party.journal, _NONE
+    journal = party.journal
+    outcome = _NONE
     assert journal is not None
     if party.job is not None and party.job.batch is not None and party.job.batch.closed:
         scheduler.batching.run(party.job.batch)
         outcome = messages.put_computed(party.job.outcome)
+
     return Standing(
         name=party.name,
         number=party.number,
@@ -312,7 +326,9 @@ def _deserialize_step(step: StoredStep, kinds: Iterable[type[Message]], messages
 
 def _serialize_event(time: float, order: int, code: int, target: Any, payload: Any, messages: _MessageTable) -> Event:
     if code in (DELIVER, REDELIVER):
-        return Event(time, order, code, target[0], payload[0], messages.put(payload[1]))
+        return Event(
+            time=time, order=order, code=code, party=target[0], sender=payload[0], message=messages.put(payload[1])
+        )
     if isinstance(target, str):
         return Event(time, order, code, target, restart=payload)
     return Event(time, order, code, target.name)
@@ -322,6 +338,7 @@ def _deserialize_event(scheduler: Scheduler, event: Event, messages: _MessageTab
     if event.code in (DELIVER, REDELIVER):
         seat = scheduler.runtime.find(event.party)
         return event.code, seat, (event.sender, messages.get(event.message, scheduler.roles[seat[1]].receives))
+
     if event.code in (COMPUTED, TIMER, WOKEN):
         party = scheduler.parties[event.party]
         return event.code, party, {COMPUTED: party.job, TIMER: party.timer, WOKEN: party.coroutine}[event.code]
@@ -363,6 +380,7 @@ def _replay_program(scheduler: Scheduler, program_state: Standing, messages: _Me
         if program_state.saved == _NONE
         else _load_state(scheduler, program_state.name, program_state.saved, messages)
     )
+
     journal = Journal(program_state.number, program_state.since, saved, steps, program_state.sent)
     try:
         is_waiting = party.replay(journal)
@@ -370,17 +388,21 @@ def _replay_program(scheduler: Scheduler, program_state: Standing, messages: _Me
         raise
     except Exception as error:
         raise divergence_error(party.name, f"it raised {type(error).__name__}: {error}") from error
+
     # The peers of 0.2.0 did not wait for a Withdraw.
     waits = ("", party.describe_wait(), party.describe_wait().replace(" or Withdraw", "")) if is_waiting else ()
     if program_state.waits not in waits:
         now = f"waits for {party.describe_wait()}" if is_waiting else "has saved or ended"
         raise divergence_error(party.name, f"it waited for {program_state.waits}, but now {now}")
+
     journal.resent.clear()
     unread = [(sender, messages.get(index, kinds)) for sender, index in program_state.unread]
     party.invitation = unread.pop(0) if program_state.first else None
     for incoming in unread:
         party.put(incoming)
-    party.order, party.timer = program_state.order, program_state.timer
+
+    party.order = program_state.order
+    party.timer = program_state.timer
     if program_state.outcome != _NONE and party.job is not None:
         scheduler.batching.set_outcome(party.job, messages.get_computed(program_state.outcome))
 

@@ -46,27 +46,32 @@ def plan_round(
 ) -> CohortRound | None:
     """Return the vectorized round that the delivery of ``invitation`` to ``first`` begins, or None. Changes nothing."""
     sender, message = invitation
-    role, inviter = first[1], running.get(sender)
+    role = first[1]
+    inviter = running.get(sender)
     program = runtime.roles[role].program
     if not isinstance(program, CohortProgram) or runtime.roles[role].starts or runtime.results:
         return None
+
     # The failure of a sole self-starting party ends the run, so it cannot leave a cohort half finished.
     if inviter is None or inviter.journal is not None or not inviter.role.starts or inviter.role.several:
         return None
     if inviter.kind is None or inviter.receiver is None or not program.can_vectorize(message):
         return None
+
     seats: list[Seat] = [first, *[event[1] for event in runtime.ready if event[2] is invitation]]
     names, _, indices = zip(*seats, strict=True)
     if len(seats) != len(runtime.ready) + 1 or not inviter.receiver.awaits_all(names):
         return None
     if any(table and not table.keys().isdisjoint(names) for table in (running, runtime.recorded, runtime.inputs)):
         return None
+
     try:
-        saved = [*map(runtime.states.get, names)]
+        saved = list(map(runtime.states.get, names))
         cohort = Cohort(names, load_train(role, indices), saved, runtime.agreement, runtime.key)
         step = program.vectorize(message, cohort)
     except Exception:  # the coroutines raise it again, at the party that causes it
         return None
+
     if step is None or step.learner is not runtime.batching.batched:
         return None
     return CohortRound(inviter, inviter.receiver, seats, cohort, step)
@@ -74,18 +79,24 @@ def plan_round(
 
 def send_replies(runtime: Runtime, round: CohortRound, names: Sequence[str], outcomes: list[Any]) -> Sequence[Message]:
     """Save the states and log the replies of one batch; return the replies, or nothing if coroutines must send them."""
-    if any(issubclass(kind, Exception) for kind in {*map(type, outcomes)}):
+    if any(issubclass(kind, Exception) for kind in set(map(type, outcomes))):
         return ()
-    step, (inviter, inviter_role, _) = round.step, round.inviter.seat
+
+    step = round.step
+    inviter, inviter_role, _ = round.inviter.seat
+
     try:
         replies = step.make_replies(outcomes)
         sizes = list_wire_sizes(replies)
     except Exception:  # as in plan_round
         return ()
+
     if inviter_role not in runtime.accepting(round.seats[0][1], type(replies[0])):
         return ()
+
     if step.make_state is not None:
         for name in names:
             runtime.states[name] = step.make_state()
+
     runtime.log.note_many(runtime.clock, names, [inviter] * len(names), replies, sizes)
     return replies

@@ -62,8 +62,8 @@ class Journal:
         self.number = number
         self.since = since
         self.saved = saved
-        self.steps = [*steps]
-        self.sent = [*sent]
+        self.steps = list(steps)
+        self.sent = list(sent)
         self.past: Replay[Step] | None = None
         self.resent: list[tuple[str, Message]] = []
 
@@ -73,8 +73,11 @@ class Journal:
         trail = b""
         for to, fingerprint in self.sent:
             trail = digests.record(to, fingerprint)
+
         self.past = Replay(self.steps, len(self.sent), b"" if UNKNOWN_SEND in self.sent else trail)
-        self.steps, self.sent, self.resent = [], [], []
+        self.steps = []
+        self.sent = []
+        self.resent = []
 
     def step(self, *kinds: Kind) -> Step | None:
         """Return the next recorded step, or None if the program is running live.
@@ -84,12 +87,15 @@ class Journal:
         """
         if self.past is None:
             return None
+
         try:
             step = self.past.step(*kinds)
         except Diverged as error:
             raise JournalMismatch(str(error)) from None
+
         if step is not None:
             self.steps.append(step)
+
         return step
 
     def swallow(self, to: str, message: Message, size: int) -> bool:
@@ -102,11 +108,13 @@ class Journal:
         self.sent.append((to, fingerprint))
         if self.past is None:
             return False
+
         self.resent.append((to, message))
         try:
             already_sent = self.past.swallow(to, lambda: fingerprint)
         except Diverged as error:
             raise JournalMismatch(str(error)) from None
+
         if not already_sent:
             raise JournalMismatch("it sends a message that is not in the journal")
         return True
@@ -117,7 +125,9 @@ class Journal:
         Raises:
             JournalMismatch: recorded steps or sends remain.
         """
-        past, self.past = self.past, None
+        past = self.past
+        self.past = None
+
         try:
             if past is not None:
                 past.finish()

@@ -51,9 +51,11 @@ class MessageLog:
         self.keep = keep
         self.counts: dict[type[Message], list[int]] = {}
         self.received: dict[str, list[tuple[str, Message]]] = {name: [] for name in views}
+
         # In a resumed run, the traffic up to the checkpoint.
         self.before: dict[str, Traffic] = {}
         self._hash = blake2b(digest_size=32) if digest else None
+
         # Whether the next message needs more than counting.
         self._writes = keep > 0 or digest
 
@@ -63,6 +65,7 @@ class MessageLog:
         count = self.counts.get(kind)
         if count is None:
             count = self.counts[kind] = [0, 0]
+
         count[0] += 1
         count[1] += nbytes
         if self._writes:
@@ -81,6 +84,7 @@ class MessageLog:
             for sender, to, message, nbytes in zip(senders, receivers, messages, sizes, strict=True):
                 self.note(time, sender, to, message, nbytes)
             return
+
         count = self.counts.setdefault(type(messages[0]), [0, 0])
         count[0] += len(messages)
         count[1] += sum(sizes)
@@ -135,13 +139,17 @@ def mermaid(entries: Iterable[Entry], parties: int = 4, lines: int = 60) -> str:
     for entry in entries:
         if OBSERVER in (entry.sender, entry.to):
             continue
+
         for name in (entry.sender, entry.to):
             if name not in participants and len(participants) < parties:
                 participants[name] = None
+
         if entry.sender in participants and entry.to in participants:
             arrows.append(f"    {entry.sender}->>{entry.to}: {entry.kind} ({_format_bytes(entry.nbytes)})")
+
         if len(arrows) == lines:
             break
+
     return "\n".join(["sequenceDiagram", *arrows])
 
 

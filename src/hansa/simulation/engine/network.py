@@ -48,8 +48,10 @@ class Device:
             value = getattr(self, name)
             if not value > 0:
                 raise ConfigError(f"Device: {name} must be positive, not {value}")
+
         if not (math.isfinite(self.latency) and self.latency >= 0):
             raise ConfigError(f"Device: latency must be a non-negative number of seconds, not {self.latency}")
+
         for start, end in self.available:
             if not 0 <= start < end <= self.period:
                 raise ConfigError(f"Device: the window ({start}, {end}) must have 0 <= from < until <= period")
@@ -58,11 +60,13 @@ class Device:
         """Return the earliest time at or after ``time`` when the party is reachable, or infinity if there is none."""
         if not self.available:
             return time
+
         base = 0.0 if math.isinf(self.period) else math.floor(time / self.period) * self.period
         for cycle in (base, base + self.period):
             for start, end in sorted(self.available):
                 if math.isfinite(cycle) and time < cycle + end:
                     return max(time, cycle + start)
+
         return math.inf
 
 
@@ -93,11 +97,13 @@ class Devices:
             return self.named[name]
         if not self.kinds:
             return _IDEAL
+
         draw = _uniform(key.child("device/" + name)) * sum(weight for weight, _ in self.kinds)
         for weight, device in self.kinds:
             draw -= weight
             if draw < 0:
                 return device
+
         return self.kinds[-1][1]
 
 
@@ -164,6 +170,7 @@ class FaultPlan:
         for name, value in (("drop", self.drop), ("duplicate", self.duplicate)):
             if not 0 <= value <= 1:
                 raise ConfigError(f"FaultPlan: {name} must be a probability in [0, 1], not {value}")
+
         low, high = self.delay
         if not (0 <= low <= high < math.inf):
             raise ConfigError(f"FaultPlan: delay must be (min, max) seconds with 0 <= min <= max, not {self.delay}")
@@ -193,6 +200,7 @@ class Network:
         self.down: set[str] = set()
         self.dropped = 0
         self._assigned_devices: dict[str, Device] = {}
+
         # For each party that reports rounds, a clock of how long it waits for the others.
         self.clocks: dict[str, RoundClock] = {}
 
@@ -207,7 +215,8 @@ class Network:
         self, now: float, sequence: int, sender: str, to: str, nbytes: int, kind: type[Message]
     ) -> list[float]:
         """Return the arrival times of a message sent now: none if it is lost, two if it is duplicated."""
-        source, target = self.device(sender), self.device(to)
+        source = self.device(sender)
+        target = self.device(to)
         departure = source.next_available(now)
         arrival = departure + source.latency + target.latency + nbytes / source.up + nbytes / target.down
         arrival += self.devices.apart * (source.site != target.site)
@@ -217,6 +226,7 @@ class Network:
             return self._drop_message()
         if any((sender in p.parties) != (to in p.parties) and p.start <= departure < p.end for p in faults.partitions):
             return self._drop_message()
+
         times = [arrival]
         if affected and (faults.drop or faults.duplicate or faults.delay[1]):
             drop_draw, duplicate_draw, first, second = (
@@ -224,10 +234,12 @@ class Network:
             )
             if drop_draw < faults.drop:
                 return self._drop_message()
+
             low, high = faults.delay
             times = [arrival + low + (high - low) * first]
             if duplicate_draw < faults.duplicate:
                 times.append(arrival + low + (high - low) * second)
+
         delivered = [time for time in times if target.next_available(time) == time]
         self.dropped += len(times) - len(delivered)
         return delivered
@@ -241,6 +253,7 @@ class Network:
         device = self.device(name)
         if math.isinf(device.examples_per_second):
             return 0.0
+
         examples = sum(len(a) for a in arguments if isinstance(a, Examples))
         for work in arguments:
             if isinstance(work, LocalWork):
@@ -248,6 +261,7 @@ class Network:
                     examples = work.steps * (examples if work.full_batch else min(self.batch_size, examples))
                 else:
                     examples *= work.epochs or self.epochs
+
         return examples / device.examples_per_second
 
     def crashes(self) -> Iterable[tuple[float, str, float | None]]:

@@ -96,21 +96,28 @@ class Inbox:
         self, kind: type[Message] | tuple[type[Message], ...], sender: Senders, until: int | None = None
     ) -> Incoming | None:
         """Remove and return the oldest matching message, or None; see :meth:`hansa.core.party.Party.recv`."""
-        oldest, position, best_kind = self.arrived + 1, 0, None
+        oldest = self.arrived + 1
+        position = 0
+        best_kind = None
         for queue_kind, queue in self.queues.items():
             if queue[0][0] < oldest and issubclass(queue_kind, kind):
                 for index, (arrived, incoming) in enumerate(queue):
                     if accepts(sender, incoming[0]) and is_due(until, incoming[1]):
                         if arrived < oldest:
-                            oldest, position, best_kind = arrived, index, queue_kind
+                            oldest = arrived
+                            position = index
+                            best_kind = queue_kind
                         break
+
         if best_kind is None:
             return None
+
         queue = self.queues[best_kind]
         incoming = queue[position][1]
         del queue[position]
         if not queue:
             del self.queues[best_kind]
+
         return incoming
 
     def __iter__(self) -> Iterator[Incoming]:
@@ -133,10 +140,32 @@ class SimulatedParty(Party):
     """
 
     __slots__ = (
-        "accepting", "agreement", "coroutine", "data", "deadline", "inbox", "inputs", "invitation", "job", "journal",
-        "kind", "last_sent", "name", "number", "order", "receiver", "role", "roster", "runtime", "saved", "seat",
-        "sender", "size", "timer", "until",
-    )  # fmt: skip
+        "accepting",
+        "agreement",
+        "coroutine",
+        "data",
+        "deadline",
+        "inbox",
+        "inputs",
+        "invitation",
+        "job",
+        "journal",
+        "kind",
+        "last_sent",
+        "name",
+        "number",
+        "order",
+        "receiver",
+        "role",
+        "roster",
+        "runtime",
+        "saved",
+        "seat",
+        "sender",
+        "size",
+        "timer",
+        "until",
+    )
 
     # The pending receive, if any: message classes, sender, latest round, deadline and the deadline's tie-breaker.
     kind: type[Message] | tuple[type[Message], ...] | None
@@ -170,14 +199,17 @@ class SimulatedParty(Party):
         self.inputs = runtime.inputs.get(name, _NO_INPUTS)
         self.saved = saved
         self.number = number
+
         # The invitation is stored separately so that most programs never allocate an inbox.
         self.invitation = invitation
         self.inbox: Inbox | None = None
         self.kind = self.receiver = None
+
         # The (deadline, order) of the timer in the heap, which may belong to a receive that has completed.
         self.timer: tuple[float, int] | None = None
         self.job: Job | None = None
         self.coroutine: Coroutine[Any, Any, Any] | None = None
+
         # The last message sent, cached because broadcasts send one object many times.
         self.last_sent: Message | None = None
         self.journal: Journal | None = None
@@ -192,12 +224,15 @@ class SimulatedParty(Party):
         seat = runtime.seats.get(to)
         if seat is None:
             seat = self._find_receiver(to, message)
+
         if self.last_sent is not message:
             self.last_sent = message
             self.size = wire_size(message)
             self.accepting = runtime.accepting(self.seat[1], type(message))
+
         if self.journal is not None and self.journal.swallow(to, message, self.size):
             return _SENT
+
         runtime.log.note(runtime.clock, self.name, to, message, self.size)
         if seat[1] not in self.accepting:
             if to == OBSERVER:
@@ -215,23 +250,29 @@ class SimulatedParty(Party):
             )
             for time in arrivals:
                 runtime.schedule(time, DELIVER, seat, (self.name, message))
+
             clocks = runtime.network.clocks
             if self.name in clocks:
                 clocks[self.name].asked(to, runtime.clock)
             elif to in clocks and arrivals:
                 clocks[to].answered(self.name, arrivals[0], "")
+
         return _SENT
 
     async def send_many(self, parties: Iterable[str], message: Message) -> None:
-        runtime, names = self.runtime, [*parties]
+        runtime = self.runtime
+        names = list(parties)
         seats = self._find_common_route(names, message)
         if not seats:
             await super().send_many(names, message)
             return
-        count, incoming = len(names), (self.name, message)
+
+        count = len(names)
+        incoming = (self.name, message)
         runtime.log.note_many(
             runtime.clock, [self.name] * count, names, [message] * count, [wire_size(message)] * count
         )
+
         # The scheduler recognizes a broadcast by the identity of `incoming`.
         runtime.ready.extend([(DELIVER, seat, incoming) for seat in seats])
 
@@ -240,13 +281,17 @@ class SimulatedParty(Party):
         runtime = self.runtime
         if runtime.network is not None or self.journal is not None:
             return []
+
         cached = runtime.seats
         try:
             seats = [cached[name] if name in cached else runtime.find(name) for name in names]
         except RunError:
             return []
+
         roles = {seat[1] for seat in seats}
-        return seats if len(roles) == 1 and roles <= runtime.accepting(self.seat[1], type(message)) else []
+        if len(roles) == 1 and roles <= runtime.accepting(self.seat[1], type(message)):
+            return seats
+        return []
 
     def recv_batched(self, kind: Any, *, within: float, receiver: BatchReceiver) -> Awaitable[Any]:
         effect = self.recv(kind, within=within)
@@ -259,7 +304,10 @@ class SimulatedParty(Party):
     ) -> Awaitable[Any]:
         journal = self.journal
         if journal is not None and (step := self._replay_step("took", "expired")) is not None:
-            return _done(step.value) if step.kind == "took" else _failed(self._timeout_error(kind, sender))
+            if step.kind == "took":
+                return _done(step.value)
+            return _failed(self._timeout_error(kind, sender))
+
         incoming = self.invitation
         if (
             incoming is not None
@@ -270,13 +318,16 @@ class SimulatedParty(Party):
             self.invitation = None
         else:
             incoming = None if self.inbox is None else self.inbox.take(kind, sender, until)
+
         if incoming is not None:
             if journal is not None:
                 journal.steps.append(Step(self.runtime.clock, "took", incoming))
             return _done(incoming)
+
         self.kind = kind
         self.sender = sender
         self.until = until
+
         if within is None:
             self.deadline = None
         elif within <= 0:
@@ -289,15 +340,20 @@ class SimulatedParty(Party):
                 if self.timer is not None:
                     runtime.count_stale_timer()
                 self.arm_timer(deadline)
+
         return _PENDING
 
     def compute(self, function: Callable[..., R], *arguments: object) -> Awaitable[R]:
         if self.journal is not None and (step := self._replay_step("computed")) is not None:
             if step.value is RECOMPUTE:
                 return _done(function(*arguments))
-            return _failed(step.value) if isinstance(step.value, Exception) else _done(step.value)
+            if isinstance(step.value, Exception):
+                return _failed(step.value)
+            return _done(step.value)
+
         if self.job is PRECOMPUTED:
             return _PENDING
+
         runtime = self.runtime
         job = self.job = runtime.batching.submit(function, arguments)
         seconds = 0.0 if runtime.network is None else runtime.network.compute_seconds(self.name, arguments)
@@ -306,25 +362,31 @@ class SimulatedParty(Party):
         else:
             # Queue behind pending results, so that a cohort's second training calls are batched like its first.
             (runtime.results if job.deferred or runtime.results else runtime.ready).append((COMPUTED, self, job))
+
         return _PENDING
 
     def save(self, state: Message) -> Awaitable[None]:
         runtime = self.runtime
         if runtime.amnesia:
             state = decode(encode(state), type(state))
+
         journal = self.journal
         self.saved = runtime.states[self.name] = state
+
         if self.timer is not None:
             # A restored program starts here, so later timeouts must not depend on timers set before the save.
             self.timer = None
             runtime.count_stale_timer()
+
         if not self.role.starts:
             return _SENT
+
         if journal is not None:
             if journal.past is not None:
                 return _RESTART_PROGRAM
             runtime.close(self.name, journal)
             self.journal = Journal(self.number, runtime.clock, state)
+
         runtime.on_save(self.name)
         return _RESTART_PROGRAM if runtime.amnesia else _SENT
 
@@ -369,13 +431,11 @@ class SimulatedParty(Party):
 
     def describe_wait(self) -> str:
         """Describe what the program is waiting for. Checkpoints store this string, so its wording is fixed."""
-        return (
-            "a result"
-            if self.job is not None
-            else "time"
-            if self.kind is None
-            else _describe_receive(self.kind, self.sender)
-        )
+        if self.job is not None:
+            return "a result"
+        if self.kind is None:
+            return "time"
+        return _describe_receive(self.kind, self.sender)
 
     def expire(self) -> DeadlineExpired:
         """Time out the pending receive and return the error to raise in the program."""
@@ -393,7 +453,10 @@ class SimulatedParty(Party):
             Exception: anything the program itself raises.
         """
         journal.rewind()
-        self.journal, self.saved, self.runtime.clock = journal, journal.saved, journal.since
+        self.journal = journal
+        self.saved = journal.saved
+        self.runtime.clock = journal.since
+
         program = self.coroutine = self.role.program(self)
         try:
             try:
@@ -403,6 +466,7 @@ class SimulatedParty(Party):
             journal.finish()
         except JournalMismatch as error:
             raise divergence_error(self.name, error) from None
+
         return is_waiting
 
     def release(self) -> None:
@@ -410,10 +474,12 @@ class SimulatedParty(Party):
         if self.timer is not None:
             self.timer = None
             self.runtime.count_stale_timer()
+
         self.coroutine = self.job = self.kind = self.saved = self.last_sent = self.journal = self.invitation = (
             self.inbox
         ) = None
-        self.data, self.receiver = _NO_DATA, None
+        self.data = _NO_DATA
+        self.receiver = None
 
     def _find_receiver(self, to: str, message: Message) -> Seat:
         try:

@@ -68,10 +68,34 @@ class Runtime:
     """
 
     __slots__ = (
-        "_accepting", "agreement", "amnesia", "answers", "batching", "clock", "former_secure_sums", "heap", "inputs",
-        "journals", "key", "log", "multi_party_rosters", "network", "observe", "on_save", "order", "ready", "recorded",
-        "refused", "results", "roles", "rosters", "seats", "sequence", "stale_timers", "states",
-    )  # fmt: skip
+        "_accepting",
+        "agreement",
+        "amnesia",
+        "answers",
+        "batching",
+        "clock",
+        "former_secure_sums",
+        "heap",
+        "inputs",
+        "journals",
+        "key",
+        "log",
+        "multi_party_rosters",
+        "network",
+        "observe",
+        "on_save",
+        "order",
+        "ready",
+        "recorded",
+        "refused",
+        "results",
+        "roles",
+        "rosters",
+        "seats",
+        "sequence",
+        "stale_timers",
+        "states",
+    )
 
     def __init__(
         self,
@@ -102,26 +126,35 @@ class Runtime:
         self.on_save = on_save
         self.journals = frozenset([*journals, *record])
         self.recorded: dict[str, list[Journal]] = {name: [] for name in record}
+
         # Each party's last saved state.
         self.states: dict[str, Message] = {}
+
         # Whether clients may still be in a secure sum of 0.2.0, which had other signature labels and thresholds.
         self.former_secure_sums = False
         self.clock = 0.0
+
         # Counts network messages and heap events; it keys the random draws for fault injection.
         self.sequence = 0
+
         # Tie-breaker for simultaneous events.
         self.order = 0
         self.ready: deque[tuple[int, Any, Any]] = deque()
+
         # Compute results that are due now but run only when the ready queue is empty.
         self.results: deque[tuple[int, Any, Any]] = deque()
         self.heap: list[tuple[float, int, int, Any, Any]] = []
+
         # The number of stale timers in the heap.
         self.stale_timers = 0
+
         # Counts of rejected messages, keyed by (sender role, message class, receiver role).
         self.refused: dict[tuple[str, str, str], int] = {}
+
         # What parties sent to their owners.
         self.answers: dict[str, list[Message]] = {}
         self._accepting: dict[tuple[str, type[Message]], frozenset[str]] = {}
+
         # The seat cache: single-party roles, the observer, the owner and parties that were already looked up.
         self.seats: dict[str, Seat] = {name: (name, name, 0) for name, role in roles.items() if not role.several}
         self.seats |= {name: (name, name, 0) for name in (OBSERVER, OWNER)}
@@ -136,6 +169,7 @@ class Runtime:
         seat = self.seats.get(name)
         if seat is not None:
             return seat
+
         for role, names in self.multi_party_rosters:
             try:
                 seat = name, role, names.index(name)
@@ -144,6 +178,7 @@ class Runtime:
             if len(self.seats) < _MAX_CACHED_SEATS:
                 self.seats[name] = seat
             return seat
+
         raise RunError(f"no party is named {name!r}", remedy="send only to parties in the roster")
 
     def accepting(self, sender: str, kind: type[Message]) -> frozenset[str]:
@@ -159,8 +194,10 @@ class Runtime:
         if time <= self.clock:
             self.ready.append((code, target, payload))
             return
+
         if order is None:
             order = self.order = self.order + 1
+
         self.sequence += 1
         heappush(self.heap, (time, order, code, target, payload))
 

@@ -100,8 +100,20 @@ class Scheduler:
         several_starters = sum(len(rosters[role]) for role, r in roles.items() if r.starts) > 1
         journals = [name for name, role in roles.items() if snapshots and (several_starters or not role.starts)]
         self.runtime = Runtime(
-            roles, rosters, key, batching, network, log, observe, agreement, inputs or {}, amnesia, on_save, journals, record
-        )  # fmt: skip
+            roles,
+            rosters,
+            key,
+            batching,
+            network,
+            log,
+            observe,
+            agreement,
+            inputs or {},
+            amnesia,
+            on_save,
+            journals,
+            record,
+        )
         self.roles = roles
         self.rosters = rosters
         self.shard = shard
@@ -113,13 +125,17 @@ class Scheduler:
         self.parties: dict[str, SimulatedParty] = {}
         self.results: dict[str, Any] = {}
         self.unfinished = {name for role, r in roles.items() if _ends_run(r) for name in rosters[role]}
+
         # Whether delivery must check for crashed receivers or record views.
         self._inspects_deliveries = network is not None or bool(log.received)
         self._load_train = None if self._inspects_deliveries else load_train
+
         # The number of program instances started; each instance's id keys its secrets.
         self.programs_started = 0
+
         # The number of messages that arrived after their program stopped waiting for them.
         self.stale = 0
+
         # After a restore, the party that resumes from its save: (name, program id, unread messages).
         self.restored: tuple[str, int, Sequence[Incoming]] | None = None
 
@@ -135,11 +151,12 @@ class Scheduler:
 
     def journals(self) -> dict[str, list[Journal]]:
         """Return each recorded party's journals in order, including the partial journal of a running program."""
-        by_party = {name: [*journals] for name, journals in self.runtime.recorded.items()}
+        by_party = {name: list(journals) for name, journals in self.runtime.recorded.items()}
         for name, journals in by_party.items():
             party = self.parties.get(name)
             if party is not None and party.journal is not None:
                 journals.append(party.journal.without_results())
+
         return by_party
 
     def ask(self, party: str, request: Message) -> None:
@@ -165,18 +182,26 @@ class Scheduler:
             for incoming in unread:
                 party.put(incoming)
             self._start(party)
+
         # Reference counting frees finished parties; the cyclic GC would only rescan the waiting ones repeatedly.
         thresholds = gc.get_threshold()
         gc.set_threshold(_GC_THRESHOLD)
+
         try:
             self._loop()
         finally:
             gc.set_threshold(*thresholds)
+
         return self.results
 
     def _loop(self) -> None:
-        runtime, deliver, computed = self.runtime, self._deliver, self._on_computed
-        ready, results, heap = runtime.ready, runtime.results, runtime.heap
+        runtime = self.runtime
+        deliver = self._deliver
+        computed = self._on_computed
+
+        ready = runtime.ready
+        results = runtime.results
+        heap = runtime.heap
         while self.unfinished:
             if ready:
                 code, target, payload = ready.popleft()
@@ -217,6 +242,7 @@ class Scheduler:
                 return
             if not redelivery:
                 self.log.delivered(name, incoming)
+
         party = self.parties.get(name)
         if party is None:
             ready = self.runtime.ready
@@ -225,6 +251,7 @@ class Scheduler:
             elif not (ready and ready[-1][2] is incoming and self._run_cohort(seat, incoming)):
                 self._start(self.create(seat, invitation=incoming))
             return
+
         kind = party.kind
         if (
             kind is None
@@ -234,21 +261,27 @@ class Scheduler:
         ):
             party.put(incoming)
             return
+
         party.kind = party.receiver = None
         if party.journal is not None:
             party.journal.steps.append(Step(self.runtime.clock, "took", incoming))
+
         self._resume(party, incoming)
 
     def _run_cohort(self, first: Seat, invitation: Incoming) -> bool:
         """Run the vectorized round for the broadcast that fills the ready queue; return False if it does not apply."""
         if self._load_train is None:
             return False
+
         round = plan_round(self.runtime, self.parties, self._load_train, first, invitation)
         if round is None:
             return False
+
         self.runtime.ready.clear()
-        started, start = self.programs_started, 0
+        started = self.programs_started
+        start = 0
         self.programs_started += len(round.seats)
+
         batches = self.batching.submit_cohort(round.step.params, round.cohort.train, round.step.works, round.step.keys)
         while batches:
             outcomes = self.batching.take_outcomes(batches.popleft())
@@ -265,10 +298,12 @@ class Scheduler:
                 self.runtime.ready.extend(
                     (DELIVER, round.inviter.seat, pair) for pair in zip(senders, replies, strict=True)
                 )
+
             start = end
             del outcomes, replies  # memory holds one batch of updates at a time
             while batches and self.runtime.ready:  # the main loop delivers the last batch, which ends the round
                 self._deliver(*self.runtime.ready.popleft()[1:])
+
         return True
 
     def _finish_precomputed(self, party: SimulatedParty, outcome: object) -> None:
@@ -276,6 +311,7 @@ class Scheduler:
         party.job = PRECOMPUTED
         self._start(party)
         party.job = None
+
         if isinstance(outcome, Exception):
             self._resume(party, None, outcome)
         else:
@@ -290,6 +326,7 @@ class Scheduler:
             raise
         except Exception as error:
             self._on_failed(round.inviter, error)
+
         # Each receive would have drawn a tie-breaker, which checkpoints store.
         round.inviter.order = self.runtime.order = self.runtime.order + len(replies)
         return True
@@ -304,8 +341,16 @@ class Scheduler:
         """
         if number is None:
             number = self.programs_started = self.programs_started + 1
+
         name, role, index = seat
-        party = SimulatedParty(self.runtime, seat, self.shard(role, index), self.states.get(name), number, invitation)
+        party = SimulatedParty(
+            runtime=self.runtime,
+            seat=seat,
+            data=self.shard(role, index),
+            saved=self.states.get(name),
+            number=number,
+            invitation=invitation,
+        )
         self.parties[name] = party
         return party
 
@@ -335,15 +380,18 @@ class Scheduler:
         if party.role.starts:
             self.results[name] = result
             self.unfinished.discard(name)
+
         if party.invitation is not None:
             # Never redeliver the starting invitation: a program that returns without reading it would loop forever.
             self.stale += 1
+
         if party.inbox is not None:
             for incoming in party.inbox:
                 if type(incoming[1]) in party.role.invitations:
                     self.runtime.ready.append((REDELIVER, party.seat, incoming))
                 else:
                     self.stale += 1
+
         if party.journal is not None:
             self.runtime.close(name, party.journal)
         if party.timer is not None:
@@ -355,6 +403,7 @@ class Scheduler:
             if isinstance(error, HansaError):
                 raise error
             raise PartyFailed(f"{type(error).__name__}: {error}", party=party.name, traceback=text) from error
+
         self.on_failure(Failure(party.name, self.clock, error, text))
         _clear_frames(error)
         self._on_finished(party, None)
@@ -362,6 +411,7 @@ class Scheduler:
     def _on_computed(self, party: SimulatedParty, job: Job) -> None:
         if party.job is not job:  # the party crashed meanwhile
             return
+
         party.job = None
         result: Any = None
         failure: Exception | None = None
@@ -371,17 +421,21 @@ class Scheduler:
             raise
         except Exception as error:
             failure = _strip_scheduler_frame(error)
+
         if party.journal is not None:
             party.journal.steps.append(Step(self.clock, "computed", result if failure is None else failure))
+
         self._resume(party, result, failure)
 
     def _on_timer(self, party: SimulatedParty, timer: tuple[float, int]) -> None:
         if party.timer is not timer:
             self.runtime.stale_timers -= 1
             return
+
         party.timer = None
         if party.kind is None or party.deadline is None:
             return
+
         if party.deadline > self.clock:
             party.arm_timer(party.deadline)
         else:
@@ -391,6 +445,7 @@ class Scheduler:
         assert self.network is not None
         if name in self.network.down:
             return  # a process that is already down cannot die again
+
         party = self.parties.pop(name, None)
         if party is not None:
             if party.coroutine is not None:
@@ -398,6 +453,7 @@ class Scheduler:
             if party.journal is not None:
                 self.runtime.close(name, party.journal)
             party.release()
+
         self.network.down.add(name)
         if restart is not None:
             self.runtime.schedule(self.clock + restart, RESTART, name, None)

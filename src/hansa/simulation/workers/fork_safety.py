@@ -17,10 +17,12 @@ def explain_unsafe_fork(learner: object) -> str:
     torch = sys.modules.get("torch")
     if torch is None:
         return ""
+
     for part in (learner, getattr(learner, "head", None)):
         device = str(getattr(part, "device", "cpu"))
         if not device.startswith("cpu") and (device != "auto" or torch.cuda.is_available()):
             return f"device {device!r} cannot be used after a fork"
+
     if not _can_train_in_child(torch):
         return "PyTorch has already started its GPU runtime or autograd threads in this process, which a fork breaks"
     return ""
@@ -31,6 +33,7 @@ def _can_train_in_child(torch: ModuleType) -> bool:
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # about forking with threads, which is what this tests
         pid = os.fork()
+
     if pid == 0:
         status = 1
         try:
@@ -39,4 +42,5 @@ def _can_train_in_child(torch: ModuleType) -> bool:
             status = int(torch.cuda._is_in_bad_fork())
         finally:
             os._exit(status)
+
     return os.waitpid(pid, 0)[1] == 0

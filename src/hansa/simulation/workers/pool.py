@@ -44,7 +44,8 @@ from hansa.simulation.workers.worker import (
 
 _MAX_IN_FLIGHT: Final = 2
 """The maximum number of in-flight batches per worker, enough that it never idles between batches."""
-_MAX_SHORT_IN_FLIGHT, _SHORT_SECONDS = 4, 0.02
+_MAX_SHORT_IN_FLIGHT = 4
+_SHORT_SECONDS = 0.02
 """The same for batches so short that two can end while this process waits for a core."""
 _MAX_CALL_BYTES: Final = 1 << 25
 """The size limit for a call's arguments; sending more would take longer than running most functions locally."""
@@ -73,7 +74,8 @@ class WorkerPool:
     """
 
     def __init__(self, workers: Workers, params: Params) -> None:
-        self.layout, self.dtype = params.layout, params.flat.dtype
+        self.layout = params.layout
+        self.dtype = params.flat.dtype
         self.workers = workers
         self._loads = [_WorkerLoad() for _ in range(workers.count)]
         self._slots = [_Slot() for _ in range(MODEL_SLOTS)]
@@ -88,10 +90,13 @@ class WorkerPool:
         refs = [call[0].ref for call in batch.calls]
         if any(ref is None for ref in refs) or batch.params is None or batch.params.layout != self.layout:
             return False
-        works, keys = [], []
+
+        works = []
+        keys = []
         if batch.name == "fit":
             works = serialize_works([call[1] for call in batch.calls])
             keys = [call[2].digest for call in batch.calls]
+
         sites = [(str(site.folder), site.round) for call in batch.calls if (site := call[0].site)]
         submitted = _SubmittedBatch(self._next_ticket, batch.name, batch.params, refs, works, keys, sites)
         batch.ticket = self._next_ticket
@@ -99,6 +104,7 @@ class WorkerPool:
         self._batches[submitted.ticket] = submitted
         self._queue.append(submitted)
         self._dispatch()
+
         return True
 
     def finish(self, batch: Batch) -> list[Any]:
@@ -110,6 +116,7 @@ class WorkerPool:
         rows = _RemoteRows(self, response, self.dtype) if batch.name == "fit" and response.size else None
         if rows is None:
             del self._batches[batch.ticket]
+
         return _unpack_outcomes(rows, batch, response)
 
     def call(self, function: Callable[..., Any], arguments: tuple[Any, ...]) -> Callable[[], Any]:
@@ -139,6 +146,7 @@ class WorkerPool:
                     pending = self._send_query(query)
                 else:
                     self._receive()
+
             return pending.answer
 
         return finish
@@ -157,8 +165,10 @@ class WorkerPool:
         if submitted.lost:
             submitted.lost = False
             self._queue.appendleft(submitted)
+
         while submitted.answer is None:
             self._receive()
+
         return submitted.answer
 
     def _send_query(self, query: Sum | Products | Norms) -> _Query:
@@ -170,6 +180,7 @@ class WorkerPool:
             if len(load.queries) < MAX_PENDING_QUERIES:
                 break
             self._receive()
+
         pending = _Query(submitted.worker)
         load.queries.append(pending)
         self.workers.send(submitted.worker, encode(query), answer="sum" if isinstance(query, Sum) else "frame")
@@ -191,8 +202,10 @@ class WorkerPool:
             )
             if slot is None:
                 return
+
             submitted = self._queue.popleft()
-            submitted.worker, submitted.slot = worker, slot
+            submitted.worker = worker
+            submitted.slot = slot
             self._loads[worker].busy += 1
             self._slots[slot].users += 1
             run = Run(
@@ -205,11 +218,13 @@ class WorkerPool:
         for index, slot in enumerate(self._slots):
             if slot.params is params:
                 return index
+
         for index, slot in enumerate(self._slots):
             if slot.users == 0:
                 slot.params = params
                 self.workers.share(index, params.flat)
                 return index
+
         return None
 
     def _send_call(self, worker: int, call: _Call) -> None:
@@ -233,6 +248,7 @@ class WorkerPool:
                 self._on_worker_lost(worker)
             else:
                 self._on_response(worker, answer)
+
         self._dispatch()
 
     def _on_response(self, worker: int, answer: Answer) -> None:
@@ -245,30 +261,38 @@ class WorkerPool:
             self._slots[submitted.slot].users -= 1
         elif isinstance(answer, Called):
             assert load.call is not None
-            load.call.answer, load.call = answer, None
+            load.call.answer = answer
+            load.call = None
         else:
             load.queries.popleft().answer = answer
 
     def _on_worker_lost(self, worker: int) -> None:
         """Replace a dead worker and requeue its unanswered batches."""
         self.workers.replace(worker)
-        load, self._loads[worker] = self._loads[worker], _WorkerLoad()
+        load = self._loads[worker]
+        self._loads[worker] = _WorkerLoad()
         for pending in load.queries:
             pending.lost = True
+
         if load.call is not None:
             load.call.answer = Called(False, None)
-        for submitted in [submitted for submitted in reversed([*self._batches.values()]) if submitted.worker == worker]:
+
+        for submitted in [
+            submitted for submitted in reversed(list(self._batches.values())) if submitted.worker == worker
+        ]:
             submitted.losses += 1
             if submitted.losses == _MAX_WORKER_LOSSES:
                 raise WorkerLost(
                     f"{_MAX_WORKER_LOSSES} workers in a row died while running the same batch",
                     remedy="they may have run out of memory; use fewer workers",
                 )
+
             if submitted.answer is None:
                 self._slots[submitted.slot].users -= 1
                 self._queue.appendleft(submitted)
             else:
                 submitted.lost = True
+
             submitted.worker = submitted.answer = None
 
 
@@ -369,6 +393,7 @@ class _RemoteRows(Rows):
             norms = self.pool.begin(Norms(self.ticket, size))()
             assert isinstance(norms, Tensor)
             self._norms[size] = norms.array
+
         return self._norms[size]
 
     def finite(self) -> npt.NDArray[np.bool_]:
@@ -393,6 +418,7 @@ def _unpack_outcomes(rows: Rows | None, batch: Batch, response: Ran) -> list[Any
         scalars = {name: float(value) for name, value, is_present in columns if is_present}
         outcomes.append(scalars if rows is None else Update(Tensor(None, rows, row), float(weights[row]), scalars))
         row += 1
+
     return outcomes
 
 

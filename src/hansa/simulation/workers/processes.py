@@ -46,6 +46,7 @@ class Processes(Workers):
         context = multiprocessing.get_context("fork")
         self._models = [_allocate_shared(params.flat) for _ in range(MODEL_SLOTS)]
         self._children: list[_Child] = []
+
         for _ in range(count):
             parent_end, child_end = context.Pipe()
             sums = [_allocate_shared(params.flat) for _ in range(MAX_PENDING_QUERIES)]
@@ -56,6 +57,7 @@ class Processes(Workers):
             )
             with _pause_gc():
                 process.start()
+
             child_end.close()
             self._children.append(_Child(process, parent_end, cycle(sums)))
 
@@ -79,6 +81,7 @@ class Processes(Workers):
             frame = child.pipe.recv_bytes()
         except (EOFError, OSError):
             return None
+
         if not frame:
             return next(child.sums).copy()
         return decode_answer(frame)
@@ -87,6 +90,7 @@ class Processes(Workers):
         """Raise ``WorkerLost``: a dead worker is not respawned."""
         process = self._children[worker].process
         process.join(timeout=1)
+
         # Do not respawn: the likely cause is memory exhaustion, and a replacement would need as much.
         raise WorkerLost(
             f"a worker process exited unexpectedly (exit code {process.exitcode})",
@@ -133,6 +137,7 @@ def _serve(
     multiprocessing.current_process().daemon = False  # only in this process, so that a DataLoader may start workers
     for connection in inherited:
         connection.close()
+
     buffers = cycle(sums)
     with limit_threads(threads):
         while True:
@@ -140,15 +145,18 @@ def _serve(
                 request = decode(pipe.recv_bytes(), REQUESTS)
             except (EOFError, OSError):
                 return
+
             # Copy, because the slot may be reused for another model while rows of this batch still refer to it.
             model = models[request.slot].copy() if isinstance(request, Run) else None
             answer = worker.answer(request, model)
             if answer is None:
                 continue
+
             if isinstance(answer, np.ndarray) and answer.size != sums[0].size:  # see LocalWork.reports_gradient
                 answer = Measured(Tensor(answer))
             if isinstance(answer, np.ndarray):
                 next(buffers)[:] = answer
+
             try:
                 pipe.send_bytes(b"" if isinstance(answer, np.ndarray) else encode(answer))
             except OSError:
@@ -160,6 +168,7 @@ def _pause_gc() -> Iterator[None]:
     """Disable garbage collection across a fork, until :func:`_serve` has frozen the inherited objects."""
     was_enabled = gc.isenabled()
     gc.disable()
+
     try:
         yield
     finally:

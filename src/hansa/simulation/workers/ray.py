@@ -84,16 +84,19 @@ class RayWorkers(Workers):
             raise ConfigError(
                 f"this process is connected to the Ray cluster at {current_address}, not {address}; call ray.shutdown() first"
             )
+
         self._actors: list[Any] = []
         try:
             self.count = _count_workers(count, threads, gpus)
             self._head = ray._raylet.GcsClient(address=ray.get_runtime_context().gcs_address)  # type: ignore[attr-defined]
             self._last_health_check = monotonic()
             self._models: list[list[Any]] = [[]] * MODEL_SLOTS
+
             # The workers that have the model of each slot.
             self._holders: list[set[int]] = [set() for _ in range(MODEL_SLOTS)]
             self._chunks = _count_chunks(params)
             self._refs: list[deque[Any]] = [deque() for _ in range(self.count)]
+
             # Deferred Forget requests, piggybacked on the next request to each worker.
             self._deferred: list[list[bytes]] = [[] for _ in range(self.count)]
             self._actor_class = ray.remote(num_cpus=threads, num_gpus=gpus, scheduling_strategy="SPREAD")(_Actor)
@@ -117,14 +120,18 @@ class RayWorkers(Workers):
         if answer == "none":
             self._deferred[worker].append(request)
             return
-        frames, self._deferred[worker] = [*self._deferred[worker], request], []
+
+        frames = [*self._deferred[worker], request]
+        self._deferred[worker] = []
         model: list[Any] = []
         if slot is not None and worker not in self._holders[slot]:
             model = self._models[slot]
             self._holders[slot].add(worker)
+
         method = self._actors[worker].answer
         if answer == "sum" and self._chunks > 1:
             method = method.options(num_returns=self._chunks)
+
         refs = method.remote(frames, *model)
         self._refs[worker].append(refs if isinstance(refs, list) else [refs])
 
@@ -134,7 +141,8 @@ class RayWorkers(Workers):
         while not ready:
             if monotonic() - self._last_health_check > _HEALTH_CHECK_INTERVAL:
                 self._check_head()
-            ready, _ = ray.wait([*first], num_returns=1, timeout=_HEAD_TIMEOUT)
+            ready, _ = ray.wait(list(first), num_returns=1, timeout=_HEAD_TIMEOUT)
+
         return [(first[ref], self._fetch_response(first[ref])) for ref in ready]
 
     def _fetch_response(self, worker: int) -> Answer | None:
@@ -148,8 +156,11 @@ class RayWorkers(Workers):
             raise
         except RayError:
             return None
+
         # Concatenation copies the data out of the object store, which the model may outlive.
-        return np.concatenate(answer) if isinstance(answer[0], np.ndarray) else decode_answer(answer[0])
+        if isinstance(answer[0], np.ndarray):
+            return np.concatenate(answer)
+        return decode_answer(answer[0])
 
     def _check_head(self) -> None:
         """Check that the head node is alive."""
@@ -168,7 +179,9 @@ class RayWorkers(Workers):
         self._refs[worker].clear()
         for have in self._holders:
             have.discard(worker)
+
         self._deferred[worker].clear()
+
         # The worker's machine may be gone with its CPUs, so the replacement reserves none.
         self._actors[worker] = self._actor_class.options(num_cpus=0).remote(*self._arguments)
         try:
@@ -188,6 +201,7 @@ class RayWorkers(Workers):
             raise ConfigError(
                 f"only {len(ready)} of {len(probes)} Ray workers started within {_START_TIMEOUT:.0f} s; see `ray status` for pending resources"
             )
+
         try:
             backends = set(ray.get(probes)) - {_describe_numerics()}
         except RayError as error:
@@ -195,6 +209,7 @@ class RayWorkers(Workers):
             raise ConfigError(
                 f"a Ray worker cannot start: {cause}; all machines need the same packages, the plan's modules and its data"
             ) from None
+
         if backends:
             warnings.warn(
                 f"Ray's workers use {', '.join(sorted(backends))}, but this process uses {_describe_numerics()}: "
@@ -206,8 +221,13 @@ class RayWorkers(Workers):
         with suppress(RayError):
             for actor in self._actors:
                 ray.kill(actor)
+
         # Drop references now: garbage collection may be late, and they pin a connection, the model and the data.
-        self._actors, self._models, self._refs, self._arguments, self._head = [], [], [], (), None
+        self._actors = []
+        self._models = []
+        self._refs = []
+        self._arguments = ()
+        self._head = None
         if self._owns_ray:
             ray.shutdown()
 
@@ -219,6 +239,7 @@ class _Actor:
         learner, data = sent
         if isinstance(learner, Mapping):
             learner = schema.read(Learner, learner, "learner", _raise_config_error)
+
         self.worker = Worker(learner, data, params)
         self.models: dict[int, Array] = {}
         self.chunks = _count_chunks(params)
@@ -238,10 +259,12 @@ class _Actor:
         """
         for frame in frames[:-1]:
             self.worker.answer(decode(frame, REQUESTS))
+
         request = decode(frames[-1], REQUESTS)
         if model:
             assert isinstance(request, Run)
             self.models[request.slot] = np.concatenate(model)
+
         answer = self.worker.answer(request, self.models[request.slot] if isinstance(request, Run) else None)
         assert answer is not None
         if not isinstance(answer, np.ndarray):
@@ -251,7 +274,9 @@ class _Actor:
 
 def _count_chunks(params: Params) -> int:
     """Return the number of inline chunks for a model, or 0 if it goes through the object store."""
-    return -(-params.flat.nbytes // _MAX_CHUNK_BYTES) if params.flat.nbytes < _OBJECT_STORE_MIN_BYTES else 0
+    if params.flat.nbytes < _OBJECT_STORE_MIN_BYTES:
+        return -(-params.flat.nbytes // _MAX_CHUNK_BYTES)
+    return 0
 
 
 def _raise_config_error(setting: str, message: str) -> None:
@@ -295,6 +320,7 @@ def _connect(address: str, cpus: int) -> None:
     except RuntimeError as error:
         if "Version mismatch" not in str(error):
             raise
+
         versions = [
             line.split()[-1] for line in str(error).splitlines() if line.startswith(("    Ray:", "    Python:"))
         ]
@@ -315,11 +341,13 @@ def _count_workers(count: int, threads: int, gpus: float) -> int:
     capacity = int(resources.get("CPU", 0)) // threads
     if gpus:
         capacity = min(capacity, int(resources.get("GPU", 0) / gpus))
+
     if capacity < max(count, 1):
         raise ConfigError(
             f"the Ray cluster has {resources.get('CPU', 0):g} CPUs and {resources.get('GPU', 0):g} GPUs, too few for {max(count, 1)} "
             f"workers with {threads} CPUs and {gpus:g} GPUs each; use fewer workers"
         )
+
     return count or capacity
 
 

@@ -48,6 +48,7 @@ def pack(value: Any) -> Any:
         return ["dict", *([pack(key), pack(item)] for key, item in value.items())]
     if isinstance(value, Params):
         return ["params", _to_tensor(value.flat), pack(value.layout)]
+
     return ["record", *get_import_name(type(value)), *(pack(getattr(value, name)) for name in _fields(type(value)))]
 
 
@@ -71,6 +72,7 @@ def unpack(packed: Any) -> Any:
     """Invert :func:`pack`."""
     if not isinstance(packed, list):
         return packed
+
     kind, *rest = packed
     match kind:
         case "int":
@@ -91,6 +93,7 @@ def unpack(packed: Any) -> Any:
             return {unpack(key): unpack(item) for key, item in rest}
         case "params":
             return Params(rest[0].array.copy(), unpack(rest[1]))
+
     cls = import_by_name(rest[0], rest[1])
     return cls(**dict(zip(_fields(cls), map(unpack, rest[2:]), strict=True)))
 
@@ -106,7 +109,8 @@ def get_import_name(obj: Callable[..., Any]) -> tuple[str, str]:
     Raises:
         Unpackable: it is not importable by name, like a method or a nested function.
     """
-    module, name = getattr(obj, "__module__", None), getattr(obj, "__qualname__", "")
+    module = getattr(obj, "__module__", None)
+    name = getattr(obj, "__qualname__", "")
     if not isinstance(module, str) or getattr(sys.modules.get(module), name, None) is not obj:
         raise Unpackable(f"{obj!r} is not importable by name")
     return module, name

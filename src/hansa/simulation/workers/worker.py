@@ -170,21 +170,22 @@ def serialize_works(works: Sequence[LocalWork]) -> list[Work]:
     """Convert local work to its serializable form, collapsed to one entry if all entries are equal."""
     first = works[0]
     all_equal = first.plain and all(work.plain and work == first for work in works[1:])
+
     return [
         Work(
-            w.round,
-            w.proximal,
-            None if w.linear is None else Tensor(w.linear),
-            w.epochs,
-            w.steps,
-            w.full_batch,
-            w.learning_rate,
-            w.statistics,
-            None if w.start is None else Tensor(w.start),
-            None if w.trains is None else sorted(w.trains),
-            w.traces_sgd,
-            w.returns_model,
-            w.reports_gradient,
+            round=w.round,
+            proximal=w.proximal,
+            linear=None if w.linear is None else Tensor(w.linear),
+            epochs=w.epochs,
+            steps=w.steps,
+            full_batch=w.full_batch,
+            learning_rate=w.learning_rate,
+            statistics=w.statistics,
+            start=None if w.start is None else Tensor(w.start),
+            trains=None if w.trains is None else sorted(w.trains),
+            traces_sgd=w.traces_sgd,
+            returns_model=w.returns_model,
+            reports_gradient=w.reports_gradient,
         )
         for w in (works[:1] if all_equal else works)
     ]
@@ -225,6 +226,7 @@ class Worker:
                 return Measured(Tensor(self._rows_by_ticket[request.ticket].gram()))
             case Norms():
                 return Measured(Tensor(self._rows_by_ticket[request.ticket].norms(request.size)))
+
         assert isinstance(request, Forget)
         self._rows_by_ticket.pop(request.ticket, None)
         return None
@@ -235,33 +237,37 @@ def _run(
 ) -> Message:
     examples = [_resolve_examples(data.shard, ref) for ref in request.refs]
     for index, (folder, round) in enumerate(request.sites):
-        if (site := examples[index].site) is not None:
+        site = examples[index].site
+        if site is not None:
             examples[index] = examples[index].at(replace(site, folder=Path(folder), round=round))
+
     calls: list[tuple[Any, ...]]
     if request.name == "fit":
         works = [
             LocalWork(
-                w.round,
-                w.proximal,
-                None if w.linear is None else w.linear.array,
-                w.epochs,
-                w.steps,
-                w.full_batch,
-                w.learning_rate,
-                w.statistics,
-                None if w.start is None else w.start.array,
-                None if w.trains is None else frozenset(w.trains),
-                w.traces_sgd,
-                w.returns_model,
-                w.reports_gradient,
+                round=w.round,
+                proximal=w.proximal,
+                linear=None if w.linear is None else w.linear.array,
+                epochs=w.epochs,
+                steps=w.steps,
+                full_batch=w.full_batch,
+                learning_rate=w.learning_rate,
+                statistics=w.statistics,
+                start=None if w.start is None else w.start.array,
+                trains=None if w.trains is None else frozenset(w.trains),
+                traces_sgd=w.traces_sgd,
+                returns_model=w.returns_model,
+                reports_gradient=w.reports_gradient,
             )
             for w in request.works
         ]
         if len(works) == 1:
             works = works * len(examples)
+
         calls = [(e, w, Key(k)) for e, w, k in zip(examples, works, request.keys, strict=True)]
     else:
         calls = [(e,) for e in examples]
+
     start = perf_counter()
     outcomes = run_batch(learner, request.name, params, calls)
     seconds = perf_counter() - start
@@ -276,14 +282,27 @@ def _run(
     shape = (len(results), len(names))
     scalars = np.array([[table.get(name, 0.0) for name in names] for table in tables]).reshape(shape)
     present = np.array([[name in table for name in names] for table in tables], bool).reshape(shape)
-    weights, finite, size = np.zeros(0), np.zeros(0, bool), 0
+
+    weights = np.zeros(0)
+    finite = np.zeros(0, bool)
+    size = 0
     if request.name == "fit" and results:
         rows = results[0].delta.rows
         rows_by_ticket[request.ticket] = rows
         weights = np.array([update.weight for update in results])
-        finite, size = rows.finite(), rows.size
+        finite = rows.finite()
+        size = rows.size
+
     return Ran(
-        request.ticket, names, Tensor(scalars), Tensor(present), Tensor(weights), Tensor(finite), size, failed, seconds
+        ticket=request.ticket,
+        names=names,
+        scalars=Tensor(scalars),
+        present=Tensor(present),
+        weights=Tensor(weights),
+        finite=Tensor(finite),
+        size=size,
+        failed=failed,
+        seconds=seconds,
     )
 
 

@@ -52,9 +52,11 @@ def fingerprint_ids(ids: Array) -> bytes:
     dtype = ids.dtype
     if dtype.kind in "TU":
         dtype = np.dtype(f"<U{max(1, np.strings.str_len(ids).max(initial=1))}")
+
     hasher = blake2b(f"{dtype.str} {ids.shape}".encode(), digest_size=32, person=b"hansa.ids")
     for start in range(0, len(ids), _CHUNK):
         hasher.update(ids[start : start + _CHUNK].astype(dtype).tobytes())
+
     return hasher.digest()
 
 
@@ -85,6 +87,7 @@ class Aligned:
             raise DataError("this party's ids have changed since the alignment; align the parties again")
         if alignment.rows.shape != (alignment.common,):
             raise DataError("this party did not receive the intersection; align with output='all'")
+
         self.alignment = alignment
         self.own = own
         self.part = part
@@ -129,6 +132,7 @@ class Aligned:
         """
         span = range(self.alignment.common)[self.part]
         boundary = span.start + count_train_rows(len(span), test)
+
         return (
             Aligned(self.alignment, self.own, slice(span.start, boundary)),
             Aligned(self.alignment, self.own, slice(boundary, span.stop)),

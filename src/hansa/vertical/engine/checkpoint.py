@@ -47,7 +47,9 @@ class Resumable(Message, frozen=True, kw_only=True, omit_defaults=True):
     @property
     def whole(self) -> bytes:
         """The model's identity: a 32-byte digest that exactly the parts of one training share; empty until it ends."""
-        return blake2b(b"".join(self.digests), digest_size=32, person=b"hansa.whole").digest() if self.digests else b""
+        if self.digests:
+            return blake2b(b"".join(self.digests), digest_size=32, person=b"hansa.whole").digest()
+        return b""
 
     def check(self, party: str) -> None:
         """Verify that this is the state that ``party`` had when training ended.
@@ -107,10 +109,12 @@ async def resume_checkpoint(me: Party, kind: type[S], seconds: float) -> S | Non
     saved = me.saved if isinstance(me.saved, kind) else None
     if saved is not None and saved.attempt == me.agreement:
         return saved  # same attempt: the other parties are still running
+
     states = () if saved is None else (saved, _get_previous(saved))
+
     # A checkpoint from an earlier version has no attempt, and therefore no id.
     by_id = {_checkpoint_id(state): state for state in states if state is not None and state.attempt}
-    common = (await _agree_on_checkpoint(me, SavedStates(0, [*by_id]), seconds)).names
+    common = (await _agree_on_checkpoint(me, SavedStates(0, list(by_id)), seconds)).names
     return _strip_history(by_id[common[0]]) if common else None
 
 
@@ -120,7 +124,9 @@ async def compute_on_start(me: Party, function: Callable[..., R], *arguments: ob
     The journal since a checkpoint was written by a program that had the value already. A program that restarts from the
     checkpoint must take the same steps, so it calls the function directly.
     """
-    return await me.compute(function, *arguments) if me.saved is None else function(*arguments)
+    if me.saved is None:
+        return await me.compute(function, *arguments)
+    return function(*arguments)
 
 
 async def save_checkpoint(me: Party, state: S, before: S | None = None) -> S:
@@ -150,11 +156,14 @@ async def finalize_part(me: Party, state: S, seconds: float) -> S:
     """
     if state.digests:
         return state
-    name, state = _checkpoint_id(state), replace(_strip_history(state), blind=me.secret("part"))
+
+    name = _checkpoint_id(state)
+    state = replace(_strip_history(state), blind=me.secret("part"))
     digest = state.digest(me.name)
     digests = (await _agree_on_checkpoint(me, SavedStates(1, [name], [digest]), seconds)).digests
     if digest not in digests or len(digests) != 1 + len(me.roster["host"]):
         raise MessageError(f"invalid digest list from the guest: it omits '{me.name}' or has the wrong length")
+
     state = replace(state, digests=digests)
     await me.save(state)
     return state
@@ -177,19 +186,23 @@ def _checkpoint_id(state: Resumable) -> bytes:
 
 async def _agree_on_checkpoint(me: Party, local: SavedStates, seconds: float) -> SavedStates:
     """Return the guest's reply: its first checkpoint id that every host also has, if any, and all parties' digests."""
-    (guest,), hosts = me.roster["guest"], me.roster["host"]
+    (guest,) = me.roster["guest"]
+    hosts = me.roster["host"]
     if me.name == guest:
         offers = await expect_from_each(me, SavedStates, hosts, seconds, local.round)
         for host, reply in offers.items():
             if len(reply.digests) != len(local.digests):
                 raise MessageError(f"'{host}' sent {len(reply.digests)} digests of its part, not {len(local.digests)}")
+
         common = [name for name in local.names if all(name in reply.names for reply in offers.values())][:1]
         digests = [*local.digests, *(digest for host in hosts for digest in offers[host].digests)]
         reply = SavedStates(local.round, common, digests)
         await broadcast(me, hosts, reply)
+
         return reply
+
     await me.send(guest, local)
     _, reply = await expect(me, SavedStates, [guest], seconds, local.round, exact=True)
-    if not {*reply.names} <= {*local.names}:
+    if not set(reply.names) <= set(local.names):
         raise MessageError(f"'{guest}' resumes from a checkpoint that '{me.name}' has not saved")
     return reply

@@ -17,9 +17,19 @@ def list_label_claims(epsilon: float | None) -> tuple[DPClaim, ...]:
     """
     if epsilon is None:
         return ()
+
     note = (
         "against all parties but the guest; the set of classes is public, and features or sample weights computed from"
         " the labels are not protected. Metrics use the randomized labels too, so they understate the model. Covers"
         " this run only: the ε of runs add up, and feature selection and batch prediction need their own label_epsilon"
     )
-    return (DPClaim("label", "replace-one", "randomized response", epsilon, 0.0, note=note),)
+    return (
+        DPClaim(
+            unit="label",
+            adjacency="replace-one",
+            mechanism="randomized response",
+            epsilon=epsilon,
+            delta=0.0,
+            note=note,
+        ),
+    )

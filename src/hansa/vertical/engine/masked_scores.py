@@ -62,11 +62,13 @@ async def aggregate_scores(me: Party, local_scores: Array, round: int, seconds: 
     Raises:
         QuorumNotReached: a host timed out.
     """
-    (guest,), hosts = me.roster["guest"], me.roster["host"]
+    (guest,) = me.roster["guest"]
+    hosts = me.roster["host"]
     if me.name != guest:
         keys = await agree_on_mask_keys(me, round, seconds)
         await me.send(guest, HostScores(round, Tensor(await me.compute(mask_scores, local_scores, keys))))
         return None
+
     summands = [_to_fixed_point(local_scores)]
     for host, message in (await expect_from_each(me, HostScores, hosts, seconds, round)).items():
         scores = message.scores.array
@@ -76,6 +78,7 @@ async def aggregate_scores(me: Party, local_scores: Array, round: int, seconds: 
                 f"got {scores.dtype} of shape {scores.shape}"
             )
         summands.append(scores)
+
     return unmask_sum(summands)
 
 
@@ -84,10 +87,12 @@ async def agree_on_mask_keys(me: Party, round: int, seconds: float) -> Sequence[
     peers = [host for host in me.roster["host"] if host != me.name]
     if not peers:
         return ()
+
     from hansa.crypto import agreed_key, public_key
 
     secret = me.secret("scores", round)
     await broadcast(me, peers, MaskKey(round, public_key(secret)))
+
     keys = []
     for peer, message in (await expect_from_each(me, MaskKey, peers, seconds, round)).items():
         try:
@@ -95,6 +100,7 @@ async def agree_on_mask_keys(me: Party, round: int, seconds: float) -> Sequence[
         except SealError as error:
             raise MessageError(f"invalid mask key from '{peer}': {error}") from None
         keys.append((key, me.name > peer))
+
     return keys
 
 
@@ -106,6 +112,7 @@ def mask_scores(scores: Array, keys: Sequence[tuple[bytes, bool]]) -> Array:
 
         for key, subtract in keys:
             add_keystream([encoded.reshape(-1)], key, subtract=subtract)
+
     return encoded
 
 

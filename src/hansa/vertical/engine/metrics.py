@@ -32,6 +32,7 @@ def compute_metrics(kind: Targets, target: Array, predicted: Array, weights: Arr
     """
     if not len(target) or (weights is not None and not weights.any()):
         return {}
+
     if kind == "times":
         measured = {"c_index": compute_c_index(target, predicted, weights)}
     elif kind != "classes":
@@ -40,6 +41,7 @@ def compute_metrics(kind: Targets, target: Array, predicted: Array, weights: Arr
         measured = _measure_weighted_classes(target, predicted.astype(np.float64), weights / weights.sum())
     else:
         measured = values(measure({name: registry.find("metrics", name) for name in METRICS[kind]}, target, predicted))
+
     return {f"test_{name}": measured[name] for name in METRICS[kind]}
 
 
@@ -49,6 +51,7 @@ def measure_errors(target: Array, predicted: Array, weights: Array | None) -> di
     shifted = (target - target[0]).reshape(errors.shape)  # a large offset would cancel the digits of the variance
     centered = shifted - np.average(shifted, axis=0, weights=weights)
     mse, variance, mae = (np.average(v, axis=0, weights=weights) for v in (errors**2, centered**2, np.abs(errors)))
+
     return {
         "root_mean_squared_error": float(np.sqrt(mse.mean())),
         "mean_absolute_error": float(mae.mean()),
@@ -59,17 +62,21 @@ def measure_errors(target: Array, predicted: Array, weights: Array | None) -> di
 def _measure_weighted_classes(target: Array, predicted: Array, weights: Array) -> dict[str, float]:
     """Return the classification metrics for weights that sum to 1; ranking metrics are macro-averaged."""
     probs = np.column_stack([1 - predicted, predicted]) if predicted.ndim == 1 else predicted
-    labels, rankings = target.astype(np.intp), []
+    labels = target.astype(np.intp)
+    rankings = []
     for label in (1,) if predicted.ndim == 1 else range(probs.shape[1]):
         ranks = np.unique(-probs[:, label], return_inverse=True)[1]
         tp, fp = (
             np.append(0.0, np.bincount(ranks, weights * rows).cumsum()) for rows in (labels == label, labels != label)
         )
         if tp[-1] and fp[-1]:
-            tpr, fpr = tp / tp[-1], fp / fp[-1]
+            tpr = tp / tp[-1]
+            fpr = fp / fp[-1]
             rankings.append((np.trapezoid(tpr, fpr), np.abs(tpr - fpr).max(), np.interp(0.1, tp + fp, tpr) / 0.1))
+
     ranking = np.mean(rankings, axis=0).tolist() if rankings else [float("nan")] * 3
     eps = np.finfo(np.float64).eps
+
     return dict(zip(("roc_auc", "ks", "lift"), ranking, strict=True)) | {
         "accuracy": float(weights @ (probs.argmax(axis=1) == labels)),
         "log_loss": float(-weights @ np.log(np.clip(probs[np.arange(len(labels)), labels], eps, 1 - eps))),

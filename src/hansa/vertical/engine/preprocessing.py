@@ -58,26 +58,42 @@ def fit_preprocessor(shard: Shard) -> PartyPreprocessor | None:
     dataset: Dataset | None = shard.dataset
     if dataset is None or dataset.x.ndim != 2 or (dataset.raw.has_table and not dataset.has_table):
         return None
+
     recipe = {key: value for key, value in dataset.recipe.items() if key in ("reading", "detected", "scale")}
-    options, columns = parse_options(recipe), list[str]()
+    options = parse_options(recipe)
+    columns = list[str]()
     for column in dataset.recipe.get("columns", ()):
         is_one_hot = column in dataset.mappings and options.categories == "onehot"
         columns += [column] * (len(dataset.mappings[column]) - options.drop_first if is_one_hot else 1)
+
     if len(columns) != dataset.x.shape[1]:
         return None
-    x, fitted, unrounded = dataset.x, None, list[int]()
+
+    x = dataset.x
+    fitted = None
+    unrounded = list[int]()
     if dataset.standardize != "none":
         x, _ = dataset.raw.restore_offsets(x)
         mean, std = moments(x)
         with np.errstate(over="ignore"):
             is_unrounded = (x != dataset.x).any(axis=0) | (np.abs(mean) > MAX_OFFSET * std)
-        fitted, unrounded = Tensor(np.stack([mean, std])), np.flatnonzero(is_unrounded).tolist()
-    from_arrays, source = "reading" not in recipe, dataset.raw.source
+        fitted = Tensor(np.stack([mean, std]))
+        unrounded = np.flatnonzero(is_unrounded).tolist()
+
+    from_arrays = "reading" not in recipe
+    source = dataset.raw.source
     recipe["reading"] = _add_fills(recipe, columns, x)
+
     return PartyPreprocessor(
-        json.dumps(recipe), [*dataset.features], columns, shard.train.x.dtype != np.float32, fitted, unrounded,
-        from_arrays, None if source is None else source.options.threshold,
-    )  # fmt: skip
+        recipe=json.dumps(recipe),
+        features=list(dataset.features),
+        columns=columns,
+        float64=shard.train.x.dtype != np.float32,
+        moments=fitted,
+        unrounded=unrounded,
+        from_arrays=from_arrays,
+        threshold=None if source is None else source.options.threshold,
+    )
 
 
 def _add_fills(recipe: dict[str, Any], columns: list[str], x: Array) -> dict[str, Any]:
@@ -85,10 +101,12 @@ def _add_fills(recipe: dict[str, Any], columns: list[str], x: Array) -> dict[str
     present = ~np.isnan(x)
     means = x.sum(axis=0, dtype=np.float64, where=present) / np.maximum(present.sum(axis=0), 1)
     reading = recipe.get("reading", {} if present.all() else {"missing": "keep"})
+
     codes = dict(reading.get("codebook", {}))
     for column, mean in zip(columns, means.tolist(), strict=True):
         code = codes.get(column, {})
         fill = (mean * code.get("deviation", 1.0) + code.get("mean", 0.0)) * recipe.get("scale", 1.0)
         if not code.get("categories") and code.get("fill") is None and np.isfinite(fill):
             codes[column] = {**code, "fill": fill}
+
     return {**reading, "codebook": codes}

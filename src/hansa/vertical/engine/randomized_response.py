@@ -42,12 +42,14 @@ def randomize_labels(labels: Array, epsilon: float, key: bytes, classes: int = 2
             "randomized response needs one non-negative integer class label per row, "
             f"got {labels.dtype} of shape {labels.shape}"
         )
+
     classes = max(int(labels.max()) + 1, classes)
     draws = np.frombuffer(keystream(subkey(key, "keep"), 8 * len(labels)), "<u8")
     shifts = np.frombuffer(keystream(subkey(key, "other"), 8 * len(labels)), "<u8") % np.uint64(
         classes - 1
     ) + np.uint64(1)
     odds = (classes - 1) * math.exp(-epsilon)
+
     # Round the probability of a change up, in integers: as a float, 1 - p would be off by enough to raise a large epsilon.
     unchanged = draws < np.uint64(2**64 - max(1, math.ceil(odds / (1 + odds) * 2**64)))
     return np.where(unchanged, labels, (labels + shifts.astype(np.int64)) % classes)

@@ -47,12 +47,14 @@ async def expect(
             party=me.name,
             remedy="every party is required: check that these are running, or raise the deadline",
         ) from None
+
     if isinstance(message, Withdraw):
         raise QuorumNotReached(
             f"{sender} withdrew ({message.reason[:100]}), and every party is required",
             party=me.name,
             remedy="ask that party's owner, who can see the full error",
         )
+
     return sender, message
 
 

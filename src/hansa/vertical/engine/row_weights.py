@@ -24,6 +24,7 @@ def normalize_weights(rows: Aligned, *, is_guest: bool) -> Array | None:
         )
     if not weights.any():
         raise DataError(f"all {len(weights)} aligned training rows have the weight 0; check the column in weight=")
+
     return None if (weights == weights[0]).all() else weights / weights.mean()
 
 
@@ -35,11 +36,14 @@ def compute_moments(x: Array, weights: Array | None = None) -> tuple[Array, Arra
     ([2.0, 0.1], [1.414, 1.0])
     """
     if weights is not None:
-        x, weights = x[weights > 0], weights[weights > 0]
+        x = x[weights > 0]
+        weights = weights[weights > 0]
+
     origin = x[0].astype(np.float64)
     shifted = x - origin  # exactly 0 in a constant column, so no threshold is needed to detect one
     if not shifted.size:
         return origin, np.ones_like(origin)
+
     mean = np.average(shifted, axis=0, weights=weights)
     std = np.sqrt(np.average(np.square(shifted - mean), axis=0, weights=weights))
     return np.asarray(origin + mean), np.where(std > 0, std, 1.0)

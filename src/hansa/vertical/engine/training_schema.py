@@ -41,12 +41,13 @@ class WeightedBins(msgspec.Struct, frozen=True, omit_defaults=True):
         """Return the encoding of the features with these indices."""
         selected = columns.tolist()
         categorical = [index for index, column in enumerate(selected) if column in self.categorical]
+
         return WeightedBins(
-            self.bins,
-            [self.edges[column] for column in selected],
-            categorical,
-            Tensor(self.weights.array[columns]),
-            self.float64,
+            bins=self.bins,
+            edges=[self.edges[column] for column in selected],
+            categorical=categorical,
+            weights=Tensor(self.weights.array[columns]),
+            float64=self.float64,
         )
 
     def read(self, x: Array) -> Array:
@@ -85,8 +86,8 @@ class TrainedOn(msgspec.Struct, frozen=True, omit_defaults=True):
         selected = get_selection(me)
         return msgspec.structs.replace(
             cls._table(me) if selected is None else selected.read,
-            hosts=[*me.roster["host"]],
-            classes=[*me.data.classes],
+            hosts=list(me.roster["host"]),
+            classes=list(me.data.classes),
             preprocessor=fit_preprocessor(me.data),
         )
 
@@ -96,7 +97,7 @@ class TrainedOn(msgspec.Struct, frozen=True, omit_defaults=True):
         codes = me.data.codes or ("",) * len(names)
         columns = [f"{len(name)} {name}{code}" for name, code in zip(names, codes, strict=True)]
         digests = [blake2b(column.encode(), digest_size=16).digest() for column in columns]
-        return cls([*me.roster["host"]], digests, names=[*names], classes=[*me.data.classes])
+        return cls(list(me.roster["host"]), digests, names=list(names), classes=list(me.data.classes))
 
     def part(self, columns: Array, weighted: WeightedBins | None) -> TrainedOn:
         """Return the schema restricted to the features with these indices."""
@@ -112,7 +113,7 @@ class TrainedOn(msgspec.Struct, frozen=True, omit_defaults=True):
             DataError: the hosts differ.
         """
         hosts = me.roster["host"]
-        if {*self.hosts} != {*hosts}:
+        if set(self.hosts) != set(hosts):
             raise DataError(
                 f"the model was trained with the hosts {', '.join(self.hosts)}, "
                 f"but this run has {', '.join(hosts)}; use the same hosts"
@@ -126,7 +127,7 @@ class TrainedOn(msgspec.Struct, frozen=True, omit_defaults=True):
         """
         current = TrainedOn.of(me)
         if self.names and current.names != self.names:
-            changed = ", ".join(sorted({*current.names} ^ {*self.names})[:5]) or "their order"
+            changed = ", ".join(sorted(set(current.names) ^ set(self.names))[:5]) or "their order"
             reason = f"other columns ({changed})"
         elif self.classes and current.classes != self.classes:
             reason = f"other classes ({', '.join(current.classes[:5])}, not {', '.join(self.classes[:5])})"
@@ -134,6 +135,7 @@ class TrainedOn(msgspec.Struct, frozen=True, omit_defaults=True):
             reason = "another encoding or standardization of its columns"
         else:
             return
+
         raise DataError(
             f"the table of '{me.name}' has {reason} than when this training began; restore it, or start a new run"
         )
@@ -149,7 +151,8 @@ class TrainedOn(msgspec.Struct, frozen=True, omit_defaults=True):
             return x
         if me.data.dataset is not None and me.data.dataset.raw.error:
             raise DataError(me.data.dataset.raw.error)
-        n_missing = len({*self.columns} - {*present})
+
+        n_missing = len(set(self.columns) - set(present))
         if n_missing:
             differing = [name for name, column in zip(self.names, self.columns, strict=False) if column not in present]
             raise DataError(
@@ -158,6 +161,7 @@ class TrainedOn(msgspec.Struct, frozen=True, omit_defaults=True):
                 "names, remove standardize=, "
                 "and give both tables the same codebook="
             )
+
         features: Array = x if present == self.columns else x[:, [present.index(column) for column in self.columns]]
         return features if self.weighted is None else self.weighted.read(features)
 

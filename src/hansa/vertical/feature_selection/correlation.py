@@ -144,6 +144,7 @@ class Correlations(Message, frozen=True):
         indices = [self.parties[:i].count(party) for i, party in enumerate(self.parties)]
         names = [f"{party}_{index}" for party, index in zip(self.parties, indices, strict=True)]
         columns = dict(zip(names, self.matrix.array.T, strict=True))
+
         return {
             "party": np.array(self.parties),
             "column": np.array(indices),
@@ -229,13 +230,22 @@ class JointCorrelation(Protocol):
         weights = sent_by("guest", kinds=(RowWeights,)) if self.share_weights else {}
         return {
             "guest": Role(
-                guest, opening.GUEST | GUEST | sent_by("host", kinds=(Withdraw,)), starts=True, owns=True,
+                guest,
+                opening.GUEST | GUEST | sent_by("host", kinds=(Withdraw,)),
+                starts=True,
+                owns=True,
                 result=Correlations,
             ),
             "host": Role(
-                needed(host), opening.HOST | HOST | weights, starts=True, several=True, owns=True, peers=True, result=Inflation
+                needed(host),
+                opening.HOST | HOST | weights,
+                starts=True,
+                several=True,
+                owns=True,
+                peers=True,
+                result=Inflation,
             ),
-        }  # fmt: skip
+        }
 
 
 async def _read_rows(protocol: JointCorrelation, me: Party) -> tuple[Array, Array | None]:
@@ -244,7 +254,8 @@ async def _read_rows(protocol: JointCorrelation, me: Party) -> tuple[Array, Arra
     Raises:
         ConfigError: the guest has weights that the plan does not let it share.
     """
-    rows, guest = await common_rows(me, protocol.align, labelled=False), me.roster["guest"][0]
+    rows = await common_rows(me, protocol.align, labelled=False)
+    guest = me.roster["guest"][0]
     weights = normalize_weights(rows, is_guest=me.name == guest)
     if not protocol.share_weights:
         if weights is not None:
@@ -253,6 +264,7 @@ async def _read_rows(protocol: JointCorrelation, me: Party) -> tuple[Array, Arra
                 " they may see them, or remove weight="
             )
         return rows.x, None
+
     if me.name == guest:
         weights = np.ones(len(rows)) if weights is None else weights
         await broadcast(me, me.roster["host"], RowWeights(Tensor(weights)))
@@ -260,20 +272,25 @@ async def _read_rows(protocol: JointCorrelation, me: Party) -> tuple[Array, Arra
         weights = (await expect(me, RowWeights, [guest], protocol.deadline))[1].values.array
         if weights.shape != (len(rows),) or not (np.isfinite(weights).all() and weights.min() >= 0 and weights.any()):
             raise MessageError(f"malformed row weights from '{guest}': expected {len(rows)} non-negative numbers")
+
     return rows.x[weights > 0], weights[weights > 0]
 
 
 async def run_guest(protocol: JointCorrelation, me: Party, x: Array, weights: Array | None = None) -> Correlations:
     """Assemble the correlation matrix at the guest, whose features of the aligned rows are ``x``."""
-    features, hosts = _standardize(me, x, weights), me.roster["host"]
+    features = _standardize(me, x, weights)
+    hosts = me.roster["host"]
     key, products, _ = await _request_products(protocol, me, features, hosts)
     parts = {me.name: HostProducts(Tensor(features.T @ features / len(features)), [], products, key)}
     for host in hosts:
         _, parts[host] = await expect(me, HostProducts, [host], protocol.deadline)
-    matrix = _assemble_matrix(protocol, len(features), [*parts.values()])
-    vifs, ends = compute_vif(matrix), np.cumsum([len(part.own.array) for part in parts.values()])
+
+    matrix = _assemble_matrix(protocol, len(features), list(parts.values()))
+    vifs = compute_vif(matrix)
+    ends = np.cumsum([len(part.own.array) for part in parts.values()])
     for host, host_vifs in zip(hosts, np.split(vifs, ends[:-1])[1:], strict=True):
         await me.send(host, Inflation(Tensor(host_vifs)))
+
     parties = [name for name, part in parts.items() for _ in part.own.array]
     return Correlations(parties, Tensor(matrix), Tensor(vifs))
 
@@ -281,14 +298,19 @@ async def run_guest(protocol: JointCorrelation, me: Party, x: Array, weights: Ar
 async def run_host(protocol: JointCorrelation, me: Party, x: Array, weights: Array | None = None) -> Inflation:
     """Multiply each earlier party's encrypted features by this host's, then have each later host do the same."""
     features = _standardize(me, x, weights)
-    (guest,), hosts = me.roster["guest"], me.roster["host"]
-    position, masks, n_other = hosts.index(me.name), list[bytes](), 0
+    (guest,) = me.roster["guest"]
+    hosts = me.roster["host"]
+
+    position = hosts.index(me.name)
+    masks = list[bytes]()
+    n_other = 0
     for i, other in enumerate([guest, *hosts[:position]]):
         _, columns = await expect(me, EncryptedColumns, [other], protocol.deadline)
         n_other += columns.columns
         masks.append(me.secret("mask", i))
         if not columns.columns:
             continue
+
         encryption = EncryptedInnerProducts(protocol.scheme, protocol.level, len(features), columns.columns)
         products = await me.compute(
             encryption.multiply,
@@ -299,7 +321,9 @@ async def run_host(protocol: JointCorrelation, me: Party, x: Array, weights: Arr
             me.secret("coins", i),
         )
         await me.send(other, MaskedProducts(Tensor(products)))
+
     key, decrypted, n_later = await _request_products(protocol, me, features, hosts[position + 1 :])
+
     # The other parties may pool their features. They cannot read a product with this host's before the next message.
     if len(features) <= n_other + n_later + features.shape[1]:
         others = ", ".join(f"'{name}'" for name in (guest, *hosts) if name != me.name)
@@ -307,6 +331,7 @@ async def run_host(protocol: JointCorrelation, me: Party, x: Array, weights: Arr
             f"too few aligned rows: with {n_other + n_later} features at {others} and {len(features)} rows, the "
             f"correlations would reveal the values of '{me.name}'; use fewer features or more rows"
         )
+
     await me.send(guest, HostProducts(Tensor(features.T @ features / len(features)), masks, decrypted, key))
     return (await expect(me, Inflation, [guest], protocol.deadline))[1]
 
@@ -320,10 +345,13 @@ async def _request_products(
     """
     if not others:
         return [], [], 0
+
     if not features.shape[1]:  # a guest with labels only
         await broadcast(me, others, EncryptedColumns([], 0, Tensor(np.zeros(0, np.uint8))))
         return [], [Tensor(np.zeros(0, np.uint8)) for _ in others], 0
-    encryption, secret = EncryptedInnerProducts(protocol.scheme, protocol.level, *features.shape), me.secret("key")
+
+    encryption = EncryptedInnerProducts(protocol.scheme, protocol.level, *features.shape)
+    secret = me.secret("key")
     key, values = await me.compute(
         encryption.encrypt_features, secret, encryption.encode(features), me.secret("columns")
     )
@@ -332,6 +360,7 @@ async def _request_products(
     for other in others:
         _, products = await expect(me, MaskedProducts, [other], protocol.deadline)
         decrypted.append(Tensor(await me.compute(encryption.decrypt_masked, secret, products.values.array)))
+
     return key, decrypted, encryption.count_features(key, sum(part.shape[0] for part in decrypted))
 
 
@@ -353,6 +382,7 @@ def _assemble_matrix(protocol: JointCorrelation, rows: int, parts: Sequence[Host
             block = encryption.unmask(part.key, masked.array, parts[j].masks[i], widths[j])
             matrix[ends[i] : ends[i + 1], ends[j] : ends[j + 1]] = block
             matrix[ends[j] : ends[j + 1], ends[i] : ends[i + 1]] = block.T
+
     return matrix
 
 
@@ -364,12 +394,17 @@ def _standardize(me: Party, x: Array, weights: Array | None) -> Array:
     """
     if x.ndim != 2 or x.dtype.kind not in "biuf":
         raise DataError(f"'{me.name}' needs a table of numbers, not {x.dtype} of shape {x.shape}")
+
     x = x.astype(np.float64)
-    if len(constant := np.flatnonzero((x == x[:1]).all(axis=0))):
+    constant = np.flatnonzero((x == x[:1]).all(axis=0))
+    if len(constant):
         raise DataError(f"column {constant[0]} of '{me.name}' is constant on the aligned rows; remove it")
+
     center, scale = compute_moments(x, weights)
     features: Array = (x - center) / scale
-    return features if weights is None else features * np.sqrt(weights / weights.mean())[:, None]
+    if weights is None:
+        return features
+    return features * np.sqrt(weights / weights.mean())[:, None]
 
 
 def compute_vif(correlations: Array) -> Array:

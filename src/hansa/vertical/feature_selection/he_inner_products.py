@@ -65,10 +65,12 @@ class EncryptedInnerProducts:
             columns: the output of :meth:`encode`, shape (rows, features).
             coins: a secret 32-byte seed that is used for no other encryption.
         """
-        key, plaintexts = secret_key(self.scheme, secret, self.level), list[int]()
+        key = secret_key(self.scheme, secret, self.level)
+        plaintexts = list[int]()
         for group in self._groups(key.public):
             part = columns[:, group]
             plaintexts += Packing(_SLOT_BITS, part.shape[1]).join(part)
+
         return list(key.public.numbers), key.encrypt(plaintexts, coins)
 
     def multiply(self, key: Sequence[bytes], ciphertexts: Array, others: Array, mask: bytes, coins: bytes) -> Array:
@@ -89,6 +91,7 @@ class EncryptedInnerProducts:
             raise MessageError(
                 f"ciphertext count mismatch: {self.columns} features need {groups * self.rows}, got {len(ciphertexts)}"
             )
+
         sums = [public.products(others.T, part) for part in np.split(ciphertexts, groups)]
         masks = self._masks(mask, groups * others.shape[1], self._width(public))
         masked = public.add(np.concatenate(sums), public.encrypt(masks, subkey(coins, "masks")))
@@ -119,20 +122,25 @@ class EncryptedInnerProducts:
             MessageError: the inner products have the wrong shape or are out of range.
         """
         public = public_key(self.scheme, tuple(key), self.level)
-        groups, width = self._groups(public), self._width(public)
+        groups = self._groups(public)
+        width = self._width(public)
         if decrypted.dtype != np.uint8 or decrypted.shape != (len(groups) * others, width):
             raise MessageError(
                 f"malformed inner products: expected {self.columns} x {others} features, got {decrypted.dtype} {decrypted.shape}"
             )
+
         masked = (int.from_bytes(row.tobytes(), "little", signed=True) for row in decrypted)
         masks = self._masks(mask, len(decrypted), width)
-        plaintexts, blocks = [number - mask for number, mask in zip(masked, masks, strict=True)], []
+
+        plaintexts = [number - mask for number, mask in zip(masked, masks, strict=True)]
+        blocks = []
         for i, group in enumerate(groups):
             packing = Packing(_SLOT_BITS, len(range(self.columns)[group]))
             part = plaintexts[i * others : (i + 1) * others]
             if any(number.bit_length() >= packing.total - 1 for number in part):
                 raise MessageError("inner products out of range for standardized features")
             blocks.append(packing.split(part).T)
+
         return np.concatenate(blocks) / (self.rows * self.unit**2)
 
     def count_features(self, key: Sequence[bytes], ciphertexts: int) -> int:

@@ -171,6 +171,7 @@ class InformationValue(Protocol):
         validation.positive("InformationValue.deadline", self.deadline)
         if self.label_epsilon is not None:
             validation.positive("InformationValue.label_epsilon", self.label_epsilon)
+
         if not 3 <= self.bins <= 256:
             raise ConfigError(f"InformationValue.bins must be between 3 and 256, not {self.bins}")
         if self.min_bin_share is not None and not 0 < self.min_bin_share <= 0.5:
@@ -235,10 +236,12 @@ class InformationValue(Protocol):
 
 async def run_host(protocol: InformationValue, me: Party, x: Array) -> Evidence:
     """Sum the encrypted labels per bin of this host's features, and return the guest's result for them."""
-    guest, bins = me.roster["guest"], protocol.bins_of(me, x)
+    guest = me.roster["guest"]
+    bins = protocol.bins_of(me, x)
     _, labels = await expect(me, EncryptedLabels, guest, protocol.deadline)
     if len(labels.values.array) != len(x):
         raise MessageError(f"label count mismatch: got {len(labels.values.array)} for {len(x)} aligned rows")
+
     encryption = HistogramCipher(protocol.scheme, protocol.level, len(x), protocol.bins)
     counts, sums = await me.compute(
         encryption.build_histograms,
@@ -254,13 +257,17 @@ async def run_host(protocol: InformationValue, me: Party, x: Array) -> Evidence:
 
 async def run_guest(protocol: InformationValue, me: Party, rows: Aligned) -> AllEvidence:
     """Send the encrypted labels to the hosts, and return the IV and WoE of all parties' features."""
-    hosts, secret, bins = me.roster["host"], me.secret("evidence key"), protocol.bins_of(me, rows.x)
+    hosts = me.roster["host"]
+    secret = me.secret("evidence key")
+    bins = protocol.bins_of(me, rows.x)
     rows = await randomize_aligned_labels(me, rows, protocol.label_epsilon)
-    if {*np.unique(rows.y).tolist()} != {0, 1}:
+    if set(np.unique(rows.y).tolist()) != {0, 1}:
         raise DataError("information value needs binary labels, with both 0 and 1 among the aligned rows")
+
     weights = np.ones(len(rows)) if rows.own.weights is None else rows.own.weights[rows.rows]
     if not (weights[rows.y == 0].any() and weights[rows.y == 1].any()):
         raise DataError("information value needs a positive sample weight in both classes among the aligned rows")
+
     classes = quantize(np.stack([rows.y, 1 - rows.y], axis=1) * (weights / weights.mean())[:, None])
     encryption = HistogramCipher(protocol.scheme, protocol.level, len(rows), protocol.bins)
     zeros = await me.compute(encryption.encrypt_zeros, secret, me.secret("labels"))
@@ -269,11 +276,13 @@ async def run_guest(protocol: InformationValue, me: Party, rows: Aligned) -> All
     )
     await broadcast(me, hosts, EncryptedLabels(key, Tensor(ciphertexts)))
     local_sums = build_histograms(bins.codes(rows.x), [np.arange(len(rows))], classes, protocol.bins)[0]
+
     evidence = {me.name: protocol.evidence(local_sums, bins.is_categorical)}
     totals = np.append(classes.sum(axis=0), len(rows))[None]
     for host in hosts:
         _, sums = await expect(me, LabelSums, [host], protocol.deadline)
-        counts, categorical = sums.counts.array, sums.categorical.array
+        counts = sums.counts.array
+        categorical = sums.categorical.array
         if (
             counts.dtype != np.int32
             or counts.ndim != 3
@@ -283,10 +292,12 @@ async def run_guest(protocol: InformationValue, me: Party, rows: Aligned) -> All
             raise MessageError(
                 f"malformed label histograms from '{host}': expected int32 counts for {protocol.bins} bins per feature"
             )
+
         histograms = await me.compute(
             encryption.decrypt_histograms, secret, counts, sums.values.array, totals, quantization_step(classes)
         )
         evidence[host] = protocol.evidence(histograms[0], categorical)
         woe = evidence[host].weights if protocol.weights else Tensor(np.zeros((0, 0)))
         await me.send(host, Evidence(evidence[host].values, woe))
+
     return AllEvidence(dict(sorted(evidence.items())))

@@ -121,16 +121,23 @@ class FeatureSelection(Protocol):
         validation.positive("FeatureSelection.min_information_value", self.min_information_value)
         if self.max_vif <= 1:
             raise ConfigError(f"FeatureSelection.max_vif must be above 1, not {self.max_vif:g}")
+
         self.value()
         self.correlation()
 
     def value(self) -> InformationValue:
         """Return the protocol of the IV step."""
         return InformationValue(
-            bins=self.bins, min_bin_share=self.min_bin_share, weights=self.weights, categorical=self.categorical,
-            label_epsilon=self.label_epsilon, align=self.align, scheme=self.scheme, level=self.level,
+            bins=self.bins,
+            min_bin_share=self.min_bin_share,
+            weights=self.weights,
+            categorical=self.categorical,
+            label_epsilon=self.label_epsilon,
+            align=self.align,
+            scheme=self.scheme,
+            level=self.level,
             deadline=self.deadline,
-        )  # fmt: skip
+        )
 
     def correlation(self) -> JointCorrelation:
         """Return the protocol of the VIF step."""
@@ -157,13 +164,20 @@ class FeatureSelection(Protocol):
         requests = opening.HOST | information_value.HOST | joint_correlation.HOST | sent_by("guest", kinds=(Kept,))
         responses |= resumption.GUEST
         requests |= resumption.HOST
+
         return {
             "guest": Role(owner, responses, starts=True, owns=True, saves=SelectedColumns, result=SelectedColumns),
             "host": Role(
-                needed(owner), requests, starts=True, several=True, owns=True, peers=True,
-                saves=SelectedColumns, result=SelectedColumns,
+                needed(owner),
+                requests,
+                starts=True,
+                several=True,
+                owns=True,
+                peers=True,
+                saves=SelectedColumns,
+                result=SelectedColumns,
             ),
-        }  # fmt: skip
+        }
 
 
 async def _select(protocol: FeatureSelection, me: Party) -> SelectedColumns:
@@ -171,17 +185,23 @@ async def _select(protocol: FeatureSelection, me: Party) -> SelectedColumns:
     selected = await resume_checkpoint(me, SelectedColumns, protocol.deadline)
     if selected is not None:
         return selected
+
     check_no_selection(me)
-    guest, iv_step, vif_step = me.roster["guest"][0], protocol.value(), protocol.correlation()
-    rows, all_evidence = await common_rows(me, protocol.align, missing=protocol.weights), dict[str, Evidence]()
+    guest = me.roster["guest"][0]
+    iv_step = protocol.value()
+    vif_step = protocol.correlation()
+    rows = await common_rows(me, protocol.align, missing=protocol.weights)
+    all_evidence = dict[str, Evidence]()
     x = rows.x
     if me.name == guest:
         all_evidence = (await information_value.run_guest(iv_step, me, rows)).parties
+
     evidence = all_evidence[guest] if all_evidence else await information_value.run_host(iv_step, me, x)
     informative = _filter_by_iv(protocol, evidence)
     weighted = None
     if protocol.weights:
         weighted = WeightedBins.of(iv_step.bins_of(me, x), evidence.weights.array).part(informative)
+
     x = x[:, informative] if weighted is None else weighted.read(x[:, informative])
     if me.name == guest:
         correlations = await joint_correlation.run_guest(vif_step, me, x)
@@ -191,6 +211,7 @@ async def _select(protocol: FeatureSelection, me: Party) -> SelectedColumns:
         parties = np.array(correlations.parties)
         for host in me.roster["host"]:
             await me.send(host, Kept(Tensor(global_mask[parties == host])))
+
         mask = global_mask[parties == me.name]
         await me.send(OBSERVER, Progress(0, {"columns": float(global_mask.sum())}))
     else:
@@ -200,8 +221,10 @@ async def _select(protocol: FeatureSelection, me: Party) -> SelectedColumns:
             raise MessageError(
                 f"malformed selection: expected {len(informative)} booleans, got {mask.dtype} {mask.shape}"
             )
+
     if weighted is not None:
         weighted = weighted.part(np.flatnonzero(mask))
+
     selected = SelectedColumns(
         TrainedOn.of(me).part(informative[mask], weighted), Tensor(informative[mask]), evidence.values
     )
@@ -219,7 +242,8 @@ def _eliminate_by_vif(protocol: FeatureSelection, correlations: joint_correlatio
 
     Ties drop the lower IV first. A party's last feature is never dropped.
     """
-    parties, selected = np.array(correlations.parties), np.ones(len(values), np.bool_)
+    parties = np.array(correlations.parties)
+    selected = np.ones(len(values), np.bool_)
     while True:
         indices = np.flatnonzero(selected)
         vifs = compute_vif(correlations.matrix.array[np.ix_(indices, indices)])

@@ -41,10 +41,12 @@ def compute_iv_woe(sums: Array, groups: Array | None = None, min_rows: float = 1
         merged = np.zeros_like(sums)
         np.add.at(merged, (columns, groups), sums)
         sums = merged
+
     large_enough = sums[..., 2] >= min_rows
     p = np.where(large_enough[..., None], (sums[..., :2] + PSEUDOCOUNT) / sums[..., :2].sum(axis=1, keepdims=True), 1.0)
     woe = np.log(p[..., 0] / p[..., 1])
     iv = ((p[..., 0] - p[..., 1]) * woe).sum(axis=1)
+
     return iv, woe if groups is None else woe[columns, groups]
 
 
@@ -65,6 +67,7 @@ def merge_bins(sums: Array, min_rows: float, categorical: Array) -> Array:
         groups = find_monotonic_groups(sums[column, order], sums[column, :, :2].sum(axis=0), min_rows)
         firsts = np.unique(groups, return_index=True)[1]
         leaders[column, order] = order[firsts[groups]]
+
     return leaders
 
 
@@ -87,18 +90,25 @@ def find_monotonic_groups(bins: Array, totals: Array, min_rows: float) -> Array:
     sizes = np.append(0.0, (bins[:, 2] if bins.shape[1] > 2 else bins.sum(axis=1)).cumsum())
     iv = np.where(sizes[None] - sizes[:, None] >= min_rows, (p[..., 0] - p[..., 1]) * woe, -np.inf)
     iv[np.tril_indices(count + 1)] = -np.inf
-    best, starts = -np.inf, [0]
+
+    best = -np.inf
+    starts = [0]
     for signed_woe in (woe, -woe):
-        best_iv, backpointer = iv.copy(), np.zeros((count + 1, count + 1), np.intp)
+        best_iv = iv.copy()
+        backpointer = np.zeros((count + 1, count + 1), np.intp)
         for start in range(1, count):
             monotonic = signed_woe[:start, start, None] <= signed_woe[None, start]
             earlier = np.where(monotonic, best_iv[:start, start, None], -np.inf)
             backpointer[start] = earlier.argmax(axis=0)
             best_iv[start] += earlier.max(axis=0)
+
         start = int(best_iv[:count, count].argmax())
         if best_iv[start, count] > best:
-            best, end, starts = best_iv[start, count], count, [start]
+            best = best_iv[start, count]
+            end = count
+            starts = [start]
             while start:
                 start, end = int(backpointer[start, end]), start
                 starts.append(start)
+
     return np.isin(np.arange(count), starts).cumsum() - 1

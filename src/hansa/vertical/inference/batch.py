@@ -108,7 +108,7 @@ class Predictions(Message, frozen=True):
     def of(rows: Array, values: Array, ids: Array, classes: Sequence[str]) -> Predictions:
         """Build the predictions for rows whose ids have shape (n,), or (n, k) for a composite key."""
         encoded = "".join(f"{value}\0" for value in ids.ravel().tolist()).encode()
-        class_names = [] if has_index_names(classes) else [*classes]
+        class_names = [] if has_index_names(classes) else list(classes)
         return Predictions(Tensor(rows), Tensor(values), Tensor(np.frombuffer(encoded, np.uint8)), class_names)
 
     def table(self) -> dict[str, Array]:
@@ -118,27 +118,36 @@ class Predictions(Message, frozen=True):
         if self.ids is not None and len(order):
             id_parts = np.array(self.ids.array.tobytes().decode().split("\0")[:-1], object).reshape(len(order), -1)
             columns |= _to_columns("id", id_parts[order, 0] if id_parts.shape[1] == 1 else id_parts[order])
+
         values = self.values.array[order]
         outputs = np.atleast_2d(values.T)
         binary = len(self.classes) == 2 and len(outputs) == 1
         names = self.classes[1:] if binary else self.classes
         if len(names) != len(outputs):  # regression, or unnamed classes
             return columns | _to_columns("prediction", values)
+
         return columns | {f"prediction_{name}": output for name, output in zip(names, outputs, strict=True)}
 
 
 def collect_predictions(table: NewRows, rows: Array, values: Array, classes: Sequence[str]) -> Predictions:
     """Return the guest's result for some rows of its table, and log how many others there are."""
-    if unpredicted := table.total - len(rows):
+    unpredicted = table.total - len(rows)
+    if unpredicted:
         logging.getLogger(__name__).warning(
             "%d of %d rows have no prediction: %d dropped for a missing value, %d outside the intersection",
-            unpredicted, table.total, table.total - len(table.ids), len(table.ids) - len(rows),
-        )  # fmt: skip
+            unpredicted,
+            table.total,
+            table.total - len(table.ids),
+            len(table.ids) - len(rows),
+        )
+
     return Predictions.of(table.positions[rows], values, table.ids[rows], classes)
 
 
 def _to_columns(name: str, values: Array) -> dict[str, Array]:
-    return {name: values} if values.ndim == 1 else {f"{name}_{index}": column for index, column in enumerate(values.T)}
+    if values.ndim == 1:
+        return {name: values}
+    return {f"{name}_{index}": column for index, column in enumerate(values.T)}
 
 
 @final
@@ -182,6 +191,7 @@ class JointPrediction(Protocol):
         validation.positive("JointPrediction.deadline", self.deadline)
         if self.label_epsilon is not None:
             validation.positive("JointPrediction.label_epsilon", self.label_epsilon)
+
         if self.align.output != "all":
             raise ConfigError(
                 f"JointPrediction: every party must learn the intersection, but output is {self.align.output!r}; "
@@ -222,9 +232,11 @@ async def _run_host(protocol: JointPrediction, me: Party) -> None:
     part = me.inputs.get("model")
     if not isinstance(part, OwnSplits | RegressionPart | NetworkPart) or not part.whole:
         raise missing_model_error(me)
+
     table = NewRows(me, part.trained_on, accepts_nan=isinstance(part, OwnSplits))
     x = table.encode((await table.align(protocol.align)).rows)
     await me.send(me.roster["guest"][0], ModelPart(part.whole))
+
     for number, start in enumerate(range(0, len(x), BATCH), 1):
         batch = x[start : start + BATCH]
         if isinstance(part, RegressionPart):
@@ -240,15 +252,19 @@ async def _run_guest(protocol: JointPrediction, me: Party) -> Predictions:
     part = me.inputs.get("model")
     if not isinstance(part, GuestTrees | RegressionPart | NetworkPart) or not part.whole:
         raise missing_model_error(me)
+
     trained_on = (part.own if isinstance(part, GuestTrees) else part).trained_on
     table = NewRows(me, trained_on, accepts_nan=isinstance(part, GuestTrees))
     rows = await table.align(protocol.align)
-    x, positions = table.encode(rows.rows), table.positions[rows.rows]
+    x = table.encode(rows.rows)
+    positions = table.positions[rows.rows]
     labels = None if isinstance(part, NetworkPart) else read_labels(me, trained_on, part.predicts, positions)
+
     for host in trained_on.hosts:
         _, host_part = await expect(me, ModelPart, [host], protocol.deadline)
         if host_part.model != part.whole:
             raise DataError(f"model mismatch between '{host}' and '{me.name}'; use the same run for all parties")
+
     batch_outputs = []
     for number, start in enumerate(range(0, len(x), BATCH), 1):
         batch = x[start : start + BATCH]
@@ -257,21 +273,26 @@ async def _run_guest(protocol: JointPrediction, me: Party) -> Predictions:
             assert score is not None
             batch_outputs.append(inverse_link(part.family, score * part.target[1] + part.target[0]))
             continue
+
         if isinstance(part, NetworkPart):
             joined = await Side(me, part.network).join_embeddings(part, part.standardized(batch), number)
             batch_outputs.append(await me.compute(predict_top, part, joined))
             continue
+
         directions = [part.own.sides(batch)]
         for owner, host in enumerate(trained_on.hosts, 1):
             _, message = await expect(me, SplitSides, [host], protocol.deadline, number)
             directions.append(
                 unpack_directions(message.left.array, int((part.owners.array == owner).sum()), len(batch), host)
             )
+
         batch_outputs.append(part.predict(directions))
+
     outputs = np.concatenate(batch_outputs) if batch_outputs else np.zeros(0)
     metrics = {}
     if labels is not None and not isinstance(part, NetworkPart):
         metrics = await _evaluate(protocol, me, part.predicts, rows, labels, outputs)
+
     await me.send(OBSERVER, Progress(0, {"predicted": float(len(rows)), **metrics}))
     return collect_predictions(table, rows.rows, outputs, trained_on.classes)
 
@@ -282,11 +303,13 @@ async def _evaluate(
     """Return the metrics that the guest publishes."""
     if protocol.label_epsilon is not None and kind != "classes":
         return {}  # randomized response needs classes
+
     classes = outputs.shape[1] if outputs.ndim == 2 else 2
     y = np.zeros((len(rows.own), *labels.y.shape[1:]), labels.y.dtype)
     y[rows.rows[labels.known]] = labels.y
     rows = Aligned(rows.alignment, Examples(rows.own.x, y, ids=rows.own.ids))
     rows = await randomize_aligned_labels(me, rows, protocol.label_epsilon, classes)
+
     return compute_metrics(kind, rows.y[labels.known], outputs[labels.known], labels.weights)
 
 

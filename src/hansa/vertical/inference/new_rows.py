@@ -56,14 +56,17 @@ class NewRows:
     def __init__(self, me: Party, trained_on: TrainedOn, *, accepts_nan: bool) -> None:
         check_no_selection(me)
         trained_on.check_hosts(me)
-        self._me, self._trained_on = me, trained_on
+        self._me = me
+        self._trained_on = trained_on
         self._accepts_nan = accepts_nan or trained_on.weighted is not None
-        dataset, self.ids = me.data.dataset, me.data.train.ids
+        dataset = me.data.dataset
+        self.ids = me.data.train.ids
         source = get_source(dataset)
         all_ids = self.ids if source is None or source.ids is None else source.ids
         self.total = len(all_ids)
         self.positions: Array = np.arange(self.total) if all_ids is self.ids else dataset.raw.kept
         self._parsed = _parse(dataset, trained_on)
+
         if self._parsed is None:
             if dataset is not None and dataset.raw.error:
                 raise DataError(dataset.raw.error)
@@ -71,6 +74,7 @@ class NewRows:
         elif not _reuses_alignment(me):
             self.positions = self._parsed.find_usable_rows()
             self.ids = all_ids if len(self.positions) == self.total else all_ids[self.positions]
+
         if not len(self.ids):
             raise DataError(
                 f"missing=drop removes every row of '{me.name}'; fill the gaps, or load it with missing=mean"
@@ -87,7 +91,8 @@ class NewRows:
         Raises:
             DataError: one of them has an unseen category, or a missing value that the model cannot handle.
         """
-        trained_on, fitted = self._trained_on, self._trained_on.preprocessor
+        trained_on = self._trained_on
+        fitted = self._trained_on.preprocessor
         if self._parsed is None or fitted is None:
             x = trained_on.chosen(self._me, self._me.data.train.x[rows])
         else:
@@ -95,15 +100,19 @@ class NewRows:
             encoded = self._parsed.encode(distinct, standardized=fitted.moments is not None)
             if get_source(self._me.data.dataset) is not None:  # a matrix has had its own scale= applied
                 encoded /= json.loads(fitted.recipe).get("scale", 1.0)
-            indices, columns = _find_features(fitted, trained_on), {column.name for column in self._parsed.columns}
+
+            indices = _find_features(fitted, trained_on)
+            columns = {column.name for column in self._parsed.columns}
             parsed = [index for index, column in enumerate(fitted.columns) if column in columns]
             x = fitted.finish(encoded[np.ix_(inverse, np.searchsorted(parsed, indices))], indices)
             x = x if trained_on.weighted is None else trained_on.weighted.read(x)
+
         if not self._accepts_nan and x.dtype.kind == "f" and np.isnan(x).any():
             raise DataError(
                 f"'{self._me.name}' has missing values, which only trees support; "
                 "load the table with missing='mean' or 'drop'"
             )
+
         return x
 
 
@@ -123,29 +132,33 @@ def _reuses_alignment(me: Party) -> bool:
 def _find_features(fitted: PartyPreprocessor, trained_on: TrainedOn) -> list[int]:
     """Return the indices of the features that the model reads."""
     if trained_on.names == fitted.features:
-        return [*range(len(fitted.features))]
+        return list(range(len(fitted.features)))
     indices = {name: index for index, name in enumerate(fitted.features)}
     return [indices[name] for name in trained_on.names]
 
 
 def _parse(dataset: Dataset | None, trained_on: TrainedOn) -> ParsedRows | None:
     """Parse the columns that the model reads; None if the dataset's own features must be used."""
-    fitted, source = trained_on.preprocessor, get_source(dataset)
+    fitted = trained_on.preprocessor
+    source = get_source(dataset)
     if dataset is None or fitted is None:
         return None
+
     recipe = json.loads(fitted.recipe)
-    columns = [*dict.fromkeys(fitted.columns[index] for index in sorted(_find_features(fitted, trained_on)))]
+    columns = list(dict.fromkeys(fitted.columns[index] for index in sorted(_find_features(fitted, trained_on))))
     options = parse_options(recipe)
+
     # A matrix may hold encoded features, such as "city=oslo", and a model of a matrix may name them.
-    is_encoded = {*trained_on.names} <= {*dataset.features}
+    is_encoded = set(trained_on.names) <= set(dataset.features)
     if source is None:
         is_plain = fitted.from_arrays and fitted.moments is None and dataset.standardize == "none"
         has_codes = any(code.categories or code.mean or code.deviation != 1 for code in options.codebook.values())
-        if is_plain or not {*columns} <= {*dataset.features} or (has_codes and _has_same_codes(dataset, options)):
+        if is_plain or not set(columns) <= set(dataset.features) or (has_codes and _has_same_codes(dataset, options)):
             return None
         source = _to_table(dataset)
-    elif is_encoded and fitted.from_arrays and not {*columns} <= {*source.table.columns}:
+    elif is_encoded and fitted.from_arrays and not set(columns) <= set(source.table.columns):
         return None
+
     options = recall_formats(_merge_options(options, source), recipe)
     return parse_new_rows(source.table, options, columns, dataset.name)
 
@@ -166,10 +179,12 @@ def _to_table(dataset: Dataset) -> SourceTable:
 
 def _merge_options(trained: TableOptions, source: SourceTable) -> TableOptions:
     """Return the training's options, with those that describe how the new table is spelled or which rows it omits."""
-    new, default = source.options, ValueFormat()
+    new = source.options
+    default = ValueFormat()
     spelling = trained.spelling
     if not any(layout.delimiter for layout in source.table.layouts):  # typed columns have no number format
         spelling = replace(spelling, decimal=".", thousands="")
+
     given = {
         field.name: getattr(new.spelling, field.name)
         for field in fields(default)
@@ -178,6 +193,7 @@ def _merge_options(trained: TableOptions, source: SourceTable) -> TableOptions:
     }
     if given.keys() & {"decimal", "thousands"}:
         given |= {"decimal": new.spelling.decimal, "thousands": new.spelling.thousands}
+
     follows_training = new.missing == "refuse" or (trained.missing in ("mean", "keep") and new.missing != "drop")
     return replace(
         trained, missing=trained.missing if follows_training else new.missing, spelling=replace(spelling, **given)
@@ -189,7 +205,8 @@ class _PartyWithRows:
     """A party whose training examples are replaced, so that PSI runs on other ids."""
 
     def __init__(self, me: Party, rows: Examples) -> None:
-        self._me, self.data = me, structs.replace(me.data, train=rows)
+        self._me = me
+        self.data = structs.replace(me.data, train=rows)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._me, name)

@@ -130,6 +130,7 @@ class OnlinePrediction(Protocol):
         validation.positive("OnlinePrediction.deadline", self.deadline)
         if not self.key:
             raise ConfigError("OnlinePrediction.key needs a rule for each column of ids")
+
         for rule in self.key:
             validation.choice("OnlinePrediction.key", rule, tuple(RULES))
 
@@ -157,26 +158,32 @@ async def _run_host(protocol: OnlinePrediction, me: Party) -> None:
     part = me.inputs.get("model")
     if not isinstance(part, OwnSplits | RegressionPart) or not part.whole:
         raise missing_model_error(me)
+
     table = NewRows(me, part.trained_on, accepts_nan=True)
+
     # Agree on masks while the query is in flight.
     keys = await joint.agree_on_mask_keys(me, 1, protocol.deadline) if isinstance(part, RegressionPart) else ()
     _, query = await expect(me, Question, me.roster["guest"], protocol.deadline)
     if query.model != part.whole:
         raise DataError(f"model mismatch between the guest and '{me.name}'; use the same run for all parties")
+
     queried = query.ids.array
     if queried.dtype != np.uint8 or queried.ndim != 2 or queried.shape[1] != 16 or len(queried) > BATCH:
         raise MessageError(
             f"malformed query: expected up to {BATCH} 16-byte id digests, got {queried.dtype} of shape {queried.shape}"
         )
+
     rows = look_up_rows(queried, hash_ids(table.ids, protocol.key))
     present = rows >= 0
     features = table.encode(rows[present])
     x = np.zeros((len(rows), *features.shape[1:]), features.dtype)
     x[present] = features
+
     if isinstance(part, RegressionPart):
         scores = part.scores(x)
         present &= np.isfinite(scores.reshape(len(x), -1)).all(axis=1)  # a row with missing values has no score
         scores[~present] = 0.0
+
         values = joint.mask_scores(scores, keys)
         if keys:
             from hansa.crypto import keystream
@@ -186,26 +193,33 @@ async def _run_host(protocol: OnlinePrediction, me: Party) -> None:
             values[~present] = noise.reshape(values.shape)[~present]
     else:
         values = np.packbits(part.sides(x) & present)
+
     await me.send(me.roster["guest"][0], RowAnswers(1, Tensor(present), Tensor(values)))
 
 
 async def _run_guest(protocol: OnlinePrediction, me: Party) -> Predictions:
     """Query all hosts at once and combine their partial results."""
-    part, hosts = me.inputs.get("model"), me.roster["host"]
+    part = me.inputs.get("model")
+    hosts = me.roster["host"]
     if not isinstance(part, GuestTrees | RegressionPart) or not part.whole:
         raise missing_model_error(me)
+
     trained_on = (part.own if isinstance(part, GuestTrees) else part).trained_on
     table = NewRows(me, trained_on, accepts_nan=isinstance(part, GuestTrees))
     if len(table.ids) > BATCH:
         raise DataError(f"{len(table.ids)} rows are too many for online_prediction; use joint_prediction above {BATCH}")
-    x, ids = table.encode(np.arange(len(table.ids))), hash_ids(table.ids, protocol.key)
+
+    x = table.encode(np.arange(len(table.ids)))
+    ids = hash_ids(table.ids, protocol.key)
     if len(np.unique(ids, axis=0)) < len(ids):
         raise DataError(f"duplicate id in the rows of '{me.name}'; remove the duplicates")
+
     await broadcast(me, hosts, Question(part.whole, Tensor(ids)))
     responses = await expect_from_each(me, RowAnswers, hosts, protocol.deadline, 1)
     for host, message in responses.items():
         if message.known.dtype != np.bool_ or message.known.shape != (len(table.ids),):
             raise MessageError(f"malformed response from '{host}': expected one flag for each of {len(table.ids)} rows")
+
     present = np.logical_and.reduce([response.known.array for response in responses.values()])
     values = combine_partials(part, x, {host: response.values.array for host, response in responses.items()})
     await me.send(OBSERVER, Progress(0, {"predicted": float(present.sum())}))
@@ -214,7 +228,9 @@ async def _run_guest(protocol: OnlinePrediction, me: Party) -> Predictions:
 
 def predict_partial(part: OwnSplits | RegressionPart, x: Array, keys: Sequence[tuple[bytes, bool]]) -> Array:
     """Return a host's partial result for its rows ``x``: scores masked with ``keys``, or packed split directions."""
-    return joint.mask_scores(part.scores(x), keys) if isinstance(part, RegressionPart) else np.packbits(part.sides(x))
+    if isinstance(part, RegressionPart):
+        return joint.mask_scores(part.scores(x), keys)
+    return np.packbits(part.sides(x))
 
 
 def combine_partials(part: GuestTrees | RegressionPart, x: Array, partials: Mapping[str, Array]) -> Array:
@@ -229,9 +245,11 @@ def combine_partials(part: GuestTrees | RegressionPart, x: Array, partials: Mapp
             [guest_scores, *(_validate_scores(values, guest_scores, host) for host, values in partials.items())]
         )
         return inverse_link(part.family, score * part.target[1] + part.target[0])
+
     directions = [part.own.sides(x)]
     for owner, host in enumerate(part.own.trained_on.hosts, 1):
         directions.append(unpack_directions(partials[host], int((part.owners.array == owner).sum()), len(x), host))
+
     return part.predict(directions)
 
 
@@ -251,11 +269,13 @@ def look_up_rows(queried: Array, local_digests: Array) -> Array:
         DataError: two local rows have a queried id.
     """
     positions = {digest.tobytes(): position for position, digest in enumerate(queried)}
-    rows, raw = np.full(len(queried), -1), local_digests.tobytes()
+    rows = np.full(len(queried), -1)
+    raw = local_digests.tobytes()
     for row in range(len(local_digests)):
         position = positions.get(raw[16 * row : 16 * row + 16])
         if position is not None:
             if rows[position] >= 0:
                 raise DataError(f"duplicate id in rows {rows[position]} and {row}; remove one of them")
             rows[position] = row
+
     return rows

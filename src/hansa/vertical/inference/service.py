@@ -196,6 +196,7 @@ class PredictionService(Protocol):
 
         to_guest = sent_by("host", kinds=(ModelPart, ServedRows, Withdraw)) | sent_by(OWNER, kinds=(PredictionRequest,))
         to_host = sent_by("guest", kinds=(ServiceQuestion, ServiceClosed)) | joint.HOST
+
         return {
             "guest": Role(guest, opening.GUEST | to_guest, starts=True, owns=True, saves=ServiceState),
             "host": Role(
@@ -217,6 +218,7 @@ async def _start_service(protocol: PredictionService, me: Party, part: Any) -> t
     saved = me.saved if isinstance(me.saved, ServiceState) else None
     recovered = saved if saved is not None and saved.agreement == me.agreement else None
     rows = await table.align(protocol.align, None if recovered is None else recovered.alignment)
+
     # A new attempt uses fresh keys: an interrupted one may have used its own for queries after the last checkpoint.
     state = recovered or ServiceState(me.agreement, rows.alignment, 0, served=[] if saved is None else saved.served)
     return table.encode(rows.rows), table.ids[rows.rows], state, recovered is None
@@ -224,24 +226,29 @@ async def _start_service(protocol: PredictionService, me: Party, part: Any) -> t
 
 async def _run_host(protocol: PredictionService, me: Party) -> None:
     """Serve the guest's queries until the service closes or idles out."""
-    part, guest = me.inputs.get("model"), me.roster["guest"][0]
+    part = me.inputs.get("model")
+    guest = me.roster["guest"][0]
     if not isinstance(part, OwnSplits | RegressionPart) or not part.whole:
         raise missing_model_error(me)
+
     x, _, state, is_new = await _start_service(protocol, me, part)
     if is_new:
         await me.send(guest, ModelPart(part.whole))
         if isinstance(part, RegressionPart):
-            state = replace(state, keys=[*await joint.agree_on_mask_keys(me, 1, protocol.align.deadline)])
+            state = replace(state, keys=list(await joint.agree_on_mask_keys(me, 1, protocol.align.deadline)))
         await me.save(state)
+
     while True:
         try:
             _, query = await me.recv((ServiceQuestion, ServiceClosed), within=protocol.idle, sender=guest)
         except DeadlineExpired:
             return
+
         if isinstance(query, ServiceClosed):
             return
         if query.round <= state.round:  # a duplicate; a mask must never be used twice
             continue
+
         queried = query.rows.array
         if (
             queried.dtype != np.int64
@@ -250,12 +257,14 @@ async def _run_host(protocol: PredictionService, me: Party) -> None:
             or not _in_range(queried, len(x))
         ):
             raise MessageError(f"malformed query: expected up to {BATCH} int64 indices into the {len(x)} aligned rows")
+
         served, remaining = charge_quota(state.served, int(me.now() // 3600), len(queried), protocol.max_rows_per_day)
         state = replace(state, round=query.round, served=served)
         response = ServedRows(query.round, Tensor(np.zeros(0, np.uint8)), remaining + len(queried), 0)
         if remaining >= 0:
             values = predict_partial(part, x[queried], _derive_query_keys(state.keys, query))
             response = ServedRows(query.round, Tensor(values), remaining, len(queried))
+
         await me.send(guest, response)
         if query.round % _CHECKPOINT_INTERVAL == 0:
             await me.save(state)
@@ -281,7 +290,7 @@ def charge_quota(
     remaining = max_rows - sum(window.values()) - rows
     if remaining >= 0:
         window[hour] = window.get(hour, 0) + rows
-    return [*window.items()], remaining
+    return list(window.items()), remaining
 
 
 def _in_range(rows: Array, count: int) -> bool:
@@ -292,6 +301,7 @@ def _derive_query_keys(keys: Sequence[tuple[bytes, bool]], query: ServiceQuestio
     """Derive the mask keys for one query. They depend on its rows, so masks cancel only if all hosts got the same query."""
     if not keys:
         return ()
+
     from hansa.crypto.primitives.prg import subkey
 
     rows = query.rows.array.tobytes().hex()
@@ -303,6 +313,7 @@ async def _run_guest(protocol: PredictionService, me: Party) -> None:
     part = me.inputs.get("model")
     if not isinstance(part, GuestTrees | RegressionPart) or not part.whole:
         raise missing_model_error(me)
+
     x, ids, state, is_new = await _start_service(protocol, me, part)
     trained_on = (part.own if isinstance(part, GuestTrees) else part).trained_on
     if is_new:
@@ -311,6 +322,7 @@ async def _run_guest(protocol: PredictionService, me: Party) -> None:
             if host_part.model != part.whole:
                 raise DataError(f"model mismatch between '{host}' and '{me.name}'; use the same run for all parties")
         await me.save(state)
+
     key = protocol.align.key
     row_by_digest = {digest.tobytes(): row for row, digest in enumerate(hash_ids(ids, key))}
     while True:
@@ -320,6 +332,7 @@ async def _run_guest(protocol: PredictionService, me: Party) -> None:
         except DeadlineExpired:
             await broadcast(me, me.roster["host"], ServiceClosed())
             return
+
         state = replace(state, round=state.round + 1)
         try:
             indices, problem = _resolve_ids(request.ids, key, row_by_digest)
@@ -331,9 +344,11 @@ async def _run_guest(protocol: PredictionService, me: Party) -> None:
                 )
                 values = np.full((len(indices), *predicted.shape[1:]), np.nan)
                 values[indices >= 0] = predicted
+
             answer = PredictionAnswer(request.round, Tensor(values), problem)
         except (DataError, QuorumNotReached) as error:
             answer = PredictionAnswer(request.round, Tensor(np.zeros(0)), str(error))
+
         await me.send(OWNER, answer)
         if state.round % _CHECKPOINT_INTERVAL == 0:
             await me.save(state)
@@ -349,6 +364,7 @@ def _resolve_ids(
     """
     if not 0 < len(ids) <= BATCH or any(len(id_parts) != len(key) for id_parts in ids):
         raise DataError(f"a request needs 1 to {BATCH} ids, each with {len(key)} components")
+
     id_array = np.array(ids, dtype=str)
     rows = np.array(
         [
@@ -359,6 +375,7 @@ def _resolve_ids(
     unknown = [" ".join(id_parts) for id_parts, row in zip(ids, rows.tolist(), strict=True) if row < 0]
     if not unknown:
         return rows, ""
+
     verb = "has" if len(unknown) == 1 else "have"
     return rows, f"{len(unknown)} of {len(ids)} ids {verb} no row that all parties share: {unknown[0][:100]!r}"
 
@@ -374,10 +391,12 @@ async def _predict_rows(
     """
     hosts = me.roster["host"]
     await broadcast(me, hosts, query)
+
     responses = await expect_from_each(me, ServedRows, hosts, protocol.deadline, query.round)
     for host, response in responses.items():
         if not response.values.shape[0] and response.left < len(x):
             raise DataError(
                 f"daily quota exceeded: '{host}' has {response.left:,} rows left, but the request has {len(x):,}"
             )
+
     return combine_partials(part, x, {host: response.values.array for host, response in responses.items()})

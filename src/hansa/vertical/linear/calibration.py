@@ -43,19 +43,24 @@ def fit_calibration(
     design = np.column_stack([u, y, np.ones(len(u))])
     gram = (design.T * weights) @ design / len(u)
     norms = np.sqrt(np.where(gram.diagonal() > 0, gram.diagonal(), 1.0))
+
     # Without features, the guest's score is constant.
     c = np.linalg.lstsq(gram / np.outer(norms, norms), host_moments[:3] / norms, rcond=1e-6)[0] / norms
     spread = np.sqrt(max(host_moments[3] - c @ host_moments[:3], 0.0))
+
     errors, error_masses = _estimate_shape(sample[:, 2] - sample[:, :2] @ c[:2], sample[:, 3])
-    expected, cells = u + design @ c, []
+    expected = u + design @ c
+    cells = []
     for label in (0, 1):
         centers, masses = _bin(expected[y == label], weights[y == label] / len(u))
         scores = np.add.outer(centers, spread * errors).ravel()
         cells.append(np.stack([scores, np.full(len(scores), label), np.outer(masses, error_masses).ravel()]))
+
     v, labels, masses = np.concatenate(cells, axis=1)
     center = masses @ v
     scale = np.sqrt(masses @ np.square(v - center)) or 1.0
     slope, shift = _minimize_log_loss((v - center) / scale, labels, masses, l1 / scale, l2 / scale**2 + _RIDGE)
+
     # Hosts receive the slope, and all its digits would be an exact equation in the labels.
     rounded = float(f"{slope / scale:.3g}")
     return rounded, float(shift - rounded * center)
@@ -64,7 +69,8 @@ def fit_calibration(
 def _bin(values: Array, masses: Array) -> tuple[Array, Array]:
     """Return the mean value and the total mass of each non-empty bin of equal width."""
     bins = ((values - values.min()) / (np.ptp(values) or 1.0) * _BINS).astype(np.intp)
-    totals, sums = np.bincount(bins, masses), np.bincount(bins, masses * values)
+    totals = np.bincount(bins, masses)
+    sums = np.bincount(bins, masses * values)
     return sums[totals > 0] / totals[totals > 0], totals[totals > 0]
 
 
@@ -75,13 +81,15 @@ def _estimate_shape(residuals: Array, weights: Array) -> tuple[Array, Array]:
     else:
         points = np.linspace(-5.0, 5.0, 101)
         masses = np.exp(-(points**2) / 2) / np.exp(-(points**2) / 2).sum()
+
     points = points - masses @ points
     return points / np.sqrt(masses @ points**2), masses
 
 
 def _minimize_log_loss(v: Array, y: Array, masses: Array, l1: float, l2: float) -> tuple[float, float]:
     """Return the slope, at least 0, and the shift, by Newton's method with step halving."""
-    design, rate = np.stack([v, np.ones(len(v))]), masses @ y
+    design = np.stack([v, np.ones(len(v))])
+    rate = masses @ y
 
     def compute_loss(theta: Array) -> float:
         logits = theta @ design
@@ -90,6 +98,7 @@ def _minimize_log_loss(v: Array, y: Array, masses: Array, l1: float, l2: float) 
     theta = np.array([0.0, np.log(rate / (1 - rate))])
     if masses @ (v * y) <= l1:
         return 0.0, float(theta[1])
+
     for _ in range(50):
         p = 0.5 + 0.5 * np.tanh(theta @ design / 2)
         gradient = design @ (masses * (p - y)) + np.array([l1 + l2 * theta[0], 0.0])
@@ -97,7 +106,9 @@ def _minimize_log_loss(v: Array, y: Array, masses: Array, l1: float, l2: float) 
         loss = compute_loss(theta)
         while compute_loss(theta - step) > loss:
             step /= 2
+
         theta = theta - step
         if np.abs(step).max() < 1e-6:
             break
+
     return float(theta[0]), float(theta[1])

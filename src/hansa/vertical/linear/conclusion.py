@@ -120,12 +120,14 @@ async def evaluate(me: Party, part: RegressionPart, train: Aligned, test: Aligne
     score = await aggregate_scores(me, part.scores(test.x), part.epoch, seconds)
     if score is None:
         return {}
+
     if part.family == "logistic":
         # The score estimates the probability linearly; expand the logit around the class frequency.
         response = Response.of(part, train)
         p = response.average(response.y)
         excess = score / 4 + 0.5 - p if part.basis is None else score * np.sqrt(p * (1 - p))
         score = np.log(p / (1 - p)) + excess / (p * (1 - p))
+
     return _measure(part, test, score)
 
 
@@ -142,7 +144,9 @@ async def conclude(
     Raises:
         MessageError: a summary or the report is malformed.
     """
-    (guest,), hosts, seconds = me.roster["guest"], me.roster["host"], settings.deadline
+    (guest,) = me.roster["guest"]
+    hosts = me.roster["host"]
+    seconds = settings.deadline
     sums = _summarize_weights(part, outcome, is_host=me.name != guest)
     score = await aggregate_scores(me, part.scores(test.x), part.epoch, seconds) if len(test) else None
     if me.name != guest:
@@ -150,26 +154,46 @@ async def conclude(
         _, report = await expect(me, FitReport, [guest], seconds)
         if len(report.slope) != len(sums) or not np.isfinite([*report.slope, report.unit]).all():
             raise MessageError(f"malformed report from '{guest}': expected {len(sums)} finite slopes")
-        fit = Fit(report.converged, report.notes, report.slope, [0.0] * len(sums), report.unit, [])
+
+        fit = Fit(
+            converged=report.converged,
+            notes=report.notes,
+            slope=report.slope,
+            shift=[0.0] * len(sums),
+            unit=report.unit,
+            intercept=[],
+        )
         return msgspec.structs.replace(part, fit=fit, slots=[], basis=None, anchor=None, velocity=None), None
+
     for host in hosts:
         _, summary = await expect(me, WeightSummary, [host], seconds)
         if summary.sums.shape != sums.shape or not np.isfinite(summary.sums.array).all():
             raise MessageError(f"malformed summary from '{host}': expected finite values of shape {sums.shape}")
         sums = sums + summary.sums.array
+
     _, squares, drifts, centers, _ = sums.T
-    slope, shift = np.ones(len(sums)), np.zeros(len(sums))
+    slope = np.ones(len(sums))
+    shift = np.zeros(len(sums))
     if outcome.moments is not None:
         slope, shift = await me.compute(_calibrate, settings, part, train, test, score, outcome.moments, sums)
+
     score_at_zero = slope * (np.atleast_2d(part.weights.array)[:, -1] - centers) + shift
     change = max(outcome.change, math.sqrt(drifts.sum()) / max(math.sqrt(squares.sum()), _MIN_NORM))
     converged = change <= _TOLERANCE
     notes, public = (_write_notes(settings, outcome, change, len(train), is_public=flag) for flag in (False, True))
     intercept = score_at_zero * part.target[1] + part.target[0]
-    fit = Fit(converged, notes, slope.tolist(), shift.tolist(), part.target[1], intercept.tolist())
+    fit = Fit(
+        converged=converged,
+        notes=notes,
+        slope=slope.tolist(),
+        shift=shift.tolist(),
+        unit=part.target[1],
+        intercept=intercept.tolist(),
+    )
     await broadcast(me, hosts, FitReport(converged, public, fit.slope, fit.unit))
     metrics = {} if score is None else _measure(part, test, score * slope + shift)
     finished = msgspec.structs.replace(part, fit=fit, slots=[], basis=None, anchor=None, velocity=None)
+
     return finished, Progress(part.epoch, metrics, note="; ".join(f"fit: {note}" for note in public))
 
 
@@ -180,6 +204,7 @@ def _summarize_weights(part: RegressionPart, outcome: Outcome, *, is_host: bool)
     moment = outcome.moments[:, 0] if is_host and outcome.moments is not None else np.zeros(len(weights))
     drift = np.square(np.atleast_2d(outcome.drift)).sum(axis=1)
     norms = np.abs(weights).sum(axis=1), np.square(weights).sum(axis=1)
+
     return np.column_stack([*norms, drift, weights @ (center / scale), moment])
 
 
@@ -195,18 +220,28 @@ def _calibrate(
     """Return the slopes and the shifts of the one-vs-rest models, shape (2, models)."""
     response = Response.of(part, train)
     weights = np.ones(len(train)) if response.weights is None else response.weights
-    u, y = np.atleast_2d(part.scores(train.x).T), np.atleast_2d(response.y.T)
-    test_u, test_weights = (
-        np.atleast_2d(part.scores(test.x).T),
-        np.ones(len(test)) if test.weights is None else test.weights,
-    )
-    test_h, fits = test_u if score is None else np.atleast_2d(score.T) - test_u, []
+    u = np.atleast_2d(part.scores(train.x).T)
+    y = np.atleast_2d(response.y.T)
+    test_u = np.atleast_2d(part.scores(test.x).T)
+
+    test_weights = np.ones(len(test)) if test.weights is None else test.weights
+    test_h = test_u if score is None else np.atleast_2d(score.T) - test_u
+    fits = []
     for k, (norm, square, *_, host_square) in enumerate(sums):
         sample = np.column_stack([test_u[k], test.y == (1 if len(sums) == 1 else k), test_h[k], test_weights])
         host_moments = np.append(moments[k], host_square)
         fits.append(
-            fit_calibration(u[k], y[k], weights, host_moments, sample, settings.l1 * norm, settings.l2 * square)
+            fit_calibration(
+                u=u[k],
+                y=y[k],
+                weights=weights,
+                host_moments=host_moments,
+                sample=sample,
+                l1=settings.l1 * norm,
+                l2=settings.l2 * square,
+            )
         )
+
     return np.array(fits).T
 
 
@@ -214,6 +249,7 @@ def _write_notes(settings: Settings, outcome: Outcome, change: float, rows: int,
     notes = []
     if change > _TOLERANCE:
         notes.append(f"not converged after {settings.epochs} epochs, the weights were still changing: {outcome.remedy}")
+
     if settings.family == "logistic":
         notes.append(
             "the coefficients approximate the log odds ratios (Taylor approximation of the log loss, then calibrated"
@@ -225,6 +261,7 @@ def _write_notes(settings: Settings, outcome: Outcome, change: float, rows: int,
         )
     if settings.label_epsilon is not None:
         notes.append("coefficients and probabilities describe the randomized labels, and are biased toward chance")
+
     if outcome.noise >= _NOTABLE_NOISE and is_public and settings.family == "poisson":
         # The size of the noise depends on the entropy of the counts, and so would suggest their mean.
         notes.append("the noise that protects the targets moves the coefficients, and the guest's result says how much")
@@ -234,4 +271,5 @@ def _write_notes(settings: Settings, outcome: Outcome, change: float, rows: int,
             f" standardized least-squares coefficient by about {outcome.noise / math.sqrt(rows):.1g}, more for correlated"
             " columns: use more rows or fewer host features"
         )
+
     return notes

@@ -125,23 +125,40 @@ def init_part(settings: Settings, me: Party, train: Aligned) -> RegressionPart:
     """
     if train.x.ndim != 2:
         raise DataError(f"vertical regression needs tabular features, got rows of shape {train.x.shape[1:]}")
-    row_weights, trained_on = normalize_weights(train, is_guest=train.labelled), TrainedOn.of(me)
+
+    row_weights = normalize_weights(train, is_guest=train.labelled)
+    trained_on = TrainedOn.of(me)
     center, scale = compute_moments(train.x, row_weights)
     scaling = _find_scaling(me, trained_on)
-    target, weights, offset = (0.0, 1.0), np.zeros((settings.classes, train.x.shape[1] + train.labelled)), None
+    target = (0.0, 1.0)
+    weights = np.zeros((settings.classes, train.x.shape[1] + train.labelled))
+    offset = None
     if settings.classes == 2:
         weights = weights[0]
+
     if train.labelled:
         offset = _find_offset(settings, trained_on, scaling, train.x.shape[1])
         if offset is not None:
             offset.read(train.own.x[train.alignment.rows.array])  # an invalid test row must not fail after training
         offsets = np.zeros(len(train)) if offset is None else offset.read(train.x)
         target, weights[..., -1] = _init_target(settings, Response(train.y, row_weights, offsets))
+
     labels = Tensor(train.y) if train.labelled and settings.label_epsilon is not None else None
     return RegressionPart(
-        settings.family, 0, Tensor(weights), Tensor(center), Tensor(scale), target, [], [], train.alignment, trained_on,
-        labels, scaling=None if scaling is None else Tensor(scaling), offset=offset,
-    )  # fmt: skip
+        family=settings.family,
+        epoch=0,
+        weights=Tensor(weights),
+        center=Tensor(center),
+        scale=Tensor(scale),
+        target=target,
+        slots=[],
+        key=[],
+        alignment=train.alignment,
+        trained_on=trained_on,
+        labels=labels,
+        scaling=None if scaling is None else Tensor(scaling),
+        offset=offset,
+    )
 
 
 def _find_scaling(me: Party, trained_on: TrainedOn) -> Array | None:
@@ -156,6 +173,7 @@ def _find_offset(settings: Settings, trained_on: TrainedOn, scaling: Array | Non
     setting, name = ("offset", settings.offset) if settings.exposure is None else ("exposure", settings.exposure)
     if name is None:
         return None
+
     names = trained_on.names or [str(number) for number in range(features)]
     if trained_on.weighted is not None:
         raise DataError(
@@ -165,6 +183,7 @@ def _find_offset(settings: Settings, trained_on: TrainedOn, scaling: Array | Non
         raise DataError(
             f"{setting} = '{name}' is not among the guest's numeric feature columns; {nearest(name, names)}"
         )
+
     column = names.index(name)
     center, scale = (0.0, 1.0) if scaling is None else scaling[:, column].tolist()
     return Offset(column, setting == "exposure", center, scale)
@@ -172,20 +191,25 @@ def _find_offset(settings: Settings, trained_on: TrainedOn, scaling: Array | Non
 
 def _init_target(settings: Settings, response: Response) -> tuple[tuple[float, float], float]:
     """Return the mean and standard deviation that standardize the targets, and the initial intercept."""
-    y, family, classes = response.y, settings.family, settings.classes
+    y = response.y
+    family = settings.family
+    classes = settings.classes
     if y.ndim != 1:
         raise DataError(f"vertical regression needs one target per row, got shape {y.shape[1:]}")
+
     counted = y if response.weights is None else y[response.weights > 0]
-    if TARGETS[family] == "classes" and (distinct := np.unique(counted)).tolist() != [*range(classes)]:
+    if TARGETS[family] == "classes" and (distinct := np.unique(counted)).tolist() != list(range(classes)):
         raise DataError(
             f"with classes = {classes} the targets must be 0 to {classes - 1}, and each must occur in the aligned"
             f" training rows, which have {len(distinct)} distinct targets; set classes, or family = 'linear' for real targets"
         )
     if family == "poisson" and not ((y >= 0).all() and counted.any()):
         raise DataError("Poisson regression needs counts as targets: non-negative and not all 0")
+
     if family == "linear":
         center, scale = compute_moments(y - response.offset, response.weights)
         return (float(center), float(scale)), 0.0
+
     if family == "poisson":
         return (0.0, 1.0), float(np.log(response.average(y.astype(np.float64)))) - response.log_mean_exposure()
     return (0.0, 1.0), -float(response.average(response.offset))
@@ -204,12 +228,14 @@ def compute_basis(part: RegressionPart, train: Aligned, ridge: float = 0.0) -> A
 
     C holds the row weights at the guest. The intercept is left as it is.
     """
-    features, weights = train.x.shape[1], normalize_weights(train, is_guest=train.labelled)
+    features = train.x.shape[1]
+    weights = normalize_weights(train, is_guest=train.labelled)
     x = _standardize_features(part, train.x)[:, :features]
     eigenvalues, eigenvectors = np.linalg.eigh((x.T if weights is None else x.T * weights) @ x / len(x))
     factors = np.where(eigenvalues > _COLLINEAR, 1 / np.sqrt(np.maximum(eigenvalues, _COLLINEAR) + ridge), 0.0)
     basis = np.eye(part.weights.shape[-1])
     basis[:features, :features] = eigenvectors * factors
+
     return basis
 
 
@@ -232,6 +258,7 @@ def split_batches(rows: int, size: int | None, columns: int) -> list[slice]:
             f"batch too small: with {columns} features and batches of {rows // count} rows, a party could solve its "
             "gradient for the residuals; raise batch_size"
         )
+
     return [slice(start, end) for start, end in pairwise(ends)]
 
 
@@ -243,8 +270,10 @@ def check_weighted_rows(response: Response, batches: list[slice], host_features:
     """
     if response.weights is None:
         return
+
     counts = [int(np.count_nonzero(response.weights[batch])) for batch in batches]
-    if (rows := min(filter(None, counts))) <= host_features:
+    rows = min(filter(None, counts))
+    if rows <= host_features:
         raise DataError(
             f"too few weighted rows: with {host_features} host features and {rows} rows of positive weight in a batch,"
             " hosts could solve for the targets; use more rows or fewer features"

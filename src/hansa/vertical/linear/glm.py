@@ -84,8 +84,10 @@ def inverse_link(family: Family, v: Array) -> Array:
     """
     if family == "linear":
         return v
+
     mean: Array = np.exp(v) if family == "poisson" else 0.5 * (1.0 + np.tanh(0.5 * v))
     if v.ndim == 2:
         mean = np.maximum(mean, np.finfo(np.float64).tiny)
         mean /= mean.sum(axis=1, keepdims=True)
+
     return mean

@@ -60,7 +60,12 @@ class TwoPartyTruncation:
         """Return this party's share of the truncated value."""
         local, remote = sent
         return finish_two_party_truncation(
-            share, (local, remote), self.bits, self.masks[batch], self.products[batch], self.is_leader
+            share,
+            masked_msbs=(local, remote),
+            bits=self.bits,
+            mask=self.masks[batch],
+            product=self.products[batch],
+            is_leader=self.is_leader,
         )
 
 
@@ -111,7 +116,9 @@ class TripleGenerator:
     def _input_masks(self) -> TripleCiphertexts:
         """This party's masks for its weight shares, its residual shares and the MSBs of its step shares."""
         descent = self.descents[0]
-        batches, columns = len(descent.ends), descent.columns
+        batches = len(descent.ends)
+        columns = descent.columns
+
         return TripleCiphertexts(
             self._expand("weights", batches, columns[self._other]),
             self._expand("residuals", descent.ends[-1]),
@@ -120,13 +127,15 @@ class TripleGenerator:
 
     def request(self) -> tuple[list[bytes], TripleCiphertexts]:
         """Return the public key and the encrypted masks, to be sent to the other party."""
-        key, masks = secret_key(self.scheme, self.key, self.level), self._input_masks
+        key = secret_key(self.scheme, self.key, self.level)
+        masks = self._input_masks
         weights, residuals = (_pack(vectors.reshape(len(vectors), -1)) for vectors in masks[:2])
         cuts = [] if self._is_leader else masks.cuts.ravel().tolist()  # one product serves both parties
         ciphertexts = (
             key.encrypt(plaintexts, subkey(self.secret, f"coins/{label}"))
             for label, plaintexts in zip(TripleCiphertexts._fields, (weights, residuals, cuts), strict=True)
         )
+
         return list(key.public.numbers), TripleCiphertexts(*ciphertexts)
 
     def respond(self, key: Sequence[bytes], vectors: TripleCiphertexts) -> TripleCiphertexts:
@@ -135,25 +144,33 @@ class TripleGenerator:
         Raises:
             MessageError: the vectors have the wrong lengths.
         """
-        descent, public = self.descents[0], public_key(self.scheme, tuple(key), self.level)
-        batches, n_local = len(descent.ends), descent.columns[self.name]
+        descent = self.descents[0]
+        public = public_key(self.scheme, tuple(key), self.level)
+        batches = len(descent.ends)
+        n_local = descent.columns[self.name]
         n_truncations = self._input_masks.cuts.size if self._is_leader else 0
-        if [*map(len, vectors)] != [batches * n_local, descent.ends[-1], n_truncations]:
+        if list(map(len, vectors)) != [batches * n_local, descent.ends[-1], n_truncations]:
             raise MessageError(
                 f"triple request length mismatch: '{self._other}' sent {[*map(len, vectors)]} ciphertexts"
             )
-        matrix, scores, gradients = self._matrix_mask, list[Array](), list[Array]()
+
+        matrix = self._matrix_mask
+        scores = list[Array]()
+        gradients = list[Array]()
         for weights, rows in zip(np.split(vectors.weights, batches), descent.batches, strict=True):
             scores.append(_encrypted_matvec(public, matrix[rows], weights))
             gradients.append(_encrypted_matvec(public, matrix[rows].T, vectors.residuals[rows]))
+
         products = np.concatenate(scores), np.concatenate(gradients), vectors.cuts
         if n_truncations:
             products = *products[:2], public.scale(vectors.cuts, self._input_masks.cuts.ravel().tolist())
+
         response = []
         for label, part in zip(TripleCiphertexts._fields, products, strict=True):
             masks = _pack_slots(self._masks(label, len(part), 1 if label == "cuts" else len(self.descents)))
             masked = public.add(part, public.encrypt(masks, subkey(self.secret, f"answer/{label}")))
             response.append(public.hide(masked, subkey(self.secret, f"hidden/{label}")))
+
         return TripleCiphertexts(*response)
 
     def numbers(self, response: TripleCiphertexts) -> list[EpochRandomness]:
@@ -162,29 +179,40 @@ class TripleGenerator:
         Raises:
             MessageError: the response is malformed.
         """
-        descent, epochs = self.descents[0], len(self.descents)
-        rows, batches, columns = descent.ends[-1], len(descent.ends), descent.columns
-        n_local, n_remote, masks = columns[self.name], columns[self._other], self._input_masks
+        descent = self.descents[0]
+        epochs = len(self.descents)
+        rows = descent.ends[-1]
+        batches = len(descent.ends)
+        columns = descent.columns
+        n_local = columns[self.name]
+        n_remote = columns[self._other]
+        masks = self._input_masks
         scores = self._decrypt(response.weights, rows, epochs)
         gradients = self._decrypt(response.residuals, batches * n_remote, epochs).reshape(epochs, batches, n_remote)
+
         # The party that masked a product with r holds the share -r.
-        own_scores, own_gradients = (
-            -self._masks_mod_2_64("weights", rows, epochs),
-            -self._masks_mod_2_64("residuals", batches * n_local, epochs),
-        )
+        own_scores = -self._masks_mod_2_64("weights", rows, epochs)
+        own_gradients = -self._masks_mod_2_64("residuals", batches * n_local, epochs)
+
         if self._is_leader:
             msb_products = -self._masks_mod_2_64("cuts", masks.cuts.size, 1)
         else:
             msb_products = self._decrypt(response.cuts, masks.cuts.size, 1)
+
         msb_products = msb_products.reshape(masks.cuts.shape)
         return [
             EpochRandomness(
-                self._matrix_mask, masks.residuals[i], {self._other: masks.weights[i]}, {self._other: scores[i]},
-                {self._other: gradients[i]}, own_scores[i], own_gradients[i].reshape(batches, n_local),
-                TwoPartyTruncation(masks.cuts[i], msb_products[i], epoch.bits, self._is_leader),
+                matrix=self._matrix_mask,
+                residuals=masks.residuals[i],
+                weights={self._other: masks.weights[i]},
+                scores={self._other: scores[i]},
+                gradients={self._other: gradients[i]},
+                own_scores=own_scores[i],
+                own_gradients=own_gradients[i].reshape(batches, n_local),
+                cuts=TwoPartyTruncation(masks.cuts[i], msb_products[i], epoch.bits, self._is_leader),
             )
             for i, epoch in enumerate(self.descents)
-        ]  # fmt: skip
+        ]
 
     def _masks(self, label: str, count: int, epochs: int) -> Array:
         """Return the statistical masks r as bytes, shape (count, epochs, :data:`_SLOT_BYTES`), with the MSB cleared."""
@@ -202,11 +230,13 @@ class TripleGenerator:
             raise MessageError(
                 f"triple response length mismatch: expected {count} products from '{self._other}', got {len(ciphertexts)}"
             )
+
         size = epochs * _SLOT_BYTES
         key = secret_key(self.scheme, self.key, self.level)
         plaintexts = key.decrypt(ciphertexts, 8 * size + 1)
         if min(plaintexts, default=0) < 0:
             raise MessageError(f"invalid triple response from '{self._other}': negative product")
+
         data = b"".join([int(number).to_bytes(size, "little") for number in plaintexts])
         return _reduce_slots(np.frombuffer(data, np.uint8).reshape(count, epochs, _SLOT_BYTES))
 

@@ -109,20 +109,24 @@ class EncryptedGLM:
         Raises:
             NonFinite: a weighted term is out of range.
         """
-        noisy, factors = y + noise, np.ones(len(y)) if weights is None else weights
+        noisy = y + noise
+        factors = np.ones(len(y)) if weights is None else weights
         if self.family == "exponential":
             selected = np.arange(len(y)) + np.where(y > 0, len(y), 0)
             scales = encode_fixed_point(check_terms(factors * (0.5 - noisy) * term[selected]))
             return self.key.refresh(self.key.scale(host_terms[selected], scales), coins)
+
         if self.family == "poisson":
             shift = TERM_FRAC_BITS * (self.factors - 1)
             targets = [-(number << shift) for number in encode_fixed_point(check_terms(factors * noisy))]
             predictions = self.key.scale(host_terms, encode_fixed_point(check_terms(factors * term)))
             return self.key.add(predictions, self.key.encrypt(targets, coins))
+
         local = term + (0.5 if self.family == "logistic" else 0.0) - noisy
         if weights is not None:
             factors = np.rint(weights * 2.0**ROW_WEIGHT_BITS)
             host_terms = self.key.scale(host_terms, [int(factor) for factor in factors.tolist()])
+
         return self.key.add(host_terms, self.key.encrypt(encode_fixed_point(local * factors), coins))
 
     def masked_gradient(self, columns: Array, residuals: Array, mask: bytes, coins: bytes) -> Array:
@@ -153,6 +157,7 @@ class EncryptedGLM:
             raise MessageError(
                 f"malformed decrypted gradient: expected uint8 of shape (n, {self.width}), got {masked.dtype} {masked.shape}"
             )
+
         plaintexts = [int.from_bytes(row.tobytes(), "little", signed=True) for row in masked]
         unit = rows << (TERM_FRAC_BITS * self.factors + FEATURE_FRAC_BITS)
         return np.array([(n - m) / unit for n, m in zip(plaintexts, self._masks(mask, len(plaintexts)), strict=True)])

@@ -189,23 +189,28 @@ class VerticalRegression(Protocol):
             ("level", ("112-bit", "128-bit", "toy")),
         ):
             validation.choice(f"{name}.{setting}", getattr(self, setting), choices)
+
         validation.count(f"{name}.classes", self.classes, least=2)
         if self.classes > 2 and TARGETS[self.family] != "classes":
             raise ConfigError(
                 f"{name}.classes = {self.classes} needs a classification family, not '{self.family}'; remove classes"
             )
+
         validation.count(f"{name}.epochs", self.epochs)
         validation.count(f"{name}.evaluate_every", self.evaluate_every, least=0)
         if self.batch_size is not None:
             validation.count(f"{name}.batch_size", self.batch_size)
+
         validation.not_negative(f"{name}.l1", self.l1)
         validation.not_negative(f"{name}.l2", self.l2)
         validation.in_unit(f"{name}.test", self.test, one=False)
         validation.positive(f"{name}.deadline", self.deadline)
+
         if self.label_epsilon is not None:
             validation.positive(f"{name}.label_epsilon", self.label_epsilon)
             if TARGETS[self.family] != "classes":
                 raise ConfigError(f"{name}.label_epsilon needs a classification family, not '{self.family}'")
+
         if self.optimizer.weight_decay:
             raise ConfigError(f"{name}: weight_decay would shrink the intercept too; set l2")
         if self.l1 and not (isinstance(self.optimizer, SGD) and self.optimizer.momentum == 0):
@@ -214,6 +219,7 @@ class VerticalRegression(Protocol):
             )
         if self.align.output != "all":
             raise ConfigError(f"{name}: every party needs the intersection to train; remove align.output")
+
         check_offset_settings(name, self)
 
     @property
@@ -237,26 +243,39 @@ class VerticalRegression(Protocol):
         host = resumption.HOST | opening.HOST | joint.HOST | sent_by("host", kinds=(EncryptedParts,))
         host |= conclusion.HOST | sent_by("guest", kinds=(EncryptedResiduals, NextPoint))
         requests: dict[type[Message], tuple[str, ...]] = {Begin: ("guest",), MaskedGradient: ("guest", "host")}
+
         return {
             "guest": Role(
-                owner, guest | sent_by("coordinator", kinds=responses), starts=True, owns=True,
-                saves=RegressionPart, result=RegressionPart,
+                owner,
+                guest | sent_by("coordinator", kinds=responses),
+                starts=True,
+                owns=True,
+                saves=RegressionPart,
+                result=RegressionPart,
             ),
             "host": Role(
-                needed(owner), host | sent_by("coordinator", kinds=responses), starts=True, several=True, owns=True, peers=True,
-                saves=RegressionPart, result=RegressionPart,
+                needed(owner),
+                host | sent_by("coordinator", kinds=responses),
+                starts=True,
+                several=True,
+                owns=True,
+                peers=True,
+                saves=RegressionPart,
+                result=RegressionPart,
             ),
             "coordinator": Role(needed(coordinator), requests, invitations=(Begin,), apart=("guest", "host")),
-        }  # fmt: skip
+        }
 
 
 async def _coordinate(protocol: VerticalRegression, me: Party) -> None:
     """Generate the key pair, then decrypt masked gradients until the run ends."""
     _, begin = await me.recv(Begin, within=None)
-    secret, owners = me.secret("key"), [*me.roster["guest"], *me.roster["host"]]
+    secret = me.secret("key")
+    owners = [*me.roster["guest"], *me.roster["host"]]
     public_key = await me.compute(_import_he_gradients().derive_public_key, secret, protocol.scheme, protocol.level)
     encryption = _make_encrypted_glm(protocol, me, public_key)
     await broadcast(me, owners, CoordinatorKey(public_key, begin.count_features))
+
     while True:
         sender, message = await expect(me, MaskedGradient, owners, protocol.terms().wait or 0.0)
         values = await me.compute(encryption.decrypt_masked, secret, message.values.array)
@@ -288,27 +307,37 @@ async def _train(protocol: VerticalRegression, me: Party) -> RegressionPart:
     side = _GradientExchange(me, protocol, _make_encrypted_glm(protocol, me, part.key))
     columns = encode_features(part, train.x)
     batches = split_batches(len(train), protocol.batch_size, columns.shape[1])
-    response, noise = Response.of(part, train) if train.labelled else None, np.zeros(0)
+    response = Response.of(part, train) if train.labelled else None
+    noise = np.zeros(0)
     if response is not None:
         check_weighted_rows(response, batches, part.host_features)
         noise = await draw_target_noise(me, response.y, response.count_effective_rows(batches), part.host_features)
+
     while part.fit is None and part.epoch < protocol.epochs:
-        previous, epoch, is_optimal, change = part, part.epoch + 1, False, 0.0
+        previous = part
+        epoch = part.epoch + 1
+        is_optimal = False
+        change = 0.0
         if response is not None and protocol.family == "exponential":
             sizes = response.count_effective_rows(batches), part.host_features * protocol.epochs
             noise = await draw_target_noise(me, response.y, *sizes, epoch=epoch)
+
         if part.basis is not None:
             part, iterate = await _run_bfgs_epoch(side, part, columns, response, noise)
-            is_optimal, change = iterate.is_optimal, iterate.change
+            is_optimal = iterate.is_optimal
+            change = iterate.change
         else:
             if part.anchor is None and part.epoch >= find_anchor_epoch(protocol.epochs):
                 part = replace(part, anchor=part.weights)
             for index, batch in enumerate(batches):
-                step, scores = part.epoch * len(batches) + index + 1, _score(columns[batch], part.weights.array)
+                step = part.epoch * len(batches) + index + 1
+                scores = _score(columns[batch], part.weights.array)
                 inputs = None if response is None else _select_rows(response, batch)
                 gradient = await side.gradient(columns[batch], scores, inputs, noise[batch], step)
                 part = apply_step(protocol, part, gradient, epoch, step)
-        part, every = replace(part, epoch=epoch), protocol.evaluate_every
+
+        part = replace(part, epoch=epoch)
+        every = protocol.evaluate_every
         if is_optimal or epoch == protocol.epochs:
             moments = await side.probe(part, train, response, epoch * len(batches) + 1)
             drift = part.weights.array - (part.weights if part.anchor is None else part.anchor).array
@@ -322,24 +351,31 @@ async def _train(protocol: VerticalRegression, me: Party) -> RegressionPart:
         else:
             is_due = len(test) and every and epoch % every == 0
             progress = Progress(epoch, await evaluate(me, part, train, test, protocol.deadline) if is_due else {})
+
         if progress is not None and response is not None:
             await me.send(OBSERVER, progress)
+
         part = await save_checkpoint(me, part, previous)
+
     return await finalize_part(me, part, protocol.deadline)
 
 
 def _init_solver(protocol: VerticalRegression, me: Party, train: Aligned) -> RegressionPart:
     """Return a party's initial part, with the state of BFGS or of the plan's optimizer."""
-    part, is_default = init_part(protocol, me, train), protocol.optimizer == VerticalRegression().optimizer
+    part = init_part(protocol, me, train)
+    is_default = protocol.optimizer == VerticalRegression().optimizer
+
     # The exponential family draws fresh noise in each epoch, which would invalidate the curvature pairs of BFGS.
     if is_default and protocol.batch_size is None and protocol.family != "exponential":
         ridge = protocol.l2 * (4 if protocol.family == "logistic" else 1)
         return replace(part, basis=Tensor(compute_basis(part, train, ridge)))
+
     weights = part.weights.array.copy()
     if is_default and protocol.family == "exponential" and train.labelled:
         response = Response.of(part, train)
         frequency = response.average(response.y)
         weights[..., -1] += np.log(frequency / (1 - frequency))
+
     slots = [Tensor(slot) for slot in optimizer_step.start(protocol.optimizer, np.atleast_2d(weights))]
     return replace(part, weights=Tensor(weights), slots=slots)
 
@@ -348,8 +384,10 @@ async def _fetch_key(protocol: VerticalRegression, me: Party, part: RegressionPa
     """Return the part with the coordinator's key, which is new in each attempt, and the hosts' number of features."""
     if part.attempt == me.agreement:
         return part
+
     if train.labelled:
         await me.send(me.roster["coordinator"][0], Begin(count_features=True))
+
     _, key = await expect(me, CoordinatorKey, me.roster["coordinator"], protocol.deadline)
     if train.labelled:
         host_features = await _count_host_features(me, protocol.deadline)
@@ -357,6 +395,7 @@ async def _fetch_key(protocol: VerticalRegression, me: Party, part: RegressionPa
             part = replace(part, host_features=host_features)
     elif key.count_features:
         await me.send(me.roster["guest"][0], FeatureCount(train.x.shape[1]))
+
     return replace(part, key=key.numbers)
 
 
@@ -380,21 +419,31 @@ async def _run_bfgs_epoch(
     matrix and the points of :func:`~hansa.vertical.linear.quasi_newton.find_next_point`.
     """
     assert part.basis is not None
-    protocol, basis, shape, step = side.protocol, part.basis.array, part.weights.shape, part.epoch + 1
+    protocol = side.protocol
+    basis = part.basis.array
+    shape = part.weights.shape
+    step = part.epoch + 1
     initial = [np.zeros(shape), np.zeros((0, part.weights.array.size)), np.zeros((0, 0)), np.zeros((1, 0))]
     theta, gradients, *history = [slot.array for slot in part.slots] or initial
-    scores, curvature = _score(columns, theta), 0.25 if protocol.family == "logistic" else 1.0
+
+    scores = _score(columns, theta)
+    curvature = 0.25 if protocol.family == "logistic" else 1.0
     if response is not None and protocol.family == "logistic":
         response = Response(response.standardize_labels(response.y + noise), response.weights, response.offset)
         noise = np.zeros_like(noise)
     elif response is not None and protocol.family == "poisson":
         # Dividing by the mean count keeps the terms in range. Only a penalty needs the loss at its own scale.
-        mean, weights = float(response.average(response.y)), response.weights
+        mean = float(response.average(response.y))
+        weights = response.weights
         if protocol.l2:
-            curvature, weights = mean, mean * (np.ones(len(scores)) if weights is None else weights)
-        response, noise = Response(response.y / mean, weights, response.center_offset()), noise / mean
+            curvature = mean
+            weights = mean * (np.ones(len(scores)) if weights is None else weights)
+        response = Response(response.y / mean, weights, response.center_offset())
+        noise = noise / mean
+
     if protocol.family == "poisson":
         scores = np.minimum(scores, _MAX_EXPONENT)
+
     gradient = await side.gradient(columns, scores, response, noise, step)
     penalized = basis[: part.center.array.size]  # all but the intercept
     gradient = gradient.reshape(shape) + protocol.l2 * theta @ penalized.T @ penalized
@@ -402,7 +451,8 @@ async def _run_bfgs_epoch(
     iterate, history = await side.agree_on_point(gradients @ gradients[-1], history, curvature, step)
     moved = (iterate.coefficients @ gradients).reshape(shape)
     weights = part.weights.array + (moved - theta) @ basis.T
-    return replace(part, weights=Tensor(weights), slots=[*map(Tensor, (moved, gradients, *history))]), iterate
+
+    return replace(part, weights=Tensor(weights), slots=list(map(Tensor, (moved, gradients, *history)))), iterate
 
 
 async def _count_host_features(me: Party, seconds: float) -> int:
@@ -413,6 +463,7 @@ async def _count_host_features(me: Party, seconds: float) -> int:
         if not 0 < message.count < 2**31:
             raise MessageError(f"invalid number of features from '{host}': {message.count}")
         total += message.count
+
     return total
 
 
@@ -431,19 +482,25 @@ class _GradientExchange:
 
         ``scores`` are this party's partial scores. ``response`` and the ``noise`` on its targets are the guest's.
         """
-        me, encryption, coordinator = self.me, self.encryption, self.me.roster["coordinator"]
+        me = self.me
+        encryption = self.encryption
+        coordinator = self.me.roster["coordinator"]
         classes = scores.size // len(scores)
         term = residual_term(
             self.protocol.family, (scores.T if response is None else scores.T + response.offset).ravel()
         )
-        (guest,), hosts = me.roster["guest"], me.roster["host"]
+        (guest,) = me.roster["guest"]
+        hosts = me.roster["host"]
         position = len(hosts) if response is not None else hosts.index(me.name)
-        accumulated, coins = None, me.secret("part", step)
+        accumulated = None
+        coins = me.secret("part", step)
         if position:
             accumulated = (await self._receive(EncryptedParts, hosts[position - 1], len(term), step)).values.array
+
         if accumulated is not None and response is not None:
             weights = None if response.weights is None else np.tile(response.weights, classes)
-            y, noise = response.y.T.ravel(), noise.T.ravel()
+            y = response.y.T.ravel()
+            noise = noise.T.ravel()
             residuals = await me.compute(encryption.residuals, accumulated, term, y, noise, coins, weights)
             message = EncryptedResiduals(step, Tensor(residuals), 0 if weights is None else encryption.weight_bits)
             await broadcast(me, hosts, message)
@@ -453,7 +510,9 @@ class _GradientExchange:
             message = await self._receive(EncryptedResiduals, guest, scores.size, step)
             if message.weight_bits not in (0, encryption.weight_bits):
                 raise MessageError(f"invalid scale of the residuals from '{guest}': {message.weight_bits} bits")
-        mask, coins = me.secret("mask", step), me.secret("gradient", step)
+
+        mask = me.secret("mask", step)
+        coins = me.secret("gradient", step)
         masked = await me.compute(encryption.masked_gradient, columns, message.values.array, mask, coins)
         await me.send(coordinator[0], MaskedGradient(step, Tensor(masked)))
         _, decrypted = await expect(me, OpenedGradient, coordinator, self.protocol.deadline, step)
@@ -462,19 +521,24 @@ class _GradientExchange:
             raise MessageError(
                 f"gradient size mismatch: expected {classes * columns.shape[1]} values, got {gradient.size}"
             )
+
         return gradient
 
     async def probe(self, part: RegressionPart, train: Aligned, response: Response | None, step: int) -> Array | None:
         """Return :attr:`Outcome.moments`, as the gradient of the probe columns for the residual h / 4."""
         if part.family != "logistic":
             return None
+
         probes, norms = make_probes(part, train.x, response)
-        columns, scores = np.rint(np.hstack([*probes]) * 2**FEATURE_FRAC_BITS).astype(np.int64), part.scores(train.x)
+        columns = np.rint(np.hstack(list(probes)) * 2**FEATURE_FRAC_BITS).astype(np.int64)
+
+        scores = part.scores(train.x)
         if response is not None:
             scores, response = (
                 np.zeros_like(scores),
                 Response(np.full_like(scores, 0.5), response.weights, response.offset),
             )
+
         products = await self.gradient(columns, scores, response, np.zeros_like(scores), step)
         moments: Array = 4 * norms * np.einsum("kkc->kc", products.reshape(len(norms), *norms.shape))
         return moments
@@ -483,22 +547,30 @@ class _GradientExchange:
         self, products: Array, history: list[Array], curvature: float, step: int
     ) -> tuple[Iterate, list[Array]]:
         """Return the next point of BFGS and the guest's updated history, from this party's inner products."""
-        me, seconds, (guest,), hosts = self.me, self.protocol.deadline, self.me.roster["guest"], self.me.roster["host"]
+        me = self.me
+        seconds = self.protocol.deadline
+        (guest,) = self.me.roster["guest"]
+        hosts = self.me.roster["host"]
         if me.name != guest:
             await me.send(guest, GradientProducts(step, Tensor(products)))
             _, point = await expect(me, NextPoint, [guest], seconds, step)
             return Iterate(_validate_vector(point.coefficients, step, guest), point.is_optimal, 0.0), []
+
         for host, message in (await expect_from_each(me, GradientProducts, hosts, seconds, step)).items():
             products = products + _validate_vector(message.values, step, host)
-        gram, points = np.pad(history[0], (0, 1)), np.pad(history[1], ((0, 0), (0, 1)))
+
+        gram = np.pad(history[0], (0, 1))
+        points = np.pad(history[1], ((0, 0), (0, 1)))
         gram[-1] = gram[:, -1] = products
         iterate = find_next_point(gram, points, 1 / curvature, is_quadratic=self.protocol.family != "poisson")
         await broadcast(me, hosts, NextPoint(step, Tensor(iterate.coefficients), iterate.is_optimal))
+
         return iterate, [gram, np.vstack([points, iterate.coefficients])]
 
     async def _receive(self, kind: type[_Ciphertexts], sender: str, rows: int, step: int) -> _Ciphertexts:
         _, message = await expect(self.me, kind, [sender], self.protocol.deadline, step)
-        if (count := len(message.values.array)) != rows:
+        count = len(message.values.array)
+        if count != rows:
             raise MessageError(f"batch size mismatch: expected {rows} ciphertexts from '{sender}', got {count}")
         return message
 
@@ -513,16 +585,22 @@ def apply_step(
     protocol: VerticalRegression, part: RegressionPart, gradient: Array, epoch: int, step: int
 ) -> RegressionPart:
     """Apply one optimizer step, with the L2 gradient and the L1 proximal step, and return the updated part."""
-    weights, slots = part.weights.array.copy(), [slot.array.copy() for slot in part.slots]
+    weights = part.weights.array.copy()
+    slots = [slot.array.copy() for slot in part.slots]
     penalized = slice(part.center.array.size)  # all but the intercept
     gradient = gradient.reshape(weights.shape)
     gradient[..., penalized] += protocol.l2 * weights[..., penalized]
     rate = learning_rate(protocol.optimizer, LocalWork(round=epoch), epoch - 1, step - 1)
-    optimizer, models = protocol.optimizer, (np.atleast_2d(weights), np.atleast_2d(gradient))
+    optimizer = protocol.optimizer
+    models = (np.atleast_2d(weights), np.atleast_2d(gradient))
+
     if protocol.family == "exponential" and optimizer == VerticalRegression().optimizer:
         # Less momentum ends the oscillation within the default epochs, and the decay averages each epoch's noise.
-        optimizer, rate = Adam(betas=(0.65, 0.8)), 1.5 * rate * (1 - (epoch - 1) / protocol.epochs) ** 1.2
+        optimizer = Adam(betas=(0.65, 0.8))
+        rate = 1.5 * rate * (1 - (epoch - 1) / protocol.epochs) ** 1.2
+
     optimizer_step.step(optimizer, *models, tuple(slots), rate, step - 1)
+
     # Soft thresholding, the proximal operator of the L1 penalty.
     weights[..., penalized] = np.sign(weights[..., penalized]) * np.maximum(
         np.abs(weights[..., penalized]) - rate * protocol.l1, 0.0

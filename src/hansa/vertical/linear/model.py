@@ -40,8 +40,10 @@ class Offset(msgspec.Struct, frozen=True):
         values: Array = x[:, self.column].astype(np.float64) * self.scale + self.center
         if not self.is_exposure:
             return values
+
         # A standardized 0 comes back with the rounding error of float32.
-        if invalid := int((values <= 1e-6 * abs(self.center)).sum()):
+        invalid = int((values <= 1e-6 * abs(self.center)).sum())
+        if invalid:
             raise DataError(f"the exposure must be positive, but is 0 or less in {invalid} rows; remove these rows")
         return np.log(values)
 
@@ -124,18 +126,24 @@ class RegressionPart(Resumable, frozen=True):
 
     def targets(self, train: Aligned) -> Array:
         """Return the guest's training targets: less the offset and standardized if linear, one-hot if multiclass."""
-        y, weights = train.y if self.labels is None else self.labels.array, self.weights.array
+        y = train.y if self.labels is None else self.labels.array
+        weights = self.weights.array
         if weights.ndim == 2:
             return (y[:, None] == np.arange(len(weights))).astype(np.float64)
+
         offset = self.offset.read(train.x) if self.offset is not None and self.family == "linear" else 0.0
         encoded: Array = (y.astype(np.float64) - offset - self.target[0]) / self.target[1]
         return encoded
 
     def scores(self, x: Array) -> Array:
         """Return this party's partial scores, shape (n,), or (n, classes) if multiclass."""
-        columns, weights = (x - self.center.array) / self.scale.array, self._calibrate_weights()
+        columns = (x - self.center.array) / self.scale.array
+        weights = self._calibrate_weights()
         scores: Array = columns @ weights[..., : columns.shape[1]].T + weights[..., columns.shape[1] :].sum(axis=-1)
-        return scores if self.offset is None else scores + self.offset.read(x) / self.target[1]
+        if self.offset is None:
+            return scores
+
+        return scores + self.offset.read(x) / self.target[1]
 
     def table(self) -> dict[str, Array]:
         """Return the coefficient table. The guest's last row is the intercept.
@@ -145,12 +153,15 @@ class RegressionPart(Resumable, frozen=True):
         as the source encodes it adds ``weight * (value - center) / scale`` to the score, which for a linear model is the
         standardized target. ``converged`` and the first row's ``note`` describe the fit.
         """
-        center, scale, weights = self.center.array, self.scale.array, np.atleast_2d(self._calibrate_weights())
+        center = self.center.array
+        scale = self.scale.array
+        weights = np.atleast_2d(self._calibrate_weights())
         names = self.trained_on.names or [str(number) for number in range(len(center))]
         extra = weights.shape[1] - len(center)
         labels = [*names, *["(intercept)"] * extra]
         if self.offset is not None and self.offset.is_exposure:
             labels[self.offset.column] = f"log({labels[self.offset.column]})"
+
         table = {
             "column": np.array(labels),
             "center": np.append(center, np.zeros(extra)),
@@ -158,15 +169,18 @@ class RegressionPart(Resumable, frozen=True):
         } | {"weight" if len(weights) == 1 else f"weight_{k}": row for k, row in enumerate(weights)}
         if self.fit is None:
             return table
+
         coefficients = weights * self.fit.unit / np.append(self.unscale_moments()[1], np.ones(extra))
         if extra:
             coefficients[:, -1] = self.fit.intercept
         if self.offset is not None:
             coefficients[:, self.offset.column] = 1.0
+
         classes = self.trained_on.classes if len(self.trained_on.classes) == len(weights) else range(len(weights))
         headers = ["coefficient"] if len(weights) == 1 else [f"coefficient_{name}" for name in classes]
         notes = np.array(["; ".join(self.fit.notes), *[""] * (len(labels) - 1)], object)
         table |= zip(headers, coefficients, strict=True)
+
         return table | {"converged": np.full(len(labels), self.fit.converged), "note": notes}
 
     def unscale_moments(self) -> tuple[Array, Array]:

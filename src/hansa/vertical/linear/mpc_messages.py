@@ -194,6 +194,7 @@ class Exchange:
         """
         for other, values in outgoing.items():
             await self.me.send(other, kind(step, self.deal, Tensor(values)))
+
         incoming: dict[str, Array] = {}
         while len(incoming) < len(outgoing):
             sender, message = await expect(
@@ -208,7 +209,9 @@ class Exchange:
                 raise MessageError(
                     f"correlated randomness mismatch between '{sender}' and '{self.me.name}'; run the plan again"
                 )
+
             incoming.setdefault(sender, received.array)
+
         # Arrival order does not matter: modular sums are exact.
         return incoming
 
@@ -222,10 +225,12 @@ class Exchange:
         self, sgd: SharedSGD, descent: EpochParams, others: Sequence[str], row_weights: Array | None
     ) -> None:
         """Run the steps of one epoch. At a host, ``others`` begins with the guest, and ``row_weights`` is None."""
-        rows, n_local = descent.ends[-1], descent.columns[self.me.name]
+        rows = descent.ends[-1]
+        n_local = descent.columns[self.me.name]
         masked = dict.fromkeys(others, sgd.mask_features())
         sizes = {name: (rows, descent.columns[name]) for name in others}
         sgd.receive(await self.all_to_all(HiddenColumns, masked, sizes, descent.epoch))
+
         for batch in range(len(descent.ends)):
             step = descent.step(batch)
             weights = await self.all_to_all(
@@ -234,14 +239,17 @@ class Exchange:
             sgd.score(batch, weights)
             if descent.family == "poisson":
                 sgd.predict(await self.all_gather(HiddenScores, sgd.mask_scores(batch), others, step))
+
             weighted = None
             if descent.is_weighted:
                 weighting = sgd.weighting(batch, row_weights)
                 shares = await self.all_gather(WeightedResiduals, weighting.start(), others, 2 * step)
                 shares = await self.all_gather(WeightedResiduals, weighting.mask(shares.values()), others, 2 * step + 1)
                 weighted = weighting.finish([shares[name] for name in others])
+
             residuals = await self.all_gather(HiddenResiduals, sgd.mask_residuals(batch, weighted), others, step)
             sgd.apply_step(batch, await self.all_gather(HiddenStep, sgd.mask_step(batch, residuals), others, step))
+
             if descent.l1:
                 shrinkage = sgd.shrinkage(batch)
                 shares = await self.all_gather(ComparedWeights, shrinkage.mask(), others, step)

@@ -212,11 +212,13 @@ class MPCRegression(Protocol):
         validation.choice("MPCRegression.family", self.family, ("linear", "logistic", "poisson"))
         if self.learning_rate is not None:
             validation.positive("MPCRegression.learning_rate", self.learning_rate)
+
         if self.encryption is not None:
             validation.choice("MPCRegression.encryption", self.encryption, get_args(Level))
             if self.l1 or self.family == "poisson":
                 setting = "l1" if self.l1 else 'family "poisson"'
                 raise ConfigError(f"MPCRegression: {setting} needs a dealer's correlated randomness; remove encryption")
+
         self.descent()
 
     def descent(self) -> VerticalRegression:
@@ -271,26 +273,49 @@ class MPCRegression(Protocol):
             triple_messages = (EncryptedNumbers, ProductNumbers)
             return {
                 "guest": Role(
-                    owner, guest | sent_by("host", kinds=(*triple_messages, Withdraw)), starts=True, owns=True,
-                    saves=RegressionPart, result=RegressionPart,
+                    owner,
+                    guest | sent_by("host", kinds=(*triple_messages, Withdraw)),
+                    starts=True,
+                    owns=True,
+                    saves=RegressionPart,
+                    result=RegressionPart,
                 ),
                 "host": Role(
-                    needed(owner), host | sent_by("guest", kinds=triple_messages), starts=True, several=True, owns=True, peers=True,
-                    saves=RegressionPart, result=RegressionPart,
+                    needed(owner),
+                    host | sent_by("guest", kinds=triple_messages),
+                    starts=True,
+                    several=True,
+                    owns=True,
+                    peers=True,
+                    saves=RegressionPart,
+                    result=RegressionPart,
                 ),
-            }  # fmt: skip
+            }
+
         from_dealer = sent_by("dealer", kinds=(DealtNumbers,))
         return {
             "guest": Role(
-                owner, guest | from_dealer | sent_by("host", "dealer", kinds=(Withdraw,)), starts=True, owns=True,
-                saves=RegressionPart, result=RegressionPart,
+                owner,
+                guest | from_dealer | sent_by("host", "dealer", kinds=(Withdraw,)),
+                starts=True,
+                owns=True,
+                saves=RegressionPart,
+                result=RegressionPart,
             ),
             "host": Role(
-                needed(owner), host | from_dealer, starts=True, several=True, owns=True, peers=True,
-                saves=RegressionPart, result=RegressionPart,
+                needed(owner),
+                host | from_dealer,
+                starts=True,
+                several=True,
+                owns=True,
+                peers=True,
+                saves=RegressionPart,
+                result=RegressionPart,
             ),
-            "dealer": Role(needed(dealer), {DealerTask: ("guest",)}, invitations=(DealerTask,), apart=("guest", "host")),
-        }  # fmt: skip
+            "dealer": Role(
+                needed(dealer), {DealerTask: ("guest",)}, invitations=(DealerTask,), apart=("guest", "host")
+            ),
+        }
 
 
 def _owners(me: Party) -> list[str]:
@@ -303,6 +328,7 @@ def _make_epoch(protocol: MPCRegression, owners: Sequence[str], task: DealerTask
     ends = tuple(batch.stop for batch in split_batches(task.rows, protocol.batch_size, 0))
     l1, l2 = (protocol.l1, protocol.l2) if task.round <= _count_passes(protocol) else (0.0, 0.0)
     columns = dict(zip(owners, task.columns, strict=True))
+
     return EpochParams(
         columns, ends, protocol.family, task.rate, task.round, l1, l2, task.accumulates, task.is_weighted
     )
@@ -331,10 +357,12 @@ async def _train(protocol: MPCRegression, me: Party) -> RegressionPart:
         raise ConfigError(
             f"triple generation without a dealer supports two parties, got {len(owners)}; remove encryption="
         )
+
     part = await resume_checkpoint(me, RegressionPart, protocol.deadline)
     rows = await common_rows(me, protocol.align, None if part is None else part.alignment)
     rows = rows if protocol.family == "logistic" else decode_integer_targets(me, rows)
     rows = await randomize_aligned_labels(me, rows, protocol.label_epsilon, protocol.classes)
+
     train, test = rows.divided(protocol.test)
     if part is None:
         part = init_part(protocol, me, train)
@@ -342,31 +370,45 @@ async def _train(protocol: MPCRegression, me: Party) -> RegressionPart:
             # The penalty on shares must be public, so it cannot follow a party's private whitening.
             basis = np.eye(part.weights.shape[-1]) if protocol.l2 else compute_basis(part, train)
             part = msgspec.structs.replace(part, basis=Tensor(basis))
+
     if part.epoch == protocol.epochs:
         return await finalize_part(me, part, protocol.deadline)
-    matrix, response = (
-        encode_features(part, train.x, FEATURE_BITS),
-        Response.of(part, train) if train.labelled else None,
-    )
+
+    matrix = encode_features(part, train.x, FEATURE_BITS)
+    response = Response.of(part, train) if train.labelled else None
     if not part.slots:
         part = await _init_shares(me, protocol, part, matrix, owners, response)
-    targets, noise = None, 0.0
+
+    targets = None
+    noise = 0.0
     if response is not None:
         check_weighted_rows(response, [slice(None)], part.host_features)
         drawn = await draw_target_noise(
             me, response.y, response.count_effective_rows([slice(None)]), part.host_features
         )
-        targets, noise = response.y + drawn, measure_noise(response.y, drawn)
+        targets = response.y + drawn
+        noise = measure_noise(response.y, drawn)
         if protocol.family == "logistic" and part.basis is not None:
             targets = response.standardize_labels(targets)
-    session = _Session(protocol, me, len(train), response, part.slots[-1].array.size > 1)
+
+    session = _Session(
+        protocol=protocol, me=me, rows=len(train), response=response, is_weighted=part.slots[-1].array.size > 1
+    )
     part, previous = await _descend(session, part, matrix, targets)
     part, drift = await _open_weights(session, part)
     moments = await _probe(session, part, train) if protocol.family == "logistic" else None
     remedy = "raise epochs" + ", or unset learning_rate and batch_size" * (part.basis is None and not protocol.l1)
-    part, progress = await conclude(protocol, me, part, train, test, Outcome(drift, moments, remedy, noise=noise))
+    part, progress = await conclude(
+        settings=protocol,
+        me=me,
+        part=part,
+        train=train,
+        test=test,
+        outcome=Outcome(drift, moments, remedy, noise=noise),
+    )
     if progress is not None:
         await me.send(OBSERVER, progress)
+
     part = await save_checkpoint(me, part, previous)
     return await finalize_part(me, part, protocol.deadline)
 
@@ -403,14 +445,17 @@ class _Session:
         self, turn: int, columns: list[int], rate: float, *, accumulates: bool
     ) -> tuple[EpochParams, EpochRandomness]:
         """Return the parameters and the correlated randomness of pass number ``turn``."""
-        protocol, me = self.protocol, self.me
+        protocol = self.protocol
+        me = self.me
         task = DealerTask(turn, self.rows, columns, rate, accumulates, self.is_weighted)
         descent = _make_epoch(protocol, _owners(me), task)
         if protocol.encryption is not None:
             self.pending = self.pending or await _generate_triples(protocol, me, descent)
             return descent, self.pending.pop(0)
+
         if self.response is not None:
             await me.send(me.roster["dealer"][0], task)
+
         _, dealt = await expect(me, DealtNumbers, me.roster["dealer"], protocol.deadline, turn)
         self.deal, corrections = dealt.deal, Corrections(*(tensor.array for tensor in dealt.corrections))
         return descent, descent.numbers(me.name, dealt.seed, corrections)
@@ -428,6 +473,7 @@ class _Session:
         local = outgoing.pop(self.me.name)
         received = await self.exchange.all_to_all(kind, outgoing, dict.fromkeys(outgoing, local.shape), turn)
         values: Array = sum_shares([local, *received.values()]).view(np.int64) / 2.0**WEIGHT_BITS
+
         return values
 
 
@@ -441,24 +487,45 @@ async def _descend(
     session: _Session, part: RegressionPart, matrix: Array, targets: Array | None
 ) -> tuple[RegressionPart, RegressionPart]:
     """Run the remaining epochs. Return the part with its final shares, and the last checkpoint."""
-    protocol, me, response, previous, rate = session.protocol, session.me, session.response, part, part.slots[-1]
+    protocol = session.protocol
+    me = session.me
+    response = session.response
+    previous = part
+
+    rate = part.slots[-1]
     weights, columns = _join_shares(part)
     velocity = np.zeros_like(weights) if part.velocity is None else part.velocity.array.copy()
     for epoch in range(part.epoch + 1, protocol.epochs + 1):
         if part.anchor is None and part.epoch >= find_anchor_epoch(protocol.epochs):
             part = msgspec.structs.replace(part, anchor=Tensor(weights.copy()))
+
         for model in range(len(weights)):
-            turn, y, offsets = (epoch - 1) * len(weights) + model + 1, None, None
+            turn = (epoch - 1) * len(weights) + model + 1
+            y = None
+            offsets = None
             descent, numbers = await session.prepare(
                 turn, columns, float(rate.array[0]), accumulates=part.basis is not None
             )
             if response is not None and targets is not None:
                 y = descent.targets(np.atleast_2d(targets.T)[model], float(response.average(response.y).mean()))
                 offsets = None if part.offset is None else descent.encode_offsets(response.center_offset())
+
             momentum = choose_momentum(protocol, epoch) if descent.accumulates else 0.0
-            sgd = SharedSGD(descent, me.name, numbers, matrix, y, weights[model], offsets, velocity[model], momentum)
+            sgd = SharedSGD(
+                descent=descent,
+                name=me.name,
+                numbers=numbers,
+                matrix=matrix,
+                targets=y,
+                weights=weights[model],
+                offsets=offsets,
+                velocity=velocity[model],
+                momentum=momentum,
+            )
             await session.run(sgd, descent)
-            weights[model], velocity[model] = sgd.weights, sgd.velocity
+            weights[model] = sgd.weights
+            velocity[model] = sgd.velocity
+
         slots = [Tensor(share) for share in np.split(weights.copy(), np.cumsum(columns)[:-1], axis=1)]
         part = msgspec.structs.replace(part, epoch=epoch, slots=[*slots, rate], velocity=Tensor(velocity.copy()))
         if epoch < protocol.epochs:
@@ -466,6 +533,7 @@ async def _descend(
                 await me.send(OBSERVER, Progress(epoch, {}))
             if not session.pending:  # a restarted party could not recover unused triples
                 part = previous = await save_checkpoint(me, part, previous)
+
     return part, previous
 
 
@@ -473,6 +541,7 @@ async def _open_weights(session: _Session, part: RegressionPart) -> tuple[Regres
     """Return the part with its final weights, and their drift since the anchor."""
     assert part.anchor is not None
     shares, columns = _join_shares(part)
+
     # Adding half of the cleared range rounds each share to the nearest multiple.
     drift_shares = (shares - part.anchor.array + (~_DRIFT_MASK >> np.uint64(1))) & _DRIFT_MASK
     change = await session.open(FinalWeights, shares, columns, session.protocol.epochs)
@@ -480,19 +549,26 @@ async def _open_weights(session: _Session, part: RegressionPart) -> tuple[Regres
     opened = np.stack([change, movement]).reshape(2, len(shares), -1)
     change, drift = opened if part.basis is None else opened @ part.basis.array.T
     weights = Tensor(part.weights.array + change.reshape(part.weights.shape))
+
     # Whitening magnifies the rounding of a nearly collinear direction, so the smaller measure counts.
     return msgspec.structs.replace(part, weights=weights), min(drift, opened[1], key=np.linalg.norm)
 
 
 async def _probe(session: _Session, part: RegressionPart, train: Aligned) -> Array:
     """Return :attr:`Outcome.moments`, as one accumulated step on the probe columns for the residual h."""
-    me, owners, moments = session.me, _owners(session.me), []
+    me = session.me
+    owners = _owners(session.me)
+    moments = []
+
     # The order of the rows is pseudorandom, so the first rows of a larger table are a random sample.
-    session, columns = replace(session, rows=min(session.rows, MAX_ACCUMULATED_ROWS)), [3] + [1] * (len(owners) - 1)
+    session = replace(session, rows=min(session.rows, MAX_ACCUMULATED_ROWS))
+    columns = [3] + [1] * (len(owners) - 1)
     for model, (probes, norms) in enumerate(zip(*make_probes(part, train.x, session.response), strict=True)):
-        turn, weights = _count_passes(session.protocol) + model + 1, np.zeros(sum(columns), np.uint64)
+        turn = _count_passes(session.protocol) + model + 1
+        weights = np.zeros(sum(columns), np.uint64)
         if session.response is None:
             weights[2 + owners.index(me.name)] = round(norms[0] / _PROBE_SCALE * 2**WEIGHT_BITS)
+
         descent, numbers = await session.prepare(turn, columns, 4 * _PROBE_SCALE, accumulates=True)
         matrix = np.rint(probes[: session.rows] * 2**FEATURE_BITS).astype(np.int64)
         sgd = SharedSGD(descent, me.name, numbers, matrix, None, weights)
@@ -503,6 +579,7 @@ async def _probe(session: _Session, part: RegressionPart, train: Aligned) -> Arr
             * descent.rate
             / descent.effective_rate
         )
+
     return np.array(moments)
 
 
@@ -510,14 +587,20 @@ async def _generate_triples(protocol: MPCRegression, me: Party, descent: EpochPa
     """Generate triples with the other party, for this pass and as many later ones as fit in a plaintext."""
     assert protocol.encryption is not None
     (other,) = (name for name in descent.columns if name != me.name)
-    first, models = descent.epoch, _count_passes(protocol) // protocol.epochs
+    first = descent.epoch
+    models = _count_passes(protocol) // protocol.epochs
     end = _count_passes(protocol) + (models if first > _count_passes(protocol) else 0)
     last = min(first + TripleGenerator.epochs_per_plaintext(SCHEME, protocol.encryption) - 1, end)
-    if (boundary := last // models * models) >= first:  # end on an epoch boundary, where parties can checkpoint
+    boundary = last // models * models
+    if boundary >= first:  # end on an epoch boundary, where parties can checkpoint
         last = boundary
+
     descents = tuple(replace(descent, epoch=epoch) for epoch in range(first, last + 1))
-    secret, key = me.secret("numbers", first), me.secret("key")
-    generator = TripleGenerator(descents, me.name, secret, key, SCHEME, protocol.encryption)
+    secret = me.secret("numbers", first)
+    key = me.secret("key")
+    generator = TripleGenerator(
+        descents=descents, name=me.name, secret=secret, key=key, scheme=SCHEME, level=protocol.encryption
+    )
     public, request = await me.compute(generator.request)
     await me.send(other, EncryptedNumbers(first, public, *map(Tensor, request)))
     _, peer_request = await expect(me, EncryptedNumbers, [other], protocol.deadline, first)
@@ -525,6 +608,7 @@ async def _generate_triples(protocol: MPCRegression, me: Party, descent: EpochPa
     products = await me.compute(generator.respond, peer_request.key, vectors)
     await me.send(other, ProductNumbers(first, *map(Tensor, products)))
     _, response = await expect(me, ProductNumbers, [other], protocol.deadline, first)
+
     return await me.compute(
         generator.numbers, TripleCiphertexts(response.weights.array, response.residuals.array, response.cuts.array)
     )
@@ -550,10 +634,12 @@ async def _init_shares(
     accumulates = part.basis is not None
     if response is not None and response.weights is not None and protocol.encryption is not None:
         raise ConfigError("MPCRegression: row weights need a dealer's correlated randomness; remove encryption")
+
     batches = split_batches(len(matrix), None if accumulates else protocol.batch_size, 0)
     local = summarize_columns(protocol, matrix, batches, response, uses_momentum=accumulates)
     summaries = {me.name: local}
     await broadcast(me, sorted(waiting), local)
+
     while waiting:
         sender, message = await expect(me, OwnColumns, waiting, protocol.deadline)
         if message.count < 1 or not 0 <= message.steepness < math.inf or not 1 <= message.max_weight < math.inf:
@@ -562,15 +648,19 @@ async def _init_shares(
             )
         summaries[sender] = message
         waiting.discard(sender)
-    if (count := sum(columns.count for columns in summaries.values())) >= len(matrix):
+
+    count = sum(columns.count for columns in summaries.values())
+    if count >= len(matrix):
         raise DataError(
             f"too many features: with {count} features and {len(matrix)} aligned training rows, hosts could solve "
             "their weights for the targets; select fewer columns"
         )
+
     guest = summaries[owners[0]]
     eigenvalue = guest.steepness + guest.max_weight * math.fsum(summaries[name].steepness for name in owners[1:])
     rate = choose_learning_rate(protocol, protocol.learning_rate, eigenvalue, uses_momentum=accumulates)
     models = part.weights.shape[:-1]
+
     # The shares encode the offset from the initial weights, so they start at 0.
     shares = (Tensor(np.zeros((*models, summaries[name].count), np.uint64)) for name in owners)
     slots = [*shares, Tensor(np.array([rate, 1.0] if guest.is_weighted else [rate]))]

@@ -59,8 +59,12 @@ class RowWeighting:
         tape = _expand(seed, step, len(share)).copy()
         if correction is not None:
             tape[[1, 2, 4]] += correction.T
-        self._pair, self._mask, self._product = TruncationPair(*tape[:3]), tape[3], tape[4]
-        self._share, self._bits = share, bits
+
+        self._pair = TruncationPair(*tape[:3])
+        self._mask = tape[3]
+        self._product = tape[4]
+        self._share = share
+        self._bits = bits
         self._weights = None if weights is None else np.rint(weights * 2.0**bits).astype(np.uint64)
 
     def start(self) -> Array:

@@ -156,6 +156,7 @@ class EpochParams:
         if self.accumulates:
             bound = max(rows * _MAX_GRADIENT, 4 * self.ends[-1])
             return TRUNCATION_BOUND / (bound * 2.0 ** (2 * FEATURE_BITS + WEIGHT_BITS))
+
         return TRUNCATION_BOUND / (
             rows * max(_MAX_GRADIENT, self._outlier_bound) * 2.0 ** (FEATURE_BITS + self._residual_bits)
         )
@@ -239,6 +240,7 @@ class EpochParams:
                 f"a target is {scaled.max():,.0f} times the mean, but MPC regression supports at most "
                 f"{MAX_EXP_RESULT:,.0f}; check the value, or use 'vertical_regression'"
             )
+
         return np.rint(scaled * 2.0**self._residual_bits).astype(np.int64).view(np.uint64)
 
     def deal(self, seeds: Mapping[str, bytes]) -> dict[str, Corrections]:
@@ -247,7 +249,8 @@ class EpochParams:
         corrections = dict[str, Corrections]()
         for name, owner_tape in tapes.items():
             others = [tape for other, tape in tapes.items() if other != name]
-            scores, gradients = np.empty(self.ends[-1], np.uint64), []
+            scores = np.empty(self.ends[-1], np.uint64)
+            gradients = []
             for index, rows in enumerate(self.batches):
                 weights = [tape.weights[name][index] for tape in others]
                 scores[rows] = product_correction(
@@ -256,13 +259,18 @@ class EpochParams:
                 residuals = [tape.residuals[rows] for tape in others]
                 shares = [tape.gradients[name][index] for tape in others]
                 gradients.append(product_correction(owner_tape.matrix[rows].T, residuals, shares))
+
             corrections[name] = Corrections(scores, np.stack(gradients))
-        leader, truncation = next(iter(tapes)), truncation_correction([tape.cut for tape in tapes.values()], self.bits)
+
+        leader = next(iter(tapes))
+        truncation = truncation_correction([tape.cut for tape in tapes.values()], self.bits)
         leader_terms = {"upper": truncation.upper, "top": truncation.top}
-        steps, keys = [self.step(batch) for batch in range(len(self.ends))], [*seeds.values()]
+        steps = [self.step(batch) for batch in range(len(self.ends))]
+        keys = list(seeds.values())
         if self.l1:
             shrinkage = deal_soft_threshold(keys, steps, sum(self.columns.values()))
             leader_terms |= zip(("flips", "products", "sums"), shrinkage, strict=True)
+
         if self.family == "poisson":
             parts = (
                 exponential_correction(
@@ -271,22 +279,34 @@ class EpochParams:
                 for step, rows in zip(steps, self.batches, strict=True)
             )
             leader_terms |= zip(("powers", "inside"), map(np.concatenate, zip(*parts, strict=True)), strict=True)
+
         if self.is_weighted:
             sizes = zip(steps, np.diff((0, *self.ends)).tolist(), strict=True)
             terms = [deal_row_weights(keys, step, size, self.row_weight_bits) for step, size in sizes]
             leader_terms["row_weights"] = np.concatenate(terms)
+
         return {**corrections, leader: corrections[leader]._replace(**leader_terms)}
 
     def numbers(self, name: str, seed: bytes, dealt: Corrections) -> EpochRandomness:
         """Expand a party's seed and correction terms into its correlated randomness."""
-        tape, is_leader = _Tape(self, name, seed), name == next(iter(self.columns))
+        tape = _Tape(self, name, seed)
+        is_leader = name == next(iter(self.columns))
         pair = tape.cut
         if is_leader:
             pair = pair._replace(upper=pair.upper + dealt.upper, top=pair.top + dealt.top)
+
         return EpochRandomness(
-            tape.matrix, tape.residuals, tape.weights, tape.scores, tape.gradients, dealt.scores, dealt.gradients,
-            DealerTruncation(pair, self.bits, is_leader), seed, dealt if is_leader else None,
-        )  # fmt: skip
+            matrix=tape.matrix,
+            residuals=tape.residuals,
+            weights=tape.weights,
+            scores=tape.scores,
+            gradients=tape.gradients,
+            own_scores=dealt.scores,
+            own_gradients=dealt.gradients,
+            cuts=DealerTruncation(pair, self.bits, is_leader),
+            seed=seed,
+            corrections=dealt if is_leader else None,
+        )
 
 
 class Truncator(Protocol):
@@ -353,7 +373,9 @@ class _Tape:
     """One party's random tape for one epoch, expanded from the dealer's seed."""
 
     def __init__(self, descent: EpochParams, name: str, seed: bytes) -> None:
-        rows, batches, label = descent.ends[-1], len(descent.ends), f"{descent.epoch}/"
+        rows = descent.ends[-1]
+        batches = len(descent.ends)
+        label = f"{descent.epoch}/"
         others = {other: count for other, count in descent.columns.items() if other != name}
         self.matrix = expand_seed(seed, label + "matrix", rows, descent.columns[name])
         self.residuals = expand_seed(seed, label + "residuals", rows)
@@ -393,13 +415,20 @@ class SharedSGD:
         velocity: Array | None = None,
         momentum: float = 0.0,
     ) -> None:
-        self.weights, self.velocity, self._offsets = weights, np.zeros_like(weights), offsets
+        self.weights = weights
+        self.velocity = np.zeros_like(weights)
+        self._offsets = offsets
+
         # Each batch applies an equal part of the penalty and the momentum, which keeps its step within the ring.
         unit = 2.0**descent.bits / (len(descent.ends) if descent.accumulates else 1)
         rate = descent.effective_rate if descent.accumulates else descent.rate
         self._inertia = (self.velocity if velocity is None else velocity) * np.uint64(round(momentum * unit))
-        self._descent, self._name, self._randomness = descent, name, numbers
-        self._features, self._targets, self._batches = matrix.view(np.uint64), targets, [*descent.batches]
+        self._descent = descent
+        self._name = name
+        self._randomness = numbers
+        self._features = matrix.view(np.uint64)
+        self._targets = targets
+        self._batches = list(descent.batches)
         self._penalty = np.full(weights.size, round(rate * descent.l2 * unit), np.uint64)
         self._penalty[descent.intercept] = 0
         self._masked_features: Mapping[str, Array] = {}
@@ -407,7 +436,7 @@ class SharedSGD:
         self._exponential: ExpRandomness  # for the current batch
 
     def _by_party(self) -> dict[str, Array]:
-        ends = np.cumsum([*self._descent.columns.values()])[:-1]
+        ends = np.cumsum(list(self._descent.columns.values()))[:-1]
         return dict(zip(self._descent.columns, np.split(self.weights, ends), strict=True))
 
     def mask_features(self) -> Array:
@@ -425,23 +454,31 @@ class SharedSGD:
 
     def score(self, batch: int, weights: Mapping[str, Array]) -> None:
         """Compute this party's share of the scores from the others' masked shares of its weights."""
-        rows, shares, numbers = self._batches[batch], self._by_party(), self._randomness
-        masked, correction = [*weights.values()], numbers.own_scores[rows]
+        rows = self._batches[batch]
+        shares = self._by_party()
+        numbers = self._randomness
+        masked = list(weights.values())
+        correction = numbers.own_scores[rows]
         score_share = multiply_as_owner(
             self._features[rows], numbers.matrix[rows], shares[self._name], masked, correction
         )
         for other, matrix in self._masked_features.items():
             score_share += multiply_as_peer(matrix[rows], shares[other], numbers.scores[other][rows])
+
         self._scores = score_share if self._offsets is None else score_share + self._offsets[rows]
 
     def mask_scores(self, batch: int) -> Array:
         """Return the masked share of the scores, broadcast in Poisson regression."""
-        rows, dealt, step = self._batches[batch], self._randomness.corrections, self._descent.step(batch)
+        rows = self._batches[batch]
+        dealt = self._randomness.corrections
+        step = self._descent.step(batch)
+
         randomness = expand_exponential(self._randomness.seed, _exponential_label(step), len(self._scores))
         if dealt is not None:
             randomness = randomness._replace(
                 powers=randomness.powers + dealt.powers[rows], inside=randomness.inside + dealt.inside[rows]
             )
+
         self._exponential, self._sent = randomness, start_exponential(self._scores, randomness)
         return self._sent
 
@@ -451,25 +488,38 @@ class SharedSGD:
         self._scores, self._range_check = finish_exponential(opened, FEATURE_BITS + WEIGHT_BITS, self._exponential)
 
     def _compute_residuals(self, batch: int) -> Array:
-        return self._scores if self._targets is None else self._scores - self._targets[self._batches[batch]]
+        if self._targets is None:
+            return self._scores
+        return self._scores - self._targets[self._batches[batch]]
 
     def weighting(self, batch: int, row_weights: Array | None) -> RowWeighting:
         """Return this party's side of multiplying the residuals by the guest's ``row_weights``."""
-        descent, rows, dealt = self._descent, self._batches[batch], self._randomness.corrections
+        descent = self._descent
+        rows = self._batches[batch]
+        dealt = self._randomness.corrections
+
         return RowWeighting(
-            self._randomness.seed, descent.step(batch), self._compute_residuals(batch), descent.row_weight_bits,
-            None if row_weights is None else row_weights[rows], None if dealt is None else dealt.row_weights[rows],
-        )  # fmt: skip
+            seed=self._randomness.seed,
+            step=descent.step(batch),
+            share=self._compute_residuals(batch),
+            bits=descent.row_weight_bits,
+            weights=None if row_weights is None else row_weights[rows],
+            correction=None if dealt is None else dealt.row_weights[rows],
+        )
 
     def mask_residuals(self, batch: int, weighted: Array | None = None) -> Array:
         """Return the masked share of the residuals, or of the ``weighted`` ones, to be broadcast.
 
         Poisson regression appends a share of a range check that is 0 if all predictions are in range.
         """
-        rows, share = self._batches[batch], self._compute_residuals(batch) if weighted is None else weighted
+        rows = self._batches[batch]
+        share = self._compute_residuals(batch) if weighted is None else weighted
         self._residuals = share
         masked: Array = share - self._randomness.residuals[rows]
-        return np.concatenate([masked, self._range_check]) if len(self._range_check) else masked
+        if len(self._range_check):
+            return np.concatenate([masked, self._range_check])
+
+        return masked
 
     def mask_step(self, batch: int, residuals: Mapping[str, Array]) -> Array:
         """Return the masked share of the step, to be broadcast, from the others' masked shares of the residuals.
@@ -477,7 +527,10 @@ class SharedSGD:
         Raises:
             NonFinite: a Poisson prediction is out of range.
         """
-        rows, share, numbers, parts = self._batches[batch], self._residuals, self._randomness, list[Array]()
+        rows = self._batches[batch]
+        share = self._residuals
+        numbers = self._randomness
+        parts = list[Array]()
         if (
             len(self._range_check)
             and sum_shares([self._range_check, *(sent[len(share) :] for sent in residuals.values())]).any()
@@ -486,9 +539,11 @@ class SharedSGD:
                 f"the model predicts counts above e^{MAX_EXPONENT} or below e^{MIN_EXPONENT} times their mean",
                 remedy="lower the learning rate, check the features for outliers, or use 'vertical_regression'",
             )
+
         for name in self._descent.columns:
             if name == self._name:
-                masked, correction = [sent[: len(share)] for sent in residuals.values()], numbers.own_gradients[batch]
+                masked = [sent[: len(share)] for sent in residuals.values()]
+                correction = numbers.own_gradients[batch]
                 parts.append(
                     multiply_as_owner(self._features[rows].T, numbers.matrix[rows].T, share, masked, correction)
                 )
@@ -496,6 +551,7 @@ class SharedSGD:
                 parts.append(
                     multiply_as_peer(self._masked_features[name][rows].T, share, numbers.gradients[name][batch])
                 )
+
         step = np.concatenate(parts) * np.uint64(self._descent.factor(rows)) + self.weights * self._penalty
         step += self._inertia
         self._step, self._sent = step, numbers.cuts.start(batch, step)
@@ -508,16 +564,23 @@ class SharedSGD:
         if not self._descent.accumulates:
             self.weights = self.weights - step
             return
+
         self.velocity = self.velocity + step
         if batch + 1 == len(self._batches):
             self.weights = self.weights - self.velocity
 
     def shrinkage(self, batch: int) -> SoftThreshold:
         """Return this party's side of the L1 proximal step that follows a gradient step."""
-        descent, dealt = self._descent, self._randomness.corrections
+        descent = self._descent
+        dealt = self._randomness.corrections
         correction = None if dealt is None else (dealt.flips[batch], dealt.products[batch], dealt.sums[batch])
+
         return SoftThreshold(
-            self._randomness.seed, correction, descent.step(batch), self.weights, descent.threshold(batch)
+            seed=self._randomness.seed,
+            correction=correction,
+            step=descent.step(batch),
+            share=self.weights,
+            threshold=descent.threshold(batch),
         )
 
 

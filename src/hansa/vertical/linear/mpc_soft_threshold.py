@@ -66,7 +66,8 @@ class SoftThreshold:
     ) -> None:
         randomness = expand_comparison(seed, _label(step), _COMPARISONS, len(share))
         self._randomness = randomness if correction is None else apply_correction(randomness, *correction)
-        self._is_leader, self._share = correction is not None, share
+        self._is_leader = correction is not None
+        self._share = share
         self._thresholds = np.stack([threshold, -threshold])
         self._opened = self._sums = share[:0]
 
@@ -87,6 +88,7 @@ class SoftThreshold:
         share: Array = self._share - above + below
         if self._is_leader:
             share -= self._thresholds[0].view(np.uint64)
+
         return share
 
 

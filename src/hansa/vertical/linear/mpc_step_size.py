@@ -44,6 +44,7 @@ def choose_learning_rate(protocol: Settings, rate: float | None, eigenvalue: flo
             f"with learning_rate = {rate:g} gradient descent could diverge undetected; lower it to"
             f" {2 / lipschitz:.2g}, or remove it"
         )
+
     return rate
 
 
@@ -52,11 +53,14 @@ def summarize_columns(
 ) -> OwnColumns:
     """Return this party's part of the Lipschitz constant."""
     is_poisson = protocol.family == "poisson"
+
     # A Poisson model predicts the most for rows far out in a tail, which therefore dominate its curvature.
     tails = max(1.0, _estimate_kurtosis(matrix) / _GAUSSIAN_KURTOSIS) ** 0.5 if is_poisson and uses_momentum else 1.0
     if response is None:
         return OwnColumns(matrix.shape[1], tails * top_eigenvalue(matrix, batches))
+
     curvatures = np.exp(response.center_offset()) * (1.0 if response.weights is None else response.weights)
+
     # The Poisson learning rate already has a margin for rows of high curvature.
     bound = max(1.0, float(curvatures.max()) / (4 if is_poisson else 1))
     eigenvalue = tails * top_eigenvalue(matrix * np.sqrt(curvatures)[:, None], batches)

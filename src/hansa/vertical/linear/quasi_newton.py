@@ -57,29 +57,47 @@ def find_next_point(gram: Array, points: Array, rate: float, *, is_quadratic: bo
     def norm(a: Array) -> float:
         return math.sqrt(max(dot(a, a), 0.0))
 
-    units, pairs = np.eye(len(gram)), list[tuple[Array, Array]]()
-    point, gradient, last_step, shortened = points[0], units[0], 0.0, None
+    units = np.eye(len(gram))
+    pairs = list[tuple[Array, Array]]()
+    point = points[0]
+
+    gradient = units[0]
+    last_step = 0.0
+    shortened = None
     for trial, trial_gradient in zip(points[1:], units[1:], strict=True):
-        s, y = trial - point, trial_gradient - gradient
-        descent, curvature, shortened = -dot(gradient, s), dot(s, y), None
+        s = trial - point
+        y = trial_gradient - gradient
+        descent = -dot(gradient, s)
+        curvature = dot(s, y)
+        shortened = None
         if curvature <= 0:  # the step is below the fixed-point resolution
             continue
+
         if not is_quadratic and curvature > 2 * descent:
             shortened = s * max(descent / curvature, 0.3)
             continue
+
         length = descent / curvature if is_quadratic else 1.0
         pairs.append((s, y))
-        point, gradient, last_step = point + length * s, gradient + length * y, abs(length) * norm(s)
+        point = point + length * s
+        gradient = gradient + length * y
+        last_step = abs(length) * norm(s)
+
     if rate * norm(gradient) <= _GRADIENT_TOLERANCE:
         return Iterate(point, True, 0.0)
-    step, alphas = -gradient, []
+
+    step = -gradient
+    alphas = []
     for s, y in reversed(pairs):
         alphas.append(dot(s, step) / dot(s, y))
         step = step - alphas[-1] * y
+
     step = step * rate
     for (s, y), alpha in zip(pairs, reversed(alphas), strict=True):
         step = step + (alpha - dot(y, step) / dot(s, y)) * s
+
     change = max(norm(step), last_step)
     if not is_quadratic:
         step = step * min(1.0, max(_MIN_RADIUS, norm(point)) / norm(step)) if shortened is None else shortened
+
     return Iterate(point + step, False, change / norm(point + step))

@@ -49,6 +49,7 @@ def calibrate_noise(targets: Array, rows: int, features: int) -> Array:
     frequencies = np.unique(targets, axis=0, return_counts=True)[1] / len(targets)
     entropy = float(-frequencies @ np.log2(frequencies))
     equations = features * targets[0].size
+
     # Var(y) / sigma^2 = 2^(n H / d) - 1, in a form that cannot overflow.
     exponent = math.log(2) * rows * entropy / equations if equations else math.inf
     ratio = math.exp(-exponent) / -math.expm1(-exponent) if exponent else 0.0
@@ -67,6 +68,7 @@ async def draw_target_noise(me: Party, targets: Array, rows: int, features: int,
 
     key = subkey(await derive_noise_key(me, targets), f"target noise/{epoch}" if epoch else "target noise")
     noise: Array = normal(key, targets.size).reshape(targets.shape) * calibrate_noise(targets, rows, features)
+
     # Hosts' features are centered, so a mean would hide nothing and only shift the intercept.
     centered: Array = noise - noise.mean(axis=0)
     return centered

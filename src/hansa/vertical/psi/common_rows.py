@@ -44,7 +44,8 @@ def get_party_columns(me: Party, columns_by_party: Mapping[str, tuple[int, ...]]
         ConfigError: the setting names a party that is neither the guest nor a host.
     """
     parties = [*me.roster["guest"], *me.roster["host"]]
-    if unknown := sorted({*columns_by_party} - {*parties}):
+    unknown = sorted(set(columns_by_party) - set(parties))
+    if unknown:
         raise ConfigError(f"the plan names columns of {', '.join(unknown)}, and the parties are {', '.join(parties)}")
     return tuple(columns_by_party.get(me.name, ()))
 
@@ -73,11 +74,14 @@ async def randomize_aligned_labels(me: Party, rows: Aligned, epsilon: float | No
     """
     if epsilon is None or not rows.labelled:
         return rows
+
     from hansa.vertical.engine.randomized_response import randomize_labels  # needs the vertical extra
 
-    table, labels = rows.own, np.zeros_like(rows.own.y)
+    table = rows.own
+    labels = np.zeros_like(rows.own.y)
     labels[rows.rows] = rows.y  # classes that occur only outside the intersection do not count
     labels = await compute_on_start(me, randomize_labels, labels, epsilon, await derive_noise_key(me, table.y), classes)
+
     return Aligned(rows.alignment, Examples(table.x, labels, ids=table.ids, weights=table.weights), rows.part)
 
 
@@ -87,12 +91,15 @@ def decode_integer_targets(me: Party, rows: Aligned) -> Aligned:
     Raises:
         ConfigError: the classes are not numbers.
     """
-    classes, table = me.data.classes, rows.own
+    classes = me.data.classes
+    table = rows.own
     if not rows.labelled or not classes:
         return rows
+
     if not has_integer_names(classes):
         require_numbers(classes)
         return rows
+
     y = np.array([float(name) for name in classes])[table.y]
     return Aligned(rows.alignment, Examples(table.x, y, ids=table.ids, weights=table.weights), rows.part)
 
@@ -119,7 +126,9 @@ async def common_rows(
         DataError: this party's table is unusable, or another party has a different alignment.
         QuorumNotReached: a party timed out, or the intersection is too small.
     """
-    examples, guest, selected = me.data.train, me.roster["guest"][0], get_selection(me)
+    examples = me.data.train
+    guest = me.roster["guest"][0]
+    selected = get_selection(me)
     if labelled and "model" in me.inputs:
         raise ConfigError("[inputs] model: vertical training has no warm start, and would ignore the model; remove it")
     if labelled and examples.labelled != (me.name == guest):
@@ -132,22 +141,29 @@ async def common_rows(
         raise DataError(f"'{me.name}' has row weights, but only the guest's apply; move weight= to the guest's source")
     if me.name != guest and 0 in examples.x.shape[1:]:
         raise DataError(f"the table of '{me.name}' has ids but no features; remove '{me.name}' from the run")
+
     if selected is not None:
-        y, weights = examples.y if examples.labelled else None, examples.weights
+        y = examples.y if examples.labelled else None
+        weights = examples.weights
         examples = Examples(selected.read.chosen(me, examples.x), y, ids=examples.ids, weights=weights)
+
     if not missing and examples.x.dtype.kind == "f" and np.isnan(examples.x).any():
         raise DataError(
             f"'{me.name}' has missing values, which only trees support; load the table with missing='mean' or 'drop'"
         )
+
     if known is not None:
-        if (trained_on := getattr(getattr(me.saved, "own", me.saved), "trained_on", None)) is not None:
+        trained_on = getattr(getattr(me.saved, "own", me.saved), "trained_on", None)
+        if trained_on is not None:
             trained_on.check_resumable(me)
         return Aligned(known, examples)
+
     earlier = me.inputs.get("alignment")
     alignment = earlier if isinstance(earlier, Alignment) else await align(me, how)
     check_intersection_size(me, how, alignment.common)  # the earlier run may have had a lower minimum
     peers = me.roster["host"] if me.name == guest else [guest]
     await broadcast(me, peers, SameRows(alignment.order))
+
     for peer in peers:
         _, message = await expect(me, SameRows, [peer], how.deadline)
         if message.order != alignment.order:
@@ -155,4 +171,5 @@ async def common_rows(
                 f"alignment mismatch between '{me.name}' and '{peer}': use the same earlier run for both, "
                 "or find out which of them ran PSI on different rows"
             )
+
     return Aligned(alignment, examples)

@@ -43,17 +43,20 @@ def restore_id(text: str, row: int) -> str:
         DataError: the id has lost digits.
     """
     plain = text.strip()
-    if match := _WHOLE_FLOAT.fullmatch(plain):
+    match = _WHOLE_FLOAT.fullmatch(plain)
+    if match:
         if len(match[1]) < 20 and abs(int(match[1])) < 2**53:
             return match[1]
     elif match := _SCIENTIFIC.fullmatch(plain):
-        number, digits = Decimal(plain.replace(",", ".")), 1 + len(match[1] or "")
+        number = Decimal(plain.replace(",", "."))
+        digits = 1 + len(match[1] or "")
         # R prints 15 digits, and uses an exponent only where that is shorter; printf and Excel round to 6.
         is_from_r = match[2] == "e" and digits < _PRINTF_DIGITS and len(plain) <= int(match[3])
         if number == number.to_integral() and abs(number) < 10**_EXCEL_DIGITS and (digits > int(match[3]) or is_from_r):
             return str(int(number))
     else:
         return text
+
     raise DataError(
         f"the id '{plain[:40]}' in row {row} was rounded to a floating-point number, as a spreadsheet does in scientific"
         " notation, and has lost digits; export the id column again as text"

@@ -94,25 +94,30 @@ def normalize_ids(ids: Array, key: Sequence[str], restore: bool = True) -> Itera
             f"id column mismatch: the table has {len(columns)} id columns, but the plan's key has {len(key)} "
             f"({', '.join(key)}); list as many columns in ids="
         )
+
     return map(b"".join, zip(*map(partial(_normalize_column, restore=restore), columns, key), strict=True))
 
 
 def _normalize_column(column: Array, rule: str, restore: bool) -> Iterator[bytes]:
     normalize = RULES[rule]
     warn_if_truncated(column)
+
     for start in range(0, len(column), _CHUNK):
-        texts = [*map(str, column[start : start + _CHUNK].tolist())]
+        texts = list(map(str, column[start : start + _CHUNK].tolist()))
         if restore and any(map("".join(texts).__contains__, ".,+")):
             texts = [restore_id(text, row) for row, text in enumerate(texts, start)]
+
         for row, text in enumerate(texts, start):
             try:
                 encoded = normalize(text).encode()
             except ValueError:
                 encoded = b""
+
             if not encoded:
                 raise DataError(
                     f"the id in row {row} cannot be normalized by the rule '{rule}'; fix the id or the plan's key"
                 )
+
             yield b"%d:%b" % (len(encoded), encoded)
 
 
@@ -131,10 +136,8 @@ def hash_ids(ids: Array, key: Sequence[str], restore: bool = True) -> Array:
 def hash_with_salt(id_digests: Array, salt: bytes) -> Array:
     """Return the salted 64-byte BLAKE2b hash of each digest, uint8 of shape (n, 64)."""
     prefix = np.frombuffer(b"hansa.id" + salt, np.uint8)
-    width, raw = (
-        len(prefix) + id_digests.shape[1],
-        np.hstack([np.tile(prefix, (len(id_digests), 1)), id_digests]).tobytes(),
-    )
+    width = len(prefix) + id_digests.shape[1]
+    raw = np.hstack([np.tile(prefix, (len(id_digests), 1)), id_digests]).tobytes()
     hashes = [blake2b(raw[offset : offset + width]).digest() for offset in range(0, len(raw), width)]
     return np.frombuffer(b"".join(hashes), np.uint8).reshape(-1, 64)
 
@@ -147,6 +150,7 @@ def deduplicate(id_digests: Array, duplicates: str) -> Array:
     """
     if not _has_ties(np.sort(_prefix_as_uint64(id_digests))):
         return np.arange(len(id_digests))
+
     _, first = np.unique(as_byte_strings(id_digests), return_index=True)
     n_duplicates = len(id_digests) - len(first)
     if n_duplicates and duplicates == "refuse":
@@ -155,6 +159,7 @@ def deduplicate(id_digests: Array, duplicates: str) -> Array:
             f"duplicate ids in {n_duplicates} of {len(id_digests)} rows, first in row {row}; "
             "remove them or set PSI.duplicates='first'"
         )
+
     return np.sort(first)
 
 
@@ -200,8 +205,10 @@ def match_rows(ordered: Array, values: Array) -> Array:
     [[0, 2], [2, 0]]
     """
     order = argsort_bytes(values)  # sorted queries keep the binary search in the CPU cache
-    haystack, queries = as_byte_strings(ordered), as_byte_strings(values)[order]
+    haystack = as_byte_strings(ordered)
+    queries = as_byte_strings(values)[order]
     positions = np.searchsorted(haystack, queries)
     hits = np.flatnonzero(positions < len(haystack))
     hits = hits[haystack[positions[hits]] == queries[hits]]
+
     return np.stack([positions[hits], order[hits]])

@@ -104,11 +104,14 @@ async def run_kkrt_receiver(me: Party, host: str, ids: Array, deadline: float) -
 
     Returns: the index of each common id in ``ids``, and its position in the host's list; both int64 of shape (common,).
     """
-    steps, secret, salt = _import_steps(), me.secret("align/offer"), me.agreement
+    steps = _import_steps()
+    secret = me.secret("align/offer")
+    salt = me.agreement
     await me.send(host, Offer(len(ids), await me.compute(steps.offer, secret)))
     points = (await expect(me, Choices, {host}, deadline))[1].points.array
     if points.dtype != np.uint8 or points.shape != (steps.TRANSFERS, 32):
         raise MalformedMessage(f"invalid base OT message from '{host}': expected {steps.TRANSFERS} points")
+
     pairs = await me.compute(steps.both_keys, secret, points, salt)
     table = await me.compute(steps.build_cuckoo_table, ids, salt)
     batch_outputs = []
@@ -117,22 +120,28 @@ async def run_kkrt_receiver(me: Party, host: str, ids: Array, deadline: float) -
         matrix, values = await me.compute(steps.query_oprf, pairs, part, bins, ids[bins[bins >= 0]], salt)
         await me.send(host, Asked(part, Tensor(matrix)))
         batch_outputs.append(values)
+
     outputs = np.concatenate(batch_outputs)
     order = await me.compute(argsort_bytes, outputs)
-    outputs, indices = outputs[order], table[table >= 0][order]
+    outputs = outputs[order]
+
+    indices = table[table >= 0][order]
     matched: dict[int, Array] = {}
     parts = 1
     while len(matched) < parts:
         _, message = await expect(me, Values, {host}, deadline)
-        values, parts = message.values.array, message.parts
+        values = message.values.array
+        parts = message.parts
         if not 0 <= message.part < parts or values.dtype != np.uint8 or values.shape[1:] != (3, steps.OUTPUT_BYTES):
             raise MalformedMessage(
                 f"malformed OPRF outputs from '{host}': batch {message.part} of {parts}, "
                 f"{values.dtype} of shape {values.shape}"
             )
+
         if message.part not in matched:
             hits = await me.compute(match_rows, outputs, values.reshape(-1, steps.OUTPUT_BYTES))
             matched[message.part] = np.stack([indices[hits[0]], hits[1] // 3 + message.part * steps.BATCH])
+
     common = np.concatenate([matched[part] for part in sorted(matched)], axis=1)
     steps.check_unique(common[0])
     return common[0], common[1]
@@ -149,10 +158,12 @@ async def run_kkrt_sender(me: Party, guest: str, ids: Array, deadline: float) ->
 
     Returns: for each position in the list that was sent, the index in ``ids``; int64 of shape (n,).
     """
-    steps, salt = _import_steps(), me.agreement
+    steps = _import_steps()
+    salt = me.agreement
     _, offer = await expect(me, Offer, {guest}, deadline)
     if not 0 <= offer.ids < _MAX_IDS:
         raise MalformedMessage(f"invalid set size from '{guest}': {offer.ids} ids")
+
     choice_bits = steps.derive_choice_bits(me.secret("align/choices"))
     points, keys = await me.compute(steps.choose, me.secret("align/transfers"), choice_bits, offer.point, salt)
     await me.send(guest, Choices(Tensor(points)))
@@ -160,26 +171,32 @@ async def run_kkrt_sender(me: Party, guest: str, ids: Array, deadline: float) ->
     permutation = await me.compute(derive_permutation, me.secret("align/order"), len(ids))
     ids = ids[permutation]
     bins, slots = await me.compute(steps.hash_to_sorted_bins, ids, salt, size)
+
     ends = np.searchsorted(bins, np.arange(0, size + steps.BATCH, steps.BATCH))
-    values, pending = np.zeros((3 * len(ids), steps.OUTPUT_BYTES), np.uint8), set(range(len(ends) - 1))
+    values = np.zeros((3 * len(ids), steps.OUTPUT_BYTES), np.uint8)
+    pending = set(range(len(ends) - 1))
     while pending:
         _, message = await expect(me, Asked, {guest}, deadline)
-        part, bits = message.part, message.bits.array
+        part = message.part
+        bits = message.bits.array
         width = min(steps.BATCH, size - part * steps.BATCH) // 8
         if not 0 <= part < len(ends) - 1 or bits.dtype != np.uint8 or bits.shape != (steps.TRANSFERS, width):
             raise MalformedMessage(
                 f"malformed OT extension matrix from '{guest}': batch {part}, {bits.dtype} of shape {bits.shape}"
             )
+
         if part in pending:
             pending.remove(part)
             span = slice(ends[part], ends[part + 1])
             values[slots[span]] = await me.compute(
                 steps.evaluate_oprf, keys, choice_bits, part, bits, bins[span], ids[slots[span] // 3], salt
             )
+
     starts = range(0, max(len(ids), 1), steps.BATCH)
     for part, start in enumerate(starts):
         span = slice(3 * start, 3 * (start + steps.BATCH))
         await me.send(guest, Values(part, len(starts), Tensor(values[span].reshape(-1, 3, steps.OUTPUT_BYTES))))
+
     return permutation
 
 

@@ -73,7 +73,9 @@ def hash_to_sorted_bins(ids: Array, salt: bytes, size: int) -> Array:
     packed += np.arange(len(packed))
     packed.sort()  # sorting packed (bin, slot) pairs is many times faster than argsort and two gathers
     pairs = np.empty((2, len(packed)), np.int32)
-    pairs[0], pairs[1] = packed >> 32, packed & 0xFFFFFFFF
+    pairs[0] = packed >> 32
+    pairs[1] = packed & 0xFFFFFFFF
+
     return pairs
 
 

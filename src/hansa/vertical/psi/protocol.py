@@ -180,15 +180,18 @@ class PSI(Protocol):
         validation.count("PSI.min_intersection", self.min_intersection, least=0)
         validation.positive("PSI.deadline", self.deadline)
         validation.choice("PSI.output", self.output, ("all", "guest", "count"))
+
         if self.method is not None:
             validation.choice(
                 "PSI.method", renames_of(PSI).standard_value("method", self.method), ("ecdh", "oblivious_transfer")
             )
+
         if self.method == "oblivious_transfer" and self.output == "count":
             raise ConfigError(
                 "PSI.output='count' needs ECDH: with method='oblivious_transfer' the guest learns the intersection; "
                 "remove PSI.method"
             )
+
         validation.choice("PSI.duplicates", self.duplicates, ("refuse", "first"))
 
     @property
@@ -206,9 +209,12 @@ class PSI(Protocol):
             alignment = await resume_checkpoint(me, Alignment, self.deadline)
             if alignment is not None:
                 return alignment
-            alignment, dataset = await align(me, self), me.data.dataset
+
+            alignment = await align(me, self)
+            dataset = me.data.dataset
             if dataset is not None and dataset.has_table and dataset.raw.kept is not None:
                 alignment = structs.replace(alignment, positions=Tensor(dataset.raw.kept[alignment.rows.array]))
+
             return await save_checkpoint(me, alignment)
 
         return {
@@ -244,11 +250,13 @@ async def align(me: Party, settings: PSI) -> Alignment:
         intersect = _intersect_kkrt if await _should_use_kkrt(me, settings, len(distinct_rows)) else _intersect_ecdh
         count, matched = await intersect(me, settings, id_digests, distinct_rows)
         id_digests = id_digests[matched]
+
     rows, order = sort_by_digest(id_digests, matched)
     if me.name in me.roster["guest"]:
         await me.send(OBSERVER, Progress(0, {"common": float(count)}))
     if settings.key.count("number") < len(settings.key):
         warn_if_zeros_unmatched(me.data.train.ids, rows)
+
     return Alignment(count, Tensor(rows), order, fingerprint_ids(me.data.train.ids))
 
 
@@ -258,9 +266,11 @@ async def _should_use_kkrt(me: Party, settings: PSI, n_ids: int) -> bool:
     The default is KKRT where it is faster and reveals no more. With KKRT the guest learns the intersection before it can
     check its size, so a plan with a minimum size uses ECDH.
     """
-    (guest,), hosts = me.roster["guest"], me.roster["host"]
+    (guest,) = me.roster["guest"]
+    hosts = me.roster["host"]
     if settings.method is not None or len(hosts) != 1 or not settings.may_use_kkrt:
         return settings.method == "oblivious_transfer"
+
     peer = hosts[0] if me.name == guest else guest
     await me.send(peer, ListSize(n_ids))
     return n_ids + (await expect(me, ListSize, {peer}, settings.deadline))[1].ids > KKRT_THRESHOLD
@@ -284,16 +294,19 @@ async def _intersect_ecdh(me: Party, settings: PSI, id_digests: Array, distinct_
                 await me.send(state.ring.predecessor(name, guest), Places(name, Tensor(positions)))
     else:
         count = await _receive_size(me, settings)
+
     return count, await _resolve_positions(state, count)
 
 
 async def _intersect_kkrt(me: Party, settings: PSI, id_digests: Array, distinct_rows: Array) -> tuple[int, Array]:
     """Run KKRT with a single host; the result is as in :func:`_intersect_ecdh`."""
-    (guest,), hosts = me.roster["guest"], me.roster["host"]
+    (guest,) = me.roster["guest"]
+    hosts = me.roster["host"]
     if len(hosts) != 1:
         raise ConfigError(
             f"method='oblivious_transfer' supports one host, but the run has {len(hosts)}; remove PSI.method"
         )
+
     unique_digests = (
         id_digests if len(distinct_rows) == len(id_digests) else id_digests[distinct_rows]
     )  # avoid copying millions of ids
@@ -301,6 +314,7 @@ async def _intersect_kkrt(me: Party, settings: PSI, id_digests: Array, distinct_
         return await _receive_output(
             me, settings, distinct_rows[await run_kkrt_sender(me, guest, unique_digests, settings.deadline)]
         )
+
     indices, positions = await run_kkrt_receiver(me, hosts[0], unique_digests, settings.deadline)
     await _send_output(me, settings, {hosts[0]: positions})
     return len(indices), distinct_rows[indices]
@@ -317,13 +331,16 @@ async def _intersect_unbalanced(me: Party, settings: PSI) -> tuple[int, Array, A
         )
     if settings.key != setup.key:
         raise ConfigError(f"the PSI setup used key = {list(setup.key)}, but PSI.key is {list(settings.key)}")
+
     if isinstance(setup, IdKey):
         count, rows = await _receive_output(me, settings, await answer_lookup(me, setup, settings.deadline))
         return count, rows, await me.compute(hash_ids, me.data.train.ids[rows], settings.key)
+
     id_digests, distinct_rows = await _hash_distinct_ids(me, settings)
     queried = id_digests if setup.restored else await me.compute(hash_ids, me.data.train.ids, settings.key, False)
     indices, positions = await look_up(me, setup, queried[distinct_rows], settings.deadline)
     await _send_output(me, settings, positions)
+
     return len(indices), distinct_rows[indices], id_digests[distinct_rows[indices]]
 
 
@@ -445,26 +462,33 @@ async def _negotiate_x25519(state: _ECDHState, n_ids: int) -> tuple[bool, tuple[
     negotiate starts with ristretto255 at once, and its list makes the others follow along the ring. So does one
     that began the run under 0.2.0, whose journal continues with the blinding of its list.
     """
-    me, (guest, *hosts), deadline = state.me, state.ring.names, state.settings.deadline
+    me = state.me
+    guest, *hosts = state.ring.names
+    deadline = state.settings.deadline
     if n_ids <= X25519_THRESHOLD or me.replays_computation or not ecdh.supports_x25519():
         return False, None
+
     if me.name != guest:
         await me.send(guest, Blinded("", 0, 0, Tensor(np.zeros((0, POINT_BYTES), np.uint8))))
         senders = {state.ring.predecessor(owner, me.name) for owner in state.ring.names if owner != me.name}
         sender, message = await expect(me, Blinded, senders, deadline)
         return isinstance(message, BlindedX25519), (sender, message)
+
     offered = set[str]()
     while len(offered) < len(hosts):
         sender, message = await expect(me, Blinded, hosts, deadline)
         if message.owner:
             return False, (sender, message)
         offered.add(sender)
+
     return True, None
 
 
 async def _exchange_lists(state: _ECDHState, id_digests: Array, distinct_rows: Array) -> Mapping[str, Array]:
     """Send this party's list; blind, shuffle and forward the others. Return the lists that end here, at the guest."""
-    me, ring, scalar_seed = state.me, state.ring, state.me.secret("align/number")
+    me = state.me
+    ring = state.ring
+    scalar_seed = state.me.secret("align/number")
     is_guest = me.name == ring.names[0]
     parts = split_batches(id_digests[await state.shuffle(me.name, distinct_rows)])
     use_x25519, early = await _negotiate_x25519(state, len(distinct_rows))
@@ -474,53 +498,66 @@ async def _exchange_lists(state: _ECDHState, id_digests: Array, distinct_rows: A
     for part, batch in enumerate(parts):
         points = await me.compute(hash_and_blind, batch, me.agreement, scalar_seed)
         await me.send(ring.successor(me.name, me.name), kind(me.name, part, len(parts), Tensor(points)))
+
     pending: dict[str, dict[int, Array]] = {owner: {} for owner in ring.names if is_guest or owner != me.name}
     lists: dict[str, Array] = {}
     while pending:
         senders = {ring.predecessor(owner, me.name) for owner in pending}
         sender, message = early or await expect(me, Blinded, senders, state.settings.deadline)
-        early, owner, received = None, message.owner, pending.get(message.owner)
+        early = None
+        owner = message.owner
+        received = pending.get(message.owner)
         if received is None or message.part in received:
             continue  # a duplicate delivery, or an offer of X25519
         if type(message) is not kind:
             raise MalformedMessage(f"'{sender}' sent {type(message).__name__}, but the parties use {kind.__name__}")
+
         points = _validate_batch(
             message, sender == ring.predecessor(owner, me.name), TAG_BYTES if owner == me.name else POINT_BYTES
         )
         if owner != me.name:
             points = await me.compute(blind, points, scalar_seed, ring.last_blinder(owner) == me.name)
+
         received[message.part] = points
         if len(received) < message.parts:
             continue
+
         lists[owner] = np.concatenate([received[part] for part in sorted(received)])
         del pending[owner]
+
         if not is_guest:
             outgoing = lists.pop(owner)
             parts = split_batches(outgoing[await state.shuffle(owner, np.arange(len(outgoing)))])
             for part, batch in enumerate(parts):
                 await me.send(ring.successor(owner, me.name), kind(owner, part, len(parts), Tensor(batch)))
+
     return lists
 
 
 async def _resolve_positions(state: _ECDHState, count: int) -> Array:
     """Undo this party's shuffles: pass other owners' positions back along the ring, and return its own rows, unordered."""
-    me, ring = state.me, state.ring
+    me = state.me
+    ring = state.ring
     pending = {me.name} & set(state.output_parties) if me.name == ring.names[0] else set(state.output_parties)
     rows = np.zeros(0, np.int64)
     while pending:
         _, message = await expect(
             me, Places, {ring.successor(owner, me.name) for owner in pending}, state.settings.deadline
         )
-        owner, positions = message.owner, message.places.array
+        owner = message.owner
+        positions = message.places.array
         if owner not in pending:
             continue
+
         permutation = state.permutations[owner]
         unshuffled = permutation[_validate_positions(positions, owner, count, len(permutation))]
         pending.remove(owner)
+
         if owner == me.name:
             rows = unshuffled
         else:
             await me.send(ring.predecessor(owner, me.name), Places(owner, Tensor(unshuffled)))
+
     return rows
 
 
@@ -534,6 +571,7 @@ def _validate_batch(message: Blinded, expected_sender: bool, width: int) -> Arra
         raise MalformedMessage(
             f"invalid batch number {message.part} of {message.parts} in the ids of '{message.owner}'"
         )
+
     return points
 
 
@@ -544,6 +582,7 @@ def _validate_positions(positions: Array, owner: str, count: int, size: int) -> 
         raise MalformedMessage(
             f"invalid positions in the list of '{owner}': expected {count} distinct indices below {size}"
         )
+
     return positions
 
 
@@ -557,6 +596,7 @@ def intersect_tags(lists: Mapping[str, Array]) -> list[Array]:
     for owner, party_tags in zip(lists, tags, strict=True):
         if len(np.unique(party_tags)) < len(party_tags):
             raise MalformedMessage(f"duplicate id in the blinded list of '{owner}'")
+
     common = reduce(lambda left, right: np.intersect1d(left, right, assume_unique=True), tags)
     return [np.flatnonzero(np.isin(party_tags, common, assume_unique=True)) for party_tags in tags]
 

@@ -178,11 +178,15 @@ class UnbalancedPSI(Protocol):
     def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:
         async def guest(me: Party) -> IdLists:
             lists = await resume_checkpoint(me, IdLists, self.deadline)
-            return await save_checkpoint(me, await _receive_lists(me, self)) if lists is None else lists
+            if lists is None:
+                return await save_checkpoint(me, await _receive_lists(me, self))
+            return lists
 
         async def host(me: Party) -> IdKey:
             key = await resume_checkpoint(me, IdKey, self.deadline)
-            return await save_checkpoint(me, await _publish_list(me, self)) if key is None else key
+            if key is None:
+                return await save_checkpoint(me, await _publish_list(me, self))
+            return key
 
         return {
             "guest": Role(
@@ -200,7 +204,9 @@ class UnbalancedPSI(Protocol):
 
 
 async def _publish_list(me: Party, settings: UnbalancedPSI) -> IdKey:
-    ids, secret, salt = me.data.train.ids, me.secret("ids/number"), me.agreement
+    ids = me.data.train.ids
+    secret = me.secret("ids/number")
+    salt = me.agreement
     id_digests = await me.compute(hash_ids, ids, settings.key)
     rows = await me.compute(deduplicate, id_digests, settings.duplicates)
     tags = [await me.compute(ecdh.hash_to_tags, batch, salt, secret) for batch in split_batches(id_digests[rows])]
@@ -209,12 +215,20 @@ async def _publish_list(me: Party, settings: UnbalancedPSI) -> IdKey:
     parts = split_batches(all_tags[order])
     for part, batch in enumerate(parts):
         await me.send(me.roster["guest"][0], ListedIds(part, len(parts), Tensor(batch)))
-    return IdKey(secret, Tensor(rows[order]), fingerprint_ids(ids), settings.most, salt, settings.key)
+
+    return IdKey(
+        secret=secret,
+        rows=Tensor(rows[order]),
+        ids=fingerprint_ids(ids),
+        most=settings.most,
+        salt=salt,
+        key=settings.key,
+    )
 
 
 async def _receive_lists(me: Party, settings: UnbalancedPSI) -> IdLists:
     received: dict[str, dict[int, Array]] = {host: {} for host in me.roster["host"]}
-    pending = {*received}
+    pending = set(received)
     while pending:
         sender, message = await expect(me, ListedIds, pending, settings.deadline)
         tags = message.tags.array
@@ -223,14 +237,17 @@ async def _receive_lists(me: Party, settings: UnbalancedPSI) -> IdLists:
                 f"malformed id list from '{sender}': batch {message.part} of {message.parts}, "
                 f"{tags.dtype} of shape {tags.shape}"
             )
+
         received[sender][message.part] = tags
         if len(received[sender]) == message.parts:
             pending.discard(sender)
+
     lists = {host: np.concatenate([parts[part] for part in sorted(parts)]) for host, parts in received.items()}
     for host, tags in lists.items():
         values = as_byte_strings(tags)
         if not (values[:-1] < values[1:]).all():
             raise MalformedMessage(f"malformed id list from '{host}': it is unsorted or has a duplicate")
+
     return IdLists({host: Tensor(tags) for host, tags in lists.items()}, me.agreement, settings.key, True)
 
 
@@ -249,16 +266,21 @@ async def look_up(me: Party, state: IdLists, id_digests: Array, deadline: float)
     Raises:
         ConfigError: a host of this run has no list.
     """
-    common, positions = np.arange(len(id_digests)), {}
-    if missing := sorted({*me.roster["host"]} - {*state.lists}):
+    common = np.arange(len(id_digests))
+    positions = {}
+    missing = sorted(set(me.roster["host"]) - set(state.lists))
+    if missing:
         raise ConfigError(
             f"the run in [inputs] ids has no list of {', '.join(missing)}; repeat unbalanced_psi with every host"
         )
+
     for index, host in enumerate(me.roster["host"]):
-        secret, parts = me.secret("ids/mask", index), split_batches(id_digests)
+        secret = me.secret("ids/mask", index)
+        parts = split_batches(id_digests)
         for part, batch in enumerate(parts):
             points = await me.compute(ecdh.hash_and_blind, batch, state.salt, secret)
             await me.send(host, AskedIds(part, len(parts), Tensor(points)))
+
         tags: dict[int, Array] = {}
         while len(tags) < len(parts):
             _, message = await expect(me, AskedIds, {host}, deadline)
@@ -267,12 +289,14 @@ async def look_up(me: Party, state: IdLists, id_digests: Array, deadline: float)
                     f"malformed PSI response from '{host}': batch {message.part} does not match the query"
                 )
             tags[message.part] = await me.compute(ecdh.unblind_to_tags, message.points.array, secret)
+
         hits = await me.compute(
             match_rows, state.lists[host].array, np.concatenate([tags[part] for part in sorted(tags)])
         )
         positions[host] = np.full(len(id_digests), -1)
         positions[host][hits[1]] = hits[0]
         common = common[positions[host][common] >= 0]
+
     return common, {host: positions[host][common] for host in positions}
 
 
@@ -284,23 +308,28 @@ async def answer_lookup(me: Party, state: IdKey, deadline: float) -> Array:
     """
     if fingerprint_ids(me.data.train.ids) != state.ids:
         raise DataError("this party's ids have changed since the PSI setup; run unbalanced_psi again")
+
     answered: set[int] = set()
-    n_queried, parts = 0, 1
+    n_queried = 0
+    parts = 1
     while len(answered) < parts:
-        guest, message = await expect(me, AskedIds, {*me.roster["guest"]}, deadline)
+        guest, message = await expect(me, AskedIds, set(me.roster["guest"]), deadline)
         parts = message.parts
         if not 0 <= message.part < parts or not _has_valid_points(message, None):
             raise MalformedMessage(f"malformed PSI query from '{guest}': batch {message.part} of {parts} is invalid")
         if message.part in answered:
             continue
+
         answered.add(message.part)
         n_queried += len(message.points.array)
         if state.most and n_queried > state.most:
             raise DataError(
                 f"'{guest}' queries more than the {state.most} ids that UnbalancedPSI.most allows in one run"
             )
+
         points = await me.compute(ecdh.blind, message.points.array, state.secret, False)
         await me.send(guest, AskedIds(message.part, parts, Tensor(points)))
+
     return state.rows.array
 
 

@@ -46,9 +46,12 @@ class HEGuest:
 
     async def send_gradients(self, growth: Growth, tree: int, sequence: int) -> None:
         """Encrypt the gradients and Hessians of a tree and broadcast them as message ``sequence``."""
-        me, (sampled,) = self.me, growth.pending()
+        me = self.me
+        (sampled,) = growth.pending()
         self._rows = len(sampled)
-        secret, coins, step = me.secret("key"), me.secret("derivatives", tree), quantization_step(growth.grad_hess)
+        secret = me.secret("key")
+        coins = me.secret("derivatives", tree)
+        step = quantization_step(growth.grad_hess)
         key, ciphertexts = await me.compute(
             _encrypt_gradients, self._cipher, secret, coins, growth.grad_hess[sampled], step
         )
@@ -58,7 +61,9 @@ class HEGuest:
 
     async def recover_histograms(self, growth: Growth, host: str, message: BinSums, totals: Array) -> Array:
         """Decrypt a host's histograms, shape (leaves, columns, bins, 3)."""
-        counts, sums, step = message.counts.array, message.values.array, quantization_step(growth.grad_hess)
+        counts = message.counts.array
+        sums = message.values.array
+        step = quantization_step(growth.grad_hess)
         return await self.me.compute(self._cipher.decrypt_histograms, self.me.secret("key"), counts, sums, totals, step)
 
     @property
@@ -96,12 +101,15 @@ class HEHost:
 
     async def build_histograms(self, leaves: Sequence[Array], sequence: int) -> BinSums:
         """Return the encrypted histograms of the leaves, whose rows are given as indices into the tree's sample."""
-        gradients, me = self._gradients, self.me
+        gradients = self._gradients
+        me = self.me
         cipher = HistogramCipher(self.scheme, self.level, len(gradients.rows.array), self.bins)
-        codes, coins = self.codes[:, gradients.rows.array], me.secret("sums", sequence)
+        codes = self.codes[:, gradients.rows.array]
+        coins = me.secret("sums", sequence)
         counts, sums = await me.compute(
             cipher.build_histograms, gradients.key, gradients.values.array, codes, leaves, coins
         )
+
         return BinSums(sequence, Tensor(counts), Tensor(sums))
 
 

@@ -79,7 +79,9 @@ class HistogramCipher:
         """
         public = public_key(self.scheme, tuple(key), self.level)
         counts = np.stack([[np.bincount(column, minlength=self.bins) for column in codes[:, rows]] for rows in leaves])
-        sent, rows = select_sent_bins(counts), np.concatenate(leaves)
+        sent = select_sent_bins(counts)
+        rows = np.concatenate(leaves)
+
         # One pass serves all leaves: in each feature, the sent bins of all leaves are numbered consecutively.
         by_column = sent.swapaxes(0, 1).reshape(len(codes), -1)
         buckets = np.where(by_column, by_column.cumsum(axis=1, dtype=np.int32) - 1, -1).reshape(
@@ -91,6 +93,7 @@ class HistogramCipher:
         sums = public.bucket_sums(ciphertexts[rows], row_buckets.T, n_buckets)
         order = (buckets.swapaxes(0, 1) + n_buckets * np.arange(len(codes))[:, None])[sent]
         packed = public.pack(sums[order], self.lanes.total, self._sums_per_ciphertext(public))
+
         return counts.astype(np.int32), public.hide(packed, coins)
 
     def decrypt_histograms(self, secret: bytes, counts: Array, packed: Array, totals: Array, step: Array) -> Array:
@@ -109,12 +112,14 @@ class HistogramCipher:
         per_ciphertext = self._sums_per_ciphertext(key.public)
         if counts.min(initial=0) < 0 or (counts.sum(axis=2) != totals[:, None, 2]).any():
             raise MessageError("inconsistent histogram: bin counts are negative or do not add up to the leaf's size")
+
         sent = select_sent_bins(counts)
         n_sums = int(sent.sum())
         if len(packed) != -(-n_sums // per_ciphertext):
             raise MessageError(
                 f"ciphertext count mismatch: {n_sums} sums need {-(-n_sums // per_ciphertext)}, got {len(packed)}"
             )
+
         plaintexts = key.decrypt(packed, self.lanes.total * per_ciphertext)
         lanes = Packing(self.lanes.bits, 2 * per_ciphertext)
         histograms = np.zeros((*counts.shape, 3))
@@ -125,6 +130,7 @@ class HistogramCipher:
         np.put_along_axis(histograms[..., :2], fullest, remainder[:, :, None], axis=2)
         if histograms[..., 1].min(initial=0.0) < 0:
             raise MessageError("inconsistent histogram: a bin has a negative Hessian sum")
+
         return histograms
 
     def _sums_per_ciphertext(self, key: PublicKey) -> int:

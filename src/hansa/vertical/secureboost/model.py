@@ -101,8 +101,10 @@ class OwnSplits(Resumable, frozen=True):
             raise MessageError(
                 f"invalid splits: expected splits on this party's {len(self.edges)} features with {self.bins} bins each"
             )
+
         places = np.concatenate([self.places.array, places])
         order = np.lexsort((places[:, 1], places[:, 0]))
+
         return msgspec.structs.replace(
             self,
             places=Tensor(places[order]),
@@ -194,6 +196,7 @@ class GuestTrees(Resumable, frozen=True):
         features, inverse = np.unique(pairs, axis=0, return_inverse=True)
         gains = np.bincount(inverse.ravel(), self.gains.array[inner], len(features))
         names = np.array(["guest", *self.own.trained_on.hosts])
+
         return {
             "party": names[features[:, 0]],
             "column": features[:, 1],
@@ -202,7 +205,8 @@ class GuestTrees(Resumable, frozen=True):
 
     def with_tree(self, tree: Tree, firsts: Sequence[int]) -> GuestTrees:
         """Return a copy with one more tree; ``firsts`` is the index of each party's first feature in the joined table."""
-        tree_index, inner = len(self.ends.array), tree.column >= 0
+        tree_index = len(self.ends.array)
+        inner = tree.column >= 0
         owners = np.where(inner, np.searchsorted(firsts, tree.column, side="right") - 1, -1)
         columns = np.where(inner, tree.column - np.asarray(firsts)[owners], -1)
         guest_nodes = np.flatnonzero(owners == 0)
@@ -221,6 +225,7 @@ class GuestTrees(Resumable, frozen=True):
         }
         ends = Tensor(np.append(self.ends.array, len(joined["owners"].array)).astype(np.int32))
         splits = self.own.with_splits(places, columns[guest_nodes].astype(np.int32), tree.left[guest_nodes])
+
         return msgspec.structs.replace(self, ends=ends, own=splits, **joined)
 
     def after_round(self, state: Training, number: int, numbers: bytes) -> GuestTrees:
@@ -229,7 +234,7 @@ class GuestTrees(Resumable, frozen=True):
             self,
             own=msgspec.structs.replace(self.own, round=number),
             scores=Tensor(state.scores.copy()),
-            history=[*state.history],
+            history=list(state.history),
             numbers=numbers,
         )
 
@@ -238,7 +243,9 @@ class GuestTrees(Resumable, frozen=True):
         nodes = int(self.ends.array[trees - 1]) if trees else 0
         names = ("owners", "columns", "children", "values", "gains")
         node_arrays = {name: Tensor(getattr(self, name).array[:nodes]) for name in names}
-        own, ends = self.own.complete(trees), Tensor(self.ends.array[:trees])
+        own = self.own.complete(trees)
+        ends = Tensor(self.ends.array[:trees])
+
         return msgspec.structs.replace(self, ends=ends, own=own, numbers=b"", **node_arrays)
 
     def trees(self) -> list[Tree]:
@@ -247,10 +254,18 @@ class GuestTrees(Resumable, frozen=True):
         return [self._tree(start, end) for start, end in zip([0, *ends], ends, strict=False)]
 
     def _tree(self, start: int, end: int) -> Tree:
-        span, nodes = slice(start, end), np.arange(end - start, dtype=np.int32)
+        span = slice(start, end)
+        nodes = np.arange(end - start, dtype=np.int32)
         column = np.where(self.owners.array[span] < 0, np.int32(-1), nodes)
         left = np.tile([False, True], (end - start, 1))
-        return Tree(column, left, self.children.array[span], self.values.array[span], self.gains.array[span])
+
+        return Tree(
+            column=column,
+            left=left,
+            child=self.children.array[span],
+            value=self.values.array[span],
+            gain=self.gains.array[span],
+        )
 
     def predict(self, sides: Sequence[Array]) -> Array:
         """Return predictions as :meth:`hansa.learners.boosting.Trees.predict` does.
@@ -261,16 +276,21 @@ class GuestTrees(Resumable, frozen=True):
         goes_left = np.zeros((len(self.owners.array), sides[0].shape[1]), np.uint8)
         for party, party_directions in enumerate(sides):
             goes_left[self.owners.array == party] = party_directions
-        scores, start = np.tile(self.start.array, (goes_left.shape[1], 1)), 0
+
+        scores = np.tile(self.start.array, (goes_left.shape[1], 1))
+        start = 0
         for index, (tree, end) in enumerate(zip(self.trees(), self.ends.array.tolist(), strict=True)):
             scores[:, index % scores.shape[1]] += tree.value[tree.leaves(goes_left[start:end])]
             start = end
+
         return LOSSES[self.loss].inverse_link(scores)
 
 
 def init_trees(state: Training, labels: Array, splits: OwnSplits, hosts: Sequence[HostColumns]) -> GuestTrees:
     """Return the guest's state before the first tree."""
-    no_ints, no_floats = Tensor(np.zeros(0, np.int32)), Tensor(np.zeros(0))
+    no_ints = Tensor(np.zeros(0, np.int32))
+    no_floats = Tensor(np.zeros(0))
+
     return GuestTrees(
         loss=state.loss,
         start=Tensor(state.start),
@@ -284,5 +304,5 @@ def init_trees(state: Training, labels: Array, splits: OwnSplits, hosts: Sequenc
         labels=Tensor(labels),
         scores=Tensor(state.scores.copy()),
         history=[],
-        hosts=[*hosts],
+        hosts=list(hosts),
     )

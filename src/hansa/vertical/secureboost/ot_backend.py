@@ -107,7 +107,8 @@ class _PPRFSender:
     @staticmethod
     def derive(state: bytes, host: str, rows: int, bins: FilledBins) -> _PPRFSender:
         """Derive a host's seed and salt from :attr:`OTGuest.saved_state`."""
-        seed, salt = state[:_SEED_BYTES], state[_SEED_BYTES:]
+        seed = state[:_SEED_BYTES]
+        salt = state[_SEED_BYTES:]
         return _PPRFSender(subkey(seed, host), rows, bins, salt and subkey(salt, host))
 
     @cached_property
@@ -163,13 +164,16 @@ class OTGuest:
         Raises:
             ConfigError: the masks would take too much memory.
         """
-        if (size := sum(mask_memory_bytes(rows, seed) for seed in bins.values())) > _MAX_MASK_BYTES:
+        size = sum(mask_memory_bytes(rows, seed) for seed in bins.values())
+        if size > _MAX_MASK_BYTES:
             raise ConfigError(
                 f"scheme='oblivious_transfer' would take {size / 2**30:.0f} GiB of memory for {rows:,} rows; "
                 "remove SecureBoost.scheme"
             )
+
         guest = OTGuest.restore(me, secret + me.secret("salt"), rows, bins)
-        offers, base_ots = await expect_from_each(me, TransferOffer, [*bins], timeout_s, 0), {}
+        offers = await expect_from_each(me, TransferOffer, list(bins), timeout_s, 0)
+        base_ots = {}
         for host, offer in offers.items():
             seed = subkey(me.secret("choices"), host)
             bits = np.unpackbits(np.frombuffer(keystream(seed, ggm_pprf.BASE_OTS // 8), np.uint8))
@@ -177,7 +181,8 @@ class OTGuest:
             points, keys = await me.compute(base_ot.choose, seed, choices, offer.point, _base_ot_context(me, host))
             base_ots[host] = keys, choices
             await me.send(host, TransferChoices(0, Tensor(points), guest.senders[host].salt))
-        for host, request in (await expect_from_each(me, AskedNumbers, [*bins], timeout_s, 0)).items():
+
+        for host, request in (await expect_from_each(me, AskedNumbers, list(bins), timeout_s, 0)).items():
             shape = ggm_pprf.BASE_OTS, -(-rows * bins[host].trees.levels // 8)
             if request.values.dtype != np.uint8 or request.values.shape != shape:
                 raise MessageError(
@@ -186,6 +191,7 @@ class OTGuest:
                 )
             response = await me.compute(guest.senders[host].respond, *base_ots[host], request.values.array)
             await me.send(host, SentNumbers(0, Tensor(response)))
+
         return guest
 
     @staticmethod
@@ -198,9 +204,11 @@ class OTGuest:
     async def send_gradients(self, growth: Growth, tree: int, sequence: int) -> None:
         """Mask the gradients and Hessians of a tree and send them to each host as message ``sequence``."""
         (sampled,) = growth.pending()
-        self._sampled, self._nonce = sampled, sequence
+        self._sampled = sampled
+        self._nonce = sequence
         self._sample_index = np.zeros(len(growth.grad_hess), np.intp)
         self._sample_index[sampled] = np.arange(len(sampled))
+
         fixed_point = np.rint(growth.grad_hess[sampled] / quantization_step(growth.grad_hess)).astype(np.int64)
         for host, sender in self.senders.items():
             masked, self._root_mask_sums[host] = await self.me.compute(
@@ -210,17 +218,21 @@ class OTGuest:
 
     async def recover_histograms(self, growth: Growth, host: str, message: BinSums, totals: Array) -> Array:
         """Unmask a host's histograms, shape (leaves, columns, bins, 3)."""
-        counts, sums = message.counts.array, message.values.array
+        counts = message.counts.array
+        sums = message.values.array
+
         if host in self._root_mask_sums:
             mask_sums = self._root_mask_sums.pop(host)[None]
         else:
             leaves = [self._sample_index[rows] for rows in growth.pending()]
             mask_sums = await self.me.compute(self.senders[host].sum_leaves, leaves, self._sampled, self._nonce)
+
         if sums.dtype != np.uint64 or sums.shape != mask_sums.shape:
             raise MessageError(
                 f"malformed histograms from '{host}': expected uint64 of shape {mask_sums.shape}, "
                 f"got {sums.dtype} of shape {sums.shape}"
             )
+
         histograms = np.empty((*counts.shape, 3))
         histograms[..., :2] = self.senders[host].bins.to_histograms(sums - mask_sums).view(
             np.int64
@@ -230,6 +242,7 @@ class OTGuest:
             raise MessageError(
                 f"inconsistent histogram from '{host}': the bins are negative or do not add up to the leaf's totals"
             )
+
         return histograms
 
 
@@ -266,15 +279,18 @@ class OTHost:
         """
         if punctured_keys is None:
             choices = bins.trees.choice_bits(bins.puncture_points(codes.T))
-            (guest,), secret = me.roster["guest"], me.secret("offer")
+            (guest,) = me.roster["guest"]
+            secret = me.secret("offer")
             await me.send(guest, TransferOffer(0, base_ot.make_offer(secret)))
             _, reply = await expect(me, TransferChoices, [guest], timeout_s, 0)
-            points, salt = reply.points.array, reply.salt
+            points = reply.points.array
+            salt = reply.salt
             if points.dtype != np.uint8 or points.shape != (ggm_pprf.BASE_OTS, 32) or len(salt) > _SEED_BYTES:
                 raise MessageError(
                     f"invalid base OT message from '{guest}': expected {ggm_pprf.BASE_OTS} points "
                     f"and a salt of {_SEED_BYTES} bytes"
                 )
+
             matrix, keys = await me.compute(
                 _build_request, secret, points, _base_ot_context(me, me.name), choices, salt
             )
@@ -291,23 +307,28 @@ class OTHost:
 
     async def receive_gradients(self, gradients: Derivatives) -> None:
         """Load the masked gradients and Hessians of a tree, and compute the root's histogram."""
-        rows, masked = gradients.rows.array, gradients.values.array
+        rows = gradients.rows.array
+        masked = gradients.values.array
         columns, n_train = self.codes.shape
         if masked.dtype != np.uint64 or masked.shape != (len(rows), columns, 2) or (rows >= n_train).any():
             raise MessageError(
                 f"malformed masked gradients: expected uint64 of shape {(len(rows), columns, 2)} "
                 f"for rows below {n_train}, got {masked.dtype} of shape {masked.shape}"
             )
+
         self._gradients, self._sampled_codes = gradients, self.codes[:, rows]
         self._root = await self.me.compute(self._sum_root, gradients)
 
     async def build_histograms(self, leaves: Sequence[Array], sequence: int) -> BinSums:
         """Return the masked histograms of the leaves, whose rows are given as indices into the tree's sample."""
-        root, self._root = self._root, None
+        root = self._root
+        self._root = None
+
         if root is not None:
             sums = root[None]
         else:
             sums = await self.me.compute(self._sum_leaves, leaves, self._gradients)
+
         bins = self.bins.filled.shape[1]
         counts = [[np.bincount(column, minlength=bins) for column in self._sampled_codes[:, rows]] for rows in leaves]
         return BinSums(sequence, Tensor(np.array(counts, np.int32)), Tensor(sums))

@@ -189,7 +189,9 @@ class _TreeMasks:
     """
 
     def __init__(self, leaves: Array, columns: int, salt: bytes) -> None:
-        self._leaves, self._columns, self._salt = leaves, columns, salt
+        self._leaves = leaves
+        self._columns = columns
+        self._salt = salt
         self._buffer = np.empty((len(leaves) + 1, *leaves.shape[1:]), np.uint64)
         self.nonce: int | None = None
 
@@ -202,6 +204,7 @@ class _TreeMasks:
             masks = MaskPRF(self._salt, nonce, chunk.start).derive(leaves[chunk], self._buffer[chunk.start :])
             visit(chunk, masks)
             sums += masks.sum(axis=0)
+
         self.nonce = nonce
         return sums
 

@@ -176,9 +176,11 @@ class SecureBoost(Protocol):
                 self.scheme,
                 ("paillier", "textbook-paillier", "okamoto-uchiyama", "oblivious_transfer"),
             )
+
         validation.choice("SecureBoost.level", self.level, ("112-bit", "128-bit", "toy"))
         if self.label_epsilon is not None:
             validation.positive("SecureBoost.label_epsilon", self.label_epsilon)
+
         validation.in_unit("SecureBoost.bin_noise", self.bin_noise, one=False)
         validation.in_unit("SecureBoost.test", self.test, one=False)
         validation.positive("SecureBoost.deadline", self.deadline)
@@ -207,7 +209,9 @@ class SecureBoost(Protocol):
     @property
     def encryption(self) -> Scheme:
         """The encryption scheme for the hosts that use the HE backend."""
-        return "okamoto-uchiyama" if self.scheme is None or self.scheme == "oblivious_transfer" else self.scheme
+        if self.scheme is None or self.scheme == "oblivious_transfer":
+            return "okamoto-uchiyama"
+        return self.scheme
 
     @property
     def dp_claims(self) -> tuple[DPClaim, ...]:
@@ -244,34 +248,51 @@ class SecureBoost(Protocol):
         )
         from_hosts |= checkpoint.GUEST
         from_guest |= checkpoint.HOST
+
         return {
-            "guest": Role(guest, opening.GUEST | from_hosts, starts=True, owns=True, saves=GuestTrees, result=GuestTrees),
-            "host": Role(
-                needed(host), opening.HOST | from_guest, starts=True, several=True, owns=True, peers=True,
-                saves=OwnSplits, result=OwnSplits,
+            "guest": Role(
+                guest, opening.GUEST | from_hosts, starts=True, owns=True, saves=GuestTrees, result=GuestTrees
             ),
-        }  # fmt: skip
+            "host": Role(
+                needed(host),
+                opening.HOST | from_guest,
+                starts=True,
+                several=True,
+                owns=True,
+                peers=True,
+                saves=OwnSplits,
+                result=OwnSplits,
+            ),
+        }
 
 
 async def _run_host(protocol: SecureBoost, me: Party) -> OwnSplits:
     """Run a host's program."""
-    part, guest = await resume_checkpoint(me, OwnSplits, protocol.deadline), me.roster["guest"]
+    part = await resume_checkpoint(me, OwnSplits, protocol.deadline)
+    guest = me.roster["guest"]
     if part is not None and part.done:
         return await finalize_part(me, part, protocol.deadline)
+
     rows = await common_rows(me, protocol.align, None if part is None else part.alignment, missing=True)
-    train, is_new = rows.divided(protocol.test)[0], part is None
+    train = rows.divided(protocol.test)[0]
+    is_new = part is None
     if part is None:
         part = init_splits(_fit_bins(protocol, me, train), rows.alignment, TrainedOn.of(me))
-    codes, previous = part.codes(rows.x), part
+
+    codes = part.codes(rows.x)
+    previous = part
+
     if protocol.bin_noise:
         exact = codes[:, : len(train)]
         key = await derive_noise_key(me, train.x)
         noisy = await compute_on_start(me, randomize_bins, exact, protocol.bin_noise, key)
         codes = np.concatenate([noisy, codes[:, len(train) :]], axis=1)
+
     filled = FilledBins.of(codes[:, : len(train)], protocol.trees.bins)
     if is_new:
         categorical = np.isin(np.arange(len(codes)), part.categorical)
         await me.send(guest[0], HostColumns(Tensor(categorical), Tensor(filled.filled)))
+
     backend = await _setup_host_backend(protocol, me, codes, len(train), filled, part)
     while True:
         _, message = await expect(me, Next, guest, protocol.deadline, part.round + 1)
@@ -279,6 +300,7 @@ async def _run_host(protocol: SecureBoost, me: Party) -> OwnSplits:
             assert isinstance(message, Trained)
             part = await save_checkpoint(me, part.complete(message.kept), previous)
             return await finalize_part(me, part, protocol.deadline)
+
         part, last = await _grow_host_tree(protocol, me, backend, part, codes, message)
         if last:  # the guest checkpoints at the same point
             part = previous = await save_checkpoint(
@@ -312,7 +334,8 @@ async def _grow_host_tree(
     gradients: Derivatives,
 ) -> tuple[OwnSplits, bool]:
     """Run a host's side of one tree; return its state with the new splits, and whether the tree ends a round."""
-    guest, sampled = me.roster["guest"], gradients.rows.array
+    guest = me.roster["guest"]
+    sampled = gradients.rows.array
     if (
         sampled.dtype.kind != "i"
         or sampled.ndim != 1
@@ -321,13 +344,17 @@ async def _grow_host_tree(
         raise MessageError(
             f"invalid row indices with the gradients: expected strictly increasing integers below {codes.shape[1]}"
         )
+
     await backend.receive_gradients(gradients)
-    leaves, sequence = [np.arange(len(sampled))], gradients.round
+    leaves = [np.arange(len(sampled))]
+    sequence = gradients.round
     while True:
         if leaves:
             await me.send(guest[0], await backend.build_histograms(leaves, sequence))
+
         _, request = await expect(me, Order, guest, protocol.deadline, sequence + 1)
-        sequence, leaves = request.round, []
+        sequence = request.round
+        leaves = []
         if isinstance(request, Leaves):
             leaves = [np.searchsorted(sampled, rows) for rows in _unpack_leaves(request, sampled)]
         elif isinstance(request, HostSplits):
@@ -348,35 +375,58 @@ async def _grow_host_tree(
 
 async def _run_guest(protocol: SecureBoost, me: Party) -> GuestTrees:
     """Run the guest's program."""
-    part, hosts = await resume_checkpoint(me, GuestTrees, protocol.deadline), me.roster["host"]
+    part = await resume_checkpoint(me, GuestTrees, protocol.deadline)
+    hosts = me.roster["host"]
     if part is not None and part.own.done:
         return await finalize_part(me, part, protocol.deadline)
+
     rows = await common_rows(me, protocol.align, None if part is None else part.own.alignment, missing=True)
     rows = rows if protocol.trees.loss == "log_loss" else decode_integer_targets(me, rows)
     rows = await randomize_aligned_labels(me, rows, protocol.label_epsilon)
     train, test = rows.divided(protocol.test)
     bins = _fit_bins(protocol, me, train)
+
     if part is None:
         columns = [(await expect(me, HostColumns, [host], protocol.deadline))[1] for host in hosts]
         for host, layout in zip(hosts, columns, strict=True):
             _check_columns(host, layout, protocol.trees.bins)
     else:
         columns = part.hosts
+
     categorical = [bins.is_categorical, *(layout.categorical.array for layout in columns)]
     weights = None if train.own.weights is None else train.own.weights[train.rows]
     y = train.y if part is None else part.labels.array
-    state = Training(protocol.trees, y, weights, np.concatenate(categorical), me.rng("boosting"), len(test))
+    state = Training(
+        settings=protocol.trees,
+        y=y,
+        weights=weights,
+        categorical=np.concatenate(categorical),
+        rng=me.rng("boosting"),
+        n_test=len(test),
+    )
     if len(state.train_rows) < 2 * protocol.trees.min_samples_leaf:
         raise DataError(f"{len(state.train_rows)} training rows cannot fill two leaves; lower trees.min_samples_leaf")
+
     if part is None:
         part = init_trees(state, y, init_splits(bins, rows.alignment, TrainedOn.of(me)), columns)
-    state.trees, state.scores, state.history = part.trees(), part.scores.array.copy(), [*part.history]
+
+    state.trees, state.scores, state.history = part.trees(), part.scores.array.copy(), list(part.history)
     outputs = len(state.start)
-    widths, previous = [len(layout) for layout in categorical], part
+    widths = [len(layout) for layout in categorical]
+    previous = part
     filled = {host: FilledBins(layout.filled.array) for host, layout in zip(hosts, columns, strict=True)}
     backends = await _setup_guest_backends(protocol, me, len(train), filled, outputs, part)
+
     mask_seed = backends[-1].saved_state
-    grower = _GuestGrower(me, protocol, part.own.codes(rows.x), widths, outputs, part.own.round, backends)
+    grower = _GuestGrower(
+        me=me,
+        protocol=protocol,
+        codes=part.own.codes(rows.x),
+        widths=widths,
+        outputs=outputs,
+        sequence=part.own.round,
+        backends=backends,
+    )
     while growth := state.next_tree():
         await grower.grow(growth, len(state.trees))
         state.add(growth)
@@ -386,6 +436,7 @@ async def _run_guest(protocol: SecureBoost, me: Party) -> GuestTrees:
             metrics = compute_metrics(part.predicts, test.y, predictions, test.weights) if len(test) else {}
             await me.send(OBSERVER, Progress(len(state.trees) // outputs, metrics))
             part = previous = await save_checkpoint(me, part.after_round(state, grower.sequence, mask_seed), previous)
+
     part = part.complete(state.best_tree_count)
     await broadcast(me, hosts, Trained(grower.sequence + 1, state.best_tree_count))
     return await finalize_part(me, await save_checkpoint(me, part, previous), protocol.deadline)
@@ -397,7 +448,8 @@ def _check_columns(host: str, columns: HostColumns, bins: int) -> None:
     Raises:
         MessageError: it is malformed.
     """
-    categorical, filled = columns.categorical, columns.filled
+    categorical = columns.categorical
+    filled = columns.filled
     if categorical.dtype != np.bool_ or len(categorical.shape) != 1 or not categorical.shape[0]:
         raise MessageError(f"invalid feature layout from '{host}': expected one categorical flag per feature")
     if filled.dtype != np.bool_ or filled.shape != (*categorical.shape, bins) or not filled.array.any(axis=1).all():
@@ -420,12 +472,21 @@ async def _setup_guest_backends(
     ot_hosts = {
         host: host_bins for host, host_bins in filled.items() if protocol.transfers(host_bins, n_train, len(filled))
     }
-    he_hosts, bins = [host for host in filled if host not in ot_hosts], protocol.trees.bins
+    he_hosts = [host for host in filled if host not in ot_hosts]
+    bins = protocol.trees.bins
     backends = list[HEGuest | OTGuest]()
     if he_hosts:
         backends.append(
-            HEGuest(me, he_hosts, protocol.encryption, protocol.level, bins, protocol.trees.rounds * outputs)
+            HEGuest(
+                me=me,
+                hosts=he_hosts,
+                scheme=protocol.encryption,
+                level=protocol.level,
+                bins=bins,
+                trees=protocol.trees.rounds * outputs,
+            )
         )
+
     if not ot_hosts:
         return backends
     if part.numbers and part.attempt == me.agreement:
@@ -460,26 +521,34 @@ class _GuestGrower:
 
     async def grow(self, growth: Growth, tree: int) -> None:
         """Grow the tree with index ``tree``."""
-        me, hosts = self.me, self.me.roster["host"]
+        me = self.me
+        hosts = self.me.roster["host"]
         self.sequence += 1
         for backend in self.backends:
             await backend.send_gradients(growth, tree, self.sequence)
+
         growth.find_splits(await self._gather_histograms(growth))
         while splits := growth.select_splits():
             growth.apply_split(splits, await self._partition_rows(growth, splits, tree))
-            if leaves := growth.pending():
+            leaves = growth.pending()
+            if leaves:
                 self.sequence += 1
                 await broadcast(me, hosts, Leaves(self.sequence, *_pack_leaves(leaves)))
                 growth.find_splits(await self._gather_histograms(growth))
+
         self.sequence += 1
         await broadcast(me, hosts, TreeDone(self.sequence, (tree + 1) % self.outputs == 0))
 
     async def _gather_histograms(self, growth: Growth) -> Array:
         """Return the histograms of the pending leaves over all parties' features."""
-        me, leaves, bins = self.me, growth.pending(), self.protocol.trees.bins
+        me = self.me
+        leaves = growth.pending()
+        bins = self.protocol.trees.bins
         local = await me.compute(build_histograms, self.codes, leaves, growth.grad_hess, bins)
+
         totals = np.stack([np.append(growth.grad_hess[rows].sum(axis=0), len(rows)) for rows in leaves])
-        replies, histograms = await self._gather_replies(BinSums, me.roster["host"]), [local]
+        replies = await self._gather_replies(BinSums, me.roster["host"])
+        histograms = [local]
         for host, width in zip(me.roster["host"], self.widths[1:], strict=True):
             counts = replies[host].counts.array
             if counts.dtype != np.int32 or counts.shape != (len(leaves), width, bins):
@@ -489,6 +558,7 @@ class _GuestGrower:
                 )
             (backend,) = (candidate for candidate in self.backends if host in candidate.hosts)
             histograms.append(await backend.recover_histograms(growth, host, replies[host], totals))
+
         return np.concatenate(histograms, axis=1)
 
     async def _partition_rows(self, growth: Growth, splits: Sequence[Split], tree: int) -> list[Array]:
@@ -501,16 +571,21 @@ class _GuestGrower:
                 splits_by_host.setdefault(self.me.roster["host"][owner - 1], []).append(split)
             else:
                 goes_left[split.node] = split.left[self.codes[split.column, growth.rows[split.node]]]
+
         self.sequence += bool(splits_by_host)
         for host, host_splits in splits_by_host.items():
             offset = self.offsets[self.me.roster["host"].index(host) + 1]
-            await self.me.send(host, HostSplits(
-                self.sequence,
-                Tensor(np.array([[tree, split.node] for split in host_splits], np.int32)),
-                Tensor(np.array([split.column - offset for split in host_splits], np.int32)),
-                Tensor(np.stack([split.left for split in host_splits])),
-                *_pack_leaves([growth.rows[split.node] for split in host_splits]),
-            ))  # fmt: skip
+            await self.me.send(
+                host,
+                HostSplits(
+                    self.sequence,
+                    Tensor(np.array([[tree, split.node] for split in host_splits], np.int32)),
+                    Tensor(np.array([split.column - offset for split in host_splits], np.int32)),
+                    Tensor(np.stack([split.left for split in host_splits])),
+                    *_pack_leaves([growth.rows[split.node] for split in host_splits]),
+                ),
+            )
+
         for host, message in (await self._gather_replies(Sides, list(splits_by_host))).items():
             sizes = [len(growth.rows[split.node]) for split in splits_by_host[host]]
             bits = message.left.array
@@ -518,10 +593,12 @@ class _GuestGrower:
                 raise MessageError(
                     f"malformed split directions from '{host}': expected one bit for each of {sum(sizes)} rows"
                 )
+
             directions = np.split(np.unpackbits(bits, count=sum(sizes)).view(np.bool_), np.cumsum(sizes)[:-1])
             goes_left |= {
                 split.node: direction for split, direction in zip(splits_by_host[host], directions, strict=True)
             }
+
         return [goes_left[split.node] for split in splits]
 
     async def _gather_replies(self, kind: type[M], hosts: Sequence[str]) -> dict[str, M]:
@@ -532,6 +609,7 @@ class _GuestGrower:
                 self.me, kind, set(hosts) - set(replies), self.protocol.deadline, self.sequence
             )
             replies.setdefault(host, message)
+
         return replies
 
 
@@ -552,9 +630,11 @@ def _unpack_leaves(request: Leaves | HostSplits, allowed: Array) -> list[Array]:
     Raises:
         MessageError: a row is not in ``allowed``, or the offsets do not partition the rows.
     """
-    rows, ends = request.rows.array, request.ends.array
+    rows = request.rows.array
+    ends = request.ends.array
     if not rows.dtype == ends.dtype == np.int32 or rows.ndim != 1 or not np.isin(rows, allowed).all():
         raise MessageError("invalid leaf rows from the guest: expected int32 indices of rows in this tree")
     if ends.ndim != 1 or ends[-1:].tolist() != [len(rows)] or (np.diff(ends, prepend=0) < 0).any():
         raise MessageError(f"invalid leaf offsets from the guest: they must be non-decreasing and end at {len(rows)}")
+
     return np.split(rows, ends[:-1])

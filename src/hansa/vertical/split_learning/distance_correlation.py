@@ -36,14 +36,16 @@ def dcor_and_grad(embeddings: Array, sensitive: Array) -> tuple[float, Array]:
     """
     values = embeddings.astype(np.float64)
     distances = _pairwise_distances(values)
-    a, b = (
-        _double_center(distances),
-        _double_center(_pairwise_distances(sensitive.reshape(len(sensitive), -1).astype(np.float64))),
-    )
-    dcov, dvar_a, dvar_b = (a * b).mean(), np.square(a).mean(), np.square(b).mean()
+    a = _double_center(distances)
+    b = _double_center(_pairwise_distances(sensitive.reshape(len(sensitive), -1).astype(np.float64)))
+    dcov = (a * b).mean()
+    dvar_a = np.square(a).mean()
+    dvar_b = np.square(b).mean()
     if not dvar_a * dvar_b > 0:
         return 0.0, np.zeros_like(embeddings)  # dCor is defined as 0 for a constant sample
+
     scale = np.sqrt(dvar_a * dvar_b)
+
     # Gradient with respect to each distance. Double centering is a projection, so it drops out of the chain rule.
     grad_distances = (b - dcov / dvar_a * a) / (scale * a.size)
     weights = 2 * np.divide(grad_distances, distances, out=np.zeros_like(distances), where=distances > 0)

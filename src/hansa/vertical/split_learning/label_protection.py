@@ -51,10 +51,12 @@ def max_norm(gradients: Array, key: bytes) -> Array:
         gradients: the per-row gradients, shape (n, width).
         key: a secret 32-byte seed that is used for no other noise.
     """
-    exact, width = gradients.astype(np.float64), gradients.shape[1]
+    exact = gradients.astype(np.float64)
+    width = gradients.shape[1]
     scale = np.abs(exact).max(initial=0.0)
     if not 0 < scale < math.inf:
         return gradients
+
     exact /= scale
     moment = exact.T @ exact
     root = np.linalg.cholesky(moment + _RIDGE * np.trace(moment) / width * np.eye(width))
@@ -62,6 +64,7 @@ def max_norm(gradients: Array, key: bytes) -> Array:
     radius = np.linalg.norm(whitened, axis=1).max()
     whitened /= radius  # now S = I, and every row w has |w| <= 1
     noise = normal(subkey(key, "noise"), exact.size).reshape(exact.shape)
+
     # The square root of I - w w^T is I - w w^T / (1 + sqrt(1 - |w|^2)).
     slack = np.sqrt(np.maximum(1 - np.square(whitened).sum(axis=1, keepdims=True), 0.0))
     noise -= whitened * (whitened * noise).sum(axis=1, keepdims=True) / (1 + slack)
@@ -93,10 +96,12 @@ def marvell(gradients: Array, labels: Array, auc: float, key: bytes) -> Array:
     """
     if labels.ndim != 1 or not np.isin(labels, (0, 1)).all():
         raise DataError("hide_labels='marvell' needs binary labels, 0 or 1; use 'max_norm' for other labels")
+
     positive = labels == 1
     positive_fraction = float(positive.mean())
     if not 0 < positive_fraction < 1:
         return max_norm(gradients, key)
+
     exact = gradients.astype(np.float64)
     means = exact[~positive].mean(0), exact[positive].mean(0)
     variances = float(exact[~positive].var(0).mean()), float(exact[positive].var(0).mean())
@@ -111,6 +116,7 @@ def marvell(gradients: Array, labels: Array, auc: float, key: bytes) -> Array:
         [np.maximum(np.subtract(target, variance), 0.0) for target, variance in zip(targets, variances, strict=True)]
     )
     sigmas = class_sigmas[positive.astype(int)]
+
     return (exact + sigmas[:, :1] * along + sigmas[:, 1:] * across).astype(gradients.dtype)
 
 
@@ -138,18 +144,22 @@ def solve_variances(
         slack = limit - (width - 1) * (across + 1 / across - 2) - (along + 1 / along - 2)
         with np.errstate(divide="ignore"):
             min_along = np.where(slack > 0, distance**2 * (1 + 1 / along) / np.maximum(slack, 0.0), math.inf)
+
         class_1 = np.maximum(np.maximum(var_1, var_0 / along), min_along), np.maximum(var_1, var_0 / across)
         power = (positive_fraction + (1 - positive_fraction) * along) * class_1[0] + (width - 1) * (
             positive_fraction + (1 - positive_fraction) * across
         ) * class_1[1]
         return power, *class_1
 
-    log_ratios, radius = np.zeros(2), np.array([abs(math.log(var_0 / var_1)), math.acosh(1 + limit / 2)])
+    log_ratios = np.zeros(2)
+    radius = np.array([abs(math.log(var_0 / var_1)), math.acosh(1 + limit / 2)])
     for _ in range(12):
         grid = log_ratios + np.linspace(-radius, radius, _GRID_POINTS)
         powers = objective(np.exp(grid[:, :1]), np.exp(grid[:, 1]))[0]
         best = np.unravel_index(int(powers.argmin()), powers.shape)
-        log_ratios, radius = np.array([grid[best[0], 0], grid[best[1], 1]]), radius / 4
+        log_ratios = np.array([grid[best[0], 0], grid[best[1], 1]])
+        radius = radius / 4
+
     across, along = np.exp(log_ratios)
     _, *class_1 = (float(value) for value in objective(across, along))
     return Variances(class_1[0] * float(along), class_1[1] * float(across)), Variances(*class_1)

@@ -225,8 +225,10 @@ class SplitLearning(Protocol):
                 raise ConfigError(
                     f"{name}.{setting} must support split learning, as MLP and Torch do; got {type(learner).__name__}"
                 )
+
         for setting in ("epochs", "batch_size", "width"):
             validation.count(f"{name}.{setting}", getattr(self, setting))
+
         validation.count(f"{name}.evaluate_every", self.evaluate_every, least=0)
         validation.count(f"{name}.pipeline_depth", self.pipeline_depth, least=0)
         validation.choice(f"{name}.hide_labels", self.hide_labels, ("max_norm", "marvell", "none"))
@@ -234,11 +236,14 @@ class SplitLearning(Protocol):
             raise ConfigError(f"{name}.label_auc goes with hide_labels='marvell'; set both or neither")
         if self.label_auc is not None and not 0.5 < self.label_auc < 1:
             raise ConfigError(f"{name}.label_auc must be above 0.5 (random guessing) and below 1, not {self.label_auc}")
+
         for setting in ("label_epsilon", "bound"):
             if getattr(self, setting) is not None:
                 validation.positive(f"{name}.{setting}", getattr(self, setting))
+
         for setting in ("label_penalty", "noise_multiplier", "column_penalty"):
             validation.not_negative(f"{name}.{setting}", getattr(self, setting))
+
         if self.label_penalty and self.hide_labels == "none":
             raise ConfigError(f"{name}.label_penalty has a gradient that leaks the labels; also set hide_labels")
         if self.secure_sum and self.label_penalty:
@@ -247,6 +252,7 @@ class SplitLearning(Protocol):
             )
         if self.noise_multiplier and self.bound is None:
             raise ConfigError(f"{name}.noise_multiplier needs a bound, the clip norm that scales the noise")
+
         validation.in_unit(f"{name}.test", self.test, one=False)
         validation.positive(f"{name}.deadline", self.deadline)
         if self.align.output != "all":
@@ -270,39 +276,59 @@ class SplitLearning(Protocol):
         async def program(me: Party) -> NetworkPart:
             return await _train(self, me)
 
-        guest, host = resumption.GUEST | opening.GUEST, resumption.HOST | opening.HOST
+        guest = resumption.GUEST | opening.GUEST
+        host = resumption.HOST | opening.HOST
         upward = joint.GUEST if self.secure_sum else sent_by("host", kinds=(Representation,))
         between = joint.HOST if self.secure_sum else {}
+
         return {
             "guest": Role(
-                program, guest | upward, starts=True, owns=True,
-                saves=NetworkPart, result=NetworkPart,
+                program,
+                guest | upward,
+                starts=True,
+                owns=True,
+                saves=NetworkPart,
+                result=NetworkPart,
             ),
             "host": Role(
-                needed(program), host | between | sent_by("guest", kinds=(Slopes,)), starts=True, several=True, owns=True, peers=True,
-                saves=NetworkPart, result=NetworkPart,
+                needed(program),
+                host | between | sent_by("guest", kinds=(Slopes,)),
+                starts=True,
+                several=True,
+                owns=True,
+                peers=True,
+                saves=NetworkPart,
+                result=NetworkPart,
             ),
-        }  # fmt: skip
+        }
 
 
 async def _train(protocol: SplitLearning, me: Party) -> NetworkPart:
     """Run the program of the guest or of a host."""
     if protocol.secure_sum and len(me.roster["host"]) < 2:
         raise ConfigError("SplitLearning.secure_sum needs at least two hosts, but the run has one; remove secure_sum")
+
     part = await resume_checkpoint(me, NetworkPart, protocol.deadline)
     rows = await common_rows(me, protocol.align, None if part is None else part.alignment)
     rows = await randomize_aligned_labels(me, rows, protocol.label_epsilon)
     train, test = rows.divided(protocol.test)
     if train.labelled and protocol.top == SplitLearning().top and (train.y % 1).any():
         protocol = replace(protocol, top=MLP(hidden=(16,), loss="mse"))
+
     if part is None:
         keys = me.rng("bottom"), me.rng("top")
         part = await me.compute(init_part, protocol, train, TrainedOn.of(me), *keys)
+
     y = None if part.labels is None else part.labels.array
-    side, weights = Side(me, protocol), normalize_weights(train, is_guest=y is not None)
-    x, test_x = part.standardized(train.x), part.standardized(test.x)
+    side = Side(me, protocol)
+
+    weights = normalize_weights(train, is_guest=y is not None)
+    x = part.standardized(train.x)
+    test_x = part.standardized(test.x)
     for epoch in range(part.epoch + 1, protocol.epochs + 1):
-        previous, losses, batches = part, list[float](), shuffle_batches(protocol, part.alignment, epoch)
+        previous = part
+        losses = list[float]()
+        batches = shuffle_batches(protocol, part.alignment, epoch)
         if y is None:
             part = await side.run_host_epoch(part, x, batches, epoch)
         else:
@@ -310,10 +336,13 @@ async def _train(protocol: SplitLearning, me: Party) -> NetworkPart:
                 batch_weights = None if weights is None else weights[batch]
                 part, loss = await side.run_guest_step(part, x[batch], y[batch], epoch, number, batch_weights)
                 losses.append(loss)
+
         metrics = await side.evaluate_if_due(part, test_x, test, epoch, max(batches) + 1)
         if y is not None:
             await me.send(OBSERVER, Progress(epoch, {"train_loss": float(np.mean(losses)), **metrics}))
+
         part = await save_checkpoint(me, msgspec.structs.replace(part, epoch=epoch), previous)
+
     return await finalize_part(me, part, protocol.deadline)
 
 
@@ -328,15 +357,19 @@ class Side:
         self, part: NetworkPart, x: Array, batches: Mapping[int, Array], epoch: int
     ) -> NetworkPart:
         """Run a host's epoch: send each batch's embeddings, and update the bottom model with the returned gradients."""
-        me, protocol, in_flight = self.me, self.protocol, deque[tuple[int, Params]]()
+        me = self.me
+        protocol = self.protocol
+        in_flight = deque[tuple[int, Params]]()
 
         async def apply_next_gradient(part: NetworkPart) -> NetworkPart:
             number, bottom = in_flight.popleft()
             ((guest, message),) = (
                 await expect_from_each(me, Slopes, me.roster["guest"], protocol.deadline, number)
             ).items()
-            rows, key = x[batches[number]], me.rng("step", number)
+            rows = x[batches[number]]
+            key = me.rng("step", number)
             cut_grad = self._validate(message.values.array, guest, len(rows))
+
             # Backpropagate through the weights that produced the embeddings, even if they are now stale.
             gradient = await me.compute(bottom_gradient, protocol, bottom, rows, cut_grad, key)
             return apply_step(protocol, part, [gradient], epoch, number - epoch)
@@ -346,13 +379,16 @@ class Side:
                 part = await apply_next_gradient(part)
             await self.send_embeddings(part, x[batch], number, me.rng("step", number))
             in_flight.append((number, part.bottom))
+
         while in_flight:
             part = await apply_next_gradient(part)
+
         return part
 
     async def send_embeddings(self, part: NetworkPart, x: Array, number: int, key: Key | None = None) -> None:
         """Send a host's embeddings, protected as the plan specifies. A ``key`` selects training mode."""
-        me, protocol = self.me, self.protocol
+        me = self.me
+        protocol = self.protocol
         embeddings = await me.compute(protect_embeddings, protocol, part.bottom, x, key, me.secret("noise", number))
         if protocol.secure_sum:
             await aggregate_scores(me, embeddings.reshape(-1).astype(np.float64), number, protocol.deadline)
@@ -363,7 +399,8 @@ class Side:
         self, part: NetworkPart, x: Array, y: Array, epoch: int, number: int, weights: Array | None = None
     ) -> tuple[NetworkPart, float]:
         """Run the guest's step on a batch: send each host its gradient, and return the updated part and the loss."""
-        me, key = self.me, self.me.rng("step", number)
+        me = self.me
+        key = self.me.rng("step", number)
         host_embeddings = await self.gather_embeddings(part, len(x), number)
         result = await me.compute(
             top_step, self.protocol, part, x, host_embeddings, y, key, me.secret("slopes", number), weights
@@ -371,6 +408,7 @@ class Side:
         loss, cut_grads, gradients = result
         for i, host in enumerate(me.roster["host"]):
             await me.send(host, Slopes(number, Tensor(cut_grads[i % len(cut_grads)])))  # summands share one gradient
+
         return apply_step(self.protocol, part, gradients, epoch, number - epoch), loss
 
     async def gather_embeddings(self, part: NetworkPart, rows: int, number: int) -> list[Array]:
@@ -380,6 +418,7 @@ class Side:
             total = await aggregate_scores(self.me, zeros, number, self.protocol.deadline)
             assert total is not None
             return [total.reshape(rows, -1).astype(np.float32)]
+
         messages = await expect_from_each(
             self.me, Representation, part.trained_on.hosts, self.protocol.deadline, number
         )
@@ -395,15 +434,19 @@ class Side:
         self, part: NetworkPart, x: Array, test: Aligned, epoch: int, number: int
     ) -> dict[str, float]:
         """Evaluate on the test rows if this epoch calls for it. A host sends its embeddings and gets no metrics."""
-        protocol, every = self.protocol, self.protocol.evaluate_every
+        protocol = self.protocol
+        every = self.protocol.evaluate_every
         if not len(x) or not (epoch == protocol.epochs or (every and epoch % every == 0)):
             return {}
+
         if part.top is None:
             await self.send_embeddings(part, x, number)
             return {}
+
         joined = await self.join_embeddings(part, x, number)
         if test.weights is not None and not test.weights.any():
             return {}
+
         metrics = await self.me.compute(_evaluate_top, protocol, part, Examples(joined, test.y, weights=test.weights))
         return {f"test_{name}": value for name, value in values(metrics).items()}
 
@@ -434,7 +477,8 @@ def init_part(protocol: SplitLearning, train: Aligned, trained_on: TrainedOn, bo
     Raises:
         ConfigError: the bottom model's output width differs from the plan's.
     """
-    weights, width = normalize_weights(train, is_guest=train.labelled), protocol.width
+    weights = normalize_weights(train, is_guest=train.labelled)
+    width = protocol.width
     center, scale = compute_moments(train.x, weights)
     sample = train.x[:1].astype(np.float32) if center.size else np.zeros((1, 1), np.float32)
     bottom_params = protocol.bottom.init(bottom, Examples(sample, np.zeros((1, width), np.float32)))
@@ -443,13 +487,16 @@ def init_part(protocol: SplitLearning, train: Aligned, trained_on: TrainedOn, bo
         raise ConfigError(
             f"SplitLearning.bottom returns shape (n, {', '.join(map(str, shape[1:]))}) and width is {width}; make them equal"
         )
+
     top_params = target = None
     if train.labelled:
         n_inputs = 2 if protocol.secure_sum else 1 + len(trained_on.hosts)
         examples = Examples(np.zeros((len(train), n_inputs * width), np.float32), train.y)
-        top_params, target = protocol.top.init(top, examples), fit_target_scale(protocol.top, train.y, weights)
+        top_params = protocol.top.init(top, examples)
+        target = fit_target_scale(protocol.top, train.y, weights)
         if weights is not None and target is None:
             require_weight_support(protocol.top)
+
     slots = [
         [Tensor(slot) for slot in optimizer_step.start(protocol.optimizer, model.flat[None])]
         for model in (bottom_params, top_params)
@@ -458,9 +505,19 @@ def init_part(protocol: SplitLearning, train: Aligned, trained_on: TrainedOn, bo
     settings = json.dumps(schema.write(protocol, False), default=str)
     labels = Tensor(train.y) if train.labelled else None
     trained_on = msgspec.structs.replace(trained_on, target=None if target is None else Tensor(target))
+
     return NetworkPart(
-        0, bottom_params, top_params, slots, Tensor(center), Tensor(scale), train.alignment, settings, trained_on, labels
-    )  # fmt: skip
+        epoch=0,
+        bottom=bottom_params,
+        top=top_params,
+        slots=slots,
+        center=Tensor(center),
+        scale=Tensor(scale),
+        alignment=train.alignment,
+        settings=settings,
+        trained_on=trained_on,
+        labels=labels,
+    )
 
 
 def _evaluate_top(protocol: SplitLearning, part: NetworkPart, examples: Examples) -> Mapping[str, float]:
@@ -477,9 +534,11 @@ def protect_embeddings(protocol: SplitLearning, bottom: Params, x: Array, key: K
     embeddings: Array = network.predict(bottom, x) if key is None else network.forward(bottom, x, key)
     if protocol.bound is None:
         return embeddings
+
     embeddings = embeddings * _clip_factors(embeddings, protocol.bound)
     if not protocol.noise_multiplier:
         return embeddings
+
     std = protocol.noise_multiplier * protocol.bound
     noisy: Array = _import_sampler("hansa.privacy.secure_sampling").add_gaussian_noise(
         embeddings.reshape(-1), std, secret
@@ -493,14 +552,17 @@ def bottom_gradient(protocol: SplitLearning, bottom: Params, x: Array, cut_grad:
         embeddings = _as_split_model(protocol.bottom).forward(bottom, x, key)
         clipped = embeddings if protocol.bound is None else embeddings * _clip_factors(embeddings, protocol.bound)
         cut_grad = cut_grad + np.float32(protocol.column_penalty) * dcor_and_grad(clipped, x)[1]
+
     if protocol.bound is not None:
         # A clipped embedding affects the loss only through its direction, so project out the radial component.
         embeddings = _as_split_model(protocol.bottom).forward(bottom, x, key)
-        factors, norms = _clip_factors(embeddings, protocol.bound), np.linalg.norm(embeddings, axis=1, keepdims=True)
+        factors = _clip_factors(embeddings, protocol.bound)
+        norms = np.linalg.norm(embeddings, axis=1, keepdims=True)
         units = np.where(factors < 1, embeddings / np.maximum(norms, 1e-30), 0.0)
         cut_grad = (factors * (cut_grad - units * (units * cut_grad).sum(axis=1, keepdims=True))).astype(
             embeddings.dtype
         )
+
     return _as_split_model(protocol.bottom).backward(bottom, x, cut_grad, key)[0]
 
 
@@ -515,20 +577,25 @@ def top_step(
     weights: Array | None = None,
 ) -> tuple[float, list[Array], list[Array]]:
     """Return a batch's loss, each host's protected cut-layer gradients, and the gradients of the guest's two models."""
-    bottom, top, width = _as_split_model(protocol.bottom), _as_split_model(protocol.top), protocol.width
+    bottom = _as_split_model(protocol.bottom)
+    top = _as_split_model(protocol.top)
+    width = protocol.width
     assert part.top is not None
     joined = np.concatenate([bottom.forward(part.bottom, x, key), *host_embeddings], axis=1)
     scale = None if part.target is None else part.target.array
     loss, output_grad = compute_loss_and_grad(top, top.forward(part.top, joined, key), y, weights, scale)
     if not math.isfinite(loss):
         raise NonFinite(f"non-finite batch loss: {loss}", remedy="lower the learning rate")
+
     top_grad, cut_grad = top.backward(part.top, joined, output_grad, key)
     bottom_grad, _ = bottom.backward(part.bottom, x, cut_grad[:, :width], key)
+
     host_grad = cut_grad[:, width:]
     if protocol.label_penalty:
         classes = np.eye(int(y.max()) + 1)[y] if y.dtype.kind in "iu" else y
         penalty_grads = [dcor_and_grad(embeddings, classes)[1] for embeddings in host_embeddings]
         host_grad = host_grad + np.float32(protocol.label_penalty) * np.concatenate(penalty_grads, axis=1)
+
     if protocol.hide_labels == "marvell":
         assert protocol.label_auc is not None
         host_grad = _import_sampler("hansa.vertical.split_learning.label_protection").marvell(
@@ -537,6 +604,7 @@ def top_step(
     elif protocol.hide_labels == "max_norm":
         # The noise is drawn jointly for all hosts: colluding hosts could average independent noise away.
         host_grad = _import_sampler("hansa.vertical.split_learning.label_protection").max_norm(host_grad, secret)
+
     return loss, np.split(host_grad, len(host_embeddings), axis=1), [bottom_grad, top_grad]
 
 
@@ -544,13 +612,15 @@ def apply_step(
     protocol: SplitLearning, part: NetworkPart, gradients: Sequence[Array], epoch: int, step: int
 ) -> NetworkPart:
     """Apply one optimizer step. ``gradients`` holds the bottom model's gradient and, at the guest, the top model's."""
-    rate, updated = learning_rate(protocol.optimizer, LocalWork(round=epoch), epoch - 1, step), []
+    rate = learning_rate(protocol.optimizer, LocalWork(round=epoch), epoch - 1, step)
+    updated = []
     slots = [[slot.array.copy() for slot in state] for state in part.slots]
     for model, gradient, state in zip((part.bottom, part.top), gradients, slots, strict=False):
         assert model is not None
         flat = model.flat.copy()
         optimizer_step.step(protocol.optimizer, flat[None], gradient.astype(flat.dtype)[None], tuple(state), rate, step)
         updated.append(Params(flat, model.layout))
+
     return msgspec.structs.replace(
         part,
         bottom=updated[0],
@@ -564,7 +634,10 @@ def predict_top(part: NetworkPart, joined: Array) -> Array:
     top = part.network.top
     assert isinstance(top, SupportsPredict) and part.top is not None
     output = restore_outputs(top.predict(part.top, joined), None if part.target is None else part.target.array)
-    return probabilities(output) if getattr(top, "loss", "") == "cross_entropy" else output
+    if getattr(top, "loss", "") == "cross_entropy":
+        return probabilities(output)
+
+    return output
 
 
 def _as_split_model(learner: Learner) -> Any:

@@ -27,10 +27,11 @@ def fit_target_scale(top: Learner, y: Array, weights: Array | None) -> Array | N
     is_named = all(isinstance(name, str) and name in registry.BUILT_IN["metrics"] for name in names)
     if getattr(top, "loss", None) not in _HOMOGENEOUS_LOSSES or y.ndim > 2 or not is_named:
         return None
-    if weights is not None and (unweighted := {*names} - {*_measure_standard(np.zeros(1), np.zeros(1), None)}):
+    if weights is not None and (unweighted := set(names) - set(_measure_standard(np.zeros(1), np.zeros(1), None))):
         raise ConfigError(
             f"the metric '{min(unweighted)}' counts all rows alike; remove it from top.metrics, or weight="
         )
+
     return np.stack(compute_moments(y.reshape(len(y), -1), weights))
 
 
@@ -59,6 +60,7 @@ def compute_loss_and_grad(
     loss, grad = loss_and_grad(top, output, targets)
     if weights is not None:
         grad = (grad.T * weights).T.astype(grad.dtype)
+
     if scale is not None:
         errors = np.abs(output - targets) * scale[1]
         losses = (errors**2 if getattr(top, "loss", None) == "mse" else errors).mean(axis=1)
@@ -69,20 +71,24 @@ def compute_loss_and_grad(
         loss = sum(float(weights[rows].sum()) * loss_and_grad(top, output[rows], y[rows])[0] for rows in groups) / len(
             y
         )
+
     return loss, grad
 
 
 def evaluate_regression(top: Learner, y: Array, predicted: Array, weights: Array | None) -> dict[str, float]:
     """Return the top model's loss and metrics for predictions in the targets' units."""
     predicted = predicted.reshape(y.shape)
-    standard, names = _measure_standard(y, predicted, weights), getattr(top, "metrics", None)
+    standard = _measure_standard(y, predicted, weights)
+    names = getattr(top, "metrics", None)
     others = {name: registry.find("metrics", name) for name in names or () if name not in standard}
     measured = standard | values(measure(others, y, predicted, numbers=True))
     loss = standard["mse" if getattr(top, "loss", None) == "mse" else "mae"]
+
     return {"loss": loss} | {name: measured[name] for name in (("mse", "mae") if names is None else names)}
 
 
 def _measure_standard(y: Array, predicted: Array, weights: Array | None) -> dict[str, float]:
     errors = measure_errors(y.astype(np.float64), predicted, weights)
-    rmse, mae = errors["root_mean_squared_error"], errors["mean_absolute_error"]
+    rmse = errors["root_mean_squared_error"]
+    mae = errors["mean_absolute_error"]
     return errors | {"mse": rmse**2, "mean_squared_error": rmse**2, "rmse": rmse, "mae": mae}

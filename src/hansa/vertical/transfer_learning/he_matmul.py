@@ -68,11 +68,14 @@ class EncryptedMatmul:
             raise MessageError(
                 f"matrix size mismatch: expected {self.rows} x {self.width} ciphertexts, got {len(matrix)}"
             )
-        encryption, products = self._encryption(key), []
+
+        encryption = self._encryption(key)
+        products = []
         for k, (column, factor) in enumerate(zip(np.split(matrix, self.width), factors, strict=True)):
             encoded = np.rint(factor * 2**FEATURE_FRAC_BITS).astype(np.int64)
             seeds = subkey(mask, str(k)), subkey(coins, str(k))
             products.append(encryption.masked_gradient(encoded, column, *seeds))
+
         return np.concatenate(products)  # masked_gradient has rerandomized them against the owner
 
     def decrypt_masked(self, secret: bytes, key: Sequence[bytes], sums: Array) -> Array:
@@ -93,8 +96,10 @@ class EncryptedMatmul:
             raise MessageError(
                 f"malformed decrypted products: {len(masked)} values are not a multiple of width {self.width}"
             )
-        encryption, parts = self._encryption(key), np.split(masked, self.width)
+
+        encryption = self._encryption(key)
+        parts = np.split(masked, self.width)
         return np.stack([encryption.gradient(part, subkey(mask, str(k)), rows) for k, part in enumerate(parts)])
 
     def _encryption(self, key: Sequence[bytes]) -> EncryptedGLM:
-        return EncryptedGLM(tuple(key), self.scheme, self.level, "linear", 2)
+        return EncryptedGLM(numbers=tuple(key), scheme=self.scheme, level=self.level, family="linear", parties=2)

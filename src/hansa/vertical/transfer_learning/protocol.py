@@ -240,8 +240,10 @@ class TransferLearning(Protocol):
         coerce_fields(self)
         for setting in ("epochs", "width"):
             validation.count(f"TransferLearning.{setting}", getattr(self, setting))
+
         for setting in ("alignment", "l2"):
             validation.not_negative(f"TransferLearning.{setting}", getattr(self, setting))
+
         validation.choice("TransferLearning.scheme", self.scheme, ("paillier", "textbook-paillier", "okamoto-uchiyama"))
         validation.choice("TransferLearning.level", self.level, ("112-bit", "128-bit", "toy"))
         validation.in_unit("TransferLearning.test", self.test, one=False)
@@ -249,6 +251,7 @@ class TransferLearning(Protocol):
         validation.positive("TransferLearning.deadline", self.deadline)
         if self.label_epsilon is not None:
             validation.positive("TransferLearning.label_epsilon", self.label_epsilon)
+
         if self.align.output != "all":
             raise ConfigError("TransferLearning: every party needs the intersection to train; remove align.output")
 
@@ -271,35 +274,49 @@ class TransferLearning(Protocol):
         between = (EncryptedRepresentations, HiddenSums, DecryptedSums)
         return {
             "guest": Role(
-                program, resumption.GUEST | opening.GUEST | sent_by("host", kinds=(*between, HostScores)), starts=True, owns=True,
-                saves=TransferPart, result=TransferPart,
+                program,
+                resumption.GUEST | opening.GUEST | sent_by("host", kinds=(*between, HostScores)),
+                starts=True,
+                owns=True,
+                saves=TransferPart,
+                result=TransferPart,
             ),
             "host": Role(
-                needed(program), resumption.HOST | opening.HOST | sent_by("guest", kinds=(*between, Translator)), starts=True, several=True, owns=True,
-                saves=TransferPart, result=TransferPart,
+                needed(program),
+                resumption.HOST | opening.HOST | sent_by("guest", kinds=(*between, Translator)),
+                starts=True,
+                several=True,
+                owns=True,
+                saves=TransferPart,
+                result=TransferPart,
             ),
-        }  # fmt: skip
+        }
 
 
 async def _train(protocol: TransferLearning, me: Party) -> TransferPart:
     """Run the program of the guest or of the host."""
-    (guest,), hosts = me.roster["guest"], me.roster["host"]
+    (guest,) = me.roster["guest"]
+    hosts = me.roster["host"]
     if len(hosts) != 1:
         raise ConfigError(f"TransferLearning needs exactly one host, but the run has {len(hosts)}")
+
     part = await resume_checkpoint(me, TransferPart, protocol.deadline)
     rows = await common_rows(me, protocol.align, None if part is None else part.alignment)
     train, test = rows.divided(protocol.test)
     if part is None:
         part = await _init_part(protocol, me, train)
+
     side = _GradientExchange(protocol, me, hosts[0] if me.name == guest else guest, train, test)
     for step in range(part.epoch + 1, protocol.epochs + 1):
-        previous, part = part, apply_step(protocol, part, await side.gradient(part, step), step)
+        previous = part
+        part = apply_step(protocol, part, await side.gradient(part, step), step)
         metrics = dict[str, float]()
         if step == protocol.epochs:
             part, metrics = await side.finish(part)
         if part.labels is not None:
             await me.send(OBSERVER, Progress(step, metrics))
         part = await save_checkpoint(me, part, previous)
+
     return await finalize_part(me, part, protocol.deadline)
 
 
@@ -316,6 +333,7 @@ async def _init_part(protocol: TransferLearning, me: Party, train: Aligned) -> T
         raise DataError(
             "transfer learning does not support sample weights, which both parties would need; remove weight="
         )
+
     require_enough_rows(me.name, protocol.width * (x.shape[1] + 1), len(train))
     labels = None
     if train.labelled:
@@ -326,10 +344,20 @@ async def _init_part(protocol: TransferLearning, me: Party, train: Aligned) -> T
         if not binary or y.min() == y.max():  # checked after randomization, since the host sees the run fail
             raise DataError("transfer learning needs binary labels, with both 0 and 1 present")
         labels = Tensor(2.0 * y - 1.0)
+
     center, scale = compute_moments(x)
     weights = init_weights(x.shape[1], protocol.width, me.rng("network"))
     slots = [Tensor(slot) for slot in optimizer_step.start(protocol.optimizer, weights.reshape(1, -1))]
-    return TransferPart(0, Tensor(weights), slots, Tensor(center), Tensor(scale), train.alignment, labels)
+
+    return TransferPart(
+        epoch=0,
+        weights=Tensor(weights),
+        slots=slots,
+        center=Tensor(center),
+        scale=Tensor(scale),
+        alignment=train.alignment,
+        labels=labels,
+    )
 
 
 def require_enough_rows(party: str, coordinates: int, rows: int) -> None:
@@ -362,14 +390,17 @@ class _GradientExchange:
 
     async def gradient(self, part: TransferPart, step: int) -> Array:
         """Return the gradient of the joint loss with respect to this party's weights."""
-        me, protocol, secret = self.me, self.protocol, self.me.secret("key")
+        me = self.me
+        protocol = self.protocol
+        secret = self.me.secret("key")
         terms = self._compute_guest_terms(part) if part.labels is not None else compute_host_terms(part, self.train.x)
         matmul = EncryptedMatmul(protocol.scheme, protocol.level, len(terms.statistics), protocol.width)
         key = await me.compute(derive_public_key, secret, protocol.scheme, protocol.level)
         values = await me.compute(matmul.encrypt, secret, terms.statistics, me.secret("representations", step))
         await me.send(self.other, EncryptedRepresentations(step, key, Tensor(values)))
         peer = await self._receive(EncryptedRepresentations, step)
-        mask, coins = me.secret("mask", step), me.secret("sums", step)
+        mask = me.secret("mask", step)
+        coins = me.secret("sums", step)
         masked = await me.compute(matmul.multiply, peer.key, peer.values.array, terms.factors, mask, coins)
         await me.send(self.other, HiddenSums(step, Tensor(masked)))
         request = await self._receive(HiddenSums, step)
@@ -384,6 +415,7 @@ class _GradientExchange:
             raise MessageError(
                 f"gradient size mismatch: expected {terms.local_term.size} values from '{self.other}', got {cross_term.size}"
             )
+
         return cross_term + terms.local_term
 
     async def _receive(self, kind: Any, step: int) -> Any:
@@ -404,7 +436,9 @@ class _GradientExchange:
 
     async def finish(self, part: TransferPart) -> tuple[TransferPart, dict[str, float]]:
         """Exchange the translator and test scores. Return the final part and, at the guest, the host model's metrics."""
-        me, deadline, metrics = self.me, self.protocol.deadline, dict[str, float]()
+        me = self.me
+        deadline = self.protocol.deadline
+        metrics = dict[str, float]()
         if part.labels is None:
             _, message = await expect(me, Translator, [self.other], deadline)
             if message.values.shape != (self.protocol.width,):
@@ -423,10 +457,13 @@ class _GradientExchange:
             _, response = await expect(me, HostScores, [self.other], deadline)
             if response.values.shape != (len(self.test),) or not np.isfinite(response.values.array).all():
                 raise MessageError(f"malformed scores from '{self.other}': expected one finite score per test row")
+
             metrics = compute_metrics("classes", test_labels, response.values.array)
+
         dataset = self.me.data.dataset
         if dataset is not None and dataset.has_table and dataset.raw.kept is not None:
             part = replace(part, positions=Tensor(dataset.raw.kept))
+
         return replace(part, scores=Tensor(part.predict(self.train.own.x))), metrics
 
 
@@ -450,9 +487,11 @@ def compute_host_terms(part: TransferPart, x: Array) -> GradientTerms:
 
     Its gradient is the mean over the rows of ``x * tanh' * (M u - c)``, where the guest knows ``M`` and ``c``.
     """
-    u, columns = part.represent(x), part.columns(x)
+    u = part.represent(x)
+    columns = part.columns(x)
     jacobian = columns * (1 - u.T[..., None] ** 2)  # du_k / dW_k = x tanh', per hidden unit k
     products = np.einsum("il,kia->kla", u, jacobian) / len(x)
+
     return GradientTerms(
         np.concatenate([u, u.T @ u]), np.concatenate([-jacobian, products], axis=1), np.zeros_like(part.weights.array)
     )
@@ -480,6 +519,7 @@ def blend_targets(protocol: TransferLearning, columns: Array, y: Array, common: 
     share = protocol.label_share
     if share == 1:
         return y[common]
+
     penalty = np.diag(np.append(np.full(columns.shape[1] - 1, protocol.l2 * len(y)), 0.0))
     weights = np.linalg.lstsq(columns.T @ columns + penalty, columns.T @ y, rcond=None)[0]
     return share * y[common] + (1 - share) * np.clip(columns[common] @ weights, -1.0, 1.0)
@@ -497,7 +537,9 @@ def compute_guest_terms(
         targets: the host's targets for the aligned rows, from :func:`blend_targets`.
         alignment: the weight of the alignment loss.
     """
-    u, columns, rows = part.represent(x), part.columns(x), len(common)
+    u = part.represent(x)
+    columns = part.columns(x)
+    rows = len(common)
     translator = compute_translator(u, y)
     u_aligned = u[common]
     quadratic = np.outer(translator, translator) / 4 + alignment * np.eye(len(translator))
@@ -513,6 +555,7 @@ def compute_guest_terms(
         axis=1,
     )
     local_term = np.einsum("ik,kia->ak", u_aligned, alignment_jacobian) / rows
+
     return GradientTerms(np.concatenate([linear, rows * quadratic]), factors, local_term)
 
 
@@ -522,7 +565,8 @@ def apply_step(protocol: TransferLearning, part: TransferPart, gradient: Array, 
     Raises:
         NonFinite: training diverged.
     """
-    weights, slots = part.weights.array.copy(), [slot.array.copy() for slot in part.slots]
+    weights = part.weights.array.copy()
+    slots = [slot.array.copy() for slot in part.slots]
     gradient = gradient.copy()
     gradient[:-1] += protocol.l2 * weights[:-1]
     rate = learning_rate(protocol.optimizer, LocalWork(round=step), step - 1, step - 1)
@@ -532,4 +576,5 @@ def apply_step(protocol: TransferLearning, part: TransferPart, gradient: Array, 
         raise NonFinite(
             "training diverged: the network's weights contain NaN or infinity", remedy="lower the learning rate"
         )
+
     return replace(part, epoch=step, weights=Tensor(weights), slots=[Tensor(slot) for slot in slots])

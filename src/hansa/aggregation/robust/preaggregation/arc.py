@@ -38,10 +38,12 @@ class ARC(Mixing[M]):
         check_byzantine("arc", self.byzantine)
 
     def coefficients(self, vectors: Vectors, key: Key) -> Floats:
-        count, norms = vectors.count, vectors.norms
+        count = vectors.count
+        norms = vectors.norms
         byzantine = min(resolve_byzantine(self.byzantine, len(vectors.arrays)), count - 1)
         n_clipped = int(2 * byzantine * (count - byzantine) / count)
         bound = np.sort(norms)[count - n_clipped - 1]
+
         return np.diag(np.minimum(1, bound / np.where(norms, norms, 1)))
 
 

@@ -83,6 +83,7 @@ class Quarantine(Filter[M]):
         }
         max_excluded = given.faulty or (len(given.parties) - 1) // 2
         worst = sorted(quarantined, key=lambda party: -quarantined[party].score)[:max_excluded]
+
         return [
             f"it is in quarantine since round {quarantined[party].since:g}, with {quarantined[party].strikes:.1f} strikes"
             if party in worst
@@ -102,6 +103,7 @@ class Quarantine(Filter[M]):
             elif not since and strikes >= self.strikes and party not in self.released:
                 since = float(given.round)
             records[party] = _StrikeRecord(strikes, since, self.decay * score + (1 - self.decay) * verdict.score)
+
         return {
             party: Tensor(np.array(record))
             for party, record in records.items()

@@ -66,10 +66,12 @@ class Screen(Filter[M]):
             last_norm := (last := given.memory[_PREVIOUS_AGGREGATE_KEY]).norm()
         ):
             return norm_reasons
+
         cosines = vectors.products(last.array) / np.where(norms, norms, 1) / last_norm
         median_cosine = float(np.median(cosines))
         std = _MAD_TO_STD * float(np.median(np.abs(cosines - median_cosine)))
         min_cosine = median_cosine - self.deviations * max(std, _MIN_STD)
+
         return [
             reason
             or (

@@ -31,6 +31,7 @@ def select_by_iterated_krum(squared_distances: Floats, byzantine: int, count: in
     for _ in range(count):
         scores = krum_scores(squared_distances[np.ix_(remaining, remaining)], byzantine)
         selection.append(remaining.pop(int(scores.argmin())))
+
     return selection
 
 

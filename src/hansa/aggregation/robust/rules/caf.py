@@ -32,23 +32,29 @@ def compute_caf_weights(gram: Floats, byzantine: int) -> Floats:
     >>> compute_caf_weights(np.outer([1.0, 2.0, 3.0, 90.0], [1.0, 2.0, 3.0, 90.0]), 1).round(2).tolist()
     [0.33, 0.33, 0.34, 0.0]
     """
-    count, min_eigenvalue = len(gram), np.inf
+    count = len(gram)
+    min_eigenvalue = np.inf
     w = np.ones(count)
     best = w / count
     while w.sum() > count - 2 * byzantine:
         weights = w / w.sum()
         mean_products = gram @ weights
         centered = gram - mean_products - mean_products[:, None] + weights @ mean_products
+
         # This n x n matrix has the same non-zero eigenvalues as the d x d weighted covariance.
         roots = np.sqrt(weights)
         eigenvalues, eigenvectors = np.linalg.eigh(roots[:, None] * centered * roots)
         if eigenvalues[-1] < min_eigenvalue:
-            min_eigenvalue, best = eigenvalues[-1], weights
+            min_eigenvalue = eigenvalues[-1]
+            best = weights
+
         tau = (centered @ (roots * eigenvectors[:, -1])) ** 2
         tau_max = tau[w > 0].max()
         if not tau_max:
             break  # the remaining vectors are identical
+
         w = w * np.maximum(1 - tau / tau_max, 0)
+
     return best
 
 

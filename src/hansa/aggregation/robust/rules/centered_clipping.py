@@ -61,7 +61,9 @@ class CenteredClip(Rule[U]):
 
     def combine(self, vectors: Vectors, given: Comparison) -> Combined:
         previous = given.memory["last"].array if "last" in given.memory else np.zeros(vectors.size, vectors.dtype)
-        count, products = vectors.count, vectors.products(previous)
+        count = vectors.count
+        products = vectors.products(previous)
+
         # Append the previous aggregate to the Gram matrix, and track v by its coefficients in these n + 1 vectors.
         square = float(np.dot(previous.astype(np.float64), previous))
         gram = np.block([[vectors.gram, products[:, None]], [products, np.array([square])]])
@@ -72,6 +74,7 @@ class CenteredClip(Rule[U]):
             clip_factors = np.minimum(1, self.radius / np.maximum(distances, self.radius))
             v *= 1 - clip_factors.mean()
             v[:count] += clip_factors / count
+
         delta = vectors.weighted_sum(v[:count]) + previous.dtype.type(v[count]) * previous
         next_center = delta.copy()
         next_center[vectors.trained :] = 0  # a change in running statistics must be applied only once

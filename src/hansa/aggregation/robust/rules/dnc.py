@@ -71,6 +71,7 @@ class DnC(Tolerant[U]):
             coordinates = rng.choice(vectors.trained, min(self.sample, vectors.trained), replace=False, shuffle=False)
             scores = outlier_scores(vectors.at(np.sort(coordinates)))
             good[np.argsort(scores, kind="stable")[vectors.count - given.faulty :]] = False
+
         weights = good / np.count_nonzero(good)
         return Combined(vectors.weighted_sum(weights), weights)
 

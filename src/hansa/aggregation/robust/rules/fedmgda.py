@@ -44,7 +44,9 @@ def solve_min_norm(gram: Floats, spread: float) -> Floats:
     """
     count = len(gram)
     weights = np.full(count, 1 / count)
-    low, high = max(0.0, 1 / count - spread), min(1.0, 1 / count + spread)
+
+    low = max(0.0, 1 / count - spread)
+    high = min(1.0, 1 / count + spread)
     gradient = gram @ weights
     for _ in range(_MAX_ITERATIONS_PER_VECTOR * count):
         # Shift weight between the feasible pair with the steepest descent, with exact line search (as in SMO).
@@ -53,11 +55,13 @@ def solve_min_norm(gram: Floats, spread: float) -> Floats:
         gap = gradient[j] - gradient[i]
         if not gap > _TOLERANCE * gram.diagonal().max():
             break
+
         curvature = gram[i, i] + gram[j, j] - 2 * gram[i, j]
         step = min(gap / curvature, high - weights[i], weights[j] - low)
         weights[i] += step
         weights[j] -= step
         gradient += step * (gram[i] - gram[j])
+
     return weights
 
 
@@ -78,11 +82,13 @@ class FedMGDA(Rule[U]):
         validation.in_unit("fed_mgda: spread", self.spread)
 
     def combine(self, vectors: Vectors, given: Comparison) -> Combined:
-        norms, weights = vectors.norms, np.zeros(vectors.count)
+        norms = vectors.norms
+        weights = np.zeros(vectors.count)
         nonzero = np.flatnonzero(norms)  # a zero update has no direction and imposes no constraint
         if len(nonzero):
             cosines = vectors.cosines[np.ix_(nonzero, nonzero)]
             weights[nonzero] = solve_min_norm(cosines, self.spread) * np.median(norms[nonzero]) / norms[nonzero]
+
         return Combined(vectors.weighted_sum(weights), weights)
 
 

@@ -37,7 +37,10 @@ def find_majority_cluster(distances: Floats) -> Floats:
     [1.0, 1.0, 0.0]
     """
     count = len(distances)
-    cluster, majority, cutoff = np.arange(count), 0, math.inf
+    cluster = np.arange(count)
+    majority = 0
+    cutoff = math.inf
+
     rows, columns = np.triu_indices(count, 1)
     pair_distances = np.round(distances[rows, columns], _DISTANCE_DECIMALS)
     order = np.argsort(pair_distances, kind="stable")
@@ -49,7 +52,9 @@ def find_majority_cluster(distances: Floats) -> Floats:
         if cluster[left] != cluster[right]:
             cluster[cluster == cluster[right]] = cluster[left]
             if 2 * np.count_nonzero(cluster == cluster[left]) > count:
-                majority, cutoff = left, distance
+                majority = left
+                cutoff = distance
+
     return (cluster == cluster[majority]).astype(float)
 
 
@@ -70,13 +75,15 @@ class Flame(Rule[U]):
         validation.not_negative("flame: noise", self.noise)
 
     def combine(self, vectors: Vectors, given: Comparison) -> Combined:
-        admitted, norms = find_majority_cluster(1 - vectors.cosines), vectors.norms
+        admitted = find_majority_cluster(1 - vectors.cosines)
+        norms = vectors.norms
         bound = float(np.median(norms))
         weights = admitted / admitted.sum() * np.minimum(1, bound / np.maximum(norms, bound or 1))
         delta = vectors.weighted_sum(weights)
         if self.noise:
             gaussian = given.key.child("flame").generator().standard_normal(vectors.trained, dtype=np.float32)
             delta[: vectors.trained] += delta.dtype.type(self.noise * bound) * gaussian
+
         return Combined(delta, weights)
 
 

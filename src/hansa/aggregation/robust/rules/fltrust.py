@@ -65,12 +65,14 @@ class FLTrust(Rule[U]):
                 f"fltrust: the trusted party {self.trusted} did not contribute",
                 remedy="include it in every round's cohort",
             )
+
         root = given.parties.index(self.trusted)
         norms = vectors.norms
         safe_norms = np.where(norms, norms, 1)
         trust = np.maximum(vectors.gram[root] / safe_norms / safe_norms[root], 0)
         trust[root] = 1
         weights = trust / trust.sum() * norms[root] / safe_norms
+
         return Combined(vectors.weighted_sum(weights), weights)
 
 

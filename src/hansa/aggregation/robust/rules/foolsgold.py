@@ -43,14 +43,17 @@ def sybil_weights(cosines: Floats) -> Floats:
     """
     similarities = cosines - np.diag(cosines.diagonal())
     max_similarity = similarities.max(axis=1)
+
     # Pardoning: a client that resembles a Sybil less than the Sybils resemble each other is probably honest.
     pardon = np.minimum(1, max_similarity[:, None] / np.where(max_similarity, max_similarity, 1))
     weights = np.clip(1 - (similarities * pardon).max(axis=1), 0, 1)
     if not weights.any():  # all vectors are parallel, so the weights cannot change the direction
         return np.ones(len(cosines))
+
     weights = np.minimum(weights / weights.max(), _MAX_WEIGHT)
     with np.errstate(divide="ignore"):
         logits: Floats = np.clip(np.log(weights / (1 - weights)) + 0.5, 0, 1)
+
     return logits
 
 
@@ -77,7 +80,8 @@ class FoolsGold(Rule[U]):
         for party, array in zip(given.parties, vectors.arrays, strict=True):
             update = array[: vectors.trained]
             histories[party] = update + given.memory[party].array if party in given.memory else update
-        weights = sybil_weights(Vectors([*histories.values()]).cosines)
+
+        weights = sybil_weights(Vectors(list(histories.values())).cosines)
         weights /= weights.sum()
         state = {**given.memory, **{party: Tensor(array) for party, array in histories.items()}}
         return Combined(vectors.weighted_sum(weights), weights, memory=state)

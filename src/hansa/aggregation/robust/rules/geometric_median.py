@@ -43,6 +43,7 @@ def weiszfeld(squared_distances: Floats) -> Floats:
     center = int(np.median(squared_distances, axis=1).argmin())
     distances = np.sqrt(squared_distances[center])
     scale = float(np.median(distances))
+
     # Start from the mean of the half closest to the most central vector, so that outliers cannot bias the start.
     weights: Floats = (distances <= scale) / np.count_nonzero(distances <= scale)
     in_range = distances <= _MAX_DISTANCE_RATIO * scale
@@ -55,6 +56,7 @@ def weiszfeld(squared_distances: Floats) -> Floats:
         if np.abs(new_weights - weights).max() < _TOLERANCE:
             return new_weights
         weights = new_weights
+
     return weights
 
 

@@ -42,9 +42,11 @@ def find_min_diameter_subset(squared_distances: Floats, n_excluded: int) -> list
     while batch := list(islice(subsets, _BATCH_SIZE)):
         members = np.array(batch)
         within = squared_distances[members[:, :, None], members[:, None, :]].reshape(len(batch), -1)
-        diameters, sums = within.max(axis=1), within.sum(axis=1)
+        diameters = within.max(axis=1)
+        sums = within.sum(axis=1)
         index = int(np.lexsort((sums, diameters))[0])
         best = min(best, (float(diameters[index]), float(sums[index]), members[index].tolist()))
+
     return best[2]
 
 
@@ -59,11 +61,13 @@ class MDA(Tolerant[U]):
     )
 
     def combine(self, vectors: Vectors, given: Comparison) -> Combined:
-        if (n_subsets := comb(vectors.count, given.faulty)) > _MAX_SUBSETS:
+        n_subsets = comb(vectors.count, given.faulty)
+        if n_subsets > _MAX_SUBSETS:
             raise ConfigError(
                 f"mda: too many subsets to search ({n_subsets:,}, limit {_MAX_SUBSETS:,}); use multi_krum,"
                 " or apply 'bucketing' first"
             )
+
         subset = find_min_diameter_subset(vectors.squared_distances, given.faulty)
         weights = np.zeros(vectors.count)
         weights[subset] = 1 / len(subset)

@@ -48,6 +48,7 @@ class NormBound(Rule[U]):
         factors = np.minimum(1, bound / np.where(norms, norms, 1)) if bound else (norms == 0).astype(float)
         if self.leave_out:
             factors = (norms <= bound).astype(float)
+
         weights = factors / (np.count_nonzero(factors) if self.leave_out else vectors.count)
         return Combined(vectors.weighted_sum(weights), weights)
 

@@ -27,10 +27,12 @@ def convert_arrow_column(column: Any) -> Sequence[str]:
         return DictionaryCells.of([""], np.zeros(len(column), np.uint8))
     if types.is_floating(kind):
         return NumberCells(np.array(column.to_numpy()))
+
     if types.is_integer(kind) or types.is_boolean(kind):
         integers = column.cast(pa.uint8()) if types.is_boolean(kind) else column
         absent = np.array(column.is_null().to_numpy()) if column.null_count else None
         return NumberCells(np.array(integers.fill_null(0).to_numpy()), absent)
+
     if types.is_decimal(kind):
         return _convert_decimals(column)
     if types.is_date(kind):
@@ -39,8 +41,10 @@ def convert_arrow_column(column: Any) -> Sequence[str]:
         return DateCells(np.array(column.to_numpy()), partial(_format_cells, column) if kind.tz else None)
     if not (types.is_dictionary(kind) or _is_string(kind)):
         raise TypeError(str(kind))
+
     if not types.is_dictionary(kind):
         column = column.cast(pa.large_string()).dictionary_encode()
+
     encoded = column.combine_chunks()
     dictionary = ["" if text is None else text for text in encoded.dictionary.to_pylist()]
     codes = encoded.indices.cast(pa.int64()).fill_null(-1).to_numpy()
@@ -61,6 +65,7 @@ def _convert_decimals(column: Any) -> NumberCells:
             return NumberCells(integers.fill_null(0).to_numpy(), column.is_null().to_numpy(), read_text)
         except pa.ArrowInvalid:
             pass
+
     # Arrow's direct cast from decimal to float64 is not correctly rounded.
     return NumberCells(column.cast(pa.string()).cast(pa.float64()).to_numpy(), None, read_text)
 

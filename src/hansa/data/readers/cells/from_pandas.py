@@ -21,8 +21,9 @@ def is_pandas_frame(value: object) -> bool:
 
 def iter_pandas_columns(frame: Any, index_levels: Collection[str] | None) -> Iterator[tuple[str, Any]]:
     """Yield each column with its name, and then the named index levels in ``index_levels``; None selects all."""
-    names = [*map(str, frame.columns)]
+    names = list(map(str, frame.columns))
     yield from zip(names, (column for _, column in frame.items()), strict=True)
+
     for number, level in enumerate(frame.index.names):
         name = f"__index_level_{number}__" if level is None else str(level)
         if name not in names and (level is not None if index_levels is None else name in index_levels):
@@ -38,15 +39,19 @@ def convert_pandas_column(column: Any) -> Sequence[str]:
     dtype = column.dtype
     if hasattr(dtype, "pyarrow_dtype"):
         return convert_arrow_column(column.array.__arrow_array__())
+
     if dtype.name == "category":
         codes = column.cat.codes.to_numpy()
         return convert_objects(dtype.categories.tolist(), codes, ordered=bool(dtype.ordered))
+
     if dtype.kind in "iubf":
         return _convert_numbers(column)
+
     if dtype.kind == "M":
         if getattr(dtype, "tz", None) is None:
             return DateCells(column.to_numpy(copy=True))
         return DateCells(column.dt.tz_convert(None).to_numpy(copy=True), partial(_convert_objects, column.copy()))
+
     if dtype.kind not in "OUT":
         raise TypeError(dtype.name)
     return _convert_objects(column)
@@ -60,6 +65,7 @@ def _convert_numbers(column: Any) -> NumberCells:
         return NumberCells(np.array(column.to_numpy(), storage))
     if storage.kind == "f":
         return NumberCells(np.array(column.to_numpy(storage, na_value=np.nan)))
+
     return NumberCells(np.array(column.to_numpy(storage, na_value=0)), np.array(column.isna(), bool))
 
 

@@ -73,7 +73,10 @@ class NumberCells(TypedCells):
         *,
         is_text: bool = False,
     ) -> None:
-        self.values, self._absent, self._read_text, self.is_text = values, absent, read_text, is_text
+        self.values = values
+        self._absent = absent
+        self._read_text = read_text
+        self.is_text = is_text
         self._text: Sequence[str] | None = None
         self.head: Sequence[str] = ()  # the text of the first rows, so that sampling them does not read the source
 
@@ -98,15 +101,19 @@ class NumberCells(TypedCells):
         start, stop, step = rows.indices(len(self))
         if step == 1 and stop <= len(self.head):
             return self.head[start:stop]
+
         if self._read_text is not None:
-            self._text, self._read_text = self._read_text(), None
+            self._text = self._read_text()
+            self._read_text = None
+
         if self._text is not None:
             return self._text[rows]
+
         values = self.values[rows].tolist()
         if self.values.dtype.kind == "f":
             return [format_cell(value) if value == value else "" for value in values]  # noqa: PLR0124
         if self._absent is None:
-            return [*map(str, values)]
+            return list(map(str, values))
         return ["" if absent else str(value) for value, absent in zip(values, self._absent[rows].tolist(), strict=True)]
 
 
@@ -126,7 +133,8 @@ class DateCells(TypedCells):
     __slots__ = ("_read_text", "_text", "values")
 
     def __init__(self, values: Array, read_text: Callable[[], Sequence[str]] | None = None) -> None:
-        self.values, self._read_text = values, read_text
+        self.values = values
+        self._read_text = read_text
         self._text: Sequence[str] | None = None
 
     def __len__(self) -> int:
@@ -140,9 +148,12 @@ class DateCells(TypedCells):
 
     def _to_text(self, rows: slice) -> Sequence[str]:
         if self._read_text is not None:
-            self._text, self._read_text = self._read_text(), None
+            self._text = self._read_text()
+            self._read_text = None
+
         if self._text is not None:
             return self._text[rows]
+
         values = self.values[rows]
         values = values if values.dtype == "datetime64[D]" else values.astype("datetime64[us]")
         return ["" if value is None else str(value) for value in values.tolist()]
@@ -166,7 +177,10 @@ class DictionaryCells(TypedCells):
     __slots__ = ("codes", "distinct", "first_rows", "order")
 
     def __init__(self, distinct: list[str], codes: Array, first_rows: Array, order: tuple[str, ...] = ()) -> None:
-        self.distinct, self.codes, self.first_rows, self.order = distinct, codes, first_rows, order
+        self.distinct = distinct
+        self.codes = codes
+        self.first_rows = first_rows
+        self.order = order
 
     @staticmethod
     def of(dictionary: Sequence[str], codes: Array, order: tuple[str, ...] = ()) -> DictionaryCells:
@@ -178,7 +192,8 @@ class DictionaryCells(TypedCells):
         recode = np.zeros(len(dictionary), np.min_scalar_type(len(used)))
         recode[used] = [index.setdefault(dictionary[code], len(index)) for code in used.tolist()]
         _, first_entries = np.unique(recode[used], return_index=True)
-        return DictionaryCells([*index], recode[codes], first_rows[used[first_entries]], order)
+
+        return DictionaryCells(list(index), recode[codes], first_rows[used[first_entries]], order)
 
     @staticmethod
     def encode(strings: Sequence[str]) -> DictionaryCells:
@@ -186,13 +201,13 @@ class DictionaryCells(TypedCells):
         if isinstance(strings, DictionaryCells):
             return strings
         index = {text: code for code, text in enumerate(dict.fromkeys(strings))}
-        return DictionaryCells.of([*index], np.fromiter(map(index.__getitem__, strings), np.int32, len(strings)))
+        return DictionaryCells.of(list(index), np.fromiter(map(index.__getitem__, strings), np.int32, len(strings)))
 
     def __len__(self) -> int:
         return len(self.codes)
 
     def _to_text(self, rows: slice) -> Sequence[str]:
-        return [*map(self.distinct.__getitem__, self.codes[rows].tolist())]
+        return list(map(self.distinct.__getitem__, self.codes[rows].tolist()))
 
 
 def format_cell(value: object) -> str:
@@ -213,14 +228,16 @@ def convert_objects(dictionary: Sequence[object], codes: Array, *, ordered: bool
     Raises:
         TypeError: a value is not a number, string or date; the message is its type.
     """
-    kinds = {*map(type, dictionary)}
+    kinds = set(map(type, dictionary))
     for kind in kinds:
         if not issubclass(kind, str | int | float | Decimal | date | np.integer | np.floating | np.bool_):
             raise TypeError(kind.__name__)
-    texts = [*map(format_cell, dictionary)]
+
+    texts = list(map(format_cell, dictionary))
     cells = DictionaryCells.of([*texts, ""], codes, tuple(dict.fromkeys(texts)) if ordered else ())
     if not kinds or not all(issubclass(kind, date) for kind in kinds):
         return cells
+
     moments = np.array([*map(_to_utc, dictionary), "NaT"], "datetime64[us]")
     return DateCells(moments[codes], partial(_ConcatenatedCells, [cells]))
 
@@ -240,30 +257,36 @@ def match_cells(cells: Sequence[str], texts: frozenset[str]) -> Mask:
 
 def to_string_array(cells: Sequence[str]) -> Array:
     """Return a column as an array of NumPy strings."""
-    return np.asarray(cells.distinct)[cells.codes] if isinstance(cells, DictionaryCells) else np.asarray([*cells])
+    if isinstance(cells, DictionaryCells):
+        return np.asarray(cells.distinct)[cells.codes]
+    return np.asarray(list(cells))
 
 
 def take_cells(cells: Sequence[str], rows: Array) -> Sequence[str]:
     """Select rows by their indices, keeping the column's type."""
     if isinstance(cells, DictionaryCells):
         return DictionaryCells.of(cells.distinct, cells.codes[rows], cells.order)
+
     if isinstance(cells, NumberCells):
         absent = None if cells.values.dtype.kind == "f" else cells.absent[rows]
         return NumberCells(cells.values[rows], absent, partial(_take_text, cells, rows), is_text=cells.is_text)
+
     if isinstance(cells, DateCells):
         return DateCells(cells.values[rows], partial(_take_text, cells, rows))
     return _take_text(cells, rows)
 
 
 def _take_text(cells: Sequence[str], rows: Array) -> list[str]:
-    return [*map([*cells].__getitem__, rows.tolist())]
+    return list(map(list(cells).__getitem__, rows.tolist()))
 
 
 def concatenate_cells(parts: Sequence[Sequence[str]]) -> Sequence[str]:
     """Concatenate columns, keeping their type if they share one."""
     if len(parts) == 1:
         return parts[0]
+
     read_text = partial(_ConcatenatedCells, parts)
+
     # A part without values has no type of its own.
     typed = [part for part in parts if not (isinstance(part, DictionaryCells) and part.distinct == [""])]
     if typed and all(isinstance(part, DateCells) for part in typed):
@@ -272,19 +295,25 @@ def concatenate_cells(parts: Sequence[Sequence[str]]) -> Sequence[str]:
             for part in parts
         ]
         return DateCells(np.concatenate([part.astype("datetime64[us]") for part in moments]), read_text)
-    if len(numbers := [part for part in parts if isinstance(part, NumberCells)]) == len(parts):
+
+    numbers = [part for part in parts if isinstance(part, NumberCells)]
+    if len(numbers) == len(parts):
         values = np.concatenate([part.values for part in numbers])
-        absent, is_text = np.concatenate([part.absent for part in numbers]), any(part.is_text for part in numbers)
+        absent = np.concatenate([part.absent for part in numbers])
+        is_text = any(part.is_text for part in numbers)
         if values.dtype.kind != "f":
             return NumberCells(values, absent, read_text, is_text=is_text)
         values[absent] = np.nan
         return NumberCells(values, None, read_text, is_text=is_text)
-    if len(encoded := [part for part in parts if isinstance(part, DictionaryCells)]) == len(parts):
+
+    encoded = [part for part in parts if isinstance(part, DictionaryCells)]
+    if len(encoded) == len(parts):
         starts = np.cumsum([0, *(len(part.distinct) for part in encoded)])
         codes = np.concatenate([part.codes + start for part, start in zip(encoded, starts, strict=False)])
         order = encoded[0].order if len({part.order for part in encoded}) == 1 else ()
         return DictionaryCells.of([text for part in encoded for text in part.distinct], codes, order)
-    return [*chain.from_iterable(parts)]
+
+    return list(chain.from_iterable(parts))
 
 
 @final
@@ -292,7 +321,8 @@ class _ConcatenatedCells(TypedCells):
     """The text of several columns, which is only produced for the rows that are read."""
 
     def __init__(self, parts: Sequence[Sequence[str]]) -> None:
-        self._parts, self._starts = parts, [0, *accumulate(map(len, parts))]
+        self._parts = parts
+        self._starts = [0, *accumulate(map(len, parts))]
 
     def __len__(self) -> int:
         return self._starts[-1]
@@ -300,7 +330,8 @@ class _ConcatenatedCells(TypedCells):
     def _to_text(self, rows: slice) -> Sequence[str]:
         start, stop, step = rows.indices(len(self))
         if step != 1:
-            return [*self][rows]
+            return list(self)[rows]
+
         return [
             text
             for part, (first, end) in zip(self._parts, pairwise(self._starts), strict=True)

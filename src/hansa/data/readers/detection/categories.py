@@ -87,6 +87,7 @@ def merge_stray_spellings(texts: Collection[str], placeholders: Collection[str])
     for text in texts:
         key = fold(text) if fold(text) in ("yes", "no", "true", "false") else _strip_period(fold_spaces(text))
         groups[parse_boolean(text) if is_boolean and text not in placeholders else key].append(text)
+
     labels = {text: text for text in texts}
     for group_key, group in groups.items():
         label = group_key
@@ -97,8 +98,10 @@ def merge_stray_spellings(texts: Collection[str], placeholders: Collection[str])
                 continue
         if len(group) > 1:
             labels |= dict.fromkeys(group, str(label))
+
     if is_boolean and any(label != text for text, label in labels.items()):  # lower both, so that no sorts before yes
         labels = {text: label if text in placeholders else label.casefold() for text, label in labels.items()}
+
     return labels
 
 
@@ -110,16 +113,19 @@ def align_vocabularies(vocabularies: Sequence[Collection[str]]) -> dict[str, str
     >>> align_vocabularies([["Oslo", "01"], ["OSLO", "1"]])
     {'Oslo': 'Oslo', '01': '01', 'OSLO': 'Oslo', '1': '01'}
     """
-    texts = [*dict.fromkeys(text for vocabulary in vocabularies for text in vocabulary)]
+    texts = list(dict.fromkeys(text for vocabulary in vocabularies for text in vocabulary))
     if len(vocabularies) < 2:
         return {text: text for text in texts}
+
     is_boolean = all(parse_boolean(text) is not None for text in texts) and any(len(text) > 1 for text in texts)
     key: Callable[[str], object] = parse_boolean if is_boolean else _key
-    if not _has_one_width(texts) or any(len({*map(key, words)}) < len(words) for words in vocabularies):
+    if not _has_one_width(texts) or any(len(set(map(key, words))) < len(words) for words in vocabularies):
         return {text: text for text in texts}
+
     preferred: dict[object, str] = {}
     for text in sorted(texts, key=lambda text: (not is_zero_padded(text), text.isupper() or text.isdigit())):
         preferred.setdefault(key(text), text)
+
     return {text: preferred[key(text)] for text in texts}
 
 
@@ -138,6 +144,7 @@ class DeclaredCategories:
         self._by_key = defaultdict[object, list[str]](list)
         for category in categories:
             self._by_key[_key(category)].append(category)
+
         truths = {parse_boolean(category): category for category in categories if category != "missing"}
         is_boolean = None not in truths and len(truths) == len(self._exact - {"missing"})
         self._by_truth = truths if is_boolean else {}
@@ -146,10 +153,13 @@ class DeclaredCategories:
         """Return the category that a cell means, or None if there is none or more than one."""
         if text in self._exact:
             return text
+
         candidates = self._by_key.get(_key(text), [])
         if self._has_padding and _DECIMAL.fullmatch(text) and (is_zero_padded(text) or not self._ignores_padding):
             return None
-        return candidates[0] if len(candidates) == 1 else self._by_truth.get(parse_boolean(text))
+        if len(candidates) == 1:
+            return candidates[0]
+        return self._by_truth.get(parse_boolean(text))
 
 
 def _has_one_width(texts: Iterable[str]) -> bool:
@@ -160,7 +170,9 @@ def _has_one_width(texts: Iterable[str]) -> bool:
 
 
 def _key(text: str) -> object:
-    return Decimal(text.replace(",", ".")) if _DECIMAL.fullmatch(text) else _strip_period(fold(text))
+    if _DECIMAL.fullmatch(text):
+        return Decimal(text.replace(",", "."))
+    return _strip_period(fold(text))
 
 
 def _strip_period(text: str) -> str:
@@ -176,8 +188,10 @@ def match_names(wanted: Iterable[str], names: Collection[str]) -> Mapping[str, s
     wanted = dict.fromkeys(wanted)
     absent = [name for name in wanted if name not in names]
     by_key = defaultdict[str, list[str]](list)
-    for name in names if absent else ():
-        by_key[fold(name)].append(name)
+    if absent:
+        for name in names:
+            by_key[fold(name)].append(name)
+
     matches = ((by_key[fold(name)], name) for name in absent)
     return {found[0]: name for found, name in matches if len(found) == 1 and found[0] not in wanted}
 
@@ -196,6 +210,7 @@ def find_typo(counts: Mapping[str, int]) -> tuple[str, str] | None:
         for position, word in enumerate(words):
             if not (word.isalpha() and _MIN_TYPO_LETTERS <= len(word) <= _MAX_TYPO_LETTERS):
                 continue
+
             # The first and last letters stay, because they tell "typical" from "atypical" and "typeA" from "typeB".
             variants = {word, *(word[:index] + word[index + 1 :] for index in range(1, len(word) - 1))}
             others = (*words[:position], *words[position + 1 :])
@@ -203,4 +218,5 @@ def find_typo(counts: Mapping[str, int]) -> tuple[str, str] | None:
                 frequent = by_deletion.setdefault((others, position, variant), name)
                 if counts[name] * _TYPO_RATIO <= counts[frequent]:
                     return name, frequent
+
     return None

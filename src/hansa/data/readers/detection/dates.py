@@ -75,9 +75,17 @@ class DateFields(NamedTuple):
         year, month, day = self.fields
         if not self.order and order != YEAR_FIRST:
             year, month, day = (day, month, year) if order == DAY_FIRST else (day, year, month)
+
         if len(year) == 1 or len(day) > 2:
             return None
-        century = 0 if len(year) == 4 else 2000 if int(year) < CENTURY_PIVOT else 1900
+
+        if len(year) == 4:
+            century = 0
+        elif int(year) < CENTURY_PIVOT:
+            century = 2000
+        else:
+            century = 1900
+
         try:
             return (datetime(century + int(year), int(month), int(day), tzinfo=UTC) + self.time).timestamp() / 86400
         except (ValueError, OverflowError):
@@ -92,19 +100,30 @@ def split_date(text: str) -> DateFields | None:
     """
     if not 6 <= len(text) <= 60:
         return None
-    text, time = _WEEKDAY.sub("", " ".join(text.casefold().split())), timedelta()
+
+    text = _WEEKDAY.sub("", " ".join(text.casefold().split()))
+    time = timedelta()
     text = _CTIME.sub(r"\1 \3 \2", text)
-    if clock := _TIME_SUFFIX.search(text):
-        if (hours := _to_hours(clock)) > 24:
+    clock = _TIME_SUFFIX.search(text)
+    if clock:
+        hours = _to_hours(clock)
+        if hours > 24:
             return None
-        text, time = text[: clock.start()], timedelta(hours=hours) - _parse_offset(clock["offset"])
-    if match := _NUMERIC.fullmatch(text):
+        text = text[: clock.start()]
+        time = timedelta(hours=hours) - _parse_offset(clock["offset"])
+
+    match = _NUMERIC.fullmatch(text)
+    if match:
         is_version = match[2] == "." and len(match[4]) == 2 and len(text) < 8
         return None if is_version else DateFields((match[1], match[3], match[4]), time, "")
+
     for pattern in _UNAMBIGUOUS:
-        if (match := pattern.fullmatch(text)) and (match["month"].isdigit() or match["month"] in _MONTHS):
-            month, day = str(_MONTHS.get(match["month"], match["month"])), match.groupdict().get("day") or "1"
+        match = pattern.fullmatch(text)
+        if match and (match["month"].isdigit() or match["month"] in _MONTHS):
+            month = str(_MONTHS.get(match["month"], match["month"]))
+            day = match.groupdict().get("day") or "1"
             return DateFields((match["year"], month, day), time, YEAR_FIRST if match["month"].isdigit() else "named")
+
     return None
 
 

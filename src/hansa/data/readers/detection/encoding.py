@@ -16,17 +16,20 @@ _SYMBOLS_IN_WORDS: Final = frozenset("’´–—°²µ·\xa0\xad")
 
 def detect_encoding(raw: bytes) -> str:
     """Return the only sensible encoding of bytes without a byte-order mark; empty if that is UTF-8, or there is none."""
-    if codec := _detect_utf16(raw):
+    codec = _detect_utf16(raw)
+    if codec:
         return codec
     return "cp1252" if not raw.isascii() and is_cp1252(raw) else ""
 
 
 def _detect_utf16(raw: bytes) -> str:
     """Return ``utf-16-le`` or ``utf-16-be`` if NUL bytes alternate with ASCII ones; else an empty string."""
-    even, odd = raw[:_SAMPLE_BYTES:2], raw[1:_SAMPLE_BYTES:2]
+    even = raw[:_SAMPLE_BYTES:2]
+    odd = raw[1:_SAMPLE_BYTES:2]
     for codec, low, high in (("utf-16-le", even, odd), ("utf-16-be", odd, even)):
         if high.count(0) > len(high) / 4 and low.count(0) < high.count(0) / 10:
             return codec
+
     return ""
 
 
@@ -42,7 +45,9 @@ def is_cp1252(raw: bytes) -> bool:
     for match in islice(_NON_ASCII_RUN.finditer(raw), _MAX_RUNS):
         if len(match[0]) > 3 or not match[0].decode("utf-8", "ignore").isascii():
             return False
-        before, after = raw[max(match.start() - 1, 0) : match.start()], raw[match.end() : match.end() + 1]
+
+        before = raw[max(match.start() - 1, 0) : match.start()]
+        after = raw[match.end() : match.end() + 1]
         for character in match[0].decode("cp1252", "replace"):
             if character.lower() in _WESTERN_LETTERS:
                 is_plausible = not (character.isupper() and before.islower())

@@ -68,7 +68,8 @@ class Evidence:
     def find_conventions(self, file: int) -> frozenset[str]:
         """Return the decimal marks and date orders that the first rows of a file's columns prove."""
         if file not in self._conventions and self.table is not None:
-            rows, layout = split_by_file(self.table.origins)[file], self.get_layout(file)
+            rows = split_by_file(self.table.origins)[file]
+            layout = self.get_layout(file)
             sample = slice(rows.start, min(rows.stop, rows.start + _SAMPLE_ROWS))
             conventions = frozenset(
                 _prove_convention(_sample_cells(cells, sample), MIN_LEAD if layout.is_screened else 1)
@@ -76,6 +77,7 @@ class Evidence:
                 # In a comma-separated file, a quoted 1,2 that is not read as a number is probably a list.
                 if name not in self.unread or layout.delimiter == ";"
             )
+
             # A typed source prints its floats with a period in any locale.
             self._conventions[file] = conventions if layout.delimiter else conventions - {"."}
         return self._conventions.get(file, frozenset())
@@ -115,7 +117,7 @@ def _sample_cells(cells: Sequence[str], rows: slice) -> set[str]:
         ]
         if len(values) >= MIN_LEAD or not cells.is_text:
             return {f"{value:f}" for value in values[:100].tolist()}
-    return {*cells[rows]}
+    return set(cells[rows])
 
 
 def _prove_convention(texts: Collection[str], min_cells: int) -> str:
@@ -124,14 +126,19 @@ def _prove_convention(texts: Collection[str], min_cells: int) -> str:
     for text in texts:
         if text.isdigit() or not any(map(str.isdigit, text)):
             continue
-        if date := split_date(text):
+
+        date = split_date(text)
+        if date:
             valid = [order for order in (DAY_FIRST, MONTH_FIRST) if date.parse(order) is not None]
         elif (quantity := split_quantity(text)) and (not quantity.unit or is_known_unit(quantity.unit)):
             valid = [mark for mark in DECIMAL_MARKS if quantity.parse(mark) is not None]
         else:
             return ""
+
         if not valid:
             return ""
+
         votes[valid[0]] += len(valid) == 1
+
     proven = [convention for convention, count in votes.items() if count]
     return proven[0] if len(proven) == 1 and votes[proven[0]] >= min_cells else ""

@@ -43,14 +43,20 @@ def detect_layout(
         size += len(line)
         if size > _SNIFF_CHARS and len(first) > 10:
             break
+
     is_start_fixed = bool(header or skiprows)
     if first and (sep_line := re.fullmatch(r'"?sep=(.)"?\s*', first[0])):  # Excel writes and obeys this line
-        delimiter, first, skiprows = delimiter or sep_line[1], first[1:], skiprows + 1
+        delimiter = delimiter or sep_line[1]
+        first = first[1:]
+        skiprows = skiprows + 1
+
     separator = DELIMITERS.get(delimiter, delimiter)
     if len(separator) > 1:
         raise DataError(f"{path}: delimiter must be one character, or tab or space, not {delimiter!r}")
+
     is_tsv = {".tsv", ".tab"} & {suffix.lower() for suffix in path.suffixes}
-    fits, keys = [], {*map(fold, wanted)}
+    fits = []
+    keys = set(map(fold, wanted))
     for candidate in separator or ("\t" if is_tsv else _CANDIDATE_DELIMITERS):
         starts, rows = _split_sample(first, candidate)
         after_blank = {
@@ -59,8 +65,10 @@ def detect_layout(
         index = 0 if is_start_fixed else find_header(rows, after_blank)
         if keys and not is_start_fixed:
             indices = (index, *range(len(rows) - 1)) if rows else ()
-            index = next((i for i in indices if len(rows[i]) > 1 and keys <= {*map(fold, rows[i])}), index)
+            index = next((i for i in indices if len(rows[i]) > 1 and keys <= set(map(fold, rows[i]))), index)
+
         fits.append((_score(rows, index), candidate, starts[index] if index else 0))
+
     _, separator, lines_above = max(fits, key=lambda fit: fit[0])
     return separator, skiprows + lines_above
 
@@ -69,6 +77,7 @@ def iter_rows(lines: Iterable[str], delimiter: str, skipped: int) -> Iterator[tu
     """Yield each non-blank row with the number of its last line."""
     if delimiter == " ":
         lines = (line.strip().replace("\t", " ") for line in lines)
+
     reader = csv.reader(lines, delimiter=delimiter, strict=True, skipinitialspace=delimiter == " ")
     for row in reader:
         if row and (row[0].strip() or "".join(row).strip()):
@@ -86,14 +95,17 @@ def find_header(rows: Sequence[Sequence[str]], after_blank: Collection[int] = ()
     """
     if len(rows) < 2:
         return 0
+
     width = _find_width(rows)
     body = [row for row in rows[len(rows) // 2 :] if len(row) == width]
+
     filled = [column for column in range(width) if any(row[column] for row in body)]
     numeric = [column for column in filled if 2 * sum(_is_number(row[column]) for row in body) >= len(body)]
     header: int | None = None
     for index, row in enumerate(rows[:-1]):
         cells = ["", *row] if len(row) == width - 1 > 1 else row  # R writes no header for its row names
         fits = len(cells) >= width and not any(cells[width:])
+
         is_complete = fits and all(cells[column] for column in filled if column or width < 3)
         is_text = fits and not any(_is_number(cells[column]) for column in numeric)
         is_sparse = sum(map(bool, row)) <= max(1, len(filled) // 2)
@@ -107,6 +119,7 @@ def find_header(rows: Sequence[Sequence[str]], after_blank: Collection[int] = ()
             header = index if all(_NAME.search(name) and fold(name) not in _ABSENT for name in names) else header
         elif fits and not is_sparse and not _is_note(row, width, ()):
             break
+
     return header or 0
 
 
@@ -133,16 +146,21 @@ def _split_sample(lines: Sequence[str], delimiter: str) -> tuple[list[int], list
     """Return the non-blank rows of a sample, and the number of lines above each. Stray quotes are tolerated."""
     if delimiter == " ":
         lines = [line.strip().replace("\t", " ") for line in lines]
+
     reader = csv.reader(lines, delimiter=delimiter, skipinitialspace=True)
-    starts, rows, start = [], [], 0
+    starts = []
+    rows = []
+    start = 0
     try:
         for row in reader:
-            if any(cells := [cell.strip() for cell in row]):
+            cells = [cell.strip() for cell in row]
+            if any(cells):
                 starts.append(start)
                 rows.append(cells)
             start = reader.line_num
     except csv.Error:  # a field exceeds the size limit, so this delimiter does not fit
         pass
+
     return starts, rows
 
 
@@ -150,13 +168,13 @@ def _score(rows: Sequence[Sequence[str]], header: int) -> tuple[int, ...]:
     """Rank a delimiter by whether it splits the header, how many rows match the header, and how little it skips."""
     if not rows or len(rows[header]) < 2:
         return (0, 0, 0, 0, 0, 0)
-    width, body = (
-        len(rows[header]),
-        [len(row) for row in rows[header + 1 :] if len(row) > 1 or not row[0].startswith("#")],
-    )
+
+    width = len(rows[header])
+    body = [len(row) for row in rows[header + 1 :] if len(row) > 1 or not row[0].startswith("#")]
     for _ in range(_MAX_FOOTER_ROWS):
         if len(body) > 1 and body[-1] != body[0]:
             body.pop()
+
     share = max(body.count(width), body.count(width + 1)) / len(body) if body else 1.0
     is_named = not header or not all(map(_is_number, rows[header][1:]))
     return share > 0 and is_named, share > 0.8, 1 not in body, -header, round(share * 100), width

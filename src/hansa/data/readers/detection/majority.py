@@ -47,8 +47,10 @@ def read_by_majority(
             kinds[None if is_date else "%" * text.endswith("%")][text] = None
         elif date := split_date(text):
             kinds[None][text] = date
+
     if not kinds:
         return {}
+
     kind = max(sorted(kinds, key=str), key=lambda kind: _count(kinds[kind], counts))
     readings = [
         {
@@ -64,12 +66,15 @@ def read_by_majority(
     lead = _count(winner, counts) - _count(loser, counts)
     if not ambiguous or lead >= MIN_LEAD:
         return winner
+
     if kind is None:
         settled = {text: value for text, value in winner.items() if loser.get(text) == value}
     else:  # a period is a decimal point by default
         settled = {text: value for text, value in readings[0].items() if "," not in text}
+
     if lead <= 1 and _count(kinds[kind].keys() - settled.keys(), counts) <= 1:
         return settled
+
     option = f"parse_dates={name} and date_format=" if kind is None else "decimal= and thousands="
     raise DataError(
         f"column '{name}' holds '{min(ambiguous)[:60]}', which has two readings, and under DP too few rows decide "

@@ -18,10 +18,12 @@ def match_columns(table: RawTable, wanted: Collection[str]) -> RawTable:
     renamed = dict(match_names(wanted, table.columns))
     if not renamed:
         return table
+
     is_capitals = all(name == name.upper() for name in table.columns if not INDEX_COLUMN.fullmatch(name))
     if is_capitals and all(name.islower() for name in renamed.values()):
         lowered = {name: name.lower() for name in table.columns if name not in wanted and name.isupper()}
-        renamed = lowered | renamed if len({*map(fold, table.columns)}) == len(table.columns) else renamed
+        renamed = lowered | renamed if len(set(map(fold, table.columns))) == len(table.columns) else renamed
+
     layouts = [
         replace(
             layout,

@@ -55,8 +55,10 @@ class Quantity(NamedTuple):
 
     def parse(self, decimal: str) -> float | None:
         """Return the value under a decimal mark, or None if the separators contradict it. 12% is 0.12."""
-        if not (match := _DIGITS[decimal].fullmatch(self.digits)):
+        match = _DIGITS[decimal].fullmatch(self.digits)
+        if not match:
             return None
+
         integer = re.sub(r"\D", "", match["integer"])
         number = self.sign * float(f"{integer or 0}.{match['fraction'] or 0}{match['exponent'] or ''}")
         return number / 100 if self.unit == "%" else number
@@ -70,9 +72,12 @@ def split_quantity(text: str) -> Quantity | None:
     """
     if not text.isascii():
         text = normalize("NFKC", text).translate(_PUNCTUATION)
+
     is_enclosed = text.startswith("(") and text.endswith(")")
-    if not (match := _QUANTITY.fullmatch(" ".join((text[1:-1] if is_enclosed else text).split()))):
+    match = _QUANTITY.fullmatch(" ".join((text[1:-1] if is_enclosed else text).split()))
+    if not match:
         return None
+
     outer, prefix, inner, digits, close, suffix = match.groups("")
     unit = canonicalize_unit(prefix) + canonicalize_unit(suffix)
     if (inner == "(") != (close == ")") or is_enclosed + bool(outer) + bool(inner) + (close == "-") > 1:
@@ -81,6 +86,7 @@ def split_quantity(text: str) -> Quantity | None:
         return Quantity(1, "0", unit) if is_currency(unit) else None
     if close == "-" and digits.isdigit():  # a grade such as 2-; ERP exports with a trailing minus have decimals
         return None
+
     return Quantity(-1 if is_enclosed or close or "-" in outer + inner else 1, digits, unit)
 
 
@@ -123,4 +129,5 @@ def find_period_grouped(texts: Iterable[str]) -> str:
             if not _PERIOD_GROUPED.fullmatch(text):
                 return ""
             example = example or text
+
     return example

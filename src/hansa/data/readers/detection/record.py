@@ -35,11 +35,12 @@ def build_record(
             "delimiter": layout.delimiter.strip(","),
             "encoding": layout.encoding,
             "lines_above": layout.lines_above,
-            "skipped_lines": [*layout.skipped_lines],
+            "skipped_lines": list(layout.skipped_lines),
             "renamed": dict(layout.renamed),
             "columns": _omit_empty(columns),
         }
         record[file] = _omit_empty(entry)
+
     return _omit_empty(record)
 
 
@@ -53,6 +54,7 @@ def get_formats(recipe: Mapping[str, Any]) -> dict[str, ColumnFormat]:
         order = _get_only(values["dates"] - {UNAMBIGUOUS}) or (UNAMBIGUOUS if values["dates"] else "")
         decimal, thousands, unit = (_get_only(values[key]) for key in ("decimal", "thousands", "unit"))
         formats[name] = ColumnFormat(decimal, thousands, unit, order)
+
     return formats
 
 
@@ -67,8 +69,9 @@ def require_same_units(name: str, units: Mapping[str, str]) -> None:
     Raises:
         DataError: two units differ.
     """
-    if conflict := find_unit_conflict(units.values()):
-        places = {unit: table for table, unit in reversed([*units.items()])}
+    conflict = find_unit_conflict(units.values())
+    if conflict:
+        places = {unit: table for table, unit in reversed(list(units.items()))}
         first, second = (f"{f'is in {unit}' if unit else 'has no unit'} in {places[unit]}" for unit in conflict)
         raise DataError(f"column '{name}' {first}, but {second}; convert it to one unit")
 
@@ -82,9 +85,11 @@ def merge_recipes(recipes: Mapping[str, Mapping[str, Any]]) -> Mapping[str, Any]
     units = {party: get_units(recipe) for party, recipe in recipes.items()}
     for name in {name for columns in units.values() for name in columns}:
         require_same_units(name, {f"party '{party}'": units[party][name] for party in units if name in units[party]})
-    first, *others = [*recipes.values()] or [{}]
+
+    first, *others = list(recipes.values()) or [{}]
     if any(_omit_spelling(recipe) != _omit_spelling(first) for recipe in others):
         return {}
+
     record = {party: entry for party, recipe in recipes.items() for entry in recipe.get("detected", {}).values()}
     return {**first, "detected": record} if record else first
 
@@ -104,17 +109,18 @@ def describe_record(recipe: Mapping[str, Any]) -> list[str]:
             parts.append(f"no data in line {_abbreviate([*map(str, entry['skipped_lines'])])}")
         if "renamed" in entry:
             parts.append(_abbreviate([f"{old} read as {new}" for old, new in entry["renamed"].items()]))
+
         by_format = defaultdict[str, list[str]](list)
         for name, column in entry.get("columns", {}).items():
             settings = (f"{value} dates" if key == "dates" else f"{key} {value!r}" for key, value in column.items())
             by_format[", ".join(settings).removeprefix(f"{UNAMBIGUOUS} ")].append(name)
+
         parts += [f"{description} in {_abbreviate(names)}" for description, names in by_format.items()]
         lines.append(f"{file}: {'; '.join(parts)}")
-    return (
-        lines
-        if len(lines) <= _MAX_DESCRIBED
-        else [*lines[:_MAX_DESCRIBED], f"{len(lines) - _MAX_DESCRIBED} more files"]
-    )
+
+    if len(lines) <= _MAX_DESCRIBED:
+        return lines
+    return [*lines[:_MAX_DESCRIBED], f"{len(lines) - _MAX_DESCRIBED} more files"]
 
 
 def _omit_spelling(recipe: Mapping[str, Any]) -> dict[str, Any]:

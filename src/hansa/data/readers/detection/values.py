@@ -77,29 +77,36 @@ def detect_numbers(cells: Cells, marks: Sequence[str]) -> Reading | None:
     if len(quantities) < len(cells.texts):
         _reject_stray_cell(cells, quantities)
         return _detect_other_numbers(cells) if is_expected else None
+
     if not is_expected and _are_labels(cells, quantities):
         return None
+
     unit = _require_one_unit(cells, quantities)
     if unit is None:
         return None
+
     readings = _list_readings(quantities, marks)
     if not readings:
         if not unit and all(dates.split_date(text) for text in cells.texts):
             return None
+
         best = max(marks, key=lambda mark: sum(quantity.parse(mark) is not None for quantity in quantities.values()))
         odd = next(text for text, quantity in quantities.items() if quantity.parse(best) is None)
         if unit and not is_expected:
             return None
-        fixed = (
-            f"it does not fit the option decimal={best}"
-            if len(marks) == 1
-            else "its numbers use inconsistent separators"
-        )
+
+        if len(marks) == 1:
+            fixed = f"it does not fit the option decimal={best}"
+        else:
+            fixed = "its numbers use inconsistent separators"
+
         raise cells.reject(odd, f"{fixed}; use one format")
+
     example = _find_disagreement(readings)
     decimal = _choose_decimal(cells, example, readings, quantities[example]) if example else next(iter(readings))
     thousands = numbers.find_thousands_mark(quantities.values(), decimal)
     is_known = (bool(example) or len(readings) == 1) and (decimal == "," or bool(thousands))
+
     return Reading(readings[decimal], ColumnFormat(decimal if is_known else "", thousands, unit))
 
 
@@ -119,22 +126,28 @@ def detect_dates(cells: Cells, is_required: bool) -> Reading | None:
             f"column '{cells.name}': {cells.locate(odd)} is not a date{serial}; correct it, or set na_values= if it "
             f"means a missing value, or date_format=, such as %d/%m/%Y{'' if is_required else cells.remedy}"
         )
+
     readings = _list_readings(fields, (DAY_FIRST, MONTH_FIRST))
     if not readings or _suggests_year_first(fields.values()):
         readings |= _list_readings(fields, (YEAR_FIRST,))
+
     if not readings:
         best = max(_DIRECTIVES, key=lambda order: sum(date.parse(order) is not None for date in fields.values()))
         odd = next(text for text, date in fields.items() if date.parse(best) is None)
         raise cells.reject(odd, f"it is not a valid {'' if fields[odd].order else best + ' '}date; correct it")
+
     example = _find_disagreement(readings)
     order = _choose_order(cells, example, readings, fields[example]) if example else next(iter(readings))
     years = ((text, date.get_year(order)) for text, date in fields.items())
-    if odd := next((text for text, year in years if len(year) == 2 and dates.CENTURY_PIVOT <= int(year) < 69), ""):
+
+    odd = next((text for text, year in years if len(year) == 2 and dates.CENTURY_PIVOT <= int(year) < 69), "")
+    if odd:
         warnings.warn(
             f"column '{cells.name}' has two-digit years; {cells.locate(odd)} is read as {_format_days(readings[order][odd])}, "
             "as in Excel. Write four-digit years, or set date_format= with %y for years up to 2068",
             stacklevel=2,
         )
+
     return Reading(readings[order], ColumnFormat(dates=order if example or len(readings) == 1 else UNAMBIGUOUS))
 
 
@@ -146,11 +159,13 @@ def _list_readings(
     for convention in conventions:
         values: dict[str, float] = {}
         for text, part in parts.items():
-            if (value := part.parse(convention)) is None:
+            value = part.parse(convention)
+            if value is None:
                 break
             values[text] = value
         else:
             readings[convention] = values
+
     return readings
 
 
@@ -170,6 +185,7 @@ def _choose_decimal(cells: Cells, example: str, readings: Mapping[str, Mapping[s
         return next(iter(proven))
     if not proven and (recalled := _recall_decimal(cells, layout.delimiter)):
         return recalled
+
     mark, other = (".", ",") if has_period else (",", ".")
     choices = (
         f"it is ambiguous, either {readings[other][example]:.15g} (set thousands={mark}{' and decimal=,' if has_period else ''}) or "
@@ -177,10 +193,12 @@ def _choose_decimal(cells: Cells, example: str, readings: Mapping[str, Mapping[s
     )
     if not has_period or "," in proven or (quantity.unit == "€" and layout.delimiter == ";"):
         raise cells.reject(example, choices)
+
     if layout.delimiter == ";":
         warnings.warn(
             f"column '{cells.name}' holds {cells.locate(example)}, read as a fraction: {choices}", stacklevel=2
         )
+
     return "."
 
 
@@ -190,6 +208,7 @@ def _recall_decimal(cells: Cells, delimiter: str) -> str:
         return ""
     if cells.recorded.thousands and cells.recorded.decimal:
         return cells.recorded.decimal
+
     marks = {cells.recorded.decimal} - {""} or {column.decimal for column in cells.evidence.recorded.values()} - {""}
     if len(marks) > 1:
         return ""
@@ -204,6 +223,7 @@ def _choose_order(cells: Cells, example: str, readings: Mapping[str, Mapping[str
         return next(iter(proven))
     if cells.recorded.dates in readings:
         return cells.recorded.dates
+
     separator = next(mark for mark in example if mark in "-/.")
     year = "Y" if len(date.fields[2]) == 4 else "y"
     choices = [
@@ -240,12 +260,14 @@ def _require_one_unit(cells: Cells, quantities: Mapping[str, Quantity]) -> str |
     units = Counter(quantity.unit for quantity in quantities.values() if quantity.unit or quantity.digits.strip("0.,"))
     if any(map(numbers.is_currency, units)):
         del units[""]
+
     if len(units) < 2:
         return next(iter(units), "")
     if not any(map(numbers.is_known_unit, units)) and not all(
         unit[-1:] in numbers.SCALING_UNITS for unit in units if unit
     ):
         return None
+
     (common, _), (rare, _) = units.most_common(2)
     odd = next(text for text, quantity in quantities.items() if quantity.unit == rare)
     if common == "%" or (rare == "%" and not common):
@@ -253,6 +275,7 @@ def _require_one_unit(cells: Cells, quantities: Mapping[str, Quantity]) -> str |
         raise DataError(
             f"column '{cells.name}' holds percentages, but {cells.locate(bare)} has no % sign; use one format"
         )
+
     usual = f"are in {common}" if common else "have no unit"
     raise cells.reject(odd, f"other values {usual}; convert the column to one unit")
 
@@ -260,7 +283,9 @@ def _require_one_unit(cells: Cells, quantities: Mapping[str, Quantity]) -> str |
 def _reject_stray_cell(cells: Cells, quantities: Mapping[str, Quantity]) -> None:
     """Reject a column of many measurements with a few other cells, which would otherwise become categories."""
     units = [quantity.unit for quantity in quantities.values() if numbers.is_known_unit(quantity.unit)]
-    is_scale = not cells.has_many and (len(units) < _MIN_MEASUREMENTS or {*units} <= numbers.TIME_UNITS)  # "10+ years"
+    is_scale = not cells.has_many and (
+        len(units) < _MIN_MEASUREMENTS or set(units) <= numbers.TIME_UNITS
+    )  # "10+ years"
     if not is_scale and len(units) > len(cells.texts) / 2 and not cells.evidence.get_layout(cells.file).is_screened:
         odd = next(text for text in cells.texts if text not in quantities)
         raise cells.reject(odd, f"other values are numbers with a unit; correct it, or set na_values={odd[:60]}")
@@ -271,7 +296,8 @@ def _detect_other_numbers(cells: Cells) -> Reading | None:
     for parse, unit in ((dates.parse_time_of_day, TIME_OF_DAY), (parse_boolean, "")):
         values: dict[str, float] = {}
         for text in cells.texts:
-            if (value := parse(text)) is None:
+            value = parse(text)
+            if value is None:
                 break
             values[text] = float(value)
         else:

@@ -57,7 +57,8 @@ class EncodedColumn:
 def parse_column(name: str, table: RawTable, options: TableOptions) -> Column:
     """Parse a column as numeric or categorical."""
     option = "task=classes" if name == options.target else f"encode={name}"
-    cells, is_categorical = table.columns[name], options.is_categorical(name)
+    cells = table.columns[name]
+    is_categorical = options.is_categorical(name)
     return column_types.read(name, cells, table.origins, options.spelling, is_categorical, option)
 
 
@@ -67,20 +68,33 @@ def encode_column(column: Column, provenance: Provenance, options: TableOptions)
     Raises:
         DataError: the column looks like an id, has too many categories, or has one that the codebook lacks.
     """
-    agreed_code, name = options.codebook.get(column.name), column.name
+    agreed_code = options.codebook.get(column.name)
+    name = column.name
     if column.numbers is None:
         return _encode_categories(column, provenance.origins, options)
-    code, fills = agreed_code or Code(), None
+
+    code = agreed_code or Code()
+    fills = None
     if agreed_code is None:
         _reject_id_column(column.name, column.numbers, provenance)
+
     if options.missing != "keep" and column.absent.any():
         rows = np.flatnonzero(column.absent)
         if code.fill is None:
             fills = rows, compute_fills(column, column.numbers, provenance)
         else:
             fills = rows, np.full(len(rows), code.fill, np.float64)
+
     encoding = identify_encoding(agreed_code, (), options)
-    return EncodedColumn(name, column.numbers, [name], (), encoding, scale=(code.mean, code.deviation), fills=fills)
+    return EncodedColumn(
+        column=name,
+        values=column.numbers,
+        features=[name],
+        categories=(),
+        code=encoding,
+        scale=(code.mean, code.deviation),
+        fills=fills,
+    )
 
 
 def identify_encoding(agreed_code: Code | None, categories: Sequence[str], options: TableOptions) -> str:
@@ -91,11 +105,14 @@ def identify_encoding(agreed_code: Code | None, categories: Sequence[str], optio
 
 
 def _encode_categories(column: Column, origins: RowOrigins, options: TableOptions) -> EncodedColumn:
-    name, cells = column.name, DictionaryCells.encode(column.strings)
+    name = column.name
+    cells = DictionaryCells.encode(column.strings)
     if column.absent.any():
         codes = np.where(column.absent, -1, cells.codes.astype(np.intp))
         cells = DictionaryCells.of([*cells.distinct, MISSING_CATEGORY], codes, cells.order)
-    if agreed := options.codebook.get(name, Code()).categories:
+
+    agreed = options.codebook.get(name, Code()).categories
+    if agreed:
         categories = check_categories(cells, agreed, name, origins, options.spelling)
     else:
         categories = column_types.sort_categories(cells.distinct, MISSING_CATEGORY)
@@ -106,24 +123,27 @@ def _encode_categories(column: Column, origins: RowOrigins, options: TableOption
         if cells.order and options.categories == "ordinal":
             ranks = {text: rank for rank, text in enumerate(cells.order)}
             categories = tuple(sorted(categories, key=lambda text: ranks.get(text, len(ranks))))
-    codes, encoding = (
-        index_categories(cells, categories),
-        identify_encoding(None, categories, options),
-    )
+
+    codes = index_categories(cells, categories)
+    encoding = identify_encoding(None, categories, options)
     if options.categories == "ordinal":
-        return EncodedColumn(name, codes, [name], categories, encoding)
+        return EncodedColumn(column=name, values=codes, features=[name], categories=categories, code=encoding)
     if len(categories) > column_types.MAX_CATEGORIES:
         raise DataError(
             f"column '{name}' has {len(categories)} distinct values, too many for one-hot encoding; "
             f"exclude it with drop={name}, or use categories=ordinal"
         )
+
     features = [f"{name}={text}" for text in categories[options.drop_first :]]
-    return EncodedColumn(name, codes, features, categories, encoding, one_hot=True)
+    return EncodedColumn(
+        column=name, values=codes, features=features, categories=categories, code=encoding, one_hot=True
+    )
 
 
 def index_categories(strings: Sequence[str], categories: Sequence[str]) -> Array:
     """Return each string's index in ``categories``, in the narrowest unsigned type."""
-    cells, order = DictionaryCells.encode(strings), {text: number for number, text in enumerate(categories)}
+    cells = DictionaryCells.encode(strings)
+    order = {text: number for number, text in enumerate(categories)}
     return np.array([order[text] for text in cells.distinct], np.min_scalar_type(len(categories)))[cells.codes]
 
 
@@ -132,13 +152,15 @@ def check_categories(
 ) -> tuple[str, ...]:
     """Return a codebook's categories after checking that the column contains no others."""
     normalized = column_types.label_declared(categories, value_format)
-    cells, known = DictionaryCells.encode(strings), {*normalized}
+    cells = DictionaryCells.encode(strings)
+    known = set(normalized)
     bad_row = next((row for row, text in zip(cells.first_rows, cells.distinct, strict=True) if text not in known), None)
     if bad_row is not None:
         raise DataError(
             f"column '{name}' holds '{strings[bad_row][:60]}' ({origins[bad_row]}), "
             "which is not among the codebook's categories; correct the cell or the codebook"
         )
+
     return normalized
 
 
@@ -149,6 +171,7 @@ def _reject_id_column(name: str, numbers: Floats, provenance: Provenance) -> Non
     """
     if not _ID_COLUMN.fullmatch(name) or len(numbers) <= column_types.FEW_CATEGORIES or (numbers % 1).any():
         return
+
     order = np.lexsort((numbers, provenance.owner))
     if ((np.diff(numbers[order]) != 0) | (np.diff(provenance.owner[order]) != 0)).all():
         raise DataError(

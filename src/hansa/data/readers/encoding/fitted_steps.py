@@ -21,6 +21,7 @@ def describe_fitted_steps(
     ends = np.cumsum([len(block.features) for block in blocks]).tolist()
     imputes = any(imputes_mean(column, options) and column.absent.any() for column in parsed)
     infers_classes = has_classes and options.threshold is None and options.target not in declared
+
     return {
         "inferred_categories": tuple(
             (block.column, end - len(block.features), end)
@@ -47,5 +48,8 @@ def find_mixing_option(column: Column, options: TableOptions) -> str:
         return "missing=mean" if imputes_mean(column, options) else ""
     if options.codebook.get(column.name, Code()).categories:
         return ""
+
     # A row with a new category shifts later ordinal codes, or changes which category is dropped.
-    return "categories=ordinal" if options.categories == "ordinal" else "drop_first" if options.drop_first else ""
+    if options.categories == "ordinal":
+        return "categories=ordinal"
+    return "drop_first" if options.drop_first else ""

@@ -26,9 +26,12 @@ def build_matrix(blocks: Sequence[EncodedColumn], dtype: npt.DTypeLike) -> Array
     Raises:
         DataError: one-hot encoding exceeds a limit.
     """
-    size, widths = len(blocks[0].values), [len(block.features) for block in blocks]
+    size = len(blocks[0].values)
+    widths = [len(block.features) for block in blocks]
     limits.check_one_hot_size(size, {block.column: len(block.features) for block in blocks}, np.dtype(dtype).itemsize)
-    x, starts = np.empty((size, sum(widths)), dtype), np.cumsum([0, *widths]).tolist()
+
+    x = np.empty((size, sum(widths)), dtype)
+    starts = np.cumsum([0, *widths]).tolist()
     with np.errstate(over="ignore"):
         for first in range(0, len(blocks), _COLUMNS_PER_TILE):
             last = min(first + _COLUMNS_PER_TILE, len(blocks))
@@ -36,6 +39,7 @@ def build_matrix(blocks: Sequence[EncodedColumn], dtype: npt.DTypeLike) -> Array
         for block, start in zip(blocks, starts, strict=False):
             if block.fills is not None:
                 x[block.fills[0], start] = _scale(block, block.fills[1])
+
     return x
 
 
@@ -43,7 +47,8 @@ def _write_columns(blocks: Sequence[EncodedColumn], out: Array) -> None:
     height = min(len(out), _ROWS_PER_TILE, max(64, (1 << 22) // max(out.shape[1], 1)))
     buffer = np.empty((out.shape[1], height + 16), out.dtype)  # the padding avoids cache-set conflicts
     for start in range(0, len(out), max(height, 1)):
-        rows, feature = slice(start, start + height), 0
+        rows = slice(start, start + height)
+        feature = 0
         tile = buffer[:, : len(out[rows])]
         for block in blocks:
             width = len(block.features)
@@ -53,12 +58,15 @@ def _write_columns(blocks: Sequence[EncodedColumn], out: Array) -> None:
             else:
                 tile[feature] = _scale(block, block.values[rows])
             feature += width
+
         out[rows] = tile.T
 
 
 def _scale(block: EncodedColumn, values: Array) -> Array:
     mean, deviation = block.scale
-    return values if block.scale == (0.0, 1.0) else (values.astype(np.float64, copy=False) - mean) / deviation
+    if block.scale == (0.0, 1.0):
+        return values
+    return (values.astype(np.float64, copy=False) - mean) / deviation
 
 
 def require_finite(
@@ -70,18 +78,22 @@ def require_finite(
     """
     if not x.size:
         return
+
     low, high = (np.fmin, np.fmax) if allow_nan else (np.minimum, np.maximum)
     if max(-low.reduce(x, axis=None), high.reduce(x, axis=None)) <= _FLOAT32_MAX:
         return
+
     start = 0
     for block in blocks:
         if not block.categories:
             exact = build_matrix([block], np.float64)[:, 0]
             invalid = np.isinf(exact) if standardized else np.abs(exact) > _FLOAT32_MAX
-            if len(rows := np.flatnonzero(invalid if allow_nan else invalid | np.isnan(exact))):
+            rows = np.flatnonzero(invalid if allow_nan else invalid | np.isnan(exact))
+            if len(rows):
                 value = exact[rows[0]]
                 hint = ", or set standardize=, because it exceeds the range of float32" if np.isfinite(value) else ""
                 raise DataError(f"feature '{block.column}' is {value} ({origins[rows[0]]}); correct or drop it{hint}")
+
             if x.dtype == np.float32:
                 x[:, start] = np.clip(exact, -_FLOAT32_MAX, _FLOAT32_MAX)
         start += len(block.features)

@@ -27,6 +27,7 @@ def parse_outcome_columns(table: RawTable, options: TableOptions) -> list[Column
     """
     if options.event_value and not options.event:
         raise DataError("event_value= needs event=, the column that holds it")
+
     name = options.event or options.exposure
     if not name:
         return []
@@ -48,9 +49,11 @@ def combine_outcome(
     """
     if target.numbers is None or (target.numbers < 0).any():
         raise DataError(f"with event= or exposure=, the target '{options.target}' must hold numbers of at least 0")
+
     if options.event:
         times = np.maximum(target.numbers, _EARLIEST_TIME)
         return replace(target, numbers=np.where(_read_events(outcome, options), times, -times)), weights
+
     exposure = outcome.numbers
     if exposure is None or not (np.isfinite(exposure) & (exposure > 0)).all():
         raise DataError(f"column '{options.exposure}' for exposure must hold positive numbers; remove the other rows")
@@ -58,16 +61,17 @@ def combine_outcome(
 
 
 def _read_events(column: Column, options: TableOptions) -> Array:
-    cells = [*column.strings]
-    labels = {text: _normalize(text) for text in {*cells}}
+    cells = list(column.strings)
+    labels = {text: _normalize(text) for text in set(cells)}
     events = {_normalize(text) for text in options.event_value}
-    if not events and not {*labels.values()} <= _INDICATORS.keys():
+    if not events and not set(labels.values()) <= _INDICATORS.keys():
         raise DataError(
             f"which value of column '{options.event}' is the event? Set event_value to one or more of"
             f" {', '.join(map(repr, sorted(labels)[:6]))}"
         )
     if events and len(labels) > 1 and events.isdisjoint(labels.values()):
         raise DataError(f"column '{options.event}' has several values, but none of event_value; check its spelling")
+
     is_event = {text: label in events if events else _INDICATORS[label] for text, label in labels.items()}
     return np.array([is_event[text] for text in cells], np.bool_)
 

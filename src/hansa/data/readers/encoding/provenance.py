@@ -45,9 +45,17 @@ class Provenance:
             owners = DictionaryCells.encode(table.columns[options.party])
             owner_missing = match_cells(owners, options.spelling.missing_markers(options.party))
         else:
-            owners, owner_missing = DictionaryCells.of(table.files, table.origins.file), np.zeros(size, bool)
+            owners = DictionaryCells.of(table.files, table.origins.file)
+            owner_missing = np.zeros(size, bool)
+
         is_test = np.arange(size) >= size - held_out
-        return Provenance(table.origins, owners.distinct, owners.codes, owner_missing, is_test)
+        return Provenance(
+            origins=table.origins,
+            parties=owners.distinct,
+            owner=owners.codes,
+            owner_missing=owner_missing,
+            is_test=is_test,
+        )
 
     @property
     def owners(self) -> Array:
@@ -58,5 +66,12 @@ class Provenance:
         """Select rows by their sorted indices."""
         if len(rows) == len(self.origins):
             return self
+
         origins = self.origins.select(rows)
-        return Provenance(origins, self.parties, self.owner[rows], self.owner_missing[rows], self.is_test[rows])
+        return Provenance(
+            origins=origins,
+            parties=self.parties,
+            owner=self.owner[rows],
+            owner_missing=self.owner_missing[rows],
+            is_test=self.is_test[rows],
+        )

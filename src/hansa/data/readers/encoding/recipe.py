@@ -35,10 +35,16 @@ def build_recipe(parsed: Sequence[Column], blocks: Sequence[EncodedColumn], opti
             fill = block.fills[1][0] if block.fills and is_shared else column.numbers[~column.absent].mean()
             code = replace(code, fill=float(fill))
         codes[column.name] = replace(code, categories=block.categories)
+
     inference_options = TableOptions(
-        "", encode=options.encode, missing=options.missing, categories=options.categories,
-        drop_first=options.drop_first, spelling=options.spelling, codebook=codes,
-    )  # fmt: skip
+        "",
+        encode=options.encode,
+        missing=options.missing,
+        categories=options.categories,
+        drop_first=options.drop_first,
+        spelling=options.spelling,
+        codebook=codes,
+    )
     recipe = {"columns": [column.name for column in parsed], "reading": schema.write(inference_options)}
     declared = [name for name in codes if options.codebook.get(name, Code()).fill is not None]
     return recipe | ({"declared_fills": declared} if declared else {})
@@ -77,8 +83,9 @@ class ParsedRows:
     def find_usable_rows(self) -> Rows:
         """Return the rows that ``missing=drop`` leaves. Unlike in training, none needs to remain."""
         incomplete = np.zeros(len(self.provenance.origins), bool)
-        for column in self.columns if self.options.missing == "drop" else ():
-            incomplete |= column.absent
+        if self.options.missing == "drop":
+            for column in self.columns:
+                incomplete |= column.absent
         return np.flatnonzero(~incomplete)
 
     def encode(self, rows: Rows, *, standardized: bool = False) -> Array:
@@ -87,7 +94,8 @@ class ParsedRows:
         Raises:
             DataError: a value in these rows is missing or incompatible with the recipe.
         """
-        parsed, provenance = [column.select(rows) for column in self.columns], self.provenance.select(rows)
+        parsed = [column.select(rows) for column in self.columns]
+        provenance = self.provenance.select(rows)
         hint = "impute them or drop the rows, because the model was trained without missing values"
         options = self.options
         try:
@@ -101,6 +109,7 @@ class ParsedRows:
             )
         except DataError as error:
             raise DataError(f"{self.name}: {error}") from None
+
         return x
 
 
@@ -117,11 +126,13 @@ def parse_new_rows(table: RawTable, options: TableOptions, columns: Sequence[str
         raise DataError(
             f"{name} has no column '{absent_columns[0]}', which the model needs: {nearest(absent_columns[0], table.columns)}"
         )
+
     try:
         parsed = [parse_column(column, table, options) for column in columns]
         require_recorded_units(table, dict(zip(columns, parsed, strict=True)), options)
     except DataError as error:
         raise DataError(f"{name}: {error}") from None
+
     return ParsedRows(parsed, Provenance.of(table, options, 0), options, name)
 
 

@@ -34,7 +34,9 @@ def import_library(module: str, purpose: str, extra: str) -> Any:
 
 def get_stem(path: Path) -> str:
     """Return a file's name without its suffix and compression suffix, which is its default party name."""
-    return Path(path.stem).stem if path.suffix.lower() in COMPRESSION_SUFFIXES else path.stem
+    if path.suffix.lower() in COMPRESSION_SUFFIXES:
+        return Path(path.stem).stem
+    return path.stem
 
 
 def check_dense_size(path: Path, rows: int, columns: int) -> None:
@@ -65,10 +67,12 @@ def build_table(
     pa = import_library("pyarrow", f"reading {where}", "parquet")
     limits.check_columns(where, len(names))
     names = [normalize("NFC", name.strip()) for name in names]
-    if duplicates := [name for name, count in Counter(names).items() if count > 1]:
+    duplicates = [name for name, count in Counter(names).items() if count > 1]
+    if duplicates:
         raise DataError(f"{where} has two columns named '{duplicates[0]}'; rename one")
     if not len(origins) or not names:
         raise DataError(f"{where} has no rows")
+
     arrays = [
         pa.nulls(len(origins)) if name in options.drop else _convert_column(pa, values, name, where, options)
         for name, values in zip(names, columns, strict=True)
@@ -79,33 +83,41 @@ def build_table(
 def _convert_column(pa: Any, values: Any, name: str, where: str, options: TableOptions) -> Any:
     if isinstance(values, np.ndarray) and values.dtype.kind in "iuf":
         return pa.array(values, from_pandas=True)
+
     values = [None if isinstance(value, float | Decimal) and value != value else value for value in values]  # noqa: PLR0124
-    kinds = {*map(type, values)} - {type(None)}
+    kinds = set(map(type, values)) - {type(None)}
     if kinds & {list, dict, bytes, memoryview}:
         raise DataError(
             f"{where}: column '{name}' holds nested or binary values (expected a number, string or date); "
             f"exclude it with drop={name}, or expand it into numeric columns"
         )
+
     if str in kinds and len(kinds) > 1:  # a marker such as NA must not turn the numbers beside it into text
         markers = options.spelling.missing_markers(name)
         values = [None if isinstance(value, str) and value.strip() in markers else value for value in values]
-        kinds = {*map(type, values)} - {type(None)}
+        kinds = set(map(type, values)) - {type(None)}
+
     if Decimal in kinds:
         values = [_convert_decimal(value) if isinstance(value, Decimal) else value for value in values]
-        kinds = {*map(type, values)} - {type(None)}
+        kinds = set(map(type, values)) - {type(None)}
+
     if kinds == {dt.date, dt.datetime}:  # Arrow would take the type of the first value and truncate the others
         values = [dt.datetime.combine(value, dt.time()) if type(value) is dt.date else value for value in values]
         kinds = {dt.datetime}
+
     if kinds <= {int, float} or kinds in ({str}, {bool}, {dt.date}, {dt.datetime}):
         try:
             return pa.array(values)
         except (pa.ArrowException, OverflowError):
             pass  # integers beyond int64, or beyond 2**53 next to floats, stay exact as text
+
     return pa.array([None if value is None else format_cell(value) for value in values], pa.string())
 
 
 def _convert_decimal(value: Decimal) -> int | float:
-    return int(value) if value.is_finite() and value == value.to_integral_value() else float(value)
+    if value.is_finite() and value == value.to_integral_value():
+        return int(value)
+    return float(value)
 
 
 def format_cell(value: object) -> str:

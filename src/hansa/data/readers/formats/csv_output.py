@@ -29,14 +29,18 @@ def format_csv(header: Iterable[object], rows: Iterable[Iterable[object]], newli
             writer.writerow(map(_escape_cell, row))
             out.seek(out.tell() - 2)
             out.write(newline)
+
     return out.getvalue()[: out.tell()]
 
 
 def _escape_cell(value: object) -> object:
     if value is None or isinstance(value, int | float):
         return value
+
     text = str(value)
-    return f"'{text}" if _FORMULA.match(text) and not _NUMBER.fullmatch(text.lstrip("'")) else text
+    if _FORMULA.match(text) and not _NUMBER.fullmatch(text.lstrip("'")):
+        return f"'{text}"
+    return text
 
 
 def unescape_cell(text: str) -> str:

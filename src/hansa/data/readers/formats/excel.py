@@ -45,25 +45,31 @@ def read_excel(
         if type(error).__name__ != "PanicException":  # how Rust reports some kinds of damage
             raise
         raise DataError(f"{path} cannot be read as an Excel workbook: it is damaged") from None
+
     where = f"{path}, sheet '{worksheet.name}'"
     start = 0 if header or skipped else _find_header(rows, options)
     body = rows[start if header else start + 1 :]
     if not body:
         raise DataError(f"{where} has no rows")
-    columns = [*zip(*(cells for _, cells in body), strict=True)]
+
+    columns = list(zip(*(cells for _, cells in body), strict=True))
     if header:
-        names, columns = [*parse_list(header)], [cells for cells in columns if _count_cells(cells)]
+        names = list(parse_list(header))
+        columns = [cells for cells in columns if _count_cells(cells)]
         if len(names) != len(columns):
             raise DataError(f"{where} has {len(columns)} columns, but header= names {len(names)}")
     else:
         used = [index for index, name in enumerate(rows[start][1]) if name is not None or _count_cells(columns[index])]
-        if unnamed := [index for index in used[1:] if rows[start][1][index] is None]:
+        unnamed = [index for index in used[1:] if rows[start][1][index] is None]
+        if unnamed:
             raise DataError(
                 f"{where}: column {unnamed[0] + 1} has values but no name in row {rows[start][0]}; name it, or skip the "
                 "rows above the header with skiprows="
             )
+
         names = _format_cells([rows[start][1][index] for index in used])
         columns = [columns[index] for index in used]
+
     origins = RowOrigins.of(f"{path.name}, row", [number for number, _ in body])
     layout = FileLayout(lines_above=rows[start][0] - 1)
     text = dict(zip(names, map(_format_cells, columns), strict=True))
@@ -79,6 +85,7 @@ def has_sheet(path: Path, sheet: str | int) -> bool:
             names = calamine.CalamineWorkbook.from_filelike(file).sheet_names
     except (calamine.CalamineError, OSError, EOFError, zlib.error, zipfile.BadZipFile):
         return False
+
     return str(sheet) in (*names, *map(str, range(len(names))))
 
 
@@ -91,6 +98,7 @@ def _select_sheet(workbook: Any, calamine: Any, sheet: str | int, options: Table
         if str(sheet).isdecimal() and int(sheet) < len(names):
             return workbook.get_sheet_by_index(int(sheet))
         raise DataError(f"{path} has no sheet '{sheet}': {nearest(str(sheet), names)}")
+
     sheets = [
         workbook.get_sheet_by_name(entry.name)
         for entry in workbook.sheets_metadata
@@ -99,6 +107,7 @@ def _select_sheet(workbook: Any, calamine: Any, sheet: str | int, options: Table
     sheets = [entry for entry in sheets if entry.height]
     if not sheets:
         raise DataError(f"{path} has no rows")
+
     wanted = _list_wanted(options)
     matching = [
         entry
@@ -110,6 +119,7 @@ def _select_sheet(workbook: Any, calamine: Any, sheet: str | int, options: Table
         raise DataError(
             f"{path} has several sheets; choose one with sheet=: {', '.join(entry.name for entry in sheets)}"
         )
+
     return (matching or sheets)[0]
 
 
@@ -135,12 +145,17 @@ def _build(
     kept = drop_extra_rows(text)
     rows = np.searchsorted(text.origins.number, kept.origins.number).tolist()
     values = [[cells[row] for row in rows] for cells in columns]
-    return replace(build_table(names, values, kept.origins, where, text.files[0], options), layouts=kept.layouts)
+
+    return replace(
+        build_table(names, columns=values, origins=kept.origins, where=where, stem=text.files[0], options=options),
+        layouts=kept.layouts,
+    )
 
 
 def _find_header(rows: Sequence[Row], options: TableOptions) -> int:
     """Return the index of the header: the first full row, or a later one if only that holds the named columns."""
-    first, wanted = _find_first_full_row(rows), _list_wanted(options)
+    first = _find_first_full_row(rows)
+    wanted = _list_wanted(options)
     candidates = range(first, min(len(rows), _HEADER_SEARCH_ROWS))
     return next((index for index in candidates if wanted <= _fold_cells(rows[index][1])), first)
 
@@ -149,7 +164,7 @@ def _find_first_full_row(rows: Sequence[Row]) -> int:
     """Return the index of the first row that names every column; titles and notes do not."""
     sample = [_format_cells(cells) for _, cells in rows[: 4 * _HEADER_SEARCH_ROWS]]
     used = [column for column in zip(*sample, strict=True) if any(column[len(sample) // 2 :])]
-    return find_header([*zip(*used, strict=True)])
+    return find_header(list(zip(*used, strict=True)))
 
 
 def _format_cells(cells: Sequence[Any]) -> list[str]:

@@ -29,6 +29,7 @@ def read_feather(path: Path, options: TableOptions) -> RawTable:
         raise
     except (pa.ArrowException, OSError, ValueError) as error:
         raise DataError(f"{path} cannot be read as Feather or Arrow IPC: {error}") from error
+
     return replace(
         read_frame(table, options.drop, path.name, {column for _, column in options.named_columns}), files=(path.stem,)
     )
@@ -36,9 +37,12 @@ def read_feather(path: Path, options: TableOptions) -> RawTable:
 
 def _read_batches(pa: Any, file: Any, path: Path, *, is_stream: bool) -> Any:
     reader = pa.ipc.open_stream(file) if is_stream else pa.ipc.open_file(file)
-    batches, size, limit = [], 0, limits.get_max_decompressed_bytes(path.stat().st_size, is_text=False)
+    batches = []
+    size = 0
+    limit = limits.get_max_decompressed_bytes(path.stat().st_size, is_text=False)
     for batch in reader if is_stream else map(reader.get_batch, range(reader.num_record_batches)):
         size += batch.nbytes
         limits.check_decompressed_size(path, size, limit)
         batches.append(batch)
+
     return pa.Table.from_batches(batches, reader.schema)

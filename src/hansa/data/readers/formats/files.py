@@ -37,8 +37,11 @@ def _read_csv(path: Path, options: TableOptions, layout: CsvDialect | None = Non
     categorical = [name for name, code in options.codebook.items() if code.categories]
     for name in {*options.ids, *categorical} & columns.keys():
         if any(cell.startswith("'") for cell in columns[name]):
-            columns[name] = [*map(unescape_cell, columns[name])]
-    return replace(table, columns=columns) if len(columns) == len(table.columns) else table
+            columns[name] = list(map(unescape_cell, columns[name]))
+
+    if len(columns) == len(table.columns):
+        return replace(table, columns=columns)
+    return table
 
 
 _READERS: Final[Mapping[str, Callable[..., RawTable]]] = {
@@ -68,14 +71,17 @@ def adapt_options(
     schemes = [detect_scheme(path, scheme) for path in paths]
     if scheme in schemes:
         return scheme, reader_options
+
     actual = schemes[0]
     settings = asdict(reader_options["layout"]) if scheme == "csv" else reader_options
     settings = {key: value for key, value in settings.items() if value not in ("", 0, (), "auto")}
     accepted = inspect.signature(read_libsvm if actual == "libsvm" else _READERS[actual]).parameters
-    if unknown := [key for key in settings if key not in accepted]:
+    unknown = [key for key in settings if key not in accepted]
+    if unknown:
         raise DataError(
             f"{paths[0]} has the format {actual}; use {actual}: instead of {scheme}:, and check {unknown[0]}="
         )
+
     return actual, settings
 
 
@@ -88,6 +94,7 @@ def read_files(
     sparse = iter(
         read_libsvm(sparse_paths, options, **reader_options if scheme == "libsvm" else {}) if sparse_paths else ()
     )
+
     return [
         next(sparse)
         if found == "libsvm"
@@ -99,6 +106,7 @@ def read_files(
 def read_new_rows(path: Path, options: TableOptions, formats: Mapping[str, Mapping[str, Any]]) -> RawTable:
     """Read a file for prediction, with the reader options that training used for its format."""
     scheme = detect_scheme(path, find_scheme(path.name) or "csv")
+
     # Dropped columns are copied to the output, and the target may be absent.
     options = replace(
         options, drop=(), target=options.target if scheme == "libsvm" else "", party="", weight="", split_by="random"
@@ -106,13 +114,16 @@ def read_new_rows(path: Path, options: TableOptions, formats: Mapping[str, Mappi
     reader_options: dict[str, Any] = {"sort": False} if scheme == "sql" else dict(formats.get(scheme, {}))
     if "sheet" in reader_options and not has_sheet(path, reader_options["sheet"]):
         del reader_options["sheet"]
-    if (layout := reader_options.get("layout", CsvDialect())) != CsvDialect():
+
+    layout = reader_options.get("layout", CsvDialect())
+    if layout != CsvDialect():
         # The new file need not have the training file's layout; its own is right if it yields the model's columns.
         with suppress(DataError):
             table = _read_csv(path, options)
             has_columns = options.codebook.keys() <= match_columns(table, options.codebook).columns.keys()
             if options.codebook and has_columns and not (table.layouts[0].encoding == "cp1252" and layout.encoding):
                 return table
+
     return read_files([path], options, scheme, reader_options)[0]
 
 
@@ -123,9 +134,11 @@ def require_file(path: str) -> Path:
         return candidate
     if candidate.is_dir():
         raise DataError(f"{path} is a folder; specify a file in it, or a glob such as {path.rstrip('/')}/*")
+
     folder = candidate.parent
     if not folder.is_dir():
         raise DataError(f"the file {path} does not exist, nor does the folder {folder}")
+
     raise DataError(
         f"the file {path} does not exist: {nearest(candidate.name, [entry.name for entry in folder.iterdir()][:1000])}"
     )
@@ -135,6 +148,7 @@ def expand_glob(pattern: str) -> list[Path]:
     """Return the files that match a pattern, in sorted order."""
     if Path(pattern).is_file() or not glob.has_magic(pattern):
         return [require_file(pattern)]
+
     paths = [Path(path) for path in sorted(glob.glob(pattern)) if Path(path).is_file()]
     paths = [path for path in paths if not path.name.startswith("~$")]  # the lock file of an open workbook
     if not paths:

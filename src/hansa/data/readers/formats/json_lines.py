@@ -26,34 +26,48 @@ def read_json_lines(path: Path, options: TableOptions, *, encoding: str = "") ->
     text = read_decoded(path, encoding)
     is_array = text.lstrip().startswith("[")
     unit = "record" if is_array else "line"
+
     columns: dict[str, list[Any]] = {}
     numbers: list[int] = []
     layouts = Counter[tuple[str, ...]]()
     for number, record in _parse_records(text, path, is_array=is_array):
         if not isinstance(record, dict):
             raise DataError(f'{path}, {unit} {number}: expected a JSON object such as {{"age": 40}}')
+
         cells = dict(_flatten(record, "", options.drop))
         layouts[tuple(cells)] += 1
         for name, value in cells.items():
             column = columns.setdefault(name, [])
             column += [*[None] * (len(numbers) - len(column)), value]
+
         numbers.append(number)
         if len(numbers) % 1024 == 0:
             check_dense_size(path, len(numbers), len(columns))
+
     check_dense_size(path, len(numbers), len(columns))
     if is_screening() and numbers:
         # With differential privacy, one row's keys must not add a column or change the order.
         names = [*layouts.most_common(1)[0][0], *(column for _, column in options.named_columns)]
-        if ignored := sorted(columns.keys() - names):
+        ignored = sorted(columns.keys() - names)
+        if ignored:
             _log.warning("%s: ignored the keys that the usual row lacks: %s; list them in the codebook", path, ignored)
         columns = {name: columns[name] for name in names if name in columns}
+
     parents = {name[:end] for name in columns for end, character in enumerate(name) if character == "."}
-    for name, column in [*columns.items()]:
+    for name, column in list(columns.items()):
         column += [None] * (len(numbers) - len(column))
         if name in parents and column.count(None) == len(column):
             del columns[name]  # a null in place of a nested object
+
     origins = RowOrigins.of(f"{path.name}, {unit}", numbers)
-    return build_table([*columns], [*columns.values()], origins, str(path), get_stem(path), options)
+    return build_table(
+        names=list(columns),
+        columns=list(columns.values()),
+        origins=origins,
+        where=str(path),
+        stem=get_stem(path),
+        options=options,
+    )
 
 
 def _parse_records(text: str, path: Path, *, is_array: bool) -> Iterator[tuple[int, Any]]:
@@ -71,13 +85,18 @@ def _parse_records(text: str, path: Path, *, is_array: bool) -> Iterator[tuple[i
 def _iter_records(text: str) -> Iterator[tuple[int, Any]]:
     """Yield each JSON value with its first line. A value may span lines, as in the output of ``jq``."""
     text = text.replace("\r\n", "\n").replace("\r", "\n").removesuffix("\x1a")
-    decoder, end, line, counted = json.JSONDecoder(), 0, 1, 0
+    decoder = json.JSONDecoder()
+
+    end = 0
+    line = 1
+    counted = 0
     while True:
         while end < len(text) and text[end] in " \t\n\ufeff":
             end += 1
         if end == len(text):
             return
-        line, counted = line + text.count("\n", counted, end), end
+        line = line + text.count("\n", counted, end)
+        counted = end
         record, end = decoder.raw_decode(text, end)
         yield line, record
 

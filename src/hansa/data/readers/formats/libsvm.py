@@ -44,18 +44,24 @@ def read_libsvm(
     declared = [int(name[1:]) for name in options.codebook if re.fullmatch(r"f\d+", name)]
     if is_screening() and not (width or declared):
         raise DataError(f"{paths[0]}: with differential privacy, one row must not set the width; set n_features=")
+
     seen = [] if is_screening() else [end(file.indices) for file in files if file.indices for end in (min, max)]
     is_zero_based = 0 in [*declared, *seen] if zero_based == "auto" else parse_flag("zero_based", zero_based)
     first = 0 if is_zero_based else 1
     width = width or max([*declared, *seen], default=0) + 1 - first
+
     return [_densify(path, file, range(first, first + width), options) for path, file in zip(paths, files, strict=True)]
 
 
 def _parse(path: Path) -> _Entries:
-    entries = _Entries(array("I"), array("d"), [], array("I"), array("I"), array("d"))
+    entries = _Entries(
+        lines=array("I"), labels=array("d"), queries=[], rows=array("I"), indices=array("I"), values=array("d")
+    )
     for number, line in enumerate(read_decoded(path, "").removesuffix("\x1a").splitlines(), 1):
-        if not (fields := line.partition("#")[0].split()):
+        fields = line.partition("#")[0].split()
+        if not fields:
             continue
+
         try:
             entries.labels.append(float(fields[0]))
             pairs = dict(field.split(":") for field in fields[1:])
@@ -68,14 +74,17 @@ def _parse(path: Path) -> _Entries:
             raise DataError(
                 f"{path}, line {number} is not in libsvm format; expected one label and INDEX:VALUE pairs, as in '1 3:0.5 7:1'"
             ) from None
+
         entries.rows.extend([len(entries.lines)] * len(pairs))
         entries.lines.append(number)
+
     return entries
 
 
 def _densify(path: Path, entries: _Entries, indices: range, options: TableOptions) -> RawTable:
     check_dense_size(path, len(entries.lines), len(indices))
-    rows, columns = np.array(entries.rows, np.intp), np.array(entries.indices, np.intp) - indices.start
+    rows = np.array(entries.rows, np.intp)
+    columns = np.array(entries.indices, np.intp) - indices.start
     inside = (columns >= 0) & (columns < len(indices))
     if not inside.all() and not is_screening():
         entry = int(inside.argmin())
@@ -83,6 +92,7 @@ def _densify(path: Path, entries: _Entries, indices: range, options: TableOption
             f"{path}, line {entries.lines[rows[entry]]}: index {entries.indices[entry]} is outside {indices.start} to "
             f"{indices.stop - 1}; correct n_features= or zero_based="
         )
+
     dense = np.zeros((len(indices), len(entries.lines)))
     dense[columns[inside], rows[inside]] = np.array(entries.values)[inside]
     labels = np.array(entries.labels)
@@ -90,5 +100,13 @@ def _densify(path: Path, entries: _Entries, indices: range, options: TableOption
     table = {options.target or LABEL: labels, **{f"f{index}": dense[index - indices.start] for index in indices}}
     if any(column == "qid" for _, column in options.named_columns):
         table["qid"] = np.array(entries.queries, object)
+
     origins = RowOrigins.of(f"{path.name}, line", entries.lines)
-    return build_table([*table], [*table.values()], origins, f"{path} (libsvm)", get_stem(path), options)
+    return build_table(
+        names=list(table),
+        columns=list(table.values()),
+        origins=origins,
+        where=f"{path} (libsvm)",
+        stem=get_stem(path),
+        options=options,
+    )

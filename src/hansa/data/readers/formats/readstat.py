@@ -31,6 +31,7 @@ def read_statistics_file(
     program = _PROGRAMS[scheme]
     pyreadstat = import_library("pyreadstat", f"reading the {program} file {path}", "readstat")
     use_labels = None if value_labels == "auto" else parse_flag("value_labels", value_labels)
+
     try:
         columns, metadata = _read(pyreadstat, path, scheme, encoding)
         labels = dict(metadata.variable_value_labels)
@@ -43,23 +44,30 @@ def read_statistics_file(
         is_encoding = isinstance(error, UnicodeError) or "encoding" in str(error) or "character set" in str(error)
         remedy = "; set the file's encoding, such as encoding=cp1252 or encoding=utf-8" if is_encoding else ""
         raise DataError(f"{path} cannot be read as a {program} file: {error}{remedy}") from error
+
     values = [
-        _apply_labels(name, [*cells], labels[name], use_labels, options) if labels.get(name) else cells
+        _apply_labels(name, list(cells), labels[name], use_labels, options) if labels.get(name) else cells
         for name, cells in columns.items()
     ]
     origins = RowOrigins.of(f"{path.name}, row", range(1, len(values[0]) + 1 if values else 0))
-    return build_table([*columns], values, origins, str(path), path.stem, options)
+
+    return build_table(
+        names=list(columns), columns=values, origins=origins, where=str(path), stem=path.stem, options=options
+    )
 
 
 def _read(pyreadstat: Any, path: Path, scheme: str, encoding: str) -> tuple[dict[str, Any], Any]:
     with path.open("rb") as file:
         head = file.read(16)
+
     if scheme == "spss" and not head.startswith(b"$FL"):
         return pyreadstat.read_por(str(path), output_format="dict")
+
     if scheme == "sas":
         read = pyreadstat.read_xport if head.startswith(b"HEADER") else pyreadstat.read_sas7bdat
     else:
         read = pyreadstat.read_sav if scheme == "spss" else pyreadstat.read_dta
+
     declared = read(str(path), encoding=encoding or None, output_format="dict", metadataonly=True)[1]
     limits.check_decompressed_size(path, 8 * max(declared.number_rows or 0, 0) * declared.number_columns)
     return read(str(path), encoding=encoding or None, output_format="dict")
@@ -70,7 +78,8 @@ def _apply_labels(
 ) -> list[Any]:
     """Replace a column's codes by their value labels if it is categorical."""
     markers = options.spelling.missing_markers(name)
-    codes = {cell: format_cell(cell) for cell in {*cells} if cell is not None and cell == cell}  # noqa: PLR0124
+    codes = {cell: format_cell(cell) for cell in set(cells) if cell is not None and cell == cell}  # noqa: PLR0124
+
     present = {cell: text for cell, text in codes.items() if text not in markers and labels.get(cell) not in markers}
     if name in (options.weight, options.exposure, *options.ids):
         use_labels = False
@@ -81,5 +90,6 @@ def _apply_labels(
     elif use_labels is None:
         # With differential privacy, one unlabelled value must not change the encoding of the other rows.
         use_labels = len(labels) > 1 if is_screening() else present.keys() <= labels.keys()
+
     replacements = {cell: labels.get(cell, text) if use_labels else cell for cell, text in present.items()}
     return [replacements.get(cell) for cell in cells]

@@ -109,6 +109,7 @@ def takes_table_options(source: Function) -> Function:
     shared = inspect.signature(parse_table_options).parameters.values()
     vars(source)["__signature__"] = signature.replace(parameters=[location, *shared, *own])
     source.__annotations__ = {**parse_table_options.__annotations__, **source.__annotations__}
+
     return source
 
 
@@ -133,5 +134,13 @@ def _parse_value_format(
         }
     else:
         markers = parse_list(na_values)
+
     default = parse_flag("keep_default_na", keep_default_na)
-    return ValueFormat(decimal, thousands, markers, default, parse_list(parse_dates), date_format)
+    return ValueFormat(
+        decimal=decimal,
+        thousands=thousands,
+        na_values=markers,
+        keep_default_na=default,
+        parse_dates=parse_list(parse_dates),
+        date_format=date_format,
+    )

@@ -41,9 +41,11 @@ def sniff_scheme(path: Path) -> str:
             head = file.read(_HEAD_BYTES)
     except OSError as error:
         raise DataError(f"{path} cannot be read: {error.strerror or error}") from None
+
     for signature, scheme in _SIGNATURES:
         if re.match(signature, head, re.DOTALL):
             return scheme
+
     try:
         if head.startswith(b"PK\x03\x04"):
             with zipfile.ZipFile(path) as archive:
@@ -59,6 +61,7 @@ def sniff_scheme(path: Path) -> str:
                     head = file.read(_HEAD_BYTES)
     except (OSError, EOFError, ValueError, RuntimeError, zlib.error, lzma.LZMAError, zipfile.BadZipFile):
         return ""  # the reader reports the damage
+
     is_utf16 = head.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     return _sniff_text(head.decode("utf-16" if is_utf16 else "utf-8-sig", "replace"))
 
@@ -66,7 +69,11 @@ def sniff_scheme(path: Path) -> str:
 def _sniff_text(text: str) -> str:
     if _JSON.match(text):
         return "jsonl"
+
     lines = [line for raw in text.splitlines()[:50] if (line := raw.partition("#")[0].strip())]
     if len(text) >= _HEAD_BYTES // 2 and lines:
         lines[-1] = lines[-1].rpartition(" ")[0] or "0"  # the last entry may be truncated
-    return "libsvm" if any(":" in line for line in lines) and all(map(_LIBSVM.fullmatch, lines)) else ""
+
+    if any(":" in line for line in lines) and all(map(_LIBSVM.fullmatch, lines)):
+        return "libsvm"
+    return ""

@@ -36,11 +36,13 @@ def resolve_connection(location: str) -> str:
         connection = _read_file(location.removeprefix("file:")).strip()
     else:
         return location.removeprefix("sqlite:///")
+
     # Anything else may be a bare password, which the error for a missing file would quote.
     if not is_connection_string(connection) and not os.path.isfile(connection):
         raise DataError(
             f"{location} holds neither a connection string (postgresql://USER@HOST/DATABASE) nor a SQLite file"
         )
+
     return connection.removeprefix("sqlite:///")
 
 
@@ -48,7 +50,9 @@ def build_query(query: str, query_file: str, table: str) -> str:
     """Return the statement that one of the three options gives; empty if none is set."""
     if sum(map(bool, (query, query_file, table))) > 1:
         raise DataError("set only one of query=, query_file= and table=")
-    return _select_all(*table.split(".")) if table else _read_file(query_file) if query_file else query
+    if table:
+        return _select_all(*table.split("."))
+    return _read_file(query_file) if query_file else query
 
 
 def read_query(location: str, settings: Mapping[str, str], options: TableOptions) -> RawTable:
@@ -57,6 +61,7 @@ def read_query(location: str, settings: Mapping[str, str], options: TableOptions
     is_altered = "/" in settings.get("query", "") or re.match(r"postgres[\w+]*:/", location)
     if is_altered or settings.keys() - {"query", "query_file", "table"}:
         raise DataError("to predict from SQL, write sql:FILE, sql:env:NAME or sql:file:PATH with table= or query_file=")
+
     statement = build_query(*(settings.get(key, "") for key in ("query", "query_file", "table")))
     connection = resolve_connection(location)
     if is_connection_string(connection):
@@ -83,6 +88,7 @@ def read_sqlite(path: Path, options: TableOptions, *, query: str = "", sort: boo
     except sqlite3.Error as error:
         reason = "only a SELECT statement is allowed" if "authoriz" in str(error) else error
         raise DataError(f"{path}: the SQLite query failed: {reason}") from None
+
     return _build(result, query, path.name, path.stem, options, sort)
 
 
@@ -94,14 +100,17 @@ def read_postgresql(
         raise DataError(f"{name}: only SQLite and PostgreSQL are supported; return a data frame from a python: source")
     if not query:
         raise DataError(f"{name} needs query=, query_file= or table=")
+
     psycopg = import_library("psycopg", f"source {name}", "sql")
     try:
         parameters = psycopg.conninfo.conninfo_to_dict(_POSTGRESQL_URL.sub("postgresql://", connection_string, 1))
     except (psycopg.Error, ValueError):
         parameters = None  # libpq's message quotes the string
+
     # libpq takes the rest of a password with an unescaped @ or / for the host, port or database, and would report it.
     if parameters is None or any("@" in str(parameters.get(key, ""))[1:] for key in ("host", "port", "dbname")):
         raise DataError(f"{name}: invalid connection string; percent-encode special characters in the password")
+
     try:
         with closing(psycopg.connect(**{"connect_timeout": _CONNECT_TIMEOUT_SECONDS, **parameters})) as connection:
             connection.read_only = True
@@ -114,6 +123,7 @@ def read_postgresql(
             reason = reason.replace(password, "***")
     else:
         return _build(result, query, name, "query", options, sort)
+
     raise DataError(f"{name}: the PostgreSQL query failed: {reason}")  # outside the handler, so that it has no context
 
 
@@ -129,16 +139,19 @@ def _select_all(*name: str) -> str:
 
 
 def _fetch(cursor: Any) -> Result:
-    return ([column[0] for column in cursor.description], cursor.fetchall()) if cursor.description else ([], [])
+    if cursor.description:
+        return ([column[0] for column in cursor.description], cursor.fetchall())
+    return ([], [])
 
 
 def _build(result: Result, query: str, name: str, stem: str, options: TableOptions, sort: bool) -> RawTable:
     names, rows = result
     if sort and not _is_ordered(query):
         # Without ORDER BY a database may return any order, and a seeded split would differ between runs.
-        rows.sort(key=lambda row: [*map(_get_sort_key, row)])
+        rows.sort(key=lambda row: list(map(_get_sort_key, row)))
+
     origins = RowOrigins.of(f"{name}, row", range(1, len(rows) + 1))
-    columns = [*zip(*rows, strict=True)] or [() for _ in names]
+    columns = list(zip(*rows, strict=True)) or [() for _ in names]
     return build_table(names, columns, origins, f"the query on {name}", stem, options)
 
 
@@ -148,7 +161,8 @@ def _is_ordered(query: str) -> bool:
     >>> _is_ordered("select * from t order by day"), _is_ordered("select rank() over (order by day) from t")
     (True, False)
     """
-    text, count = _LITERAL_OR_COMMENT.sub(" ", query), 1
+    text = _LITERAL_OR_COMMENT.sub(" ", query)
+    count = 1
     while count:
         text, count = re.subn(r"\([^()]*\)", " ", text)
     return bool(re.search(r"\border\s+by\b", text, re.IGNORECASE))

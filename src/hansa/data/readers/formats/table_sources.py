@@ -70,6 +70,7 @@ def parquet(rest: Any, *, test: Any = "", **options: Any) -> Dataset:
     table_options = parse_table_options(**options)
     if isinstance(rest, str):
         return _load_files("parquet", rest, test, table_options, {})
+
     frames = rest if isinstance(rest, Mapping) else {type(rest).__name__: rest}
     invalid = next((name for name, frame in frames.items() if not is_frame(frame)), None)
     if invalid is not None or not frames:
@@ -78,11 +79,13 @@ def parquet(rest: Any, *, test: Any = "", **options: Any) -> Dataset:
             + ("" if invalid is None else f", but '{invalid}' is of type {type(frames[invalid]).__name__}")
             + "; for arrays, use hs.data.from_parties({name: (x, y)})"
         )
+
     requested = {column for _, column in table_options.named_columns}
     if is_frame(test):
         test_tables = [read_frame(test, table_options.drop, "test", requested)]
     else:
         test_tables = read_files([require_file(test)] if test else [], table_options, "parquet", {})
+
     tables = [read_frame(frame, table_options.drop, str(name), requested) for name, frame in frames.items()]
     return _build(tables, test_tables, table_options, "the data frame")
 
@@ -211,10 +214,13 @@ def sql(
         query, query_file: the SELECT statement, or a file that holds it.
         table: a table or view to read whole, instead of a query.
     """
-    table_options, statement = parse_table_options(**options), build_query(query, query_file, table)
-    connection, name = resolve_connection(rest), f"sql:{redact(rest)}"
+    table_options = parse_table_options(**options)
+    statement = build_query(query, query_file, table)
+    connection = resolve_connection(rest)
+    name = f"sql:{redact(rest)}"
     if not is_connection_string(connection):
         return _load_files("sql", connection, test, table_options, {"query": statement})
+
     rows = screen_table(read_postgresql(connection, statement, name, table_options), table_options)
     test_tables = read_files([require_file(test)] if test else [], table_options, "sql", {"query": statement})
     return _build([rows], test_tables, table_options, name)
@@ -224,17 +230,22 @@ def _load_files(
     scheme: str, pattern: str, test: str, options: TableOptions, reader_options: Mapping[str, Any]
 ) -> Dataset:
     """Read the files that match ``pattern`` as one dataset, with the file ``test`` as its predefined test set."""
-    name, paths = f"{scheme}:{pattern}", expand_glob(pattern)
+    name = f"{scheme}:{pattern}"
+    paths = expand_glob(pattern)
     scheme, reader_options = adapt_options(paths, scheme, reader_options)
     options = replace(options, target=options.target or LABEL) if scheme == "libsvm" else options
     tables = read_files([*paths, *([require_file(test)] if test else [])], options, scheme, reader_options)
     tables, test_tables = [screen_table(table, options) for table in tables[: len(paths)]], tables[len(paths) :]
     if len({table.files[0] for table in tables}) < len(tables):
         raise DataError(f"{name}: two files have the same name, but file names are used as party names; rename one")
+
     dataset = _build(tables, test_tables, options, name)
+
     # New rows are read with the same options, except for those that name local paths or tables.
     kept = {key: value for key, value in reader_options.items() if value and key not in ("layout", "query", "catalog")}
-    return replace(dataset, recipe={**dataset.recipe, "formats": {scheme: kept}}) if kept else dataset
+    if kept:
+        return replace(dataset, recipe={**dataset.recipe, "formats": {scheme: kept}})
+    return dataset
 
 
 def _build(tables: Sequence[RawTable], test_tables: Sequence[RawTable], options: TableOptions, name: str) -> Dataset:

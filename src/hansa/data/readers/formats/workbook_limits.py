@@ -43,18 +43,24 @@ def _iter_chunks(file: IO[bytes]) -> Iterator[bytes]:
     rest = b""
     while data := file.read(1 << 20):
         chunk = rest + data
-        cut = start if (start := chunk.rfind(b"<", -4096)) >= 0 else len(chunk)
+        start = chunk.rfind(b"<", -4096)
+        cut = start if start >= 0 else len(chunk)
         rest = chunk[cut:]
         yield chunk[:cut]
+
     yield rest
 
 
 def _measure_xlsx(chunks: Iterator[bytes]) -> tuple[int, int]:
-    height, width = 0, 0
+    height = 0
+    width = 0
     for chunk in chunks:
-        if cells := _XLSX_CELL.findall(chunk):
+        cells = _XLSX_CELL.findall(chunk)
+        if cells:
             letters, numbers = zip(*cells, strict=True)
-            height, width = max(height, *map(int, {*numbers})), max(width, *map(_index_column, {*letters}))
+            height = max(height, *map(int, set(numbers)))
+            width = max(width, *map(_index_column, set(letters)))
+
     return height, width
 
 
@@ -66,13 +72,17 @@ def _measure_ods(chunks: Iterator[bytes]) -> tuple[int, int]:
     height = width = row = column = 0
     for chunk in chunks:
         for tag, attributes in _ODS_TAG.findall(chunk):
-            count = int(repeat[1]) if (repeat := _ODS_REPEAT.search(attributes)) else 1
+            repeat = _ODS_REPEAT.search(attributes)
+            count = int(repeat[1]) if repeat else 1
             if tag == b"table":
                 row = 0
             elif tag == b"table-row":
-                row, column = row + count, 0
+                row = row + count
+                column = 0
             else:
                 column += count
                 if b"value" in attributes:
-                    height, width = max(height, row), max(width, column)
+                    height = max(height, row)
+                    width = max(width, column)
+
     return height, width

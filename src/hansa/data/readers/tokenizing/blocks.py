@@ -64,7 +64,8 @@ class Tokenizer:
     """
 
     def __init__(self, delimiter: str, width: int) -> None:
-        self._delimiter, self._width = delimiter, width
+        self._delimiter = delimiter
+        self._width = width
         self._uses_arrow = False
         self._previous: Block | None = None
 
@@ -78,8 +79,10 @@ class Tokenizer:
         ends = np.flatnonzero(octets == ord("\n"))
         if b"\r" in data and np.count_nonzero(octets == ord("\r")) != np.count_nonzero(octets[ends - 1] == ord("\r")):
             raise IrregularCsv
+
         if isinstance(self._previous, _NumpyBlock) and self._previous.slow_share >= _MAX_SLOW_SHARE:
             self._uses_arrow = find_spec("pyarrow") is not None
+
         quotes = np.flatnonzero(octets == ord('"')) if b'"' in data else np.zeros(0, np.intp)
         block: Block | None = None
         if _has_regular_quotes(octets, quotes, self._delimiter):
@@ -91,8 +94,11 @@ class Tokenizer:
                 if table is not None and table.num_rows == len(ends) and not (needs_text and split() is None):
                     block = _ArrowBlock(table, split() if needs_text else None)
             block = block or split()
+
         self._previous = block
-        return self._parse(data, len(ends)) if block is None else Tokenized(block, np.arange(len(ends)) + 1, len(ends))
+        if block is None:
+            return self._parse(data, len(ends))
+        return Tokenized(block, np.arange(len(ends)) + 1, len(ends))
 
     def _split(self, data: bytes, quotes: Array, lines: int) -> _NumpyBlock | None:
         """Locate the fields with NumPy; return None unless each line is one row."""
@@ -100,23 +106,27 @@ class Tokenizer:
         ends = np.flatnonzero((octets == ord(self._delimiter)) | (octets == ord("\n")))
         if len(ends) > lines * self._width and len(quotes):
             ends = ends[np.searchsorted(quotes, ends) % 2 == 0]
+
         line_ends = ends[self._width - 1 :: self._width]
         if len(ends) != lines * self._width or (octets[line_ends] != ord("\n")).any():
             return None
         if len(quotes) and (np.searchsorted(ends, quotes[::2]) != np.searchsorted(ends, quotes[1::2])).any():
             return None
+
         bounds = np.empty((self._width + 1, lines), np.intp)  # each field lies between two consecutive bounds
         bounds[0, 0], bounds[0, 1:], bounds[1:] = -1, line_ends[:-1], ends.reshape(lines, -1).T
         bounds[-1] -= octets[line_ends - 1] == ord("\r")
         if (bounds[-1] - bounds[0]).max() > csv.field_size_limit() < np.diff(bounds, axis=0).max():
             return None
+
         bounds += PADDING
         return _NumpyBlock(bytes(PADDING) + data + b"\n", bounds)
 
     def _parse(self, data: bytes, lines: int) -> Tokenized:
         """Tokenize with :mod:`csv`, which handles blank lines and line breaks within quotes."""
         reader = csv.reader(io.StringIO(data.decode(), newline=""), delimiter=self._delimiter, strict=True)
-        fields, row_lines = list[str](), list[int]()
+        fields = list[str]()
+        row_lines = list[int]()
         try:
             for row in reader:
                 if len(row) == self._width:
@@ -126,6 +136,7 @@ class Tokenizer:
                     raise IrregularCsv
         except csv.Error:
             raise IrregularCsv from None
+
         return Tokenized(_PythonBlock(fields, self._width), np.array(row_lines, np.int64), lines)
 
 
@@ -149,27 +160,30 @@ def _has_leading_zero(octets: Array, starts: Array, lengths: Array, first: Array
 
 def _parse_plain(cells: list[str]) -> Array | None:
     """Parse fields with ``float``, or return None if they are not plain."""
-    cells = [*map(str.strip, cells)]
+    cells = list(map(str.strip, cells))
     text = "\n" + "\n".join(cells)
     if "_" in text or not text.isascii() or _LEADING_ZERO.search(text):
         return None
+
     try:
         numbers = np.fromiter(map(float, map(_NAN_FOR_MISSING.get, cells, cells)), np.float64, len(cells))
     except ValueError:
         return None
+
     missing = sum(cells[row] in MISSING for row in np.flatnonzero(np.isnan(numbers)).tolist())
     return numbers if _is_plain(numbers, missing) else None
 
 
 def _encode(cells: list[str]) -> tuple[list[str], Array]:
     index = {text: code for code, text in enumerate(dict.fromkeys(cells))}
-    return [*index], np.fromiter(map(index.__getitem__, cells), np.int32, len(cells))
+    return list(index), np.fromiter(map(index.__getitem__, cells), np.int32, len(cells))
 
 
 @final
 class _PythonBlock:
     def __init__(self, fields: list[str], width: int) -> None:
-        self._fields, self._width = fields, width
+        self._fields = fields
+        self._width = width
 
     def read_numbers(self, column: int) -> Array | None:
         return _parse_plain(self._fields[column :: self._width])
@@ -183,15 +197,20 @@ class _NumpyBlock:
     """A block whose fields stay in its bytes. ``slow_share`` is the share of long or unusual numbers."""
 
     def __init__(self, data: bytes, bounds: Array) -> None:
-        self._data, self._octets, self._bounds = data, np.frombuffer(data, np.uint8), bounds
+        self._data = data
+        self._octets = np.frombuffer(data, np.uint8)
+        self._bounds = bounds
         self.slow_share = 0.0
 
     def _locate(self, column: int) -> tuple[Array, Array, Array]:
         """Return the start, the end and the first byte of each field, without its enclosing quotes."""
-        starts, ends = self._bounds[column] + 1, self._bounds[column + 1]
+        starts = self._bounds[column] + 1
+        ends = self._bounds[column + 1]
         first = self._octets.take(starts)
-        if (quoted := first == ord('"')).any():
+        quoted = first == ord('"')
+        if quoted.any():
             return starts + quoted, ends - quoted, self._octets.take(starts + quoted)
+
         return starts, ends, first
 
     def _decode(self, starts: Array, ends: Array) -> list[str]:
@@ -213,13 +232,17 @@ class _NumpyBlock:
         lengths = ends - starts
         if _has_leading_zero(self._octets, starts, lengths, first):
             return None
+
         numbers, parsed = parse_decimals(self._data, ends, lengths, first == ord("-"))
         if not parsed.all():
             numbers[~parsed] = np.nan
-            if len(rows := np.flatnonzero(~parsed & (ends > starts))):
-                if (others := _parse_plain(self._decode(starts[rows], ends[rows]))) is None:
+            rows = np.flatnonzero(~parsed & (ends > starts))
+            if len(rows):
+                others = _parse_plain(self._decode(starts[rows], ends[rows]))
+                if others is None:
                     return None
                 numbers[rows] = others
+
         self.slow_share += np.count_nonzero((~parsed & (lengths > 0)) | (lengths > 16)) / self._bounds[1:].size
         return numbers
 
@@ -231,12 +254,15 @@ class _NumpyBlock:
             hashes = lengths.astype(np.uint64)
             for word in words:
                 hashes = (hashes ^ hashes >> 29) * _HASH_MULTIPLIER + word
+
             ordered = np.sort(hashes)
             distinct = ordered[np.append(True, ordered[1:] != ordered[:-1])]
-            codes, samples = np.searchsorted(distinct, hashes), np.empty(len(distinct), np.intp)
+            codes = np.searchsorted(distinct, hashes)
+            samples = np.empty(len(distinct), np.intp)
             samples[codes] = np.arange(len(codes))
             if all((part[samples][codes] == part).all() for part in (lengths, *words)):
                 return self._decode(starts[samples], ends[samples]), codes
+
         return _encode(self._decode(starts, ends))
 
 
@@ -254,15 +280,19 @@ def _read_arrow(data: bytes, delimiter: str, width: int, numeric: Collection[int
 
     if data.startswith(codecs.BOM_UTF8):  # PyArrow would strip it
         return None
+
     # Integers are read as floats too, because PyArrow's integers may be hexadecimal, and lose the sign of -0.
     types = dict.fromkeys(map(str, numeric), pa.float64())
     types |= dict.fromkeys(map(str, textual), pa.dictionary(pa.int32(), pa.string()))
+
     try:
         return arrow_csv.read_csv(
             pa.BufferReader(data),
-            arrow_csv.ReadOptions(use_threads=False, block_size=len(data) + 1, column_names=[*map(str, range(width))]),
+            arrow_csv.ReadOptions(
+                use_threads=False, block_size=len(data) + 1, column_names=list(map(str, range(width)))
+            ),
             arrow_csv.ParseOptions(delimiter=delimiter),
-            arrow_csv.ConvertOptions(column_types=types, include_columns=[*types], null_values=[*MISSING]),
+            arrow_csv.ConvertOptions(column_types=types, include_columns=list(types), null_values=list(MISSING)),
         ).combine_chunks()
     except (pa.ArrowInvalid, OverflowError):
         return None
@@ -273,16 +303,19 @@ class _ArrowBlock:
     """A block that PyArrow has converted. ``text`` holds its fields too if one may have a leading zero."""
 
     def __init__(self, table: Any, text: _NumpyBlock | None) -> None:
-        self._table, self._text = table, text
+        self._table = table
+        self._text = text
 
     def read_numbers(self, column: int) -> Array | None:
         if self._text is not None and self._text.is_padded(column):
             return self._text.read_numbers(column)
+
         array = self._table[str(column)].chunk(0)
         numbers = _view(array, np.float64)
         if array.null_count:
             valid = np.unpackbits(np.frombuffer(array.buffers()[0], np.uint8), count=len(array), bitorder="little")
             numbers = np.where(valid.view(bool), numbers, np.nan)
+
         return numbers if _is_plain(numbers, array.null_count) else None
 
     def read_strings(self, column: int) -> tuple[Sequence[str], Array]:

@@ -38,8 +38,10 @@ def parse_decimals(data: bytes, ends: Array, lengths: Array, negative: Array) ->
     >>> float(values[0]), parsed.tolist()
     (-12.5, [True, False])
     """
-    if has_signs := negative.any():
+    has_signs = negative.any()
+    if has_signs:
         lengths = lengths - negative
+
     longest = int(lengths.max())
     words = load_words(data, ends, lengths, min(max(longest, 1), 23))
     digits, points, fraction, parsed = _parse_word(words.reshape(-1))
@@ -52,9 +54,11 @@ def parse_decimals(data: bytes, ends: Array, lengths: Array, negative: Array) ->
         is_uniform = ((fraction == fraction.max()) | ~parsed).all()
         scale = _POWERS.take(fraction.max() if is_uniform else fraction)
         digits = _remove_point(digits, points, scale) / scale
+
     parsed &= (points <= 1) & (lengths > points)
     if has_signs:
         digits *= 1.0 - 2.0 * negative
+
     return digits, parsed
 
 
@@ -66,30 +70,41 @@ def _remove_point(digits: Array, points: Array, scale: Array) -> Array:
 def _merge_words(digits: Array, points: Array, fraction: Array, parsed: Array) -> tuple[Array, Array, Array]:
     """Combine results of :func:`_parse_word` of shape (words, n) into values, numbers of points and validity."""
     size = digits.shape[1]
-    mantissa, estimate, is_valid = np.zeros(size, np.uint64), np.zeros(size), np.ones(size, bool)
+    mantissa = np.zeros(size, np.uint64)
+
+    estimate = np.zeros(size)
+    is_valid = np.ones(size, bool)
     total_points, exponent = np.zeros((2, size), np.uint8)
     for word in range(len(digits)):
-        value, word_points = digits[word], np.ascontiguousarray(points[word])
+        value = digits[word]
+        word_points = np.ascontiguousarray(points[word])
         shift: Array | np.float64 = np.float64(1e8)
         exponent += 8 * total_points
+
         if word_points.any():
             value = _remove_point(value, word_points, _POWERS.take(fraction[word]))
-            shift, exponent = 1e8 - 9e7 * (word_points > 0), exponent + fraction[word]
+            shift = 1e8 - 9e7 * (word_points > 0)
+            exponent = exponent + fraction[word]
+
         mantissa = mantissa * shift.astype(np.int64).view(np.uint64) + value.astype(np.int64).view(np.uint64)
         estimate = estimate * shift + value
         total_points += word_points
         is_valid &= parsed[word]
+
     scale = _POWERS.take(exponent, mode="clip")
     if estimate.max() < 1e15:
         return estimate / scale, total_points, is_valid
+
     is_valid &= (estimate >= 0) & (estimate < 1e19)
     estimate *= is_valid
     rest = (mantissa - estimate.astype(np.uint64)).view(np.int64)
     quotient = estimate / scale
     product = quotient * scale
-    (q_high, q_low), (s_high, s_low) = _split(quotient), _split(scale)
+    q_high, q_low = _split(quotient)
+    s_high, s_low = _split(scale)
     error = q_high * s_high - product + q_high * s_low + q_low * s_high + q_low * s_low
     correction = (estimate - product - error + rest) / scale
+
     # The correction has a relative error below 1e-15, so only a value next to a rounding boundary is left to float.
     values = quotient + correction * (1 + 1e-12)
     return values, total_points, is_valid & (values == quotient + correction * (1 - 1e-12))
@@ -109,6 +124,7 @@ def load_words(data: bytes, ends: Array, lengths: Array, longest: int) -> Array:
     words = np.ndarray((len(data) - size + 1,), masks.dtype, data, strides=(1,))[ends - size].view("<u8")
     words ^= ord("0") * _EACH_BYTE
     words &= masks.take(lengths, mode="clip").view("<u8")
+
     return words.reshape(len(ends), -1)
 
 
@@ -123,12 +139,16 @@ def _parse_word(words: Array) -> tuple[Array, Array, Array, Array]:
     if others.any():
         words ^= others * (ord(".") ^ ord("0"))
         parsed = words & (others * 0xFF) == 0
-        points, fraction = np.bitwise_count(others), np.bitwise_count(0 - (others << 8)) >> 3
+        points = np.bitwise_count(others)
+        fraction = np.bitwise_count(0 - (others << 8)) >> 3
     else:
-        parsed, (points, fraction) = np.ones(len(words), bool), np.zeros((2, len(words)), np.uint8)
+        parsed = np.ones(len(words), bool)
+        points, fraction = np.zeros((2, len(words)), np.uint8)
+
     for bits, mask in ((8, 0x00FF00FF00FF00FF), (16, 0x0000FFFF0000FFFF), (32, 0)):  # merge pairs of adjacent groups
         words *= 10 ** (bits // 8) << bits | 1
         words >>= bits
         if mask:
             words &= mask
+
     return words.view("<i8").astype(np.float64), points, fraction, parsed

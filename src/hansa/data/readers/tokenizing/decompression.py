@@ -47,9 +47,11 @@ def _iter_chunks(path: Path, file: BufferedReader, only_compressed: bool = False
     """Yield each chunk with the number of bytes up to its end."""
     try:
         with ExitStack() as stack:
-            stream, size = _open_stream(path, file, stack), 0
+            stream = _open_stream(path, file, stack)
+            size = 0
             if stream is file and only_compressed:
                 return
+
             limit = 0 if stream is file else limits.get_max_decompressed_bytes(path.stat().st_size, is_text=True)
             while chunk := stream.read(_CHUNK_BYTES):
                 size += len(chunk)
@@ -67,6 +69,7 @@ def _open_stream(path: Path, file: BufferedReader, stack: ExitStack) -> Any:
     for magic, description in _OTHER_FORMATS:
         if start.startswith(magic):
             raise DataError(f"{path} is {description}")
+
     if start.startswith(b"\x1f\x8b"):
         return stack.enter_context(gzip.GzipFile(fileobj=file))
     if start.startswith(b"BZh"):
@@ -75,12 +78,14 @@ def _open_stream(path: Path, file: BufferedReader, stack: ExitStack) -> Any:
         return stack.enter_context(lzma.LZMAFile(file))
     if not start.startswith(b"PK\x03\x04"):
         return file
+
     archive = stack.enter_context(zipfile.ZipFile(file))
     members = [name for name in archive.namelist() if not name.endswith("/") and "__MACOSX" not in name]
     if "[Content_Types].xml" in members:
         raise DataError(f"{path} is an Excel workbook; save the sheet as CSV")
     if len(members) != 1:
         raise DataError(f"{path} holds {len(members)} files; extract it and load one of them")
+
     return _open_member(archive, archive.getinfo(members[0]), file, stack)
 
 
@@ -93,7 +98,8 @@ def _open_member(archive: zipfile.ZipFile, member: zipfile.ZipInfo, file: Buffer
 
 def iter_line_chunks(path: Path) -> Generator[bytes, None, None]:
     """Like :func:`iter_decompressed`, but also check the limits on a line's length and on its number of fields."""
-    max_length, max_columns = limits.get_max_line_length(), limits.get_max_columns()
+    max_length = limits.get_max_line_length()
+    max_columns = limits.get_max_columns()
     line = bytearray()
     for chunk in iter_decompressed(path):
         step = max(min(max_length, max_columns), 1 << 10)  # a line within one step needs no check
@@ -106,10 +112,13 @@ def iter_line_chunks(path: Path) -> Generator[bytes, None, None]:
                     f"{path} has a line of more than {max_length:,} bytes, which is the limit; check that it is a CSV "
                     "file, or raise the environment variable HANSA_MAX_LINE_LENGTH"
                 )
+
             if end >= 0:
                 _check_fields(path, line, max_columns)
                 line = bytearray(piece[end + 1 :])
+
         yield chunk
+
     _check_fields(path, line, max_columns)
 
 

@@ -60,27 +60,36 @@ def read_body(body: CsvBody) -> tuple[list[Sequence[str]], Array]:
     is_supported = codecs.lookup(body.encoding).name.startswith(_ASCII_SUPERSETS) and body.delimiter.isascii()
     if not is_supported or body.delimiter in ' "\r\n' or body.width < 2:
         raise IrregularCsv
+
     source = _TextSource(body)
+
     # A bytearray grows in place, whereas concatenating blocks at the end would double the peak memory.
     numbers = {column: bytearray() for column in range(body.width)}
-    strings, line_numbers, line = dict[int, _StringBuilder](), bytearray(), body.skipped
+    strings = dict[int, _StringBuilder]()
+    line_numbers = bytearray()
+    line = body.skipped
     for block, row_lines, lines in _tokenize(body, numbers, strings):
-        for column in [*numbers]:
-            if (values := block.read_numbers(column)) is not None:
+        for column in list(numbers):
+            values = block.read_numbers(column)
+            if values is not None:
                 numbers[column] += values.data
                 continue
             del numbers[column]
             if line == body.skipped:  # otherwise the column's earlier text takes a second pass
                 strings[column] = _StringBuilder()
+
         for column, builder in strings.items():
             builder.extend(*block.read_strings(column))
+
         line_numbers += (row_lines + line).astype(np.uint32).data
         line += lines
+
     columns = {column: builder.finish() for column, builder in strings.items()}
-    columns |= _read_strings(body, {*range(body.width)} - numbers.keys() - strings.keys())
-    source.unread = {*numbers}
+    columns |= _read_strings(body, set(range(body.width)) - numbers.keys() - strings.keys())
+    source.unread = set(numbers)
     for column, buffer in numbers.items():
         columns[column] = NumberCells(np.frombuffer(buffer), None, partial(source.read, column), is_text=True)
+
     return [columns[column] for column in range(body.width)], np.frombuffer(line_numbers, np.uint32)
 
 
@@ -90,17 +99,21 @@ def find_blank_rows(columns: Sequence[Sequence[str]]) -> Array:
     for cells in columns:
         if isinstance(cells, NumberCells) and blank.any():
             blank &= cells.absent
+
     for cells in sorted(columns, key=lambda cells: isinstance(cells, NumberCells)):
         if blank.any():
             blank &= match_cells(cells, frozenset([""]))
+
     return np.flatnonzero(blank)
 
 
 def _read_strings(body: CsvBody, columns: Collection[int]) -> dict[int, Sequence[str]]:
     builders = {column: _StringBuilder() for column in columns}
-    for tokenized in _tokenize(body, (), builders) if builders else ():
-        for column, builder in builders.items():
-            builder.extend(*tokenized.block.read_strings(column))
+    if builders:
+        for tokenized in _tokenize(body, (), builders):
+            for column, builder in builders.items():
+                builder.extend(*tokenized.block.read_strings(column))
+
     return {column: builder.finish() for column, builder in builders.items()}
 
 
@@ -110,36 +123,47 @@ def _tokenize(body: CsvBody, numeric: Collection[int], textual: Collection[int])
     for data in _iter_blocks(body, min(body.width * _BYTES_PER_COLUMN, _MAX_BLOCK_BYTES)):
         if b"\0" in data:
             raise IrregularCsv
+
         try:
-            utf8 = (
-                data if data.isascii() else normalize("NFC", data.decode(body.encoding.removesuffix("-sig"))).encode()
-            )
+            if data.isascii():
+                utf8 = data
+            else:
+                utf8 = normalize("NFC", data.decode(body.encoding.removesuffix("-sig"))).encode()
         except UnicodeError:
             raise IrregularCsv from None
+
         yield tokenizer.tokenize(utf8, numeric, textual)
 
 
 def _iter_blocks(body: CsvBody, size: int) -> Iterator[bytes]:
     """Yield the lines after ``body.skipped`` in blocks of about ``size`` bytes that end outside quotes."""
-    pending, skipped, wanted = bytearray(), 0, size
+    pending = bytearray()
+    skipped = 0
+    wanted = size
     with closing(iter_line_chunks(body.path)) as chunks:
         for chunk in chunks:
             if not pending and not skipped:
                 chunk = chunk.removeprefix(codecs.BOM_UTF8)
+
             pending += chunk
             while skipped < body.skipped and (end := pending.find(b"\n") + 1):
                 if b"\r" in pending[:end].removesuffix(b"\r\n"):
                     raise IrregularCsv
                 del pending[:end]
                 skipped += 1
+
             while skipped == body.skipped and len(pending) >= wanted:
-                if end := find_block_end(pending, wanted):
+                end = find_block_end(pending, wanted)
+                if end:
                     yield bytes(memoryview(pending)[:end])
                     del pending[:end]
                 wanted = size if end else 2 * wanted
+
     if skipped < body.skipped:
         raise IrregularCsv
-    if rest := bytes(pending).rstrip(b"\r\n"):
+
+    rest = bytes(pending).rstrip(b"\r\n")
+    if rest:
         yield rest + b"\n"
 
 
@@ -151,9 +175,11 @@ def find_block_end(data: bytearray, size: int) -> int:
         if quotes % 2 == 0:
             return end
         start = data.rfind(b"\n", 0, end - 1) + 1
-        quotes, end = quotes - data.count(b'"', start, end), start
+        quotes = quotes - data.count(b'"', start, end)
+        end = start
         if not end and size > _MAX_BLOCK_BYTES:
             break
+
     return last  # a quote within an unquoted field, such as an inch mark, is never closed
 
 
@@ -167,22 +193,25 @@ class _StringBuilder:
         self._plain: StringColumn | None = None
 
     def extend(self, distinct: Sequence[str], codes: Array) -> None:
-        stripped = [*map(str.strip, distinct)]
+        stripped = list(map(str.strip, distinct))
         if self._plain is not None:
             self._plain.extend(map(stripped.__getitem__, codes.tolist()))
             return
+
         recode = [self._index.setdefault(text, len(self._index)) for text in stripped]
         self._codes.append(np.array(recode, np.min_scalar_type(len(self._index)))[codes])
+
         if len(self._index) > _MAX_DICTIONARY:
-            self._plain, dictionary = StringColumn(), [*self._index]
+            self._plain, dictionary = StringColumn(), list(self._index)
             for part in self._codes:
                 self._plain.extend(map(dictionary.__getitem__, part.tolist()))
-            self._index, self._codes = {}, []
+            self._index = {}
+            self._codes = []
 
     def finish(self) -> Sequence[str]:
         if self._plain is not None:
             return self._plain
-        return DictionaryCells.of([*self._index], np.concatenate(self._codes))
+        return DictionaryCells.of(list(self._index), np.concatenate(self._codes))
 
 
 @final
@@ -190,7 +219,9 @@ class _TextSource:
     """Reads the text of numeric columns from the file again, for the few options and errors that need it."""
 
     def __init__(self, body: CsvBody) -> None:
-        self._body, self._version, self._passes = body, self._get_version(body.path), 0
+        self._body = body
+        self._version = self._get_version(body.path)
+        self._passes = 0
         self._texts: dict[int, Sequence[str]] = {}
         self.unread: set[int] = set()
 

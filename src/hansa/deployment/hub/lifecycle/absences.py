@@ -62,6 +62,7 @@ class Absentees:
         for node in self._hosts[run]:
             if not self._connected(node) and node not in self._timers:
                 self.disconnect(node)
+
         self.announce(run)
 
     def forget(self, run: str) -> None:
@@ -78,10 +79,12 @@ class Absentees:
         """Let rounds wait for a node again, and send it the absences that it may have missed or forgotten."""
         self._cancel_timers(node)
         self._offline.discard(node)
+
         for run in self._list_runs(node):
             if node in self._reported:
                 self._run_events.record(run, "status", f"{node} reconnected", party=node)
             self.announce(run, also_to=node)
+
         self._reported.discard(node)
 
     def disconnect(self, node: str, *, shut_down: bool = False) -> None:
@@ -95,17 +98,24 @@ class Absentees:
 
     def announce(self, run: str, *, also_to: str = "") -> None:
         """Tell a run's programs who is absent if that has changed, and the node ``also_to`` in any case."""
-        record, seats, supervisor = self._run_events.get(run), self._list_seats(run), self._get_supervisor()
+        record = self._run_events.get(run)
+        seats = self._list_seats(run)
+        supervisor = self._get_supervisor()
         assert supervisor is not None
-        plan, round = record.described, (record.round or 0) + 1
+        plan = record.described
+        round = (record.round or 0) + 1
         gone = [seat.party for seat in seats if seat.finished >= 2]
         offline = [s.party for s in seats if s.host in self._offline and not s.finished]
+
         # Without a quorum among the rest, rounds wait as if nothing were known; none is skipped for lack of parties.
         if any(is_irreplaceable(plan, party) for party in offline) or explain_shortfall(plan, seats, {*gone, *offline}):
             offline = []
-        changed, self._announced[run] = self._announced[run] != (offline, gone), (offline, gone)
+
+        changed = self._announced[run] != (offline, gone)
+        self._announced[run] = (offline, gone)
         for party in gone:
             supervisor.excuse(run, party, round=round)
+
         supervisor.set_offline(run, offline, round)
         roles = {seat.party: plan.roles[plan.role_of(seat.party)] for seat in seats}
         for node in {seat.host for seat in seats if roles[seat.party].starts or not roles[seat.party].many} - {HUB}:
@@ -119,6 +129,7 @@ class Absentees:
     def _mark_offline(self, node: str) -> None:
         self._offline.add(node)
         self._report(node)
+
         for run in self._list_runs(node):
             self.announce(run)
             if any(seat.host == node and seat.party in self.get_offline(run) for seat in self._list_seats(run)):
@@ -130,6 +141,7 @@ class Absentees:
         """Record in each affected run that a node is offline, and how long a round may wait for it."""
         if node in self._reported:
             return
+
         self._reported.add(node)
         for run in self._list_runs(node):
             wait = self._run_events.get(run).described.summary.terms.wait

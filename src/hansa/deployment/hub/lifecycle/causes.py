@@ -40,9 +40,13 @@ def explain_shortfall(plan: Described, seats: Sequence[Seat], absent: Collection
     terms = plan.summary.terms
     clients = [seat.party for seat in seats if plan.is_one_of_several(seat.party)]
     n_remaining = sum(party not in absent and (terms.named is None or party in terms.named) for party in clients)
-    if n_remaining >= (quorum := terms.fewest(clients)):
+    quorum = terms.fewest(clients)
+    if n_remaining >= quorum:
         return ""
-    return f"only {n_remaining} left, but a round needs {quorum}" if n_remaining else "no party is left"
+    if n_remaining:
+        return f"only {n_remaining} left, but a round needs {quorum}"
+
+    return "no party is left"
 
 
 def label_failure(kind: str) -> str:
@@ -57,11 +61,14 @@ def to_ending(trouble: Trouble) -> Ending:
 
 def explain_missing(record: Record, seats: Sequence[Seat], missing: Sequence[Seat]) -> Ending:
     """Return the end of a run that cannot start because the ``missing`` parties did not accept."""
-    plan, request = record.described, request_of(record)
+    plan = record.described
+    request = request_of(record)
+
     # Parties that refused come first, because the cause names only the first few.
     missing = sorted(missing, key=lambda seat: (plan.is_one_of_several(seat.party), seat.answer != "refused"))
     reasons = "; ".join(_describe_answer(seat) for seat in missing[:MAX_LISTED])
     reasons += f"; and {len(missing) - MAX_LISTED} more" if len(missing) > MAX_LISTED else ""
+
     if needs_everyone(plan):
         cause = f"a vertical run needs all its parties: {reasons}"
         remedy = "contact their owners, or name other nodes in [deployment.roles]"
@@ -76,6 +83,7 @@ def explain_missing(record: Record, seats: Sequence[Seat], missing: Sequence[Sea
             "contact their owners, exclude them by naming the others with --parties, or submit with a lower "
             "--min-parties"
         )
+
     names = dict.fromkeys([*(role.data for role in request.roles.values() if role.data), request.data])
     for name in names:
         if any(seat.answer == "refused" and _rejects_dataset(seat.reason, name) for seat in missing):
@@ -87,6 +95,7 @@ def explain_missing(record: Record, seats: Sequence[Seat], missing: Sequence[Sea
     else:
         if all(seat.answer != "refused" for seat in missing):
             remedy = f"once they are ready, ask them again with: hansa resume {record.run}; or {remedy}"
+
     return failed("joining", cause, missing[0].party if len(missing) == 1 else "", remedy)
 
 
@@ -105,4 +114,5 @@ def _describe_answer(seat: Seat) -> str:
         return f"{name} is {seat.reason}"
     if seat.answer == "pending":
         return f"the owner of {name} has not approved it in time"
+
     return f"{name} {'refused' if seat.answer else 'did not answer'}" + (f" ({seat.reason})" if seat.reason else "")

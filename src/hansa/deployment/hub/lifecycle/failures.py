@@ -83,6 +83,7 @@ class Failures:
         root = self._find_root(trouble)
         if root is None:
             return to_ending(trouble)
+
         return replace(
             root,
             cause=f"{root.cause}; then {trouble.party} failed: {trouble.cause}",

@@ -24,10 +24,13 @@ def list_datasets(record: Record) -> dict[str, str]:
 
 def describe_deployment(record: Record, view: RunView, timeline: Timeline) -> dict[str, Any]:
     """Return the entries to merge into ``status.json``; :mod:`hansa.reporting.facts` reads them."""
-    plan, datasets = record.described, list_datasets(record)
+    plan = record.described
+    datasets = list_datasets(record)
+
     # The roles of one party come first, so that the limit never cuts off a server.
     seats = sorted(view.participants, key=lambda seat: plan.is_one_of_several(seat.party))[:MAX_MEMBERS]
     roles = {seat.party: plan.role_of(seat.party) for seat in seats}
+
     return {
         "status": record.status,
         "began": timeline.began or record.created,

@@ -45,7 +45,8 @@ class _Tally:
         for name, value in () if record is None else record.metrics.items():
             _, low, high = self.metrics.get(name, (value, math.inf, -math.inf))
             if math.isfinite(value):
-                low, high = min(low, value), max(high, value)
+                low = min(low, value)
+                high = max(high, value)
             if len(name) <= _MAX_NAME_CHARS:
                 self.metrics[name] = value, low, high
 
@@ -60,12 +61,16 @@ class Summaries:
     """
 
     def __init__(self, table: RunTable, clock: Callable[[], float]) -> None:
-        self._table, self._clock = table, clock
+        self._table = table
+        self._clock = clock
         self._get_tally = lru_cache(_CACHED_RUNS)(lambda _run: _Tally())
 
     async def answer(self, request: SummarizeRuns, may_see: Callable[[Record], bool]) -> RunSummaries:
         """Summarize those of the requested runs whose metrics the caller may see."""
-        summaries, size, covered, start = list[RunSummary](), 0, 0, time.monotonic()
+        summaries = list[RunSummary]()
+        size = 0
+        covered = 0
+        start = time.monotonic()
         for run in request.runs:
             record = self._table.get(run)
             if record is not None and may_see(record):
@@ -74,23 +79,30 @@ class Summaries:
                 if summaries and size > _MAX_BYTES:
                     break
                 summaries.append(summary)
+
             covered += 1
             if time.monotonic() - start > _MAX_SECONDS:
                 break
+
         return RunSummaries(tuple(summaries), covered)
 
     async def _summarize(self, record: Record) -> RunSummary:
-        tally, statement = self._get_tally(record.run), record.described.statement
+        tally = self._get_tally(record.run)
+        statement = record.described.statement
+
         while events := self._table.events(record.run, tally.after):
             for event in events:
                 tally.add(event)
             await asyncio.sleep(0)
+
         settings = msgspec.json.encode({} if statement is None else statement.settings)
         return RunSummary(
-            record.run,
-            settings if len(settings) <= _MAX_SETTINGS_BYTES else b"{}",
-            tuple(dict.fromkeys(list_datasets(record).values())),
-            dict(tally.metrics),
-            None if tally.timeline.began is None else tally.timeline.measure_seconds(record.ended or self._clock()),
-            statement.dp[0].epsilon if statement is not None and statement.dp else None,
+            run=record.run,
+            settings=settings if len(settings) <= _MAX_SETTINGS_BYTES else b"{}",
+            datasets=tuple(dict.fromkeys(list_datasets(record).values())),
+            metrics=dict(tally.metrics),
+            seconds=None
+            if tally.timeline.began is None
+            else tally.timeline.measure_seconds(record.ended or self._clock()),
+            epsilon=statement.dp[0].epsilon if statement is not None and statement.dp else None,
         )

@@ -68,32 +68,39 @@ def check(policy: Policy, plan: Plan | PlanSummary, request: RunRequest) -> None
             f"plan digest mismatch: the plan has {plan.digest[:16]}, but the request is for "
             f"{abbreviate(request.digest[:16])}. The plan changed in transit; submit it again."
         )
+
     if policy.rules and not policy.grants(request.data, request.submitter):
         _refuse(
             policy, "rules", f"do not let {abbreviate(request.submitter)} use the dataset {abbreviate(request.data)}"
         )
+
     protocol = registry.standard_name("protocols", plan.protocol)
     policy = policy.select(request.data, request.submitter, protocol)
     _require_listed(policy, "protocols", _standard_names("protocols", policy.protocols), protocol, show_list=True)
     for learner in filter(None, (plan.learner, *plan.own_learners)):
         _require_listed(policy, "learners", policy.learners, learner, show_list=True)
+
     _require_listed(policy, "submitters", policy.submitters, request.submitter)
     _require_listed(policy, "data", policy.data, request.data)
     if policy.digests and not any(digest in policy.digests for digest in digests):
         _refuse(policy, "digests", f"does not list this plan's digest {plan.digest[:16]}")
+
     for code in plan.code:
         if not registry.is_listed(code, policy.code):
             _require_listed(policy, "code", policy.code, code)
+
     if plan.served:
         _require_listed(policy, "servers", policy.servers, request.server)
     elif request.server:
         raise PolicyRefused(
             f"{protocol} has no server, but the request names {abbreviate(request.server)}; submit it again"
         )
+
     _check_stages(policy, plan)
     _check_sizes(policy, plan, request)
     for setting, reason in floors.find_violations(policy, plan, request.data, len(request.parties)):
         _refuse(policy, setting, reason)
+
     check_privacy(policy, plan, request.data)
     distrusts = plan.expense is not None and not policy.trust_hub and policy.limit_of(request.data) is not None
     if distrusts and (reason := floors.find_trust_in_hub(policy, plan, request.server == HUB)):
@@ -108,7 +115,8 @@ def check_local_data(policy: Policy, plan: PlanSummary, data: str, rows: int | N
 
 def check_lazy_batches(policy: Policy, plan: PlanSummary, smallest_batch: int | None) -> None:
     """Raise ``PolicyRefused`` if lazy data may give smaller batches than ``min_batch_size``."""
-    if reason := floors.find_lazy_violation(policy, plan, smallest_batch):
+    reason = floors.find_lazy_violation(policy, plan, smallest_batch)
+    if reason:
         _refuse(policy, "min_batch_size", reason)
 
 
@@ -118,7 +126,8 @@ def check_peers(policy: Policy, fingerprints: Mapping[str, str]) -> None:
     Raises:
         PolicyRefused: a machine is not listed, or presents another key.
     """
-    if reason := floors.find_unlisted_peer(policy, fingerprints):
+    reason = floors.find_unlisted_peer(policy, fingerprints)
+    if reason:
         _refuse(policy, "peers", reason)
 
 
@@ -137,17 +146,21 @@ def check_privacy(policy: Policy, plan: PlanSummary, data: str, spent: Sequence[
     limit = policy.limit_of(data)
     if limit is None:
         return
+
     if plan.expense is None:
         sums = plan.question or plan.protocol == "boosting"
         remedy = "set row_noise in [protocol]" if sums else "add a [privacy] table to the plan"
         _refuse(policy, "max_epsilon", f"= {limit:g} requires a privacy budget; {remedy}")
+
     run = (plan.expense, plan.expense.answers)
     relation = _require_relation(policy, spent, run)
     delta = plan.expense.delta if plan.expense.divergences else compose_deltas([run], policy.max_delta, relation)
     if delta > policy.max_delta:
         converted = "" if delta == plan.expense.delta else f", which the plan has under {relation.adjacency} adjacency"
         _refuse(policy, "max_delta", f"= {policy.max_delta:g} does not allow a delta of {delta:g}{converted}")
-    if (total := lifetime([*spent, run], policy.max_delta, relation=relation)) > limit:
+
+    total = lifetime([*spent, run], policy.max_delta, relation=relation)
+    if total > limit:
         spent_epsilon = lifetime(spent, policy.max_delta, relation=relation)
         detail = f", of which other runs on this dataset account for {spent_epsilon:.3g}" if spent_epsilon else ""
         scope = format_scope(compose_deltas([*spent, run], policy.max_delta, relation), *relation)
@@ -156,24 +169,32 @@ def check_privacy(policy: Policy, plan: PlanSummary, data: str, spent: Sequence[
 
 def _require_relation(policy: Policy, spent: Sequence[tuple[Expense, int]], run: tuple[Expense, int]) -> Relation:
     """Return the relation of a dataset's budget, after checking that the run has a guarantee under it."""
-    charged, offered = list_charges(spent), run[0].relation
+    charged = list_charges(spent)
+    offered = run[0].relation
     relation = find_relation(charged or [run], policy.relations)
     if relation is None or not count_steps(offered, relation):
-        kept, common = relation or policy.relations[-1], find_relation([*charged, run]) or RELATIONS[-1]
-        cause = (
-            "earlier runs on this dataset have no such guarantee; the node's owner can"
-            if charged and relation is None
-            else f"the plan's guarantee ({offered}) does not imply one; change the plan, or ask the node's owner to"
-        )
+        kept = relation or policy.relations[-1]
+        common = find_relation([*charged, run]) or RELATIONS[-1]
+        if charged and relation is None:
+            cause = "earlier runs on this dataset have no such guarantee; the node's owner can"
+        else:
+            cause = f"the plan's guarantee ({offered}) does not imply one; change the plan, or ask the node's owner to"
         remedy = f'set epsilon_unit = "{common.unit}" and epsilon_adjacency = "{common.adjacency}"'
         _refuse(policy, "max_epsilon", f"is a budget for one relation ({kept}), but {cause} {remedy}")
+
     return relation
 
 
 def check_question(
-    policy: Policy, plan: PlanSummary, data: str, run: str, parties: Collection[str],
-    answered: Sequence[tuple[str, Answered]], *, target: str = "",
-) -> None:  # fmt: skip
+    policy: Policy,
+    plan: PlanSummary,
+    data: str,
+    run: str,
+    parties: Collection[str],
+    answered: Sequence[tuple[str, Answered]],
+    *,
+    target: str = "",
+) -> None:
     """Check an analytics query against the query limit, and against differencing attacks.
 
     Answers over different sets of parties can be added and subtracted to isolate a group of parties that belong to
@@ -195,30 +216,38 @@ def check_question(
     """
     if not plan.question:
         return
-    min_parties, max_queries = policy.min_parties, policy.max_queries.get(data, policy.max_queries.get(ANY))
+
+    min_parties = policy.min_parties
+    max_queries = policy.max_queries.get(data, policy.max_queries.get(ANY))
     if max_queries is not None and len({query_run for query_run, _ in answered} - {run}) >= max_queries:
         _refuse(policy, "max_queries", f"= {max_queries} allows no more queries on this dataset")
+
     # Retrying this run with the same parties reveals the same sums, so it is not a repeat.
     repeats = [
-        query for query_run, query in answered
-        if query.question == plan.question and not (query_run == run and {*query.parties} == {*parties})
-    ]  # fmt: skip
+        query
+        for query_run, query in answered
+        if query.question == plan.question and not (query_run == run and set(query.parties) == set(parties))
+    ]
     if min_parties < 2:
         return
+
     if repeats and (plan.terms.quorum < 1 or not all(query.whole for query in repeats)):
         _refuse(
-            policy, "min_parties",
+            policy,
+            "min_parties",
             f"= {min_parties} does not allow repeating this query, because the parties in each answer are not all "
             "known; only a query first run with quorum = 1 and secure_sum can be repeated",
-        )  # fmt: skip
+        )
+
     overlapping = [query.parties for _, query in answered if query.overlaps(plan, target)]
     if overlapping and (group_size := floors.min_isolated_group([parties, *overlapping])) < min_parties:
         _refuse(
-            policy, "min_parties",
+            policy,
+            "min_parties",
             f"= {min_parties} does not allow repeating this query: different parties answered a query on the same "
             f"columns, and differencing the answers would reveal the sum over {group_size} of them; query the "
             "same parties",
-        )  # fmt: skip
+        )
 
 
 def _standard_names(group: str, names: Sequence[str]) -> list[str]:
@@ -227,18 +256,18 @@ def _standard_names(group: str, names: Sequence[str]) -> list[str]:
 
 
 def _check_stages(policy: Policy, plan: PlanSummary) -> None:
-    names, forbidden = (
-        _standard_names("stages", [stage.name for stage in plan.stages]),
-        _standard_names("stages", policy.forbid),
-    )
+    names = _standard_names("stages", [stage.name for stage in plan.stages])
+    forbidden = _standard_names("stages", policy.forbid)
     protocol = registry.standard_name("protocols", plan.protocol)
     for name in (*names, *(plan.safeguards.nested_stages if plan.safeguards else ())):
         if name in forbidden:
             _refuse(policy, "forbid", f"= {_quoted(forbidden)} does not allow the stage {name}")
+
     for requirement in policy.require:
         required = registry.standard_name("stages", requirement.stage)
         if not plan.stages:
             _refuse(policy, "require", f"requires the stage {required}, but {protocol} uses no aggregation")
+
         reasons = [
             _violated_bound(stage, requirement)
             for stage, name in zip(plan.stages, names, strict=True)
@@ -256,10 +285,12 @@ def _violated_bound(stage: StageSummary, requirement: Required) -> str:
         value = stage.numbers.get(name)
         if value is None or not value >= bound:
             return f"{name} of at least {bound:g}, not {value}"
+
     for name, bound in requirement.most.items():
         value = stage.numbers.get(name)
         if value is None or not value <= bound:
             return f"{name} of at most {bound:g}, not {value}"
+
     return ""
 
 
@@ -269,7 +300,11 @@ def _check_sizes(policy: Policy, plan: PlanSummary, request: RunRequest) -> None
         raise PolicyRefused(
             f"the plan's privacy budget assumes {terms.needs} parties with data, but the run has {len(request.parties)}"
         )
-    min_aggregate, rounds, wait = terms.fewest(frozenset(request.parties)), terms.rounds, terms.wait
+
+    min_aggregate = terms.fewest(frozenset(request.parties))
+    rounds = terms.rounds
+    wait = terms.wait
+
     if plan.group_size == 1 < policy.min_parties:
         _refuse(
             policy,
@@ -283,6 +318,7 @@ def _check_sizes(policy: Policy, plan: PlanSummary, request: RunRequest) -> None
             "min_parties",
             f"= {policy.min_parties} does not allow groups of {plan.group_size}, whose sums the aggregator sees",
         )
+
     if min_aggregate < policy.min_parties:
         _refuse(
             policy,
@@ -297,6 +333,7 @@ def _check_sizes(policy: Policy, plan: PlanSummary, request: RunRequest) -> None
             "protocol's min_rows, or set row_noise with an epsilon of at most 10. A survival or Cox query also needs "
             "a grid, and no robust errors",
         )
+
     if terms.common is not None and terms.common < policy.min_intersection:
         _refuse(
             policy,
@@ -306,12 +343,14 @@ def _check_sizes(policy: Policy, plan: PlanSummary, request: RunRequest) -> None
         )
     if policy.max_rounds and (rounds is None or not rounds <= policy.max_rounds):
         _refuse(policy, "max_rounds", f"= {policy.max_rounds} does not allow {_or_unlimited(rounds)} rounds")
+
     max_rows = policy.max_rows_per_day.get(request.data, policy.max_rows_per_day.get(ANY))
     if max_rows is not None and terms.rows_a_day is not None and terms.rows_a_day > max_rows:
         requested = f"predictions for {terms.rows_a_day} rows in 24 hours"
         if terms.rows_a_day == UNCOUNTED:
             requested = f"{plan.protocol}, which does not count rows; use prediction_service"
         _refuse(policy, "max_rows_per_day", f"= {max_rows} does not allow {requested}")
+
     if wait is None or not wait <= policy.max_deadline:
         _refuse(
             policy,
@@ -333,9 +372,11 @@ def _require_listed(
 ) -> None:
     if is_listed(requested, allowed):
         return
+
     description = requested if show_list else abbreviate(requested)
     if not allowed:
         _refuse(policy, setting, f"allows nothing, so it does not allow {description}")
+
     _refuse(policy, setting, f"{'= ' + _quoted(allowed) + ' ' if show_list else ''}does not allow {description}")
 
 

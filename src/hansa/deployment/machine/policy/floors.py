@@ -42,9 +42,11 @@ def validate_floors(floors: Floors) -> Iterator[str]:
         yield f"min_quorum must be between 0 and 1, not {floors.min_quorum:g}"
     if floors.min_batch_size < 1:
         yield f"min_batch_size must be at least 1, not {floors.min_batch_size}"
+
     for data, limit in floors.max_label_epsilon.items():
         if not (isfinite(limit) and limit > 0):
             yield f"max_label_epsilon of {data!r} must be a positive number, not {limit:g}"
+
     for name, fingerprint in floors.peers.items():
         try:
             party_name(name)
@@ -52,7 +54,8 @@ def validate_floors(floors: Floors) -> Iterator[str]:
             yield f"peers contains {name!a}, which is not a valid node name"
         if not re.fullmatch(r"[0-9a-f]{32}", _normalize(fingerprint)):
             yield f"peers: the key fingerprint of {name!a} must be 32 hexadecimal digits, as `hansa join` prints it"
-    if len({*map(_normalize, floors.peers.values())}) < len(floors.peers):
+
+    if len(set(map(_normalize, floors.peers.values()))) < len(floors.peers):
         yield "peers lists one key fingerprint under several names"
 
 
@@ -61,32 +64,39 @@ def find_violations(floors: Floors, plan: PlanSummary, data: str, parties: int) 
     safeguards = plan.safeguards
     if safeguards is None:  # 0.2.0 examined the offer, before these settings existed
         raised = {
-            "min_key_level": floors.min_key_level == "128-bit", "min_quorum": floors.min_quorum > 0,
-            "min_batch_size": floors.min_batch_size > 1, "max_label_epsilon": bool(floors.max_label_epsilon),
+            "min_key_level": floors.min_key_level == "128-bit",
+            "min_quorum": floors.min_quorum > 0,
+            "min_batch_size": floors.min_batch_size > 1,
+            "max_label_epsilon": bool(floors.max_label_epsilon),
             "published_only": floors.published_only,
-        }  # fmt: skip
+        }
         reason = "cannot be checked for an offer that an earlier release stored; submit the run again"
         yield from ((setting, reason) for setting in raised if raised[setting])
         return
+
     if safeguards.key_level is not None:
         setting, level = safeguards.key_level
         if KEY_LEVELS.index(level) < KEY_LEVELS.index(floors.min_key_level):
             risk = ", whose keys protect nothing" if level == "toy" else ""
             minimum = f'= "{floors.min_key_level}"'
             yield "min_key_level", f'{minimum} does not allow {setting} = "{level}"{risk}; set {setting} {minimum}'
+
     if floors.min_quorum and plan.terms.drawing in ("poisson", "any"):
         yield "min_quorum", f"= {floors.min_quorum:g} does not allow cohorts of variable size; use another sampling"
     if safeguards.quorum < floors.min_quorum:
         yield "min_quorum", f"= {floors.min_quorum:g} does not allow a quorum of {safeguards.quorum:g}; raise it"
+
     if safeguards.batch_size is not None and safeguards.batch_size < floors.min_batch_size:
         yield (
             "min_batch_size",
             f"= {floors.min_batch_size} does not allow batch_size = {safeguards.batch_size}; raise it",
         )
+
     if safeguards.min_train_rows is not None and safeguards.min_train_rows < floors.min_batch_size:
         cause = f"an intersection that may leave {safeguards.min_train_rows} training rows"
         remedy = "raise min_intersection in the plan's PSI settings"
         yield "min_batch_size", f"= {floors.min_batch_size} does not allow {cause}; {remedy}"
+
     limit = floors.max_label_epsilon.get(data, floors.max_label_epsilon.get("*"))
     if limit is not None and safeguards.uses_labels:
         if safeguards.label_epsilon is None:
@@ -97,6 +107,7 @@ def find_violations(floors: Floors, plan: PlanSummary, data: str, parties: int) 
                 "max_label_epsilon",
                 f"= {limit:g} does not allow label_epsilon = {safeguards.label_epsilon:g}; lower it",
             )
+
     if floors.published_only and (unpublished := describe_unpublished(safeguards.constructions, parties)):
         yield "published_only", f"does not allow {unpublished}"
 
@@ -112,11 +123,15 @@ def find_data_violations(
     if labelled and scores and {data, "*"} & floors.max_label_epsilon.keys():
         remedy = "use online_prediction, or a dataset without labels"
         yield "max_label_epsilon", f"does not allow joint_prediction's metrics of the true labels; {remedy}"
-    safeguards, minimum = plan.safeguards, floors.min_batch_size
+
+    safeguards = plan.safeguards
+    minimum = floors.min_batch_size
     if safeguards is None or not train_rows or not plan.learner or minimum == 1:
         return
+
     if train_rows // safeguards.disjoint_batches < minimum:
         yield "min_batch_size", f"= {minimum} does not allow training on this dataset, which has too few rows"
+
     for size in safeguards.ragged_sizes:
         if 0 < train_rows % size < minimum:
             remedy = "choose another batch_size, or set drop_last = true in a torch learner"
@@ -136,13 +151,16 @@ def find_lazy_violation(floors: Floors, plan: PlanSummary, smallest_batch: int |
         return ""
     if plan.own_learners or registry.standard_name("learners", plan.learner) not in ("torch", "torch_loop"):
         return f"= {minimum} cannot be enforced on lazy data that this learner batches itself; use torch or torch_loop"
+
     if smallest_batch is None:
         remedy = "bind arrays, a map-style Dataset, or a DataLoader with a batch_size"
         return f"= {minimum} cannot be enforced on a stream or a custom batch sampler; {remedy}"
+
     if 0 < smallest_batch < minimum:
         return (
             f"= {minimum} does not allow the batches of this dataset's loader; raise its batch_size, or set drop_last"
         )
+
     return ""
 
 
@@ -150,6 +168,7 @@ def find_trust_in_hub(floors: Floors, plan: PlanSummary, hub_serves: bool) -> st
     """Describe how the epsilon of a budgeted plan depends on the hub's honesty; empty if it does not."""
     if plan.expense is None or not plan.expense.divergences or plan.expense.noise == "local":
         return ""
+
     remedy = 'use unit = "example" or local DP'
     if plan.expense.noise != "distributed" and hub_serves:
         return f"noise that the hub adds; {remedy}, or run the server on a node"
@@ -157,16 +176,18 @@ def find_trust_in_hub(floors: Floors, plan: PlanSummary, hub_serves: bool) -> st
         return f"amplification by sampling, because the hub sees the cohorts; {remedy}, or round-robin sampling"
     if not floors.peers:
         return f"the noise of nodes that the hub could invent; {remedy}, or ask the node's owner to list its peers"
+
     return ""
 
 
 def find_unlisted_peer(floors: Floors, fingerprints: Mapping[str, str]) -> str:
     """Return why ``peers`` rejects one of these machines, given by name with their key fingerprints; empty if none."""
-    for name, fingerprint in sorted(fingerprints.items()) if floors.peers else ():
-        if name not in floors.peers:
-            return f"does not list {name}; run the plan without it"
-        if _normalize(floors.peers[name]) != _normalize(fingerprint):
-            return f"lists another key for {name} than the offered one, {fingerprint}; verify it with its owner"
+    if floors.peers:
+        for name, fingerprint in sorted(fingerprints.items()):
+            if name not in floors.peers:
+                return f"does not list {name}; run the plan without it"
+            if _normalize(floors.peers[name]) != _normalize(fingerprint):
+                return f"lists another key for {name} than the offered one, {fingerprint}; verify it with its owner"
     return ""
 
 
@@ -177,7 +198,7 @@ def min_isolated_group(party_sets: Sequence[Collection[str]]) -> int:
     (2, 1)
     """
     return min(
-        Counter(tuple(party in party_set for party_set in party_sets) for party in {*chain(*party_sets)}).values()
+        Counter(tuple(party in party_set for party_set in party_sets) for party in set(chain(*party_sets))).values()
     )
 
 

@@ -11,10 +11,21 @@ from hansa.config.registry import ANY
 from hansa.core.privacy.construction import KeyLevel
 from hansa.errors import ConfigError
 
-NODE_WIDE: Final = frozenset({
-    "max_epsilon", "max_delta", "epsilon_unit", "epsilon_adjacency", "max_queries", "max_rows_per_day",
-    "max_label_epsilon", "peers", "trust_hub", "require_attestation", "require_witnesses",
-})  # fmt: skip
+NODE_WIDE: Final = frozenset(
+    {
+        "max_epsilon",
+        "max_delta",
+        "epsilon_unit",
+        "epsilon_adjacency",
+        "max_queries",
+        "max_rows_per_day",
+        "max_label_epsilon",
+        "peers",
+        "trust_hub",
+        "require_attestation",
+        "require_witnesses",
+    }
+)
 """The policy's settings that no rule may replace."""
 
 

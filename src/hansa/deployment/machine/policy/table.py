@@ -144,6 +144,7 @@ class Policy:
                 if name != ANY
                 and not PARTY.fullmatch(name.removeprefix("operator/") if setting == "submitters" else name)
             ]
+
         errors += _validate_code(self.code)
         errors += _validate_approvers(self.approvers, self.approval)
         errors += floors.validate_floors(self)
@@ -153,6 +154,7 @@ class Policy:
             errors.append(f"max_rounds must be 0 (no limit) or more, not {self.max_rounds}")
         if not (isfinite(self.max_deadline) and self.max_deadline > 0):
             errors.append(f"max_deadline must be a finite number above 0, not {self.max_deadline:g}")
+
         errors += [
             f"max_epsilon of {name!r} must be a positive number, not {limit:g}"
             for name, limit in self.max_epsilon.items()
@@ -166,7 +168,9 @@ class Policy:
         ]
         if not 0 < self.max_delta < 1:
             errors.append(f"max_delta must be between 0 and 1, not {self.max_delta:g}")
-        if errors := errors or list(self._validate_rules()):
+
+        errors = errors or list(self._validate_rules())
+        if errors:
             raise ConfigError("\n".join(errors))
 
     def _validate_rules(self) -> Iterator[str]:
@@ -177,9 +181,11 @@ class Policy:
             except ConfigError as error:
                 yield from (f"rules[{index}].{line}" for line in str(error).splitlines())
                 continue
+
             runs = list(product(variant.data, variant.submitters, variant.protocols))
             if runs and all(any(other._covers(*run) for other in earlier) for run in runs):
                 yield f"rules[{index}] never applies, because earlier rules match all of its runs; move it before them"
+
             earlier.append(variant)
 
     def _covers(self, data: str, submitter: str, protocol: str) -> bool:
@@ -246,7 +252,8 @@ class HubPolicy:
     lines: Lines = field(default=Lines("policy"), compare=False, repr=False, metadata={schema.ASIDE: True})
 
     def __post_init__(self) -> None:
-        if errors := _validate_code(self.code):
+        errors = _validate_code(self.code)
+        if errors:
             raise ConfigError("\n".join(errors))
 
     def require_listed(self, code: Collection[str]) -> None:
@@ -265,7 +272,8 @@ class HubPolicy:
 
 def _validate_approvers(approvers: Mapping[str, str], approval: str) -> list[str]:
     """Return an error message for each problem in the ``approvers`` setting."""
-    errors, keys = [], set()
+    errors = []
+    keys = set()
     for name, line in approvers.items():
         if not PARTY.fullmatch(name):
             errors.append(f"approvers contains the invalid name {name!a}; use lower-case letters, digits and '-'")
@@ -273,10 +281,12 @@ def _validate_approvers(approvers: Mapping[str, str], approval: str) -> list[str
             keys.add(read_key(line))
         except TrustError as error:
             errors.append(f"approvers: the key of {name!a}: {error}")
+
     if approvers and not errors and len(keys) < max(2, len(approvers)):
         errors.append("approvers needs at least two users, each with a distinct key")
     if approvers and approval != "manual":
         errors.append('approvers requires approval = "manual"')
+
     return errors
 
 
@@ -316,6 +326,7 @@ def describe_unbound(policy: Policy, bound: Collection[str]) -> Iterator[str]:
     budgets = ("max_epsilon", "max_queries", "max_rows_per_day", "max_label_epsilon")
     named = {setting: getattr(policy, setting) for setting in ("data", *budgets)}
     named |= {f"rules[{index}].data": rule.data for index, rule in enumerate(policy.rules)}
+
     for setting, names in named.items():
         for name in (name for name in names if name != ANY and name not in bound):
             yield (

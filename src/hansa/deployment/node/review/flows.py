@@ -53,31 +53,36 @@ def list_outgoing(statement: Statement, facts: RunFacts) -> list[Disclosure]:
     return [
         disclosure
         for disclosure in _list_possible(statement, facts)
-        if list_senders(disclosure) & here and (disclosure.receiver == OBSERVER or _is_elsewhere(disclosure.receiver, facts))
-    ]  # fmt: skip
+        if list_senders(disclosure) & here
+        and (disclosure.receiver == OBSERVER or _is_elsewhere(disclosure.receiver, facts))
+    ]
 
 
 def describe_outflow(statement: Statement, facts: RunFacts) -> Section:
     """Describe what can leave this node, by receiver."""
-    outgoing, items = list_outgoing(statement, facts), list[Item]()
+    outgoing = list_outgoing(statement, facts)
+    items = list[Item]()
     for role in dict.fromkeys(disclosure.receiver for disclosure in outgoing):
         if role == OBSERVER:
             items.append(Item("To the hub, for the submitter", points=(_REPORT,)))
         else:
             label = f"To {name_machines(facts.roles[role])} ({role})"
             items += _group(label, (each.discloses for each in outgoing if each.receiver == role))
+
     # An effect's further sentences concern rounding and weighting, not privacy.
     effects = [
         effect.partition(". ")[0] for _, effect in statement.protections if not effect.startswith("has no effect")
     ]
     if facts.data is not None and effects:
         items.append(Item("The aggregation", points=tuple(effects)))
+
     answer = "this site's answer" + (", with its numbers of features and classes" if facts.data else "")
     items.append(Item("To the hub, in any run", as_sentence(f"{answer}, and error messages"), is_detail=True))
     lead = f"{_summarize_contribution(statement, facts)} Hansa sends at most the messages below, and logs each.".strip()
     if facts.programs or facts.bundle or any(not reference.startswith(SCHEME) for reference in facts.code):
         text = "The plan runs code that is not Hansa's. That code decides what an update contains, and can open its own connections unless it is sandboxed."
         items.insert(0, Item("Other code", text, tone="open"))
+
     return Section("leaves", "What leaves this site", lead, tuple(items))
 
 
@@ -86,9 +91,11 @@ def _summarize_contribution(statement: Statement, facts: RunFacts) -> str:
     server = facts.roles.get("server")
     if facts.data is None or server is None or server.here:
         return ""
+
     what = "Statistics of this site's rows" if facts.is_query or not statement.model else "This site's model updates"
     if statement.visibility.startswith("no party sees a single update"):
         return f"{what}, protected by secure aggregation."
+
     if "sees every update" in statement.visibility:
         noised = "after its sender has added the noise" in statement.visibility
         return f"{what}, {'with noise added here' if noised else 'readable by their receiver'}."
@@ -103,22 +110,30 @@ def describe_audience(statement: Statement, facts: RunFacts, submitter: str) -> 
     for role, placed in sorted(facts.roles.items(), key=lambda pair: pair[0] not in direct):
         if not _is_elsewhere(role, facts):
             continue
+
         relayed = [
             each.discloses
             for each in _list_possible(statement, facts)
-            if each.receiver == role and each not in outgoing and list_senders(each) - {role} and _is_prominent(each.discloses)
+            if each.receiver == role
+            and each not in outgoing
+            and list_senders(each) - {role}
+            and _is_prominent(each.discloses)
             and any(_is_elsewhere(sender, facts) for sender in list_senders(each) & direct)
-        ]  # fmt: skip
+        ]
         text = "The messages above, from this site." if role in direct else "No message from this site."
         text += " From other parties, and possibly derived from this site's data:" if relayed else ""
         machines = "The hub" if placed.machines == (HUB,) else name_machines(placed)
         items.append(Item(f"{machines} ({role})", text, tuple(dict.fromkeys(relayed))))
+
     receivers = [name_machines(facts.roles[role]) for role in facts.roles if role in direct]
     if any(facts.roles[role].machines != (HUB,) for role in direct):
         text = "Messages to other sites are encrypted end to end. The hub may relay them, and sees their size and time."
         items.append(Item("The hub as a relay", text))
-    if results := tuple(_locate_results(facts, submitter)):
+
+    results = tuple(_locate_results(facts, submitter))
+    if results:
         items.append(Item("The result", points=results))
+
     readers = f"{submitter}, the federation's operators and observers, and the sites that take part"
     items.append(Item("Metrics and report", f"Stored on the hub, for {readers}."))
     here = {role for role, placed in facts.roles.items() if placed.here}
@@ -126,6 +141,7 @@ def describe_audience(statement: Statement, facts: RunFacts, submitter: str) -> 
     items.append(Item("This site receives", points=tuple(dict.fromkeys(incoming)), is_detail=True))
     reports = ", and report to the hub" * any(disclosure.receiver == OBSERVER for disclosure in outgoing)
     lead = f"This site can send to {join_words(receivers) or 'no other party'}{reports}."
+
     return Section("audience", "Who sees it", lead, tuple(items))
 
 
@@ -165,4 +181,7 @@ def _group(label: str, disclosures: Iterable[str]) -> list[Item]:
     summary = ["which records (IDs) the sites have in common"] if any(map(_OVERLAP.fullmatch, minor)) else []
     summary += [f"protocol messages with {', '.join(kinds)}"] if kinds else []
     items = [Item(label, points=(*filter(_is_prominent, texts), *summary))]
-    return [*items, Item(f"{label}: protocol messages", points=tuple(minor), is_detail=True)] if minor else items
+    if minor:
+        return [*items, Item(f"{label}: protocol messages", points=tuple(minor), is_detail=True)]
+
+    return items

@@ -34,17 +34,21 @@ _OPTIONS: Final = {
 
 def review_run(request: PendingRun) -> list[Section]:
     """Return the review of a pending run: who asks, which data, what leaves, who sees it, the guarantee and the cost."""
-    statement, facts = request.statement, request.facts
+    statement = request.statement
+    facts = request.facts
     sections = [_describe_submission(request, statement, facts)]
     if statement is None or facts is None:
         return [*sections, *_describe_without_facts(request, statement)]
+
     sections += [
         _describe_data(request, statement, facts),
         flows.describe_outflow(statement, facts),
         flows.describe_audience(statement, facts, unmistakable(request.submitter)),
         guarantee.describe_guarantee(statement, facts),
     ]
-    return sections if facts.budget is None else [*sections, guarantee.describe_cost(facts.budget, request.data)]
+    if facts.budget is None:
+        return sections
+    return [*sections, guarantee.describe_cost(facts.budget, request.data)]
 
 
 def _describe_submission(request: PendingRun, statement: Statement | None, facts: RunFacts | None) -> Section:
@@ -54,6 +58,7 @@ def _describe_submission(request: PendingRun, statement: Statement | None, facts
         items.append(Item("Query", _escape(_format_query(query))) if query else Item("Method", statement.method))
         items += [Item("Model", statement.model)] if statement.model else []
         items += [Item("Builds on", ancestor.describe()) for ancestor in statement.ancestors]
+
     if facts is not None:
         if not facts.is_query and not facts.is_vertical:
             items.append(Item("Rounds", "no limit" if facts.rounds is None else f"at most {facts.rounds:,}"))
@@ -63,6 +68,7 @@ def _describe_submission(request: PendingRun, statement: Statement | None, facts
         items += [Item("Programs", names=tuple(map(_escape, facts.programs)))] if facts.programs else []
         again = f"; attempt {facts.attempt} of a resumed run" if facts.attempt > 1 else ""
         items.append(Item("Asked", f"{_format_time(facts.asked)}{again}"))
+
     items += [
         Item("Approved by", f"{approval.name} at {_format_time(approval.time)}, with the key {approval.key}")
         for approval in request.approvals
@@ -73,21 +79,26 @@ def _describe_submission(request: PendingRun, statement: Statement | None, facts
 
 
 def _describe_data(request: PendingRun, statement: Statement, facts: RunFacts) -> Section:
-    title, data = "Which data", facts.data
+    title = "Which data"
+    data = facts.data
     if data is None:
         return Section("data", title, "None. This node only runs a role that has no data of its own.")
+
     items = [Item("Description", data.description)] if data.description else []
     items.append(Item("Source", names=(data.source,)))
+
     if data.columns:
         more = f"and {data.unnamed:,} more" if data.unnamed else ""
         label = "Columns of the query" if facts.is_query else "Feature columns"
         items.append(Item(label, more, names=tuple(map(_escape, data.columns))))
     elif not (facts.is_query or facts.is_vertical):
         items.append(Item("Columns", "Not listed: the run can read everything in this source.", tone="open"))
-    relevant = {"weight"} if facts.is_query else {*_OPTIONS} - (set() if facts.is_vertical else {"ids"})
+
+    relevant = {"weight"} if facts.is_query else set(_OPTIONS) - (set() if facts.is_vertical else {"ids"})
     items += [Item(_OPTIONS[key], names=(value,)) for key, value in data.options.items() if key in relevant]
     items += [Item("Not used", UNUSED_DATA)] if statement.settings.get("data") else []
     rows = "" if data.rows is None else f": {data.rows:,} row{'s' * (data.rows != 1)}"
+
     return Section("data", title, f"This node's dataset '{unmistakable(request.data)}'{rows}.", tuple(items))
 
 
@@ -104,8 +115,10 @@ def _describe_without_facts(request: PendingRun, statement: Statement | None) ->
         lead = "These are the messages of all roles."
         sections.append(Section("leaves", "What leaves this site", lead, (Item("Messages", points=points),)))
         sections.append(guarantee.describe_guarantee(statement, None))
+
     if request.privacy:
         sections.append(Section("cost", "Cost and remaining budget", as_sentence(f"it costs {request.privacy}")))
+
     return sections
 
 
@@ -114,22 +127,27 @@ def compare_plans(request: PendingRun) -> tuple[str, list[str]]:
     related = request.facts.related if request.facts else None
     if not request.before:
         return "This node has approved no related plan on this dataset before.", []
+
     earlier = "the last one approved on this dataset"
     if related is not None:
         earlier = f"that of '{unmistakable(related.name)}' by {unmistakable(related.submitter)} (run {related.run}), which this node approved"
+
     if request.before == request.plan:
         return f"The plan is identical to {earlier}.", []
+
     # Full context, so that each changed line stands below the header of its table.
     old, new = (plan.rstrip("\n").split("\n") for plan in (request.before, request.plan))
-    lines = [*unified_diff(old, new, lineterm="", n=len(old) + len(new))][3:]
+    lines = list(unified_diff(old, new, lineterm="", n=len(old) + len(new)))[3:]
     diff = [line[0] + _escape(line[1:]) for line in _keep_changes(lines)]
     note = UNUSED_NOTE * bool(request.facts and request.facts.is_canonical)
+
     return f"The plan compared with {earlier}:", [line + note * (line[1:] == "[data]") for line in diff]
 
 
 def _keep_changes(lines: list[str]) -> list[str]:
     """Keep the changed lines of a diff, each after the unchanged header of its table and that table's ``name``."""
-    kept, context = list[str](), list[str]()
+    kept = list[str]()
+    context = list[str]()
     for line in lines:
         if line.startswith(" ["):
             context = [line]
@@ -138,6 +156,7 @@ def _keep_changes(lines: list[str]) -> list[str]:
         elif line.startswith(("+", "-")) and line[1:].strip():
             kept += [line] if line[1] == "[" else [*context, line]
             context = context if line.startswith("-[") else []
+
     return kept
 
 
@@ -146,11 +165,13 @@ def list_plan_lines(request: PendingRun) -> list[tuple[str, bool]]:
 
     Only canonical text is marked: elsewhere, a line that looks like a header may be inside a string.
     """
-    lines, is_unused = [], False
+    lines = []
+    is_unused = False
     for line in request.plan.rstrip().split("\n"):
         if line.startswith("["):
             is_unused = line == "[data]" and bool(request.facts and request.facts.is_canonical)
         lines.append((_escape(line), is_unused))
+
     return lines
 
 

@@ -23,12 +23,19 @@ from hansa.errors import ConfigError, MissingExtra, Unavailable
 
 _KEYS: Final = ("aws_access_key_id", "aws_secret_access_key", "aws_session_token")
 _DYNAMIC: Final = (
-    "role_arn", "web_identity_token_file", "sso_session", "sso_start_url", "login_session", "credential_process",
-)  # fmt: skip
+    "role_arn",
+    "web_identity_token_file",
+    "sso_session",
+    "sso_start_url",
+    "login_session",
+    "credential_process",
+)
 """Profile settings that make credentials, instead of stating them."""
 _ROLE_VARIABLES: Final = (
-    "AWS_WEB_IDENTITY_TOKEN_FILE", "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI", "AWS_CONTAINER_CREDENTIALS_FULL_URI",
-)  # fmt: skip
+    "AWS_WEB_IDENTITY_TOKEN_FILE",
+    "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI",
+    "AWS_CONTAINER_CREDENTIALS_FULL_URI",
+)
 
 
 @final
@@ -70,15 +77,20 @@ def read_aws_settings(bucket: str) -> AwsSettings:
         fips = "-fips" if get_setting("use_fips_endpoint").lower() == "true" else ""
         dual_stack = ".dualstack" if get_setting("use_dualstack_endpoint").lower() == "true" else ""
         endpoint = f"https://s3{fips}{dual_stack}.{region}.amazonaws.com{'.cn' if region.startswith('cn-') else ''}"
-        is_virtual, is_aws = bool(fips), True  # FIPS endpoints have no path-style addressing
+        # FIPS endpoints have no path-style addressing
+        is_virtual = bool(fips)
+        is_aws = True
     else:
         is_virtual = is_aws = False
+
     try:
         check_url(endpoint)
     except ConfigError:
         raise ConfigError("the S3 endpoint or region in AWS's settings is invalid; use http[s]://host[:port]") from None
+
     if "@" in endpoint or "?" in endpoint:
         raise ConfigError("the S3 endpoint must not contain credentials or a query; set AWS_ACCESS_KEY_ID instead")
+
     config: dict[str, Any] = {"region": region, "endpoint": endpoint.rstrip("/")}
     if is_virtual or _read_nested(profile.get("s3", "")).get("addressing_style") == "virtual":
         config |= {
@@ -87,9 +99,11 @@ def read_aws_settings(bucket: str) -> AwsSettings:
         }
     elif is_aws and _get_variable("AWS_VIRTUAL_HOSTED_STYLE_REQUEST", "AWS_S3_EXPRESS"):
         del config["endpoint"]  # obstore's own variables; it builds the address
+
     ca_bundle = _read_ca_bundle(get_setting("ca_bundle"))
     if not _get_variable("AWS_ACCESS_KEY_ID") and (dynamic := [key for key in _DYNAMIC if profile.get(key)]):
         return AwsSettings(config, ca_bundle, _make_provider(dynamic[0], name, region))
+
     # Also static keys go through a provider: obstore would mix its configuration with a stray AWS_SESSION_TOKEN.
     keys = _read_keys(profile)
     return AwsSettings(config, ca_bundle, keys.copy if keys else None)
@@ -105,6 +119,7 @@ def _read_keys(profile: Mapping[str, str]) -> dict[str, Any]:
     for key, value in variables.items():
         if not value.isprintable():
             raise ConfigError(f"{key.upper()} contains a newline or another non-printable character; remove it")
+
     for source, spell in ((variables, str.upper), (profile, str.lower)):
         if source is profile and _get_variable("AWS_WEB_IDENTITY_TOKEN_FILE"):
             break
@@ -115,11 +130,13 @@ def _read_keys(profile: Mapping[str, str]) -> dict[str, Any]:
                 raise ConfigError("a key in the AWS profile spans several lines; remove the indentation after it")
             key_id, secret, token = (source.get(key) or None for key in _KEYS)
             return {"access_key_id": key_id, "secret_access_key": secret, "token": token, "expires_at": None}
+
     if _get_variable("AWS_EC2_METADATA_DISABLED").lower() == "true" and not _get_variable(*_ROLE_VARIABLES):
         raise ConfigError(
             "there are no AWS credentials, and AWS_EC2_METADATA_DISABLED rules out the instance's role; "
             "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE"
         )
+
     return {}
 
 
@@ -128,6 +145,7 @@ def _make_provider(setting: str, profile: str, region: str) -> Callable[[], dict
         from botocore.session import Session
     except ImportError:
         raise MissingExtra(f"{setting} in the AWS profile {profile or 'default'!r}", "aws") from None
+
     logging.getLogger("botocore.credentials").disabled = True  # it logs the errors that provide() hides
     session = Session(profile=profile or None)
     session.set_config_variable("region", region)
@@ -143,27 +161,33 @@ def _make_provider(setting: str, profile: str, region: str) -> Callable[[], dict
                 f"{setting} in the AWS profile {profile or 'default'!r} gave no credentials: "
                 f"{code[:60] or type(error).__name__}; for details run: aws sts get-caller-identity"
             ) from None
+
         # botocore caches and refreshes, so obstore may ask again soon.
         expires_at = datetime.now(UTC) + timedelta(minutes=1)
-        return {"access_key_id": keys.access_key, "secret_access_key": keys.secret_key, "token": keys.token, "expires_at": expires_at}  # fmt: skip
+        return {
+            "access_key_id": keys.access_key,
+            "secret_access_key": keys.secret_key,
+            "token": keys.token,
+            "expires_at": expires_at,
+        }
 
     return provide
 
 
 def _read_profile(name: str) -> tuple[dict[str, str], Mapping[str, str]]:
     """Return a profile, merged from both files, and its ``services`` section."""
-    config, credentials = (
-        _read_file("AWS_CONFIG_FILE", "config"),
-        _read_file("AWS_SHARED_CREDENTIALS_FILE", "credentials"),
-    )
+    config = _read_file("AWS_CONFIG_FILE", "config")
+    credentials = _read_file("AWS_SHARED_CREDENTIALS_FILE", "credentials")
     titles = ("default", "profile default") if name in {"", "default"} else (f"profile {name}",)
     sections = [config[title] for title in titles if title in config]
     if (name or "default") in credentials:
         sections.append(credentials[name or "default"])
+
     if not sections and name not in {"", "default"}:
         raise ConfigError(
             f"the AWS profile {name!r} is in neither ~/.aws/config nor ~/.aws/credentials; check AWS_PROFILE"
         )
+
     profile = {key: value for section in sections for key, value in section.items()}
     return profile, config.get(f"services {profile.get('services')}", {})
 
@@ -175,6 +199,7 @@ def _read_file(variable: str, file: str) -> dict[str, dict[str, str]]:
         parser.read(path, encoding="utf-8-sig")
     except (configparser.Error, UnicodeDecodeError, OSError):  # the error's text may quote a key
         raise ConfigError(f"{path} is not a valid AWS configuration file") from None
+
     return {" ".join(title.replace('"', "").split()): dict(parser[title]) for title in parser.sections()}
 
 

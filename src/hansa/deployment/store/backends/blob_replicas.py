@@ -21,8 +21,10 @@ def open_replicas(url: str, epoch: str, keys: SealingKeys) -> Copies | None:
     """
     if not url:
         return None
+
     try:
         from hansa.deployment.store.backends.s3 import S3Replicas
     except ModuleNotFoundError:
         raise MissingExtra("an object store for a hub's large messages", "s3") from None
+
     return S3Replicas(url, epoch, keys)

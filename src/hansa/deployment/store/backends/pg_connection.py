@@ -39,8 +39,12 @@ _REPLACED: Final = errors.DivisionByZero
 _READ_ONLY: Final = errors.ReadOnlySqlTransaction
 """Raised by a standby server, or by one that its provider made read-only because its disk is full."""
 _TRANSIENT_ERRORS: Final = (
-    _REPLACED, _READ_ONLY, errors.IdleInTransactionSessionTimeout, psycopg.OperationalError, psycopg.InterfaceError
-)  # fmt: skip
+    _REPLACED,
+    _READ_ONLY,
+    errors.IdleInTransactionSessionTimeout,
+    psycopg.OperationalError,
+    psycopg.InterfaceError,
+)
 """Transient errors, for which a retry may succeed."""
 
 
@@ -64,6 +68,7 @@ class Server:
                 "invalid database url; use postgresql://user@host:5432/name, and percent-encode special characters "
                 "in the password"
             )
+
         self._settings: dict[str, Any] = {**_CONNECTION_DEFAULTS, **url_settings}
         self._assume_durable = assume_durable
         where = f" at {url_settings['host']}" if url_settings.get("host") else ""
@@ -87,13 +92,16 @@ class Server:
         settings = self._settings
         if read_only and "," not in str(settings.get("host", "")):
             settings = {**settings, "target_session_attrs": "any"}
+
         with self.failures():
             connection = psycopg.connect(**settings, autocommit=True, cursor_factory=psycopg.RawCursor)
             try:
                 for kind in (int, bool, str):
                     connection.adapters.register_dumper(kind, _UntypedDumper)
+
                 connection.adapters.register_loader("numeric", _NumericLoader)
-                connection.prepare_threshold, connection.prepared_max = 1, 500
+                connection.prepare_threshold = 1
+                connection.prepared_max = 500
                 connection.execute(_SESSION)
                 self._require_supported(connection)
                 if not (read_only or self._assume_durable):
@@ -101,6 +109,7 @@ class Server:
             except BaseException:
                 connection.close()
                 raise
+
         return connection
 
     def _require_supported(self, connection: psycopg.Connection[tuple[Any, ...]]) -> None:
@@ -108,6 +117,7 @@ class Server:
             raise StoreError(
                 f"{self} is version {connection.info.server_version // 10_000}; Hansa needs {_MIN_SERVER_VERSION} or newer"
             )
+
         encoding = connection.info.parameter_status("server_encoding")
         if encoding != "UTF8":
             raise StoreError(
@@ -167,6 +177,7 @@ def _parse_url(url: str) -> dict[str, Any] | None:
         settings = conninfo.conninfo_to_dict(url)
     except psycopg.Error:  # its text may quote the password
         return None
+
     # After an unescaped @ or /, the rest of a password is parsed as host, port or name and would leak into errors.
     ports = str(settings.get("port") or "").replace(",", "")
     misparsed = "@" in f"{settings.get('host')}{settings.get('dbname')}" or (ports and not ports.isdecimal())

@@ -70,6 +70,7 @@ class Lease:
         self._over = threading.Event()
         self._thread: threading.Thread | None = None
         self._connection = server.connect()
+
         try:
             with server.failures():
                 self._connection.execute(_TABLE)
@@ -86,9 +87,11 @@ class Lease:
         """
         with self.server.failures():
             row = self._connection.execute(_TAKE, (self._owner, self._federation)).fetchone()
+
         if row is None:
             self.require_ours()
             return False
+
         self.fence = int(row[0])
         self._thread = threading.Thread(target=self._heartbeat, name="lease", daemon=True)
         self._thread.start()
@@ -118,8 +121,10 @@ class Lease:
         self._over.set()
         if self._thread is not None:
             self._thread.join()
+
         with contextlib.suppress(psycopg.Error):
             self._connection.execute("UPDATE hub SET until = clock_timestamp() WHERE fence = $1", (self.fence,))
+
         self._connection.close()
 
     def _heartbeat(self) -> None:

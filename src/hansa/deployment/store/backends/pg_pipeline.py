@@ -39,17 +39,20 @@ class Batch:
         """
         raw = self._raw
         raw.enter_pipeline_mode()
+
         try:
             for statement, values in statements:
                 name = self._names.get(statement)
                 if name is None:
                     name = self._names[statement] = b"hansa%d" % len(self._names)
                     raw.send_prepare(name, statement.encode())
+
                 raw.send_query_prepared(
                     name,
                     [encode_parameter(value) for value in values],
                     [not isinstance(value, _TEXT_FORMAT_TYPES) for value in values],
                 )
+
             raw.pipeline_sync()
             self._wait()
         finally:
@@ -58,21 +61,25 @@ class Batch:
 
     def _wait(self) -> None:
         """Read each statement's result and its terminating None, up to the pipeline's sync point."""
-        failure, ends = None, 0
+        failure = None
+        ends = 0
         while ends < 2:  # a lost connection yields only None, or repeats the same error
             result = self._raw.get_result()
             if result is None:
                 ends += 1
                 continue
+
             ends = 0
             if result.status == pq.ExecStatus.PIPELINE_SYNC:
                 if failure is not None:
                     raise failure
                 return
+
             if result.status == pq.ExecStatus.FATAL_ERROR:
                 if failure is not None:
                     break
                 failure = _make_error(result)
+
         raise failure or psycopg.OperationalError("the connection is closed")
 
 

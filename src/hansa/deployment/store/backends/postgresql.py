@@ -84,6 +84,7 @@ class PostgreSQL:
         self._failures = lease.server.failures
         self._copy = sqlite3.connect(":memory:", isolation_level=None, check_same_thread=False)
         self._statements: dict[str, _Statement] = {}
+
         # The fencing token forms the high bits, so IDs are unique and increase across lease holders.
         self._numbers = itertools.count((lease.fence << 32) + 1)
         self._changes: list[tuple[str, Sequence[Any]]] = []
@@ -92,17 +93,21 @@ class PostgreSQL:
         created = [match for script in migrations.MIGRATIONS for match in _CREATE_TABLE.findall(script)]
         self._tables = frozenset(name for name, _ in created)
         self._counted = frozenset(name for name, number in created if number)
+
         with contextlib.ExitStack() as stack:
             stack.callback(lease.close)
             self._connection = stack.enter_context(contextlib.closing(lease.server.connect()))
             self._batch = Batch(self._connection)
+
             with self._failures():
                 self._server_start = self._connection.execute(_SERVER_START).fetchall()
                 self._migrate()
                 if before is not None and before.exists():
                     self._import_sqlite(before)
                 self._load_cache()
+
             stack.pop_all()
+
         lease.watch(lambda error: None if self.on_loss is None else self.on_loss(error))
 
     def read(self, statement: str, values: Sequence[Any]) -> list[tuple[Any, ...]]:
@@ -110,6 +115,7 @@ class PostgreSQL:
         translated = self._translate_cached(statement)
         if translated.sqlite:
             return self._copy.execute(translated.sqlite, values).fetchall()
+
         with self._failures():
             self._send()
             return self._connection.execute(translated.postgresql, values).fetchall()
@@ -121,15 +127,18 @@ class PostgreSQL:
 
     def write(self, statement: str, values: Sequence[Any]) -> int:
         """Execute a write; return the ID of an inserted row."""
-        translated, number = self._translate_cached(statement), 0
+        translated = self._translate_cached(statement)
+        number = 0
         if translated.numbered:
             number = next(self._numbers)
             values = (number, *values)
+
         if translated.sqlite:
             try:
                 self._copy.execute(translated.sqlite, values)
             except sqlite3.Error as error:
                 raise StoreError(f"{self.name}: {error}") from None
+
         self._changes.append((translated.postgresql, values))
         return number
 
@@ -138,14 +147,18 @@ class PostgreSQL:
         self._changes += [(CHECK, (self._lease.fence,)), ("COMMIT", ())]
         with self._failures():
             self._send()
-        self._changes, self._sent = [], 0
+
+        self._changes = []
+        self._sent = 0
         self._copy.execute("COMMIT")
 
     def rollback(self) -> None:
         """Discard the transaction."""
-        self._changes, self._sent = [], 0
+        self._changes = []
+        self._sent = 0
         with contextlib.suppress(psycopg.Error):
             self._connection.execute("ROLLBACK")
+
         with contextlib.suppress(sqlite3.Error):
             self._copy.execute("ROLLBACK")
 
@@ -169,7 +182,10 @@ class PostgreSQL:
                 if not self._connection.broken:
                     raise
                 self._reconnect()
-        changes, self._sent, self._sent_at = self._changes[self._sent :], len(self._changes), time.monotonic()
+
+        changes = self._changes[self._sent :]
+        self._sent = len(self._changes)
+        self._sent_at = time.monotonic()
         if changes:
             self._batch.run(changes)
 
@@ -180,6 +196,7 @@ class PostgreSQL:
         """
         self._connection.close()
         self._connection = self._lease.server.connect()
+
         with contextlib.ExitStack() as stack:
             stack.callback(self._connection.close)
             # A promoted replica may lack commits that the cache has.
@@ -187,7 +204,9 @@ class PostgreSQL:
                 raise Unavailable(f"{self.name}: the server restarted or failed over during a transaction")
             self._connection.execute(CHECK, (self._lease.fence,))  # a replaced hub must not take its locks again
             stack.pop_all()
-        self._batch, self._sent = Batch(self._connection), 0
+
+        self._batch = Batch(self._connection)
+        self._sent = 0
 
     def _translate_cached(self, statement: str) -> _Statement:
         translated = self._statements.get(statement)
@@ -201,6 +220,7 @@ class PostgreSQL:
         numbered = insert is not None and insert[1] in self._counted
         if numbered:
             statement = statement.replace(" (", " (number, ", 1).replace("VALUES (", "VALUES (?, ", 1)
+
         parts = statement.replace("x''", "''").split("?")
         pg_statement = "".join(part if index == 0 else f"${index}{part}" for index, part in enumerate(parts))
         return _Statement(pg_statement, "" if tables & _UNCACHED_TABLES else statement, numbered)
@@ -212,9 +232,11 @@ class PostgreSQL:
             migrations.require_known(version)
         except StoreError as error:
             raise StoreError(f"{self.name} cannot be used: {error}") from None
+
         steps = migrations.MIGRATIONS[version:]
         if not steps:
             return
+
         with self._connection.transaction():
             for script in steps:
                 self._connection.execute(translate(script))
@@ -223,7 +245,8 @@ class PostgreSQL:
 
     def _import_sqlite(self, file: Path) -> None:
         """Import an SQLite file atomically, then rename it with the suffix ``.moved``."""
-        source, epoch = SQLite(file), "SELECT epoch FROM epochs WHERE peer = ''"
+        source = SQLite(file)
+        epoch = "SELECT epoch FROM epochs WHERE peer = ''"
         try:
             if source.read(epoch, ()) != self._connection.execute(epoch).fetchall():  # equal: only the rename is left
                 if self._connection.execute("SELECT 1 FROM members").fetchone():
@@ -231,13 +254,15 @@ class PostgreSQL:
                 self._batch.run([("BEGIN", ()), *self._rows(source), (CHECK, (self._lease.fence,)), ("COMMIT", ())])
         finally:
             source.close()
+
         file.rename(file.with_name(f"{file.name}.moved"))
 
     def _rows(self, source: SQLite) -> Iterator[tuple[str, Sequence[Any]]]:
         """Yield the statements that replace all rows here by those of another database."""
         for table in sorted(self._tables):
             columns = [str(row[1]) for row in source.read(f"PRAGMA table_info({table})", ())]
-            names, placeholders = ", ".join(columns), ", ".join(f"${index}" for index, _ in enumerate(columns, 1))
+            names = ", ".join(columns)
+            placeholders = ", ".join(f"${index}" for index, _ in enumerate(columns, 1))
             yield f"DELETE FROM {table}", ()  # noqa: S608 - our own names
             for row in source.read(f"SELECT {names} FROM {table} ORDER BY rowid", ()):  # noqa: S608
                 yield f"INSERT INTO {table} ({names}) VALUES ({placeholders})", row  # noqa: S608
@@ -257,6 +282,7 @@ def translate(script: str) -> str:
     )
     for sqlite_term, pg_term in _DIALECT_MAP:
         script = re.sub(rf"(?<!\w){re.escape(sqlite_term)}(?!\w)", pg_term, script)
+
     return f"{script}; {rowids}"
 
 
@@ -289,4 +315,5 @@ def fill(copy: sqlite3.Connection, source: psycopg.Connection[tuple[Any, ...]], 
         copy.execute(f"DELETE FROM {table}")  # noqa: S608 - our own names
         rows = source.cursor().stream(f"SELECT {', '.join(columns)} FROM {table} ORDER BY {order}")  # noqa: S608
         copy.executemany(f"INSERT INTO {table} VALUES ({', '.join('?' for _ in columns)})", rows)  # noqa: S608
+
     copy.execute("COMMIT")

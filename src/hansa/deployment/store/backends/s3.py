@@ -54,7 +54,10 @@ class S3Replicas:
         match = _URL.fullmatch(url)
         if match is None:
             raise ConfigError("invalid objects URL; use s3://bucket/folder, and give credentials by AWS's settings")
-        self._text, self._epoch, self._keys = url, epoch, keys
+
+        self._text = url
+        self._epoch = epoch
+        self._keys = keys
         settings = read_aws_settings(match[1])
         self._provider: Any = settings.credential_provider
         config: Any = dict(settings.config)
@@ -67,6 +70,7 @@ class S3Replicas:
         }
         if "endpoint" in config:  # obstore reads AWS_ENDPOINT_URL_S3 itself, and prefers it
             config["aws_endpoint_url_s3"] = config["endpoint"]
+
         with self._failures(authenticate=False):
             self._store = S3Store(
                 match[1],
@@ -110,7 +114,16 @@ class S3Replicas:
             return [str(entry["path"]) for page in obstore.list(self._store) for entry in page]
 
     def _envelope(self, name: str) -> Envelope:
-        return Envelope("hansa", self._epoch, HUB, HUB, HUB, HUB, name, 1)
+        return Envelope(
+            federation="hansa",
+            run=self._epoch,
+            sender_host=HUB,
+            receiver_host=HUB,
+            sender=HUB,
+            receiver=HUB,
+            tag=name,
+            sequence=1,
+        )
 
     @contextlib.contextmanager
     def _temporary_file(self, path: Path) -> Iterator[Path]:

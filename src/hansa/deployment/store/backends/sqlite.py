@@ -35,6 +35,7 @@ class SQLite:
     def __init__(self, path: Path) -> None:
         self.name = str(path)
         self.on_loss: Callable[[StoreError], None] | None = None
+
         try:
             self._lock = os.open(path.with_suffix(".lock"), os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
             fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -45,11 +46,13 @@ class SQLite:
             ) from None
         except OSError as error:
             raise StoreError(f"{path} cannot be opened: {reason(error)}") from None
+
         try:
             os.close(os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600))
             self._connection = sqlite3.connect(
                 path, isolation_level=None, check_same_thread=False, timeout=_BUSY_TIMEOUT_MS / 1000
             )
+
             try:
                 require_supported(self._connection)  # first: setting the journal mode writes to the file
                 self._connection.execute("PRAGMA journal_mode=WAL")
@@ -118,6 +121,7 @@ def require_supported(connection: sqlite3.Connection) -> None:
     (application,) = connection.execute("PRAGMA application_id").fetchone()
     if application not in (0, APPLICATION_ID):
         raise StoreError(f"it is not a Hansa database (application_id {application & 0xFFFFFFFF:#010x})")
+
     migrations.require_known(connection.execute("PRAGMA user_version").fetchone()[0])
     if has_legacy_schema(connection):
         raise StoreError("it was written by Hansa 0.1.0; start its hub or node to upgrade the home")
@@ -145,6 +149,7 @@ def _is_full(path: Path, error: Exception) -> bool:
         return is_full(error)
     if not isinstance(error, sqlite3.Error):
         return False
+
     code = getattr(error, "sqlite_errorcode", 0) & 0xFF
     return code == sqlite3.SQLITE_FULL or (
         code in (sqlite3.SQLITE_IOERR, sqlite3.SQLITE_CANTOPEN) and nearly_full(path.parent)

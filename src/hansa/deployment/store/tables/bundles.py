@@ -41,8 +41,11 @@ class BundleTable:
         self._db.write(
             "INSERT INTO approved_bundles VALUES (?, ?, ?, ?)"
             " ON CONFLICT (submitter, data, digest) DO UPDATE SET names = excluded.names",
-            submitter, data, digest, approved,
-        )  # fmt: skip
+            submitter,
+            data,
+            digest,
+            approved,
+        )
 
     def read_approval(self, submitter: str, data: str, digest: str) -> set[str] | None:
         """Return the references that were approved with a bundle; None if it was never approved."""
@@ -55,8 +58,11 @@ class BundleTable:
         self._db.write(
             "INSERT INTO bundle_baselines VALUES (?, ?, ?, ?)"
             " ON CONFLICT (submitter, data) DO UPDATE SET digest = excluded.digest, time = excluded.time",
-            submitter, data, self._store(content), now,
-        )  # fmt: skip
+            submitter,
+            data,
+            self._store(content),
+            now,
+        )
         self._collect()
 
     def find_baseline(self, submitter: str, data: str) -> tuple[bytes, str, str, float]:

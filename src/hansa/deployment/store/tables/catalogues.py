@@ -32,5 +32,6 @@ class CatalogueTable:
         self._db.write(
             "INSERT INTO catalogues (node, frame, epoch, published) VALUES (?, ?, ?, ?) ON CONFLICT (node) DO UPDATE"
             " SET frame = excluded.frame, epoch = excluded.epoch, published = excluded.published",
-            node, *catalogue,
-        )  # fmt: skip
+            node,
+            *catalogue,
+        )

@@ -19,8 +19,10 @@ class CommitmentTable:
         self._db.write(
             "INSERT INTO commitments (run, party, next) VALUES (?, ?, ?)"
             " ON CONFLICT (run, party) DO UPDATE SET next = excluded.next",
-            run, party, frame,
-        )  # fmt: skip
+            run,
+            party,
+            frame,
+        )
 
     def announced(self, run: str, party: str) -> bytes | None:
         """Return the commitment to a party's next message."""

@@ -57,15 +57,23 @@ class Journal:
         """Create a party's journal for a run, unless it exists."""
         self._db.write(
             "INSERT INTO programs (run, party, role) VALUES (?, ?, ?) ON CONFLICT (run, party) DO NOTHING",
-            run, party, role,
-        )  # fmt: skip
+            run,
+            party,
+            role,
+        )
 
     def received(self, run: str, party: str, sender: str, body: Body) -> Delivery:
         """Record a message until its program no longer needs it."""
         number = self._db.write(
             "INSERT INTO deliveries (run, party, sender, tag, size, inline, blob) VALUES (?, ?, ?, ?, ?, ?, ?)",
-            run, party, sender, body.tag, body.size, body.inline, body.blob,
-        )  # fmt: skip
+            run,
+            party,
+            sender,
+            body.tag,
+            body.size,
+            body.inline,
+            body.blob,
+        )
         self._mailbox.hold(body)
         return Delivery(number, sender, body)
 
@@ -82,7 +90,8 @@ class Journal:
                 self._mailbox.hold(message.step.value)
         elif isinstance(message, Sent):
             tail = self._tail(run, party)
-            tail.sent, tail.trail = tail.sent + 1, message.trail
+            tail.sent = tail.sent + 1
+            tail.trail = message.trail
         elif isinstance(message, Kept):
             self._flush()
             self._store_value(run, party, message.value)
@@ -107,12 +116,15 @@ class Journal:
         )
         steps = self._db.read(
             "SELECT kind, time, delivery, signature, tag, size, inline, blob FROM steps WHERE run = ? AND party = ? ORDER BY number",
-            run, party,
-        )  # fmt: skip
+            run,
+            party,
+        )
         deliveries = self._db.read(
             "SELECT number, sender, tag, size, inline, blob FROM deliveries WHERE run = ? AND party = ? ORDER BY number",
-            run, party,
-        )  # fmt: skip
+            run,
+            party,
+        )
+
         return {
             "saved": self._state(run, party),
             "live": bool(live),
@@ -191,12 +203,20 @@ class Journal:
                 db.write(
                     "INSERT INTO steps (run, party, kind, time, delivery, signature, tag, size, inline, blob)"
                     " VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
-                    run, party, step.kind, step.time, step.delivery, step.signature, *value,
-                )  # fmt: skip
+                    run,
+                    party,
+                    step.kind,
+                    step.time,
+                    step.delivery,
+                    step.signature,
+                    *value,
+                )
+
             if tail.steps:
                 self._stepless.discard((run, party))
                 self._mark_taken(run, tail.steps)
                 db.write("UPDATE programs SET time = ? WHERE run = ? AND party = ?", tail.steps[-1].time, run, party)
+
             if tail.sent:
                 statement = "UPDATE programs SET sent = sent + ?, trail = ? WHERE run = ? AND party = ?"
                 db.write(statement, tail.sent, tail.trail, run, party)
@@ -210,17 +230,23 @@ class Journal:
         """Truncate the party's journal at a checkpoint or program boundary, and set further columns of its program."""
         self._db.write(
             f"UPDATE programs SET {assignments}, since = ?, time = ?, sent = 0, trail = x'' WHERE run = ? AND party = ?",  # noqa: S608 - constant SQL
-            *values, time, time, run, party,
-        )  # fmt: skip
+            *values,
+            time,
+            time,
+            run,
+            party,
+        )
         steps = self._tails.pop((run, party), _Tail()).steps
         self._mark_taken(run, steps)
         for step in steps:
             if step.value is not None:
                 self._mailbox.release(step.value.blob)
+
         has_rows = (run, party) not in self._stepless
         if has_rows:
             self._forget_steps("run = ? AND party = ?", run, party)
             self._stepless.add((run, party))
+
         if has_rows or steps:
             self._remove("run = ? AND party = ? AND taken = 1", run, party)
 
@@ -230,8 +256,13 @@ class Journal:
         self._db.write(
             "UPDATE steps SET tag = ?, size = ?, inline = ?, blob = ?"
             " WHERE number = (SELECT max(number) FROM steps WHERE run = ? AND party = ?)",
-            value.tag, value.size, value.inline, value.blob, run, party,
-        )  # fmt: skip
+            value.tag,
+            value.size,
+            value.inline,
+            value.blob,
+            run,
+            party,
+        )
 
     def _forget_steps(self, where: str, *values: Any) -> None:
         for (blob,) in self._db.read(f"SELECT blob FROM steps WHERE blob <> '' AND {where}", *values):  # noqa: S608 - constant SQL
@@ -253,8 +284,13 @@ class Journal:
         self._db.write(
             "INSERT INTO states VALUES (?, ?, ?, ?, ?, ?) ON CONFLICT (run, party) DO UPDATE SET"
             " tag = excluded.tag, size = excluded.size, inline = excluded.inline, blob = excluded.blob",
-            run, party, body.tag, body.size, body.inline, body.blob,
-        )  # fmt: skip
+            run,
+            party,
+            body.tag,
+            body.size,
+            body.inline,
+            body.blob,
+        )
         if previous is not None:
             self._mailbox.release(previous.blob)
 

@@ -78,15 +78,27 @@ class Mailbox:
 
     def put(self, peer: str, run: str, sender: str, receiver: str, body: Body, sealed: bool = False) -> None:
         """Queue a body for ``peer``. It is sent only after the commit."""
-        db, seq = self._db, self.sent(peer, run) + 1
+        db = self._db
+        seq = self.sent(peer, run) + 1
         db.write(
             "INSERT INTO lanes (peer, run, sent) VALUES (?, ?, ?) ON CONFLICT (peer, run) DO UPDATE SET sent = excluded.sent",
-            peer, run, seq,
-        )  # fmt: skip
+            peer,
+            run,
+            seq,
+        )
         db.write(
             "INSERT INTO outbox VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
-            peer, run, seq, sender, receiver, sealed, body.tag, body.size, body.inline, body.blob,
-        )  # fmt: skip
+            peer,
+            run,
+            seq,
+            sender,
+            receiver,
+            sealed,
+            body.tag,
+            body.size,
+            body.inline,
+            body.blob,
+        )
         self.hold(body)
         db.after_commit(lambda: self._notify(peer, run))
         db.expedite()
@@ -100,9 +112,15 @@ class Mailbox:
         rows = self._db.read(
             "SELECT seq, sender, receiver, sealed, tag, size, inline, blob FROM outbox"
             " WHERE peer = ? AND run = ? AND seq > ? ORDER BY seq LIMIT ?",
-            peer, run, after, limit,
-        )  # fmt: skip
-        return [Parcel(run, seq, sender, to, bool(sealed), Body(*body)) for seq, sender, to, sealed, *body in rows]
+            peer,
+            run,
+            after,
+            limit,
+        )
+        return [
+            Parcel(run=run, seq=seq, sender=sender, receiver=to, sealed=bool(sealed), body=Body(*body))
+            for seq, sender, to, sealed, *body in rows
+        ]
 
     def lanes(self, peer: str, most: int) -> dict[str, int]:
         """Return the last sequence number accepted from ``peer``, by run.
@@ -132,13 +150,12 @@ class Mailbox:
 
     def acknowledge(self, peer: str, run: str, seq: int) -> bool:
         """Apply a cumulative ACK: delete the parcels up to ``seq``, and return whether there were any."""
-        rows = self._db.read(
-            "SELECT blob FROM outbox WHERE peer = ? AND run = ? AND seq <= ?", peer, run, seq
-        )  # fmt: skip
+        rows = self._db.read("SELECT blob FROM outbox WHERE peer = ? AND run = ? AND seq <= ?", peer, run, seq)
         if rows:
             self._db.write("DELETE FROM outbox WHERE peer = ? AND run = ? AND seq <= ?", peer, run, seq)
             for (blob,) in rows:
                 self.release(blob)
+
         return bool(rows)
 
     def accept(self, peer: str, run: str, seq: int) -> bool:
@@ -150,11 +167,13 @@ class Mailbox:
         if rows and seq <= rows[0][0]:
             self._on_duplicate()
             return False
+
         if rows:
             self._db.write("UPDATE lanes SET received = ? WHERE peer = ? AND run = ?", seq, peer, run)
         else:
             statement = "INSERT INTO lanes (peer, run, sent, received) VALUES (?, ?, ?, ?)"
             self._db.write(statement, peer, run, self.sent(peer, run), seq)
+
         return True
 
     def discard(self, peer: str, run: str, numbers: Sequence[int]) -> None:
@@ -168,11 +187,15 @@ class Mailbox:
 
     def drop(self, run: str, peer: str | None = None) -> None:
         """Remove the parcels of a run: those to one peer, or to all."""
-        where, values = "run = ?", [run]
+        where = "run = ?"
+        values = [run]
         if peer is not None:
-            where, values = "run = ? AND peer = ?", [run, peer]
+            where = "run = ? AND peer = ?"
+            values = [run, peer]
+
         for (blob,) in self._db.read(f"SELECT blob FROM outbox WHERE {where}", *values):  # noqa: S608 - constant SQL
             self.release(blob)
+
         self._db.write(f"DELETE FROM outbox WHERE {where}", *values)  # noqa: S608 - constant SQL
 
     def withdraw(self, peer: str, tags: Sequence[str], unwanted: Callable[[bytes], bool]) -> int:
@@ -185,6 +208,7 @@ class Mailbox:
         withdrawn = [seq for seq, frame in self._db.read(statement, peer, *tags) if unwanted(frame)]
         for seq in withdrawn:
             self._db.write("DELETE FROM outbox WHERE peer = ? AND run = '' AND seq = ?", peer, seq)
+
         return len(withdrawn)
 
     def epoch_of(self, peer: str) -> str:
@@ -210,11 +234,13 @@ class Mailbox:
                 f"'{peer}' connected with a stale home that a restore from backup has replaced; the two must not both "
                 "run: stop this one, or to keep it, back it up and restore that backup"
             )
+
         last = rows[0][1] if rows else 0
         self._db.write("INSERT INTO epochs VALUES (?, ?, ?)", peer, epoch, last + 1)
         self._db.write("DELETE FROM epochs WHERE peer = ? AND number <= ?", peer, last + 1 - _MAX_EPOCHS)
         if rows:
             self.reset(peer, keep)
+
         return bool(rows)
 
     def forget_peer(self, peer: str) -> None:
@@ -235,8 +261,10 @@ class Mailbox:
             self._db.write(
                 "INSERT INTO lane_floors VALUES (?, ?) ON CONFLICT (peer) DO UPDATE SET sent = excluded.sent"
                 " WHERE excluded.sent > lane_floors.sent",
-                peer, sent,
-            )  # fmt: skip
+                peer,
+                sent,
+            )
+
         self._db.write("DELETE FROM lanes WHERE run = ?", run)
         self._db.write("DELETE FROM sequences WHERE run LIKE ?", f"{run}/%")
 
@@ -253,8 +281,10 @@ class Mailbox:
         self._db.write(
             "INSERT INTO sequences VALUES (?, ?, ?, 1)"
             " ON CONFLICT (run, sender, receiver) DO UPDATE SET last = sequences.last + 1",
-            run, sender, receiver,
-        )  # fmt: skip
+            run,
+            sender,
+            receiver,
+        )
         return self.last_number(run, sender, receiver)
 
     def last_number(self, run: str, sender: str, receiver: str) -> int:
@@ -269,8 +299,9 @@ class Mailbox:
         if body.blob:
             self._db.write(
                 "INSERT INTO blobs VALUES (?, 1, ?) ON CONFLICT (name) DO UPDATE SET refs = blobs.refs + 1",
-                body.blob, body.size,
-            )  # fmt: skip
+                body.blob,
+                body.size,
+            )
             if self._charged_peer:
                 self._db.write(
                     "INSERT INTO blob_sources VALUES (?, ?) ON CONFLICT (name) DO NOTHING",
@@ -282,6 +313,7 @@ class Mailbox:
         """Decrement a blob's reference count. At zero, the file is deleted after the commit."""
         if not blob:
             return
+
         self._db.write("UPDATE blobs SET refs = refs - 1 WHERE name = ?", blob)
         if self._db.read("SELECT 1 FROM blobs WHERE name = ? AND refs <= 0", blob):
             self._db.write("DELETE FROM blobs WHERE name = ?", blob)
@@ -354,7 +386,8 @@ class Mailbox:
             "SELECT COALESCE(SUM(size), 0) FROM blobs JOIN blob_sources ON blob_sources.name = blobs.name WHERE peer = ?",
             peer,
         )
-        usage, free = stored_bytes + self.incoming.get(peer, 0), room - self.spooled() - sum(self.incoming.values())
+        usage = stored_bytes + self.incoming.get(peer, 0)
+        free = room - self.spooled() - sum(self.incoming.values())
         if size > free:
             raise LinkError(f"the spool is full: no space for {size} more bytes of {room}; retry later")
         if usage and not whole and usage + size > free - size:

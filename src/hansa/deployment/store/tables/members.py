@@ -49,8 +49,12 @@ class MemberTable:
             "INSERT INTO members (name, kind, serial, certificate, since) VALUES (?, ?, ?, ?, ?)"
             " ON CONFLICT (name) DO UPDATE SET kind = excluded.kind, serial = excluded.serial,"
             " certificate = excluded.certificate, revoked = NULL",
-            name, kind, serial_hex, certificate, now,
-        )  # fmt: skip
+            name,
+            kind,
+            serial_hex,
+            certificate,
+            now,
+        )
         self._db.write("INSERT INTO certificates (serial, name) VALUES (?, ?)", serial_hex, name)
 
     def add_founder(self, name: str, sealing: str) -> None:
@@ -106,6 +110,7 @@ class MemberTable:
         self._db.write("UPDATE certificates SET revoked = ? WHERE name = ? AND revoked IS NULL", now, name)
         self._db.write("UPDATE invitations SET revoked = ? WHERE name = ? AND revoked IS NULL", now, name)
         self._db.write("DELETE FROM catalogues WHERE node = ?", name)
+
         return is_member or invited
 
     def set_seen(self, name: str, now: float) -> None:
@@ -150,6 +155,7 @@ class MemberTable:
         )
         if not rows:
             raise IdentityError("unknown invitation: this hub did not issue it; ask the operator for a new one")
+
         name, expires, used, certificate, revoked = rows[0]
         if revoked is not None:
             raise IdentityError(f"the invitation of {name} was revoked; ask the operator for a new one")
@@ -159,6 +165,7 @@ class MemberTable:
             )
         if not used and now > expires:
             raise IdentityError(f"the invitation of {name} has expired; ask the operator for a new one")
+
         return bytes(certificate) if used else None
 
     def use_invitation(self, serial: int, fingerprint: str, certificate: bytes) -> None:

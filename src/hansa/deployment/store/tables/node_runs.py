@@ -59,12 +59,15 @@ class NodeRunTable:
         self._db.write("DELETE FROM approvals WHERE run = ?", offer.run)
         if keeps_approval:
             self.keep_approval(offer.run, _OWNER, str(offer.attempt), now)
+
         self._db.write(
             "INSERT INTO node_runs (run, state, offer, since) VALUES (?, 'offered', ?, ?) ON CONFLICT (run) DO UPDATE SET"
             " state = 'offered', reason = '', offer = excluded.offer, described = NULL, shape = NULL, start = NULL,"
             " began = NULL, ended = NULL, since = excluded.since",
-            offer.run, encode(offer), now,
-        )  # fmt: skip
+            offer.run,
+            encode(offer),
+            now,
+        )
 
     def recall(self, name: str) -> None:
         """Mark a machine as revoked in every in-progress run whose offer includes it, until the run is offered again."""
@@ -79,12 +82,16 @@ class NodeRunTable:
     def described(self, run: str) -> Described | None:
         """Return the description of a run's plan, if it could be read here."""
         rows = self._db.read("SELECT described FROM node_runs WHERE run = ?", run)
-        return decode(rows[0][0], Described, own=True) if rows and rows[0][0] is not None else None
+        if rows and rows[0][0] is not None:
+            return decode(rows[0][0], Described, own=True)
+        return None
 
     def shape(self, run: str) -> DataShape | None:
         """Return the shape of this node's data for a run, where it has some."""
         rows = self._db.read("SELECT shape FROM node_runs WHERE run = ?", run)
-        return msgspec.json.decode(rows[0][0], type=DataShape) if rows and rows[0][0] is not None else None
+        if rows and rows[0][0] is not None:
+            return msgspec.json.decode(rows[0][0], type=DataShape)
+        return None
 
     def keep_shape(self, run: str, shape: DataShape) -> None:
         """Store the shape of this node's data for a run."""
@@ -137,7 +144,9 @@ class NodeRunTable:
     def start(self, run: str) -> Start | None:
         """Return the start of a run, once it has begun."""
         rows = self._db.read("SELECT start FROM node_runs WHERE run = ?", run)
-        return decode(rows[0][0], Start, MAX_PACKET) if rows and rows[0][0] is not None else None
+        if rows and rows[0][0] is not None:
+            return decode(rows[0][0], Start, MAX_PACKET)
+        return None
 
     def all(self, states: Sequence[str]) -> list[NodeRun]:
         """Return the runs in one of ``states``, the oldest first."""
@@ -186,8 +195,11 @@ class NodeRunTable:
         self._db.write(
             "INSERT INTO approvals VALUES (?, ?, ?, ?) ON CONFLICT (run, approver) DO UPDATE SET"
             " signature = excluded.signature, time = excluded.time",
-            run, approver, signature, now,
-        )  # fmt: skip
+            run,
+            approver,
+            signature,
+            now,
+        )
 
     def preapprove_next_attempt(self, run: str, now: float) -> None:
         """Extend the owner's approval of a run to its next offer, if that has the same plan, data and parties."""
@@ -215,8 +227,13 @@ class NodeRunTable:
         self._db.write(
             "INSERT INTO results VALUES (?, ?, ?, ?, ?, ?) ON CONFLICT (run, party) DO UPDATE SET"
             " tag = excluded.tag, size = excluded.size, inline = excluded.inline, blob = excluded.blob",
-            run, party, body.tag, body.size, body.inline, body.blob,
-        )  # fmt: skip
+            run,
+            party,
+            body.tag,
+            body.size,
+            body.inline,
+            body.blob,
+        )
 
     def results(self, run: str) -> dict[str, Body]:
         """Return the results of this node's programs in a run, by party."""

@@ -38,8 +38,12 @@ class ExpenseTable:
         """
         self._db.write(
             "INSERT INTO expenses (run, data, expense, most, attempt) VALUES (?, ?, ?, ?, ?) ON CONFLICT (run) DO NOTHING",
-            run, data, msgspec.msgpack.encode(expense), expense.answers, 0 if started else _NEVER_STARTED,
-        )  # fmt: skip
+            run,
+            data,
+            msgspec.msgpack.encode(expense),
+            expense.answers,
+            0 if started else _NEVER_STARTED,
+        )
 
     def mark_started(self, run: str) -> None:
         """Record that a run has started. With secret cohorts, it now costs its full epsilon even without an answer."""
@@ -89,6 +93,7 @@ class ExpenseTable:
             return True
         if answers >= max_answers:
             return False
+
         self._db.write(
             "UPDATE expenses SET answers = answers + 1, attempt = ?, round = ? WHERE run = ?", attempt, round, run
         )

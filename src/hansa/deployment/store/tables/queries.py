@@ -21,8 +21,10 @@ class QuestionTable:
         """Record a run's query on ``data``. Idempotent for the same set of parties."""
         self._db.write(
             "INSERT INTO questions (run, data, answered) VALUES (?, ?, ?) ON CONFLICT DO NOTHING",
-            run, data, msgspec.msgpack.encode(answered),
-        )  # fmt: skip
+            run,
+            data,
+            msgspec.msgpack.encode(answered),
+        )
 
     def about(self, data: str) -> list[tuple[str, Answered]]:
         """Return the (run, query) pairs for ``data``, oldest first."""

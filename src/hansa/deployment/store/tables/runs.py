@@ -105,8 +105,13 @@ class RunTable:
         self._db.write(
             "INSERT INTO runs (run, name, owner_kind, owner, described, request, status, created)"
             " VALUES (?, ?, ?, ?, ?, ?, 'queued', ?)",
-            run, name, *owner, encode(described), request, now,
-        )  # fmt: skip
+            run,
+            name,
+            *owner,
+            encode(described),
+            request,
+            now,
+        )
 
     def get(self, run: str) -> Record | None:
         """Return the run called ``run``."""
@@ -116,11 +121,9 @@ class RunTable:
     def all(self, statuses: Sequence[str] = ()) -> list[Record]:
         """Return all runs, or those in one of ``statuses``, the oldest first."""
         placeholders = ", ".join("?" for _ in statuses)
-        return (
-            self._select(f"WHERE status IN ({placeholders}) ORDER BY created, run", *statuses)
-            if statuses
-            else self._select("ORDER BY created, run")
-        )
+        if statuses:
+            return self._select(f"WHERE status IN ({placeholders}) ORDER BY created, run", *statuses)
+        return self._select("ORDER BY created, run")
 
     def heads(
         self, host: str, before: tuple[float, str] | None = None, begins: str = ""
@@ -136,8 +139,13 @@ class RunTable:
         rows = self._db.read(
             "SELECT run, owner_kind, owner, EXISTS (SELECT 1 FROM seats WHERE seats.run = runs.run AND host = ?) FROM runs"
             " WHERE (created < ? OR (created = ? AND run < ?)) AND substr(run, 1, ?) = ? ORDER BY created DESC, run DESC",
-            host, created, created, last, len(begins), begins,
-        )  # fmt: skip
+            host,
+            created,
+            created,
+            last,
+            len(begins),
+            begins,
+        )
         return [(run, (kind, owner), bool(seated)) for run, kind, owner, seated in rows]
 
     def set(self, run: str, **values: Any) -> None:
@@ -164,6 +172,7 @@ class RunTable:
         """Delete a run with its participants, events and result."""
         for (blob,) in self._db.read("SELECT blob FROM runs WHERE run = ?", run):
             self._mailbox.release(blob)
+
         self._flush_traffic()
         self._seats.pop(run, None)
         for table in ("events", "seats", "traffic", "commitments", "runs"):
@@ -180,7 +189,7 @@ class RunTable:
         if len(self._seats) >= _CACHED_RUNS:
             del self._seats[next(iter(self._seats))]  # the least recently used
         self._seats[run] = seats
-        return [*seats.values()]
+        return list(seats.values())
 
     def _read_seats(self, condition: str, *values: str) -> dict[str, Seat]:
         columns = "party, host, answer, reason, address, shape, finished"
@@ -189,7 +198,8 @@ class RunTable:
 
     def _update_seats(self, run: str, column: str, key: str, **values: Any) -> None:
         """Set columns of the run's seats whose ``column`` equals ``key``."""
-        names, condition = ", ".join(f"{name} = ?" for name in values), f"run = ? AND {column} = ?"
+        names = ", ".join(f"{name} = ?" for name in values)
+        condition = f"run = ? AND {column} = ?"
         self._db.write(f"UPDATE seats SET {names} WHERE {condition}", *values.values(), run, key)  # noqa: S608 - our own names
         if run in self._seats:
             self._seats[run].update(self._read_seats(condition, run, key))
@@ -221,8 +231,9 @@ class RunTable:
             self._db.write(
                 "INSERT INTO traffic VALUES (?, ?, ?, ?) ON CONFLICT (run, tag)"
                 " DO UPDATE SET messages = traffic.messages + excluded.messages, bytes = traffic.bytes + excluded.bytes",
-                *key, *counts,
-            )  # fmt: skip
+                *key,
+                *counts,
+            )
 
     def traffic(self, run: str) -> dict[str, tuple[int, int]]:
         """Return the message count and bytes that passed through the hub for a run, by tag."""
@@ -236,14 +247,28 @@ class RunTable:
         self._seats.pop(run, None)
 
     def add_event(
-        self, now: float, run: str, kind: str, text: str, party: str = "", round: int | None = None,
-        progress: bytes | None = None, pace: bytes | None = None,
-    ) -> Event:  # fmt: skip
+        self,
+        now: float,
+        run: str,
+        kind: str,
+        text: str,
+        party: str = "",
+        round: int | None = None,
+        progress: bytes | None = None,
+        pace: bytes | None = None,
+    ) -> Event:
         """Add an event to a run and return it."""
         number = self._db.write(
             "INSERT INTO events (time, run, kind, party, round, text, data, pace) VALUES (?, ?, ?, ?, ?, ?, ?, ?)",
-            now, run, kind, party, round, text, progress, pace,
-        )  # fmt: skip
+            now,
+            run,
+            kind,
+            party,
+            round,
+            text,
+            progress,
+            pace,
+        )
         return Event(number, now, run, kind, party, round, text, progress, pace)
 
     def events(self, run: str, after: int = 0, limit: int = 1000, kind: str = "") -> list[Event]:
@@ -251,18 +276,28 @@ class RunTable:
         clause = "FROM events WHERE run = ? AND number > ? AND (? = '' OR kind = ?)"
         sizes = self._db.read(
             f"SELECT number, LENGTH(text) + COALESCE(LENGTH(data), 0) {clause} ORDER BY number LIMIT ?",
-            run, after, kind, kind, limit,
-        )  # fmt: skip
-        last, page_bytes = after, 0
+            run,
+            after,
+            kind,
+            kind,
+            limit,
+        )
+        last = after
+        page_bytes = 0
         for number, size in sizes:
             page_bytes += size
             if page_bytes > MAX_PAGE_BYTES and last != after:
                 break
             last = number
+
         rows = self._db.read(
             f"SELECT number, time, run, kind, party, round, text, data, pace {clause} AND number <= ? ORDER BY number",
-            run, after, kind, kind, last,
-        )  # fmt: skip
+            run,
+            after,
+            kind,
+            kind,
+            last,
+        )
         return [Event(*row) for row in rows]
 
     def sent_since(self, run: str, since: float) -> dict[str, tuple[int, int]]:
@@ -270,8 +305,9 @@ class RunTable:
         rows = self._db.read(
             "SELECT party, COUNT(*), SUM(COALESCE(LENGTH(data), LENGTH(text))) FROM events"
             " WHERE run = ? AND time >= ? AND kind IN ('round', 'trouble', 'refused') GROUP BY party",
-            run, since,
-        )  # fmt: skip
+            run,
+            since,
+        )
         return {party: (messages, size) for party, messages, size in rows}
 
     def count_by_status(self) -> dict[str, int]:
@@ -311,6 +347,20 @@ def _decode_seat(
 def _decode_record(run: str, name: str, kind: str, owner: str, *rest: Any) -> Record:
     described, request, status, cause, party, remedy, round, created, started, ended, attempt, anew, *body = rest
     return Record(
-        run, name, (kind, owner), _decode_description(bytes(described)), request, status, cause, party, remedy, round, created, started, ended, attempt, bool(anew),
-        Body(*body) if body[0] else None,
-    )  # fmt: skip
+        run=run,
+        name=name,
+        owner=(kind, owner),
+        described=_decode_description(bytes(described)),
+        request=request,
+        status=status,
+        cause=cause,
+        party=party,
+        remedy=remedy,
+        round=round,
+        created=created,
+        started=started,
+        ended=ended,
+        attempt=attempt,
+        anew=bool(anew),
+        result=Body(*body) if body[0] else None,
+    )

@@ -31,8 +31,10 @@ class ServedRowsTable:
         self._db.write(
             "INSERT INTO served_rows (data, hour, answered) VALUES (?, ?, ?)"
             " ON CONFLICT (data, hour) DO UPDATE SET answered = answered + excluded.answered",
-            data, _hour(now), rows,
-        )  # fmt: skip
+            data,
+            _hour(now),
+            rows,
+        )
 
 
 def _hour(now: float) -> int:

@@ -76,14 +76,17 @@ class ClientBatch:
         if engine == "sequential":
             self._store_updates(members, *self._fit_sequential(members), results)
             return
+
         _keep_freed_memory()
-        analysis, x_shape = self.analysis, self.datas[members[0]].shape
+        analysis = self.analysis
+        x_shape = self.datas[members[0]].shape
         assert analysis is not None
         groups = self._make_groups(engine, members, analysis)
         if engine in ("low_rank", "layerwise"):
             for group in groups:
                 self._store_updates(group, *self._fit_factored(engine, group, analysis), results)
             return
+
         if self.allow_fallback and not self._has_equal_schedules:
             leftover = [party for group in groups if len(group) < MIN_VECTORIZED_PARTIES for party in group]
             groups = [group for group in groups if len(group) >= MIN_VECTORIZED_PARTIES]
@@ -91,6 +94,7 @@ class ClientBatch:
                 self.train("sequential", leftover, results)
             if not groups:
                 return
+
         stacks: list[list[torch.Tensor]] = []
         losses: list[float] = []
         for group in groups:
@@ -98,6 +102,7 @@ class ClientBatch:
             # A compiled step has a fixed number of parties; those beyond the group's own are padding.
             stacks.append([part[: len(group)] for part in deltas])
             losses += means[: len(group)]
+
         rows = StackedUpdates(stacks, self.start.shape[-1], np.dtype(str(self.start.dtype)[6:]))
         self._store_updates([party for group in groups for party in group], rows, losses, results)
 
@@ -105,25 +110,30 @@ class ClientBatch:
         return fit_sequential(
             self.config,
             self.cached,
-            self._start(members),
-            [self.datas[party] for party in members],
-            [self.works[party] for party in members],
-            [self._get_schedule(party) for party in members],
-            [self.rngs[party] for party in members],
+            start=self._start(members),
+            datas=[self.datas[party] for party in members],
+            works=[self.works[party] for party in members],
+            schedules=[self._get_schedule(party) for party in members],
+            rngs=[self.rngs[party] for party in members],
         )
 
     def _fit_factored(self, engine: EngineName, group: list[int], analysis: ModelAnalysis) -> tuple[Rows, list[float]]:
-        sgd, loss = self.config.optimizer, self.config.loss
+        sgd = self.config.optimizer
+        loss = self.config.loss
         assert isinstance(sgd, SGD)
-        works, data = [self.works[party] for party in group], self._pad_batches(group, trim=True)
+        works = [self.works[party] for party in group]
+        data = self._pad_batches(group, trim=True)
         if engine == "low_rank":
             assert analysis.chain is not None
             if is_softmax_regression(analysis.chain, loss, sgd, self.start, works, data):
                 return fit_softmax_regression(analysis.chain, self.start, data)
             return fit_low_rank(analysis.chain, loss, sgd, self.start, works, data)
+
         assert analysis.graph is not None
-        datas, rngs = [self.datas[party] for party in group], [self.rngs[party] for party in group]
+        datas = [self.datas[party] for party in group]
+        rngs = [self.rngs[party] for party in group]
         masks = DropoutMasks(analysis.graph, self.cached, datas, rngs)
+
         return fit_layerwise(analysis.graph, loss, sgd, self.start, works, data, masks)
 
     def _start(self, members: Sequence[int]) -> torch.Tensor:
@@ -139,10 +149,19 @@ class ClientBatch:
         terms = Terms.of(config.optimizer, works, config.clip_gradient)
         if engine == "vectorized":
             eager = partial(make_step, self.cached, config.loss, terms)
-            return fit_vectorized(self.cached, eager, terms, self._start(group), works, self._pad_batches(group))
+            return fit_vectorized(
+                self.cached,
+                make=eager,
+                terms=terms,
+                start=self._start(group),
+                works=works,
+                data=self._pad_batches(group),
+            )
+
         padded = group + [group[-1]] * (_COMPILED_GROUP_SIZE - len(group))
         works = [self.works[party] for party in padded]
-        start, data = self._start(padded), self._pad_batches(padded, config.batch_size)
+        start = self._start(padded)
+        data = self._pad_batches(padded, config.batch_size)
         try:
             return fit_vectorized(
                 self.cached, partial(self._get_compiled_step, x_shape, terms), terms, start, works, data
@@ -163,6 +182,7 @@ class ClientBatch:
         if self._has_equal_schedules:
             max_size = self._max_group_size(engine, analysis, self._get_schedule(members[0]))
             return [members[first : first + max_size] for first in range(0, len(members), max_size)]
+
         schedules = {party: self._get_schedule(party) for party in members}
         members = sorted(members, key=lambda party: (schedules[party].steps, schedules[party].batch, party))
         groups: list[list[int]] = []
@@ -176,12 +196,15 @@ class ClientBatch:
                 groups[-1].append(party)
             else:
                 groups.append([party])
+
         return groups
 
     def _max_group_size(self, engine: EngineName, analysis: ModelAnalysis, schedule: Minibatches) -> int:
-        traits, rank = analysis.traits, schedule.steps * schedule.batch
+        traits = analysis.traits
+        rank = schedule.steps * schedule.batch
         if engine == "compiled":
             return _COMPILED_GROUP_SIZE
+
         if engine == "low_rank":
             size = _FACTOR_BYTES // (self.start.itemsize * rank * traits.widths + 1)
         elif engine == "layerwise":
@@ -193,19 +216,20 @@ class ClientBatch:
             size = _MAX_GROUP_SIZE
         else:
             size = max(_STACK_BYTES // (self.start.itemsize * self.start.shape[-1]), _COMPILED_GROUP_SIZE)
+
         return max(1, min(size, _MAX_GROUP_SIZE))
 
     def _pad_batches(self, group: Sequence[int], width: int | None = None, trim: bool = False) -> PaddedBatches:
         schedules = cast(list[Minibatches], [self.schedules[party] for party in group])
         return PaddedBatches(
-            self.cached,
-            self.config.loss,
-            self.config.optimizer,
-            [self.datas[party] for party in group],
-            [self.works[party] for party in group],
-            schedules,
-            [self.rngs[party] for party in group],
-            width or max([schedule.batch for schedule in schedules]),
+            cached=self.cached,
+            loss=self.config.loss,
+            optimizer=self.config.optimizer,
+            datas=[self.datas[party] for party in group],
+            works=[self.works[party] for party in group],
+            schedules=schedules,
+            rngs=[self.rngs[party] for party in group],
+            width=width or max([schedule.batch for schedule in schedules]),
             # With unequal parties, per-step widths would each trigger a recompilation.
             trim=trim or self._has_equal_schedules,
         )
@@ -220,11 +244,14 @@ class ClientBatch:
         return schedule
 
     def _store_updates(self, group: list[int], rows: Rows, losses: list[float], results: list[Update | None]) -> None:
-        schedule, examples, steps = None, 0.0, 0.0
+        schedule = None
+        examples = 0.0
+        steps = 0.0
         for index, party in enumerate(group):
             if self.schedules[party] is not schedule:
                 schedule = self._get_schedule(party)
-                examples, steps = float(schedule.examples), float(schedule.steps)
+                examples = float(schedule.examples)
+                steps = float(schedule.steps)
             results[party] = Update(Tensor(None, rows, index), examples, {"loss": losses[index], "steps": steps})
 
 

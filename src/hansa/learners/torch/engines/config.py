@@ -48,4 +48,6 @@ class TrainConfig:
 
     def make_autocast(self) -> AbstractContextManager[object]:
         """Return the context of a forward pass."""
-        return nullcontext() if self.autocast is None else torch.autocast(self.device.type, self.autocast)
+        if self.autocast is None:
+            return nullcontext()
+        return torch.autocast(self.device.type, self.autocast)

@@ -50,9 +50,25 @@ def _log_softmax(z: torch.Tensor) -> torch.Tensor:
 
 
 _ELEMENTWISE = (
-    nn.ReLU, nn.ReLU6, nn.Tanh, nn.Sigmoid, nn.GELU, nn.SiLU, nn.ELU, nn.SELU, nn.CELU, nn.LeakyReLU, nn.Softplus,
-    nn.Softsign, nn.Hardtanh, nn.Hardswish, nn.Hardsigmoid, nn.Mish, nn.LogSigmoid, nn.Tanhshrink,
-)  # fmt: skip
+    nn.ReLU,
+    nn.ReLU6,
+    nn.Tanh,
+    nn.Sigmoid,
+    nn.GELU,
+    nn.SiLU,
+    nn.ELU,
+    nn.SELU,
+    nn.CELU,
+    nn.LeakyReLU,
+    nn.Softplus,
+    nn.Softsign,
+    nn.Hardtanh,
+    nn.Hardswish,
+    nn.Hardsigmoid,
+    nn.Mish,
+    nn.LogSigmoid,
+    nn.Tanhshrink,
+)
 _FUNCTIONS: dict[Any, Activation] = {
     torch.relu: torch.relu,
     F.relu: torch.relu,
@@ -76,11 +92,13 @@ def find_chain(graph: fx.Graph, root: nn.Module, offsets: dict[str, int]) -> Cha
         graph, root: the trace of the model, from :func:`hansa.learners.torch.model.fx_graph.trace`.
         offsets: the offset of each trainable parameter in the flat buffer, by name.
     """
-    if [*root.buffers()] or any(not p.requires_grad for p in root.parameters()):
+    if list(root.buffers()) or any(not p.requires_grad for p in root.parameters()):
         return "it has buffers or frozen parameters"
+
     submodules = dict(root.named_modules())
     layers: list[Dense] = []
     pending: list[Activation] = []
+
     flattens = False
     previous: fx.Node | None = None
     used: set[str] = set()
@@ -90,38 +108,56 @@ def find_chain(graph: fx.Graph, root: nn.Module, offsets: dict[str, int]) -> Cha
                 return "its forward takes more than one input"
             previous = node
             continue
+
         if _is_size(node):
             continue
         if not node.args or node.args[0] is not previous:
             return "its forward is not a sequential chain of layers"
+
         previous = node
         if node.op == "output":
             break
+
         submodule = submodules.get(str(node.target)) if node.op == "call_module" else None
         if isinstance(submodule, nn.Identity) or (isinstance(submodule, nn.Dropout) and submodule.p == 0):
             continue
+
         if _is_flatten(node, submodule):
             flattens = flattens or not layers
             continue
+
         if type(submodule) is nn.Linear:
             name = str(node.target)
             if name in used:
                 return f"its layer {name[2:]!r} is used twice"
+
             used.add(name)
             weight, bias = (offsets.get(f"{name}.{kind}".removeprefix("0.")) for kind in ("weight", "bias"))
             if weight is None or (submodule.bias is not None and bias is None):
                 return f"its layer {name[2:]!r} shares its weights"
-            layers.append(Dense(submodule.in_features, submodule.out_features, weight, bias, ()))
+
+            layers.append(
+                Dense(
+                    inputs=submodule.in_features,
+                    outputs=submodule.out_features,
+                    weight=weight,
+                    bias=bias,
+                    activations=(),
+                )
+            )
             pending = []
             continue
+
         activation = _activation(node, submodule)
         if activation is None:
             return f"{submodule if submodule is not None else node.target} is neither a dense layer nor an elementwise activation"
         if not layers:
             return "an activation comes before its first dense layer"
+
         pending.append(activation)
         last = layers[-1]
         layers[-1] = Dense(last.inputs, last.outputs, last.weight, last.bias, tuple(pending))
+
     if not layers or len(offsets) != sum(1 if layer.bias is None else 2 for layer in layers):
         return "it has parameters outside its dense layers"
     return Chain(tuple(layers), flattens)
@@ -134,6 +170,7 @@ def _is_size(node: fx.Node) -> bool:
 def _is_flatten(node: fx.Node, submodule: nn.Module | None) -> bool:
     if isinstance(submodule, nn.Flatten):
         return submodule.start_dim == 1 and submodule.end_dim == -1
+
     rest = (*node.args[1:], *node.kwargs.values())
     if node.target == "flatten" or node.target is torch.flatten:
         return rest == (1,)
@@ -148,17 +185,21 @@ def _activation(node: fx.Node, submodule: nn.Module | None) -> Activation | None
             return _log_softmax
         if type(submodule) is nn.ReLU:
             return torch.relu
+
         if type(submodule) in _ELEMENTWISE:
             fresh = copy.deepcopy(submodule)
             for name, value in vars(fresh).items():
                 if name == "inplace" and value:
                     vars(fresh)["inplace"] = False
             return fresh
+
         return None
+
     target = node.target
     if target in (F.log_softmax, torch.log_softmax, "log_softmax"):
         axis = node.args[1] if len(node.args) > 1 else node.kwargs.get("dim")
         return _log_softmax if axis in (1, -1) else None
+
     function = _METHODS.get(str(target)) if node.op == "call_method" else _FUNCTIONS.get(target)
     if function is None or len(node.args) > 1 or any(value for key, value in node.kwargs.items() if key != "inplace"):
         return None

@@ -50,7 +50,8 @@ class Dispatcher:
         make_schedule: Callable[[int, LocalWork], Minibatches],
     ) -> list[Update | None]:
         """Train each party from ``start`` or its own row of it; None for a party without examples."""
-        config, cached = self.config, self.cached
+        config = self.config
+        cached = self.cached
         analysis = None if self.engine == "sequential" else analyze_model(config, cached, self.example.shape)
 
         def decide(count: int, work: LocalWork) -> tuple[Minibatches, EngineName]:
@@ -64,6 +65,7 @@ class Dispatcher:
         results: list[Update | None] = [None] * len(datas)
         for name, members in sorted(groups.items()):
             batch.train(name, members, results)
+
         return results
 
     def check(self) -> str:
@@ -72,14 +74,18 @@ class Dispatcher:
         Raises:
             ConfigError: the requested engine cannot train the model.
         """
-        config, cached, example = self.config, self.cached, self.example
+        config = self.config
+        cached = self.cached
+        example = self.example
         if self.engine == "auto":
             return explain_fallback(config, cached, example)
+
         analysis = analyze_model(config, cached, example.shape)
         traits = analysis.traits
         require_engine(self.engine, traits, LocalWork())
         if len(example.base[0]) and (reason := find_mismatch(self.engine, config, cached, analysis, example)):
             require_engine(self.engine, traits.exclude(self.engine, reason), LocalWork())
+
         return ""
 
     def _select_engine(
@@ -87,9 +93,11 @@ class Dispatcher:
     ) -> EngineName:
         if analysis is None:
             return "sequential"
+
         traits = analysis.traits
         if not shared:
             traits = replace(traits, no_low_rank=_DIFFERENT_MODELS, no_layerwise=_DIFFERENT_MODELS)
+
         while True:
             if self.engine == "auto":
                 engine = select_engine(traits, work, schedule, self.expected_fits, parties)
@@ -107,9 +115,10 @@ def _assign_engines(
     works: Sequence[LocalWork],
 ) -> tuple[list[Minibatches | None], dict[EngineName, list[int]]]:
     """Return each party's minibatch schedule and the parties assigned to each engine; equal schedules are shared."""
-    if counts.count(counts[0]) == len(counts) and len({*map(id, works)}) == 1:
+    if counts.count(counts[0]) == len(counts) and len(set(map(id, works))) == 1:
         schedule, engine = decide(counts[0], works[0])
-        return [schedule] * len(counts), {engine: [*range(len(counts))]}
+        return [schedule] * len(counts), {engine: list(range(len(counts)))}
+
     cache: dict[tuple[int, int], tuple[Minibatches, EngineName]] = {}
     groups: dict[EngineName, list[int]] = {}
     schedules: list[Minibatches | None] = []
@@ -117,10 +126,13 @@ def _assign_engines(
         if not count:
             schedules.append(None)
             continue
+
         key = (count, id(work))
         if key not in cache:
             cache[key] = decide(count, work)
+
         schedule, engine = cache[key]
         schedules.append(schedule)
         groups.setdefault(engine, []).append(index)
+
     return schedules, groups

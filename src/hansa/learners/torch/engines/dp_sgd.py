@@ -66,6 +66,7 @@ def fit_private(
         method = select_method(config.loss, cached, origin, data, use_loop)
         private_steps = PrivateSteps(privacy, len(data), config.batch_size, schedule.steps)
         row[:] = array_of(_train(config, cached, private_steps, origin, data, work, schedule, key, method) - origin)
+
     rows = Dense(deltas)
     return [
         Update(Tensor(None, rows, index), float(len(data)), {"steps": float(0 if schedule is None else schedule.steps)})
@@ -83,8 +84,10 @@ def _convert_valid_rows(convert: Callable[[Array], torch.Tensor], array: Array) 
         return convert(array), np.ones(len(array), bool)
     except DataError:
         pass
+
     if len(array) == 1:
         return convert(np.zeros_like(array)), np.zeros(1, bool)
+
     tensors, masks = zip(*(_convert_valid_rows(convert, half) for half in np.array_split(array, 2)), strict=True)
     return torch.cat(tensors), np.concatenate(masks)
 
@@ -106,10 +109,13 @@ def _train(
     valid = valid_features & valid_targets
     if not valid.all():
         log_invalid_examples(valid)
+
     objective = Objective(cached, config.loss, cached.output_shape(tuple(x_all.shape[1:])), origin.clone())
     objective.restore()
+
     step = make_optimizer_step(config, cached, origin, work)
-    sizes, errors = [part.numel() for part in cached.trained], list[str]()
+    sizes = [part.numel() for part in cached.trained]
+    errors = list[str]()
     with forked(cached.device, user_code=True) as seed:
         for index, rate in enumerate(rates(config.optimizer, work, schedule)):
             seed(private_steps.model_seed(key, index))
@@ -122,6 +128,8 @@ def _train(
             parts = zip(torch.split(gradient, sizes), cached.trained, strict=True)
             step(tuple(part.view(parameter.shape) for part, parameter in parts), rate)
             objective.weights.copy_(cached.flat)
+
     if errors:  # only the party's own log may tell
         _log.warning("DP-SGD dropped %d sampled examples on which the model or loss raised %s", len(errors), errors[0])
+
     return objective.weights

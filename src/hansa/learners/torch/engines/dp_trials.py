@@ -52,25 +52,30 @@ def check_model(cached: CachedModule, weights: torch.Tensor, example: Examples) 
 def _check_model(cached: CachedModule, weights: torch.Tensor, example: Examples) -> None:
     if cached.loss_dtype != cached.dtype:
         raise ConfigError(f"Torch.private needs a float32 or float64 model, not {str(cached.dtype)[6:]}")
+
     x = _synthesize_features(cached, example)
     cached.restore(weights, training=True)
     norms = [name for name, part in cached.module.named_modules() if isinstance(part, _BatchNorm) and part.training]
     with forked(cached.device, user_code=True):
         traced = trace(cached.module)
+
     reason = "" if isinstance(traced, str) else find_batch_mixing(*traced)
     if norms:
         reason = f"its layer {norms[0]!r} uses batch statistics"
     elif reason and not _mixes_examples(cached, weights, x):  # axis 0 is time or depth, as in an RNN's hidden state
         reason = ""
+
     if reason:
         raise ConfigError(
             f"Torch.private cannot compute per-sample gradients of model {name_of(cached.module)}: {reason}; use GroupNorm or"
             " LayerNorm"
         )
+
     cached.restore(weights, training=True)
     buffers = {name: buffer.to_dense().clone() for name, buffer in cached.module.named_buffers()}
     with torch.no_grad(), forked(cached.device, user_code=True):
         cached.module(torch.ones_like(x))
+
     for name, buffer in cached.module.named_buffers():
         if name in buffers and not torch.equal(buffer.to_dense(), buffers[name]):
             raise ConfigError(
@@ -87,6 +92,7 @@ def _mixes_examples(cached: CachedModule, weights: torch.Tensor, x: torch.Tensor
             cached.restore(weights, training=True)
             seed(0)
             outputs.append(cached.module(batch)[0])
+
     return not _agree(*outputs)
 
 
@@ -103,6 +109,7 @@ def select_method(loss: Loss, cached: CachedModule, weights: torch.Tensor, examp
     def select() -> Method:
         output_shape = cached.output_shape(example.shape)
         cached.restore(weights, training=True)
+
         objective = Objective(cached, loss, output_shape, perturb_parameters(cached))
         with forked(cached.device, user_code=True) as seed:
             seed(0)
@@ -125,18 +132,22 @@ def _synthesize_features(cached: CachedModule, example: Examples) -> torch.Tenso
 
 def _make_trial_batch(objective: Objective, example: Examples) -> tuple[torch.Tensor, torch.Tensor]:
     """Return synthetic examples that the model and the loss accept one at a time: random ones, or else zeros."""
-    cached, targets = objective.cached, example.base[1]
+    cached = objective.cached
+    targets = example.base[1]
     x = _synthesize_features(cached, example)
     labels: Array = np.zeros((_TRIAL_EXAMPLES, *targets.shape[1:]), targets.dtype)
     zero_labels = cached.targets(objective.loss, example.shape, labels.copy())
     labels[::2] = 1
+
     try:
         y = cached.targets(objective.loss, example.shape, labels)
         _sum_by_loop(objective, x, y)
     except Exception:  # the forward and the loss are the user's code
-        x, y = torch.zeros_like(x), zero_labels
+        x = torch.zeros_like(x)
+        y = zero_labels
     else:
         return x, y
+
     try:
         _sum_by_loop(objective, x, y)
     except Exception as error:
@@ -145,6 +156,7 @@ def _make_trial_batch(objective: Objective, example: Examples) -> tuple[torch.Te
             f"Torch.private runs model {name_of(cached.module)} and loss {objective.loss.name!r} on one example at a time,"
             f" but they fail on an example of zeros ({type(error).__name__}: {cause}); make both accept a batch of size 1"
         ) from error
+
     return x, y
 
 
@@ -156,6 +168,7 @@ def _check_stateless(objective: Objective, x: torch.Tensor, y: torch.Tensor) -> 
             LOOP(objective, x[other : other + 1], y[other : other + 1], _TRIAL_BOUND)
         with forked(objective.cached.device, user_code=True):
             gradients.append(LOOP(objective, x[:1], y[:1], _TRIAL_BOUND))
+
     if not all(_agree(gradients[0], gradient) for gradient in gradients[1:]):
         raise ConfigError(
             f"Torch.private: model {name_of(objective.cached.module)} or loss {objective.loss.name!r} is not reproducible: it"
@@ -168,6 +181,7 @@ def _check_loss(objective: Objective, y: torch.Tensor) -> None:
     """Reject a loss that has a gradient only for several examples, on which DP-SGD would train with noise alone."""
     if objective.loss.kind != "free":
         return
+
     output = torch.rand((len(y), *objective.output_shape)).to(objective.weights).requires_grad_()
 
     def has_gradient(rows: slice) -> bool:
@@ -189,11 +203,13 @@ def _find_fast_method(objective: Objective, x: torch.Tensor, y: torch.Tensor) ->
     evaluation = replace(objective, training=False)  # dropout would draw differently in each method
     for make in (partial(make_layer_method, objective, x[:1]), partial(make_vmap_method, objective.cached)):
         with suppress(Exception):  # the forward is the user's code: any error in it means that it cannot be batched
-            if (method := make()) is not None:
+            method = make()
+            if method is not None:
                 method(objective, x, y, _TRIAL_BOUND)
                 expected = _sum_by_loop(evaluation, x, y)
                 if expected.any() and _agree(expected, method(evaluation, x, y, _TRIAL_BOUND)):
                     return method
+
     return LOOP
 
 

@@ -39,7 +39,8 @@ from hansa.learners.torch.model.loading import build, find_hook
 from hansa.learners.torch.model.module import CachedModule, LRUCache
 
 _ANALYSES = LRUCache(16)
-_TRIAL_SIZES, _TRIAL_BATCH = (10, 7, 4), 4
+_TRIAL_SIZES = (10, 7, 4)
+_TRIAL_BATCH = 4
 _NOT_BATCHABLE = "it cannot be batched over parties"
 _CLIPS = "gradient clipping needs the gradient norm of each step"
 _DIFFERS = "its updates differ from the sequential engine's"
@@ -53,7 +54,9 @@ def analyze_model(config: TrainConfig, cached: CachedModule, x_shape: tuple[int,
 
 
 def _analyze_model(config: TrainConfig, cached: CachedModule, x_shape: tuple[int, ...]) -> ModelAnalysis:
-    hook, common_reason, mismatch = find_hook(cached.module), "", ""
+    hook = find_hook(cached.module)
+    common_reason = ""
+    mismatch = ""
     if not isinstance(config.optimizer, SGD):
         common_reason = f"the optimizer is {type(config.optimizer).__name__}, not SGD"
     elif config.autocast is not None or cached.loss_dtype != cached.dtype:
@@ -70,6 +73,7 @@ def _analyze_model(config: TrainConfig, cached: CachedModule, x_shape: tuple[int
         common_reason = "its loss is a callable without per-example values"
     elif cached.trained_size < cached.layout.size:
         common_reason = "it has buffers"
+
     no_low_rank_reason = no_vmap_reason = common_reason
     dense_chain: Chain | None = None
     graph: Graph | str = common_reason
@@ -82,20 +86,31 @@ def _analyze_model(config: TrainConfig, cached: CachedModule, x_shape: tuple[int
             offsets = dict(zip(names, cached.layout.offsets, strict=False))
             chain = find_chain(*traced, offsets)
             dense_chain = chain if isinstance(chain, Chain) else None
-            no_low_rank_reason = (
-                chain if isinstance(chain, str) else _low_rank_unsupported_reason(config, chain, x_shape)
-            )
+
+            if isinstance(chain, str):
+                no_low_rank_reason = chain
+            else:
+                no_low_rank_reason = _low_rank_unsupported_reason(config, chain, x_shape)
+
             no_vmap_reason = mismatch = find_batch_mixing(*traced)
             graph = mismatch or side_effect or _build_layerwise_graph(config, cached, traced, offsets, x_shape)
+
     has_convolution = any(isinstance(part, nn.Conv1d | nn.Conv2d | nn.Conv3d) for part in cached.module.modules())
     gpu = cached.device.type != "cpu"
     widths = sum(layer.inputs + layer.outputs for layer in dense_chain.layers) if dense_chain is not None else 0
     traits = ModelTraits(
-        cached.trained_size, widths, has_convolution, gpu, has_compiler(), no_low_rank_reason, no_vmap_reason
+        size=cached.trained_size,
+        widths=widths,
+        has_convolution=has_convolution,
+        gpu=gpu,
+        compiler=has_compiler(),
+        no_low_rank=no_low_rank_reason,
+        no_vmap=no_vmap_reason,
     )
     dense_chain = None if no_low_rank_reason else dense_chain
     if isinstance(graph, str):
         return ModelAnalysis(traits.exclude("layerwise", graph), dense_chain, None, mismatch)
+
     return ModelAnalysis(replace(traits, no_layerwise="", activation=graph.width), dense_chain, graph, mismatch)
 
 
@@ -110,14 +125,17 @@ def _trace_training(cached: CachedModule) -> tuple[tuple[fx.Graph, nn.Module] | 
 
     cached.set_training(True)
     attributes = list_attributes()
+
     with forked(cached.device, user_code=True) as seed:
         seed(0)
         expected = draw()
         seed(0)
         traced = trace(cached.module)
         side_effect = "" if draw() == expected else "its forward draws random numbers outside dropout"
-    if [*map(id, list_attributes())] != [*map(id, attributes)]:
+
+    if list(map(id, list_attributes())) != list(map(id, attributes)):
         side_effect = "its forward changes the module's attributes"
+
     cached.reset()
     return traced, side_effect
 
@@ -133,6 +151,7 @@ def _build_layerwise_graph(
         return "it does not train on a CPU"
     if config.clip_gradient is not None:
         return _CLIPS
+
     with forked(cached.device, user_code=False):
         return build_graph(*traced, offsets, cached.flat.new_empty((1, *x_shape)))
 
@@ -148,6 +167,7 @@ def _find_reused_layer(module: nn.Module) -> str:
         if id(part) in visited and next(part.parameters(), None) is not None:
             return name
         visited.add(id(part))
+
     return ""
 
 
@@ -160,9 +180,11 @@ def _low_rank_unsupported_reason(config: TrainConfig, chain: Chain, x_shape: tup
 def explain_fallback(config: TrainConfig, cached: CachedModule, example: Examples) -> str:
     """Explain why a model that is small enough for a fast engine trains sequentially, if that engine would disagree."""
     analysis = analyze_model(config, cached, example.shape)
-    traits, reason = analysis.traits, analysis.mismatch
+    traits = analysis.traits
+    reason = analysis.mismatch
     if traits.size > (GPU_SIZE if traits.gpu else SMALL_MODEL_SIZE) and analysis.chain is None:
         return ""
+
     if not reason and len(example.base[0]):
         if analysis.chain is not None:
             reason = find_mismatch("low_rank", config, cached, analysis, example)
@@ -170,7 +192,10 @@ def explain_fallback(config: TrainConfig, cached: CachedModule, example: Example
             reason = find_mismatch("vectorized", config, cached, analysis, example)
         # An engine that rejects the model, as with dropout, would not have trained it incorrectly.
         reason = "" if reason.startswith(_NOT_BATCHABLE) else reason
-    return f"the model trains with the sequential engine, because {reason}" if reason else ""
+
+    if reason:
+        return f"the model trains with the sequential engine, because {reason}"
+    return ""
 
 
 def find_mismatch(
@@ -183,6 +208,7 @@ def find_mismatch(
     """
     if engine == "sequential":
         return ""
+
     trial_engine: EngineName = "vectorized" if engine == "compiled" else engine  # "compiled" has the same step
     if trial_engine not in analysis.trial_results:
         reason = _run_trial(trial_engine, config, cached, analysis, example)
@@ -191,6 +217,7 @@ def find_mismatch(
             with suppress(ConfigError):  # the forward may insist on float32
                 reason = _run_trial(engine, config, cached, analysis, example, in_float64=True) and reason
         analysis.trial_results[trial_engine] = reason
+
     return analysis.trial_results[trial_engine]
 
 
@@ -205,7 +232,9 @@ def _run_trial(
 ) -> str:
     module = build(config.model, example.shape, cached.seed)
     trial_module = CachedModule(module.double() if in_float64 else module, config.device, cached.seed)
-    start, datas = perturb_parameters(trial_module), _make_trial_parties(*example.base)
+    start = perturb_parameters(trial_module)
+
+    datas = _make_trial_parties(*example.base)
     try:
         trial_module.targets(config.loss, example.shape, np.concatenate([data.y for data in datas]))
     except DataError:  # a party with such targets gets the error itself
@@ -221,23 +250,36 @@ def _run_trial(
             for data in datas
         ]
         keys = [Key.root(index) for index in range(len(datas))]
-        batch = ClientBatch(trial_config, trial_module, start, datas, [work] * len(datas), schedules, keys, analysis)
+        batch = ClientBatch(
+            config=trial_config,
+            cached=trial_module,
+            start=start,
+            datas=datas,
+            works=[work] * len(datas),
+            schedules=schedules,
+            rngs=keys,
+            analysis=analysis,
+        )
         results: list[Update | None] = [None] * len(datas)
-        batch.train(engine, [*range(len(datas))], results)
+        batch.train(engine, list(range(len(datas))), results)
+
         return [update for update in results if update is not None]
 
     try:
         max_gradient = _max_abs_delta(run_engine("sequential", 1.0, 1))
         if not math.isfinite(max_gradient):
             return "its gradient in a trial is not finite"
+
         rate = _STEP * max(float(start.abs().max()), _STEP) / (max_gradient or 1.0)
         expected = run_engine("sequential", rate, None)
+
         with warnings.catch_warnings():
             if engine == "vectorized":
                 warnings.simplefilter("error")  # vmap warns where it falls back to a slow loop
             actual = run_engine(engine, rate, None)
     except Exception as error:  # the forward is the user's code: any error in it means that it cannot be batched
         return f"{_NOT_BATCHABLE} ({str(error).strip().partition(chr(10))[0]})"
+
     relative_error = _relative_error(trial_module, expected, actual)
     if relative_error <= _tolerance(trial_module):
         return ""
@@ -258,14 +300,18 @@ def mixes_rows(cached: CachedModule, data: Examples) -> bool:
 def _mixes_rows(cached: CachedModule, data: Examples) -> bool:
     if find_hook(cached.module):
         return True
+
     traced = trace(cached.module)
     cached.reset()
     if isinstance(traced, str) or find_batch_mixing(*traced):
         return True
+
     array = data.base[0]
     x = cached.features(array[np.linspace(0, len(array) - 1, 2 * _TRIAL_BATCH).round().astype(np.int64)])
+
     perturbed = torch.cat([x[:_TRIAL_BATCH], x[_TRIAL_BATCH:] * 100 if x.is_floating_point() else x[:_TRIAL_BATCH]])
-    start, outputs = cached.flat.clone(), []
+    start = cached.flat.clone()
+    outputs = []
     try:
         with torch.no_grad(), forked(cached.device, cached.runs_user_code):
             for rows in (x, x[:_TRIAL_BATCH], perturbed):
@@ -275,6 +321,7 @@ def _mixes_rows(cached: CachedModule, data: Examples) -> bool:
         return True
     finally:
         cached.load(start)
+
     tolerance = _tolerance(cached) * float(outputs[0].abs().max())
     return not all(torch.allclose(outputs[0], output, rtol=0.0, atol=tolerance, equal_nan=True) for output in outputs)
 
@@ -298,6 +345,7 @@ def perturb_parameters(cached: CachedModule) -> torch.Tensor:
     for part in torch.split(start[: cached.trained_size], sizes):
         noise = torch.randn(part.shape, generator=generator, dtype=part.dtype).to(part.device)
         part.mul_(1 + _STEP * noise) if part.any() else part.copy_(_STEP * noise)
+
     return start
 
 
@@ -310,7 +358,8 @@ def _relative_error(cached: CachedModule, expected: Sequence[Update], actual: Se
     expected_deltas, actual_deltas = (
         np.stack([update.delta.array for update in updates]) for updates in (expected, actual)
     )
-    max_delta, error = np.abs(expected_deltas).max(), 0.0
+    max_delta = np.abs(expected_deltas).max()
+    error = 0.0
     ends = np.cumsum([0, *(parameter.numel() for parameter in cached.trained)])
     for first, last in pairwise(ends):
         scale = max(np.abs(expected_deltas[:, first:last]).max(), _STEP * max_delta) or 1.0
@@ -318,5 +367,6 @@ def _relative_error(cached: CachedModule, expected: Sequence[Update], actual: Se
             error,
             float(np.nan_to_num(np.abs(expected_deltas - actual_deltas)[:, first:last].max() / scale, nan=np.inf)),
         )
+
     losses = [(a.scalars["loss"], b.scalars["loss"]) for a, b in zip(expected, actual, strict=True)]
     return max(error, *(abs(a - b) / (1 + abs(a)) for a, b in losses))

@@ -26,6 +26,7 @@ def _find_onednn() -> Any:
     available: Any = torch.backends.mkldnn.is_available
     if not available():
         return None
+
     try:
         return torch.ops.mkldnn._linear_pointwise.default
     except (AttributeError, RuntimeError):
@@ -70,9 +71,13 @@ class FactoredUpdates(Rows):
         layers: Sequence[Factors],
         stacked: Sequence[tuple[int, torch.Tensor]] = (),
     ) -> None:
-        self.count, self.size = len(shrink), start.shape[0]
+        self.count = len(shrink)
+        self.size = start.shape[0]
         self.dtype = np.dtype(np.float64 if start.dtype == torch.float64 else np.float32)
-        self._start, self._start_coefficients, self._layers, self._stacked = start, shrink, layers, stacked
+        self._start = start
+        self._start_coefficients = shrink
+        self._layers = layers
+        self._stacked = stacked
         self._gram: npt.NDArray[np.float64] | None = None
         self._norms: npt.NDArray[np.float64] | None = None
         self._finite: npt.NDArray[np.bool_] | None = None
@@ -91,16 +96,21 @@ class FactoredUpdates(Rows):
             _write_outer(grads, select(inputs).flatten(0, 1), _view(total, layer))
             if layer.bias is not None:
                 torch.mv(grads.T, grads.new_ones(grads.shape[0]), out=total[layer.bias : layer.bias + layer.outputs])
-        if shrink := float(coefficients @ self._start_coefficients):
+
+        shrink = float(coefficients @ self._start_coefficients)
+        if shrink:
             for span in self._list_factored_spans():
                 total[span].add_(self._start[span], alpha=shrink)
+
         for offset, deltas in self._stacked:
             total[offset : offset + deltas.shape[1]] = factor @ select(deltas)
+
         return total.cpu().numpy()
 
     def norms(self, size: int | None = None) -> npt.NDArray[np.float64]:
         if size is not None and size < self.size:
             return Matrix(np.stack([self.weighted_sum(unit_vector) for unit_vector in np.eye(self.count)])).norms(size)
+
         if self._norms is None:
             squares = np.zeros(self.count)
             for part in self._layers:
@@ -109,12 +119,16 @@ class FactoredUpdates(Rows):
                     kernel += 1.0
                 kernel *= torch.bmm(part.output_grads, part.output_grads.transpose(1, 2))
                 squares += _sum_rows(kernel)
+
             for _, deltas in self._stacked:
                 squares += _sum_rows(move_for_float64(deltas).double().square())
+
             overlap = self._overlap()
             if overlap is not None:
                 squares += 2.0 * self._start_coefficients * overlap + self._start_coefficients**2 * self._start_square()
+
             self._norms = np.sqrt(np.maximum(squares, 0.0))
+
         return self._norms
 
     def finite(self) -> npt.NDArray[np.bool_]:
@@ -129,8 +143,10 @@ class FactoredUpdates(Rows):
         for _, inputs, output_grads in self._layers:
             bias_inputs = inputs.shape[1] ** 0.5
             bound += (_compute_norm(inputs) + bias_inputs) * (_compute_norm(output_grads) + 1.0)
+
         if self._start_coefficients.any():
             bound += np.abs(self._start_coefficients).max() * _compute_norm(self._start)
+
         return float(bound)
 
     def gram(self) -> npt.NDArray[np.float64]:
@@ -139,8 +155,10 @@ class FactoredUpdates(Rows):
             for part in self._layers:
                 for first in range(self.count):
                     products[first] += self._products(part, first)
+
             for _, deltas in self._stacked:
                 products += Matrix(deltas.cpu().numpy()).gram()
+
             overlap = self._overlap()
             if overlap is not None:
                 cross = np.outer(self._start_coefficients, overlap)
@@ -149,6 +167,7 @@ class FactoredUpdates(Rows):
                     + cross.T
                     + np.outer(self._start_coefficients, self._start_coefficients) * self._start_square()
                 )
+
             self._gram = (products + products.T) / 2.0
         return self._gram
 
@@ -164,12 +183,14 @@ class FactoredUpdates(Rows):
         """Return the inner product of each party's factored delta with the initial weights; None without weight decay."""
         if not self._start_coefficients.any():
             return None
+
         overlap = np.zeros(self.count)
         for part in self._layers:
             outputs = part.inputs @ _view(self._start, part.layer).T
             if part.layer.bias is not None:
                 outputs += self._start[part.layer.bias : part.layer.bias + part.layer.outputs]
             overlap += _sum_rows(outputs * part.output_grads)
+
         return overlap
 
     def _start_square(self) -> float:
@@ -201,18 +222,20 @@ def _compute_norm(tensor: torch.Tensor) -> float:
 
 def _sum_rows(tensor: torch.Tensor) -> npt.NDArray[np.float64]:
     """Sum over all axes but the first, in float64."""
-    return move_for_float64(tensor).sum([*range(1, tensor.ndim)], dtype=torch.float64).cpu().numpy()
+    return move_for_float64(tensor).sum(list(range(1, tensor.ndim)), dtype=torch.float64).cpu().numpy()
 
 
 def times_transposed(x: torch.Tensor, weight: torch.Tensor, bias: torch.Tensor | None = None) -> torch.Tensor:
     """Return ``x @ weight.T + bias`` for x of shape (..., k) and weight of shape (n, k)."""
-    flat, outputs = x.flatten(0, -2), weight.shape[0]
+    flat = x.flatten(0, -2)
+    outputs = weight.shape[0]
     if _prefers_onednn(flat, outputs):
         product: torch.Tensor = _ONEDNN(flat, weight, bias, "none", [], "")
     elif outputs < _NARROW:
         product = (torch.mm(weight, flat.T) if bias is None else torch.addmm(bias[:, None], weight, flat.T)).T
     else:
         product = torch.nn.functional.linear(flat, weight, bias)
+
     return product.view(*x.shape[:-1], outputs)
 
 

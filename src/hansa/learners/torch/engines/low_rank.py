@@ -37,22 +37,27 @@ def fit_low_rank(
     x, y = data.batch()
     x = x.reshape(*x.shape[:2], -1)
     coefficients = Coefficients(sgd, works, data, start)
+
     first = FactoredLayer(chain.layers[0], start, x, preloaded=True)
     layers = [first, *(FactoredLayer(n, start, start.new_empty((*x.shape[:2], n.inputs))) for n in chain.layers[1:])]
     losses = []
     for index in range(data.steps):
         step = coefficients.advance(index)
-        value, tapes = x[:, step.rows], []
+        value = x[:, step.rows]
+        tapes = []
         for layer in layers:
             value, tape = _activate(layer.spec.activations, layer.forward(value, step))
             tapes.append(tape)
+
         step_losses, grad = compute_loss_and_grad(loss, value, y[:, step.rows], step.example_weights)
         losses.append(step_losses)
+
         for layer in reversed(layers):
             grad = _backpropagate(tapes.pop(), grad)
             layer.output_grads[:, step.rows] = grad
             if layer is not first:
                 grad = layer.backward(grad, step)
+
     return coefficients.make_updates(layers), data.average_losses(torch.cat(losses, 1).cpu().numpy())
 
 
@@ -84,7 +89,8 @@ class FactoredLayer:
     """
 
     def __init__(self, spec: Dense, start: torch.Tensor, inputs: torch.Tensor, preloaded: bool = False) -> None:
-        self.spec, self.inputs = spec, inputs
+        self.spec = spec
+        self.inputs = inputs
         self.output_grads = start.new_empty((*inputs.shape[:2], spec.outputs))
         self._weight = start[spec.weight : spec.weight + spec.outputs * spec.inputs].view(spec.outputs, spec.inputs)
         self._bias = None if spec.bias is None else start[spec.bias : spec.bias + spec.outputs]
@@ -97,11 +103,20 @@ class FactoredLayer:
             output = times_transposed(x, self._weight, self._bias)
         else:
             output = self._base[:, step.rows]
-        return _correct(output, x, self.inputs, self.output_grads, step, self._bias is not None)
+        return _correct(
+            base=output, x=x, left=self.inputs, right=self.output_grads, step=step, has_bias=self._bias is not None
+        )
 
     def backward(self, grad: torch.Tensor, step: Step) -> torch.Tensor:
         """Return the gradient at the input, given that at the output."""
-        return _correct(times_transposed(grad, self._weight.T), grad, self.output_grads, self.inputs, step, False)
+        return _correct(
+            base=times_transposed(grad, self._weight.T),
+            x=grad,
+            left=self.output_grads,
+            right=self.inputs,
+            step=step,
+            has_bias=False,
+        )
 
 
 def _correct(
@@ -111,6 +126,7 @@ def _correct(
     past = step.rows.start
     if not past:
         return base
+
     kernel = torch.bmm(x, left[:, :past].mT)
     if has_bias:
         kernel += 1.0
@@ -118,6 +134,7 @@ def _correct(
         kernel *= step.factor
     if step.shrink is not None:
         base *= step.shrink
+
     return base.contiguous().baddbmm_(kernel, right[:, :past])  # a strided result would be computed party by party
 
 
@@ -134,6 +151,7 @@ def _activate(activations: Sequence[Activation], value: torch.Tensor) -> tuple[t
                 after = activation(before)
             tape.append((activation, before, after))
             value = after.detach()
+
     return value, tape
 
 
@@ -152,14 +170,17 @@ def compute_loss_and_grad(
     """Return each example's loss, shape (parties, examples), and the gradient of their weighted sum at ``output``."""
     if loss.name == "cross_entropy" and output.ndim == 3 and not target.is_floating_point():
         # Classes come first, because PyTorch's softmax is slow over a last axis as short as a number of classes.
-        log_p, labels = output.permute(2, 0, 1).log_softmax(0), target[None]
+        log_p = output.permute(2, 0, 1).log_softmax(0)
+        labels = target[None]
         losses = log_p.gather(0, labels).neg_()[0]
         grad = log_p.exp_().mul_(example_weights).scatter_add_(0, labels, -example_weights[None])
         return losses, grad.permute(1, 2, 0).contiguous()
+
     assert loss.each is not None
     leaf = output.detach().flatten(0, 1).requires_grad_()
     with torch.enable_grad():
         losses = loss.each(leaf, target.flatten(0, 1))
+
     (grad,) = torch.autograd.grad(losses, leaf, example_weights.reshape(-1))
     return losses.detach().view(example_weights.shape), grad.reshape(output.shape)
 
@@ -177,10 +198,13 @@ class Coefficients:
     def __init__(self, sgd: SGD, works: Sequence[LocalWork], data: PaddedBatches, start: torch.Tensor) -> None:
         self.proximal = [work.proximal for work in works]
         self.is_plain = not (sgd.momentum or sgd.weight_decay or any(self.proximal))
-        self._sgd, self._data, self._start = sgd, data, start
+        self._sgd = sgd
+        self._data = data
+        self._start = start
         self._bounds = [0, *accumulate(data.widths)]
         weights = data.example_weights * -data.rates[:, :, None] if self.is_plain else data.example_weights
         self._example_weights = self._to_tensor(data.pack(weights))
+
         if not self.is_plain:
             self._origin = np.eye(1, 1 + data.steps)
             self._weights = np.repeat(self._origin, data.parties, axis=0)
@@ -192,7 +216,9 @@ class Coefficients:
         example_weights = self._example_weights[:, rows]
         if self.is_plain:
             return Step(rows, example_weights)
-        sgd, weights = self._sgd, self._weights
+
+        sgd = self._sgd
+        weights = self._weights
         shrink = self._to_tensor(weights[:, :1, None]) if sgd.weight_decay else None
         step = Step(rows, example_weights, self._spread(index)[:, None, :], shrink)
         gradient = np.array(self.proximal)[:, None] * (weights - self._origin) + sgd.weight_decay * weights
@@ -200,6 +226,7 @@ class Coefficients:
         if sgd.momentum:
             self._velocity = sgd.momentum * self._velocity + gradient
             gradient = gradient + sgd.momentum * self._velocity if sgd.nesterov else self._velocity
+
         self._weights = weights - self._data.rates[:, index, None] * gradient
         return step
 
@@ -209,9 +236,11 @@ class Coefficients:
         """Return the parties' deltas after the last step; ``stacked`` is as in :class:`FactoredUpdates`."""
         shrink = np.zeros(self._data.parties)
         if not self.is_plain:
-            shrink, factor = self._weights[:, 0] - 1.0, self._spread(self._data.steps)[:, :, None]
+            shrink = self._weights[:, 0] - 1.0
+            factor = self._spread(self._data.steps)[:, :, None]
             for layer in layers:
                 layer.output_grads *= factor
+
         factors = [Factors(layer.spec, layer.inputs, layer.output_grads) for layer in layers]
         return FactoredUpdates(self._start, shrink, factors, stacked)
 

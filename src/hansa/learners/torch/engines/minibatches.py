@@ -55,7 +55,8 @@ class PaddedBatches:
     ) -> None:
         table = padded_batches(schedules, rngs, width)
         self.parties, self.steps, _ = table.shape
-        self._cached, self._loss = cached, loss
+        self._cached = cached
+        self._loss = loss
         self._x, self._y, self._rows = _gather(datas, table)
         self.has_integer_targets = self._y.dtype.kind != "f"
         mask = table >= 0
@@ -95,15 +96,17 @@ def _gather(datas: Sequence[Examples], table: npt.NDArray[np.int64]) -> tuple[Ar
     """Return features, targets and the row index of each entry of ``table``; shared arrays are not copied."""
     x, y = datas[0].base
     selected = [data.rows for data in datas if data.rows is not None]
-    counts = [*map(len, selected if len(selected) == len(datas) else datas)]
+    counts = list(map(len, selected if len(selected) == len(datas) else datas))
     indices = np.maximum(table, 0)
     indices += np.array([0, *accumulate(counts[:-1])])[:, None, None]
     if len(selected) == len(datas) and not [a for a, b in [data.base for data in datas] if a is not x or b is not y]:
         return x, y, np.concatenate(selected)[indices]
+
     for kind, arrays in (("features", [data.base[0] for data in datas]), ("targets", [data.base[1] for data in datas])):
         shapes = {array.shape[1:] for array in arrays}
         if len(shapes) > 1:
             raise DataError(
                 f"the parties' {kind} differ in shape: {' and '.join(map(str, sorted(shapes)))} for one example"
             )
+
     return np.concatenate([data.x for data in datas]), np.concatenate([data.y for data in datas]), indices

@@ -13,7 +13,8 @@ _MODULES = LRUCache()
 
 def get_cached_module(config: TrainConfig, params: Params, shape: tuple[int, ...]) -> CachedModule:
     """Return the cached module for ``config``, ``params`` and the input ``shape``, building it on first use."""
-    model, seed = select_factory(config.model, params.layout), get_frozen_seed(params.layout)
+    model = select_factory(config.model, params.layout)
+    seed = get_frozen_seed(params.layout)
 
     def make() -> CachedModule:
         return CachedModule(build(model, shape, seed), config.device, seed, isolated=config.private)

@@ -123,6 +123,7 @@ def clip_batch(
     for first in range(0, len(x), method.microbatch_size):
         rows = slice(first, first + method.microbatch_size)
         add([LOOP] if method is LOOP else [method, LOOP], x[rows], y[rows])
+
     return total, errors
 
 
@@ -159,6 +160,7 @@ def _clip_by_vmap(
         gradients = vmap(grad(compute_loss), in_dims=(None, 0, 0), randomness="different")(
             [part.detach() for part in cached.trained], x, y
         )
+
     return _clip_rows([part.reshape(len(x), -1) for part in gradients], bound)
 
 
@@ -168,7 +170,9 @@ def _clip_rows(parts: Sequence[torch.Tensor], bound: float) -> torch.Tensor:
     norms = torch.stack([part.square().sum(1) for part in parts]).sum(0).sqrt()
     finite = norms.isfinite()
     if not finite.all():
-        parts, norms = [part[finite] for part in parts], norms[finite]
+        parts = [part[finite] for part in parts]
+        norms = norms[finite]
+
     factors = bound / norms.clamp(min=bound)
     return torch.cat([factors @ part for part in parts])
 
@@ -185,11 +189,14 @@ def make_layer_method(objective: Objective, example: torch.Tensor) -> Method | N
     objective.restore()
     if layers is None:
         return None
+
     shapes: dict[nn.Module, torch.Size] = {}
     with torch.no_grad(), _hooked(layers, lambda layer, _, output: shapes.update({layer: output.shape})):
         objective.cached.module(example.clone())
+
     if len(shapes) < len(layers):
         return None
+
     # A linear layer on a single vector is the only one whose per-sample gradients are not materialized.
     materialized = [
         layer for layer in layers if type(layer) is not nn.Linear or shapes[layer].numel() > shapes[layer][-1]
@@ -206,12 +213,13 @@ def _clip_by_layers(
     y: torch.Tensor,
     bound: float,
 ) -> torch.Tensor:
-    layers = [*shapes]
+    layers = list(shapes)
 
     def compute_loss(
         x: torch.Tensor, y: torch.Tensor, offsets: list[torch.Tensor]
     ) -> tuple[torch.Tensor, list[torch.Tensor]]:
-        pending, inputs = dict(zip(layers, offsets, strict=True)), {}
+        pending = dict(zip(layers, offsets, strict=True))
+        inputs = {}
 
         def add_offset(layer: nn.Module, args: tuple[torch.Tensor, ...], output: torch.Tensor) -> torch.Tensor:
             if layer not in pending or output.shape != shapes[layer]:
@@ -221,12 +229,14 @@ def _clip_by_layers(
 
         with _hooked(layers, add_offset):
             output = cached.module(x[None])
+
         return example_loss(output, y[None]), [inputs[layer] for layer in layers]
 
     # Autograd cannot refer to a tensor inside vmap. The gradient of a zero added to a layer's output is the output's.
     offsets = [cached.flat.new_zeros((), requires_grad=True).expand(len(x), *shapes[layer]) for layer in layers]
     with _ignore_vmap_warnings():
         losses, activations = vmap(compute_loss, randomness="different")(x, y, offsets)
+
     grad_outputs = torch.autograd.grad(losses.sum(), offsets)
     with torch.no_grad():
         return _clip_layer_gradients(cached, layers, activations, grad_outputs, bound)
@@ -245,8 +255,10 @@ def _clip_layer_gradients(
         if type(layer) not in (nn.Linear, nn.LayerNorm) and activation.shape[1] != 1:
             raise RuntimeError("the forward splits an example along the batch axis")
         if activation.ndim > 2:
-            activation, grad_output = activation.squeeze(1), grad_output.squeeze(1)
+            activation = activation.squeeze(1)
+            grad_output = grad_output.squeeze(1)
         parts.append(_RULES[type(layer)](layer, activation, grad_output))
+
     squared_norms = torch.stack([part for part, _ in parts]).sum(0)
     finite = squared_norms.to(cached.flat).isfinite()
     if not finite.any():
@@ -255,6 +267,7 @@ def _clip_layer_gradients(
         return _clip_layer_gradients(
             cached, layers, [part[finite] for part in activations], [part[finite] for part in grad_outputs], bound
         )
+
     factors = (bound / squared_norms.sqrt().clamp(min=bound)).to(cached.flat)
     sums: dict[torch.Tensor, torch.Tensor] = {
         parameter: value
@@ -291,23 +304,28 @@ def _layers(cached: CachedModule) -> list[nn.Module] | None:
     """Return the layers that own all trainable parameters; None if one is unsupported, shared or used indirectly."""
     if find_hook(cached.module):
         return None
+
     traced = trace(cached.module)
     if isinstance(traced, str):
         return None
+
     graph, root = traced
     calls = Counter(str(node.target) for node in graph.nodes if node.op == "call_module")
     parameters = {name for name, _ in root.named_parameters(remove_duplicate=False)}
     if any(node.op == "get_attr" and str(node.target) in parameters for node in graph.nodes):
         return None
+
     layers = []
     for name, part in root.named_modules(remove_duplicate=False):
-        layer_params = [*part.parameters(recurse=False)]
+        layer_params = list(part.parameters(recurse=False))
         if any(parameter.requires_grad for parameter in layer_params):
             supported = type(part) in _RULES and str(getattr(part, "padding_mode", "zeros")) == "zeros"
             if not supported or calls[name] != 1 or isinstance(getattr(part, "padding", 0), str):
                 return None
             layers.append(part)
+
     owned_ids = [id(parameter) for layer in layers for parameter in layer.parameters()]
+
     # The sets differ if two layers share a parameter, or a layer has a frozen one.
     return layers if sorted(owned_ids) == sorted(map(id, cached.trained)) else None
 
@@ -331,14 +349,21 @@ def _convolution(
     layer: nn.Conv1d | nn.Conv2d | nn.Conv3d, activation: torch.Tensor, grad_output: torch.Tensor
 ) -> LayerGradients:
     """Compute a convolution's per-sample gradients as those of one grouped convolution, with a group per example."""
-    weight, count = layer.weight, len(activation)
+    weight = layer.weight
+    count = len(activation)
     conv_weight_grad: Callable[..., torch.Tensor] = {3: conv1d_weight, 4: conv2d_weight, 5: conv3d_weight}[
         activation.ndim
     ]
     weight_grads = conv_weight_grad(
-        activation.flatten(0, 1)[None], (count * len(weight), *weight.shape[1:]), grad_output.flatten(0, 1)[None],
-        layer.stride, layer.padding, layer.dilation, count * layer.groups,
-    )  # fmt: skip
+        activation.flatten(0, 1)[None],
+        (count * len(weight), *weight.shape[1:]),
+        grad_output.flatten(0, 1)[None],
+        layer.stride,
+        layer.padding,
+        layer.dilation,
+        count * layer.groups,
+    )
+
     return _from_per_sample_gradients(
         [weight_grads.view(count, *weight.shape), *([grad_output.flatten(2).sum(2)] if layer.bias is not None else [])]
     )
@@ -353,7 +378,7 @@ def _layer_norm(layer: nn.LayerNorm, activation: torch.Tensor, grad_output: torc
     normalized = F.layer_norm(activation, layer.normalized_shape, eps=layer.eps)
     rows = (len(activation), -1, *layer.normalized_shape)
     gradients = [(normalized * grad_output).reshape(rows).sum(1), grad_output.reshape(rows).sum(1)]
-    return _from_per_sample_gradients(gradients[: len([*layer.parameters()])])
+    return _from_per_sample_gradients(gradients[: len(list(layer.parameters()))])
 
 
 def _squared_norms(rows: torch.Tensor) -> torch.Tensor:

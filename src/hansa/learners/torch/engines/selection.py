@@ -84,7 +84,9 @@ class ModelTraits:
         """Return these traits with ``engine`` ruled out."""
         if engine == "low_rank":
             return replace(self, no_low_rank=reason)
-        return replace(self, no_layerwise=reason) if engine == "layerwise" else replace(self, no_vmap=reason)
+        if engine == "layerwise":
+            return replace(self, no_layerwise=reason)
+        return replace(self, no_vmap=reason)
 
 
 def unsupported_reason(engine: EngineName, traits: ModelTraits, work: LocalWork) -> str:
@@ -96,12 +98,15 @@ def unsupported_reason(engine: EngineName, traits: ModelTraits, work: LocalWork)
             or frozen_reason
             or ("the algorithm adds a linear term" if work.linear is not None else "")
         )
+
     if engine == "vectorized":
         return traits.no_vmap
+
     if engine == "compiled":
         if not traits.compiler:
             return traits.no_vmap or "no C++ compiler is installed; install g++ or clang++"
         return traits.no_vmap or ("a full batch has no fixed shape" if work.full_batch else "")
+
     return ""
 
 
@@ -122,6 +127,7 @@ def select_engine(
             return "low_rank"
         if traits.size <= SMALL_MODEL_SIZE and schedule.steps * schedule.batch <= SMALL_RANK:
             return "low_rank"
+
     is_vectorizable = traits.size <= (GPU_SIZE if traits.gpu else SMALL_MODEL_SIZE) and not traits.no_vmap
     worth_merging = parties >= MIN_VECTORIZED_PARTIES and schedule.batch * traits.activation <= MAX_LAYERWISE_ACTIVATION
     if (
@@ -130,12 +136,15 @@ def select_engine(
         and not unsupported_reason("layerwise", traits, work)
     ):
         return "layerwise"
+
     worth_compiling = (
         traits.has_convolution and traits.size <= COMPILED_SIZE and expected_fits >= COMPILED_FITS and not traits.gpu
     )
     if worth_compiling and not unsupported_reason("compiled", traits, work):
         return "compiled"
-    return "vectorized" if is_vectorizable and parties >= MIN_VECTORIZED_PARTIES else "sequential"
+    if is_vectorizable and parties >= MIN_VECTORIZED_PARTIES:
+        return "vectorized"
+    return "sequential"
 
 
 def require_engine(engine: EngineName, traits: ModelTraits, work: LocalWork) -> EngineName:

@@ -28,7 +28,8 @@ from hansa.learners.torch.model.device import allow_rnn_backward
 from hansa.learners.torch.model.layer_groups import resolve_per_tensor
 from hansa.learners.torch.model.module import CachedModule, tensor_of
 
-_MIN_LOSS_SCALE, _INITIAL_LOSS_SCALE = 1.0, 65536.0
+_MIN_LOSS_SCALE = 1.0
+_INITIAL_LOSS_SCALE = 65536.0
 
 
 def fit_sequential(
@@ -41,16 +42,19 @@ def fit_sequential(
     rngs: Sequence[Key],
 ) -> tuple[Dense, list[float]]:
     """Train each party from ``start`` or its own row of it; return deltas as rows, and mean training losses."""
-    size, kind = start.shape[-1], "float64" if start.dtype == torch.float64 else "float32"
+    size = start.shape[-1]
+    kind = "float64" if start.dtype == torch.float64 else "float32"
     origins = start.expand(len(datas), size)
     matrix = np.empty((len(datas), size), kind)  # NumPy asks for huge pages, which torch does not
     deltas = torch.from_numpy(matrix)
     losses = []
     cached.set_training(True)
+
     if all(schedule is schedules[0] for schedule in schedules):
-        orders = [*padded_batches(schedules, rngs, schedules[0].batch)]
+        orders = list(padded_batches(schedules, rngs, schedules[0].batch))
     else:  # a table for all would be as long as the largest party's
         orders = [np.concatenate(batches(schedule, rng)) for schedule, rng in zip(schedules, rngs, strict=True)]
+
     trainable = cached.select_trainable(works[0].trains)
     with (
         forked(cached.device, cached.runs_user_code or config.loss.each is None) as seed,
@@ -65,10 +69,12 @@ def fit_sequential(
             losses.append(_train(config, cached, origin, data, work, schedule, order[order >= 0]))
             if config.buffers == "local" and not work.statistics:
                 cached.flat[cached.trained_size :] = origin[cached.trained_size :]
+
             if cached.device.type == "cpu":
                 torch.sub(cached.flat, origin, out=row)
             else:
                 row.copy_(cached.flat - origin)
+
     half = HALF_DTYPES.get(cached.layout.dtype)
     return Dense(matrix if half is None else rounded(matrix, half)), losses
 
@@ -85,9 +91,11 @@ def _train(
     loss = config.loss
     x_all = cached.features(data.x)
     y_all = cached.targets(loss, tuple(x_all.shape[1:]), data.y)
-    step, trainable = make_optimizer_step(config, cached, origin, work), cached.select_trainable(work.trains)
+    step = make_optimizer_step(config, cached, origin, work)
+    trainable = cached.select_trainable(work.trains)
     indices = torch.from_numpy(order).to(cached.device)
-    sizes, shares = schedule.sizes(), data.shares()
+    sizes = schedule.sizes()
+    shares = data.shares()
     sample_weights = None if shares is None else torch.from_numpy(shares)
 
     def compute_loss(x: torch.Tensor, y: torch.Tensor, rows: torch.Tensor) -> torch.Tensor:
@@ -105,9 +113,12 @@ def _train(
                 value, gradients = compute_gradients(config, cached, trainable, partial(compute_loss, x, y, rows))
                 accumulator.add(value, gradients, count_terms(loss, y))
             value, gradients = accumulator.compute_mean()
+
         if trainable:
             step(gradients, rate)
+
         losses.append(value)
+
     values = torch.stack(losses).tolist() if cached.device.type != "cpu" else [value.item() for value in losses]
     total: float = sum(value * size for value, size in zip(values, sizes, strict=True))
     return total / max(1, schedule.total_examples)
@@ -126,13 +137,15 @@ class GradientAccumulator:
 
     def __init__(self, is_sum: bool) -> None:
         self.batches = 0
-        self._is_sum, self._terms = is_sum, 0.0
+        self._is_sum = is_sum
+        self._terms = 0.0
         self._mean: list[torch.Tensor] = []
 
     def add(self, value: torch.Tensor, gradients: tuple[torch.Tensor, ...], terms: float) -> None:
         """Add a batch whose loss is a mean over ``terms`` terms."""
         self.batches += 1
         self._terms += terms
+
         parts = [value, *gradients]
         if not self._mean:
             self._mean = parts
@@ -158,17 +171,21 @@ def compute_gradients(
     if config.autocast is None:
         value = compute_loss()
         return value.detach(), _differentiate(cached, value, trainable)
+
     scale = _INITIAL_LOSS_SCALE if config.autocast == torch.float16 else 1.0
     while True:
         with config.make_autocast():
             value = compute_loss()
+
         gradients = _differentiate(cached, value * scale, trainable)
         if scale == 1.0 or not trainable:
             return value.detach(), gradients
+
         norm = torch.linalg.vector_norm(torch.stack(torch._foreach_norm(gradients)))
         if torch.isfinite(norm) or scale <= _MIN_LOSS_SCALE:
             torch._foreach_div_(gradients, scale)
             return value.detach(), gradients
+
         scale = max(scale / 16.0, _MIN_LOSS_SCALE)  # the half-precision gradient overflowed: scale it less
 
 
@@ -184,6 +201,7 @@ def _differentiate(
         gradients = tuple(torch.zeros_like(part) for part in trainable)
     else:
         gradients = torch.autograd.grad(value, trainable, materialize_grads=True)
+
     cached.sync_storage()
     return gradients
 
@@ -195,11 +213,13 @@ class _FlatOptimizerStep:
         size = cached.trained_size
         self.optimizer: Optimizer = config.optimizer
         self.clip = config.clip_gradient
-        self.weights, self.origin = cached.flat[:size], origin[:size]
+        self.weights = cached.flat[:size]
+        self.origin = origin[:size]
         self.proximal = work.proximal
         self.linear = None
         if work.linear is not None:
             self.linear = tensor_of(np.asarray(work.linear)).to(cached.device, cached.dtype)[:size]
+
         frozen = make_frozen_mask(cached.layout, work.trains)
         self.frozen_mask = None if frozen is None else torch.from_numpy(frozen).to(cached.device)
         self.gradient = torch.zeros_like(self.weights)
@@ -214,6 +234,7 @@ class _FlatOptimizerStep:
         self.second_moment: torch.Tensor | None = None
         self.count = 0
         self.factors: torch.Tensor | None = None
+
         if config.rates:
             names = cached.layout.names[: len(cached.trained)]
             factors = resolve_per_tensor(names, dict(config.rates), 1.0)
@@ -233,12 +254,15 @@ class _FlatOptimizerStep:
             g.masked_fill_(self.frozen_mask, 0.0)
         if self.clip is not None:
             g.mul_(torch.clamp(self.clip / (torch.linalg.vector_norm(g) + 1e-6), max=1.0))
+
         self.count += 1
         before = None if self.factors is None else self.weights.clone()
+
         if isinstance(self.optimizer, SGD):
             self._sgd(self.optimizer, g, rate)
         else:
             self._adam(g, rate)
+
         if self.frozen_mask is not None:  # weight decay has moved them
             torch.where(self.frozen_mask, self.origin, self.weights, out=self.weights)
         if before is not None and self.factors is not None:  # each optimizer's step is proportional to its rate
@@ -247,20 +271,25 @@ class _FlatOptimizerStep:
     def _sgd(self, sgd: SGD, g: torch.Tensor, rate: float) -> None:
         if sgd.weight_decay:
             g.add_(self.weights, alpha=sgd.weight_decay)
+
         if sgd.momentum:
             self.first_moment = g.clone() if self.first_moment is None else self.first_moment.mul_(sgd.momentum).add_(g)
             g = g.add_(self.first_moment, alpha=sgd.momentum) if sgd.nesterov else self.first_moment
+
         self.weights.add_(g, alpha=-rate)
 
     def _adam(self, g: torch.Tensor, rate: float) -> None:
         adam = self.optimizer
         assert not isinstance(adam, SGD)
+
         if adam.weight_decay and isinstance(adam, AdamW):
             self.weights.mul_(1.0 - rate * adam.weight_decay)
         elif adam.weight_decay:
             g.add_(self.weights, alpha=adam.weight_decay)
+
         if self.first_moment is None or self.second_moment is None:
             self.first_moment, self.second_moment = torch.zeros_like(g), torch.zeros_like(g)
+
         beta_1, beta_2 = adam.betas
         self.first_moment.lerp_(g, 1.0 - beta_1)
         self.second_moment.mul_(beta_2).addcmul_(g, g, value=1.0 - beta_2)
@@ -274,7 +303,9 @@ class _PlainSGDStep:
     def __init__(self, cached: CachedModule, origin: torch.Tensor, work: LocalWork) -> None:
         size = cached.trained_size
         self.weights = [part.data for part in cached.select_trainable(work.trains)]
-        self.flat, self.origin, self.proximal = cached.flat[:size], origin[:size], work.proximal
+        self.flat = cached.flat[:size]
+        self.origin = origin[:size]
+        self.proximal = work.proximal
 
     def __call__(self, gradients: tuple[torch.Tensor, ...], rate: float) -> None:
         if self.proximal:

@@ -29,6 +29,7 @@ def is_softmax_regression(
         return False
     if loss.name != "cross_entropy" or not data.has_integer_targets:
         return False
+
     is_plain = not (sgd.momentum or sgd.weight_decay or any([work.proximal for work in works]))  # noqa: C419 - faster
     return is_plain and sum(data.widths) * (layer.inputs + layer.outputs) > start.shape[0]
 
@@ -38,22 +39,30 @@ def fit_softmax_regression(chain: Chain, start: torch.Tensor, data: PaddedBatche
 
     With the logits ``z = W x + b``, an example's gradient at ``z`` is ``softmax(z) - onehot(y)``.
     """
-    (layer,), origin, parties = chain.layers, start.numpy(), data.parties
-    classes, size = layer.outputs, layer.outputs * layer.inputs
+    (layer,) = chain.layers
+    origin = start.numpy()
+    parties = data.parties
+    classes = layer.outputs
+    size = layer.outputs * layer.inputs
     x, y = (tensor.numpy() for tensor in data.batch())
     x = x.reshape(parties, -1, layer.inputs)
     step_sizes = data.pack(data.example_weights * -data.rates[:, :, None]).astype(origin.dtype)
-    deltas, losses = np.empty((parties, len(origin)), origin.dtype), np.empty(y.shape, origin.dtype)
-    models, total = origin[None], None
+    deltas = np.empty((parties, len(origin)), origin.dtype)
+
+    losses = np.empty(y.shape, origin.dtype)
+    models = origin[None]
+    total = None
     with np.errstate(all="ignore"):  # a diverged party's update is rejected later
         for first, last in pairwise([0, *accumulate(data.widths)]):
-            features, scales = x[:, first:last], step_sizes[:, first:last]
+            features = x[:, first:last]
+            scales = step_sizes[:, first:last]
             z = np.empty((classes, *scales.shape), origin.dtype)  # classes first: NumPy reduces short last axes slowly
             np.matmul(
                 models[:, :size].reshape(-1, classes, layer.inputs), features.swapaxes(1, 2), out=z.swapaxes(0, 1)
             )
             if layer.bias is not None:
                 z += models[:, size:].T[:, :, None]
+
             z -= z.max(0)
             labels = y[:, first:last] * scales.size + np.arange(scales.size).reshape(scales.shape)
             label_logits = z.take(labels)
@@ -64,8 +73,10 @@ def fit_softmax_regression(chain: Chain, start: torch.Tensor, data: PaddedBatche
             np.matmul(z.swapaxes(0, 1), features, out=deltas[:, :size].reshape(parties, classes, -1))
             if layer.bias is not None:
                 deltas[:, size:] = (z @ np.ones(last - first, origin.dtype)).T
+
             total = deltas.copy() if total is None else np.add(total, deltas, out=total)
             if last < y.shape[1]:
                 models = np.add(total, origin, out=deltas)
+
     assert total is not None
     return Dense(total), data.average_losses(losses)

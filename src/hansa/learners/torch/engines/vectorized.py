@@ -55,7 +55,8 @@ class Terms:
     @staticmethod
     def of(sgd: SGD, works: Sequence[LocalWork], clip: float | None) -> Terms:
         """Return the terms that ``works`` need, which train the same tensors."""
-        proximal, linear = any(w.proximal for w in works), any(w.linear is not None for w in works)
+        proximal = any(w.proximal for w in works)
+        linear = any(w.linear is not None for w in works)
         return Terms(sgd.momentum, sgd.nesterov, sgd.weight_decay, proximal, linear, clip, works[0].trains)
 
 
@@ -77,18 +78,21 @@ def fit_vectorized(
         start: the received model, shape (size,), or each party's own, shape (parties, size).
         works, data: one work for each party, and the parties' batches.
     """
-    size, shared = cached.trained_size, start.ndim == 1
+    size = cached.trained_size
+    shared = start.ndim == 1
     cached.load(start if shared else start[0])
     cached.set_training(True)
     weights = _parts(cached, start[:size]) if shared else _split(cached, start[:, :size])
     origin = weights
     velocity = [torch.zeros_like(part) for part in weights] if terms.momentum else []
+
     proximal = start.new_tensor([work.proximal for work in works])
     linear: Tensors = []
     if terms.linear:
         zero = np.zeros(size)
         rows = [zero if work.linear is None else np.asarray(work.linear)[:size] for work in works]
         linear = _split(cached, tensor_of(np.stack(rows)).to(cached.device, cached.dtype))
+
     rates = torch.from_numpy(data.rates).to(cached.device, cached.dtype)
     example_weights = torch.from_numpy(data.example_weights).to(cached.device, cached.dtype)
     step_losses = []
@@ -107,8 +111,10 @@ def fit_vectorized(
             linear,
         )
         step_losses.append(losses)
+
     with np.errstate(invalid="ignore"):  # a diverged party's infinite loss times a padded step's size
         loss_sums = (torch.stack(step_losses, 1).cpu().numpy() * data.sizes).sum(1)
+
     means: list[float] = (loss_sums / np.maximum(data.sizes.sum(1), 1)).tolist()
     return weights, means
 
@@ -142,11 +148,13 @@ class StackedUpdates(Rows):
             used = np.flatnonzero(group_coefficients)
             if not len(used):
                 continue
+
             all_used = len(used) == len(group_coefficients)
             factors = torch.from_numpy(group_coefficients[used].astype(self.dtype)).to(group[0].device)
             for part, span in self._spans(group):
                 rows = part if all_used else part[torch.from_numpy(used)]
                 total[span] += torch.mv(rows.t(), factors).cpu().numpy()
+
         return total
 
     def norms(self, size: int | None = None) -> npt.NDArray[np.float64]:
@@ -160,6 +168,7 @@ class StackedUpdates(Rows):
                 for group in self._groups
             ]
             self._norms[size] = np.sqrt(torch.cat([torch.as_tensor(part) for part in squares]).cpu().numpy())
+
         return self._norms[size]
 
     def gram(self) -> npt.NDArray[np.float64]:
@@ -170,6 +179,7 @@ class StackedUpdates(Rows):
             for part, span in self._spans(group):
                 matrix[first:last, span] = part.cpu().numpy()
             first = last
+
         return Dense(matrix).gram()
 
     def finite(self) -> npt.NDArray[np.bool_]:
@@ -196,7 +206,8 @@ def make_step(cached: CachedModule, loss: Loss, terms: Terms, shared: bool = Fal
     pass is one large batch.
     """
     names = cached.layout.names[: len(cached.trained)]
-    module, each = cached.module, loss.each
+    module = cached.module
+    each = loss.each
     frozen = [] if terms.trains is None else [name not in terms.trains for name in names]
     assert each is not None
     trainable = [index for index in range(len(names)) if not (frozen and frozen[index])]
@@ -223,36 +234,43 @@ def make_step(cached: CachedModule, loss: Loss, terms: Terms, shared: bool = Fal
         linear: Tensors,
     ) -> tuple[Tensors, Tensors, torch.Tensor]:
         trainable_grads, losses = batched([weights[i] for i in trainable], weights, x, y, example_weights)
-        gradients = (
-            [w.new_zeros(len(x), *(w.shape if shared else w.shape[1:])) for w in weights]
-            if frozen
-            else [*trainable_grads]
-        )
+        if frozen:
+            gradients = [w.new_zeros(len(x), *(w.shape if shared else w.shape[1:])) for w in weights]
+        else:
+            gradients = list(trainable_grads)
+
         for index, part in zip(trainable, trainable_grads, strict=True):
             gradients[index] = part
+
         if terms.proximal:
             gradients = [
                 g + _broadcast_like(proximal, g) * (w - o) for g, w, o in zip(gradients, weights, origin, strict=True)
             ]
         if terms.linear:
             gradients = [g + part for g, part in zip(gradients, linear, strict=True)]
+
         if frozen:
             gradients = [
                 torch.zeros_like(g) if is_frozen else g for g, is_frozen in zip(gradients, frozen, strict=True)
             ]
+
         if terms.clip is not None:
             squares = torch.stack([g.flatten(1).square().sum(1) for g in gradients]).sum(0)
             factor = torch.clamp(terms.clip / (squares.sqrt() + 1e-6), max=1.0)
             gradients = [g * _broadcast_like(factor, g) for g in gradients]
+
         if terms.weight_decay:
             decays = [0.0 if is_frozen else terms.weight_decay for is_frozen in frozen or [False] * len(weights)]
             gradients = [g + decay * w for g, w, decay in zip(gradients, weights, decays, strict=True)]
+
         if terms.momentum:
             velocity = [v * terms.momentum + g for v, g in zip(velocity, gradients, strict=True)]
             pairs = zip(gradients, velocity, strict=True)
             gradients = [g + terms.momentum * v for g, v in pairs] if terms.nesterov else velocity
+
         if last:
             weights = [w - o for w, o in zip(weights, origin, strict=True)]
+
         weights = [
             torch.addcmul(w, g, _broadcast_like(rate, g), value=-1.0) for w, g in zip(weights, gradients, strict=True)
         ]
@@ -283,7 +301,9 @@ def compiled_step(cached: CachedModule, loss: Loss, terms: Terms, shared: bool, 
                         "compile_threads": 1,  # the compiler's own worker processes do not survive a fork
                     },
                 )
+
             result: tuple[Tensors, Tensors, torch.Tensor] = compiled[signature](*arguments)
+
         return result
 
     return step

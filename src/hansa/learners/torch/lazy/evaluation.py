@@ -37,12 +37,14 @@ def evaluate_batches(
     Raises:
         ConfigError: the metrics are not optional, and do not apply.
     """
-    running, examples = RunningMetrics(caller.loss, metrics), 0
+    running = RunningMetrics(caller.loss, metrics)
+    examples = 0
     for batch in map(caller.prepare, batches):
         prediction = caller.run(batch)
         examples += batch.size
         if prediction.terms:
             running.add_loss(float(prediction.loss), prediction.terms)
+
         if prediction.pair is not None:
             running.add_outputs(*prediction.pair)
         elif metrics and not optional:
@@ -50,6 +52,7 @@ def evaluate_batches(
                 f"the learner's metrics need logits and targets that fit its loss {caller.loss.name!r}, which model"
                 f" {name_of(caller.module)} and its batches do not give; set loss for the task, or metrics=()"
             )
+
     return running.compute() | {"examples": float(examples)}
 
 
@@ -61,6 +64,7 @@ def predict_batches(caller: ModelCaller, batches: Iterable[Any]) -> Array:
         if logits is None:
             raise ConfigError(f"model {name_of(caller.module)} returns no logits; call run.model() yourself")
         outputs.append(array_of(logits))
+
     return np.concatenate(outputs) if outputs else np.zeros(0, np.float32)
 
 
@@ -88,6 +92,7 @@ def compute_lazy_gradient(config: TrainConfig, cached: CachedModule, data: Local
             if prediction.terms:
                 gradients = torch.autograd.grad(prediction.loss, cached.trained, materialize_grads=True)
                 accumulator.add(prediction.loss.detach(), gradients, prediction.terms)
+
     if not accumulator.batches:
         raise DataError("the party has no labelled examples to compute a gradient on; exclude it")
     return array_of(torch.cat([part.reshape(-1) for part in accumulator.compute_mean()[1]]))

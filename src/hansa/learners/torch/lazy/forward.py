@@ -80,20 +80,28 @@ class ModelCaller:
     def __init__(self, model: CachedModule | nn.Module, loss: Loss) -> None:
         self._cached = model if isinstance(model, CachedModule) else None
         module = model.module if isinstance(model, CachedModule) else model
-        self.module, self.loss = module, loss
+        self.module = module
+        self.loss = loss
+
         if self._cached is None:
-            self._device, self._dtype = next(module.parameters()).device, get_input_dtype(module)
+            self._device = next(module.parameters()).device
+            self._dtype = get_input_dtype(module)
         else:
-            self._device, self._dtype = self._cached.device, self._cached.dtype
+            self._device = self._cached.device
+            self._dtype = self._cached.dtype
+
         self._loss_dtype = torch.float32 if self._dtype.itemsize == 2 else self._dtype
         self._by_keyword = module.model if isinstance(module, Adapted) else module
+
         try:
-            parameters = [*inspect.signature(self._by_keyword.forward).parameters.values()]
+            parameters = list(inspect.signature(self._by_keyword.forward).parameters.values())
         except ValueError:  # a traced module has no signature
             parameters = []
+
         self._takes_any_keyword = any(p.kind == p.VAR_KEYWORD for p in parameters)
         named = [p for p in parameters if p.kind not in (p.VAR_KEYWORD, p.VAR_POSITIONAL)]
-        self._names, self._required = [p.name for p in named], sum(p.default is p.empty for p in named)
+        self._names = [p.name for p in named]
+        self._required = sum(p.default is p.empty for p in named)
         self._is_causal: bool | None = None
         self._input_dtype: torch.dtype | None = None
         self._is_checked = False
@@ -107,14 +115,20 @@ class ModelCaller:
         if isinstance(raw, PairDict) and len(raw.keys()) == 2:  # the dtypes that these samples have as arrays
             x, y = raw
             raw = {name: y if name in _TARGET_KEYS else x for name, _ in raw.items()}
+
         raw = self._move(raw)
         if isinstance(raw, list | tuple) and len(raw) == 1:
             raw = raw[0]
+
         if isinstance(raw, dict):
             key = next((key for key in _TARGET_KEYS if key in raw), "")
-            (args, kwargs), target = self._bind_dict(raw, key), raw.get(key)
+            args, kwargs = self._bind_dict(raw, key)
+            target = raw.get(key)
         elif isinstance(raw, list | tuple):
-            args, kwargs, target = tuple(raw[:-1]), {}, raw[-1]
+            args = tuple(raw[:-1])
+            kwargs = {}
+            target = raw[-1]
+
             if len(args) == 1 and isinstance(args[0], dict):
                 args, kwargs = self._bind_dict(args[0], "")
             elif len(args) == 1 and isinstance(args[0], list | tuple) and self._required > 1:
@@ -122,7 +136,10 @@ class ModelCaller:
             elif len(args) == 1 and torch.is_tensor(args[0]):
                 args = (self._cast_features(args[0]),)
         else:
-            args, kwargs, target = (raw,), {}, getattr(raw, "y", None)
+            args = (raw,)
+            kwargs = {}
+            target = getattr(raw, "y", None)
+
         leaves = (leaf for leaf in tree_leaves([[target], args, kwargs]) if torch.is_tensor(leaf) and leaf.ndim)
         first = next(leaves, None)
         size = getattr(raw, "num_graphs", None) or (0 if first is None else len(first))
@@ -130,21 +147,25 @@ class ModelCaller:
             raise DataError(
                 f"the model needs batches of tensors, but the loader yields {type(raw).__name__}; {_REMEDY}"
             )
+
         return Batch(args, kwargs, target, size)
 
     def _cast_features(self, x: torch.Tensor) -> torch.Tensor:
         """Convert integer features for a model without embeddings, and floats for one with them, as for arrays."""
         if self._cached is None or x.is_floating_point() != self._cached.embeds:
             return x
+
         if self._input_dtype is None:
             self._input_dtype = x.dtype
             with suppress(ConfigError):  # the trial calls the model on zeros, and expects one tensor
                 empty = np.zeros((0, *x.shape[1:]), np.float32 if x.is_floating_point() else np.int64)
                 self._input_dtype = self._cached.features(empty).dtype
+
         if x.is_floating_point() and not self._input_dtype.is_floating_point and not torch.equal(x, x.trunc()):
             raise DataError(
                 f"model {name_of(self.module)} needs integer inputs, but the features have fractional values"
             )
+
         return x.to(self._input_dtype)
 
     def _move(self, value: Any) -> Any:
@@ -154,7 +175,10 @@ class ModelCaller:
             return {key: self._move(part) for key, part in value.items()}
         if hasattr(value, "to"):  # a PackedSequence, or a batch of graphs
             return value.to(self._device)
-        return [self._move(part) for part in value] if isinstance(value, list | tuple) else value
+        if isinstance(value, list | tuple):
+            return [self._move(part) for part in value]
+
+        return value
 
     def _bind_dict(self, batch: Mapping[str, Any], target_key: str) -> tuple[tuple[Any, ...], dict[str, Any]]:
         """Return the positional and keyword arguments for a dict, whose target has the key ``target_key``."""
@@ -163,11 +187,14 @@ class ModelCaller:
         kwargs = {key: value for key, value in inputs.items() if key in self._names}
         if self._takes_any_keyword and (kwargs or not self._required):
             kwargs |= tensors
+
         if not kwargs and (len(tensors) != 1 or self._names[:1] == ["batch"]):
             return (batch,), {}
+
         names = [name for name in (target_key, *_TARGET_KEYS) if name in self._names]
         if not names and self._takes_any_keyword and kwargs:  # a wrapper, such as a PeftModel
             names = ["labels"]
+
         target = {names[0]: batch[target_key]} if target_key and names else {}
         return ((), kwargs | target) if kwargs else (tuple(tensors.values()), target)
 
@@ -182,13 +209,16 @@ class ModelCaller:
         if own_loss is not None and (self.loss == _DEFAULT_LOSS or logits is None or batch.target is None):
             pair = None if logits is None else self._try_to_align(logits, batch.target, own_loss)
             return Prediction(own_loss, batch.size if pair is None else count_terms(self.loss, pair[1]), pair)
+
         if logits is None or not torch.is_tensor(batch.target):
             missing = "returns no logits" if logits is None else "gets batches without a target tensor"
             raise ConfigError(f"model {name_of(self.module)} returns no loss, and {missing}; {_REMEDY}")
+
         output, target = self._align(logits, batch.target, own_loss)
         if not self._is_checked:
             check_last_layer(self.loss, output)
             self._is_checked = True
+
         terms = count_terms(self.loss, target)
         return Prediction(self.loss.mean(output, target) if terms else 0.0 * output.sum(), terms, (output, target))
 
@@ -197,13 +227,16 @@ class ModelCaller:
         module = self.module if batch.args else self._by_keyword
 
         def cast(value: Any) -> Any:
-            return value.to(self._dtype) if torch.is_tensor(value) and value.is_floating_point() else value
+            if torch.is_tensor(value) and value.is_floating_point():
+                return value.to(self._dtype)
+            return value
 
         try:
             output = module(*map(cast, batch.args), **{key: cast(value) for key, value in batch.kwargs.items()})
         except TypeError as error:
             arguments = ", ".join([*(type(value).__name__ for value in batch.args), *(f"{k}=" for k in batch.kwargs)])
             raise ConfigError(f"model {name_of(module)} fails as forward({arguments}): {error}; {_REMEDY}") from error
+
         parts: Sequence[Any]
         if isinstance(output, Mapping):
             parts = output.get("loss"), output.get("logits")
@@ -212,6 +245,7 @@ class ModelCaller:
         else:
             tensors = [p for p in (output if isinstance(output, list | tuple) else [output]) if torch.is_tensor(p)]
             parts = [next((part for part in tensors if bool(part.ndim) == batched), None) for batched in (False, True)]
+
         loss, logits = (None if part is None else part.to(self._loss_dtype) for part in parts)
         return loss if loss is None else loss.mean(), logits
 
@@ -230,11 +264,14 @@ class ModelCaller:
     ) -> tuple[torch.Tensor, torch.Tensor]:
         """Return logits and targets in the form that losses and metrics take."""
         is_sequence = logits.ndim == 3 and logits.shape[:2] == target.shape and not target.is_floating_point()
+
         # If both axes have the targets' length, only a model with a loss of its own is taken to put the classes last.
         if is_sequence and self.loss.kind == "classes" and (own_loss is not None or logits.shape[2] != logits.shape[1]):
             if own_loss is not None and self._predicts_next_token(logits, target, own_loss):
-                logits, target = logits[:, :-1], target[:, 1:]
+                logits = logits[:, :-1]
+                target = target[:, 1:]
             logits = logits.movedim(-1, 1)
+
         return logits, prepare_target(self.loss, target, tuple(logits.shape[1:]), self._loss_dtype)
 
     def _predicts_next_token(self, logits: torch.Tensor, target: torch.Tensor, own_loss: torch.Tensor) -> bool:
@@ -247,4 +284,5 @@ class ModelCaller:
                     for scores, classes in ((logits[:, :-1], labels[:, 1:]), (logits, labels))
                 )
             self._is_causal = shifted < plain
+
         return bool(self._is_causal)

@@ -50,6 +50,7 @@ def fit_lazy(
     """
     cached.load(origin)
     cached.set_training(True)
+
     training = _Training(config, cached, origin, work)
     steps = work.steps if work.steps is not None or work.epochs is not None else duration.steps
     epochs = duration.epochs if work.epochs is None else work.epochs
@@ -71,19 +72,23 @@ def fit_lazy(
             if not examples:
                 break
             first_pass = first_pass or examples
+
     if config.buffers == "local" and not work.statistics:
         cached.flat[cached.trained_size :] = origin[cached.trained_size :]
+
     # The length of a source that is already batched counts batches, not examples.
     weight = float(size if size and getattr(batches, "batch_sampler", None) is not None else first_pass)
     if config.loss.normalizing_weights and training.labels:
         weight *= training.terms / training.labels  # the mean class weight, as for arrays
+
     scalars = {"loss": float(training.loss_sum) / max(training.examples, 1), "steps": float(training.steps)}
     return Update(Tensor(array_of(cached.flat - origin)), weight, scalars)
 
 
 def _iter_epoch(caller: ModelCaller, batches: Iterable[Any], drop_last: bool) -> Iterator[Batch]:
     """Yield one pass over a loader. To recognize the last batch, ``drop_last`` holds back one that is incomplete."""
-    full_size, held = 0, None
+    full_size = 0
+    held = None
     for batch in map(caller.prepare, batches):
         if held is not None:
             yield held
@@ -98,31 +103,40 @@ class _Training:
     """The optimizer and the counters of one local training."""
 
     def __init__(self, config: TrainConfig, cached: CachedModule, origin: torch.Tensor, work: LocalWork) -> None:
-        self._config, self._cached, self._work = config, cached, work
+        self._config = config
+        self._cached = cached
+        self._work = work
         self._step = make_optimizer_step(config, cached, origin, work)
-        self.caller, self.trainable = ModelCaller(cached, config.loss), cached.select_trainable(work.trains)
+        self.caller = ModelCaller(cached, config.loss)
+        self.trainable = cached.select_trainable(work.trains)
         self.steps = self.examples = self.labels = 0
         self.terms = 0.0
         self.loss_sum: torch.Tensor | float = 0.0
 
     def run_epoch(self, batches: Iterable[Batch], epoch: int, max_steps: int | None) -> int:
         """Train on ``batches`` until they or the steps run out; return the number of examples read."""
-        before, is_sum = self.examples, self._config.loss.is_sum
-        accumulator, pending = GradientAccumulator(is_sum), 0
+        before = self.examples
+        is_sum = self._config.loss.is_sum
+        accumulator = GradientAccumulator(is_sum)
+        pending = 0
         for batch in batches:
             self._accumulate(accumulator, batch)
             pending += batch.size
             if accumulator.batches == self._config.accumulate and not self._work.full_batch:
                 self._take_step(accumulator, pending, epoch)
-                accumulator, pending = GradientAccumulator(is_sum), 0
+                accumulator = GradientAccumulator(is_sum)
+                pending = 0
                 if self.steps == max_steps:
                     break
+
         if pending:
             self._take_step(accumulator, pending, epoch)
+
         return self.examples - before
 
     def _accumulate(self, accumulator: GradientAccumulator, batch: Batch) -> None:
-        terms, labels = 0.0, 0
+        terms = 0.0
+        labels = 0
 
         def compute_loss() -> torch.Tensor:
             nonlocal terms, labels
@@ -132,7 +146,9 @@ class _Training:
 
         value, gradients = compute_gradients(self._config, self._cached, self.trainable, compute_loss)
         if not terms:  # a model's own mean over no labels is NaN
-            value, gradients = torch.zeros_like(value), tuple(map(torch.zeros_like, gradients))
+            value = torch.zeros_like(value)
+            gradients = tuple(map(torch.zeros_like, gradients))
+
         accumulator.add(value, gradients, terms)
         self.terms, self.labels = self.terms + terms, self.labels + labels
 

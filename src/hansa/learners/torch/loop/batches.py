@@ -26,16 +26,20 @@ def open_batches(module: nn.Module, data: Examples, batch_size: int, shuffle: bo
     if not isinstance(data, LocalData):
         examples = TensorDataset(*to_batch(data, has_embedding_layer(module), dtype))
         return DataLoader(examples, batch_size, shuffle=shuffle), len(data)
+
     source = data.open()
     size = count_examples(source)
+
     if isinstance(source, Dataset):
         shuffle = shuffle and not isinstance(source, IterableDataset)
         source = DataLoader(source, batch_size, shuffle=shuffle, collate_fn=getattr(source, "collate_fn", None))
     elif isinstance(source, Iterator):
         source = Reopened(data.open)
+
     if data.shape:
         dtype = get_input_dtype(module)
         source = as_pairs(source, PairFormat(dtype, has_embedding_layer(module)), data.has_dicts)
+
     return source, size
 
 

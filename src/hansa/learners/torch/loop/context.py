@@ -67,11 +67,14 @@ def read_context(data: Examples, round: int, seed: int) -> ClientContext:
 
     Examples without a site, as in a baseline, get an empty state.
     """
-    site, folder = data.site, None
+    site = data.site
+    folder = None
     if site is not None and site.round is not None:
-        round, folder = site.round, site.find_state(before=site.round + 1)
+        round = site.round
+        folder = site.find_state(before=site.round + 1)
     elif site is not None:
         folder = site.find_state(before=round or None)
+
     state = {} if folder is None else read_state(folder / _FILE)
     options = data.options if isinstance(data, LocalData) else {}
     return ClientContext("" if site is None else site.name, round, seed, options, state)
@@ -87,10 +90,12 @@ def open_context(data: Examples, round: int, seed: int) -> Iterator[ClientContex
     context = read_context(data, round, seed)
     if not round:  # fine-tuning and baselines must not continue the run's optimizer or schedule
         context.state = {}
+
     had_state = bool(context.state)
     yield context
     state = context.state | {name: stateful.state_dict() for name, stateful in context._kept.items()}
     if data.site is None or not (state or had_state):
         return
+
     with data.site.write_state(round) as folder:
         write_state(folder / _FILE, state)

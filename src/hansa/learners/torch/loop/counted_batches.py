@@ -31,22 +31,27 @@ class BatchCounter:
         self.examples: int | None = 0
         self.is_watching = False
         self.on_batch: Callable[[], None] = lambda: None
-        self.device, self.size = device, size
+        self.device = device
+        self.size = size
 
     def wrap(self, source: Any) -> Any:
         """Return ``source`` with counted iteration. A ``DataLoader`` stays an instance of its class."""
         if isinstance(source, Mapping) or (isinstance(source, list | tuple) and _holds_loaders(source)):
             self.examples = None  # several loaders, which only the loop knows how to combine
             return source
+
         if isinstance(source, list | tuple):
             sizes = [count_batch(batch) for batch in source]
             self.examples = None if None in sizes else sum(filter(None, sizes))
             return move_batch(source, self.device)
+
         self.is_watching = True
         if not isinstance(source, DataLoader):
             proxy = _SizedProxy if hasattr(source, "__len__") else _Proxy
             return proxy(source, lambda: self._iterate(source, getattr(source, "batch_size", None)))
-        loader, kind = copy.copy(source), type(source)
+
+        loader = copy.copy(source)
+        kind = type(source)
 
         def iterate(instance: DataLoader[Any]) -> Iterator[Any]:
             return self._iterate(kind.__iter__(instance), instance.batch_size)
@@ -67,7 +72,8 @@ class BatchCounter:
 
 class _Proxy:
     def __init__(self, source: Any, iterate: Callable[[], Iterator[Any]]) -> None:
-        self._source, self._iterate = source, iterate
+        self._source = source
+        self._iterate = iterate
         self._iterator: Iterator[Any] | None = None
 
     def __iter__(self) -> Iterator[Any]:
@@ -107,7 +113,9 @@ def count_batch(batch: Any) -> int | None:
 def _list_sizes(value: Any, is_field: bool) -> set[int]:
     if isinstance(value, torch.Tensor | np.ndarray):
         return {len(value)} if value.ndim else set()
-    if isinstance(graphs := getattr(value, "num_graphs", None), int):  # PyTorch Geometric
+
+    graphs = getattr(value, "num_graphs", None)
+    if isinstance(graphs, int):  # PyTorch Geometric
         return {graphs}
     if isinstance(value, Mapping):
         return {size for part in value.values() for size in _list_sizes(part, is_field=True)}
@@ -115,6 +123,7 @@ def _list_sizes(value: Any, is_field: bool) -> set[int]:
         return set()
     if is_field or all(isinstance(part, str) for part in value):
         return {len(value)}
+
     return {size for part in value for size in _list_sizes(part, is_field=True)}
 
 
@@ -124,10 +133,12 @@ def move_batch(batch: Any, device: torch.device) -> Any:
         return batch
     if callable(getattr(batch, "to", None)):
         return batch.to(device)
+
     if isinstance(batch, MutableMapping):
         moved = copy.copy(batch)
         moved.update({name: move_batch(part, device) for name, part in batch.items()})
         return moved
+
     if isinstance(batch, list | tuple):
         return getattr(batch, "_make", type(batch))([move_batch(part, device) for part in batch])
     return batch

@@ -57,7 +57,9 @@ class GradientHook:
         self.steps = 0
         self.optimizers: list[Optimizer] = []
         self.on_step: Callable[[int], None] = lambda _: None
-        self._work, self._thread, self._origin = work, threading.get_ident(), params.tensors()
+        self._work = work
+        self._thread = threading.get_ident()
+        self._origin = params.tensors()
         self._parameters = {
             name: parameter
             for name, parameter in module.named_parameters()
@@ -92,12 +94,15 @@ class GradientHook:
         if learning_rate is None:
             self._corrected_early.update(names)
             return
+
         self.on_step(max((self._steps_by_name[name] for name in names), default=0))
         for name in names:
             if self._work.learning_rate != 1.0 and (gradient := self._parameters[name].grad) is not None:
                 gradient.mul_(self._work.learning_rate)
+
         if self._trace is not None:
             self._trace.record_manual(names, learning_rate)
+
         self._count_step(names)
 
     def before_step(
@@ -106,25 +111,32 @@ class GradientHook:
         """Correct the gradients, or wrap the closure that computes them."""
         if threading.get_ident() != self._thread:
             return None
+
         groups = [self._select(group["params"]) for group in optimizer.param_groups]
-        names, caller = [name for group in groups for name in group], sys._getframe(1)
+        names = [name for group in groups for name in group]
+        caller = sys._getframe(1)
+
         # A wrapper such as Lookahead, or a subclass, calls another step inside its own. The stack tells that from a step
         # that raised, and whose post-hook therefore never ran.
         if not names or (self._step_frame and any(frame is self._step_frame for frame, _ in walk_stack(caller))):
             return None
         if getattr(optimizer, "found_inf", 0):  # GradScaler tells a fused optimizer to skip this step
             return None
+
         self.on_step(max(self._steps_by_name[name] for name in names))
         if not any(optimizer is known for known in self.optimizers):
             self.optimizers.append(optimizer)
         if self._trace is not None:
             self._trace.record(optimizer, groups, self._parameters)
+
         self._step_frame = caller
         self._count_step(names)
+
         if self._work.learning_rate != 1.0:
             self._rates = [group["lr"] for group in optimizer.param_groups]
             for group in optimizer.param_groups:
                 group["lr"] = self._work.learning_rate * group["lr"]
+
         closure: Callable[[], Any] | None = args[1] if len(args) > 1 else kwargs.get("closure")
         if closure is None:
             self._correct_step(optimizer, names)
@@ -133,8 +145,11 @@ class GradientHook:
         def corrected_closure() -> Any:
             loss = closure()
             self._correct_step(optimizer, names)
+
             # The line search of L-BFGS compares losses, which must belong to the corrected gradients.
-            return loss + self._compute_penalty(names) if isinstance(optimizer, torch.optim.LBFGS) else loss
+            if isinstance(optimizer, torch.optim.LBFGS):
+                return loss + self._compute_penalty(names)
+            return loss
 
         if len(args) > 1:
             return (args[0], corrected_closure, *args[2:]), kwargs
@@ -145,7 +160,8 @@ class GradientHook:
         if sys._getframe(1) is self._step_frame:
             for group, rate in zip(optimizer.param_groups, self._rates, strict=False):
                 group["lr"] = rate
-            self._step_frame, self._rates = None, []
+            self._step_frame = None
+            self._rates = []
 
     def summarize_steps(self) -> dict[str, float]:
         """Return the scalars that ``LocalWork.traces_sgd`` asks for; empty if it is not set."""
@@ -155,10 +171,12 @@ class GradientHook:
         """Return ``delta``, followed by the mean gradient if ``LocalWork.reports_gradient`` is set."""
         if not self._work.reports_gradient:
             return delta
+
         extended = np.concatenate([delta, np.zeros_like(delta)])
         views = self._layout.views(extended[len(delta) :])
         for name, (total, count) in self._gradient_sums.items():
             views[name][...] = array_of(total / count.clamp(min=1))
+
         return extended
 
     def check_coverage(self) -> None:
@@ -171,6 +189,7 @@ class GradientHook:
         needs_steps = work.traces_sgd or work.learning_rate != 1.0 or work.steps is not None
         if not (needs_steps or work.proximal or self._linear or work.reports_gradient):
             return
+
         covered = self._steps_by_name.keys() if needs_steps else self._corrected
         for name in self._select(self._parameters.values()):
             parameter = self._parameters[name]
@@ -198,18 +217,22 @@ class GradientHook:
 
     @torch.no_grad()
     def _add_terms(self, names: list[str], scale: torch.Tensor | None = None) -> None:
-        for name in names if self._work.proximal or self._linear or self._work.reports_gradient else ():
-            parameter = self._parameters[name]
-            self._corrected.add(name)
-            if not parameter.requires_grad:
-                continue
-            term = tensor_of(self._linear[name]).to(parameter) if self._linear else 0
-            if self._work.proximal:
-                term = term + self._work.proximal * (parameter - tensor_of(self._origin[name]).to(parameter))
-            gradient = torch.zeros_like(parameter) if parameter.grad is None else parameter.grad.to_dense()
-            if self._work.reports_gradient:
-                self._record_gradient(name, gradient if scale is None else gradient / scale)
-            parameter.grad = gradient.add_(term if scale is None else term * scale)
+        if self._work.proximal or self._linear or self._work.reports_gradient:
+            for name in names:
+                parameter = self._parameters[name]
+                self._corrected.add(name)
+                if not parameter.requires_grad:
+                    continue
+
+                term = tensor_of(self._linear[name]).to(parameter) if self._linear else 0
+                if self._work.proximal:
+                    term = term + self._work.proximal * (parameter - tensor_of(self._origin[name]).to(parameter))
+
+                gradient = torch.zeros_like(parameter) if parameter.grad is None else parameter.grad.to_dense()
+                if self._work.reports_gradient:
+                    self._record_gradient(name, gradient if scale is None else gradient / scale)
+
+                parameter.grad = gradient.add_(term if scale is None else term * scale)
 
     def _record_gradient(self, name: str, gradient: torch.Tensor) -> None:
         # After an early correct(), GradScaler may still skip the step. The test stays on the device, to avoid a sync.
@@ -222,11 +245,13 @@ class GradientHook:
     def _compute_penalty(self, names: list[str]) -> float:
         """Return ``proximal / 2 * ||w - w0||^2 + <linear, w - w0>`` over these parameters."""
         penalty = 0.0
-        for name in names if self._work.proximal or self._linear else ():
-            parameter = self._parameters[name]
-            shift = parameter - tensor_of(self._origin[name]).to(parameter)
-            linear = tensor_of(self._linear[name]).to(parameter) if self._linear else 0
-            penalty += float((shift * (self._work.proximal / 2 * shift + linear)).sum())
+        if self._work.proximal or self._linear:
+            for name in names:
+                parameter = self._parameters[name]
+                shift = parameter - tensor_of(self._origin[name]).to(parameter)
+                linear = tensor_of(self._linear[name]).to(parameter) if self._linear else 0
+                penalty += float((shift * (self._work.proximal / 2 * shift + linear)).sum())
+
         return penalty
 
 
@@ -268,6 +293,7 @@ def hook_gradients(module: nn.Module, params: Params, work: LocalWork) -> Iterat
         for parameter in frozen.values():
             stack.enter_context(parameter.register_post_accumulate_grad_hook(_drop_gradient))  # type: ignore[no-untyped-call]
         yield hook
+
     hook.check_coverage()
     for name in frozen.keys() & params.layout.names:  # a manual update may have moved them
         frozen[name].data.copy_(tensor_of(params[name]))

@@ -27,6 +27,7 @@ def build_module(model: ModelSpec, x_shape: tuple[int, ...] | None, seed: int) -
                 f"{name!r} of model {name_of(module)} is lazy, and the server has no example to infer its shape from;"
                 " call the model once on a dummy batch in its factory"
             )
+
     return module
 
 
@@ -47,10 +48,12 @@ def load_module(model: ModelSpec, params: Params, x_shape: tuple[int, ...] | Non
             f"the received parameters do not match model {name_of(module)} at {mismatches[0]!r}; every party needs the"
             " same version of the model's code"
         )
+
     verify_frozen(model, module, params.layout)
     with torch.no_grad():
         for name, value in received.items():
             tensors[name].copy_(tensor_of(value))
+
     return module
 
 
@@ -79,8 +82,10 @@ def start_training(module: nn.Module, freeze_statistics: bool) -> None:
     module.train()
     for layer in pinned.values():
         layer.eval()
-    for layer in list_norm_layers(module).values() if freeze_statistics else ():
-        layer.register_forward_pre_hook(_switch_to_eval)
+
+    if freeze_statistics:
+        for layer in list_norm_layers(module).values():
+            layer.register_forward_pre_hook(_switch_to_eval)
 
 
 def _switch_to_eval(layer: nn.Module, inputs: Any) -> None:

@@ -43,7 +43,9 @@ class PairFormat:
         """Cast a batch that is a pair, and turn a dict with a label into a :class:`PairDict`."""
         if has_label(item):
             return _restore(self, item)
-        return getattr(item, "_make", type(item))(self.cast(*item)) if isinstance(item, list | tuple) else item
+        if isinstance(item, list | tuple):
+            return getattr(item, "_make", type(item))(self.cast(*item))
+        return item
 
 
 class PairDict(dict[str, Any]):
@@ -65,7 +67,7 @@ class PairDict(dict[str, Any]):
         return iter(self._format.cast(*dict_to_pair(self)) if has_label(self) else self.keys())
 
     def __reversed__(self) -> Iterator[Any]:
-        return reversed([*self])
+        return reversed(list(self))
 
     def __len__(self) -> int:
         return 2 if has_label(self) else len(self.keys())
@@ -76,7 +78,7 @@ class PairDict(dict[str, Any]):
                 "iterating over a batch of features and a label yields (x, y), not its keys; iterate over batch.keys(),"
                 " or pass the loader through hs.data.local, which leaves batches unchanged"
             )
-        return [*self][key] if isinstance(key, int | slice) else super().__getitem__(key)
+        return list(self)[key] if isinstance(key, int | slice) else super().__getitem__(key)
 
     def __getattr__(self, name: str) -> Any:  # as transformers' BatchEncoding, which this may replace
         if name not in self:
@@ -129,8 +131,11 @@ def as_pairs(batches: Iterable[Any], pair_format: PairFormat, has_dicts: bool) -
     """Return a loader of pairs, or of dicts with a label, whose batches unpack as (x, y) in ``pair_format``."""
     if not isinstance(batches, DataLoader):
         return map_batches(batches, pair_format.convert)
+
     dataset = batches.dataset
+
     # A loop may build its own loader on batches.dataset. The user's collate function gets the user's samples.
     if has_dicts and batches.collate_fn is default_collate:
         dataset = map_samples(dataset, partial(_restore, pair_format))
+
     return replace_loader(batches, dataset=dataset, collate_fn=_PairCollate(batches.collate_fn, pair_format))

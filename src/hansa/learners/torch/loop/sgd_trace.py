@@ -30,8 +30,11 @@ class SGDTrace:
     """
 
     def __init__(self, proximal: float, factor: float) -> None:
-        self._proximal, self._factor, self._base_rate = proximal, factor, 0.0
-        self._displacement, self._velocity = defaultdict[str, float](float), dict[str, float]()
+        self._proximal = proximal
+        self._factor = factor
+        self._base_rate = 0.0
+        self._displacement = defaultdict[str, float](float)
+        self._velocity = dict[str, float]()
 
     def record(
         self, optimizer: Optimizer, groups: Sequence[Sequence[str]], parameters: Mapping[str, torch.Tensor]
@@ -46,9 +49,11 @@ class SGDTrace:
                 f"{_PROBLEM}, but the loop uses {type(optimizer).__name__}; use torch.optim.SGD, {_REMEDY}"
             )
         for group, names in zip(optimizer.param_groups, groups, strict=True):
-            rate, momentum = float(group["lr"]), group["momentum"]
+            rate = float(group["lr"])
+            momentum = group["momentum"]
             if group["maximize"]:
                 raise ConfigError(f"{_PROBLEM}, which must minimize; negate the loss instead of setting maximize")
+
             for name in names:
                 self._base_rate = self._base_rate or float(group.get("initial_lr", rate))
                 velocity = gradient = 1.0 - self._proximal * self._displacement[name]
@@ -59,6 +64,7 @@ class SGDTrace:
                             f" in each round, set its momentum to 0, {_REMEDY}"
                         )
                     velocity = momentum * self._velocity[name] + (1 - group["dampening"]) * gradient
+
                 self._velocity[name] = velocity
                 direction = gradient + momentum * velocity if group["nesterov"] else velocity
                 self._displacement[name] += self._factor * rate * direction
@@ -75,7 +81,8 @@ class SGDTrace:
         Raises:
             ConfigError: no step moved the model, or the parameters differ in their step sizes.
         """
-        low, high = min(self._displacement.values(), default=0.0), max(self._displacement.values(), default=0.0)
+        low = min(self._displacement.values(), default=0.0)
+        high = max(self._displacement.values(), default=0.0)
         if not 0 < high < math.inf:
             raise ConfigError(f"{_PROBLEM}, but the loop took no step with a positive learning rate")
         if not math.isclose(low, high):
@@ -83,4 +90,5 @@ class SGDTrace:
                 f"{_PROBLEM}, but their sizes differ between layers (in total {low:.3g} and {high:.3g}); use one"
                 f" learning rate and number of steps for all layers, {_REMEDY}"
             )
+
         return {"displacement": high, "base_rate": self._base_rate}

@@ -16,8 +16,12 @@ from safetensors.torch import save_file
 from hansa.errors import ConfigError
 
 _CONTAINERS: Final[Mapping[str, Callable[[list[Any]], Any]]] = {
-    "list": list, "tuple": tuple, "set": set, "dict": dict, "counter": lambda pairs: Counter(dict(pairs)),
-}  # fmt: skip
+    "list": list,
+    "tuple": tuple,
+    "set": set,
+    "dict": dict,
+    "counter": lambda pairs: Counter(dict(pairs)),
+}
 
 
 def write_state(path: Path, state: Any) -> None:
@@ -31,21 +35,26 @@ def write_state(path: Path, state: Any) -> None:
     def encode(value: Any, where: str) -> Any:
         if isinstance(value, np.generic):
             value = value.item()
+
         if value is None or isinstance(value, int | float | str):
             return value
         if isinstance(value, bytes):
             return ["bytes", value.hex()]
+
         if isinstance(value, torch.Tensor) or (isinstance(value, np.ndarray) and value.dtype.kind in "biuf"):
             tensor = value if isinstance(value, torch.Tensor) else torch.from_numpy(value.copy())
             # Cloned, because safetensors rejects tensors that share memory.
             tensors[name := str(len(tensors))] = tensor.detach().to("cpu", copy=True).contiguous()
             return ["tensor" if tensor is value else "array", name]
+
         if isinstance(value, Mapping):
             pairs = [["tuple", [encode(key, where), encode(item, f"{where}[{key!r}]")]] for key, item in value.items()]
             return ["counter" if isinstance(value, Counter) else "dict", pairs]
+
         for kind in (list, tuple, set):
             if isinstance(value, kind):
                 return [kind.__name__, [encode(item, f"{where}[{index}]") for index, item in enumerate(value)]]
+
         raise ConfigError(
             f"{where} is a {type(value).__name__}, which cannot be saved between rounds; store tensors, numbers,"
             " strings, lists and dicts, such as a state_dict"
@@ -62,11 +71,13 @@ def read_state(path: Path) -> Any:
         def decode(node: Any) -> Any:
             if not isinstance(node, list):
                 return node
+
             kind, content = node
             if kind in _CONTAINERS:
                 return _CONTAINERS[kind]([decode(item) for item in content])
             if kind == "bytes":
                 return bytes.fromhex(content)
+
             tensor = file.get_tensor(content).clone()  # detached from the file, which a later round removes
             return tensor if kind == "tensor" else tensor.numpy()
 

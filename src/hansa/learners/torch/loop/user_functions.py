@@ -34,10 +34,12 @@ def call_loop(name: str, function: Loop, module: nn.Module, batches: Iterable[An
     parameter = signature.parameters.get("context")
     if parameter is not None and parameter.kind is parameter.KEYWORD_ONLY and parameter.default is parameter.empty:
         return loop(module, batches, context=context)
+
     try:
         signature.bind(module, batches)
     except TypeError:
         return loop(module, batches, context)
+
     return loop(module, batches)
 
 
@@ -51,7 +53,9 @@ def run_training(
     if work.steps is None:
         results = [to_scalars("train", train()) for _ in range(1 if work.epochs is None else work.epochs)]
         return results[-1] if results else {}
-    limit, scalars = work.steps, dict[str, float]()
+
+    limit = work.steps
+    scalars = dict[str, float]()
 
     def stop_at_limit(taken: int) -> None:
         if taken >= limit:
@@ -63,6 +67,7 @@ def run_training(
             scalars = to_scalars("train", train())
             if hook.max_steps == taken:
                 break
+
     return scalars
 
 
@@ -73,12 +78,16 @@ def to_scalars(name: str, result: Any) -> dict[str, float]:
         ConfigError: ``loss`` is not a number.
     """
     scalars = {}
-    for key, value in result.items() if isinstance(result, Mapping) else ():
-        try:
-            scalars[str(key)] = float(value.detach() if isinstance(value, torch.Tensor) else value)
-        except (TypeError, ValueError, RuntimeError):
-            kind = type(value).__name__
-            if key == "loss" and value is not None:
-                raise ConfigError(f"TorchLoop.{name} must return a dict of numbers, but 'loss' is a {kind}") from None
-            warnings.warn(f"TorchLoop.{name} returned {key!r}, a {kind}; only numbers are reported", stacklevel=1)
+    if isinstance(result, Mapping):
+        for key, value in result.items():
+            try:
+                scalars[str(key)] = float(value.detach() if isinstance(value, torch.Tensor) else value)
+            except (TypeError, ValueError, RuntimeError):
+                kind = type(value).__name__
+                if key == "loss" and value is not None:
+                    raise ConfigError(
+                        f"TorchLoop.{name} must return a dict of numbers, but 'loss' is a {kind}"
+                    ) from None
+                warnings.warn(f"TorchLoop.{name} returned {key!r}, a {kind}; only numbers are reported", stacklevel=1)
+
     return scalars

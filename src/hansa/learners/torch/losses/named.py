@@ -129,7 +129,10 @@ def resolve_loss(loss: LossSpec) -> Loss:
     if isinstance(loss, str | Mapping):
         settings = {"name": loss} if isinstance(loss, str) else dict(loss)
         name = settings.pop("name")
-        return LOSSES[name] if name in LOSSES and not settings else _with_settings(name, settings)
+        if name in LOSSES and not settings:
+            return LOSSES[name]
+        return _with_settings(name, settings)
+
     if isinstance(loss, type):
         raise ConfigError(f"Torch.loss must be an instance, not the class {loss.__name__}; write {loss.__name__}()")
     if not callable(loss):
@@ -142,10 +145,12 @@ def _with_settings(name: str, settings: Mapping[str, Any]) -> Loss:
         raise ConfigError(
             "Torch.loss with reduction 'none' returns per-example values, but training needs a scalar; remove reduction"
         )
+
     function = build_loss(name, settings)
     plain = LOSSES.get(name)
     if plain is None:
         return _custom_loss(name.rpartition(":")[2], function)
+
     assert isinstance(function, nn.Module)
     display_name = f"{name}({', '.join(settings)})"
     mean = partial(_call_on_device, function)
@@ -155,8 +160,19 @@ def _with_settings(name: str, settings: Mapping[str, Any]) -> Loss:
         else None
     )
     weights = tuple(settings.get("weight") or ()) if plain.kind == "classes" else ()
-    is_sum, ignore_index = settings.get("reduction") == "sum", settings.get("ignore_index", _IGNORE_INDEX)
-    return Loss(display_name, plain.kind, mean, each, len(weights), ignore_index, () if is_sum else weights, is_sum)
+    is_sum = settings.get("reduction") == "sum"
+    ignore_index = settings.get("ignore_index", _IGNORE_INDEX)
+
+    return Loss(
+        name=display_name,
+        kind=plain.kind,
+        mean=mean,
+        each=each,
+        weights=len(weights),
+        ignore_index=ignore_index,
+        normalizing_weights=() if is_sum else weights,
+        is_sum=is_sum,
+    )
 
 
 def _custom_loss(name: str, function: Any) -> Loss:
@@ -167,8 +183,9 @@ def _custom_loss(name: str, function: Any) -> Loss:
             raise ConfigError(
                 f"Torch.loss {name!r} has trainable parameters, which would be neither trained nor sent; move them into the model"
             )
-        if [*inner.buffers()]:
+        if list(inner.buffers()):
             function = partial(_call_on_device, inner)
+
     return Loss(name, "free", function, ignore_index=getattr(inner, "ignore_index", _IGNORE_INDEX))
 
 
@@ -225,13 +242,15 @@ def infer_scale(loss: Loss | None, output: torch.Tensor) -> Scale:
     """
     if loss is not None and loss.kind != "free":
         return "numbers" if loss.kind == "values" else "logits"
+
     if loss is not None:
         outputs = infer_classifier_output_kind(loss.mean, tuple(output.shape[1:]))
         if outputs != "classes":
             return outputs
-    return (
-        "probabilities" if _last_autograd_node(output).startswith(("SoftmaxBackward", "SigmoidBackward")) else "logits"
-    )
+
+    if _last_autograd_node(output).startswith(("SoftmaxBackward", "SigmoidBackward")):
+        return "probabilities"
+    return "logits"
 
 
 def _last_autograd_node(output: torch.Tensor) -> str:
@@ -249,6 +268,7 @@ def mask_unlabelled(loss: Loss, datas: Sequence[Examples]) -> Loss:
     """
     if loss.kind != "classes":
         return loss
+
     bases = {id(y): y for _, y in [data.base for data in datas]}
     if not any(y.dtype.kind == "i" and (y == loss.ignore_index).any() for y in bases.values()):
         return loss
@@ -269,6 +289,7 @@ def count_terms(loss: Loss, target: torch.Tensor) -> float:
     """
     if loss.kind != "classes" or target.is_floating_point():
         return float(len(target))
+
     labelled = target != loss.ignore_index
     if not loss.normalizing_weights:
         return float(labelled.sum())
@@ -282,7 +303,9 @@ def _over_labelled(loss: Loss) -> Loss:
 
 def _labelled_mean(loss: Loss, output: torch.Tensor, target: torch.Tensor) -> torch.Tensor:
     # torch's mean over no labels at all is NaN; a batch without a label changes nothing.
-    return loss.mean(output, target) if bool((target != loss.ignore_index).any()) else 0.0 * output.sum()
+    if bool((target != loss.ignore_index).any()):
+        return loss.mean(output, target)
+    return 0.0 * output.sum()
 
 
 def prepare_target(loss: Loss, target: torch.Tensor, output: tuple[int, ...], floating: torch.dtype) -> torch.Tensor:
@@ -299,6 +322,7 @@ def prepare_target(loss: Loss, target: torch.Tensor, output: tuple[int, ...], fl
     """
     if loss.kind == "classes":
         return _classes(loss, target, output, floating)
+
     if loss.kind == "free":
         target = target.to(floating) if target.is_floating_point() else target.long()
         target_shape = tuple(target.shape[1:])
@@ -306,6 +330,7 @@ def prepare_target(loss: Loss, target: torch.Tensor, output: tuple[int, ...], fl
         if broadcastable and needs_shape_of_output(loss.mean, output, target_shape, target.dtype):
             return target.reshape(len(target), *output)
         return target
+
     target = target.to(floating)
     per_example = target.shape[1:]
     if per_example != output:
@@ -315,12 +340,14 @@ def prepare_target(loss: Loss, target: torch.Tensor, output: tuple[int, ...], fl
                 f" (n, {_shape(per_example)}); the model needs one output per target"
             )
         target = target.reshape(len(target), *output)
+
     if loss.kind == "binary" and len(target):
         low, high = target.aminmax()
         if not (low >= 0 and high <= 1):
             raise DataError(
                 f"loss {loss.name!r} needs targets between 0 and 1, but found {float(low):g} to {float(high):g}"
             )
+
     return target
 
 
@@ -328,6 +355,7 @@ def _classes(loss: Loss, target: torch.Tensor, output: tuple[int, ...], floating
     check_class_weights(loss, output)
     if not output:
         raise ConfigError(f"loss {loss.name!r} needs one output per class, but the model returns a scalar per example")
+
     if target.is_floating_point():
         if loss.name.startswith("cross_entropy") and target.shape[1:] == output:
             return target.to(floating)
@@ -335,6 +363,7 @@ def _classes(loss: Loss, target: torch.Tensor, output: tuple[int, ...], floating
             f"loss {loss.name!r} needs integer class labels, but the targets are {str(target.dtype)[6:]}"
             f" of shape (n{''.join(f', {d}' for d in target.shape[1:])}); convert them to integers"
         )
+
     target = target.long()
     if target.shape[1:] != output[1:]:
         if _squeezed(target.shape[1:]) != _squeezed(output[1:]):
@@ -343,6 +372,7 @@ def _classes(loss: Loss, target: torch.Tensor, output: tuple[int, ...], floating
                 f" (n{''.join(f', {d}' for d in output[1:])}), not (n, {_shape(target.shape[1:])})"
             )
         target = target.reshape(len(target), *output[1:])
+
     if len(target):
         low, high = (int(bound) for bound in target.aminmax())
         if loss.ignore_index in (low, high):
@@ -352,6 +382,7 @@ def _classes(loss: Loss, target: torch.Tensor, output: tuple[int, ...], floating
                 f"label {low if low < 0 else high} is out of range: the model has {output[0]} outputs,"
                 f" so labels must be from 0 to {output[0] - 1}"
             )
+
     return target
 
 

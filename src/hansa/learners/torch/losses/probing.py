@@ -45,6 +45,7 @@ def needs_shape_of_output(loss: Function, output: tuple[int, ...], target: tuple
         """Return whether the loss of both examples follows from the loss of each: as their mean, or as their sum."""
         both = _value(loss, outputs, targets)
         first, second = (_value(loss, outputs[i : i + 1], targets[i : i + 1]) for i in (0, 1))
+
         return any(
             math.isclose(both, combined, rel_tol=1e-4, abs_tol=1e-6)
             for combined in ((first + second) / 2, first + second)
@@ -54,6 +55,7 @@ def needs_shape_of_output(loss: Function, output: tuple[int, ...], target: tuple
         return False
     if separate(targets.reshape(outputs.shape)):
         return True
+
     # Losses such as nn.BCELoss reject integer targets of any shape, so retry with floats.
     return not kind.is_floating_point and needs_shape_of_output(loss, output, target, torch.float32)
 
@@ -78,17 +80,22 @@ def infer_output_kind(loss: Function, output: tuple[int, ...], target: tuple[int
 
     if output == target and output and output[0] > 1:
         # The softmax does not change if a number is added to all logits of an example.
-        outputs, targets = torch.linspace(0.0, 1.0, 2 * math.prod(output)).reshape(2, *output), torch.zeros(2, *target)
+        outputs = torch.linspace(0.0, 1.0, 2 * math.prod(output)).reshape(2, *output)
+        targets = torch.zeros(2, *target)
         targets[:, 0] = 1.0
         original, shifted = (_value(loss, outputs + shift, targets.to(kind)) for shift in (0.0, 1.0))
         if math.isclose(original, shifted, rel_tol=1e-4):
             return "classes"
+
     if not math.isfinite(at(0.5, 1.0)):
         return "logits"  # the loss does not take such examples, so nothing can be learned from it
     if not all(math.isfinite(at(outside, label)) for outside in (-1.0, 2.0) for label in (0.0, 1.0)):
         return "probabilities"
+
     # At 0.5, a distance is equal for targets 0 and 1; a loss on logits is not.
-    return "numbers" if math.isclose(at(0.5, 0.0), at(0.5, 1.0), rel_tol=1e-4) else "logits"
+    if math.isclose(at(0.5, 0.0), at(0.5, 1.0), rel_tol=1e-4):
+        return "numbers"
+    return "logits"
 
 
 def infer_classifier_output_kind(loss: Function, output: tuple[int, ...]) -> Outputs:

@@ -54,6 +54,7 @@ def with_sample_weights(part: Part, datas: Sequence[Examples]) -> Part:
     sample_weights = [data.shares() for data in datas]
     if all(weights is None for weights in sample_weights):
         return part
+
     factors = np.concatenate(
         [np.ones(len(data)) if s is None else s for data, s in zip(datas, sample_weights, strict=True)]
     )
@@ -66,11 +67,14 @@ class _SampleWeighted:
     """Multiply a per-example function by the sample weights, over consecutive batches."""
 
     def __init__(self, function: Function, factors: Any) -> None:
-        self._function, self._factors, self._offset = function, torch.from_numpy(factors), 0
+        self._function = function
+        self._factors = torch.from_numpy(factors)
+        self._offset = 0
 
     def __call__(self, output: torch.Tensor, target: torch.Tensor) -> torch.Tensor:
         values = self._function(output, target)
-        first, self._offset = self._offset, self._offset + len(values)
+        first = self._offset
+        self._offset = self._offset + len(values)
         return values * self._factors[first : self._offset].to(values.device, values.dtype)
 
 

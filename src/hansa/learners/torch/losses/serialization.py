@@ -82,16 +82,21 @@ def serialize_loss(loss: Any) -> Any:
             raise ConfigError(
                 f"Torch.loss needs a name in its table, such as {{'name': 'cross_entropy'}}, not {loss!r}"
             )
+
         table = {str(key): _plain(value) for key, value in loss.items()}
         return table if len(table) > 1 else table["name"]
+
     if isinstance(loss, str | type | Unnamed) or not callable(loss):
         return loss
+
     if isinstance(loss, nn.Module):
-        name, settings = _class_name(type(loss)), _settings(loss)
+        name = _class_name(type(loss))
+        settings = _settings(loss)
         if name and settings is not None:
             return {"name": name, **settings} if settings else name
     elif name := _import_path(loss):
         return name
+
     return Unnamed(loss, str(getattr(loss, "__qualname__", type(loss).__qualname__)), digest_of(loss))
 
 
@@ -106,22 +111,28 @@ def build_loss(name: str, settings: Mapping[str, Any]) -> Callable[..., Any]:
         module, _, attribute = name.partition(":")
         if not attribute:
             raise ConfigError(f"Torch.loss {name!r} is unknown; {nearest(name, NAMED)}")
+
         try:
             kind = vars(registry.module_of(name)).get(attribute)
         except ImportError as error:
             raise ConfigError(f"Torch.loss {name!r}: {module} cannot be imported ({error})") from error
+
         if not callable(kind):
             raise ConfigError(f"Torch.loss {name!r}: {module} has no loss {attribute!r}")
+
     if not isinstance(kind, type):
         return partial(kind, **to_tensor_settings(settings)) if settings else kind
+
     parameters = [parameter for parameter in inspect.signature(kind).parameters if parameter not in _DEPRECATED_ARGS]
     for setting in settings:
         if setting not in parameters:
             raise ConfigError(f"Torch.loss {name!r} has no setting {setting!r}; {nearest(setting, parameters)}")
+
     try:
         loss: Callable[..., Any] = kind(**to_tensor_settings(settings))
     except (TypeError, ValueError, RuntimeError) as error:
         raise ConfigError(f"Torch.loss {name!r} has invalid settings ({error})") from error
+
     return loss
 
 
@@ -143,15 +154,18 @@ def _parts(value: Any, visited: dict[int, Any]) -> Any:
     if value is None or isinstance(value, bool | int | float | complex | str | bytes):
         yield repr(value).encode()
         return
+
     if isinstance(value, torch.Tensor | np.ndarray | np.generic):
         array = value.detach().cpu().double().numpy() if isinstance(value, torch.Tensor) else np.asarray(value)
         yield f"{type(value).__name__} {value.dtype} {tuple(value.shape)}".encode()
         yield array.tobytes()
         return
+
     kind = type(value)
     yield f"{kind.__module__}:{kind.__qualname__}".encode()
     if id(value) in visited:
         return
+
     visited[id(value)] = value
     for part in _children(value):
         yield from _parts(part, visited)
@@ -166,6 +180,7 @@ def _children(value: Any) -> list[Any]:
         return sorted(map(repr, value))
     if isinstance(value, types.CodeType):
         return [value.co_code, value.co_names, value.co_consts]
+
     if isinstance(value, types.FunctionType):
         cells = [cell.cell_contents for cell in value.__closure__ or ()]
         reads = [value.__globals__[name] for name in value.__code__.co_names if name in value.__globals__]
@@ -173,6 +188,7 @@ def _children(value: Any) -> list[Any]:
             referent for referent in reads if getattr(referent, "__module__", value.__module__) == value.__module__
         ]
         return [value.__code__, value.__defaults__, value.__kwdefaults__, *cells, *module_values]
+
     if isinstance(value, types.MethodType):
         return [value.__func__, value.__self__]
     if isinstance(value, partial):
@@ -184,7 +200,8 @@ def _children(value: Any) -> list[Any]:
 
 def _import_path(function: Any) -> str:
     """Return a function's import path, ``package.module:name``, or an empty string."""
-    module, name = getattr(function, "__module__", None), getattr(function, "__qualname__", "")
+    module = getattr(function, "__module__", None)
+    name = getattr(function, "__qualname__", "")
     imported = vars(sys.modules.get(str(module), types)).get(name)
     return f"{module}:{name}" if imported is function and module != "__main__" else ""
 
@@ -197,7 +214,8 @@ def _class_name(kind: type) -> str:
 
 def _settings(loss: nn.Module) -> dict[str, Any] | None:
     """Recover the loss's non-default constructor arguments; None if they do not reproduce it."""
-    kind, settings = type(loss), {}
+    kind = type(loss)
+    settings = {}
     for name, parameter in inspect.signature(kind).parameters.items():
         value = getattr(loss, name, parameter.default)
         if (
@@ -206,18 +224,23 @@ def _settings(loss: nn.Module) -> dict[str, Any] | None:
             or parameter.kind in (parameter.VAR_KEYWORD, parameter.VAR_POSITIONAL)
         ):
             continue
+
         try:
             plain = _plain(value)
         except ConfigError:
             return None
+
         if type(plain) is not type(parameter.default) or plain != parameter.default:
             settings[name] = plain
+
     if kind.__module__ == "torch.nn.modules.loss":
         return settings
+
     try:
         rebuilt = kind(**to_tensor_settings(settings))
     except Exception:  # the class is the user's code: any error in it means that these are not its arguments
         return None
+
     return settings if digest_of(rebuilt) == digest_of(loss) else None
 
 
@@ -227,10 +250,12 @@ def _plain(value: Any) -> Any:
         value = value.detach().cpu().tolist()
     if isinstance(value, np.ndarray | np.generic):
         value = value.tolist()
+
     if isinstance(value, list | tuple):
         return [_plain(item) for item in value]
     if value is None or isinstance(value, bool | int | float | str):
         return value
+
     raise ConfigError(
         f"Torch.loss has a setting of type {type(value).__name__}, which a plan cannot hold; use numbers or strings"
     )

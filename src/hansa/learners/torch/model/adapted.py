@@ -14,8 +14,13 @@ from hansa.errors import ConfigError
 _HEADS: Final = ("classifier", "score")
 """The layers that ``peft`` trains in full in every sequence classifier."""
 _PROJECTIONS: Final = (
-    ("q_proj", "v_proj"), ("q_lin", "v_lin"), ("query", "value"), ("Wqkv",), ("qkv_proj",), ("query_key_value",),
-)  # fmt: skip
+    ("q_proj", "v_proj"),
+    ("q_lin", "v_lin"),
+    ("query", "value"),
+    ("Wqkv",),
+    ("qkv_proj",),
+    ("query_key_value",),
+)
 """The names of the query and value projections, which Hu et al. adapt, in the common families of architectures."""
 
 
@@ -35,7 +40,9 @@ class Adapted(nn.Module):
 
     def __init__(self, model: nn.Module, digest: bytes, digested: frozenset[str], padding: int | None) -> None:
         nn.Module.__init__(self)
-        self.model, self.digest, self.padding = model, digest, padding
+        self.model = model
+        self.digest = digest
+        self.padding = padding
         self.digested = frozenset(f"model.{name}" for name in digested)
         self.train()  # from_pretrained returns the base in evaluation mode, which would disable its dropout
 
@@ -45,23 +52,28 @@ class Adapted(nn.Module):
         if self.padding is not None:
             is_token = tokens != self.padding
             mask = (is_token | ~is_token.any(1, keepdim=True)).long()  # an all-zero attention mask gives NaN
+
         logits: torch.Tensor = self.model(input_ids=tokens, attention_mask=mask, use_cache=False).logits
         return logits.to(torch.promote_types(logits.dtype, torch.float32)).movedim(-1, 1)
 
 
 def select_targets(peft: Any, model: Any, targets: Sequence[str]) -> list[str] | str:
     """Return ``peft``'s ``target_modules``: ``targets`` or the architecture's defaults, within the language model."""
-    config, defaults = model.config, peft.utils.TRANSFORMERS_MODELS_TO_LORA_TARGET_MODULES_MAPPING
+    config = model.config
+    defaults = peft.utils.TRANSFORMERS_MODELS_TO_LORA_TARGET_MODULES_MAPPING
     if tuple(targets) == ("all-linear",):
         return "all-linear"
+
     is_multimodal = config.get_text_config() is not config
     scope = model.get_decoder() if is_multimodal else model.base_model
     names = list(targets) or defaults.get(config.model_type) or defaults.get(config.get_text_config().model_type)
     if not names:
         linear = {name.rpartition(".")[2] for name, layer in scope.named_modules() if isinstance(layer, nn.Linear)}
         names = next((list(family) for family in _PROJECTIONS if linear.issuperset(family)), "all-linear")
+
     if isinstance(names, str) or not is_multimodal or scope is model:
         return names if isinstance(names, str) else list(names)
+
     # The vision tower has layers of the same names, but never runs on text.
     prefix = next(name for name, layer in model.named_modules() if layer is scope)
     return rf"(?=(?:{re.escape(prefix)}\.|lm_head))(?:.*\.)?(?:{'|'.join(map(re.escape, names))})"
@@ -77,8 +89,10 @@ def select_heads(model: Any, stored: Collection[str], is_classifier: bool) -> li
     """
     prefix = model.base_model_prefix
     layers = {name: layer for name, layer in model.named_children() if layer is not model.base_model}
-    if isinstance(pooler := getattr(model.base_model, "pooler", None), nn.Module):
+    pooler = getattr(model.base_model, "pooler", None)
+    if isinstance(pooler, nn.Module):
         layers[f"{prefix}.pooler"] = pooler
+
     body_ids = {id(p) for name, p in model.base_model.named_parameters() if not name.startswith("pooler.")}
     heads = []
     for name, layer in layers.items():
@@ -87,6 +101,7 @@ def select_heads(model: Any, stored: Collection[str], is_classifier: bool) -> li
         is_stored = any(key == suffix or key.endswith(f".{suffix}") for suffix in suffixes for key in stored)
         if untied and ((is_classifier and name in _HEADS) or not is_stored):
             heads.append(name)
+
     return sorted(heads)
 
 
@@ -105,6 +120,7 @@ def init_adapters(peft: Any, adapted: Any, pretrained_heads: Mapping[str, torch.
         parent, _, leaf = name.rpartition(".")
         layer = adapted.get_submodule(parent)
         layer.register_parameter(leaf, nn.Parameter(torch.zeros(layer.get_parameter(leaf).shape, dtype=torch.float32)))
+
     base = adapted.get_base_model()
     for name, layer in base.named_modules():
         if isinstance(layer, peft.tuners.lora.LoraLayer):
@@ -117,6 +133,7 @@ def init_adapters(peft: Any, adapted: Any, pretrained_heads: Mapping[str, torch.
                     parameter.data.copy_(pretrained_heads[key])
             if any(p.dtype != torch.float32 for p in layer.original_module.parameters()):
                 head.register_forward_pre_hook(_cast_inputs)
+
     return frozenset(names)
 
 

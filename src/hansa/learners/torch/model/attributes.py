@@ -14,8 +14,25 @@ import torch
 from torch import nn
 from torch.utils.hooks import RemovableHandle
 
-_ATOMS = (int, float, complex, str, bytes, type(None), type, Enum, range, slice, torch.dtype, torch.device, torch.Size,
-          FunctionType, BuiltinFunctionType, MethodType, RemovableHandle)  # fmt: skip
+_ATOMS = (
+    int,
+    float,
+    complex,
+    str,
+    bytes,
+    type(None),
+    type,
+    Enum,
+    range,
+    slice,
+    torch.dtype,
+    torch.device,
+    torch.Size,
+    FunctionType,
+    BuiltinFunctionType,
+    MethodType,
+    RemovableHandle,
+)
 _MODULE_INTERNALS = frozenset(vars(nn.Module()))
 
 
@@ -32,9 +49,11 @@ class Attributes:
         self._compared: list[tuple[dict[str, Any], str, Any, Any]] = []
         self._tensors: list[tuple[dict[str, Any], str, torch.Tensor, int, torch.Tensor]] = []
         self._copied: list[tuple[dict[str, Any], str]] = []
+
         values = []
         for submodule in module.modules():
-            attributes, fixed = vars(submodule), {}
+            attributes = vars(submodule)
+            fixed = {}
             for name, value in attributes.items():
                 if name in _MODULE_INTERNALS or id(value) in self._shared or _is_atom(value):
                     if name not in _MODULE_INTERNALS:
@@ -46,7 +65,9 @@ class Attributes:
                 elif self._can_copy(value):
                     self._copied.append((attributes, name))
                     values.append(value)
+
             self._parts.append((attributes, frozenset(attributes), fixed))
+
         self._values = copy.deepcopy(values, dict(self._shared))
 
     def restore(self) -> None:
@@ -56,12 +77,15 @@ class Attributes:
             if len(attributes) > len(names):
                 for name in attributes.keys() - names:
                     del attributes[name]
+
         for attributes, name, tensor, version, value in self._tensors:
             if attributes.get(name) is not tensor or tensor._version != version:
                 attributes[name] = value.clone()
+
         for attributes, name, original, value in self._compared:
             if attributes.get(name) is not original or original != value:
                 attributes[name] = copy.deepcopy(value)
+
         if self._values:
             for (attributes, name), value in zip(
                 self._copied, copy.deepcopy(self._values, dict(self._shared)), strict=True

@@ -29,6 +29,7 @@ def find_running_statistics(cached: CachedModule, example: Examples) -> frozense
         cached.set_training(True)
         layers = {name for name, layer in cached.module.named_modules() if _tracks_statistics(layer)}
         return frozenset(name for name in cached.layout.buffers if name.rpartition(".")[0] in layers)
+
     is_integer = cached.embeds or example.base[0].dtype.kind in "iub"
     names: frozenset[str] = cached.steps.get(
         ("running statistics", example.shape), lambda: _run_trial(cached, example.shape, is_integer)
@@ -48,6 +49,7 @@ def describe_constant_buffers(layout: Layout, list_running: Callable[[], frozens
     }
     if sum(sizes.values()) < threshold:
         return ""
+
     largest = max(sizes, key=sizes.__getitem__)
     return (
         f"{sum(sizes.values()) / layout.size:.0%} of each message is buffers that seem constant; if they are, stop"
@@ -63,10 +65,12 @@ def _tracks_statistics(layer: nn.Module) -> bool:
 
 
 def _run_trial(cached: CachedModule, shape: tuple[int, ...], is_integer: bool) -> frozenset[str]:
-    rng, layout = Key.root(0).generator(), cached.layout
+    rng = Key.root(0).generator()
+    layout = cached.layout
     x = cached.features(rng.integers(2, size=(4, *shape)) if is_integer else rng.random((4, *shape), np.float32))
     start = cached.flat.clone()
     cached.set_training(True)
+
     try:
         with torch.no_grad(), forked(cached.device, user_code=True):
             cached.module(x)
@@ -74,4 +78,5 @@ def _run_trial(cached: CachedModule, shape: tuple[int, ...], is_integer: bool) -
         changed = (cached.flat != start).cpu().numpy()
     finally:
         cached.load(start)
+
     return frozenset(name for name, part in layout.views(changed).items() if name in layout.buffers and part.any())

@@ -30,9 +30,10 @@ _METADATA: Final = frozenset({"size", "dim", "shape", "ndim", "dtype", "device"}
 def find_layers(cached: CachedModule, group: LayerGroup, shape: tuple[int, ...]) -> frozenset[str] | None:
     """Return the exchanged tensors of ``group``, for inputs of ``shape``; None if they are unknown."""
     if group == "batch_norm":
-        return find_batch_norm(cached.module) & {*cached.layout.names}
+        return find_batch_norm(cached.module) & set(cached.layout.names)
     if group == "transposed" or not shape:
         return None
+
     # Bound to the module, whose graph does not change.
     trace: _Trace = cached.steps.get(("data flow", shape), lambda: _trace_forward(cached, shape))
     return (trace.head if group == "head" else frozenset(trace.dense_weights[:1])) or None
@@ -50,13 +51,17 @@ def find_batch_norm(module: nn.Module) -> frozenset[str]:
 
 def find_head(module: nn.Module, layout: Layout) -> frozenset[str] | None:
     """Return the output layer's exchanged tensors without an example; None if that is ambiguous. Spoils ``module``."""
-    if head := find_task_head(module, layout):
+    head = find_task_head(module, layout)
+    if head:
         return head
+
     graph = fx_graph.trace_inputs(module.eval())
     if graph is None:
         return None
+
     tensors = dict((*module.named_parameters(), *module.named_buffers()))
     names = {id(tensors[name]): name for name in layout.names if name in tensors}
+
     matrices = {name for name in names.values() if tensors[name].ndim > 1 and name not in layout.buffers}
     flows: dict[fx.Node, Flow] = {}
     in_blocks: set[str] = set()
@@ -67,13 +72,15 @@ def find_head(module: nn.Module, layout: Layout) -> frozenset[str] | None:
             part = reduce(getattr, node.target.split("."), module)
             weights = [*part.parameters(), *part.buffers()] if isinstance(part, nn.Module) else [part]
             operands.append(Flow(last=frozenset(names[id(tensor)] for tensor in weights if id(tensor) in names)))
-            if isinstance(part, nn.Module) and [*part.children()] and not is_parametrized(part):
+            if isinstance(part, nn.Module) and list(part.children()) and not is_parametrized(part):
                 in_blocks |= operands[-1].last  # FX does not enter torch's own blocks, such as a TransformerEncoder
             operation = "layer_norm" if isinstance(part, nn.LayerNorm) else ""
+
         if node.op == "placeholder" or operation in _METADATA:
             flows[node] = Flow(is_activation=node.op == "placeholder")
         else:
             flows[node] = _merge_operands(operands, str(operation), matrices)
+
     head = flows[next(reversed(graph.nodes))].head
     return None if head & in_blocks else head or None
 
@@ -87,6 +94,7 @@ def find_task_head(module: nn.Module, layout: Layout) -> frozenset[str] | None:
     names = {id(parameter): name for name, parameter in module.named_parameters() if name in layout.names}
     if model is None or names.keys() - set(map(id, model.parameters())):  # a wrapper may add a head of its own
         return None
+
     head = (names.keys() & set(map(id, model.parameters()))) - set(map(id, model.base_model.parameters()))
     outputs = [
         own
@@ -105,15 +113,18 @@ def _merge_operands(operands: list[Flow], operation: str, matrices: Set[str]) ->
 def _trace_forward(cached: CachedModule, shape: tuple[int, ...]) -> _Trace:
     module = cached.module
     is_scripted = any(isinstance(part, torch.jit.ScriptModule) for part in module.modules())
-    x, start = cached.features(np.zeros((2, *shape), np.int64)), cached.flat.clone()
+    x = cached.features(np.zeros((2, *shape), np.int64))
+    start = cached.flat.clone()
     tensors = dict((*module.named_parameters(), *module.named_buffers()))
     trace = _Trace(x, {name: tensors[name] for name in cached.layout.names})
     cached.set_training(False)
+
     try:
         with torch.no_grad(), forked(cached.device, user_code=True), _ScriptTrace(trace) if is_scripted else trace:
             output = module(x)
     finally:
         cached.load(start)
+
     trace.finish(output)
     return trace
 
@@ -124,6 +135,7 @@ class _Trace(TorchFunctionMode):
 
     def __init__(self, x: torch.Tensor, tensors: Mapping[str, torch.Tensor]) -> None:
         super().__init__()
+
         # Holding each tensor keeps its id from being reused.
         self._flows = {id(tensor): (tensor, Flow(last=frozenset({name}))) for name, tensor in tensors.items()}
         self._flows[id(x)] = x, Flow(is_activation=True)
@@ -143,14 +155,17 @@ class _Trace(TorchFunctionMode):
     def __torch_function__(
         self, func: Callable[..., Any], types: Any, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
-        result, operands = func(*args, **kwargs or {}), self._get_flows((args, kwargs))
+        result = func(*args, **kwargs or {})
+        operands = self._get_flows((args, kwargs))
         name = getattr(func, "__name__", "").partition(".")[0].strip("_")  # an ATen overload is "add.Tensor"
         if name == "linear" and len(args) > 1 and id(args[1]) in self._names:
             self.dense_weights.append(self._names[id(args[1])])
+
         flow = _merge_operands(operands, name, self._matrices)
         for tensor in _iter_tensors(args[0] if name == "setitem" else result):
             if id(tensor) not in self._names:
                 self._flows[id(tensor)] = tensor, flow
+
         return result
 
 

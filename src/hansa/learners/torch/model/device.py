@@ -35,12 +35,14 @@ def resolve_device(learner: str, name: str, *, required: bool = True) -> torch.d
         name = "cuda" if torch.cuda.is_available() else "cpu"
         if name == "cpu" and os.environ.get("CUDA_VISIBLE_DEVICES") == "":
             _warn_of_hidden_gpus()
+
     try:
         device = torch.device(name)
     except RuntimeError as error:
         raise ConfigError(
             f"{learner}.device {name!r} is not a valid device; use 'cpu', 'cuda', 'mps' or 'auto'"
         ) from error
+
     reason = _explain_unavailable(device)
     if reason and required and CPU_FALLBACK not in os.environ:
         raise ConfigError(f"{learner}.device {name!r} {reason}")
@@ -57,16 +59,19 @@ def _explain_unavailable(device: torch.device) -> str:
     """Return why this process cannot use ``device``, with the remedy; empty if it can."""
     if device.type == "cpu":
         return ""
+
     if device.type != "cuda":
         try:
             torch.empty(0, device=device)
         except (RuntimeError, NotImplementedError, AssertionError, ImportError):
             return "is not available on this machine; use 'cpu' or 'auto'"
         return ""
+
     if not torch.cuda.is_available():
         if os.environ.get("CUDA_VISIBLE_DEVICES") == "":
             return f"needs a GPU, but {_HIDDEN}"
         return "needs a GPU, but torch finds none; use 'cpu' or 'auto'"
+
     count = torch.cuda.device_count()
     if (device.index or 0) >= count:
         return f"does not exist: the visible GPUs are numbered from 0 to {count - 1}; use 'cuda'"
@@ -90,6 +95,7 @@ def allow_rnn_backward(module: nn.Module, device: torch.device) -> Iterator[None
     if device.type != "cuda" or not any(isinstance(m, nn.RNNBase) and not m.training for m in module.modules()):
         yield
         return
+
     torch.backends.cudnn.enabled = False
     try:
         yield
@@ -104,9 +110,11 @@ def disable_tf32() -> Iterator[None]:
         allowed = torch.backends.cudnn.allow_tf32
     except RuntimeError:  # the user has set fp32_precision per operator, which this flag would overwrite
         allowed = False
+
     if not allowed:
         yield
         return
+
     torch.backends.cudnn.allow_tf32 = False
     try:
         yield

@@ -41,21 +41,31 @@ def read_params(module: nn.Module, seed: int) -> Params:
     trainable, buffers = select_exchanged(module)
     if not trainable:
         raise ConfigError(f"model {name_of(module)} has no parameters to train")
+
     tensors = trainable | buffers
     dtypes = {str(tensor.dtype).removeprefix("torch.") for tensor in tensors.values()}
-    if unsupported := dtypes - {"float64", "float32", "float16", "bfloat16"}:
+    unsupported = dtypes - {"float64", "float32", "float16", "bfloat16"}
+    if unsupported:
         raise ConfigError(f"model {name_of(module)} trains {min(unsupported)} tensors; use real floating-point ones")
-    dtype = min(dtypes) if len(dtypes) == 1 else "float64" if "float64" in dtypes else "float32"
+
+    if len(dtypes) == 1:
+        dtype = min(dtypes)
+    elif "float64" in dtypes:
+        dtype = "float64"
+    else:
+        dtype = "float32"
+
     layout = Layout(
-        tuple(tensors),
-        tuple(tuple(tensor.shape) for tensor in tensors.values()),
-        dtype,
-        frozenset(buffers),
-        compute_fingerprint(module, seed),
+        names=tuple(tensors),
+        shapes=tuple(tuple(tensor.shape) for tensor in tensors.values()),
+        dtype=dtype,
+        buffers=frozenset(buffers),
+        frozen=compute_fingerprint(module, seed),
     )
     flat = np.empty(layout.size, "float64" if dtype == "float64" else "float32")
     for name, view in layout.views(flat).items():
         view[...] = array_of(tensors[name])
+
     return Params(flat, layout)
 
 
@@ -79,6 +89,7 @@ def compute_delta(module: nn.Module, params: Params, trainer: str, *, returns_mo
         raise ConfigError(
             f"{trainer} changed the model's layers at {mismatches[0]!r}; add, replace or unfreeze layers in the model factory"
         )
+
     delta = np.empty_like(params.flat)
     for name, view in params.layout.views(delta).items():
         if returns_model:
@@ -87,4 +98,5 @@ def compute_delta(module: nn.Module, params: Params, trainer: str, *, returns_mo
         # Subtract the start as the module held it, so that rounding to a narrower dtype is not taken for an update.
         start = torch.tensor(before[name]).to(after[name].dtype) if after[name].dtype.itemsize == 2 else None
         np.subtract(array_of(after[name]), before[name] if start is None else array_of(start), out=view)
+
     return delta

@@ -52,13 +52,16 @@ class FrozenNetwork:
             state = sha256(f"{name_of(self.module)}\n".encode())
             hash_tensors(state, self.module.state_dict())
             self.digest = state.digest()
+
         self.module.to(device).eval().requires_grad_(False)
-        self.device, self._rows = device, 1 if isolated else _ROWS
+        self.device = device
+        self._rows = 1 if isolated else _ROWS
         self._isolated = isolated
         self._snapshot = Snapshot(self.module) if isolated and not is_transformer else None
         self._takes_token_ids = any(isinstance(part, nn.Embedding | nn.EmbeddingBag) for part in self.module.modules())
         self._takes_token_ids &= not isinstance(self.module, _ImageEncoder)
         self._dtype = next((p.dtype for p in self.module.parameters()), torch.float32)
+
         try:
             self.width = self._block(np.zeros((1, *shape), np.int64 if self._takes_token_ids else np.float32)).shape[1]
         except (RuntimeError, ValueError, IndexError, TypeError) as error:
@@ -77,6 +80,7 @@ class FrozenNetwork:
                 if not self._isolated:
                     raise
                 features[first] = np.nan  # DP-SGD skips the example; an error would reveal it
+
         return features
 
     def _block(self, x: Array) -> Array:
@@ -84,13 +88,16 @@ class FrozenNetwork:
         if self._snapshot is not None:
             self._snapshot.restore()
             self.module.eval()
+
         padded = np.concatenate([x, np.repeat(x[:1], self._rows - len(x), axis=0)])
         tensor = tensor_of(padded).to(self.device)
         if not isinstance(self.module, _ImageEncoder):
             tensor = tensor.to(torch.int64 if self._takes_token_ids else self._dtype)
+
         with torch.no_grad(), forked(self.device, user_code=True) as seed:
             seed(0)
             output = self.module(tensor)
+
         return array_of(output.float().reshape(self._rows, -1)[: len(x)])
 
 
@@ -105,7 +112,8 @@ class _TextEncoder(nn.Module):
 
     def __init__(self, model: nn.Module, padding: int) -> None:
         nn.Module.__init__(self)
-        self.model, self.padding = model, padding
+        self.model = model
+        self.padding = padding
 
     def forward(self, tokens: torch.Tensor) -> torch.Tensor:
         is_token = tokens != self.padding
@@ -123,7 +131,9 @@ class _ImageEncoder(nn.Module):
         size = settings.get("crop_size") or settings.get("size") or 224
         if isinstance(size, dict):
             size = size.get("height") or size["shortest_edge"]
-        self.model, self.size = model, int(size)
+
+        self.model = model
+        self.size = int(size)
         self.mean, self.std = (
             nn.Parameter(torch.tensor(settings.get(name) or [0.5] * 3).view(1, -1, 1, 1))
             for name in ("image_mean", "image_std")
@@ -135,6 +145,7 @@ class _ImageEncoder(nn.Module):
             raise DataError(
                 "a pretrained image model expects pixels as floats in [0, 1] or as bytes; do not standardize them"
             )
+
         x = x[:, None] if x.ndim == 3 else x
         x = F.interpolate(x.expand(-1, 3, -1, -1), size=(self.size, self.size), mode="bicubic", antialias=True)
         hidden = self.model(pixel_values=(x.clamp(0, 1) - self.mean) / self.std).last_hidden_state
@@ -150,9 +161,12 @@ def _transformer(source: Checkpoint) -> tuple[nn.Module, bytes]:
         return _TextEncoder(model, get_pad_token_id(config)), digest
     if model.main_input_name != "pixel_values":
         raise ConfigError(f"{source.base!r} is neither a text nor an image model; pass your own module as the base")
+
     settings = source.file("preprocessor_config.json")
     return _ImageEncoder(model, json.loads(settings)), sha256(digest + settings).digest()
 
 
 def _display_name(base: ModelSpec) -> str:
-    return repr(base) if isinstance(base, str) else getattr(base, "__name__", type(base).__name__)
+    if isinstance(base, str):
+        return repr(base)
+    return getattr(base, "__name__", type(base).__name__)

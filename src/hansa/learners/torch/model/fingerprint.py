@@ -40,7 +40,9 @@ def compute_fingerprint(module: nn.Module, seed: int) -> bytes:
     frozen = {name: p for name, p in module.named_parameters() if not p.requires_grad}
     if not frozen:
         return b""
+
     digested, digest = (module.digested, module.digest) if isinstance(module, Adapted) else (frozenset(), b"")
+
     # Quantized weights are skipped because their codes depend on the device that quantized them.
     unquantized = {name: p for name, p in frozen.items() if p.is_floating_point() or type(p) is nn.Parameter}
     sketched = [p for name, p in unquantized.items() if name not in digested]
@@ -54,6 +56,7 @@ def has_separate_base(module: nn.Module) -> bool:
     """Return whether results omit the frozen parameters: a ``peft`` base, a large one, or one of another dtype."""
     frozen = [p for p in module.parameters() if not p.requires_grad]
     dtypes = {p.dtype for p in module.parameters() if p.requires_grad}
+
     return bool(frozen) and (
         any(hasattr(submodule, "peft_config") for submodule in module.modules())
         or any(p.dtype not in dtypes for p in frozen)
@@ -67,22 +70,26 @@ def require_same_frozen(module: nn.Module, local: bytes, received: bytes) -> Non
     Raises:
         ConfigError: they differ.
     """
-    ours, theirs = local[_SKETCH_END:], received[_SKETCH_END:]
+    ours = local[_SKETCH_END:]
+    theirs = received[_SKETCH_END:]
     if theirs[DIGEST_BYTES:] == UNKNOWN_DIGEST:  # the server had only config.json
         theirs = theirs[:DIGEST_BYTES] + ours[DIGEST_BYTES:]
     if ours[DIGEST_BYTES:] == UNKNOWN_DIGEST:  # a module without its base, from such a folder
         ours = ours[:DIGEST_BYTES] + theirs[DIGEST_BYTES:]
+
     if len(ours) == len(theirs) == 2 * DIGEST_BYTES and ours != theirs:
         part = "weights differ" if ours[:DIGEST_BYTES] == theirs[:DIGEST_BYTES] else "config.json differs"
         raise ConfigError(
             f"frozen parameter mismatch: the local base's {part} from the base that these parameters were trained"
             " with; copy the same files to every party, or pin a revision"
         )
+
     if len(local) == len(received) and ours == theirs:
         a, b = (np.frombuffer(fingerprint[SEED_BYTES:_SKETCH_END], "<f8") for fingerprint in (local, received))
         eps = max((torch.finfo(p.dtype).eps for p in module.parameters() if p.requires_grad), default=0.0)
         if np.linalg.norm(a - b) <= max(RTOL, 2.0 * eps) * np.linalg.norm(a):
             return
+
     raise ConfigError(
         f"frozen parameter mismatch: the local values of {type(module).__name__} differ from those that these"
         " parameters were trained with; load them from a file that is identical at every party"
@@ -120,4 +127,5 @@ def _sketch(tensors: Sequence[torch.Tensor]) -> bytes:
         even = len(signed) - len(signed) % _SKETCH_BINS
         sums += signed[:even].reshape(-1, _SKETCH_BINS).sum(0)
         sums[: len(signed) - even] += signed[even:]
+
     return sums.astype("<f8").tobytes()

@@ -30,7 +30,9 @@ def init_lora(model: LoRA, rng: Key) -> Params:
 
 def select_factory(model: ModelSpec, layout: Layout) -> ModelSpec:
     """Return ``model`` as the release that wrote ``layout`` built it."""
-    return legacy.LegacyLoRA(model) if isinstance(model, LoRA) and has_tensor_digest(layout.frozen) else model
+    if isinstance(model, LoRA) and has_tensor_digest(layout.frozen):
+        return legacy.LegacyLoRA(model)
+    return model
 
 
 def verify_frozen(model: ModelSpec, module: nn.Module, layout: Layout) -> None:

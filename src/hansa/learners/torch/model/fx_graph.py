@@ -14,12 +14,48 @@ from torch import fx, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
 _REDUCING: Final = frozenset(
-    ("mean", "nanmean", "sum", "nansum", "prod", "std", "var", "std_mean", "var_mean", "max", "min", "amax", "amin", "aminmax",
-     "median", "norm", "vector_norm", "logsumexp", "all", "any", "argmax", "argmin", "count_nonzero", "unique")
-)  # fmt: skip
+    (
+        "mean",
+        "nanmean",
+        "sum",
+        "nansum",
+        "prod",
+        "std",
+        "var",
+        "std_mean",
+        "var_mean",
+        "max",
+        "min",
+        "amax",
+        "amin",
+        "aminmax",
+        "median",
+        "norm",
+        "vector_norm",
+        "logsumexp",
+        "all",
+        "any",
+        "argmax",
+        "argmin",
+        "count_nonzero",
+        "unique",
+    )
+)
 _AXISWISE: Final = frozenset(
-    ("softmax", "log_softmax", "softmin", "cumsum", "cumprod", "logcumsumexp", "sort", "argsort", "topk", "flip", "normalize")
-)  # fmt: skip
+    (
+        "softmax",
+        "log_softmax",
+        "softmin",
+        "cumsum",
+        "cumprod",
+        "logcumsumexp",
+        "sort",
+        "argsort",
+        "topk",
+        "flip",
+        "normalize",
+    )
+)
 
 
 def trace(module: nn.Module) -> tuple[fx.Graph, nn.Module] | str:
@@ -60,12 +96,14 @@ def find_batch_mixing(graph: fx.Graph, root: nn.Module) -> str:
                 return "its forward uses batch statistics"
             if _over_batch(name, node):
                 return f"its forward calls {name!r} over the batch"
+
     return ""
 
 
 def _over_batch(name: str, node: fx.Node) -> bool:
     if name not in _REDUCING and name not in _AXISWISE:
         return False
+
     first, *rest = node.args or (None,)
     if (
         not isinstance(first, fx.Node)
@@ -73,9 +111,16 @@ def _over_batch(name: str, node: fx.Node) -> bool:
         or any(isinstance(argument, fx.Node) for argument in rest)
     ):
         return False  # a parameter, or two tensors elementwise
+
     dim: Any = node.kwargs.get(
         "dim", node.kwargs.get("axis", [argument for argument in rest if not isinstance(argument, bool)])
     )
-    axes = [dim] if isinstance(dim, int) else [*dim] if isinstance(dim, list | tuple) else []
+    if isinstance(dim, int):
+        axes = [dim]
+    elif isinstance(dim, list | tuple):
+        axes = list(dim)
+    else:
+        axes = []
+
     flat = [axis for argument in axes for axis in (argument if isinstance(argument, list | tuple) else [argument])]
     return 0 in flat or (name in _REDUCING and not flat)

@@ -55,6 +55,7 @@ class Checkpoint:
             import transformers
         except ModuleNotFoundError as error:
             raise MissingExtra(f"the model {self.base!r}", "lora") from error
+
         return transformers
 
     def config(self, **settings: Any) -> Any:
@@ -78,10 +79,14 @@ class Checkpoint:
         self._require_own_weights()
         with self._translate_errors():
             model, loading_info = getattr(self.library(), kind).from_pretrained(
-                **self._source(), config=config, use_safetensors=True, output_loading_info=True,
+                **self._source(),
+                config=config,
+                use_safetensors=True,
+                output_loading_info=True,
                 **{"dtype": torch.float32, **settings},
                 attn_implementation=None,  # config.json could otherwise name a kernel to fetch from the Hub
-            )  # fmt: skip
+            )
+
         return model, sorted({*loading_info["missing_keys"], *(key for key, *_ in loading_info["mismatched_keys"])})
 
     def build_on_meta(self, kind: str, config: Any) -> Any:
@@ -109,8 +114,10 @@ class Checkpoint:
                     continue
                 with safe_open(path, framework="np") as opened:
                     shapes |= {key: tuple(opened.get_slice(key).get_shape()) for key in opened.keys()}  # noqa: SIM118
+
             if shapes:
                 return shapes
+
             config = self.config(attn_implementation=None)
             architecture = getattr(self.library(), (config.architectures or [""])[0], None)
             if isinstance(architecture, type) and issubclass(architecture, self.library().PreTrainedModel):
@@ -121,15 +128,18 @@ class Checkpoint:
                     config, "is_decoder"
                 )
                 model = self.build_on_meta("AutoModelForCausalLM" if is_causal else "AutoModel", config)
+
         return {key: tuple(value.shape) for key, value in model.state_dict().items()}
 
     def read_tensors(self, names: Sequence[str]) -> dict[str, torch.Tensor]:
         """Read a few tensors, without loading the model; none from a folder without weights."""
         tensors: dict[str, torch.Tensor] = {}
         with self._translate_errors():
-            for path in self._locate_weights(download=True).values() if names else ():
-                with safe_open(str(path), framework="pt") as opened:
-                    tensors |= {name: opened.get_tensor(name) for name in {*names}.intersection(opened.keys())}
+            if names:
+                for path in self._locate_weights(download=True).values():
+                    with safe_open(str(path), framework="pt") as opened:
+                        tensors |= {name: opened.get_tensor(name) for name in set(names).intersection(opened.keys())}
+
         return tensors
 
     def digest_weights(self, download: bool) -> bytes:
@@ -145,13 +155,15 @@ class Checkpoint:
             for file, path in self._locate_weights(download).items():
                 digest = None if path else self._request_digest(file)
                 digests.append(digest or _hash_file(path or self._download(file)))
+
         if len(digests) > 1:
             return sha256(b"".join(digests)).digest()
         return digests[0] if digests else UNKNOWN_DIGEST
 
     def _request_digest(self, file: str) -> bytes | None:
         """Return a file's SHA-256 as the Hub reports it; None for a small file, which has a git hash instead."""
-        hub, (name, revision) = _import_hub(), self.split_name()
+        hub = _import_hub()
+        name, revision = self.split_name()
         etag = hub.get_hf_file_metadata(hub.hf_hub_url(name, file, revision=revision)).etag or ""
         return bytes.fromhex(etag) if re.fullmatch("[0-9a-f]{64}", etag) else None
 
@@ -161,12 +173,14 @@ class Checkpoint:
         is_folder = Path(name).is_dir()
         if is_folder and not any(Path(name).glob("*.safetensors")) and not any(Path(name).glob("*.bin")):
             return {}
+
         self._require_own_weights()
         entry = json.loads(self.file("config.json")).get("transformers_weights")  # from_pretrained prefers this file
         entry = entry or (_WEIGHTS if self.library().utils.has_file(name, _WEIGHTS, revision=revision) else _INDEX)
-        files = sorted({*json.loads(self.file(entry))["weight_map"].values()}) if entry.endswith(".json") else [entry]
+        files = sorted(set(json.loads(self.file(entry))["weight_map"].values())) if entry.endswith(".json") else [entry]
         if download or is_folder:
             return {file: self._download(file) for file in files}
+
         cached = {file: _import_hub().try_to_load_from_cache(name, file, revision=revision) for file in files}
         return {file: Path(path) if isinstance(path, str) else None for file, path in cached.items()}
 
@@ -202,8 +216,10 @@ class Checkpoint:
         validation.count("length", length)
         if isinstance(texts, str):
             raise DataError("texts must be a list of strings, not a single string")
-        config, tokenizer = self.config(), self.load_tokenizer()
-        rows: list[list[int]] = tokenizer([*texts], truncation=True, max_length=length)["input_ids"]
+
+        config = self.config()
+        tokenizer = self.load_tokenizer()
+        rows: list[list[int]] = tokenizer(list(texts), truncation=True, max_length=length)["input_ids"]
         return rows, get_pad_token_id(config)
 
     def load_tokenizer(self) -> Any:
@@ -218,6 +234,7 @@ class Checkpoint:
         with self._translate_errors():
             adapters = utils.find_adapter_config_file(name, revision=revision)
             has_safetensors = any(utils.has_file(name, file, revision=revision) for file in (_WEIGHTS, _INDEX))
+
         if adapters is not None:  # an adapter config can point to an arbitrary base model
             raise ConfigError(
                 f"{self.base!r} is an adapter checkpoint; merge it into its base model and save the result"
@@ -235,15 +252,19 @@ class Checkpoint:
         """Return the model's name or folder, and its revision."""
         source = self.base.removeprefix(registry.PRETRAINED)
         name, _, revision = source.partition("@")
-        return (name, revision) if revision and not Path(source).is_dir() else (source, "main")
+        if revision and not Path(source).is_dir():
+            return (name, revision)
+        return (source, "main")
 
     @contextmanager
     def _translate_errors(self) -> Iterator[None]:
         """Convert the library's errors to a ``ConfigError``, and silence its logs and progress bars."""
         logs = self.library().utils.logging
-        level, had_progress_bars = logs.get_verbosity(), logs.is_progress_bar_enabled()
+        level = logs.get_verbosity()
+        had_progress_bars = logs.is_progress_bar_enabled()
         logs.set_verbosity_error()
         logs.disable_progress_bar()
+
         try:
             yield
         except ConfigError:
@@ -286,7 +307,8 @@ def hash_tensors(state: Any, tensors: dict[str, torch.Tensor]) -> None:
 def get_pad_token_id(config: Any) -> int:
     """Return the padding token id, falling back to the end-of-sequence id and then to 0."""
     for name, part in product(("pad_token_id", "eos_token_id"), (config.get_text_config(), config)):
-        if (token := getattr(part, name, None)) is not None:
+        token = getattr(part, name, None)
+        if token is not None:
             return int(token[0] if isinstance(token, list) else token)
     return 0
 

@@ -43,6 +43,7 @@ def save_pretrained(
         module = restore(params)
     else:  # merging into quantized weights would round most of the update away
         module = _restore_adapters(replace(lora, quantized=None), params, load_base=merge)
+
     transformer = _find_transformer(module, params)
     is_peft = "peft" in sys.modules and isinstance(transformer, sys.modules["peft"].PeftModel)
     if is_peft and not merge:
@@ -50,8 +51,10 @@ def save_pretrained(
         # By default peft adds the base's embeddings if it adapts them, but LoRA neither resizes nor loads them.
         transformer.save_pretrained(str(folder), save_embedding_layers=False if lora else "auto")
         return
+
     if is_peft:
         transformer = transformer.merge_and_unload()
+
     if lora is not None:
         if len(classes) == lora.classes > 0:
             transformer.config.id2label = dict(enumerate(classes))
@@ -60,6 +63,7 @@ def save_pretrained(
             source = Checkpoint(lora.base)
             source.file("tokenizer_config.json")
             source.load_tokenizer().save_pretrained(str(folder))
+
     transformer.save_pretrained(str(folder))
 
 
@@ -68,11 +72,13 @@ def _restore_adapters(lora: LoRA, params: Params, load_base: bool) -> nn.Module:
     seed = get_frozen_seed(params.layout)
     module = build(lora if load_base else lora.build_without_base, None, seed)
     require_same_frozen(module, compute_fingerprint(module, seed), params.layout.frozen)
+
     tensors = module.state_dict(keep_vars=True)
     for name, value in params.tensors().items():
         if name not in tensors or tensors[name].shape != value.shape:
             raise ConfigError(f"the parameters do not match the plan's LoRA at {name!r}")
         tensors[name].data = tensor_of(np.array(value))
+
     return module
 
 
@@ -84,12 +90,14 @@ def _find_transformer(module: object, params: Params) -> Any:
         for name, submodule in module.named_modules():
             if isinstance(submodule, kinds):
                 trained = [key for key in params.layout.names if key not in params.layout.buffers]
-                if outside := [key for key in trained if name and not key.startswith(f"{name}.")]:
+                outside = [key for key in trained if name and not key.startswith(f"{name}.")]
+                if outside:
                     raise ConfigError(
                         f"{outside[0]!r} was trained but lies outside the {name_of(submodule)} at {name!r}, so the folder"
                         " would lack it; export a .safetensors file instead"
                     )
                 return submodule
+
     raise ConfigError(
         f"the model, a {type(module).__name__}, contains no peft or transformers model; export a .safetensors file instead"
     )

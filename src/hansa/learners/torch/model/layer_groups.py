@@ -54,12 +54,14 @@ def resolve_per_tensor(names: Iterable[str], layers: Mapping[str, V], default: V
     Raises:
         ConfigError: a layer has no tensor.
     """
-    names = [*names]
+    names = list(names)
     matches = {name: [layer for layer in layers if name == layer or name.startswith(f"{layer}.")] for name in names}
-    if unmatched := layers.keys() - {layer for prefixes in matches.values() for layer in prefixes}:
+    unmatched = layers.keys() - {layer for prefixes in matches.values() for layer in prefixes}
+    if unmatched:
         unknown = min(unmatched)
         layer_names = {name.rpartition(".")[0] or name for name in names}
         raise ConfigError(f"the model has no layer {unknown!r} to train; {nearest(unknown, sorted(layer_names))}")
+
     return {name: layers[max(prefixes, key=len)] if prefixes else default for name, prefixes in matches.items()}
 
 
@@ -75,8 +77,10 @@ def apply_unfreezing(
     """
     if not rates and not unfreezes:
         return works
+
     names = [name for name in layout.names if name not in layout.buffers]
-    rate, first_round = resolve_per_tensor(names, rates, 1.0), resolve_per_tensor(names, unfreezes, 0)
+    rate = resolve_per_tensor(names, rates, 1.0)
+    first_round = resolve_per_tensor(names, unfreezes, 0)
     cache: dict[int, LocalWork] = {}
     for work in works:
         if id(work) not in cache:
@@ -85,4 +89,5 @@ def apply_unfreezing(
             )
             trains = trains if work.trains is None else trains & work.trains
             cache[id(work)] = work if len(trains) == len(names) else replace(work, trains=trains)
+
     return [cache[id(work)] for work in works]

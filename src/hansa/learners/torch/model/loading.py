@@ -37,7 +37,9 @@ class _WithRoles:
 
 def with_roles(model: ModelSpec, roles: Mapping[str, TensorRole]) -> ModelSpec:
     """Return a hashable model specification from which :func:`build` makes a module with the user's tensor roles."""
-    return _WithRoles(model, tuple(sorted(roles.items()))) if roles and not isinstance(model, LoRA) else model
+    if roles and not isinstance(model, LoRA):
+        return _WithRoles(model, tuple(sorted(roles.items())))
+    return model
 
 
 def build(
@@ -64,15 +66,19 @@ def build(
                 module = factory() if not isinstance(factory, nn.Module) else _copy_module(factory)
             except TypeError as error:
                 raise ConfigError(f"Torch.model {model!r} must be callable with no arguments ({error})") from error
+
         if not isinstance(module, nn.Module):
             raise ConfigError(f"Torch.model {model!r} must return a torch.nn.Module, not {type(module).__name__}")
+
         if finish is not None:
             finish(module)
+
         _reject_keras(module)
         disable_cpu_repacking(module)
         _check_hooks(module)
         if x_shape is not None and any(isinstance(p, nn.UninitializedParameter) for p in module.parameters()):
             _materialize_lazy(module, x_shape)
+
         return module
 
 
@@ -95,6 +101,7 @@ def _copy_module(module: nn.Module) -> nn.Module:
     _check_hooks(module)
     memo: dict[int, Any] = {}
     member_ids = {id(member) for member in (*module.modules(), *module.parameters(), *module.buffers())}
+
     try:
         clone = copy.deepcopy(module, memo)
     except RuntimeError as error:
@@ -102,6 +109,7 @@ def _copy_module(module: nn.Module) -> nn.Module:
         raise ConfigError(
             f"Torch.model: {name_of(module)} cannot be copied ({cause}); pass a factory function instead"
         ) from error
+
     for hook in _hooks(module):
         captured = [cell.cell_contents for cell in getattr(hook, "__closure__", None) or ()]
         if any(id(member) in member_ids for member in captured):
@@ -109,9 +117,11 @@ def _copy_module(module: nn.Module) -> nn.Module:
                 f"Torch.model: a hook of {name_of(module)} refers to the module itself, so the module cannot be copied;"
                 f" pass a factory function that builds the module and its hooks"
             )
+
     for old, new in zip(module.parameters(), clone.parameters(), strict=True):
         for hook in (old._backward_hooks or {}).values():
             new.register_hook(copy.deepcopy(hook, memo))  # type: ignore[no-untyped-call]
+
     return clone
 
 
@@ -135,9 +145,11 @@ def find_hook(module: nn.Module) -> str:
     for name, part in module.named_modules():
         if any(vars(part).get(kind) for kind in _HOOKS):
             return f"layer {name!r}" if name else "the module"
+
     for name, parameter in module.named_parameters():
         if parameter._backward_hooks:
             return f"parameter {name!r}"
+
     return ""
 
 
@@ -145,6 +157,7 @@ def _materialize_lazy(module: nn.Module, x_shape: tuple[int, ...]) -> None:
     """Give the lazy parameters of ``module`` the shapes that examples of ``x_shape`` need."""
     parts = [(part, part.training) for part in module.modules()]
     module.eval()  # training mode would update the running statistics
+
     dtype = next(module.parameters()).dtype
     errors = []
     for kind in (dtype, torch.int64):
@@ -159,6 +172,7 @@ def _materialize_lazy(module: nn.Module, x_shape: tuple[int, ...]) -> None:
             f"model {name_of(module)} does not accept inputs of shape (n{format_trailing_dims((2, *x_shape))}),"
             f" so its lazy layers cannot be initialized ({errors[-1]})"
         )
+
     for part, mode in parts:
         part.training = mode
 
@@ -172,17 +186,21 @@ def import_object(name: str, setting: str = "Torch.model") -> Any:
     module_name, colon, attribute = name.partition(":")
     if not colon or not module_name or not attribute:
         raise ConfigError(f"{setting} {name!r} must have the form 'package.module:Name'")
+
     try:
         module = registry.module_of(name)
     except ImportError as error:
-        if extra := extra_of(error):
+        extra = extra_of(error)
+        if extra:
             raise MissingExtra(f"{setting} {name!r}", extra) from error
         raise ConfigError(
             f"{setting} {name!r}: {module_name} cannot be imported ({error}); put its file beside the plan, or install it"
         ) from error
+
     names = vars(module)
     if "<" in attribute:
         raise ConfigError(f"{setting} {name!r} is not importable; define the function or class at module level")
+
     if attribute not in names:
         candidates = [
             key
@@ -190,6 +208,7 @@ def import_object(name: str, setting: str = "Torch.model") -> Any:
             if isfunction(value) or (isinstance(value, type) and issubclass(value, nn.Module))
         ]
         raise ConfigError(f"{setting} {name!r}: {module_name} has no {attribute!r}; {nearest(attribute, candidates)}")
+
     return names[attribute]
 
 

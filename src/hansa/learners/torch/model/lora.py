@@ -96,6 +96,7 @@ class LoRA:
         coerce_fields(self)
         if not self.base.startswith(registry.PRETRAINED) or self.base == registry.PRETRAINED:
             raise ConfigError(f"LoRA.base must be 'hf:' followed by a model name or folder, not {self.base!r}")
+
         validation.count("LoRA.rank", self.rank)
         validation.count("LoRA.alpha", self.alpha)
         validation.count("LoRA.classes", self.classes, least=0)
@@ -131,10 +132,14 @@ class LoRA:
     def _build(self, load_base: bool) -> Adapted:
         source = Checkpoint(self.base)
         kind, config = self.read_config()
-        peft, rng_state = import_peft(), torch.get_rng_state()
-        model, stored = source.build_on_meta(kind, config), source.list_tensors(download=load_base)
-        heads, targets = select_heads(model, stored, bool(self.classes)), select_targets(peft, model, self.targets)
+        peft = import_peft()
+        rng_state = torch.get_rng_state()
+        model = source.build_on_meta(kind, config)
+        stored = source.list_tensors(download=load_base)
+        heads = select_heads(model, stored, bool(self.classes))
+        targets = select_targets(peft, model, self.targets)
         shapes = {key: tuple(p.shape) for name in heads for key, p in model.get_submodule(name).named_parameters(name)}
+
         # A head for other classes is replaced as a whole, even if some of its layers have matching shapes.
         is_pretrained = {
             name: all(stored.get(k) == v for k, v in shapes.items() if k.startswith(f"{name}.")) for name in heads
@@ -142,17 +147,23 @@ class LoRA:
         pretrained_heads = source.read_tensors([key for key in shapes if is_pretrained.get(key.partition(".")[0])])
         if load_base:
             model = self._load_base(source, kind, config, heads)
+
         digest = sha256(source.file("config.json")).digest() + self._get_weights_digest(source, load_base)
         adapters = peft.LoraConfig(
-            r=self.rank, lora_alpha=self.alpha, lora_dropout=self.dropout, target_modules=targets,
-            modules_to_save=heads or None, task_type="SEQ_CLS" if self.classes else "CAUSAL_LM",
-        )  # fmt: skip
+            r=self.rank,
+            lora_alpha=self.alpha,
+            lora_dropout=self.dropout,
+            target_modules=targets,
+            modules_to_save=heads or None,
+            task_type="SEQ_CLS" if self.classes else "CAUSAL_LM",
+        )
         adapted = self.add_adapters(model, adapters)
         adapters.base_model_name_or_path, revision = source.split_name()
         adapters.revision = None if revision == "main" else revision
         torch.set_rng_state(rng_state)  # loading draws random values for missing layers, and the meta device does not
         fresh = init_adapters(peft, adapted, pretrained_heads)
         base_names = frozenset(name for name, _ in adapted.named_parameters()) - fresh
+
         return self.wrap(adapted, digest, base_names)
 
     def read_config(self) -> tuple[str, Any]:
@@ -163,6 +174,7 @@ class LoRA:
             raise ConfigError(
                 f"{self.base!r} is bidirectional, not a causal language model; set LoRA.classes or use another base"
             )
+
         config.pad_token_id = config.get_text_config().pad_token_id = get_pad_token_id(config)
         return "AutoModelForSequenceClassification" if self.classes else "AutoModelForCausalLM", config
 
@@ -186,19 +198,25 @@ class LoRA:
         if self.quantized:
             if find_spec("bitsandbytes") is None:
                 raise MissingExtra("LoRA.quantized", "qlora")
+
             stored_dtype = config.dtype or config.get_text_config().dtype or "float32"
             quantization = source.library().BitsAndBytesConfig(
-                load_in_8bit=self.quantized == 8, load_in_4bit=self.quantized == 4, bnb_4bit_quant_type="nf4",
+                load_in_8bit=self.quantized == 8,
+                load_in_4bit=self.quantized == 4,
+                bnb_4bit_quant_type="nf4",
                 bnb_4bit_compute_dtype=stored_dtype if self.dtype == "auto" else self.dtype,
                 llm_int8_skip_modules=[*heads, "lm_head"],
                 llm_int8_threshold=0.0,  # outlier columns are chosen per batch, which would let examples affect each other
-            )  # fmt: skip
+            )
             settings |= {"quantization_config": quantization, "device_map": {"": "cpu"}}
+
         model, missing = source.load(kind, config, **settings)
-        if unloaded := [name for name in missing if not name.startswith(tuple(f"{head}." for head in heads))]:
+        unloaded = [name for name in missing if not name.startswith(tuple(f"{head}." for head in heads))]
+        if unloaded:
             raise ConfigError(
                 f"the weights of {self.base!r} do not match its config.json: {unloaded[0]!r} is missing or has another shape"
             )
+
         if self.checkpointing:
             if not model.supports_gradient_checkpointing:
                 raise ConfigError(
@@ -207,18 +225,21 @@ class LoRA:
             # Later releases of transformers 5 deprecate the second name.
             enable = getattr(model, "activation_checkpointing_enable", None) or model.gradient_checkpointing_enable
             enable({"use_reentrant": False})  # the reentrant kind rejects autograd.grad
+
         disable_cpu_repacking(model)
         return model
 
     def _get_weights_digest(self, source: Checkpoint, is_loaded: bool) -> bytes:
         if self.digest and not is_loaded:
             return bytes.fromhex(self.digest)
+
         digest = source.digest_weights(download=is_loaded)
         if self.digest and digest.hex() != self.digest:
             raise ConfigError(
                 f"frozen parameter mismatch: the local weights of {self.base!r} do not have the plan's LoRA.digest;"
                 " copy the same files to every party"
             )
+
         return digest
 
     def compute_digest(self) -> str:
@@ -248,6 +269,7 @@ class LoRA:
         for row, tokens in enumerate(rows):
             x[row, : min(len(tokens), length)] = tokens[:length]
             y[row, : max(len(tokens) - 1, 0)] = tokens[1:]
+
         return x, y
 
 

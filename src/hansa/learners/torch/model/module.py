@@ -45,7 +45,8 @@ T = TypeVar("T")
 _DTYPES = {torch.float64: "float64", torch.float32: "float32", torch.float16: "float16", torch.bfloat16: "bfloat16"}
 _SUPPORTED_DTYPES = "float64, float32, float16 or bfloat16"
 _CACHE_SIZE = 4
-_MIN_TRIAL_EXAMPLES, _MAX_TRIAL_EXAMPLES = 2, 8
+_MIN_TRIAL_EXAMPLES = 2
+_MAX_TRIAL_EXAMPLES = 8
 """The size range of a trial batch; BatchNorm rejects a single example."""
 
 
@@ -63,34 +64,41 @@ class CachedModule:
     def __init__(self, module: nn.Module, device: torch.device, seed: int, *, isolated: bool = False) -> None:
         if device.type == "mps" and any(t.dtype == torch.float64 for t in (*module.parameters(), *module.buffers())):
             raise ConfigError(f"model {name_of(module)} has float64 tensors, which device 'mps' lacks; use float32")
+
         module = module.to(device)
-        named = [*module.named_parameters()]
+        named = list(module.named_parameters())
         saved = set(module.state_dict())
         trained = [(name, p) for name, p in named if p.requires_grad]
         frozen = [(name, p) for name, p in named if not p.requires_grad]
         dtypes = {p.dtype for _, p in trained}
         if not trained:
             raise ConfigError(f"model {name_of(module)} has no parameters to train")
+
         if len(dtypes) > 1 or trained[0][1].dtype not in _DTYPES:
             dtype_names = ", ".join(sorted(str(dtype) for dtype in dtypes))
             raise ConfigError(
                 f"model {name_of(module)} must have trainable parameters of one dtype, {_SUPPORTED_DTYPES}, not {dtype_names}"
             )
-        self.module, self.device, self.seed, self.dtype = module, device, seed, trained[0][1].dtype
+
+        self.module = module
+        self.device = device
+        self.seed = seed
+        self.dtype = trained[0][1].dtype
         self.loss_dtype = torch.float32 if self.dtype.itemsize == 2 else self.dtype
         """The dtype of losses and outputs, at least float32, because sums lose too much in 16 bits."""
         state = [(n, b) for n, b in module.named_buffers() if n in saved and b.dtype == self.dtype]
         tensors = trained + state
         self.layout = Layout(
-            tuple(name for name, _ in tensors),
-            tuple(tuple(t.shape) for _, t in tensors),
-            _DTYPES[self.dtype],
-            frozenset(name for name, _ in state),
-            compute_fingerprint(module, seed),
+            names=tuple(name for name, _ in tensors),
+            shapes=tuple(tuple(t.shape) for _, t in tensors),
+            dtype=_DTYPES[self.dtype],
+            buffers=frozenset(name for name, _ in state),
+            frozen=compute_fingerprint(module, seed),
         )
         self.flat = torch.cat([t.detach().reshape(-1) for _, t in tensors])
         for (_, t), shape, start in zip(tensors, self.layout.shapes, self.layout.offsets, strict=False):
             t.data = self.flat[start : start + t.numel()].view(shape)
+
         self.trained: list[torch.Tensor] = [p for _, p in trained]
         self.trained_size = sum(p.numel() for p in self.trained)
         self._frozen = frozen
@@ -98,7 +106,7 @@ class CachedModule:
         """A backup of the frozen parameters while a full model's values replace them."""
         buffer_ids = {id(b) for _, b in state}
         self._constants = [(b, b.clone()) for _, b in module.named_buffers() if id(b) not in buffer_ids]
-        submodules = [*module.modules()]
+        submodules = list(module.modules())
         self.runs_user_code = find_hook(module) != "" or any(
             not type(submodule).__module__.startswith("torch.nn.") for submodule in submodules
         )
@@ -127,6 +135,7 @@ class CachedModule:
         """Whether an example's output in evaluation depends on others, by the shape of an example."""
         self.steps = LRUCache(32)
         """Compiled steps, specific to this instance because they capture its frozen parameters."""
+
         # A LoRA base is too large to copy, and runs only library code, which does not write to it.
         base = [p for _, p in frozen] if isinstance(module, Adapted) else []
         self._snapshot = Snapshot(module, [*(t for _, t in tensors), *base]) if isolated else None
@@ -183,10 +192,12 @@ class CachedModule:
         """
         if self._attributes is None:
             return
+
         for parameter, view, pointer in self._views:
             if parameter.data_ptr() != pointer:
                 view.copy_(parameter.data)
                 parameter.data = view
+
         for buffers, name, buffer in self._buffer_bindings:
             current = buffers[name]
             if current is not buffer:
@@ -205,16 +216,21 @@ class CachedModule:
         """
         if self._attributes is None or self._is_reproducible or len(data) < _MIN_TRIAL_EXAMPLES:
             return
+
         x = self.features(
             data.base[0][:_MAX_TRIAL_EXAMPLES] if data.rows is None else data.base[0][data.rows[:_MAX_TRIAL_EXAMPLES]]
         )
-        start, checksums, outputs = self.flat.clone(), self._checksum_frozen(), []
+        start = self.flat.clone()
+        checksums = self._checksum_frozen()
+        outputs = []
         self.set_training(True)
+
         with torch.no_grad(), forked(self.device, user_code=True) as seed:
             for _ in range(2):
                 self.load(start)
                 seed(0)
                 outputs.append(self.module(x).cpu().double())
+
         self.load(start)
         if not torch.allclose(
             outputs[0], outputs[1], rtol=RTOL, atol=RTOL * float(outputs[0].abs().max()), equal_nan=True
@@ -227,6 +243,7 @@ class CachedModule:
             raise ConfigError(
                 f"the forward of model {name_of(self.module)} changes frozen parameters; register them as buffers"
             )
+
         self._is_reproducible = True
 
     def _checksum_frozen(self) -> list[int]:
@@ -247,18 +264,22 @@ class CachedModule:
         """
         if self._snapshot is not None:  # an evaluation may have written to the frozen parameters
             self._snapshot.restore()
-        local_layout, received_layout = self.layout, params.layout
+
+        local_layout = self.layout
+        received_layout = params.layout
         full_layout = (
             self._full_layout() if self._frozen and len(received_layout.names) > len(local_layout.names) else None
         )
         if full_layout is not None and _differ_in_buffer_order(received_layout, full_layout):
             params = Params(np.concatenate([params[name].ravel() for name in full_layout.names]), full_layout)
             received_layout = full_layout
+
         if full_layout is not None and replace(received_layout, frozen=local_layout.frozen) == full_layout:
             self._frozen_backup = self._frozen_backup or [p.detach().clone() for _, p in self._frozen]
             values = torch.split(tensor_of(params.flat[local_layout.size :]), [p.numel() for _, p in self._frozen])
             self._load_frozen(values)
             return Params(params.flat[: local_layout.size], local_layout)
+
         if received_layout != local_layout:
             if replace(received_layout, frozen=local_layout.frozen) != local_layout:
                 raise ConfigError(
@@ -266,9 +287,11 @@ class CachedModule:
                     f" ({len(local_layout.names)} tensors, {local_layout.size} values)"
                 )
             require_same_frozen(self.module, local_layout.frozen, received_layout.frozen)
+
         if self._frozen_backup is not None:
             self._load_frozen(self._frozen_backup)
             self._frozen_backup = None
+
         return params
 
     def append_frozen(self, params: Params) -> Params:
@@ -284,7 +307,7 @@ class CachedModule:
             self.layout,
             names=self.layout.names + names,
             shapes=self.layout.shapes + tuple(tuple(p.shape) for _, p in self._frozen),
-            buffers=self.layout.buffers | {*names},
+            buffers=self.layout.buffers | set(names),
         )
 
     def _load_frozen(self, values: Sequence[torch.Tensor]) -> None:
@@ -315,11 +338,13 @@ class CachedModule:
         dtype = self._dtypes.get(key)
         if dtype is None:
             dtype = self._dtypes[key] = self._infer_input_dtype(*key)
+
         if not dtype.is_floating_point and tensor.is_floating_point() and not torch.equal(tensor, tensor.trunc()):
             raise DataError(
                 f"model {name_of(self.module)} needs integer inputs, but the features have fractional values;"
                 f" route continuous features around the embedding, or round them"
             )
+
         return tensor.to(self.device, dtype)
 
     def targets(self, loss: Loss, x_shape: tuple[int, ...], y: Array) -> torch.Tensor:
@@ -337,9 +362,11 @@ class CachedModule:
         target = prepare_target(loss, tensor_of(y), output, self.loss_dtype).to(self.device)
         if loss.kind != "free" or target.is_floating_point():
             return target
+
         key = loss, output, tuple(target.shape[1:])
         if key not in self._float_targets:
             self._float_targets[key] = _needs_float_targets(*key)
+
         return target.to(self.loss_dtype) if self._float_targets[key] else target
 
     def output_shape(self, x_shape: tuple[int, ...]) -> tuple[int, ...]:
@@ -359,6 +386,7 @@ class CachedModule:
         with forked(self.device, self.runs_user_code) as seed:
             seed(0)
             output: torch.Tensor = self.module(x)
+
         self.reset()
         return output
 
@@ -367,6 +395,7 @@ class CachedModule:
         dtypes = [self.dtype, torch.int64]
         if self.embeds and is_integer:
             dtypes.reverse()
+
         # A frozen first layer may have another dtype than the trainable ones.
         dtypes += dict.fromkeys(p.dtype for _, p in self._frozen if p.is_floating_point() and p.dtype != self.dtype)
         errors = []
@@ -377,6 +406,7 @@ class CachedModule:
                 errors.append(error)
             else:
                 return dtype
+
         raise errors[dtypes.index(torch.int64 if self.embeds else self.dtype)]
 
     def _probe_output_shape(self, x_shape: tuple[int, ...], dtype: torch.dtype) -> tuple[int, ...]:
@@ -390,7 +420,7 @@ class CachedModule:
 
             return hook
 
-        leaves = [(name, part) for name, part in self.module.named_modules() if not [*part.children()]]
+        leaves = [(name, part) for name, part in self.module.named_modules() if not list(part.children())]
         hooks = [
             part.register_forward_pre_hook(watch(name))
             for name, part in leaves
@@ -398,6 +428,7 @@ class CachedModule:
         ]
         was_training = self.module.training
         self.set_training(False)
+
         x = torch.zeros((2, *x_shape), dtype=dtype, device=self.device)
         try:
             with torch.no_grad(), forked(self.device, self.runs_user_code):
@@ -407,12 +438,13 @@ class CachedModule:
             if calls:
                 name, part, shape = calls[-1]
                 location = f": its layer {name or 'itself'!r}, {part}, received shape (n{format_trailing_dims(shape)})"
+
             cause = str(error).strip().partition("\n")[0]
-            hint = (
-                "; forward receives a single tensor, so split multiple inputs inside it"
-                if "positional argument" in cause
-                else ""
-            )
+            if "positional argument" in cause:
+                hint = "; forward receives a single tensor, so split multiple inputs inside it"
+            else:
+                hint = ""
+
             raise ConfigError(
                 f"model {name_of(self.module)} does not accept inputs of shape (n{format_trailing_dims((2, *x_shape))}){location} ({cause}){hint}"
             ) from error
@@ -420,6 +452,7 @@ class CachedModule:
             self.set_training(was_training)
             for hook in hooks:
                 hook.remove()
+
         if not isinstance(output, torch.Tensor):
             raise ConfigError(
                 f"model {name_of(self.module)} must return one tensor, not {type(output).__name__}; return only the loss's input"
@@ -429,6 +462,7 @@ class CachedModule:
                 f"model {name_of(self.module)} must return one row per example, but 2 examples of shape (n{format_trailing_dims((2, *x_shape))})"
                 f" gave shape {tuple(output.shape)}"
             )
+
         return tuple(output.shape[1:])
 
 
@@ -448,7 +482,8 @@ def _needs_float_targets(loss: Loss, output: tuple[int, ...], target: tuple[int,
         loss: the loss.
         output, target: the shapes for one example.
     """
-    outputs, targets = torch.full((2, *output), 0.5), torch.zeros((2, *target), dtype=torch.int64)
+    outputs = torch.full((2, *output), 0.5)
+    targets = torch.zeros((2, *target), dtype=torch.int64)
 
     def accepts(kind: torch.dtype) -> bool:
         try:
@@ -479,6 +514,7 @@ class LRUCache:
             self._values[scoped_key] = make()
             while len(self._values) > self._max_size:
                 self._values.popitem(last=False)
+
         self._values.move_to_end(scoped_key)
         return self._values[scoped_key]
 
@@ -496,7 +532,8 @@ def to_batch(data: Examples, has_embedding: bool, dtype: torch.dtype) -> tuple[t
         has_embedding: whether integer features stay integers.
         dtype: the dtype of the module's parameters.
     """
-    x, y = tensor_of(data.x), tensor_of(data.y)
+    x = tensor_of(data.x)
+    y = tensor_of(data.y)
     x = x.long() if has_embedding and not x.is_floating_point() else x.to(dtype)
     return x, y.to(dtype) if y.is_floating_point() else y.long()
 

@@ -20,7 +20,9 @@ def pad_update(update: Update, exchanged: Params, model: Params) -> Update:
 
 def pad_updates(updates: list[Update], exchanged: Params, model: Params) -> list[Update]:
     """Apply :func:`pad_update` if ``model`` includes frozen parameters."""
-    return updates if exchanged.size == model.size else [pad_update(update, exchanged, model) for update in updates]
+    if exchanged.size == model.size:
+        return updates
+    return [pad_update(update, exchanged, model) for update in updates]
 
 
 def pad_gradient(grad: Array, params: Params) -> Array:

@@ -47,13 +47,13 @@ def describe_tensors(module: nn.Module) -> list[TensorSpec]:
 def list_module_tensors(module: nn.Module, roles: Mapping[str, TensorRole], layout: Layout) -> list[TensorSpec]:
     """Return the tensors of a module with the roles that they have in a run."""
     specs = override_roles(describe_tensors(module), roles)
-    unsent = {spec.name for spec in specs if spec.role == "statistic"} - {*layout.names}
+    unsent = {spec.name for spec in specs if spec.role == "statistic"} - set(layout.names)
     return [replace(spec, role="constant") if spec.name in unsent else spec for spec in specs]
 
 
 def check_lora_roles(params: Params, roles: Mapping[str, TensorRole]) -> Params:
     """Check that ``roles`` only makes some of a LoRA model's trained tensors local, and return ``params``."""
-    if {*roles.values()} - {"local"}:
+    if set(roles.values()) - {"local"}:
         raise ConfigError("LoRA decides which tensors are trained, so roles may only contain 'local'; set its targets")
     override_roles(list_tensors(None, params), roles)
     return params
@@ -69,6 +69,7 @@ def apply_roles(module: nn.Module, roles: Mapping[str, TensorRole]) -> nn.Module
     for before, after in zip(declared, override_roles(declared, roles), strict=True):
         if after.role == before.role:
             continue
+
         path, _, name = after.name.rpartition(".")
         owner = module.get_submodule(path)
         tensor: torch.Tensor = getattr(owner, name)
@@ -84,6 +85,7 @@ def apply_roles(module: nn.Module, roles: Mapping[str, TensorRole]) -> nn.Module
         elif not is_parameter:
             delattr(owner, name)
             owner.register_buffer(name, tensor.detach(), persistent=after.role == "statistic")
+
     return module
 
 
@@ -98,12 +100,14 @@ def find_pinned_layers(module: nn.Module, prefix: str = "") -> dict[str, nn.Modu
     ['1']
     """
     pinned: dict[str, nn.Module] = {}
-    for name, child in module.named_children() if module.training else ():
-        is_layer = isinstance(child, _NormBase) or not [*child.children()]
-        if not child.training and (is_layer or not any(p.requires_grad for p in child.parameters())):
-            pinned[f"{prefix}{name}"] = child
-        else:
-            pinned |= find_pinned_layers(child, f"{prefix}{name}.")
+    if module.training:
+        for name, child in module.named_children():
+            is_layer = isinstance(child, _NormBase) or not list(child.children())
+            if not child.training and (is_layer or not any(p.requires_grad for p in child.parameters())):
+                pinned[f"{prefix}{name}"] = child
+            else:
+                pinned |= find_pinned_layers(child, f"{prefix}{name}.")
+
     return pinned
 
 
@@ -116,8 +120,10 @@ def describe_modes(module: nn.Module) -> str:
     def abbreviate(names: list[str]) -> str:
         return ", ".join(map(repr, names[:3])) + (f" and {len(names) - 3} more" if len(names) > 3 else "")
 
-    pinned, parts = find_pinned_layers(module), dict(module.named_modules())
+    pinned = find_pinned_layers(module)
+    parts = dict(module.named_modules())
     kept = [name for name, part in pinned.items() if depends_on_mode(part)]
+
     released = [
         name
         for name, part in parts.items()
@@ -132,4 +138,5 @@ def describe_modes(module: nn.Module) -> str:
             f"the model builds {abbreviate(released)} in evaluation mode, but trainable blocks train with dropout and"
             " BatchNorm; to hold layers still, call .train() on the block and .eval() on each of them"
         )
+
     return "; ".join(notes)

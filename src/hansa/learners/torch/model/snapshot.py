@@ -50,12 +50,16 @@ class Snapshot:
             if registry or entries:
                 registry.clear()
                 registry.update(entries)
+
         for storage, value in zip(self._storages, self._values, strict=True):
             storage.copy_(value)
+
         for tensor, data, requires_grad in self._bindings:
             tensor.data = data
             if tensor.is_leaf:
-                tensor.requires_grad, tensor.grad = requires_grad, None
+                tensor.requires_grad = requires_grad
+                tensor.grad = None
+
         self._attributes.restore()
 
 

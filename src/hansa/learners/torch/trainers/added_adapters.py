@@ -21,10 +21,21 @@ from hansa.learners.torch.model.fingerprint import ADAPTER_CONFIG
 from hansa.learners.torch.model.loading import build
 from hansa.learners.torch.model.roles import apply_roles
 
-_OMITTED: Final = frozenset({
-    "adapters", "auto_mapping", "base_model_name_or_path", "megatron_config", "megatron_core", "peft_version",
-    "prompt_tuning_init", "prompt_tuning_init_text", "revision", "tokenizer_kwargs", "tokenizer_name_or_path",
-})  # fmt: skip
+_OMITTED: Final = frozenset(
+    {
+        "adapters",
+        "auto_mapping",
+        "base_model_name_or_path",
+        "megatron_config",
+        "megatron_core",
+        "peft_version",
+        "prompt_tuning_init",
+        "prompt_tuning_init_text",
+        "revision",
+        "tokenizer_kwargs",
+        "tokenizer_name_or_path",
+    }
+)
 """Fields that describe one machine, or name files and modules to load. They are neither sent nor accepted."""
 
 
@@ -40,6 +51,7 @@ def record_config(trained: Any, model: nn.Module) -> bytes:
     """
     if trained is model or not hasattr(trained, "active_peft_config") or trained.get_base_model() is not model:
         return b""
+
     config = trained.active_peft_config
     defaults = type(config)().to_dict()  # omitted, so that parties may run different versions of peft
     settings = {
@@ -48,6 +60,7 @@ def record_config(trained: Any, model: nn.Module) -> bytes:
         if name == "peft_type" or (name not in _OMITTED and value != defaults.get(name))
     }
     encoded = vars(trained)[ADAPTER_CONFIG] = json.dumps(settings, sort_keys=True, default=sorted).encode()
+
     return encoded
 
 
@@ -90,11 +103,14 @@ def assign_roles(trained: nn.Module, base: nn.Module, roles: Mapping[str, Tensor
     """
     trainable = {name: p for name, p in trained.named_parameters() if p.requires_grad}
     apply_roles(trained, roles)
-    frozen, config = {name: p for name, p in trainable.items() if not p.requires_grad}, vars(trained)[ADAPTER_CONFIG]
+
+    frozen = {name: p for name, p in trainable.items() if not p.requires_grad}
+    config = vars(trained)[ADAPTER_CONFIG]
     if frozen and not modifies_base(config):  # otherwise they derive from the base
         rebuilt = build(lambda: add_adapters(copy_structure(base), config), None, seed)
         for name, parameter in frozen.items():
             parameter.data.copy_(rebuilt.get_parameter(name))
+
     return trained
 
 

@@ -28,9 +28,11 @@ class Continuation:
     """
 
     def __init__(self, data: Examples, work: LocalWork) -> None:
-        site, self._round = data.site, work.round
+        site = data.site
+        self._round = work.round
         if site is not None and site.round is not None:  # evaluation follows the round's training
             self._round = site.round + 1
+
         self.elapsed = max(self._round - 1, 0)
         self.rounds = max(self._round, (site is not None and self._round and site.rounds) or 1)
         self._site = site if self._round else None  # fine-tuning outside any round starts afresh
@@ -60,7 +62,9 @@ def drop_unsavable(state: Mapping[str, Any]) -> dict[str, Any]:
 def _is_savable(value: Any) -> bool:
     if isinstance(value, Mapping):
         return all(map(_is_savable, [*value, *value.values()]))
-    return all(map(_is_savable, value)) if isinstance(value, list | tuple | set) else isinstance(value, _PLAIN)
+    if isinstance(value, list | tuple | set):
+        return all(map(_is_savable, value))
+    return isinstance(value, _PLAIN)
 
 
 def capture_rng(generators: Sequence[torch.Generator] = (), *, on_mps: bool = False) -> dict[str, Any]:
@@ -84,6 +88,7 @@ def restore_rng(state: Mapping[str, Any], generators: Sequence[torch.Generator] 
         torch.cuda.set_rng_state(state["cuda"])
     if state.get("mps") is not None and torch.mps.is_available():
         torch.mps.set_rng_state(state["mps"])
+
     for generator, saved in zip(generators, state["loaders"], strict=False):
         generator.set_state(saved)
 
@@ -101,6 +106,7 @@ def advance_scheduler(scheduler: Any, steps: int) -> None:
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", r".*`lr_scheduler\.step\(\)`")  # torch expects an optimizer step first
         if isinstance(scheduler, OneCycleLR) and scheduler.last_epoch + steps >= scheduler.total_steps:
-            steps, scheduler.last_epoch = (scheduler.last_epoch + steps) % scheduler.total_steps + 1, -1
+            steps = (scheduler.last_epoch + steps) % scheduler.total_steps + 1
+            scheduler.last_epoch = -1
         for _ in range(steps):
             scheduler.step()

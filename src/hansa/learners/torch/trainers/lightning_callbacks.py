@@ -23,7 +23,9 @@ class MeanLoss:
     """The example-weighted mean of the losses that a module's steps return."""
 
     def __init__(self) -> None:
-        self.examples, self._weight, self._sum = 0, 0, 0.0
+        self.examples = 0
+        self._weight = 0
+        self._sum = 0.0
 
     def add(self, outputs: Any, batch: Any, factor: float = 1.0) -> None:
         """Count a batch, and add its loss if the step returned one."""
@@ -42,7 +44,8 @@ class EvaluationCallback:
     """Measures one ``Trainer.validate``, which follows ``epoch`` epochs of training."""
 
     def __init__(self, epoch: int) -> None:
-        self.loss, self._epoch = MeanLoss(), epoch
+        self.loss = MeanLoss()
+        self._epoch = epoch
 
     def on_validation_start(self, trainer: Any, module: Any) -> None:
         _set_epoch(trainer, self._epoch)
@@ -70,15 +73,22 @@ class RoundCallback:
     def __init__(
         self, continuation: Continuation, epochs: int, steps: int | None, own_loader: bool, own_validation: bool
     ) -> None:
-        self.loss, self.state, self.epochs_run = MeanLoss(), dict[str, Any](), 0
-        self._elapsed, self._saved = continuation.elapsed, continuation.read("trainer")
-        self._epochs, self._steps, self._first_step = epochs, steps, 0
-        self._own_loader, self._own_validation = own_loader, own_validation
+        self.loss = MeanLoss()
+        self.state = dict[str, Any]()
+        self.epochs_run = 0
+        self._elapsed = continuation.elapsed
+        self._saved = continuation.read("trainer")
+        self._epochs = epochs
+        self._steps = steps
+        self._first_step = 0
+        self._own_loader = own_loader
+        self._own_validation = own_validation
 
     def on_fit_start(self, trainer: Any, module: Any) -> None:
         # Before the other callbacks' on_fit_start, in which BaseFinetuning rebuilds its parameter groups.
         saved = self._saved
         _set_epoch(trainer, self._elapsed * self._epochs)
+
         if saved:
             checkpoint = {"state_dict": module.state_dict(), **saved["checkpoint"]}
             if saved["incomplete"]:
@@ -87,6 +97,7 @@ class RoundCallback:
             for key, owner in _list_stateful(trainer).items():
                 if saved["owners"].get(key):
                     owner.load_state_dict({**owner.state_dict(), **saved["owners"][key]})
+
         monitors = [*trainer.callbacks, *trainer.lr_scheduler_configs]
         monitored = any(
             getattr(part, "monitor", None) or getattr(part, "reduce_on_plateau", False) for part in monitors
@@ -98,23 +109,27 @@ class RoundCallback:
         checkpoint = self._saved.pop("checkpoint", {})
         for optimizer, state in zip(trainer.optimizers, checkpoint.get("optimizer_states", ()), strict=False):
             optimizer.load_state_dict(state)
+
         for config, state in zip(trainer.lr_scheduler_configs, checkpoint.get("lr_schedulers", ()), strict=False):
             restore_scheduler(config.scheduler, state)
+
         missed = self._elapsed - self._saved.get("rounds", 0)
         batches = trainer.num_training_batches if math.isfinite(trainer.num_training_batches) else 0
         per_epoch = math.ceil(batches / trainer.accumulate_grad_batches)
         missed_steps = missed * (self._steps or self._epochs * per_epoch)
         self._first_step = checkpoint.get("global_step", 0) + missed_steps
         _set_step(trainer, self._first_step)
-        for config in trainer.lr_scheduler_configs if module.automatic_optimization else ():
-            if config.reduce_on_plateau:
-                continue
-            if config.interval == "epoch":
-                last = trainer.current_epoch
-                count = last // config.frequency - (last - missed * self._epochs) // config.frequency
-            else:  # Lightning counts the frequency within an epoch
-                count = missed_steps * (per_epoch // config.frequency) // per_epoch if per_epoch else missed_steps
-            advance_scheduler(config.scheduler, count)
+
+        if module.automatic_optimization:
+            for config in trainer.lr_scheduler_configs:
+                if config.reduce_on_plateau:
+                    continue
+                if config.interval == "epoch":
+                    last = trainer.current_epoch
+                    count = last // config.frequency - (last - missed * self._epochs) // config.frequency
+                else:  # Lightning counts the frequency within an epoch
+                    count = missed_steps * (per_epoch // config.frequency) // per_epoch if per_epoch else missed_steps
+                advance_scheduler(config.scheduler, count)
 
     def on_train_epoch_start(self, trainer: Any, module: Any) -> None:
         if not self.epochs_run and self._own_loader and self._saved:
@@ -160,7 +175,9 @@ def _collect_checkpoint(trainer: Any, module: Any) -> dict[str, Any]:
 
 def _list_stateful(trainer: Any) -> dict[str, Any]:
     owners = {callback.state_key: callback for callback in trainer.callbacks} | {"precision": trainer.precision_plugin}
-    return owners if trainer.datamodule is None else owners | {"datamodule": trainer.datamodule}
+    if trainer.datamodule is None:
+        return owners
+    return owners | {"datamodule": trainer.datamodule}
 
 
 def _list_generators(trainer: Any) -> list[torch.Generator]:
@@ -179,6 +196,7 @@ def _set_epoch(trainer: Any, epoch: int) -> None:
 def _set_step(trainer: Any, step: int) -> None:
     loop = trainer.fit_loop.epoch_loop
     loop._batches_that_stepped = step  # the x-axis of loggers
+
     for progress in (
         loop.automatic_optimization.optim_progress.optimizer.step,
         loop.manual_optimization.optim_step_progress,

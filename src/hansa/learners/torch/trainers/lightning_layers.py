@@ -48,9 +48,11 @@ class WithLateLayers:
     def _choose_mode(self, seed: int) -> _Mode:
         """Find out how to run ``setup``. Most such hooks only read data, which is too slow to repeat for each build."""
         module = build(self.model, None, seed)
+
         # In a plain module, a method of that name need not be the hook.
         if not _defines(module, "setup") or all(base.__name__ != "LightningModule" for base in type(module).__mro__):
             return "skip"
+
         # configure_model may need attributes that setup sets.
         without_setup = None if _defines(module, "configure_model") else _describe(module)
         mode: _Mode = "alone"
@@ -59,6 +61,7 @@ class WithLateLayers:
         except Exception:
             mode = "with trainer"
             module = self._build(seed, mode)
+
         return "skip" if _describe(module) == without_setup else mode
 
     def _build(self, seed: int, mode: _Mode) -> nn.Module:
@@ -78,19 +81,22 @@ class WithLateLayers:
         package = find_package(module)
         with embedded():
             module.trainer = make_trainer(package, {}, torch.device("cpu"), package.Callback(), max_epochs=1)
+
         factory = import_object(self.data, "Lightning.data") if isinstance(self.data, str) else self.data
         module.trainer.datamodule = factory  # if it needs a party's options, only its class attributes are known
         with suppress(Exception):
             module.trainer.datamodule = factory and factory()
+
         with suppress(Exception):  # the party's Trainer runs it again, with data, and reports a real error
             module.setup("fit")
+
         module.trainer = None
 
 
 def _describe(module: nn.Module) -> object:
     """Return what tells two builds apart: the tensors' names and values, and which of them are trained."""
     if any(map(nn.parameter.is_lazy, _list_tensors(module).values())):
-        return [*_list_tensors(module)]
+        return list(_list_tensors(module))
     return checksum_unexchanged(module, frozenset()), [p.requires_grad for p in module.parameters()]
 
 
@@ -101,6 +107,7 @@ def preserve_weights(module: Any, exchanged: frozenset[str]) -> None:
         before = _list_tensors(module)
         values = {name: before[name].detach().clone() for name in exchanged & before.keys()}
         hook(*arguments, **keywords)
+
         for name, tensor in _list_tensors(module).items():
             if name in before and before[name].shape == tensor.shape:
                 _rebind(module, name, before[name])
@@ -108,6 +115,7 @@ def preserve_weights(module: Any, exchanged: frozenset[str]) -> None:
                 raise ConfigError(
                     f"Lightning.model creates {name!r} differently at a party than at the server; {REMEDY}"
                 )
+
         for name, value in values.items():
             before[name].data.copy_(value)
 

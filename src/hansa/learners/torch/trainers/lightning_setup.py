@@ -22,13 +22,37 @@ _PACKAGES: Final = {"lightning": "lightning.pytorch", "pytorch_lightning": "pyto
 _LOGGERS: Final = (*_PACKAGES.values(), "lightning.fabric", "lightning_fabric")
 _ONE_DEVICE: Final = "Lightning.trainer must use one device; for DDP or FSDP, run your own script with hansa.client"
 _RUN_LENGTH: Final = ("max_epochs", "min_epochs", "min_steps", "fast_dev_run")
-_TABLE_SETTINGS: Final = frozenset({
-    "accelerator", "accumulate_grad_batches", "benchmark", "callbacks", "check_val_every_n_epoch", "detect_anomaly",
-    "deterministic", "devices", "enable_checkpointing", "enable_model_summary", "enable_progress_bar",
-    "gradient_clip_algorithm", "gradient_clip_val", "inference_mode", "limit_train_batches", "limit_val_batches",
-    "log_every_n_steps", "logger", "max_steps", "max_time", "num_sanity_val_steps", "overfit_batches", "plugins",
-    "precision", "profiler", "reload_dataloaders_every_n_epochs", "val_check_interval",
-})  # fmt: skip
+_TABLE_SETTINGS: Final = frozenset(
+    {
+        "accelerator",
+        "accumulate_grad_batches",
+        "benchmark",
+        "callbacks",
+        "check_val_every_n_epoch",
+        "detect_anomaly",
+        "deterministic",
+        "devices",
+        "enable_checkpointing",
+        "enable_model_summary",
+        "enable_progress_bar",
+        "gradient_clip_algorithm",
+        "gradient_clip_val",
+        "inference_mode",
+        "limit_train_batches",
+        "limit_val_batches",
+        "log_every_n_steps",
+        "logger",
+        "max_steps",
+        "max_time",
+        "num_sanity_val_steps",
+        "overfit_batches",
+        "plugins",
+        "precision",
+        "profiler",
+        "reload_dataloaders_every_n_epochs",
+        "val_check_interval",
+    }
+)
 """What a plan may set directly. Paths, uploads and subprocesses need a function, which a machine's policy must allow."""
 _EXPECTED_WARNINGS: Final = (
     ".*does not have many workers",
@@ -54,6 +78,7 @@ def check_settings(settings: Mapping[str, Any], from_function: bool) -> None:
             and not (isinstance(value, list | tuple) and len(value) == 1)
         ):
             raise ConfigError(_ONE_DEVICE)
+
         names_objects = name in ("callbacks", "logger", "plugins") and any(
             isinstance(item, str | Mapping) for item in _as_list(value)
         )
@@ -74,14 +99,17 @@ def find_package(module: nn.Module) -> Any:
     for base in type(module).__mro__:
         if base.__name__ == "LightningModule" and (name := _PACKAGES.get(base.__module__.partition(".")[0])):
             return importlib.import_module(name)
+
     try:
         package = importlib.import_module(_PACKAGES["lightning"])
     except ImportError as error:
         raise MissingExtra("the learner Lightning", "lightning") from error
+
     own: type = type(module)
     module.__class__ = _derive(own, package.LightningModule)
     for name, value in vars(package.LightningModule()).items():
         vars(module).setdefault(name, value)
+
     return package
 
 
@@ -109,7 +137,8 @@ def make_trainer(package: Any, settings: Mapping[str, Any], device: torch.device
         ConfigError: the arguments are invalid, or ask for several processes.
     """
     callbacks = copy.deepcopy(_as_list(settings.get("callbacks")))  # parties must not share a callback's state
-    kinds, plugins = package.callbacks, _as_list(settings.get("plugins"))
+    kinds = package.callbacks
+    plugins = _as_list(settings.get("plugins"))
     defaults = {
         "accelerator": device.type,
         "devices": 1 if device.index is None or "accelerator" in settings else [device.index],
@@ -122,12 +151,14 @@ def make_trainer(package: Any, settings: Mapping[str, Any], device: torch.device
     environments = importlib.import_module(f"{package.__name__}.plugins.environments")
     if not any(isinstance(plugin, environments.ClusterEnvironment) for plugin in plugins):
         plugins.append(environments.LightningEnvironment())  # else a node in a Slurm job would act as one of its ranks
+
     try:
         trainer = package.Trainer(
             **{**defaults, **settings, **length, "callbacks": [first, *callbacks], "plugins": plugins}
         )
     except (TypeError, ValueError, package.utilities.exceptions.MisconfigurationException) as error:
         raise ConfigError(f"Lightning.trainer: {error}") from error
+
     if not isinstance(trainer.strategy, package.strategies.SingleDeviceStrategy):
         raise ConfigError(_ONE_DEVICE)
     return trainer
@@ -140,6 +171,7 @@ def embedded() -> Iterator[None]:
     on_interrupt = signal.getsignal(signal.SIGINT)
     for logger, level in levels.items():
         logger.setLevel(max(level, logging.WARNING))
+
     try:
         with warnings.catch_warnings():
             for message in _EXPECTED_WARNINGS:
@@ -157,4 +189,6 @@ def embedded() -> Iterator[None]:
 
 
 def _as_list(value: Any) -> list[Any]:
-    return [] if value is None else [*value] if isinstance(value, list | tuple) else [value]
+    if value is None:
+        return []
+    return list(value) if isinstance(value, list | tuple) else [value]

@@ -38,7 +38,8 @@ def call_with_options(setting: str, factory: str | Callable[..., Any], data: Exa
         ConfigError: the options do not match the factory's parameters.
     """
     function = import_object(factory, setting) if isinstance(factory, str) else factory
-    options, signature = require_options(setting, data).options, inspect.signature(function)
+    options = require_options(setting, data).options
+    signature = inspect.signature(function)
     try:
         call = signature.bind(*arguments, **options)
     except TypeError as error:
@@ -48,6 +49,7 @@ def call_with_options(setting: str, factory: str | Callable[..., Any], data: Exa
         if len(options) != 1 or len(required) != len(arguments) + 1:
             raise ConfigError(f"{setting} does not accept the party's options {sorted(options)}: {error}") from error
         call = signature.bind(*arguments, *options.values())
+
     return function(*call.args, **call.kwargs)
 
 
@@ -71,6 +73,7 @@ def call_with_datasets(factory: Callable[..., Any], data: LocalData, trains: boo
         "data_collator": getattr(source, "collate_fn", None),
     }
     parameters = inspect.signature(factory).parameters
+
     return factory(model, **{name: value for name, value in offered.items() if name in parameters})
 
 
@@ -105,7 +108,9 @@ class _BatchList:
 @final
 class _KeyedSampler(Sampler[int]):
     def __init__(self, size: int, rng: Key) -> None:
-        self._size, self._rng, self._epoch = size, rng, 0
+        self._size = size
+        self._rng = rng
+        self._epoch = 0
 
     def __len__(self) -> int:
         return self._size

@@ -20,6 +20,7 @@ def load_params(module: nn.Module, params: Params, setting: str) -> None:
     """
     targets: dict[str, torch.Tensor] = dict(module.named_parameters(remove_duplicate=False))
     targets |= dict(module.named_buffers(remove_duplicate=False))
+
     with torch.no_grad():
         for name, value in params.tensors().items():
             if name not in targets or targets[name].shape != value.shape:
@@ -33,6 +34,7 @@ def checksum_unexchanged(module: nn.Module, exchanged: frozenset[str]) -> dict[s
     """Return a checksum of each tensor that is not exchanged, such as a counter or the teacher of an EMA."""
     state = {name: value for name, value in module.state_dict(keep_vars=True).items() if torch.is_tensor(value)}
     aliases = {id(state[name]) for name in exchanged if name in state}
+
     return {
         name: crc32(tensor.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy().data)
         for name, tensor in state.items()

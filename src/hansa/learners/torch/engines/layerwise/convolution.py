@@ -42,17 +42,20 @@ class Convolution:
         patch_elements = x.numel() // parties * weight.shape[3] * weight.shape[4]
         if patch_elements <= _MAX_PATCH_ELEMENTS and not needs_input_grad and self.dilation == (1, 1):
             return self._multiply_patches(x, weight, bias, parties)
+
         x = x.contiguous(memory_format=torch.channels_last)
 
         def backward(grad: torch.Tensor) -> tuple[torch.Tensor | None, torch.Tensor]:
             if self.stride == self.dilation == (1, 1) and winograd.is_faster(grad.shape, weight.shape, parties):
                 return winograd.backward(grad, x, weight, self.padding, parties, needs_input_grad)
+
             is_shared = len(weight) < parties
             needs = needs_input_grad and not is_shared, True
             blocks = zip(grad.chunk(parties), x.chunk(parties), weight.expand(parties, -1, -1, -1, -1), strict=True)
             input_grads, weight_grads = zip(*[self._differentiate(*block, needs) for block in blocks], strict=True)
             if needs_input_grad and is_shared:
                 input_grads = (self._differentiate(grad, x, weight[0], (True, False))[0],)
+
             return _concatenate(input_grads) if needs_input_grad else None, torch.stack(weight_grads).contiguous()
 
         outputs = [
@@ -74,7 +77,8 @@ class Convolution:
         self, x: torch.Tensor, weight: torch.Tensor, bias: torch.Tensor | None, parties: int
     ) -> tuple[torch.Tensor, Backward]:
         """Convolve by im2col: one matrix product per party with the patches of its images."""
-        (top, left), (outputs, *kernel) = self.padding, weight.shape[1:]
+        top, left = self.padding
+        outputs, *kernel = weight.shape[1:]
         padded = F.pad(x, (left, left, top, top)) if top or left else x
         windows = padded.contiguous().unfold(2, kernel[1], self.stride[0]).unfold(3, kernel[2], self.stride[1])
         patches = torch.unflatten(windows, 0, (parties, -1)).permute(0, 2, 5, 6, 1, 3, 4).flatten(4).flatten(1, 3)
@@ -89,4 +93,4 @@ class Convolution:
 
 
 def _concatenate(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
-    return tensors[0] if len(tensors) == 1 else torch.cat([*tensors])
+    return tensors[0] if len(tensors) == 1 else torch.cat(list(tensors))

@@ -117,6 +117,7 @@ class Graph:
                 args: Any = fx.node.map_arg(step.args, values.__getitem__)
                 kwargs: Any = fx.node.map_arg(step.kwargs, values.__getitem__) if step.kwargs else {}
                 values[step.node] = step.operation(*args, **kwargs)
+
         output: torch.Tensor = values[self._output]
         return output
 
@@ -134,10 +135,12 @@ class Graph:
             watch(value)
             output: torch.Tensor = value.clone() if isinstance(slot, Dropout) else slot.module(value)
             watch(output)
+
             return output
 
         with torch.no_grad():
             watch(self.run(x, apply))
+
         return inputs
 
 
@@ -149,8 +152,9 @@ def build_graph(trace: fx.Graph, root: nn.Module, offsets: Mapping[str, int], ex
         offsets: the offset of each trainable parameter in the flat buffer, by name.
         example: one example's features, shape (1, ...).
     """
-    if [*root.buffers()] or any(not p.requires_grad for p in root.parameters()):
+    if list(root.buffers()) or any(not p.requires_grad for p in root.parameters()):
         return "it has buffers or frozen parameters"
+
     first, *nodes, last = trace.nodes
     try:
         instructions = [_translate(node, root, offsets) for node in nodes]
@@ -164,6 +168,7 @@ def build_graph(trace: fx.Graph, root: nn.Module, offsets: Mapping[str, int], ex
         return str(error)
     except Exception as error:  # the operations are the user's code
         return f"its traced forward fails ({type(error).__name__})"
+
     return graph
 
 
@@ -175,7 +180,8 @@ def _check_independence(graph: Graph, example: torch.Tensor) -> None:
             raise _Unsupported("its forward does not keep the examples of a batch apart")
         graph.width = max(graph.width, value[0].numel())
 
-    x, state = example.new_ones((_PROBE_EXAMPLES, *example.shape[1:])), torch.get_rng_state()
+    x = example.new_ones((_PROBE_EXAMPLES, *example.shape[1:]))
+    state = torch.get_rng_state()
     x[0] = torch.nan
     graph.inputs = graph.probe(x, watch)
     if not torch.equal(state, torch.get_rng_state()):
@@ -197,23 +203,29 @@ def _translate(node: fx.Node, root: nn.Module, offsets: Mapping[str, int]) -> _I
         operation = constant.clone().clone
     elif node.target in _DROPOUT_FUNCTIONS and node.kwargs["training"] and 0 < (p := cast(float, node.kwargs["p"])) < 1:
         operation = Dropout(p, _DROPOUT_FUNCTIONS[node.target])
+
     return _Instruction(node, operation, node.args, node.kwargs)
 
 
 def _translate_module(name: str, module: nn.Module, offsets: Mapping[str, int]) -> Slot | nn.Module:
     module = copy.deepcopy(module, {id(p): p for p in module.parameters()})  # the original changes its mode
-    settings, kind = vars(module), type(module)
+    settings = vars(module)
+    kind = type(module)
     if kind in _DROPOUT_LAYERS and module.training and 0 < settings["p"] < 1:
         return Dropout(settings["p"], _DROPOUT_LAYERS[kind])
+
     shapes = {key: tuple(parameter.shape) for key, parameter in module.named_parameters()}
     if not shapes:
         return module
+
     convolution = _read_geometry(module) if isinstance(module, nn.Conv2d) and kind is nn.Conv2d else None
     if convolution is None and kind not in (nn.Linear, nn.GroupNorm, nn.LayerNorm):
         raise _Unsupported(f"its layer {name!r}, a {kind.__name__}, is not supported")
+
     names = {key: f"{name}.{key}".removeprefix(".") for key in shapes}
-    if not offsets.keys() >= {*names.values()}:
+    if not offsets.keys() >= set(names.values()):
         raise _Unsupported(f"its layer {name!r} shares its weights")
+
     parameters = {key: Parameter(offsets[names[key]], shape) for key, shape in shapes.items()}
     return Layer(module, parameters["weight"], parameters.get("bias"), convolution)
 
@@ -232,7 +244,7 @@ def _call_method(name: str, value: Any, /, *args: Any, **kwargs: Any) -> Any:
 
 def _pool_before_relu(instructions: list[_Instruction]) -> list[_Instruction]:
     """Swap each ReLU with the max pooling after it: outputs and gradients are equal, and ReLU sees fewer elements."""
-    result = [*instructions]
+    result = list(instructions)
     for index, (relu, pool) in enumerate(pairwise(instructions)):
         is_relu = type(relu.operation) is nn.ReLU or (relu.node.op != "call_module" and relu.node.target in _RELUS)
         is_pool = type(pool.operation) is nn.MaxPool2d or pool.operation is F.max_pool2d
@@ -241,4 +253,5 @@ def _pool_before_relu(instructions: list[_Instruction]) -> list[_Instruction]:
         if len(relu.node.users) == len(relu.args[0].users) == 1:  # an in-place ReLU also changes its input
             result[index] = replace(pool, node=relu.node, args=(relu.args[0], *pool.args[1:]))
             result[index + 1] = _Instruction(pool.node, torch.relu, (relu.node,), {})
+
     return result

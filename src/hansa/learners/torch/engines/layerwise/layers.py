@@ -36,7 +36,8 @@ class StackedSGD:
     """
 
     def __init__(self, sgd: SGD, proximal: torch.Tensor | None) -> None:
-        self.sgd, self.proximal = sgd, proximal
+        self.sgd = sgd
+        self.proximal = proximal
         self.rates: torch.Tensor | None = None
 
 
@@ -49,7 +50,8 @@ class StackedParameter:
     """
 
     def __init__(self, parameter: Parameter, start: torch.Tensor, optimizer: StackedSGD) -> None:
-        self.offset, self._optimizer = parameter.offset, optimizer
+        self.offset = parameter.offset
+        self._optimizer = optimizer
         self._origin = start[self.offset : self.offset + math.prod(parameter.shape)]
         self.value = self._origin.view(1, *parameter.shape)
         self._velocity: torch.Tensor | None = None
@@ -57,19 +59,27 @@ class StackedParameter:
 
     def step(self, grad: torch.Tensor) -> None:
         """Apply one optimizer step; ``grad`` has the shape (parties, ...), and is overwritten."""
-        sgd, proximal, rates = self._optimizer.sgd, self._optimizer.proximal, self._optimizer.rates
-        grad, value = grad.flatten(1), self.value.flatten(1)
+        sgd = self._optimizer.sgd
+        proximal = self._optimizer.proximal
+
+        rates = self._optimizer.rates
+        grad = grad.flatten(1)
+        value = self.value.flatten(1)
         if rates is not None:
             if proximal is not None:
                 grad.addcmul_(value - self._origin, proximal)
             if sgd.weight_decay:
                 grad.add_(value, alpha=sgd.weight_decay)
+
             if sgd.momentum:
                 velocity = grad.clone() if self._velocity is None else self._velocity.mul_(sgd.momentum).add_(grad)
                 grad.add_(velocity, alpha=sgd.momentum) if sgd.nesterov else grad.copy_(velocity)
                 self._velocity = velocity
+
             grad.mul_(-rates)
-        self.value, self._has_moved = grad.add_(value).view(-1, *self.value.shape[1:]), True
+
+        self.value = grad.add_(value).view(-1, *self.value.shape[1:])
+        self._has_moved = True
 
     def step_outer(self, output_grads: torch.Tensor, inputs: torch.Tensor) -> None:
         """Apply one step with a dense layer's gradient ``output_grads^T inputs``, for plain SGD without storing it."""
@@ -90,7 +100,13 @@ class FactoredDense:
 
     def __init__(self, layer: Layer, start: torch.Tensor, parties: int, examples: int) -> None:
         outputs, inputs = layer.weight.shape
-        spec = Dense(inputs, outputs, layer.weight.offset, None if layer.bias is None else layer.bias.offset, ())
+        spec = Dense(
+            inputs=inputs,
+            outputs=outputs,
+            weight=layer.weight.offset,
+            bias=None if layer.bias is None else layer.bias.offset,
+            activations=(),
+        )
         self.factors = FactoredLayer(spec, start, start.new_empty((parties, examples, inputs)))
         self._parties = parties
 
@@ -111,7 +127,8 @@ class StackedLayer:
     """A layer with a copy of its parameters for each party."""
 
     def __init__(self, layer: Layer, start: torch.Tensor, parties: int, optimizer: StackedSGD) -> None:
-        self._layer, self._parties = layer, parties
+        self._layer = layer
+        self._parties = parties
         self._weight = StackedParameter(layer.weight, start, optimizer)
         self._bias = None if layer.bias is None else StackedParameter(layer.bias, start, optimizer)
         self.parameters = [self._weight] if self._bias is None else [self._weight, self._bias]
@@ -126,7 +143,8 @@ class StackedLayer:
 
     def _convolve(self, x: torch.Tensor, needs_input_grad: bool) -> tuple[torch.Tensor, Backward]:
         assert self._layer.convolution is not None
-        weight, bias = self._weight.value, None if self._bias is None else self._bias.value
+        weight = self._weight.value
+        bias = None if self._bias is None else self._bias.value
         output, differentiate = self._layer.convolution.forward(x, weight, bias, self._parties, needs_input_grad)
 
         def backward(grad: torch.Tensor) -> torch.Tensor | None:
@@ -139,10 +157,13 @@ class StackedLayer:
         return output, backward
 
     def _multiply(self, x: torch.Tensor, needs_input_grad: bool) -> tuple[torch.Tensor, Backward]:
-        weight, rows = self._weight.value, x.reshape(self._parties, -1, x.shape[-1])
+        weight = self._weight.value
+        rows = x.reshape(self._parties, -1, x.shape[-1])
 
         def multiply(left: torch.Tensor, matrices: torch.Tensor) -> torch.Tensor:
-            return times_transposed(left, matrices[0]) if len(matrices) == 1 else torch.bmm(left, matrices.mT)
+            if len(matrices) == 1:
+                return times_transposed(left, matrices[0])
+            return torch.bmm(left, matrices.mT)
 
         def backward(grad: torch.Tensor) -> torch.Tensor | None:
             grad = grad.contiguous().view(self._parties, -1, grad.shape[-1])
@@ -154,6 +175,7 @@ class StackedLayer:
         output = multiply(rows, weight).contiguous()
         if self._bias is not None:
             output += self._bias.value[:, None]
+
         return output.view(*x.shape[:-1], -1), backward
 
     def _scale(self, x: torch.Tensor) -> tuple[torch.Tensor, Backward]:
@@ -165,9 +187,12 @@ class StackedLayer:
             return (value.movedim(1, -1) if is_channelwise else value).reshape(self._parties, -1, features)
 
         def from_rows(value: torch.Tensor) -> torch.Tensor:
-            return value.reshape(x.movedim(1, -1).shape).movedim(-1, 1) if is_channelwise else value.reshape(x.shape)
+            if is_channelwise:
+                return value.reshape(x.movedim(1, -1).shape).movedim(-1, 1)
+            return value.reshape(x.shape)
 
-        rows, weight = to_rows(x), self._weight.value.view(-1, 1, features)
+        rows = to_rows(x)
+        weight = self._weight.value.view(-1, 1, features)
 
         def backward(grad: torch.Tensor) -> torch.Tensor:
             grad = to_rows(grad)
@@ -178,6 +203,7 @@ class StackedLayer:
         output = rows * weight
         if self._bias is not None:
             output += self._bias.value.view(-1, 1, features)
+
         return from_rows(output), backward
 
     def _step_bias(self, grad: torch.Tensor) -> None:
@@ -189,7 +215,9 @@ def normalize(module: nn.Module, x: torch.Tensor) -> torch.Tensor:
     """Apply the part of a normalization layer that has no parameters; other layers have none."""
     if isinstance(module, nn.GroupNorm):
         return F.group_norm(x, module.num_groups, eps=module.eps)
-    return F.layer_norm(x, module.normalized_shape, eps=module.eps) if isinstance(module, nn.LayerNorm) else x
+    if isinstance(module, nn.LayerNorm):
+        return F.layer_norm(x, module.normalized_shape, eps=module.eps)
+    return x
 
 
 @final

@@ -60,6 +60,7 @@ class DropoutMasks:
         self._streams: list[tuple[torch.Generator, Mapping[Slot, Activation]]] = []
         if not any(isinstance(slot, Dropout) for slot in graph.inputs):
             return
+
         for data, rng in zip(datas, rngs, strict=True):
             x = data.base[0]
             key = tuple(np.argsort(x.strides[1:]).tolist())
@@ -73,8 +74,9 @@ class DropoutMasks:
         mask = x.new_zeros((*x.shape[:2], 1, 1)) if dropout.drops_channels else torch.zeros_like(x)
         for rows, size, (generator, inputs) in zip(mask.chunk(len(sizes)), sizes, self._streams, strict=True):
             axes = range(4) if dropout.drops_channels else inputs[dropout].axes
-            drawn = torch.empty_permuted((size, *mask.shape[1:]), [*axes], dtype=x.dtype)
+            drawn = torch.empty_permuted((size, *mask.shape[1:]), list(axes), dtype=x.dtype)
             rows[:size] = drawn.bernoulli_(1.0 - dropout.p, generator=generator)
+
         return mask.div_(1.0 - dropout.p)
 
 
@@ -88,7 +90,9 @@ def fit_layerwise(
     masks: DropoutMasks,
 ) -> tuple[FactoredUpdates, list[float]]:
     """Train each party from ``start``; return their deltas and their mean training losses."""
-    coefficients, parties, examples = Coefficients(sgd, works, data, start), data.parties, sum(data.widths)
+    coefficients = Coefficients(sgd, works, data, start)
+    parties = data.parties
+    examples = sum(data.widths)
     optimizer = StackedSGD(
         sgd, start.new_tensor(coefficients.proximal)[:, None] if any(coefficients.proximal) else None
     )
@@ -111,14 +115,16 @@ def fit_layerwise(
         x, y = data.batch(index)
         output = torch.unflatten(graph.run(x.flatten(0, 1), apply), 0, (parties, -1))
         losses, grad = compute_loss_and_grad(loss, output.detach(), y, step.example_weights)
+
         # A scalar, because passing grad_outputs makes torch import SymPy, which takes about a second.
-        torch.autograd.grad((output * grad).sum(), [*anchors.values()])
+        torch.autograd.grad((output * grad).sum(), list(anchors.values()))
         return losses
 
     losses = []
     for index in range(data.steps):
         optimizer.rates = None if coefficients.is_plain else start.new_tensor(data.rates[:, index, None])
         losses.append(train_step(index, coefficients.advance(index)))
+
     factored = [layer.factors for layer in layers.values() if isinstance(layer, FactoredDense)]
     stacked = [part for layer in layers.values() if isinstance(layer, StackedLayer) for part in layer.parameters]
     updates = coefficients.make_updates(factored, [(part.offset, part.compute_deltas()) for part in stacked])

@@ -26,7 +26,9 @@ import torch
 import torch.nn.functional as F
 
 _POINTS = (0.0, 0.625, -0.625, 1.5, -1.5)
-_OUTPUT_TILE, _KERNEL, _INPUT_TILE = 4, 3, 6
+_OUTPUT_TILE = 4
+_KERNEL = 3
+_INPUT_TILE = 6
 _PRODUCTS = _INPUT_TILE**2
 _BLOCK_BYTES = 5 * 2**19
 """The size of M for the images that are processed together, so that the intermediate results stay in the CPU cache."""
@@ -36,9 +38,11 @@ _OVERHEAD = 1.3
 
 def is_faster(output: Sequence[int], weight: Sequence[int], parties: int) -> bool:
     """Return whether :func:`backward` applies and saves work, from the shapes of the output and the stacked weights."""
-    (examples, outputs, height, width), channels = output, weight[2]
+    examples, outputs, height, width = output
+    channels = weight[2]
     if tuple(weight[3:]) != (_KERNEL, _KERNEL):
         return False
+
     tiles = examples * _count_tiles(height) * _count_tiles(width)
     transforms = tiles * (2 * _PRODUCTS * channels + _OUTPUT_TILE**2 * outputs)
     products = 2 * channels * outputs * (tiles + parties * _KERNEL**2)
@@ -52,17 +56,21 @@ def backward(
 
     Shapes are as in :mod:`hansa.learners.torch.engines.layerwise.convolution`.
     """
-    g, (outputs, channels) = _make_transforms(x.dtype)[1], weight.shape[1:3]
+    g = _make_transforms(x.dtype)[1]
+    outputs, channels = weight.shape[1:3]
     examples = len(x) // parties
     image_bytes = _PRODUCTS * _count_tiles(grad.shape[2]) * _count_tiles(grad.shape[3]) * outputs * x.itemsize
     block_images = max(1, _BLOCK_BYTES // image_bytes)
     block_parties = max(1, block_images // examples)
-    input_grads, weight_grads = [], []
+
+    input_grads = []
+    weight_grads = []
     u: torch.Tensor | None = None
     for first in range(0, parties, block_parties):
         count = min(block_parties, parties - first)
         if needs_input and (u is None or len(weight) > 1):
             u = (g @ weight[first : first + count].reshape(-1, _KERNEL**2).T).view(-1, outputs, channels)
+
         rows = slice(first * examples, (first + count) * examples)
         du: torch.Tensor | None = None
         blocks = -(-count * examples // block_images)
@@ -70,8 +78,10 @@ def backward(
             input_grad, part = _backward_block(grads, images, u, padding, count)
             input_grads.append(input_grad)
             du = part if du is None else du.add_(part)
+
         assert du is not None
         weight_grads.append(du.view(_PRODUCTS, -1).T @ g)
+
     return None if u is None else torch.cat(input_grads), torch.cat(weight_grads).view(parties, *weight.shape[1:])
 
 
@@ -80,15 +90,17 @@ def _backward_block(
 ) -> tuple[torch.Tensor, torch.Tensor]:
     """Return the gradients of ``x`` (``x`` itself without ``u``) and of U, shape (36 * parties, outputs, channels)."""
     a, _, b = _make_transforms(x.dtype)
-    (images, channels, height, width), (_, outputs, output_height, output_width) = x.shape, grad.shape
+    images, channels, height, width = x.shape
+    _, outputs, output_height, output_width = grad.shape
     tiles = _count_tiles(output_height), _count_tiles(output_width)
-    input_tiling = _make_tiling(images, (height, width), tiles, _INPUT_TILE, (*padding,))
+    input_tiling = _make_tiling(images, (height, width), tiles, _INPUT_TILE, tuple(padding))
     output_tiling = _make_tiling(images, (output_height, output_width), tiles, _OUTPUT_TILE, (0, 0))
     m = (a @ output_tiling.split(grad)).view(_PRODUCTS * parties, -1, outputs)
     v = _transform(b.T, input_tiling.split(x)).view(_PRODUCTS * parties, -1, channels)
     du = torch.bmm(m.mT, v)
     if u is None:
         return x, du
+
     torch.bmm(m.view(len(u), -1, outputs), u, out=v.view(len(u), -1, channels))
     return input_tiling.overlap_add(_transform(b, v)), du
 
@@ -111,7 +123,10 @@ def _make_transforms(dtype: torch.dtype) -> tuple[torch.Tensor, torch.Tensor, to
         at_infinity = np.eye(coefficients)[-1]
         return np.vstack([np.vander(_POINTS, coefficients, increasing=True), at_infinity])
 
-    a, g, b = evaluate(_OUTPUT_TILE), evaluate(_KERNEL), np.linalg.inv(evaluate(_INPUT_TILE))
+    a = evaluate(_OUTPUT_TILE)
+    g = evaluate(_KERNEL)
+    b = np.linalg.inv(evaluate(_INPUT_TILE))
+
     return (
         torch.tensor(np.kron(a, a), dtype=dtype),
         torch.tensor(np.kron(g, g), dtype=dtype),
@@ -130,9 +145,12 @@ class _Tiling:
     def __init__(
         self, images: int, shape: tuple[int, int], tiles: tuple[int, int], side: int, padding: tuple[int, ...]
     ) -> None:
-        self._images, self._shape, self._side = images, shape, side
+        self._images = images
+        self._shape = shape
+        self._side = side
         i, j, image, tile_row, tile_column = np.ogrid[:side, :side, :images, : tiles[0], : tiles[1]]
-        row, column = _OUTPUT_TILE * tile_row + i - padding[0], _OUTPUT_TILE * tile_column + j - padding[1]
+        row = _OUTPUT_TILE * tile_row + i - padding[0]
+        column = _OUTPUT_TILE * tile_column + j - padding[1]
         pixels = (image * shape[0] + row) * shape[1] + column
         inside = np.broadcast_to((row >= 0) & (row < shape[0]) & (column >= 0) & (column < shape[1]), pixels.shape)
         pixels = pixels[inside]
