@@ -8,6 +8,7 @@ WORKDIR /source
 RUN python -m venv /opt/hansa
 COPY constraints.txt pyproject.toml README.md LICENSE ./
 COPY src ./src
+COPY packaging/former_stubs.py ./packaging/
 ARG EXTRAS=""
 RUN /opt/hansa/bin/python -m pip install --constraint constraints.txt \
     ".[net,privacy,vertical,analytics,sklearn,console,oidc,otel,postgresql,s3${EXTRAS:+,$EXTRAS}]"

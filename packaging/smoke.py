@@ -94,8 +94,10 @@ def build_wheel(folder: Path) -> Path:
 def commit_source(folder: Path) -> str:
     """Commit the working tree's package to a new repository, and return its URL."""
     shutil.copytree(ROOT / "src", folder / "src", ignore=shutil.ignore_patterns("__pycache__"))
-    for name in ("pyproject.toml", "README.md", "LICENSE"):
-        shutil.copy(ROOT / name, folder)
+    (folder / "packaging").mkdir()
+    for name in ("pyproject.toml", "README.md", "LICENSE", "packaging/former_stubs.py"):
+        shutil.copy(ROOT / name, folder / name)
+
     git = ["git", "-c", "user.name=smoke", "-c", "user.email=smoke@example.org", "-c", "commit.gpgsign=false"]
     for arguments in (["init", "--quiet"], ["add", "."], ["commit", "--quiet", "--message", "Add the package"]):
         subprocess.run([*git, *arguments], cwd=folder, check=True)

@@ -1,2 +1,0 @@
-# An import path of 0.2.0; see hansa._compat.
-from hansa.config.registry import *
