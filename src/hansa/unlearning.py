@@ -20,7 +20,7 @@ import numpy.typing as npt
 from msgspec import structs
 
 from hansa import plan as plans
-from hansa.artifacts import party_states
+from hansa.artifacts import checkpoint_file, party_states
 from hansa.artifacts.ancestors import trace_run
 from hansa.artifacts.party_states import SavedStates
 from hansa.artifacts.saved_run import SavedRun, read_run
@@ -37,7 +37,7 @@ from hansa.data.raw import RawData
 from hansa.errors import ConfigError, QuorumNotReached, nearest
 from hansa.horizontal import FedEraser, PartyState, RoundState, Synchronous
 from hansa.learners.metrics import roc_auc
-from hansa.monitoring.run_folder import CHECKPOINT, add_ancestors, holds_run, retained_checkpoints
+from hansa.monitoring.run_folder import add_ancestors, holds_run, retained_checkpoints
 from hansa.plan import Plan
 from hansa.simulation.engine.network import FaultPlan
 from hansa.simulation.plan_data import load_data, split_for_plan
@@ -251,7 +251,7 @@ def _copy_checkpoint(folder: Path, out: Path, first_round: int) -> int:
     for name in ("plan.toml", "status.json", "metrics.jsonl"):
         shutil.copyfile(folder / name, out / name)
 
-    shutil.copyfile(usable[since], out / CHECKPOINT)
+    shutil.copyfile(usable[since], out / checkpoint_file.FILE)
     return since
 
 

@@ -17,7 +17,6 @@ from safetensors.numpy import load_file
 from torch import nn
 
 import hansa as hs
-from hansa._compat.lora import LegacyLoRA
 from hansa.artifacts import model_file
 from hansa.cli import main
 from hansa.core.examples import Examples
@@ -29,6 +28,7 @@ from hansa.core.update import Update
 from hansa.errors import ConfigError
 from hansa.learners import LoRA, Torch, TorchLoop
 from hansa.learners.torch.model import fingerprint, hf_checkpoint
+from hansa.learners.torch.model.legacy_lora import LegacyLoRA
 from hansa.testing import laws
 from tests.learners.transformer_bases import TOKENS, make_base, make_data, train
 

@@ -33,7 +33,10 @@ PUBLIC: Final = {
     "hansa.transfer": "hansa.distillation",
     "hansa.update": "hansa.core.update",
 }
-"""Documented paths. They stay valid without a warning, and a ``.pyi`` stub at each declares it to type checkers, which do not run import hooks."""
+"""Documented paths, which stay valid without a warning.
+
+Type checkers do not run import hooks, so ``packaging/former_stubs.py`` adds a stub for each path to the wheel.
+"""
 
 INTERNAL: Final = {
     "hansa.aggregation.averaging": "hansa.aggregation.weighted_mean",

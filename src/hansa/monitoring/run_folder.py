@@ -29,15 +29,13 @@ import os
 import platform
 import sys
 from collections.abc import Iterable, Mapping, Sequence
-from hashlib import blake2b
 from importlib.metadata import version
 from pathlib import Path
-from typing import Any, Final, final
+from typing import Any, final
 
 import msgspec
 
-from hansa._compat.run_folder import is_version_1
-from hansa.artifacts import formats, model_file, part_file, personal_models, prediction, result_table
+from hansa.artifacts import checkpoint_file, formats, model_file, part_file, personal_models, prediction, result_table
 from hansa.artifacts.records import RoundRecord, RunEnd, RunInfo, plain
 from hansa.artifacts.round_timing import RoundTiming
 from hansa.artifacts.saved_run import read_tail
@@ -51,12 +49,9 @@ from hansa.core.tensor import Array
 from hansa.core.update import Credit
 from hansa.data import FederatedData
 from hansa.data.readers.formats.csv_output import format_csv
-from hansa.errors import ConfigError, MessageError, ResumeError
+from hansa.errors import ConfigError, ResumeError
 from hansa.privacy.lineage import Ancestor
 from hansa.reporting.report import report
-
-CHECKPOINT: Final = "checkpoint.bin"
-"""The file name of the latest checkpoint."""
 
 
 @final
@@ -92,7 +87,7 @@ class RunFolder:
 
         self._records: list[RoundRecord] = []
         self._checkpoint_prefix = b""
-        self._hash = _hash(b"")
+        self._hash = checkpoint_file.start_checksum(b"")
         self._size = 0
         self._status: dict[str, Any] = {}
         self._lineage = ""
@@ -218,9 +213,8 @@ class RunFolder:
         with (self.path / "metrics.jsonl").open("ab") as lines:  # Windows cannot fsync a read-only file
             fsync(lines.fileno())
 
-        content = [self._size.to_bytes(_LENGTH_BYTES, "little"), self._hash.digest(), *snapshot]
-        content = [formats.CHECKPOINT.header(), _hash(*content).digest(), *content]
-        self._replace(CHECKPOINT, *content)
+        content = checkpoint_file.encode(snapshot, self._size, self._hash.digest())
+        self._replace(checkpoint_file.FILE, *content)
         if keep:
             self._replace(f"checkpoint-{history[-1].round}.bin", *content)
 
@@ -230,41 +224,25 @@ class RunFolder:
         Raises:
             ResumeError: the checkpoint is missing, corrupt or in a newer format.
         """
-        try:
-            raw = memoryview((self.path / CHECKPOINT).read_bytes())
-        except OSError:
-            raise ResumeError(f"{self.path} holds no checkpoint to resume from; restart the run from scratch") from None
-
-        raw = formats.CHECKPOINT.strip_header(raw, self.path / CHECKPOINT)
-        checksum = raw[:_CHECKSUM_BYTES]
-        content = raw[_CHECKSUM_BYTES:]
-        if len(content) < _LENGTH_BYTES + _CHECKSUM_BYTES or checksum != _hash(content).digest():
-            raise ResumeError(f"the checkpoint in {self.path} is damaged; restart the run from scratch")
-
-        if is_version_1(raw):
-            content = _upgrade(content, self.path)
-
-        size = int.from_bytes(content[:_LENGTH_BYTES], "little")
-        lines_checksum = content[_LENGTH_BYTES:][:_CHECKSUM_BYTES]
-
+        checkpoint = checkpoint_file.load(self.path)
         try:
             with (self.path / "metrics.jsonl").open("rb") as lines:
-                prefix = lines.read(size)
+                prefix = lines.read(checkpoint.log_size)
         except OSError:
             prefix = b""
 
-        if _hash(prefix).digest() != lines_checksum:
+        if checkpoint_file.start_checksum(prefix).digest() != checkpoint.log_checksum:
             raise ResumeError(
                 f"metrics.jsonl in {self.path} does not match the checkpoint; restore the file, or restart the run from scratch"
             )
 
         self._checkpoint_prefix = prefix
         self._records = [_decode_record(line) for line in prefix.splitlines()]
-        return content[_LENGTH_BYTES + _CHECKSUM_BYTES :], list(self._records)
+        return checkpoint.snapshot, list(self._records)
 
     def _rewrite(self, lines: bytes) -> None:
         """Replace the content of ``metrics.jsonl`` with ``lines``."""
-        self._hash = _hash(lines)
+        self._hash = checkpoint_file.start_checksum(lines)
         self._size = len(lines)
         self._replace("metrics.jsonl", lines)
 
@@ -277,18 +255,6 @@ class RunFolder:
             fsync(out.fileno())
 
         replace_file(temporary, self.path / name)
-
-
-def _upgrade(content: memoryview, folder: Path) -> memoryview:
-    """Convert a version 1 checkpoint, whose length field had 8 bytes, to the current format."""
-    from hansa._compat.checkpoint import upgrade_snapshot  # imports the simulator
-
-    try:
-        snapshot = upgrade_snapshot(content[8 + _CHECKSUM_BYTES :])
-    except MessageError as error:
-        raise ResumeError(f"the checkpoint in {folder} is damaged: {error}; restart the run from scratch") from None
-
-    return memoryview(b"".join([content[:8], bytes(_LENGTH_BYTES - 8), content[8:][:_CHECKSUM_BYTES], snapshot]))
 
 
 def add_baselines(folder: Path, baselines: Mapping[str, Mapping[str, float]]) -> None:
@@ -337,7 +303,7 @@ _RESULTS = (
     "states.bin",
     "messages.json",
     "report.html",
-    CHECKPOINT,
+    checkpoint_file.FILE,
     BUNDLE_FILE,
 )
 """Files that a new run must delete because it does not overwrite them at the start."""
@@ -364,18 +330,6 @@ def numbered(path: Path) -> Path:
     stem = path.name.removesuffix("*")
     suffixes = [entry.name.removeprefix(stem) for entry in path.parent.glob(f"{stem}*")]
     return path.with_name(f"{stem}{1 + max((int(entry) for entry in suffixes if entry.isdecimal()), default=0)}")
-
-
-_CHECKSUM_BYTES = 16
-_LENGTH_BYTES = 16
-"""Width in bytes of the checkpoint's length field, chosen to keep the tensors after it 16-byte aligned."""
-
-
-def _hash(*content: bytes | memoryview) -> blake2b:
-    state = blake2b(digest_size=_CHECKSUM_BYTES)
-    for piece in content:
-        state.update(piece)
-    return state
 
 
 def environment() -> dict[str, Any]:

@@ -31,7 +31,6 @@ from typing import Final, Protocol, cast, final
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from hansa._compat.home.audit_log import ARCHIVE
 from hansa.core.platforms import fsync
 from hansa.crypto.transparency.merkle_tree import MerkleTree
 from hansa.crypto.transparency.signed_note import Checkpoint, sign_checkpoint
@@ -41,8 +40,6 @@ from hansa.deployment.audit_log.reader import (
     MAX_LINE,
     ZERO_HASH,
     Head,
-    complete_lines_size,
-    file_hash,
     is_legacy,
     line_hash,
     name_of,
@@ -51,9 +48,7 @@ from hansa.deployment.audit_log.reader import (
     require,
     require_reached,
     require_supported,
-    require_unsigned,
     store_error,
-    verify_legacy,
 )
 from hansa.deployment.identity.files import write_private
 from hansa.deployment.process.disk import sync
@@ -381,30 +376,6 @@ class AuditLog:
     def _require_usable(self) -> None:
         if self._broken:
             raise StoreError(f"{self.path}: cannot append to the audit log: {self._broken}; reopen it")
-
-
-def continue_legacy_log(path: Path, folder: Path, key: Ed25519PrivateKey, now: float) -> list[str]:
-    """Verify a log of format 1, and write a copy of it and a new log that continues it into ``folder``.
-
-    Returns the names of the files, in an order in which a reader finds a valid log after each has been installed.
-
-    Raises:
-        AuditError: the log was altered.
-        StoreError, OSError: a file cannot be read or written.
-    """
-    require_unsigned(path)
-    head, _ = verify_legacy(path, signer=key.public_key(), end=complete_lines_size(path))
-    digest = file_hash(path)
-    archive = path.with_name(ARCHIVE)
-    if archive.exists() and file_hash(archive) != digest:
-        raise AuditError(f"{archive} holds another log than {path.name}, and is not overwritten; move it away")
-
-    write_private(folder / ARCHIVE, b"")
-    shutil.copyfile(path, folder / ARCHIVE)
-    opening = {"continues": ARCHIVE, "continues_head": str(head), "continues_sha256": digest}
-    AuditLog(folder / path.name, lambda: now, key=key, opening=opening).close()
-
-    return [ARCHIVE, HEAD_FILE, path.name]
 
 
 def detach(path: Path, confirm: Callable[[], None]) -> None:

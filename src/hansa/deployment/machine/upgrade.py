@@ -15,15 +15,19 @@ import sqlite3
 from collections.abc import Iterator
 from pathlib import Path
 
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
+from hansa._compat.home.audit_log import ARCHIVE
 from hansa._compat.home.schema import is_legacy_database
 from hansa.deployment.audit_log import reader
-from hansa.deployment.audit_log.writer import AuditLog, continue_legacy_log
+from hansa.deployment.audit_log.writer import AuditLog
 from hansa.deployment.identity.authority import Authority
 from hansa.deployment.identity.credentials import Credentials, mark_home
+from hansa.deployment.identity.files import write_private
 from hansa.deployment.machine import staging
 from hansa.deployment.machine.settings import load_hub, load_node
 from hansa.deployment.process.disk import reason, sync
-from hansa.errors import HansaError, StoreError
+from hansa.errors import AuditError, HansaError, StoreError
 
 
 def upgrade_home(home: Path, now: float, *, restoring: bool = False) -> bool:
@@ -97,7 +101,7 @@ def _convert(credentials: Credentials, database: Path, folder: Path, now: float,
 
     log = home / reader.LOG_FILE
     if reader.is_legacy(log):
-        names = continue_legacy_log(log, folder, credentials.sealing.sign, now)
+        names = _continue_legacy_log(log, folder, credentials.sealing.sign, now)
     elif log.exists():  # 0.2.0 began it after the old one was moved away
         AuditLog(_copy_of_log(log, folder), lambda: now, key=credentials.sealing.sign).close()
 
@@ -106,6 +110,31 @@ def _convert(credentials: Credentials, database: Path, folder: Path, now: float,
 
     convert_database(database, folder / database.name, now, restoring=restoring)
     return [database.name, *(f"spool/{file.name}" for file in sorted((folder / "spool").iterdir())), *names]
+
+
+def _continue_legacy_log(path: Path, folder: Path, key: Ed25519PrivateKey, now: float) -> list[str]:
+    """Verify a log of format 1, and write a copy of it and a new log that continues it into ``folder``.
+
+    Returns the names of the files, in an order in which a reader finds a valid log after each has been installed.
+
+    Raises:
+        AuditError: the log was altered.
+        StoreError, OSError: a file cannot be read or written.
+    """
+    reader.require_unsigned(path)
+    head, _ = reader.verify_legacy(path, signer=key.public_key(), end=reader.complete_lines_size(path))
+    digest = reader.file_hash(path)
+    archive = path.with_name(ARCHIVE)
+    if archive.exists() and reader.file_hash(archive) != digest:
+        raise AuditError(f"{archive} holds another log than {path.name}, and is not overwritten; move it away")
+
+    # The empty file fixes the permissions, which the copy keeps.
+    write_private(folder / ARCHIVE, b"")
+    shutil.copyfile(path, folder / ARCHIVE)
+
+    opening = {"continues": ARCHIVE, "continues_head": str(head), "continues_sha256": digest}
+    AuditLog(folder / path.name, lambda: now, key=key, opening=opening).close()
+    return [ARCHIVE, reader.HEAD_FILE, path.name]
 
 
 def _copy_of_log(log: Path, folder: Path) -> Path:

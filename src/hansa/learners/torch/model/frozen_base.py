@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from torch import nn
 
-from hansa._compat import lora as legacy
 from hansa.core.params import Layout, Params
 from hansa.core.rng import Key
 from hansa.learners.torch.global_rng import seed_from
@@ -15,6 +14,7 @@ from hansa.learners.torch.model.fingerprint import (
     lacks_weights_digest,
     require_same_frozen,
 )
+from hansa.learners.torch.model.legacy_lora import LegacyLoRA
 from hansa.learners.torch.model.loading import ModelSpec, build
 from hansa.learners.torch.model.lora import LoRA
 from hansa.learners.torch.model.module import LRUCache, get_frozen_seed
@@ -31,7 +31,7 @@ def init_lora(model: LoRA, rng: Key) -> Params:
 def select_factory(model: ModelSpec, layout: Layout) -> ModelSpec:
     """Return ``model`` as the release that wrote ``layout`` built it."""
     if isinstance(model, LoRA) and has_tensor_digest(layout.frozen):
-        return legacy.LegacyLoRA(model)
+        return LegacyLoRA(model)
     return model
 
 
