@@ -36,7 +36,10 @@ MIN_THREAD_SECONDS: Final = 0.003
 MIN_FORK_SECONDS: Final = 0.025
 """The smallest share of work that pays for a fork and its copy-on-write page faults."""
 _GRACE_SECONDS: Final = 5.0
+"""The part of a child's timeout that does not depend on the amount of work."""
 _CPU_QUOTA: Final = Path("/sys/fs/cgroup/cpu.max")
+_ADDRESS_SPACE_PER_CORE: Final = 1 << 30
+"""Under a limit on the address space, the bytes that each core needs. A thread's stack and malloc arena take 72 MB."""
 
 
 def count_cores() -> int:
@@ -56,9 +59,9 @@ def count_cores() -> int:
         import resource
 
         cores = len(os.sched_getaffinity(0))
-        address_space = resource.getrlimit(resource.RLIMIT_AS)[0]
-        if address_space != resource.RLIM_INFINITY:  # each thread's stack and malloc arena reserve about 72 MB of it
-            cores = min(cores, max(1, address_space >> 30))
+        address_space, _ = resource.getrlimit(resource.RLIMIT_AS)
+        if address_space != resource.RLIM_INFINITY:
+            cores = min(cores, max(1, address_space // _ADDRESS_SPACE_PER_CORE))
 
         with suppress(OSError, ValueError):  # no cgroup v2, or the quota is "max"
             quota, period = map(int, _CPU_QUOTA.read_text(encoding="ascii").split())
@@ -78,8 +81,8 @@ def compute_in_threads(function: Callable[[slice], Array], count: int, seconds: 
     # Short slices from a common queue keep a busy core from delaying the others.
     slices = _split_rows(count, seconds / MIN_THREAD_SECONDS)
     queue = deque(slices)
-    results = dict[int, Array]()
-    threads = list[threading.Thread]()
+    results: dict[int, Array] = {}
+    threads: list[threading.Thread] = []
 
     def work() -> None:
         with suppress(Exception):  # the queue is empty, or the caller repeats the slice and raises its error
@@ -99,7 +102,12 @@ def compute_in_threads(function: Callable[[slice], Array], count: int, seconds: 
         for thread in threads:
             thread.join()
 
-    return np.concatenate([results[rows.start] if rows.start in results else function(rows) for rows in slices])
+    # A slice without a result failed in its thread. Repeating it here raises its error in the caller.
+    for rows in slices:
+        if rows.start not in results:
+            results[rows.start] = function(rows)
+
+    return np.concatenate([results[rows.start] for rows in slices])
 
 
 def compute_in_forks(function: Callable[[slice], Array], count: int, width: int, seconds: float) -> Array:
@@ -114,18 +122,21 @@ def compute_in_forks(function: Callable[[slice], Array], count: int, width: int,
         count, seconds: as in :func:`compute_in_threads`.
         width: the bytes per row.
     """
-    first, *others = _split_rows(count, _limit_to_cores(seconds / MIN_FORK_SECONDS) if CAN_FORK else 1)
+    processes = _limit_to_cores(seconds / MIN_FORK_SECONDS) if CAN_FORK else 1
+    first, *others = _split_rows(count, processes)
     if not others:
         return function(first)
 
-    output = np.frombuffer(mmap.mmap(-1, count * width), np.uint8).reshape(count, width)
-    children = list[_Child]()
+    shared_memory = mmap.mmap(-1, count * width)
+    output = np.frombuffer(shared_memory, np.uint8).reshape(count, width)
+    children: list[_Child] = []
     start = time.monotonic()
     try:
         with suppress(OSError):  # a resource limit allows no more processes
             for rows in others:
                 children.append(_Child(function, rows, output))
         output[first] = function(first)
+
         # A child can inherit a lock that another thread held during the fork, and would then wait forever.
         timeout = _GRACE_SECONDS + 10 * (time.monotonic() - start)
         finished = [child.rows for child in children if child.wait(timeout)]
@@ -141,13 +152,17 @@ def compute_in_forks(function: Callable[[slice], Array], count: int, width: int,
 
 
 def _limit_to_cores(parts: float) -> int:
-    return min(int(parts), count_cores()) if parts >= 2 else 1
+    """Return the number of workers for a job that is worth splitting into ``parts``."""
+    if parts >= 2:
+        return min(int(parts), count_cores())
+    return 1
 
 
 def _split_rows(count: int, max_parts: float) -> list[slice]:
     """Split ``range(count)`` evenly into at most ``max_parts`` slices, but at least one."""
     parts = max(1, min(count, int(max_parts)))
-    return [slice(start, stop) for start, stop in pairwise(count * part // parts for part in range(parts + 1))]
+    boundaries = [count * part // parts for part in range(parts + 1)]
+    return [slice(start, stop) for start, stop in pairwise(boundaries)]
 
 
 class _Child:
@@ -163,7 +178,7 @@ class _Child:
                 warnings.simplefilter("ignore")  # Python and JAX warn of the deadlock that the timeout handles
                 self._pid = os.fork()
 
-                if not self._pid:
+                if self._pid == 0:  # the child, which must never return to the caller
                     try:
                         gc.disable()  # never finalize the parent's garbage
                         output[rows] = function(rows)

@@ -34,6 +34,8 @@ def bound_data(nonce: bytes, channel_key: bytes, plan: str = "") -> bytes:
     """
     if len(nonce) != NONCE_BYTES:
         raise TrustError(f"a nonce has {NONCE_BYTES} bytes, not {len(nonce)}")
+
+    # Each part is hashed separately, so that no bytes can move from one part to the next.
     parts = (_DOMAIN, nonce, channel_key, plan.encode())
     return hashlib.sha512(b"".join(hashlib.sha512(part).digest() for part in parts)).digest()
 

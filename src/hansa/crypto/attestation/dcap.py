@@ -26,6 +26,7 @@ from cryptography.hazmat.primitives.asymmetric.utils import encode_dss_signature
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat, load_der_public_key
 
 from hansa.crypto.attestation.vendor_chain import (
+    ECDSA_SHA256,
     Certificate,
     decode_oid,
     parse_der,
@@ -43,13 +44,30 @@ MAX_QUOTE: Final = 1 << 14
 """The maximum size of a quote in bytes; a real one has about 5,000."""
 HEADER_BYTES: Final = 48
 """The size of a quote's header in bytes."""
-_QE_REPORT_BYTES: Final = 384  # size of an SGX report body
-# certification data types
-_QE_REPORT_DATA_TYPE = 6
-_PEM_CHAIN = 5
-_ECDSA_P256_SHA256: Final = "1.2.840.10045.4.3.2"
-_SGX_EXTENSION_OID: Final = "1.2.840.113741.1.13.1"
+_SIGNATURE_BYTES: Final = 64
+_KEY_BYTES: Final = 64
 _TCB_SIGNER_NAME: Final = b"Intel SGX TCB Signing"
+_DER_SEQUENCE: Final = 0x30
+
+# The QE report is an SGX report body, of which these fields are checked.
+_QE_REPORT_BYTES: Final = 384
+_MISCSELECT: Final = slice(16, 20)
+_ATTRIBUTES: Final = slice(48, 64)
+_MRSIGNER: Final = slice(128, 160)
+_ISVPRODID: Final = slice(256, 258)
+_ISVSVN: Final = slice(258, 260)
+_KEY_DIGEST: Final = slice(320, 352)  # the first half of the report data
+
+# Types of certification data.
+_PEM_CHAIN: Final = 5
+_QE_REPORT_DATA_TYPE: Final = 6
+
+# The SGX extension of a PCK certificate, and the OID suffixes of its fields.
+_SGX_EXTENSION_OID: Final = "1.2.840.113741.1.13.1"
+_TCB: Final = "2"  # holds the security versions of 16 components, 2.1 to 2.16, and the next field
+_PCE_SVN: Final = "2.17"
+_PCE_ID: Final = "3"
+_FMSPC: Final = "4"
 
 
 @final
@@ -60,27 +78,28 @@ class Layout:
     Args:
         name: its name in errors.
         prefix: the header's prefix: version, attestation key type and TEE type.
-        body: the size of the report body.
+        body_bytes: the size of the report body.
+        tcb_info_id, qe_identity_id: the expected ``id`` of these two documents in the collateral.
         nested: whether the QE's certification data has its own envelope, as from version 4.
-        statements: the expected ``id`` of the TCB info and of the QE identity.
-        kind: the body descriptor (type and size) that precedes the body from version 5.
+        body_descriptor: the body's type and size, which precede it from version 5.
     """
 
     name: str
     prefix: bytes
-    body: int
+    body_bytes: int
+    tcb_info_id: str
+    qe_identity_id: str
     nested: bool
-    statements: tuple[str, str]
-    kind: bytes = b""
+    body_descriptor: bytes = b""
 
     @property
-    def start(self) -> int:
+    def body_offset(self) -> int:
         """The offset of the report body."""
-        return HEADER_BYTES + len(self.kind)
+        return HEADER_BYTES + len(self.body_descriptor)
 
     def matches(self, quote: bytes) -> bool:
         """Return whether a quote has this format."""
-        return quote.startswith(self.prefix) and quote[HEADER_BYTES : self.start] == self.kind
+        return quote.startswith(self.prefix) and quote[HEADER_BYTES : self.body_offset] == self.body_descriptor
 
 
 @final
@@ -114,13 +133,13 @@ class VerifiedQuote:
         body: the report body.
         versions: the security version numbers in the PCK certificate, by OID suffix ``"2.1"`` to ``"2.17"``.
         tcb: Intel's TCB info for this platform.
-        enclave: the TCB status of the quoting enclave.
+        qe_status: the TCB status of the quoting enclave.
     """
 
     body: bytes
     versions: Mapping[str, int]
     tcb: Mapping[str, Any]
-    enclave: str
+    qe_status: str
 
 
 @final
@@ -130,11 +149,11 @@ class _Quote:
 
     signed: bytes
     signature: bytes
-    key: bytes
-    enclave: bytes
-    enclave_signature: bytes
-    enclave_data: bytes
-    chain: list[bytes]
+    attestation_key: bytes
+    qe_report: bytes
+    qe_signature: bytes
+    qe_authentication_data: bytes
+    pck_chain: list[bytes]
 
 
 def read_collateral(text: str) -> Collateral:
@@ -176,31 +195,46 @@ def verify_quote(
     Raises:
         TrustError: a signature is invalid, or a part is expired, revoked or for another platform.
     """
+    # Follow the signatures from Intel's root down to the quote.
     parts = _parse_quote(quote, layout)
-    pck, *issuers = verify_chain(parts.chain, roots, at)
-    _verify_raw(pck.key, parts.enclave_signature, parts.enclave)
-    if parts.enclave[320:352] != hashlib.sha256(parts.key + parts.enclave_data).digest():
+    pck, *pck_issuers = verify_chain(parts.pck_chain, roots, at)
+    _verify_raw(pck.key, parts.qe_signature, parts.qe_report)
+    key_digest = hashlib.sha256(parts.attestation_key + parts.qe_authentication_data).digest()
+    if parts.qe_report[_KEY_DIGEST] != key_digest:
         raise TrustError("the quoting enclave does not vouch for the quote's key")
-    _verify_raw(_public_key(parts.key), parts.signature, parts.signed)
+    _verify_raw(_public_key(parts.attestation_key), parts.signature, parts.signed)
 
     signer, *signer_issuers = verify_chain(collateral.issuers, roots, at)
     if _TCB_SIGNER_NAME not in signer.subject:
         raise TrustError("the collateral is not signed by Intel's TCB signing key")
-    if (len(issuers), len(signer_issuers)) != (2, 1):  # the collateral has no CRL for any further intermediate CA
+
+    # The collateral has the CRLs of the PCK's CA and of the root, and none for any further intermediate CA.
+    if len(pck_issuers) != 2 or len(signer_issuers) != 1:
         raise TrustError("the evidence has an issuer that no CRL in the collateral covers")
-    _require_unrevoked(pck, issuers[0], collateral.pck_crl, at)
-    _require_unrevoked(issuers[0], issuers[-1], collateral.root_crl, at)
-    _require_unrevoked(signer, signer_issuers[-1], collateral.root_crl, at)
-    tcb = _verify_document(collateral.tcb_info, collateral.tcb_info_signature, signer, layout.statements[0], at)
-    identity = _verify_document(
-        collateral.qe_identity, collateral.qe_identity_signature, signer, layout.statements[1], at
+    pck_ca, pck_root = pck_issuers
+    (signer_root,) = signer_issuers
+    _require_unrevoked(pck, pck_ca, collateral.pck_crl, at)
+    _require_unrevoked(pck_ca, pck_root, collateral.root_crl, at)
+    _require_unrevoked(signer, signer_root, collateral.root_crl, at)
+
+    tcb = _verify_document(collateral.tcb_info, collateral.tcb_info_signature, signer, layout.tcb_info_id, at)
+    qe_identity = _verify_document(
+        collateral.qe_identity, collateral.qe_identity_signature, signer, layout.qe_identity_id, at
     )
 
     fields = _parse_sgx_extension(pck.extensions.get(_SGX_EXTENSION_OID, b""))
-    if (fields.get("4"), fields.get("3")) != (bytes.fromhex(tcb["fmspc"]), bytes.fromhex(tcb["pceId"])):
+    fmspc = bytes.fromhex(tcb["fmspc"])
+    pce_id = bytes.fromhex(tcb["pceId"])
+    if fields.get(_FMSPC) != fmspc or fields.get(_PCE_ID) != pce_id:
         raise TrustError("the collateral is for another platform: FMSPC or PCE ID mismatch")
-    versions = {name: int.from_bytes(value, "big") for name, value in fields.items() if name.startswith("2.")}
-    return VerifiedQuote(parts.signed[layout.start :], versions, tcb, _check_qe_identity(parts.enclave, identity))
+
+    versions = {name: int.from_bytes(value, "big") for name, value in fields.items() if name.startswith(f"{_TCB}.")}
+    return VerifiedQuote(
+        body=parts.signed[layout.body_offset :],
+        versions=versions,
+        tcb=tcb,
+        qe_status=_check_qe_identity(parts.qe_report, qe_identity),
+    )
 
 
 @reading_collateral()
@@ -217,19 +251,23 @@ def require_statuses(
     Raises:
         TrustError: a status is not accepted.
     """
-    firmware = "unknown"
+    platform_status = "unknown"
     for level in quote.tcb["tcbLevels"]:
         minimum = level["tcb"]
-        if (
-            all(quote.versions[f"2.{n}"] >= part["svn"] for n, part in enumerate(minimum["sgxtcbcomponents"], 1))
-            and quote.versions["2.17"] >= minimum["pcesvn"]
-            and meets_level(minimum)
-        ):
-            firmware = str(level["tcbStatus"])
+        if _pck_meets_level(quote.versions, minimum) and meets_level(minimum):
+            platform_status = str(level["tcbStatus"])
             break
 
-    for status in (quote.enclave, firmware):
-        require_status(status, accepted)
+    require_status(quote.qe_status, accepted)
+    require_status(platform_status, accepted)
+
+
+def _pck_meets_level(versions: Mapping[str, int], minimum: Mapping[str, Any]) -> bool:
+    """Return whether every security version in the PCK certificate reaches a TCB level's minimum."""
+    components = enumerate(minimum["sgxtcbcomponents"], start=1)
+    if not all(versions[f"{_TCB}.{number}"] >= component["svn"] for number, component in components):
+        return False
+    return bool(versions[_PCE_SVN] >= minimum["pcesvn"])
 
 
 def require_status(status: str, accepted: Sequence[str]) -> None:
@@ -261,30 +299,32 @@ def _parse_quote(quote: bytes, layout: Layout) -> _Quote:
     def take_int(length: int) -> int:
         return int.from_bytes(take(length), "little")
 
-    signed = take(layout.start + layout.body)
-    _ = take(4)
-    signature = take(64)
-    key = take(64)
+    signed = take(layout.body_offset + layout.body_bytes)
+    take(4)  # the size of everything that follows
+    signature = take(_SIGNATURE_BYTES)
+    attestation_key = take(_KEY_BYTES)
 
     if layout.nested:
         if take_int(2) != _QE_REPORT_DATA_TYPE:
             raise TrustError("the quote's key is not certified by a quoting enclave")
-        take(4)
+        take(4)  # the size of the envelope's content
 
-    enclave = take(_QE_REPORT_BYTES)
-    enclave_signature = take(64)
-    enclave_data = take(take_int(2))
+    qe_report = take(_QE_REPORT_BYTES)
+    qe_signature = take(_SIGNATURE_BYTES)
+    qe_authentication_data = take(take_int(2))
+
     if take_int(2) != _PEM_CHAIN:
         raise TrustError("the quote lacks the certificates of its processor")
+    pem = take(take_int(4)).decode("latin-1")
 
     return _Quote(
-        signed,
-        signature,
-        key,
-        enclave,
-        enclave_signature,
-        enclave_data,
-        parse_pem_chain(take(take_int(4)).decode("latin-1")),
+        signed=signed,
+        signature=signature,
+        attestation_key=attestation_key,
+        qe_report=qe_report,
+        qe_signature=qe_signature,
+        qe_authentication_data=qe_authentication_data,
+        pck_chain=parse_pem_chain(pem),
     )
 
 
@@ -299,8 +339,9 @@ def _public_key(point: bytes) -> bytes:
 
 def _verify_raw(key: bytes, signature: bytes, signed: bytes) -> None:
     """Verify a raw ECDSA signature: r and s, 32 bytes each."""
-    der_signature = encode_dss_signature(int.from_bytes(signature[:32], "big"), int.from_bytes(signature[32:], "big"))
-    verify_signature(key, _ECDSA_P256_SHA256, der_signature, signed)
+    r = int.from_bytes(signature[:32], "big")
+    s = int.from_bytes(signature[32:], "big")
+    verify_signature(key, ECDSA_SHA256, encode_dss_signature(r, s), signed)
 
 
 def _require_unrevoked(certificate: Certificate, issuer: Certificate, crl_der: bytes, at: datetime) -> None:
@@ -325,14 +366,15 @@ def _verify_document(
 ) -> dict[str, Any]:
     """Verify and parse a TCB info or QE identity document."""
     _verify_raw(signer.key, signature, text)
-    statement: dict[str, Any] = json.loads(text)
-    actual_id = statement.get("id")
+    document: dict[str, Any] = json.loads(text)
+
+    actual_id = document.get("id")
     if actual_id != expected_id:  # early versions, also signed by Intel, have no id
         raise TrustError(f"the collateral is for {actual_id}, not {expected_id}")
-    if not datetime.fromisoformat(statement["issueDate"]) <= at <= datetime.fromisoformat(statement["nextUpdate"]):
+    if not datetime.fromisoformat(document["issueDate"]) <= at <= datetime.fromisoformat(document["nextUpdate"]):
         raise TrustError("the collateral is out of date; fetch it again")
 
-    return statement
+    return document
 
 
 def apply_mask(value: bytes, mask: str) -> bytes:
@@ -342,29 +384,35 @@ def apply_mask(value: bytes, mask: str) -> bytes:
 
 def level_status(levels: Sequence[Mapping[str, Any]], version: int) -> str:
     """Return the status of the first TCB level that a security version meets."""
-    return next((str(level["tcbStatus"]) for level in levels if version >= level["tcb"]["isvsvn"]), "unknown")
+    for level in levels:
+        if version >= level["tcb"]["isvsvn"]:
+            return str(level["tcbStatus"])
+    return "unknown"
 
 
 def _check_qe_identity(report: bytes, identity: Mapping[str, Any]) -> str:
     """Check the quoting enclave against Intel's QE identity, and return its TCB status."""
     if (
-        apply_mask(report[16:20], identity["miscselectMask"]) != bytes.fromhex(identity["miscselect"])
-        or apply_mask(report[48:64], identity["attributesMask"]) != bytes.fromhex(identity["attributes"])
-        or report[128:160] != bytes.fromhex(identity["mrsigner"])
-        or int.from_bytes(report[256:258], "little") != identity["isvprodid"]
+        apply_mask(report[_MISCSELECT], identity["miscselectMask"]) != bytes.fromhex(identity["miscselect"])
+        or apply_mask(report[_ATTRIBUTES], identity["attributesMask"]) != bytes.fromhex(identity["attributes"])
+        or report[_MRSIGNER] != bytes.fromhex(identity["mrsigner"])
+        or int.from_bytes(report[_ISVPRODID], "little") != identity["isvprodid"]
     ):
         raise TrustError("QE identity mismatch: the quote was not signed by Intel's quoting enclave")
-    return level_status(identity["tcbLevels"], int.from_bytes(report[258:260], "little"))
+
+    return level_status(identity["tcbLevels"], int.from_bytes(report[_ISVSVN], "little"))
 
 
-def _parse_sgx_extension(extension: bytes, prefix: str = _SGX_EXTENSION_OID) -> dict[str, bytes]:
+def _parse_sgx_extension(extension: bytes) -> dict[str, bytes]:
     """Return the values of the PCK certificate's SGX extension by OID suffix: ``"4"``, or ``"2.17"`` if nested."""
     values: dict[str, bytes] = {}
-    for entry in (entry for sequence in parse_der(extension) for entry in parse_der(sequence.content)):
-        name, value = parse_der(entry.content)
-        if value.tag == 0x30 and decode_oid(name.content) == f"{prefix}.2":
-            values |= _parse_sgx_extension(value.encoded, prefix)
-        else:
-            values[decode_oid(name.content).removeprefix(f"{prefix}.")] = value.content
+    for sequence in parse_der(extension):
+        for entry in parse_der(sequence.content):
+            name, value = parse_der(entry.content)
+            oid = decode_oid(name.content)
+            if value.tag == _DER_SEQUENCE and oid == f"{_SGX_EXTENSION_OID}.{_TCB}":
+                values |= _parse_sgx_extension(value.encoded)
+            else:
+                values[oid.removeprefix(f"{_SGX_EXTENSION_OID}.")] = value.content
 
     return values

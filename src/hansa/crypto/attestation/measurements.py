@@ -23,7 +23,12 @@ def require_measurements(
     """
     if not accepted:
         raise ConfigError("measurements is empty, so no machine can pass; list the accepted ones")
-    for digest in (*accepted, *(value for values in registers for value in values)):
+
+    digests = list(accepted)
+    for register_values in registers:
+        digests.extend(register_values)
+
+    for digest in digests:
         if not re.fullmatch(f"[0-9a-f]{{{digits}}}", digest):
             raise ConfigError(
                 f"measurements or registers hold {digest[:100]!a}, which is not {digits} hexadecimal digits"

@@ -26,7 +26,7 @@ from cryptography.hazmat.primitives.asymmetric.utils import encode_dss_signature
 
 from hansa.crypto.attestation.cbor import read_cbor, write_bytes
 from hansa.crypto.attestation.measurements import require_measurements
-from hansa.crypto.attestation.vendor_chain import verify_chain, verify_signature
+from hansa.crypto.attestation.vendor_chain import ECDSA_SHA384, verify_chain, verify_signature
 from hansa.errors import ConfigError, TrustError
 
 AWS_ROOTS: Final[Mapping[str, str]] = {
@@ -37,7 +37,7 @@ MAX_DOCUMENT: Final = 1 << 14
 """The maximum size of a document in bytes; a real one has about 5,000."""
 _PROTECTED: Final = bytes.fromhex("a1013822")  # the algorithm is ECDSA with SHA-384
 _SIGN1: Final = b"\xd2"  # the COSE_Sign1 tag, which AWS omits
-_ECDSA_P384_SHA384: Final = "1.2.840.10045.4.3.3"
+_SIG_STRUCTURE_PREFIX: Final = b"\x84\x6aSignature1"  # a CBOR array of four items, and the first of them
 _SCALAR_BYTES: Final = 48  # the size of each of r and s
 _REGISTERS: Final = 16
 _DEBUG_PCR: Final = "00" * 48
@@ -118,10 +118,13 @@ def verify_nitro(
     """
     payload, signature = _parse_cose_sign1(document)
     fields = read_document(payload)
-    signer = verify_chain([fields.certificate, *reversed(fields.issuers)], roots, at)[0]
-    r_and_s = (int.from_bytes(signature[start : start + _SCALAR_BYTES]) for start in (0, _SCALAR_BYTES))
-    signed = b"\x84\x6aSignature1" + write_bytes(_PROTECTED) + write_bytes(b"") + write_bytes(payload)
-    verify_signature(signer.key, _ECDSA_P384_SHA384, encode_dss_signature(*r_and_s), signed)
+    signer, *_ = verify_chain([fields.certificate, *reversed(fields.issuers)], roots, at)
+
+    r = int.from_bytes(signature[:_SCALAR_BYTES])
+    s = int.from_bytes(signature[_SCALAR_BYTES:])
+    external_data = b""
+    signed = _SIG_STRUCTURE_PREFIX + write_bytes(_PROTECTED) + write_bytes(external_data) + write_bytes(payload)
+    verify_signature(signer.key, ECDSA_SHA384, encode_dss_signature(r, s), signed)
     if fields.data != data:
         raise TrustError("the document is bound to another nonce, connection or plan; ask the machine for a new one")
 

@@ -21,25 +21,28 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Final, final
+from typing import Final, NamedTuple, final
 
 from cryptography.hazmat.primitives.asymmetric.utils import encode_dss_signature
 
 from hansa.crypto.attestation.measurements import require_measurements
-from hansa.crypto.attestation.vendor_chain import verify_chain, verify_signature
+from hansa.crypto.attestation.vendor_chain import ECDSA_SHA384, verify_chain, verify_signature
 from hansa.errors import TrustError
 
 NVIDIA_ROOTS: Final[Mapping[str, str]] = {
     "a90c4eb5acfd3e3d03a25db6a26b84f720ad0503196c627c21ddd48dd85b06a4": "NVIDIA Device Identity"
 }
 """NVIDIA's root key, by the SHA-256 of the public key."""
-_REQUEST_BYTES = 37
-_SIGNATURE_BYTES = 96
-_GET_MEASUREMENTS, _MEASUREMENTS = (
-    bytes.fromhex("11e0"),
-    bytes.fromhex("1160"),
-)  # SPDM version 1.1, then the message code
-_ECDSA_P384_SHA384: Final = "1.2.840.10045.4.3.3"
+
+# A message starts with the SPDM version, 1.1, and the message code.
+_GET_MEASUREMENTS: Final = bytes.fromhex("11e0")
+_MEASUREMENTS: Final = bytes.fromhex("1160")
+
+_REQUEST_BYTES: Final = 37
+_REQUEST_NONCE: Final = slice(4, 36)
+_RESPONSE_NONCE_BYTES: Final = 32
+_SCALAR_BYTES: Final = 48  # the size of each of r and s
+_FIRMWARE_ID_BYTES: Final = 48
 _FIRMWARE_ID_OID: Final = "2.23.133.5.4.1"  # the DICE extension that identifies the firmware
 _FIRMWARE_ID_FIELD: Final = 20  # the opaque-data field that identifies the signing firmware
 
@@ -61,6 +64,16 @@ class GpuPolicy:
 
     def __post_init__(self) -> None:
         require_measurements([digest for accepted in self.measurements.values() for digest in accepted])
+
+
+class _Report(NamedTuple):
+    """The fields of a report that are checked."""
+
+    nonce: bytes
+    measurement_record: bytes
+    opaque_data: bytes
+    signed: bytes
+    signature: bytes
 
 
 def verify_gpu(
@@ -86,31 +99,61 @@ def verify_gpu(
     Raises:
         TrustError: verification failed; the message gives the first reason.
     """
-    response = report[_REQUEST_BYTES:]
-    if report[:2] != _GET_MEASUREMENTS or response[:2] != _MEASUREMENTS:
-        raise TrustError("the evidence is not an NVIDIA GPU attestation report")
+    fields = _parse_report(report)
+    r = int.from_bytes(fields.signature[:_SCALAR_BYTES], "big")
+    s = int.from_bytes(fields.signature[_SCALAR_BYTES:], "big")
+    certificate, *_ = verify_chain(chain, roots, at)
+    verify_signature(certificate.key, ECDSA_SHA384, encode_dss_signature(r, s), fields.signed)
 
-    record_end = 8 + int.from_bytes(response[5:8], "little")
-    opaque_end = record_end + 34 + int.from_bytes(response[record_end + 32 : record_end + 34], "little")
-    if len(response) < opaque_end + _SIGNATURE_BYTES:
-        raise TrustError("the GPU's report is truncated")
-
-    signature = response[opaque_end : opaque_end + _SIGNATURE_BYTES]
-    der_signature = encode_dss_signature(int.from_bytes(signature[:48], "big"), int.from_bytes(signature[48:], "big"))
-    certificate = verify_chain(chain, roots, at)[0]
-    verify_signature(certificate.key, _ECDSA_P384_SHA384, der_signature, report[: _REQUEST_BYTES + opaque_end])
-    firmware = dict(_parse_tlv(response[record_end + 34 : opaque_end])).get(_FIRMWARE_ID_FIELD, b"")
-    if len(firmware) != 48 or firmware not in certificate.extensions.get(_FIRMWARE_ID_OID, b""):
+    firmware_id = dict(_parse_tlv(fields.opaque_data)).get(_FIRMWARE_ID_FIELD, b"")
+    if len(firmware_id) != _FIRMWARE_ID_BYTES or firmware_id not in certificate.extensions.get(_FIRMWARE_ID_OID, b""):
         raise TrustError("firmware ID mismatch between the GPU's report and its certificate")
-    if report[4:36] != nonce:
+    if fields.nonce != nonce:
         raise TrustError("the GPU's report is bound to another nonce; ask for a new one")
 
-    # A measurement block is: index, specification and size; then the value type, the digest's size and the digest.
-    digests = {index & 0xFF: value[3:] for index, value in _parse_tlv(response[8:record_end])}
+    digests = _parse_measurements(fields.measurement_record)
     for index, accepted in policy.measurements.items():
-        if digests.get(index, b"").hex() not in accepted:
-            raise TrustError(f"the policy does not list the GPU's measurement {index}: {digests.get(index, b'').hex()}")
+        digest = digests.get(index, b"").hex()
+        if digest not in accepted:
+            raise TrustError(f"the policy does not list the GPU's measurement {index}: {digest}")
 
+    return digests
+
+
+def _parse_report(report: bytes) -> _Report:
+    """Split a report into its fields, without verifying it.
+
+    The response consists of an 8-byte header that ends with the size of the measurement record, that record, the GPU's
+    own nonce, the 2-byte size of the opaque data, that data, and a signature over everything since the request's start.
+    """
+    response = report[_REQUEST_BYTES:]
+    if not report.startswith(_GET_MEASUREMENTS) or not response.startswith(_MEASUREMENTS):
+        raise TrustError("the evidence is not an NVIDIA GPU attestation report")
+
+    record_start = 8
+    record_end = record_start + int.from_bytes(response[5:record_start], "little")
+    nonce_end = record_end + _RESPONSE_NONCE_BYTES
+    opaque_start = nonce_end + 2
+    opaque_end = opaque_start + int.from_bytes(response[nonce_end:opaque_start], "little")
+    signature_end = opaque_end + 2 * _SCALAR_BYTES
+    if len(response) < signature_end:
+        raise TrustError("the GPU's report is truncated")
+
+    return _Report(
+        nonce=report[_REQUEST_NONCE],
+        measurement_record=response[record_start:record_end],
+        opaque_data=response[opaque_start:opaque_end],
+        signed=report[: _REQUEST_BYTES + opaque_end],
+        signature=response[opaque_end:signature_end],
+    )
+
+
+def _parse_measurements(record: bytes) -> dict[int, bytes]:
+    """Return the digests of a measurement record, by index."""
+    digests = {}
+    for tag, value in _parse_tlv(record):
+        index = tag & 0xFF  # the other byte names the measurement specification
+        digests[index] = value[3:]  # the value's type and the digest's size come first
     return digests
 
 
@@ -118,6 +161,7 @@ def _parse_tlv(data: bytes) -> Iterator[tuple[int, bytes]]:
     """Yield the (type, value) pairs of a TLV sequence whose type and length are two bytes each."""
     offset = 0
     while offset < len(data):
-        tag, length = (int.from_bytes(data[start : start + 2], "little") for start in (offset, offset + 2))
+        tag = int.from_bytes(data[offset : offset + 2], "little")
+        length = int.from_bytes(data[offset + 2 : offset + 4], "little")
         yield tag, data[offset + 4 : offset + 4 + length]
         offset += 4 + length

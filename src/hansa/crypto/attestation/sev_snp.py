@@ -28,7 +28,7 @@ from typing import Final, NamedTuple, final
 from cryptography.hazmat.primitives.asymmetric.utils import encode_dss_signature
 
 from hansa.crypto.attestation.measurements import require_measurements
-from hansa.crypto.attestation.vendor_chain import Certificate, parse_der, verify_chain, verify_signature
+from hansa.crypto.attestation.vendor_chain import ECDSA_SHA384, Certificate, parse_der, verify_chain, verify_signature
 from hansa.errors import TrustError
 
 REPORT_BYTES: Final = 1184
@@ -41,14 +41,18 @@ AMD_ROOTS: Final[Mapping[str, str]] = {
 """AMD's root keys (ARK), by the SHA-256 of the public key."""
 _VERSIONS: Final = range(2, 6)
 _TURIN_FAMILY: Final = b"\x1a"  # the CPUID family, in reports from version 3 on
-# the signed prefix, and the size of each of r and s
-_SIGNED_BYTES = 0x2A0
-_SCALAR_BYTES = 72
-_ECDSA_P384_SHA384: Final = "1.2.840.10045.4.3.3"
-_DEBUG = 1 << 19
-_MIGRATION = 1 << 18
-_TCB_OID_PREFIX: Final = "1.3.6.1.4.1.3704.1.3."  # the VCEK extensions that hold the TCB components
+_SIGNED_BYTES: Final = 0x2A0  # the signature follows, and covers everything before it
+_SCALAR_BYTES: Final = 72  # the size of each of r and s
+
+# Bits of the guest policy.
+_DEBUG: Final = 1 << 19
+_MIGRATION: Final = 1 << 18
+
+# The extensions of a VCEK certificate.
 _CHIP_ID_OID: Final = "1.3.6.1.4.1.3704.1.4"
+_TCB_OID_PREFIX: Final = "1.3.6.1.4.1.3704.1.3."
+_TCB_OID_SUFFIXES: Final = (1, 2, 3, 8, 9)  # the fields of Firmware in their order, then FMC
+_DER_OCTET_STRING: Final = 4
 
 
 @final
@@ -110,19 +114,19 @@ def read_report(report: bytes) -> SnpReport:
     if len(report) != REPORT_BYTES:
         raise TrustError(f"an SEV-SNP report must have {REPORT_BYTES} bytes, got {len(report)}")
 
-    version, privilege = (int.from_bytes(report[offset : offset + 4], "little") for offset in (0x00, 0x30))
+    version = int.from_bytes(report[0x00:0x04], "little")
     tcb = report[0x180:0x188]
     if version >= 3 and report[0x188:0x189] == _TURIN_FAMILY:
         fmc = tcb[0]
-        firmware = Firmware(tcb[1], tcb[2], tcb[3], tcb[7])
+        firmware = Firmware(bootloader=tcb[1], tee=tcb[2], snp=tcb[3], microcode=tcb[7])
     else:
         fmc = None
-        firmware = Firmware(tcb[0], tcb[1], tcb[6], tcb[7])
+        firmware = Firmware(bootloader=tcb[0], tee=tcb[1], snp=tcb[6], microcode=tcb[7])
 
     return SnpReport(
         version=version,
         guest_policy=int.from_bytes(report[0x08:0x10], "little"),
-        privilege=privilege,
+        privilege=int.from_bytes(report[0x30:0x34], "little"),
         data=report[0x50:0x90],
         measurement=report[0x90:0xC0],
         firmware=firmware,
@@ -161,11 +165,13 @@ def verify_snp(
     if fields.version not in _VERSIONS:
         raise TrustError(f"the report has version {fields.version}; only versions 2 to 5 are supported")
 
-    certificate = verify_chain(chain, roots, at)[0]
-    r_and_s = (report[start : start + _SCALAR_BYTES] for start in (_SIGNED_BYTES, _SIGNED_BYTES + _SCALAR_BYTES))
-    signature = encode_dss_signature(*(int.from_bytes(scalar, "little") for scalar in r_and_s))
-    verify_signature(certificate.key, _ECDSA_P384_SHA384, signature, report[:_SIGNED_BYTES])
+    certificate, *_ = verify_chain(chain, roots, at)
+    signature = report[_SIGNED_BYTES:]
+    r = int.from_bytes(signature[:_SCALAR_BYTES], "little")
+    s = int.from_bytes(signature[_SCALAR_BYTES : 2 * _SCALAR_BYTES], "little")
+    verify_signature(certificate.key, ECDSA_SHA384, encode_dss_signature(r, s), report[:_SIGNED_BYTES])
     _require_same_processor(certificate, fields)
+
     if fields.data != data:
         raise TrustError("the report is bound to another nonce, connection or plan; ask the machine for a new one")
     if fields.guest_policy & (_DEBUG | _MIGRATION):
@@ -182,6 +188,7 @@ def verify_snp(
 
 
 def _require_tcb(policy: SnpPolicy, report: SnpReport) -> None:
+    """Check that each component of the report's TCB version reaches the policy's minimum."""
     if report.fmc is None and policy.least_fmc is not None:
         raise TrustError("least_firmware has fmc, so it is for Turin, but the report is from an earlier processor")
     if report.fmc is not None and policy.least_fmc is None:
@@ -199,13 +206,16 @@ def _require_same_processor(certificate: Certificate, report: SnpReport) -> None
 
     Only Turin's VCEK has the FMC component, so this also authenticates the TCB layout that the report chose.
     """
-    parts = [parse_der(certificate.extensions.get(f"{_TCB_OID_PREFIX}{part}", b"")) for part in (1, 2, 3, 8, 9)]
-    versions = [[int.from_bytes(value.content, "big") for value in part] for part in parts]
-    if versions != [[] if version is None else [version] for version in (*report.firmware, report.fmc)]:
-        raise TrustError("TCB version mismatch between the report and its VCEK certificate")
+    extensions = [parse_der(certificate.extensions.get(f"{_TCB_OID_PREFIX}{n}", b"")) for n in _TCB_OID_SUFFIXES]
+    for elements, reported in zip(extensions, (*report.firmware, report.fmc), strict=True):
+        certified = [int.from_bytes(element.content, "big") for element in elements]
+        expected = [] if reported is None else [reported]
+        if certified != expected:
+            raise TrustError("TCB version mismatch between the report and its VCEK certificate")
 
     chip = report.chip if report.fmc is None else report.chip[:8]  # Turin's chip ID has 8 bytes
 
     # The extension's value is the bare ID, or a DER OCTET STRING of it.
-    if certificate.extensions.get(_CHIP_ID_OID) not in (chip, bytes((4, len(chip))) + chip):
+    encoded_chip = bytes([_DER_OCTET_STRING, len(chip)]) + chip
+    if certificate.extensions.get(_CHIP_ID_OID) not in (chip, encoded_chip):
         raise TrustError("chip ID mismatch between the report and its VCEK certificate, or the chip ID is masked")

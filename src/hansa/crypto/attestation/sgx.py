@@ -27,9 +27,14 @@ from hansa.crypto.attestation.measurements import require_measurements
 from hansa.errors import TrustError
 
 _LAYOUT: Final = Layout(
-    name="SGX version 3", prefix=bytes.fromhex("0300020000000000"), body=384, nested=False, statements=("SGX", "QE")
+    name="SGX version 3",
+    prefix=bytes.fromhex("0300020000000000"),
+    body_bytes=384,
+    tcb_info_id="SGX",
+    qe_identity_id="QE",
+    nested=False,
 )
-_DEBUG: Final = 1 << 1
+_DEBUG: Final = 1 << 1  # in the first byte of the enclave's attributes
 
 
 @final
@@ -64,7 +69,7 @@ class SgxReport:
 
 def read_enclave(body: bytes) -> SgxReport:
     """Parse a 384-byte enclave report body without verifying it."""
-    return SgxReport(body[48:64], body[64:96], body[320:384])
+    return SgxReport(attributes=body[48:64], measurement=body[64:96], data=body[320:384])
 
 
 def verify_sgx(
@@ -93,6 +98,7 @@ def verify_sgx(
     """
     verified = verify_quote(quote, _LAYOUT, collateral, at, roots)
     require_statuses(verified, policy.statuses)
+
     enclave = read_enclave(verified.body)
     if enclave.data != data:
         raise TrustError("the quote is bound to another nonce, connection or plan; ask the machine for a new one")

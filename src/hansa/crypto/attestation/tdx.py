@@ -18,7 +18,7 @@ Reference: Intel, TDX DCAP Quoting Library API, appendix "Quote Format".
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Any, Final, final
 
@@ -36,29 +36,22 @@ from hansa.crypto.attestation.dcap import (
 from hansa.crypto.attestation.measurements import require_measurements
 from hansa.errors import ConfigError, TrustError
 
-_NAME = "TDX version 4 or 5"
-_COLLATERAL_IDS = ("TDX", "TD_QE")
-_V5_PREFIX: Final = bytes.fromhex("0500020081000000")
-_LAYOUTS: Final = (
-    Layout(name=_NAME, prefix=bytes.fromhex("0400020081000000"), body=584, nested=True, statements=_COLLATERAL_IDS),
-    Layout(
-        name=_NAME,
-        prefix=_V5_PREFIX,
-        body=584,
-        nested=True,
-        statements=_COLLATERAL_IDS,
-        kind=b"\x02\x00" + (584).to_bytes(4, "little"),
-    ),
-    Layout(
-        name=_NAME,
-        prefix=_V5_PREFIX,
-        body=648,
-        nested=True,
-        statements=_COLLATERAL_IDS,
-        kind=b"\x03\x00" + (648).to_bytes(4, "little"),
-    ),
+_V4_LAYOUT: Final = Layout(
+    name="TDX version 4 or 5",
+    prefix=bytes.fromhex("0400020081000000"),
+    body_bytes=584,
+    tcb_info_id="TDX",
+    qe_identity_id="TD_QE",
+    nested=True,
 )
-_MIGRATABLE: Final = 1 << 5  # bit 29 of the TD attributes; a quote does not identify the migration agent
+_V5_PREFIX: Final = bytes.fromhex("0500020081000000")
+_V5_LAYOUTS: Final = (
+    # The report body of TDX 1.0, and that of TDX 1.5.
+    replace(_V4_LAYOUT, prefix=_V5_PREFIX, body_bytes=584, body_descriptor=b"\x02\x00" + (584).to_bytes(4, "little")),
+    replace(_V4_LAYOUT, prefix=_V5_PREFIX, body_bytes=648, body_descriptor=b"\x03\x00" + (648).to_bytes(4, "little")),
+)
+_MIGRATABLE: Final = 1 << 5
+"""Bit 29 of the TD attributes, in their fourth byte. It is rejected because a quote does not identify the agent."""
 
 
 @final
@@ -137,30 +130,45 @@ def verify_tdx(
     Raises:
         TrustError: verification failed; the message gives the first reason.
     """
-    layout = next((candidate for candidate in _LAYOUTS if candidate.matches(quote)), _LAYOUTS[0])
-    verified = verify_quote(quote, layout, collateral, at, roots)
+    verified = verify_quote(quote, _find_layout(quote), collateral, at, roots)
     report = read_td_report(verified.body)
-    first = 2 if report.versions[1] else 0  # the TDX module's own SVNs are checked against its identity
     require_status(_module_status(report, verified.tcb), policy.statuses)
-    require_statuses(
-        verified,
-        policy.statuses,
-        lambda minimum: all(report.versions[n] >= minimum["tdxtcbcomponents"][n]["svn"] for n in range(first, 16)),
-    )
+    require_statuses(verified, policy.statuses, lambda minimum: _meets_level(report, minimum))
+
     if report.data != data:
         raise TrustError("the quote is bound to another nonce, connection or plan; ask the machine for a new one")
-    if report.attributes[0] or report.attributes[3] & _MIGRATABLE:
+
+    is_debuggable = report.attributes[0] != 0
+    is_migratable = report.attributes[3] & _MIGRATABLE
+    if is_debuggable or is_migratable:
         raise TrustError(
             "the virtual machine's attributes let its host read its memory, by a debugger or a migration agent"
         )
+
     if report.measurement.hex() not in policy.measurements:
         raise TrustError(f"the policy does not list the virtual machine's measurement {report.measurement.hex()}")
-
     for index, accepted in policy.registers.items():
-        if report.registers[index].hex() not in accepted:
-            raise TrustError(f"the policy does not list the value {report.registers[index].hex()} of register {index}")
+        value = report.registers[index].hex()
+        if value not in accepted:
+            raise TrustError(f"the policy does not list the value {value} of register {index}")
 
     return report
+
+
+def _find_layout(quote: bytes) -> Layout:
+    """Return the quote's layout. For an unknown one it is that of version 4, against which the quote is then rejected."""
+    for layout in _V5_LAYOUTS:
+        if layout.matches(quote):
+            return layout
+    return _V4_LAYOUT
+
+
+def _meets_level(report: TdxReport, minimum: Mapping[str, Any]) -> bool:
+    """Return whether the report's 16 security version numbers (SVNs) reach a TCB level's minimum."""
+    # With a major version above 0, the first two are the TDX module's own, which are checked against its identity.
+    module_major_version = report.versions[1]
+    first = 2 if module_major_version else 0
+    return all(report.versions[n] >= minimum["tdxtcbcomponents"][n]["svn"] for n in range(first, 16))
 
 
 @reading_collateral()

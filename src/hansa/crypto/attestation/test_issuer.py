@@ -39,10 +39,9 @@ def verify_test_evidence(evidence: bytes, issuer: bytes, data: bytes) -> bytes:
     True
     """
     measurement = evidence[:MEASUREMENT_BYTES]
+    signature = evidence[MEASUREMENT_BYTES + len(data) :]
     try:
-        Ed25519PublicKey.from_public_bytes(issuer).verify(
-            evidence[MEASUREMENT_BYTES + len(data) :], _DOMAIN + measurement + data
-        )
+        Ed25519PublicKey.from_public_bytes(issuer).verify(signature, _DOMAIN + measurement + data)
     except InvalidSignature:
         raise TrustError(
             "invalid test evidence: it is from another test issuer, or for another nonce, connection or plan"

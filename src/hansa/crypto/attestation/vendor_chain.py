@@ -31,12 +31,14 @@ MAX_CERTIFICATE: Final = 1 << 14
 """The maximum size of a certificate in bytes; real ones have up to 2,000."""
 MAX_CHAIN: Final = 8
 """The maximum chain length, which bounds the work that untrusted input can cause; real chains have up to 5."""
-_MAX_OID_BYTES: Final = 64  # decoding an arc takes quadratic time
+ECDSA_SHA256: Final = "1.2.840.10045.4.3.2"
+"""The OID of ECDSA signatures with SHA-256."""
+ECDSA_SHA384: Final = "1.2.840.10045.4.3.3"
+"""The OID of ECDSA signatures with SHA-384."""
+_ECDSA: Final[Mapping[str, hashes.HashAlgorithm]] = {ECDSA_SHA256: hashes.SHA256(), ECDSA_SHA384: hashes.SHA384()}
 _PSS: Final = "1.2.840.113549.1.1.10"
-_ECDSA: Final[Mapping[str, hashes.HashAlgorithm]] = {
-    "1.2.840.10045.4.3.2": hashes.SHA256(),
-    "1.2.840.10045.4.3.3": hashes.SHA384(),
-}
+_MAX_OID_BYTES: Final = 64  # decoding an arc takes quadratic time
+_TIME_FORMATS: Final = {23: "%y%m%d%H%M%SZ", 24: "%Y%m%d%H%M%SZ"}  # by tag: UTCTime and GeneralizedTime
 _EXTENSIONS: Final = 0xA3  # the [3] tag of TBSCertificate.extensions
 _BASIC_CONSTRAINTS: Final = "2.5.29.19"
 _CA_TRUE: Final = b"\x01\x01\xff"  # the BOOLEAN cA, true
@@ -63,22 +65,23 @@ def parse_der(data: bytes) -> list[Element]:
     >>> [(element.tag, element.content) for element in parse_der(bytes.fromhex("020105" "0402abcd"))]
     [(2, b'\\x05'), (4, b'\\xab\\xcd')]
     """
-    parsed = []
+    elements = []
     offset = 0
     while offset < len(data):
         start = offset + 2
-        length = int.from_bytes(data[offset + 1 : offset + 2], "big")
-        if length >= 0x80:
+        length = int.from_bytes(data[offset + 1 : start], "big")
+        if length >= 0x80:  # the long form: the low bits say how many further bytes hold the length
             start += length - 0x80
             length = int.from_bytes(data[offset + 2 : start], "big")
 
-        if start + length > len(data):
+        end = start + length
+        if end > len(data):
             raise TrustError("truncated DER element")
 
-        parsed.append(Element(data[offset], data[start : start + length], data[offset : start + length]))
-        offset = start + length
+        elements.append(Element(tag=data[offset], content=data[start:end], encoded=data[offset:end]))
+        offset = end
 
-    return parsed
+    return elements
 
 
 def decode_oid(content: bytes) -> str:
@@ -93,16 +96,19 @@ def decode_oid(content: bytes) -> str:
     if not 0 < len(content) <= _MAX_OID_BYTES or content[-1] >= 0x80:
         raise TrustError("malformed object identifier in the evidence")
 
+    # An arc is written in base 128. The top bit is set in each of its bytes but the last.
     arcs = []
     arc = 0
     for byte in content:
-        arc = arc << 7 | byte & 0x7F
+        arc = (arc << 7) | (byte & 0x7F)
         if byte < 0x80:
             arcs.append(arc)
             arc = 0
 
+    # The first two arcs are encoded together, as 40 * first + second, and the first is at most 2.
     first = min(arcs[0] // 40, 2)
-    return ".".join(map(str, (first, arcs[0] - 40 * first, *arcs[1:])))
+    second = arcs[0] - 40 * first
+    return ".".join(str(number) for number in (first, second, *arcs[1:]))
 
 
 @final
@@ -148,23 +154,36 @@ def read_certificate(data: bytes) -> Certificate:
 def _parse_certificate(data: bytes) -> Certificate:
     (outer,) = parse_der(data)
     signed, algorithm, signature = parse_der(outer.content)
-    _, serial, _, issuer, validity, subject, key, *rest = parse_der(signed.content)
+    _version, serial, _algorithm, issuer, validity, subject, key, *optional_fields = parse_der(signed.content)
     not_before, not_after = (_parse_time(element) for element in parse_der(validity.content))
-    parts = [parse_der(part.content)[0].content for part in rest if part.tag == _EXTENSIONS]
-    extensions = [parse_der(extension.content) for part in parts for extension in parse_der(part)]
+
+    extensions = {}
+    for optional_field in optional_fields:
+        if optional_field.tag == _EXTENSIONS:
+            extensions.update(_parse_extensions(optional_field))
 
     return Certificate(
         serial=int.from_bytes(serial.content, "big"),
         signed=signed.encoded,
         algorithm=decode_oid(parse_der(algorithm.content)[0].content),
-        signature=signature.content[1:],
+        signature=signature.content[1:],  # a BIT STRING starts with its number of unused bits
         issuer=issuer.encoded,
         subject=subject.encoded,
         not_before=not_before,
         not_after=not_after,
         key=key.encoded,
-        extensions={decode_oid(name.content): value.content for name, *_, value in extensions},
+        extensions=extensions,
     )
+
+
+def _parse_extensions(tagged: Element) -> dict[str, bytes]:
+    """Return the value of each extension in ``TBSCertificate.extensions``, by OID."""
+    sequence = parse_der(tagged.content)[0]
+    values = {}
+    for extension in parse_der(sequence.content):
+        name, *_critical, value = parse_der(extension.content)
+        values[decode_oid(name.content)] = value.content
+    return values
 
 
 def parse_pem_chain(pem: str) -> list[bytes]:
@@ -198,13 +217,16 @@ def verify_chain(chain: Sequence[bytes], roots: Mapping[str, str], at: datetime)
     if hashlib.sha256(root.key).hexdigest() not in roots:
         raise TrustError("the evidence ends at a root that is not trusted here")
 
+    # The root is its own issuer.
     for depth, (certificate, issuer) in enumerate(pairwise([*certificates, root])):
         if not certificate.not_before <= at <= certificate.not_after:
             raise TrustError(
                 f"a certificate of the evidence is expired or not yet valid: valid from {certificate.not_before} "
                 f"to {certificate.not_after}"
             )
-        if certificate.issuer != issuer.subject or not _may_issue(issuer, min(depth, len(certificates) - 2)):
+
+        intermediates = min(depth, len(certificates) - 2)
+        if certificate.issuer != issuer.subject or not _may_issue(issuer, intermediates):
             raise TrustError("a certificate of the evidence was not issued by the next one")
         verify_signature(issuer.key, certificate.algorithm, certificate.signature, certificate.signed)
 
@@ -217,12 +239,17 @@ def _may_issue(issuer: Certificate, intermediates: int) -> bool:
     if not constraints or not constraints[0].content.startswith(_CA_TRUE):
         return False
 
-    path_length = parse_der(constraints[0].content)[1:]
-    usage = parse_der(issuer.extensions.get(_KEY_USAGE, b""))
+    _ca_flag, *path_length = parse_der(constraints[0].content)
+    key_usage = parse_der(issuer.extensions.get(_KEY_USAGE, b""))
 
-    return (not path_length or intermediates <= int.from_bytes(path_length[0].content, "big")) and (
-        not usage or bool(int.from_bytes(usage[0].content[1:2], "big") & _KEY_CERT_SIGN)
-    )
+    # Both restrictions are optional.
+    if path_length and intermediates > int.from_bytes(path_length[0].content, "big"):
+        return False
+    if not key_usage:
+        return True
+
+    usage_bits = int.from_bytes(key_usage[0].content[1:2], "big")
+    return bool(usage_bits & _KEY_CERT_SIGN)
 
 
 def verify_signature(key: bytes, algorithm: str, signature: bytes, signed: bytes) -> None:
@@ -246,6 +273,6 @@ def verify_signature(key: bytes, algorithm: str, signature: bytes, signed: bytes
 
 
 def _parse_time(element: Element) -> datetime:
-    """Parse a UTCTime (tag 23) or GeneralizedTime (tag 24)."""
-    form = {23: "%y%m%d%H%M%SZ", 24: "%Y%m%d%H%M%SZ"}[element.tag]
-    return datetime.strptime(element.content.decode("ascii"), form).replace(tzinfo=UTC)
+    """Parse a UTCTime or a GeneralizedTime."""
+    time_format = _TIME_FORMATS[element.tag]
+    return datetime.strptime(element.content.decode("ascii"), time_format).replace(tzinfo=UTC)

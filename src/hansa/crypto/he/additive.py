@@ -18,8 +18,9 @@ Encryption indexes tables with secret digits, so a process on the same CPU may l
 
 from __future__ import annotations
 
+import math
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, Final, Literal, NoReturn, TypeAlias, final
@@ -52,6 +53,10 @@ MODULUS_BITS: Final[Mapping[Level, int]] = {"112-bit": 2048, "128-bit": 3072, "t
 """The bit length of the modulus n at each level (NIST SP 800-57 part 1)."""
 EXPONENT_BITS: Final[Mapping[Level, int]] = {"112-bit": 224, "128-bit": 256, "toy": 112}
 """The bit length of a random exponent: twice the level, because of square-root discrete logarithm attacks."""
+_STATISTICAL_BITS: Final = 64
+"""The extra bits of an exponent that must hide another one statistically."""
+_MAX_UNALIGNED_SLOT_BITS: Final = 57
+"""The widest packing slot that fits into 8 bytes wherever it starts within the first of them."""
 
 
 class PublicKey(ABC):
@@ -103,9 +108,10 @@ class PublicKey(ABC):
         if it goes to the key's owner.
         """
         modulus = self.modulus
-        cs = read_residues(ciphertexts, self.modulus)
-        _check_unit(product(cs, modulus), modulus)
-        pairs = zip(cs, factors, strict=True)
+        residues = read_residues(ciphertexts, modulus)
+        _check_unit(product(residues, modulus), modulus)  # a negative factor needs the inverse
+
+        pairs = zip(residues, factors, strict=True)
         return write_residues([power(c, factor, modulus) for c, factor in pairs], modulus)
 
     def refresh(self, ciphertexts: Array, coins: bytes) -> Array:
@@ -129,8 +135,8 @@ class PublicKey(ABC):
         columns = buckets.T
         check_layout(ciphertexts, modulus)
         seconds = estimate_seconds(np.count_nonzero(columns >= 0) / 2, modulus)
-        # Each core takes adjacent columns: related features, which share the most work, tend to be neighbours.
 
+        # Each core takes adjacent columns: related features, which share the most work, tend to be neighbours.
         def compute(part: slice) -> Array:
             products = bucket_products(read_residues(ciphertexts, modulus), columns[part], count, modulus)
             return write_residues(products, modulus).reshape(len(columns[part]), count * width)
@@ -145,34 +151,39 @@ class PublicKey(ABC):
         columns uses fixed-base tables for each ciphertext instead.
         """
         modulus = self.modulus
-        cs = read_residues(ciphertexts, self.modulus)
+        residues = read_residues(ciphertexts, modulus)
         matrix = matrix.astype(np.int64)
+        encrypted_sum = product(residues, modulus)
+        _check_unit(encrypted_sum, modulus)
+
+        # Shift all entries to be non-negative, so that a single modular inverse suffices:
+        # matrix @ m = (matrix + shift) @ m - shift * sum(m).
         shift = -min(0, int(matrix.min(initial=0)))
-        total = product(cs, modulus)
-        _check_unit(total, modulus)
+        correction = inverse(power(encrypted_sum, shift, modulus), modulus)
 
-        # Shift all entries to be non-negative, so that a single modular inverse suffices.
-        start = inverse(power(total, shift, modulus), modulus)
-        if len(matrix) > len(cs):
-            return write_residues(_multiexp_fixed_base(cs, matrix + shift, start, modulus), modulus)
-
-        return write_residues(
-            [_multiexp_pippenger(cs, row, modulus) * start % modulus for row in matrix + shift], modulus
-        )
+        if len(matrix) > len(residues):
+            results = _multiexp_fixed_base(residues, matrix + shift, correction, modulus)
+        else:
+            results = [_multiexp_pippenger(residues, row, modulus) * correction % modulus for row in matrix + shift]
+        return write_residues(results, modulus)
 
     def pack(self, ciphertexts: Array, bits: int, together: int) -> Array:
         """Pack every ``together`` ciphertexts into one, in slots of ``bits``; :meth:`Packing.split` unpacks them."""
         modulus = self.modulus
-        cs = read_residues(ciphertexts, self.modulus)
+        residues = read_residues(ciphertexts, modulus)
+        count = math.ceil(len(residues) / together)
 
         def pack_one(index: int) -> int:
+            # Horner's rule: raising a ciphertext to the power 2^bits shifts its plaintext up by one slot.
             total = ONE
-            for c in reversed(cs[index * together : (index + 1) * together]):
+            for c in reversed(residues[index * together : (index + 1) * together]):
                 total = power(total, 1 << bits, modulus) * c % modulus
             return total
 
-        count = -(-len(cs) // together)
-        return compute_residues(lambda rows: map(pack_one, range(count)[rows]), count, modulus, bits * (together - 1))
+        def pack_rows(rows: slice) -> list[int]:
+            return [pack_one(index) for index in range(count)[rows]]
+
+        return compute_residues(pack_rows, count, modulus, cost=bits * (together - 1))
 
 
 class FixedBasePublicKey(PublicKey):
@@ -193,17 +204,20 @@ class FixedBasePublicKey(PublicKey):
         one factor is easier than the security level. So the new exponents are 64 bits longer than the order of the
         base, which hides the old ones statistically.
         """
-        cs = read_residues(ciphertexts, self.modulus)
+        residues = read_residues(ciphertexts, self.modulus)
         table = self._randomizer_table
-        exponents = table.random(len(cs), self.order_bits + 64, coins)
+        exponents = table.random(len(residues), self.order_bits + _STATISTICAL_BITS, coins)
         windows = exponents.shape[1]
         table.prepare(windows)
 
-        return compute_residues(lambda rows: table.times(cs[rows], exponents[rows]), len(cs), self.modulus, windows)
+        def rerandomize(rows: slice) -> list[int]:
+            return table.times(residues[rows], exponents[rows])
+
+        return compute_residues(rerandomize, len(residues), self.modulus, cost=windows)
 
     @cached_property
     def _randomizer_table(self) -> FixedBaseTable:
-        return FixedBaseTable(self.mask, self.modulus, 6)
+        return FixedBaseTable(self.mask, self.modulus, digit=6)
 
 
 class SecretKey(ABC):
@@ -270,7 +284,7 @@ class Packing:
     *Laws*: ``split(join(m)) == m``. A sum of packed rows unpacks to the slot-wise sums, as long as no slot overflows.
 
     >>> packing = Packing.for_sums(largest=100, additions=1000, count=2)
-    >>> packing.bits, [*map(int, packing.join(np.array([[-3, 5]])))]
+    >>> packing.bits, packing.join(np.array([[-3, 5]]))
     (18, [1310717])
     >>> packing.split([1310717 * 1000]).tolist()
     [[-3000, 5000]]
@@ -290,14 +304,16 @@ class Packing:
         Raises:
             ConfigError: such a sum needs more than 64 bits.
         """
-        bits = (largest * additions).bit_length() + 1
+        bits = (largest * additions).bit_length() + 1  # one more for the sign
         if bits > 64:
             raise ConfigError(
                 f"a sum of {additions} values up to {largest} needs {bits} bits, but a packing slot has at most 64; "
                 "lower the precision"
             )
 
-        return Packing(bits if bits <= 57 else 64, count)
+        if bits > _MAX_UNALIGNED_SLOT_BITS:
+            bits = 64
+        return Packing(bits, count)
 
     @property
     def total(self) -> int:
@@ -307,24 +323,24 @@ class Packing:
     def join(self, rows: Array) -> list[int]:
         """Pack each row of integers, shape (rows, :attr:`count`), into one plaintext."""
         packed: list[int] = rows[:, -1].tolist()
-        for column in range(self.count - 2, -1, -1):
+        for column in reversed(range(self.count - 1)):
             packed = [(high << self.bits) + low for high, low in zip(packed, rows[:, column].tolist(), strict=True)]
         return packed
 
     def split(self, plaintexts: Sequence[int]) -> Array:
         """Unpack plaintexts into int64 rows, shape (len(plaintexts), :attr:`count`)."""
-        size = self.total // 8 + 9
+        row_bytes = self.total // 8 + 9  # padded, so that 8 bytes can be read from any slot's first byte on
         half = 1 << (self.bits - 1)
 
         # Adding half a slot makes every slot non-negative, so that none borrows from the next.
         offset = sum(half << (self.bits * slot) for slot in range(self.count))
-        data = b"".join([int(plaintext + offset).to_bytes(size, "little") for plaintext in plaintexts])
-        starts = self.bits * np.arange(self.count)
+        data = b"".join([int(plaintext + offset).to_bytes(row_bytes, "little") for plaintext in plaintexts])
+        rows = np.frombuffer(data, np.uint8).reshape(-1, row_bytes)
 
         # A slot of up to 57 bits, or of exactly 64, fits the 8 bytes from its first byte on.
-        byte_indices = starts[:, None] // 8 + np.arange(8)
-        words = np.frombuffer(data, np.uint8).reshape(-1, size).take(byte_indices, axis=1).view("<u8")[:, :, 0]
-        slots = (words >> (starts % 8).astype(np.uint64)) & np.uint64((1 << self.bits) - 1)
+        first_byte, first_bit = np.divmod(self.bits * np.arange(self.count), 8)
+        words = rows.take(first_byte[:, None] + np.arange(8), axis=1).view("<u8")[:, :, 0]
+        slots: Array = (words >> first_bit.astype(np.uint64)) & np.uint64((1 << self.bits) - 1)
         return (slots - np.uint64(half)).astype(np.int64)
 
 
@@ -348,12 +364,10 @@ def add_plaintexts(key: PublicKey, ciphertexts: Array, numbers: Sequence[int], a
     if len(ciphertexts) != len(numbers):
         raise ValueError(f"{len(numbers)} plaintexts for {len(ciphertexts)} ciphertexts")
 
-    return compute_residues(
-        lambda rows: map(add, read_residues(ciphertexts[rows], key.modulus), numbers[rows]),
-        len(numbers),
-        key.modulus,
-        1,
-    )
+    def add_rows(rows: slice) -> Iterable[int]:
+        return map(add, read_residues(ciphertexts[rows], key.modulus), numbers[rows])
+
+    return compute_residues(add_rows, len(numbers), key.modulus, cost=1)
 
 
 def check_range(plaintexts: list[int], bits: int) -> list[int]:
@@ -374,13 +388,18 @@ def _check_unit(ciphertext: int, modulus: int) -> None:
 
 def _multiexp_fixed_base(bases: Sequence[int], matrix: Array, start: int, modulus: int) -> list[int]:
     """Return ``start * prod_j bases[j] ** matrix[i, j]`` for each row i of a non-negative matrix."""
-    length = int(matrix.max()).bit_length()
-    results = [start] * len(matrix)
+    exponent_bits = int(matrix.max()).bit_length()
 
-    # Each window costs one multiplication per row, and one per table entry.
-    window = min(range(1, 13), key=lambda size: -(-length // size) * (len(matrix) + (1 << size)))
+    def cost(window: int) -> int:
+        # Each window costs one multiplication per row, and one per table entry.
+        return math.ceil(exponent_bits / window) * (len(matrix) + 2**window)
+
+    window = min(range(1, 13), key=cost)
+    digit_mask = (1 << window) - 1
+
+    results = [start] * len(matrix)
     for base, column in zip(bases, matrix.T, strict=True):
-        digits = (column[:, None] >> np.arange(0, length, window)) & ((1 << window) - 1)
+        digits = (column[:, None] >> np.arange(0, exponent_bits, window)) & digit_mask
         results = FixedBaseTable(base, modulus, window).times(results, digits)
 
     return results
@@ -388,17 +407,27 @@ def _multiexp_fixed_base(bases: Sequence[int], matrix: Array, start: int, modulu
 
 def _multiexp_pippenger(bases: Sequence[int], weights: Array, modulus: int) -> int:
     """Return ``prod_j bases[j] ** weights[j]`` for non-negative weights, by Pippenger's bucket method."""
-    length = int(weights.max()).bit_length()
+    exponent_bits = int(weights.max()).bit_length()
 
-    # Each window costs one multiplication per entry, and two per bucket.
-    window = min(range(1, 17), key=lambda size: -(-length // size) * (len(weights) + (2 << size)))
+    def cost(window: int) -> int:
+        # Each window costs one multiplication per entry, and two per bucket.
+        return math.ceil(exponent_bits / window) * (len(weights) + (2 << window))
+
+    window = min(range(1, 17), key=cost)
+    radix = 1 << window
+
     total = ONE
-    for shift in reversed(range(0, length, window)):
-        buckets = multiply_by_bucket(bases, (weights >> shift) & ((1 << window) - 1), 1 << window, modulus)
-        running = window_product = ONE
-        for bucket in buckets[:0:-1]:
+    for shift in reversed(range(0, exponent_bits, window)):
+        digits = (weights >> shift) & (radix - 1)
+        buckets = multiply_by_bucket(bases, digits, radix, modulus)
+
+        # Bucket d is part of d running products, so the window's product is prod_d buckets[d] ** d.
+        running = ONE
+        window_product = ONE
+        for bucket in reversed(buckets[1:]):
             running = running * bucket % modulus
             window_product = window_product * running % modulus
-        total = power(total, 1 << window, modulus) * window_product % modulus
+
+        total = power(total, radix, modulus) * window_product % modulus
 
     return total

@@ -55,7 +55,8 @@ def bucket_products(ciphertexts: Sequence[int], columns: Array, count: int, modu
         for child, child_buckets in group.children:
             descend(child, group_products, child_buckets)
         if not group.children:
-            products[group.column * count : group.column * count + group.count] = group_products
+            start = group.column * count
+            products[start : start + group.count] = group_products
 
     for root in _merge_columns(columns.astype(np.int64)):
         descend(root, ciphertexts, root.buckets)
@@ -65,16 +66,24 @@ def bucket_products(ciphertexts: Sequence[int], columns: Array, count: int, modu
 
 def _merge_columns(columns: Array) -> list[_Group]:
     """Merge the two groups with the fewest non-empty buckets for as long as that saves work; return the roots."""
-    groups = [_Group(buckets, int(buckets.max(initial=-1)) + 1, index) for index, buckets in enumerate(columns)]
-    heap = [(int(np.count_nonzero(np.bincount(group.buckets + 1)[1:])), group.column, group) for group in groups]
+    # An entry is (non-empty buckets, column, group). The columns differ, so groups are never compared.
+    heap = []
+    for column, buckets in enumerate(columns):
+        group = _Group(buckets, count=int(buckets.max(initial=-1)) + 1, column=column)
+        bucket_sizes = np.bincount(buckets + 1)[1:]
+        heap.append((int(np.count_nonzero(bucket_sizes)), column, group))
     heapq.heapify(heap)
 
     roots = []
     while heap:
-        _, _, first = heapq.heappop(heap)
-        merged = _merge(first, heap[0][2]) if heap else None
+        _, _, smallest = heapq.heappop(heap)
+        merged = None
+        if heap:
+            _, _, next_smallest = heap[0]
+            merged = _merge(smallest, next_smallest)
+
         if merged is None:
-            roots.append(first)
+            roots.append(smallest)
         else:
             heapq.heapreplace(heap, (merged.count, merged.column, merged))
 
@@ -83,17 +92,20 @@ def _merge_columns(columns: Array) -> list[_Group]:
 
 def _merge(first: _Group, second: _Group) -> _Group | None:
     """Return the merged group, or None if it saves too little."""
+    # Encode each row's two buckets as one number with two digits, where the digit 0 means "in no bucket".
     base = second.count + 1
-    pairs, joint = np.unique((first.buckets + 1) * base + second.buckets + 1, return_inverse=True)
+    row_pairs = (first.buckets + 1) * base + (second.buckets + 1)
+    pairs, joint = np.unique(row_pairs, return_inverse=True)
     if len(pairs) and pairs[0] == 0:  # the rows that are in no bucket
         pairs = pairs[1:]
         joint = joint - 1
 
-    children = (first, pairs // base - 1), (second, pairs % base - 1)
+    children = ((first, pairs // base - 1), (second, pairs % base - 1))
 
-    # The first factor of a joint bucket is free.
-    saving = sum(np.count_nonzero(child.buckets >= 0) - np.count_nonzero(buckets >= 0) for child, buckets in children)
-    saving -= np.count_nonzero(joint >= 0) - len(pairs)
-    if saving > _MIN_SAVING * len(joint):
-        return _Group(joint, len(pairs), first.column, children)
+    # After the merge, a child multiplies joint buckets instead of rows. The first factor of a joint bucket is free.
+    cost_before = sum(np.count_nonzero(child.buckets >= 0) for child, _ in children)
+    children_cost = sum(np.count_nonzero(buckets >= 0) for _, buckets in children)
+    joint_cost = np.count_nonzero(joint >= 0) - len(pairs)
+    if cost_before - children_cost - joint_cost > _MIN_SAVING * len(joint):
+        return _Group(joint, count=len(pairs), column=first.column, children=children)
     return None

@@ -7,6 +7,7 @@ Reference: Brickell, Gordon, McCurley and Wilson, "Fast Exponentiation with Prec
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable, Sequence
 from functools import cache
 from itertools import chain, repeat
@@ -53,7 +54,8 @@ def is_coprime(a: int, b: int) -> bool:
 
 def sample_bits(secret: bytes, label: str, bits: int) -> int:
     """Derive a uniform integer below ``2 ** bits`` from a 32-byte seed and a label."""
-    return mpz.from_bytes(keystream(subkey(secret, label), -(-bits // 8)), "little") % (ONE << bits)
+    random_bytes = keystream(subkey(secret, label), math.ceil(bits / 8))
+    return mpz.from_bytes(random_bytes, "little") % (ONE << bits)
 
 
 def sample_below(secret: bytes, count: int, bound: int) -> list[int]:
@@ -67,6 +69,11 @@ def sample_wide(secret: bytes, count: int, bound: int) -> Array:
     return np.frombuffer(keystream(secret, width * count), np.uint8).reshape(count, width)
 
 
+def _sample_candidate(secret: bytes, label: str, attempt: int, bits: int) -> int:
+    """Derive an integer of ``bits`` bits whose top two bits are set."""
+    return sample_bits(secret, f"{label}/{attempt}", bits) | (0b11 << (bits - 2))
+
+
 def derive_prime(secret: bytes, label: str, bits: int, other: int = 3) -> int:
     """Derive a prime p of ``bits`` bits from a 32-byte seed and a label.
 
@@ -74,24 +81,22 @@ def derive_prime(secret: bytes, label: str, bits: int, other: int = 3) -> int:
     and gcd(p - 1, other - 1) = 2, where ``other`` is another such prime.
     """
     attempt = 0
-    candidate = 0
-    while not (is_prime(candidate) and is_coprime(candidate // 2, other // 2)):
-        candidate = sample_bits(secret, f"{label}/{attempt}", bits) | (3 << (bits - 2)) | 3
+    while True:
+        candidate = _sample_candidate(secret, label, attempt, bits) | 0b11
+        if is_prime(candidate) and is_coprime(candidate // 2, other // 2):
+            return candidate
         attempt += 1
-
-    return candidate
 
 
 def derive_prime_with_subgroup(secret: bytes, label: str, bits: int, factor: int) -> int:
     """Derive a secret prime p of ``bits`` bits such that the odd ``factor`` divides p - 1."""
     attempt = 0
-    candidate = 0
-    while not is_prime(candidate):
-        candidate = sample_bits(secret, f"{label}/{attempt}", bits) | (3 << (bits - 2))
-        candidate -= candidate % (2 * factor) - 1
+    while True:
+        start = _sample_candidate(secret, label, attempt, bits)
+        candidate = start - start % (2 * factor) + 1
+        if is_prime(candidate):
+            return candidate
         attempt += 1
-
-    return candidate
 
 
 def derive_safe_prime(secret: bytes, label: str, bits: int) -> int:
@@ -101,20 +106,28 @@ def derive_safe_prime(secret: bytes, label: str, bits: int) -> int:
     """
     attempt = 0
     while True:
-        start = sample_bits(secret, f"{label}/{attempt}", bits) | (3 << (bits - 2)) | 3
-        survives = np.ones(_SIEVE_LENGTH, np.bool_)
-        for prime in _list_sieve_primes():
-            residue = int(start % prime)
-            quarter = pow(4, -1, prime)
-            for excluded in (0, 1):  # the prime divides q, or (q - 1) / 2
-                survives[(excluded - residue) * quarter % prime :: prime] = False
-
-        for step in np.flatnonzero(survives).tolist():
+        start = _sample_candidate(secret, label, attempt, bits) | 0b11
+        for step in _sieve(start):
             q = start + 4 * step
+            # Fermat's test to base 2 rejects most composites before the two full tests.
             if q.bit_length() == bits and powmod(2, q - 1, q) == 1 and is_prime(q // 2) and is_prime(q):
                 return q
 
         attempt += 1
+
+
+def _sieve(start: int) -> list[int]:
+    """Return the steps for which neither q = start + 4 * step nor (q - 1) / 2 has a small odd prime factor."""
+    survives = np.ones(_SIEVE_LENGTH, np.bool_)
+    for prime in _list_sieve_primes():
+        residue = int(start % prime)
+        inverse_of_four = pow(4, -1, prime)
+        for excluded in (0, 1):  # the prime divides q if q = 0, and (q - 1) / 2 if q = 1 modulo the prime
+            first_step = (excluded - residue) * inverse_of_four % prime
+            survives[first_step::prime] = False
+
+    steps: list[int] = np.flatnonzero(survives).tolist()
+    return steps
 
 
 @cache
@@ -166,8 +179,10 @@ def check_layout(rows: Array, modulus: int) -> None:
 
 def read_integers(rows: Array) -> list[int]:
     """Parse each row of a matrix as one little-endian integer, without validation."""
-    strings = np.ascontiguousarray(rows).view(f"V{rows.shape[1] * rows.itemsize}")[:, 0].tolist()
-    return list(map(mpz.from_bytes, strings, repeat("little")))
+    # Viewing each row as one opaque item makes tolist() return its bytes, without a loop in Python.
+    row_type = f"V{rows.shape[1] * rows.itemsize}"
+    row_bytes = np.ascontiguousarray(rows).view(row_type)[:, 0].tolist()
+    return list(map(mpz.from_bytes, row_bytes, repeat("little")))
 
 
 def write_residues(residues: Iterable[int], modulus: int) -> Array:
@@ -197,12 +212,13 @@ def compute_residues(function: Callable[[slice], Iterable[int]], count: int, mod
 
 def estimate_seconds(multiplications: float, modulus: int) -> float:
     """Estimate the CPU time of modular multiplications, to decide how many cores they are worth."""
-    return multiplications * 2.5e-6 * (modulus.bit_length() / 2048) ** 2
+    seconds_at_2048_bits = 2.5e-6
+    return multiplications * seconds_at_2048_bits * (modulus.bit_length() / 2048) ** 2
 
 
 def byte_length(modulus: int) -> int:
     """Return the size in bytes of an integer modulo ``modulus``."""
-    return -(-modulus.bit_length() // 8)
+    return (modulus.bit_length() + 7) // 8
 
 
 @final
@@ -216,10 +232,10 @@ class FixedBaseTable:
         digit: the window width in bits, up to 16; a table has ``2 ** digit`` entries.
     """
 
-    __slots__ = ("_base", "_tables", "digit", "modulus")
+    __slots__ = ("_next_base", "_tables", "digit", "modulus")
 
     def __init__(self, base: int, modulus: int, digit: int) -> None:
-        self._base = base
+        self._next_base = base
         self.modulus = modulus
         self.digit = digit
         self._tables: list[list[int]] = []
@@ -246,12 +262,16 @@ class FixedBaseTable:
         self._table(windows - 1)
 
     def _table(self, window: int) -> list[int]:
+        """Return a window's table, after building it and those before it if they are missing."""
         while len(self._tables) <= window:
             table = [ONE]
             for _ in range(1 << self.digit):
-                table.append(table[-1] * self._base % self.modulus)
-            self._base = table.pop()
+                table.append(table[-1] * self._next_base % self.modulus)
+
+            # The one power too many is the base of the next window.
+            self._next_base = table.pop()
             self._tables.append(table)
+
         return self._tables[window]
 
     def digits(self, exponents: Iterable[int], bits: int) -> Array:
@@ -267,9 +287,10 @@ class FixedBaseTable:
 
 def sample_digits(coins: bytes, count: int, bits: int, digit: int) -> Array:
     """Derive ``count`` random exponents of at least ``bits`` bits from 32 secret bytes, as rows of ``digit``-bit digits."""
-    shape = (count, -(-bits // digit))
-    digits: Array = np.frombuffer(keystream(coins, 2 * shape[0] * shape[1]), "<u2") & ((1 << digit) - 1)
-    return digits.reshape(shape)
+    windows = math.ceil(bits / digit)
+    words = np.frombuffer(keystream(coins, 2 * count * windows), "<u2")
+    digits: Array = words & ((1 << digit) - 1)
+    return digits.reshape(count, windows)
 
 
 @final
@@ -295,54 +316,67 @@ class PrimeSquareTable:
     def __init__(self, base: int, prime: int, digit: int, windows: int) -> None:
         self._prime = prime
         self.digit = digit
-        width = 4 * -(-byte_length(prime) // 4)  # whole 32-bit limbs
+        width = 4 * math.ceil(byte_length(prime) / 4)  # the bytes of an a or b, in whole 32-bit limbs
+        max_value = (1 << (8 * width)) - 1
+        table_size = 1 << digit
 
-        def build(rows: slice) -> Array:
-            bases = [power(base, 1 << (digit * window), prime * prime) for window in range(windows)[rows]]
-            tables = [write_residues(self._list_powers(start), (1 << 8 * width) - 1).ravel() for start in bases]
+        def build_tables(rows: slice) -> Array:
+            tables = []
+            for window in range(windows)[rows]:
+                window_base = power(base, 1 << (digit * window), prime * prime)
+                tables.append(write_residues(self._list_powers(window_base), max_value).ravel())
             return np.stack(tables)
 
-        seconds = estimate_seconds(4 * windows << digit, prime)
-        entries = compute_in_forks(build, windows, 2 * width << digit, seconds).reshape(-1, 2, width)
-        self._a = entries[:, 0, ::-1].copy().view(f"V{width}")[:, 0]  # big-endian, the default of from_bytes
+        seconds = estimate_seconds(4 * windows * table_size, prime)
+        entries = compute_in_forks(build_tables, windows, 2 * width * table_size, seconds).reshape(-1, 2, width)
+
+        # The tables of all windows are concatenated. Each a is one big-endian byte string, the default of from_bytes.
+        # Each b is a row of limbs, so that NumPy can add them.
+        self._a = entries[:, 0, ::-1].copy().view(f"V{width}")[:, 0]
         self._b = entries[:, 1].copy().view("<u4")
 
     def times(self, exponents: Array) -> list[int]:
         """Return ``base ** e`` for each exponent e, given as a row of digits as in :meth:`FixedBaseTable.times`."""
         prime = self._prime
-        square = self._prime * self._prime
-        indices = exponents.T + (np.arange(exponents.shape[1])[:, None] << self.digit)
+        square = prime * prime
+        table_starts = np.arange(exponents.shape[1]) << self.digit
+        indices = exponents.T + table_starts[:, None]  # shape (windows, count)
+
+        # Multiply the a of all windows.
         factors: list[Iterable[int]] = [map(mpz.from_bytes, strings) for strings in self._a.take(indices).tolist()]
         products = factors.pop()
         while len(factors) >= 3:  # three half-width factors share one reduction
             triples = zip(products, factors.pop(), factors.pop(), factors.pop(), strict=True)
             products = [a0 * a1 * a2 * a % square for a, a0, a1, a2 in triples]
-
         for column in factors:
             products = [a * a0 % square for a, a0 in zip(products, column, strict=True)]
 
-        limbs = self._b.take(indices, axis=0).sum(axis=0, dtype=np.uint64)
-        lows = read_integers(limbs.astype("<u4"))
-        carries = read_integers((limbs >> np.uint64(32)).astype("<u4"))
+        # Add the b limb by limb. The upper half of a limb's 64-bit sum is its carry into the next limb.
+        limb_sums = self._b.take(indices, axis=0).sum(axis=0, dtype=np.uint64)
+        lows = read_integers(limb_sums.astype("<u4"))
+        carries = read_integers((limb_sums >> np.uint64(32)).astype("<u4"))
 
+        # a (1 + b p) = a + (a b mod p) p modulo p^2.
         return [
-            (a + a * (low + (carry << 32)) % prime * prime) % square
+            (a + (a * (low + (carry << 32)) % prime) * prime) % square
             for a, low, carry in zip(products, lows, carries, strict=True)
         ]
 
     def _list_powers(self, base: int) -> list[int]:
         """Return a and b of ``base ** d`` for each digit d, interleaved."""
         prime = self._prime
-        entries = []
         high, base_a = divmod(base, prime)
         base_a_inverse = inverse(base_a, prime)
         base_b = high * base_a_inverse % prime
 
+        entries = []
         a = ONE
-        b = ONE - ONE
+        b = to_mpz(0)
         a_inverse = ONE
         for _ in range(1 << self.digit):
             entries += [a, b]
+
+            # The product of the a overflows by carry * p, which is a factor of 1 + (carry / a) p for the reduced a.
             carry, a = f_divmod(a * base_a, prime)
             a_inverse = a_inverse * base_a_inverse % prime
             b = (b + base_b + carry * a_inverse) % prime

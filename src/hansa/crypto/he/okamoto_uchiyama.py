@@ -23,6 +23,7 @@ References:
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from typing import Final, final
@@ -89,9 +90,8 @@ class OkamotoUchiyamaPublicKey(FixedBasePublicKey):
         self.mask = self.h
         self.order_bits = EXPONENT_BITS[level] + _prime_bits(level)
         self._exponent_bits = EXPONENT_BITS[level]
-        self._masks, self._values = (
-            FixedBaseTable(base, self.modulus, _WINDOW_BITS[level]) for base in (self.h, self.g)
-        )
+        self._h_powers = FixedBaseTable(self.h, self.modulus, _WINDOW_BITS[level])
+        self._g_powers = FixedBaseTable(self.g, self.modulus, _WINDOW_BITS[level])
 
     def encrypt(self, numbers: Sequence[int], coins: bytes) -> Array:
         check_plaintexts(numbers, self.plaintext_bits)
@@ -101,15 +101,15 @@ class OkamotoUchiyamaPublicKey(FixedBasePublicKey):
         # Add half the range to each plaintext and divide it out of the randomizer, so that no exponent is negative.
         bits = max(m.bit_length() for m in numbers) + 1
         half = 1 << (bits - 1)
-        start = inverse(power(self.g, half, self.modulus), self.modulus)
-        masks = self._masks.times([start] * len(numbers), self.exponents(len(numbers), coins))
-        values = self._values.digits((m + half for m in numbers), bits)
+        correction = inverse(power(self.g, half, self.modulus), self.modulus)
+        randomizers = self._h_powers.times([correction] * len(numbers), self.exponents(len(numbers), coins))
+        plaintext_digits = self._g_powers.digits((m + half for m in numbers), bits)
 
-        return write_residues(self._values.times(masks, values), self.modulus)
+        return write_residues(self._g_powers.times(randomizers, plaintext_digits), self.modulus)
 
     def exponents(self, count: int, coins: bytes) -> Array:
         """Derive the digits of ``count`` random exponents r."""
-        return self._masks.random(count, self._exponent_bits, coins)
+        return self._h_powers.random(count, self._exponent_bits, coins)
 
 
 @final
@@ -128,34 +128,32 @@ class OkamotoUchiyamaSecretKey(SecretKey):
 
     def __init__(self, p: int, q: int, t: int, bases: tuple[int, int], level: Level) -> None:
         self._p = to_mpz(p)
+        self._q = to_mpz(q)
         self._t = to_mpz(t)
-        self._square = to_mpz(p) * p
-        n = self._square * q
+        self._p_squared = self._p * self._p
+        self._level = level
+
+        n = self._p_squared * q
         u = (p - 1) // t
-        g = power(bases[0], u, n)
-        h = power(bases[1], n * u, n)
+        g_base, h_base = bases
+        g = power(g_base, u, n)
+        h = power(h_base, n * u, n)
 
         # u is even, so h lies in a group of prime order modulo p^2 (t) and modulo q ((q - 1) / 2).
         if not is_coprime(h * (h - 1), n):
             raise ValueError("h must have order t modulo p^2 and generate the squares modulo q")
-
         self.public: OkamotoUchiyamaPublicKey = OkamotoUchiyamaPublicKey(n, g, h, level)
-        logarithm = self._logarithm(g)
-        self._factor = inverse(logarithm, p)
-        self._level = level
-        self._tables = dict[int, PrimeSquareTable]()
-        self._q = to_mpz(q)
-        self._inverse = inverse(self._square, q)
 
-        # 1 + unit * p * q equals g times a power of h modulo p^2, and 1 modulo q.
-        self._unit = logarithm * inverse(t * q, p) % p
+        log_g = self._logarithm(g)
+        self._log_g_inverse = inverse(log_g, p)
+        self._p_squared_inverse = inverse(self._p_squared, q)
+        self._tables: dict[int, PrimeSquareTable] = {}  # the powers of h modulo p^2, by window width
+
+        # 1 + unit * p * q equals g times a power of h modulo p^2, and 1 modulo q. So it is an encryption of 1.
+        self._unit = log_g * inverse(t * q, p) % p
 
     def zeros(self, count: int, coins: bytes) -> Array:
-        """Return fresh encryptions of 0."""
-        square = self._square
-        q = self._q
-        square_inverse = self._inverse
-
+        """Return fresh encryptions of 0: each is h^r modulo p^2, and a random square modulo q."""
         digit = _WINDOW_BITS[self._level]
         if count >= _BULK_ROWS:
             # Other windows give other exponents, and two ciphertexts that agree only modulo q would reveal q.
@@ -163,18 +161,23 @@ class OkamotoUchiyamaSecretKey(SecretKey):
             coins = subkey(coins, "bulk")
 
         exponents = sample_digits(subkey(coins, "p"), count, EXPONENT_BITS[self._level], digit)
-        roots = sample_wide(subkey(coins, "q"), count, q)
+        roots = sample_wide(subkey(coins, "q"), count, self._q)
+
         windows = exponents.shape[1]
         if digit not in self._tables:
             self._tables[digit] = PrimeSquareTable(self.public.h, self._p, digit, windows)
-
         table = self._tables[digit]
 
-        def encrypt(rows: slice) -> list[int]:
-            pairs = zip(table.times(exponents[rows]), read_integers(roots[rows]), strict=True)
-            return [mod_p2 + (root * root - mod_p2) * square_inverse % q * square for mod_p2, root in pairs]
+        q = self._q
+        p_squared = self._p_squared
+        p_squared_inverse = self._p_squared_inverse
 
-        return compute_residues(encrypt, count, self.public.modulus, windows / 2)
+        def encrypt(rows: slice) -> list[int]:
+            # The Chinese remainder theorem combines the two parts.
+            pairs = zip(table.times(exponents[rows]), read_integers(roots[rows]), strict=True)
+            return [mod_p2 + ((root * root - mod_p2) * p_squared_inverse % q) * p_squared for mod_p2, root in pairs]
+
+        return compute_residues(encrypt, count, self.public.modulus, cost=windows / 2)
 
     def plus(self, ciphertexts: Array, numbers: Sequence[int]) -> Array:
         """Add a plaintext to each ciphertext homomorphically."""
@@ -183,22 +186,30 @@ class OkamotoUchiyamaSecretKey(SecretKey):
         pq = self._p * self._q
         n = self.public.modulus
 
-        # Since p * (p * q) = n, the product c * (1 + u * p * q) depends only on c mod p in its second term.
-        return add_plaintexts(self.public, ciphertexts, numbers, lambda c, m: (c + c % p * (unit * m) % p * pq) % n)
+        def add(c: int, m: int) -> int:
+            # This is c * (1 + unit * m * p * q). Since p * (p * q) = n, the factor of p * q matters only modulo p.
+            return (c + ((c % p) * (unit * m) % p) * pq) % n
+
+        return add_plaintexts(self.public, ciphertexts, numbers, add)
 
     def decrypt(self, ciphertexts: Array, bits: int) -> list[int]:
         p = self._p
-        half = self._p >> 1
+        half = p // 2
 
         # Only c mod p^2 matters. 0.2.0 derived another q from the same seed, so its ciphertexts may exceed this n.
-        cs = read_residues(ciphertexts, (1 << 8 * self.public.width) - 1)
-        residues = compute_residues(
-            lambda rows: [self._logarithm(c) * self._factor % p for c in cs[rows]], len(cs), p, 5 * self._t.bit_length()
-        )
-        return check_range([m - p if m > half else m for m in read_integers(residues)], bits)
+        bound = (1 << (8 * self.public.width)) - 1
+        residues = read_residues(ciphertexts, bound)
+
+        def decrypt_rows(rows: slice) -> list[int]:
+            return [self._logarithm(c) * self._log_g_inverse % p for c in residues[rows]]
+
+        unsigned = compute_residues(decrypt_rows, len(residues), p, cost=5 * self._t.bit_length())
+        signed = [m - p if m > half else m for m in read_integers(unsigned)]
+        return check_range(signed, bits)
 
     def _logarithm(self, c: int) -> int:
-        quotient, remainder = divmod(constant_time_power(c, self._t, self._square) - 1, self._p)
+        """Return L(c^t mod p^2), which is proportional to the plaintext modulo p."""
+        quotient, remainder = divmod(constant_time_power(c, self._t, self._p_squared) - 1, self._p)
         if remainder:
             raise MessageError("invalid ciphertext: it is outside the subgroup of this Okamoto-Uchiyama key")
         return quotient
@@ -211,9 +222,11 @@ def okamoto_uchiyama_secret_key(secret: bytes, level: Level) -> OkamotoUchiyamaS
     t = derive_prime(secret, "okamoto-uchiyama/t", EXPONENT_BITS[level])
     p = derive_prime_with_subgroup(secret, "okamoto-uchiyama/p", bits, t)
     q = derive_safe_prime(secret, "okamoto-uchiyama/q", MODULUS_BITS[level] - 2 * bits)
-    g, h = (sample_bits(secret, f"okamoto-uchiyama/{name}", 3 * bits) % (p * p * q) for name in "gh")
 
-    return OkamotoUchiyamaSecretKey(p, q, t, (g, h), level)
+    n = p * p * q
+    g_base = sample_bits(secret, "okamoto-uchiyama/g", 3 * bits) % n
+    h_base = sample_bits(secret, "okamoto-uchiyama/h", 3 * bits) % n
+    return OkamotoUchiyamaSecretKey(p, q, t, (g_base, h_base), level)
 
 
 @lru_cache(maxsize=8)
@@ -231,4 +244,5 @@ def okamoto_uchiyama_public_key(numbers: tuple[bytes, ...], level: Level) -> Oka
 
 
 def _prime_bits(level: Level) -> int:
-    return -(-MODULUS_BITS[level] // 3)
+    """Return the bit length of p: a third of the modulus."""
+    return math.ceil(MODULUS_BITS[level] / 3)

@@ -24,7 +24,8 @@ References:
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+import math
+from collections.abc import Mapping, Sequence
 from functools import cached_property, lru_cache
 from typing import Final, final
 
@@ -90,7 +91,7 @@ class TextbookPublicKey(PublicKey):
             pairs = zip(numbers[rows], roots[rows], strict=True)
             return [(1 + n * m) * power(r, n, modulus) % modulus for m, r in pairs]
 
-        return compute_residues(encrypt, len(numbers), modulus, n.bit_length())
+        return compute_residues(encrypt, len(numbers), modulus, cost=n.bit_length())
 
     def hide(self, ciphertexts: Array, coins: bytes) -> Array:
         """Multiply by a uniform n-th residue, which makes the result independent of the old randomizer."""
@@ -125,12 +126,14 @@ class PaillierPublicKey(FixedBasePublicKey):
     def encrypt(self, numbers: Sequence[int], coins: bytes) -> Array:
         check_plaintexts(numbers, self.plaintext_bits)
         exponents = self.exponents(len(numbers), coins)
-        self._powers.prepare(exponents.shape[1])
+        windows = exponents.shape[1]
+        self._powers.prepare(windows)
 
         def encrypt(rows: slice) -> list[int]:
-            return self._powers.times(((1 + self.n * m) % self.modulus for m in numbers[rows]), exponents[rows])
+            encoded = ((1 + self.n * m) % self.modulus for m in numbers[rows])
+            return self._powers.times(encoded, exponents[rows])
 
-        return compute_residues(encrypt, len(numbers), self.modulus, exponents.shape[1])
+        return compute_residues(encrypt, len(numbers), self.modulus, cost=windows)
 
     def exponents(self, count: int, coins: bytes) -> Array:
         """Derive the digits of ``count`` random exponents r."""
@@ -138,7 +141,10 @@ class PaillierPublicKey(FixedBasePublicKey):
 
 
 class _CRTSecretKey(SecretKey):
-    """What both kinds of secret key share: all but the randomizers."""
+    """The base of both kinds of secret key, which differ only in their randomizers.
+
+    It computes modulo p^2 and q^2 separately, and combines the results by the Chinese remainder theorem (CRT).
+    """
 
     public: PaillierPublicKey | TextbookPublicKey
 
@@ -146,36 +152,45 @@ class _CRTSecretKey(SecretKey):
         p = to_mpz(p)
         q = to_mpz(q)
         self._components = (_CRTComponent(p, q), _CRTComponent(q, p))
-        self._inverse = inverse(q, p)
-        self._square_inverse = inverse(q * q, p * p)
+        self._q_inverse = inverse(q, p)
+        self._q_squared_inverse = inverse(q * q, p * p)
 
-    def _combine(self, masks: Iterable[Sequence[int]]) -> list[int]:
-        """Combine the randomizers modulo p^2 and those modulo q^2."""
+    def _combine(self, residues_p2: Sequence[int], residues_q2: Sequence[int]) -> list[int]:
+        """Return the integers modulo n^2 that have these residues modulo p^2 and q^2."""
         crt_p, crt_q = self._components
         return [
-            mod_q2 + crt_q.square * ((mod_p2 - mod_q2) * self._square_inverse % crt_p.square)
-            for mod_p2, mod_q2 in zip(*masks, strict=True)
+            mod_q2 + crt_q.square * ((mod_p2 - mod_q2) * self._q_squared_inverse % crt_p.square)
+            for mod_p2, mod_q2 in zip(residues_p2, residues_q2, strict=True)
         ]
 
     def plus(self, ciphertexts: Array, numbers: Sequence[int]) -> Array:
         """Add a plaintext to each ciphertext homomorphically."""
         n = self.public.n
         modulus = self.public.modulus
-        # c * (1 + n * m) = c + (c * m mod n) * n modulo n^2, which avoids a full-width product.
-        return add_plaintexts(self.public, ciphertexts, numbers, lambda c, m: (c + c % n * m % n * n) % modulus)
+
+        def add(c: int, m: int) -> int:
+            # c * (1 + n * m) = c + (c * m mod n) * n modulo n^2, which avoids a full-width product.
+            return (c + ((c % n) * m % n) * n) % modulus
+
+        return add_plaintexts(self.public, ciphertexts, numbers, add)
 
     def decrypt(self, ciphertexts: Array, bits: int) -> list[int]:
         crt_p, crt_q = self._components
         n = self.public.n
-        half = self.public.n >> 1
-        cs = read_residues(ciphertexts, self.public.modulus)
+        half = n // 2
+        residues = read_residues(ciphertexts, self.public.modulus)
 
         def decrypt_one(c: int) -> int:
             m_q = crt_q.decrypt(c)
-            return m_q + crt_q.prime * ((crt_p.decrypt(c) - m_q) * self._inverse % crt_p.prime)
+            m_p = crt_p.decrypt(c)
+            return m_q + crt_q.prime * ((m_p - m_q) * self._q_inverse % crt_p.prime)
 
-        residues = compute_residues(lambda rows: map(decrypt_one, cs[rows]), len(cs), n, n.bit_length())
-        return check_range([m - n if m > half else m for m in read_integers(residues)], bits)
+        def decrypt_rows(rows: slice) -> list[int]:
+            return [decrypt_one(c) for c in residues[rows]]
+
+        unsigned = compute_residues(decrypt_rows, len(residues), n, cost=n.bit_length())
+        signed = [m - n if m > half else m for m in read_integers(unsigned)]
+        return check_range(signed, bits)
 
 
 @final
@@ -195,15 +210,15 @@ class TextbookSecretKey(_CRTSecretKey):
 
         Modulo p^2, r^n = (r^q mod p)^p, and r^q mod p is as uniform as r because q does not divide p - 1.
         """
+        crt_p, crt_q = self._components
         roots = sample_below(coins, count, self.public.n)
 
         def encrypt(rows: slice) -> list[int]:
-            return self._combine(
-                [constant_time_power(r % crt.prime, crt.prime, crt.square) for r in roots[rows]]
-                for crt in self._components
-            )
+            residues_p2 = [constant_time_power(r % crt_p.prime, crt_p.prime, crt_p.square) for r in roots[rows]]
+            residues_q2 = [constant_time_power(r % crt_q.prime, crt_q.prime, crt_q.square) for r in roots[rows]]
+            return self._combine(residues_p2, residues_q2)
 
-        return compute_residues(encrypt, count, self.public.modulus, self.public.n.bit_length() / 4)
+        return compute_residues(encrypt, count, self.public.modulus, cost=self.public.n.bit_length() / 4)
 
 
 @final
@@ -219,20 +234,22 @@ class PaillierSecretKey(_CRTSecretKey):
     def __init__(self, p: int, q: int, base: int, level: Level) -> None:
         super().__init__(p, q)
         n = to_mpz(p) * q
-        self.public: PaillierPublicKey = PaillierPublicKey(n, power(-base * base % n, n, n * n), level)
-        base = self.public.base
+        h_s = power(-base * base % n, n, n * n)
+        self.public: PaillierPublicKey = PaillierPublicKey(n, h_s, level)
+
         digit = self.public.digit
-        windows = -(-EXPONENT_BITS[level] // digit)
-        self._tables = [PrimeSquareTable(base, crt.prime, digit, windows) for crt in self._components]
+        windows = math.ceil(EXPONENT_BITS[level] / digit)
+        self._tables = [PrimeSquareTable(h_s, crt.prime, digit, windows) for crt in self._components]
 
     def zeros(self, count: int, coins: bytes) -> Array:
         """Return fresh encryptions of 0."""
+        table_p, table_q = self._tables
         exponents = self.public.exponents(count, coins)
 
         def encrypt(rows: slice) -> list[int]:
-            return self._combine(table.times(exponents[rows]) for table in self._tables)
+            return self._combine(table_p.times(exponents[rows]), table_q.times(exponents[rows]))
 
-        return compute_residues(encrypt, count, self.public.modulus, exponents.shape[1] / 3)
+        return compute_residues(encrypt, count, self.public.modulus, cost=exponents.shape[1] / 3)
 
 
 @final
@@ -243,19 +260,23 @@ class _CRTComponent:
         self.prime = prime
         self.square = prime * prime
         # L(g^(p-1)) for g = 1 + n is (p - 1) q modulo p.
-        self._factor = inverse((prime - 1) * other % prime, prime)
+        self._log_g_inverse = inverse((prime - 1) * other % prime, prime)
 
     def decrypt(self, c: int) -> int:
+        """Return the plaintext modulo this prime."""
         if c % self.prime == 0:
             raise MessageError("invalid ciphertext: it is not a unit modulo the Paillier modulus")
-        return (constant_time_power(c, self.prime - 1, self.square) - 1) // self.prime * self._factor % self.prime
+
+        logarithm = (constant_time_power(c, self.prime - 1, self.square) - 1) // self.prime
+        return logarithm * self._log_g_inverse % self.prime
 
 
 @lru_cache(maxsize=8)
 def paillier_secret_key(secret: bytes, level: Level) -> PaillierSecretKey:
     """Derive a secret key from a 32-byte seed."""
     p, q = _derive_primes(secret, level)
-    return PaillierSecretKey(p, q, sample_bits(secret, "paillier/base", MODULUS_BITS[level]) % (p * q), level)
+    base = sample_bits(secret, "paillier/base", MODULUS_BITS[level]) % (p * q)
+    return PaillierSecretKey(p, q, base, level)
 
 
 @lru_cache(maxsize=8)
@@ -267,7 +288,8 @@ def textbook_secret_key(secret: bytes, level: Level) -> TextbookSecretKey:
 def _derive_primes(secret: bytes, level: Level) -> tuple[int, int]:
     bits = MODULUS_BITS[level] // 2
     p = derive_prime(secret, "paillier/p", bits)
-    return p, derive_prime(secret, "paillier/q", bits, other=p)
+    q = derive_prime(secret, "paillier/q", bits, other=p)
+    return p, q
 
 
 def textbook_public_key(numbers: tuple[bytes, ...], level: Level) -> TextbookPublicKey:

@@ -20,6 +20,7 @@ References:
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Mapping
 from functools import lru_cache
 from typing import Final, Literal, TypeAlias
@@ -57,7 +58,8 @@ def ring_dimension(bits: int, level: Level) -> int:
     >>> ring_dimension(32, "128-bit"), ring_dimension(48, "128-bit"), ring_dimension(48, "256-bit")
     (2048, 4096, 8192)
     """
-    return next(size for size, max_bits in MAX_MODULUS_BITS[level].items() if bits + _NOISE_BITS <= max_bits)
+    modulus_bits = bits + _NOISE_BITS
+    return next(size for size, max_bits in MAX_MODULUS_BITS[level].items() if modulus_bits <= max_bits)
 
 
 def draw_key(secret: bytes, size: int) -> Array:
@@ -97,11 +99,11 @@ def decrypt(total: Array, bits: int, key: Array, public: bytes) -> Array:
     """Decrypt a sum of ciphertexts with the sum of their keys; return the sum of the words modulo ``2**bits``."""
     words = np.empty(total.size, np.uint64)
     key_fft = _negacyclic_fft(key)
+    modulus_bits = bits + _NOISE_BITS
     for index, chunk in enumerate(_chunks(total.size, key.size)):
-        noisy = total[chunk] - _multiply_by_key(
-            key_fft, subkey(public, "factors", index), total[chunk].size, bits + _NOISE_BITS
-        )
-        noisy += np.uint64(1 << (_NOISE_BITS - 1))
+        a_times_s = _multiply_by_key(key_fft, subkey(public, "factors", index), total[chunk].size, modulus_bits)
+        noisy = total[chunk] - a_times_s
+        noisy += np.uint64(1 << (_NOISE_BITS - 1))  # so that the shift rounds to the nearest word
         words[chunk] = (noisy >> np.uint64(_NOISE_BITS)) & _mask(bits)
 
     return words
@@ -116,7 +118,10 @@ def _chunks(count: int, size: int) -> Iterator[slice]:
 def _multiply_by_key(key_fft: Array, public: bytes, count: int, bits: int) -> Array:
     """Return the first ``count`` coefficients of the products a s; only their low ``bits`` bits are valid."""
     size = 2 * key_fft.size
-    a = np.frombuffer(keystream(public, 8 * size * -(-count // size)), "<u8").reshape(-1, size)
+    polynomials = math.ceil(count / size)
+    a = np.frombuffer(keystream(public, 8 * size * polynomials), "<u8").reshape(-1, size)
+
+    # The FFT is exact only for small coefficients, so a is multiplied limb by limb.
     products = np.zeros(a.shape, np.uint64)
     for shift in range(0, bits, _LIMB_BITS):
         limbs = (a >> np.uint64(shift)) & _mask(min(_LIMB_BITS, bits - shift))
@@ -152,12 +157,15 @@ def _negacyclic_ifft(values: Array) -> Array:
 
 @lru_cache(maxsize=4)
 def _twist(half: int) -> Array:
+    """Return the first ``half`` powers of a primitive 2n-th root of unity, which make a cyclic FFT negacyclic."""
     return np.exp(0.5j * np.pi / half * np.arange(half))
 
 
 def _sample_binomial(key: bytes, count: int) -> Array:
     """Sample from the centered binomial distribution, int64 of shape (count,)."""
-    heads = np.bitwise_count(np.frombuffer(keystream(key, _BINOMIAL_FLIPS // 8 * count), np.uint64))
+    # Each sample counts the set bits in two 64-bit words.
+    words = np.frombuffer(keystream(key, _BINOMIAL_FLIPS // 8 * count), np.uint64)
+    heads = np.bitwise_count(words)
     samples: Array = (heads[::2] + heads[1::2]).astype(np.int64)
     samples -= _BINOMIAL_FLIPS // 2
     return samples

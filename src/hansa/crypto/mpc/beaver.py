@@ -112,14 +112,15 @@ class TruncationPair(NamedTuple):
 
 def truncation_correction(pairs: Sequence[TruncationPair], bits: int) -> TruncationPair:
     """Return the dealer's correction, which the leader adds to its shares to make the truncation pair consistent."""
-    r, r_high, r_msb = (sum_shares(parts) for parts in zip(*pairs, strict=True))
-    return TruncationPair(np.zeros_like(r), (r >> np.uint64(bits)) - r_high, (r >> _MSB) - r_msb)
+    r = sum_shares(pair.mask for pair in pairs)
+    upper = sum_shares(pair.upper for pair in pairs)
+    top = sum_shares(pair.top for pair in pairs)
+    return TruncationPair(mask=np.zeros_like(r), upper=(r >> np.uint64(bits)) - upper, top=(r >> _MSB) - top)
 
 
 def start_truncation(share: Array, pair: TruncationPair, is_leader: bool) -> Array:
     """Return this party's share of c = x + 2^62 + r, to be opened. Exactly one party is the leader."""
-    # The offset 2^62 makes x non-negative.
-    return share + pair.mask + np.uint64(is_leader * 2**62)
+    return _add_offset(share + pair.mask, is_leader)
 
 
 def finish_truncation(masked_shares: Iterable[Array], bits: int, pair: TruncationPair, is_leader: bool) -> Array:
@@ -141,9 +142,11 @@ def finish_truncation(masked_shares: Iterable[Array], bits: int, pair: Truncatio
     c = sum_shares(masked_shares)
 
     # The masked sum wrapped around 2^64 iff msb(r) = 1 and msb(c) = 0.
-    share: Array = pair.top * (np.uint64(1) - (c >> _MSB)) * np.uint64(2 ** (64 - bits)) - pair.upper
+    wrapped = pair.top * (np.uint64(1) - (c >> _MSB))
+    share: Array = wrapped * np.uint64(2 ** (64 - bits)) - pair.upper
     if is_leader:
-        share += (c >> np.uint64(bits)) - np.uint64(2 ** (62 - bits))
+        truncated_offset = np.uint64(2 ** (62 - bits))
+        share += (c >> np.uint64(bits)) - truncated_offset
 
     return share
 
@@ -175,9 +178,12 @@ def finish_two_party_truncation(
         mask, product: this party's half of the Beaver triple: its mask, and its share of the product of both masks.
         is_leader: whether this party is the leader.
     """
+    # This party's bit is s = d + mask, and its peer's is t = e + the peer's mask. Multiply them by Beaver's method.
     d, e = masked_msbs
-    st = product + mask * e + (d * e if is_leader else np.uint64(0))
+    public_term = d * e if is_leader else np.uint64(0)
+    st = product + mask * e + public_term
     carry = d + mask - st  # a share of the carry s + t - s t
+
     shifted = _add_offset(share, is_leader)
     result: Array = (shifted >> np.uint64(bits)) - carry * np.uint64(2 ** (64 - bits))
     if is_leader:  # Both shares are rounded down, which loses 1 on average: add it back, and remove the offset.
@@ -187,4 +193,6 @@ def finish_two_party_truncation(
 
 
 def _add_offset(share: Array, is_leader: bool) -> Array:
-    return share + np.uint64(is_leader * 2**62)
+    """Return a share of x + 2^62, which is non-negative. Only the leader adds the offset."""
+    offset = 2**62 if is_leader else 0
+    return share + np.uint64(offset)

@@ -61,12 +61,11 @@ class ComparisonRandomness(NamedTuple):
 
 def expand_comparison(seed: bytes, label: str, thresholds: int, count: int) -> ComparisonRandomness:
     """Expand a party's seed into its correlated randomness for ``count`` values with ``thresholds`` thresholds each."""
-    size = thresholds, count
     return ComparisonRandomness(
-        expand_seed(seed, f"{label}/mask", count),
-        expand_seed(seed, f"{label}/flips", *size),
-        expand_seed(seed, f"{label}/products", *size),
-        _sample_field(subkey(seed, f"{label}/sums"), *size, _BITS, _BITS),
+        mask=expand_seed(seed, f"{label}/mask", count),
+        flips=expand_seed(seed, f"{label}/flips", thresholds, count),
+        products=expand_seed(seed, f"{label}/products", thresholds, count),
+        sums=_sample_field(subkey(seed, f"{label}/sums"), thresholds, count, _BITS, _BITS),
     )
 
 
@@ -80,17 +79,24 @@ def comparison_correction(
         label, thresholds, count: as for :func:`expand_comparison`.
     """
     parties = [expand_comparison(seed, label, thresholds, count) for seed in seeds]
-    mask, flips, products = (sum_shares(parts) for parts in list(zip(*parties, strict=True))[:3])
-    bits, orders, factors = (
-        sum_shares(expand_seed(seed, f"{label}/{purpose}", thresholds, count, size) for seed in seeds)
-        for purpose, size in (("bits", 1), ("orders", _BITS), ("factors", _BITS))
-    )
-    bit = bits[..., 0] & np.uint64(1)
-    sums = _dgk_coefficients(mask, bit ^ _sign_bit(mask), np.argsort(orders, axis=-1))
-    sums *= (1 + factors % np.uint64(_PRIME - 1)).astype(np.int16)[..., None]
-    sums_correction = _reduce(sums - sum_shares(party.sums.astype(np.int32) for party in parties))
+    mask = sum_shares(party.mask for party in parties)
 
-    return bit - flips, bit * mask - products, sums_correction
+    def draw_secret(purpose: str, size: int) -> Array:
+        return sum_shares(expand_seed(seed, f"{label}/{purpose}", thresholds, count, size) for seed in seeds)
+
+    # The dealer's secrets: the flip bits, the order of the terms, and a non-zero factor for each term.
+    flip = draw_secret("bits", 1)[..., 0] & np.uint64(1)
+    order = np.argsort(draw_secret("orders", _BITS), axis=-1)
+    factors = (1 + draw_secret("factors", _BITS) % np.uint64(_PRIME - 1)).astype(np.int16)
+
+    coefficients = _dgk_coefficients(mask, flip ^ _sign_bit(mask), order)
+    coefficients *= factors[..., None]
+
+    # Each correction is the right value minus the sum of the parties' pseudorandom shares.
+    flips_correction = flip - sum_shares(party.flips for party in parties)
+    products_correction = flip * mask - sum_shares(party.products for party in parties)
+    sums_correction = _reduce(coefficients - sum_shares(party.sums.astype(np.int32) for party in parties))
+    return flips_correction, products_correction, sums_correction
 
 
 def _dgk_coefficients(mask: Array, flip: Array, order: Array) -> Array:
@@ -102,6 +108,8 @@ def _dgk_coefficients(mask: Array, flip: Array, order: Array) -> Array:
         order: the permutation of the terms, shape (k, n, 32).
     """
     r_bits = _decompose_bits(mask << np.uint64(1))  # Append a 0 here and a 1 to c - u, so that the two never tie.
+
+    # a_j XOR r_j = signs_j * a_j + r_j. The constants go into the coefficient of the last bit, which is always 1.
     signs = 1 - 2 * r_bits
     constants = np.cumsum(r_bits, axis=-1, dtype=np.int16) + signs
     coefficients: Array = _TERM_WEIGHTS[order] * signs[:, None, :]
@@ -118,9 +126,11 @@ def apply_correction(
     randomness: ComparisonRandomness, flips: Array, products: Array, sums: Array
 ) -> ComparisonRandomness:
     """Add the dealer's correction to the leader's correlated randomness."""
-    corrected_sums = _reduce(randomness.sums.astype(np.int16) + sums)
     return ComparisonRandomness(
-        randomness.mask, randomness.flips + flips, randomness.products + products, corrected_sums
+        mask=randomness.mask,
+        flips=randomness.flips + flips,
+        products=randomness.products + products,
+        sums=_reduce(randomness.sums.astype(np.int16) + sums),
     )
 
 
@@ -159,9 +169,12 @@ def finish_comparison(
         term_shares: every party's message of the second round, this party's included.
         is_leader: whether this party received the dealer's correction.
     """
-    has_zero = (_reduce(sum_shares(part.astype(np.int32) for part in term_shares)) == 0).any(axis=-1)
+    terms = _reduce(sum_shares(part.astype(np.int32) for part in term_shares))
+    has_zero = (terms == 0).any(axis=-1)
     difference = _differences(opened, thresholds)
     masked_bit = has_zero ^ _sign_bit(difference)  # [x < u] XOR the dealer's flip bit
+
+    # The result is [x < u] (x - u), where [x < u] = masked_bit + sign * flip and x - u = difference - r.
     sign = np.uint64(1) - 2 * masked_bit
     share: Array = sign * (difference * randomness.flips - randomness.products) - masked_bit * randomness.mask
     if is_leader:
@@ -171,17 +184,18 @@ def finish_comparison(
 
 
 def _differences(opened: Array, thresholds: Array) -> Array:
+    """Return c - u modulo 2^64."""
     return opened - thresholds.view(np.uint64)
 
 
 def _decompose_bits(values: Array) -> Array:
     """Return the low 32 bits of each value, most significant first, as int16."""
-    return (values[..., None] >> _SHIFTS & np.uint64(1)).astype(np.int16)
+    return ((values[..., None] >> _SHIFTS) & np.uint64(1)).astype(np.int16)
 
 
 def _sign_bit(values: Array) -> Array:
     """Return bit 31, the sign of a 32-bit two's complement value."""
-    return values >> np.uint64(_BITS - 1) & np.uint64(1)
+    return (values >> np.uint64(_BITS - 1)) & np.uint64(1)
 
 
 def _reduce(values: Array) -> Array:
@@ -192,6 +206,7 @@ def _reduce(values: Array) -> Array:
 
 
 def _sample_field(key: bytes, *shape: int) -> Array:
+    """Derive uniform integers modulo the prime from a key, as ``uint8``."""
     size = math.prod(shape)
     # Rejection sampling discards 5 of 256 bytes on average; the margin is 13 in 256.
     stream = np.frombuffer(keystream(key, size + size // 20 + 256), np.uint8)

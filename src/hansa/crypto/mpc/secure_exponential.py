@@ -39,16 +39,13 @@ EXP_FRAC_BITS: Final = 20
 """The fractional bits of a result."""
 _TABLE_SIZE: Final = 16
 _RHO_LEVELS: Final = 4096
-_PUBLIC_FACTORS: Final = np.rint(
-    np.exp((np.arange(_RHO_LEVELS) + 0.5) * 2 / _RHO_LEVELS) * 2 ** (EXP_FRAC_BITS // 2)
-).astype(np.uint64)
+_RHO_MIDPOINTS: Final = (np.arange(_RHO_LEVELS) + 0.5) * 2 / _RHO_LEVELS
+_PUBLIC_FACTORS: Final = np.rint(np.exp(_RHO_MIDPOINTS) * 2 ** (EXP_FRAC_BITS // 2)).astype(np.uint64)
 """The public factors e^rho, as rounded integers: they must be bit-identical at all parties, and exp varies by CPU."""
 
 
 class ExpRandomness(NamedTuple):
     """One party's correlated randomness for n exponentials, ``uint64``.
-
-    The field names are PRG labels: renaming one changes the randomness that a seed expands to.
 
     Args:
         mask: shares of r, shape (n,).
@@ -65,11 +62,12 @@ class ExpRandomness(NamedTuple):
 
 def expand_exponential(seed: bytes, label: str, count: int) -> ExpRandomness:
     """Expand a party's seed into its correlated randomness for ``count`` exponentials."""
-    sizes = (count,), (count,), (count, _TABLE_SIZE), (count, _TABLE_SIZE)
-    parts = (
-        expand_seed(seed, f"{label}/{name}", *size) for name, size in zip(ExpRandomness._fields, sizes, strict=True)
+    return ExpRandomness(
+        mask=expand_seed(seed, f"{label}/mask", count),
+        factors=expand_seed(seed, f"{label}/factors", count),
+        powers=expand_seed(seed, f"{label}/powers", count, _TABLE_SIZE),
+        inside=expand_seed(seed, f"{label}/inside", count, _TABLE_SIZE),
     )
-    return ExpRandomness(*parts)
 
 
 def exponential_correction(seeds: Sequence[bytes], label: str, count: int, bits: int) -> tuple[Array, Array]:
@@ -81,16 +79,28 @@ def exponential_correction(seeds: Sequence[bytes], label: str, count: int, bits:
         bits: the fractional bits of the inputs.
     """
     parties = [expand_exponential(seed, label, count) for seed in seeds]
-    mask, factors, powers, inside = (sum_shares(parts) for parts in zip(*parties, strict=True))
-    q, k, rho = (part[:, None] for part in _decompose(mask, bits))
-    indices = np.arange(_TABLE_SIZE, dtype=np.uint64)
-    base_powers = np.exp(2.0 * np.arange(_TABLE_SIZE) + MIN_EXPONENT) * 2.0 ** (EXP_FRAC_BITS // 2)
-    exact = base_powers[(indices - k) & np.uint64(_TABLE_SIZE - 1)] * np.exp(rho / -(2.0**bits))
-    dither = expand_seed(seeds[0], f"{label}/up", count, _TABLE_SIZE) / 2.0**64
-    q_mask = np.uint64(2 ** (59 - bits) - 1)
-    check_table = factors[:, None] * (q + (indices < k) & q_mask)
+    mask = sum_shares(party.mask for party in parties)
+    factors = sum_shares(party.factors for party in parties)
 
-    return np.floor(exact + dither).astype(np.uint64) - powers, check_table - inside
+    # Decompose r like c. The tables have a row for each value, and a column for each k that c can have.
+    r_q, r_k, r_rho = _decompose(mask[:, None], bits)
+    k = np.arange(_TABLE_SIZE, dtype=np.uint64)
+
+    # Entry k is e^(2 (k - r_k) + MIN_EXPONENT - r_rho), with k - r_k taken modulo 16. It is rounded stochastically.
+    base_powers = np.exp(2.0 * np.arange(_TABLE_SIZE) + MIN_EXPONENT) * 2.0 ** (EXP_FRAC_BITS // 2)
+    exact = base_powers[(k - r_k) & np.uint64(_TABLE_SIZE - 1)] * np.exp(r_rho / -(2.0**bits))
+    dither = expand_seed(seeds[0], f"{label}/up", count, _TABLE_SIZE) / 2.0**64
+    lookup_table = np.floor(exact + dither).astype(np.uint64)
+
+    # For an input in range, c has the same q as r, or the next one if k has wrapped around.
+    has_wrapped = k < r_k
+    q_mask = np.uint64(2 ** (59 - bits) - 1)
+    expected_q = (r_q + has_wrapped) & q_mask
+    check_table = factors[:, None] * expected_q
+
+    powers_correction = lookup_table - sum_shares(party.powers for party in parties)
+    inside_correction = check_table - sum_shares(party.inside for party in parties)
+    return powers_correction, inside_correction
 
 
 def start_exponential(share: Array, randomness: ExpRandomness) -> Array:
@@ -118,14 +128,17 @@ def finish_exponential(opened: Array, bits: int, randomness: ExpRandomness) -> t
         randomness: this party's correlated randomness.
     """
     q, k, rho = _decompose(opened + np.uint64(-MIN_EXPONENT * 2**bits), bits)
-    entry = np.arange(len(opened)), k.astype(np.intp)
-    share: Array = _PUBLIC_FACTORS[(rho * np.uint64(_RHO_LEVELS)) >> np.uint64(bits + 1)] * randomness.powers[entry]
+    entry = (np.arange(len(opened)), k.astype(np.intp))  # column k of each value's table
+
+    rho_level = (rho * np.uint64(_RHO_LEVELS)) >> np.uint64(bits + 1)
+    share: Array = _PUBLIC_FACTORS[rho_level] * randomness.powers[entry]
     range_check: Array = np.sum(q * randomness.factors - randomness.inside[entry], keepdims=True)
     return share, range_check
 
 
 def _decompose(values: Array, bits: int) -> tuple[Array, Array, Array]:
     """Decompose fixed-point values as 32 q + 2 k + rho, and return (q, k, rho)."""
-    steps = values >> np.uint64(bits + 1)
+    q = values >> np.uint64(bits + 5)
+    k = (values >> np.uint64(bits + 1)) & np.uint64(_TABLE_SIZE - 1)
     rho = values & np.uint64(2 ** (bits + 1) - 1)
-    return values >> np.uint64(bits + 5), steps & np.uint64(_TABLE_SIZE - 1), rho
+    return q, k, rho

@@ -36,6 +36,7 @@ def split(secret: bytes, threshold: int, count: int, coins: bytes) -> list[bytes
     ]
     coefficients.append(int.from_bytes(secret, "big"))
 
+    # The coefficients run from the highest power down to the constant term, as Horner's rule needs them.
     shares = []
     for x in range(1, count + 1):
         value = 0
@@ -55,21 +56,22 @@ def join(shares: Mapping[int, bytes]) -> bytes:
     >>> join({2: parts[1], 3: parts[2], 5: parts[4]}) == bytes(range(32))
     True
     """
-    weights = _lagrange_coefficients(tuple(shares))
+    weights = lagrange_coefficients(tuple(shares), PRIME)
     total = sum(weight * int.from_bytes(share, "big") for weight, share in zip(weights, shares.values(), strict=True))
     return (total % PRIME % 2**256).to_bytes(32, "big")
 
 
 @lru_cache(maxsize=1024)
-def _lagrange_coefficients(xs: tuple[int, ...]) -> tuple[int, ...]:
+def lagrange_coefficients(xs: tuple[int, ...], prime: int) -> tuple[int, ...]:
     """Return the Lagrange coefficients for interpolating at 0; cached, since the same holders serve many secrets."""
     coefficients = []
     for x_i in xs:
-        numerator = denominator = 1
+        numerator = 1
+        denominator = 1
         for x_j in xs:
             if x_j != x_i:
-                numerator = numerator * x_j % PRIME
-                denominator = denominator * (x_j - x_i) % PRIME
-        coefficients.append(numerator * pow(denominator, -1, PRIME) % PRIME)
+                numerator = numerator * x_j % prime
+                denominator = denominator * (x_j - x_i) % prime
+        coefficients.append(numerator * pow(denominator, -1, prime) % prime)
 
     return tuple(coefficients)

@@ -14,6 +14,7 @@ from typing import Final
 import numpy as np
 
 from hansa.core.tensor import Array
+from hansa.crypto.mpc.shamir import lagrange_coefficients
 from hansa.crypto.primitives.prg import keystream
 
 PRIME: Final = 2**24 - 3
@@ -36,8 +37,9 @@ def share_vector(secret: Array, threshold: int, count: int, coins: bytes) -> Arr
     coefficients[0] = secret % PRIME
 
     # Reducing 128 bits modulo a 24-bit prime is within statistical distance 2^-104 of uniform.
-    draws = np.frombuffer(keystream(coins, 16 * secret.size * (threshold - 1)), "<u8").reshape(2, threshold - 1, -1)
-    coefficients[1:] = (draws[0] % PRIME * (2**64 % PRIME) + draws[1] % PRIME) % PRIME
+    words = np.frombuffer(keystream(coins, 16 * secret.size * (threshold - 1)), "<u8")
+    high, low = words.reshape(2, threshold - 1, -1)
+    coefficients[1:] = ((high % PRIME) * (2**64 % PRIME) + low % PRIME) % PRIME
     return _matmul_mod(_vandermonde(threshold, count), coefficients).astype(np.uint32)
 
 
@@ -50,16 +52,18 @@ def reconstruct_vector(shares: Mapping[int, Array]) -> Array:
     >>> reconstruct_vector({1: one[0] + two[0], 3: one[2] + two[2]}).tolist()
     [6, -5]
     """
-    total: Array = _matmul_mod(
-        _lagrange_coefficients(tuple(shares)), np.stack([share % PRIME for share in shares.values()])
-    )[0].astype(np.int64)
-    total[total > PRIME // 2] -= PRIME
+    weights = np.array([lagrange_coefficients(tuple(shares), PRIME)], float)
+    elements = np.stack([share % PRIME for share in shares.values()])
+    total: Array = _matmul_mod(weights, elements)[0].astype(np.int64)
+
+    total[total > PRIME // 2] -= PRIME  # the upper half of the field holds the negative numbers
     return total
 
 
 def _matmul_mod(factors: Array, elements: Array) -> Array:
     """Return ``factors @ elements`` modulo the prime, computed exactly in float64 on two 12-bit limbs."""
-    high, low = (factors @ part.astype(np.float64) for part in (elements >> _LIMB_BITS, elements & (2**_LIMB_BITS - 1)))
+    high = factors @ (elements >> _LIMB_BITS).astype(np.float64)
+    low = factors @ (elements & (2**_LIMB_BITS - 1)).astype(np.float64)
     return (high.astype(np.uint64) % PRIME * 2**_LIMB_BITS + low.astype(np.uint64)) % PRIME
 
 
@@ -67,18 +71,3 @@ def _matmul_mod(factors: Array, elements: Array) -> Array:
 def _vandermonde(threshold: int, count: int) -> Array:
     """Return the Vandermonde matrix of the points 1 .. count modulo the prime, shape (count, threshold)."""
     return np.array([[pow(x, power, PRIME) for power in range(threshold)] for x in range(1, count + 1)], float)
-
-
-@lru_cache(maxsize=64)
-def _lagrange_coefficients(xs: tuple[int, ...]) -> Array:
-    """Return the Lagrange coefficients for interpolating at 0, shape (1, len(xs))."""
-    coefficients = []
-    for x_i in xs:
-        numerator = denominator = 1
-        for x_j in xs:
-            if x_j != x_i:
-                numerator = numerator * x_j % PRIME
-                denominator = denominator * (x_j - x_i) % PRIME
-        coefficients.append(numerator * pow(denominator, -1, PRIME) % PRIME)
-
-    return np.array([coefficients], float)

@@ -59,9 +59,10 @@ def choose(secret: bytes, choices: Array, sender_point: bytes, salt: bytes) -> t
     scalars = [ristretto255.derive_scalar(subkey(secret, "choice", i)) for i in range(len(choices))]
     b_g = ristretto255.multiply_base(scalars)
     points = np.where(choices[:, None], ristretto255.subtract(_derive_c(salt), b_g), b_g)
-    point = np.frombuffer(sender_point, np.uint8)[None]
 
-    return points, _hash_to_keys(np.concatenate([ristretto255.multiply(b, point) for b in scalars]), salt)
+    a_g = np.frombuffer(sender_point, np.uint8)[None]
+    shared_points = np.concatenate([ristretto255.multiply(b, a_g) for b in scalars])
+    return points, _hash_to_keys(shared_points, salt)
 
 
 def derive_key_pairs(secret: bytes, points: Array, salt: bytes) -> Array:
@@ -73,16 +74,20 @@ def derive_key_pairs(secret: bytes, points: Array, salt: bytes) -> Array:
     a = ristretto255.derive_scalar(secret)
     a_p = ristretto255.multiply(a, points)
     a_c = ristretto255.multiply(a, np.frombuffer(_derive_c(salt), np.uint8)[None]).tobytes()
-    return np.stack([_hash_to_keys(a_p, salt), _hash_to_keys(ristretto255.subtract(a_c, a_p), salt)], axis=1)
+
+    keys_0 = _hash_to_keys(a_p, salt)
+    keys_1 = _hash_to_keys(ristretto255.subtract(a_c, a_p), salt)
+    return np.stack([keys_0, keys_1], axis=1)
 
 
 def _derive_c(salt: bytes) -> bytes:
-    return ristretto255.map_to_points(
-        np.frombuffer(sha512(b"hansa.transfer" + salt).digest(), np.uint8)[None]
-    ).tobytes()
+    """Hash the salt to the point C."""
+    digest = sha512(b"hansa.transfer" + salt).digest()
+    return ristretto255.map_to_points(np.frombuffer(digest, np.uint8)[None]).tobytes()
 
 
 def _hash_to_keys(points: Array, salt: bytes) -> Array:
+    """Return the 32-byte key H(salt, index, point) for each point."""
     digests = [
         blake2b(salt + i.to_bytes(4, "little") + point.tobytes(), digest_size=32, person=b"hansa.transfer").digest()
         for i, point in enumerate(points)
