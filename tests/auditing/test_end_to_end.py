@@ -12,7 +12,7 @@ from typer.testing import CliRunner
 import hansa as hs
 from hansa.analytics import Analysis, Histogram, RowNoise
 from hansa.auditing import audit_end_to_end
-from hansa.cli.audit.command import audit
+from hansa.cli.privacy_audit.command import privacy_audit
 from hansa.core.update import Update
 from hansa.errors import ConfigError
 from hansa.privacy import Privacy
@@ -66,7 +66,7 @@ CENTRAL = hs.Plan(
 
 @pytest.mark.slow
 def test_command_passes_dp_sgd_with_the_default_split(files):
-    result = CliRunner().invoke(audit, ["neighbours", *files, "--runs", "30", "--json"])
+    result = CliRunner().invoke(privacy_audit, ["end-to-end", *files, "--runs", "30", "--json"])
     finding = json.loads(result.stdout)
     assert result.exit_code == 0
     assert finding["epsilon"] <= finding["claimed"] == 0.5 < finding["ceiling"]
@@ -74,7 +74,7 @@ def test_command_passes_dp_sgd_with_the_default_split(files):
 
 def test_command_detects_a_split_by_row_position(files, monkeypatch):
     monkeypatch.setattr("hansa.simulation.plan_data.split_for_unit", lambda data, unit: data)
-    result = CliRunner().invoke(audit, ["neighbours", *files])
+    result = CliRunner().invoke(privacy_audit, ["end-to-end", *files])
     assert result.exit_code == 1
     assert "privacy claim refuted: after preprocessing, 618 examples" in result.output
 
@@ -131,7 +131,7 @@ def write_case(folder, plan, x, y, neighbour):
     for name, (features, bank) in {"one": x, "other": neighbour}.items():
         np.savez(folder / f"{name}.npz", x=features, y=y[-len(features) :], bank=bank)
     (folder / "plan.toml").write_text(f'{plan}\n[data]\nsource = "npz:one.npz?party=bank"\ntest = 0.0')
-    return ["neighbours", str(folder / "plan.toml"), str(folder / "other.npz")]
+    return ["end-to-end", str(folder / "plan.toml"), str(folder / "other.npz")]
 
 
 def write_query_case(folder):
@@ -182,10 +182,10 @@ def write_max_norm_case(folder):
 def test_command_passes_the_code_and_detects_a_removed_safeguard(tmp_path, monkeypatch, write, plant, evidence):
     """A simulation derives its secrets from the seed, so both outcomes are deterministic."""
     arguments = write(tmp_path)
-    result = CliRunner().invoke(audit, arguments)
+    result = CliRunner().invoke(privacy_audit, arguments)
     assert result.exit_code == 0, result.output
     plant(monkeypatch)
-    result = CliRunner().invoke(audit, arguments)
+    result = CliRunner().invoke(privacy_audit, arguments)
     assert result.exit_code == 1 and evidence in result.output, (result.output, result.exception)
 
 

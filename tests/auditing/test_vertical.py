@@ -8,7 +8,7 @@ from typer.testing import CliRunner
 
 import hansa as hs
 from hansa.auditing.vertical import audit_vertical
-from hansa.cli.audit.command import audit
+from hansa.cli.privacy_audit.command import privacy_audit
 from hansa.errors import ConfigError
 from hansa.vertical import PSI, MPCRegression, SecureBoost, SplitLearning, VerticalRegression
 from hansa.vertical.linear import target_noise
@@ -86,6 +86,6 @@ def test_command_audits_a_plan_file(tmp_path):
         '[data.roles]\nguest = "csv:g.csv?ids=id&target=y"\nhost = { shop = "csv:h.csv?ids=id" }\n',
         encoding="utf-8",
     )
-    result = CliRunner().invoke(audit, ["vertical", str(tmp_path / "plan.toml"), "--json"])
+    result = CliRunner().invoke(privacy_audit, ["vertical", str(tmp_path / "plan.toml"), "--json"])
     assert result.exit_code == 0, result.output
     assert [attack["attacker"] for attack in json.loads(result.stdout)["attacks"]] == ["shop"] * 4

@@ -275,17 +275,16 @@ def test_simulated_demo_beats_local_training(capfd: pytest.CaptureFixture[str]) 
 
 def test_forget_party_writes_unlearned_run(capfd: pytest.CaptureFixture[str]) -> None:
     ran(capfd, "simulate", str(VALID_PLAN), "--out", "run")
-    result = json.loads(ran(capfd, "forget", "run", "--party", "client-2", "--json"))
+    result = json.loads(ran(capfd, "unlearn", "run", "client-2", "--json"))
     assert result["distance"] > 0
     assert set(result["attack"]) == {"before", "after"}
     assert json.loads(Path(result["folder"], "status.json").read_text())["status"] == "completed"
     Path("table.csv").write_text("a,y\n" + "".join(f"{i / 7},{i % 2}\n" for i in range(60)))
     Path("table.toml").write_text(VALID_PLAN.read_text().replace("sklearn:iris", "csv:table.csv?target=y"))
     ran(capfd, "simulate", "table.toml", "--out", "tables")
-    assert "delete tables" in ran(capfd, "forget", "tables", "--party", "client-3", "--out", "other")
-    ran(capfd, "forget", "nothing", "--party", "client-2", code=2)
-    ran(capfd, "forget", "run", "--party", "client-2", "--out", "more", "--epochs", "1", code=2)
-    ran(capfd, "forget", "run", "--out", "other", code=2)
+    assert "delete tables" in ran(capfd, "unlearn", "tables", "client-3", "--out", "other")
+    ran(capfd, "unlearn", "nothing", "client-2", code=2)
+    ran(capfd, "unlearn", "run", "client-2", "--out", "more", "--epochs", "1", code=2)
 
 
 def test_pooled_files_print_hint(capfd: pytest.CaptureFixture[str]) -> None:
@@ -338,10 +337,10 @@ def test_mechanism_audit_fails_without_noise(
     noised = stages("clip", "bound = 1.0") + stages("mean", 'weights = "uniform"')
     noised += stages("gaussian", "noise_multiplier = 2.0")
     Path("noised.toml").write_text(VALID_PLAN.read_text() + noised)
-    result = json.loads(ran(capfd, "audit", "mechanism", "noised.toml", "--json"))
+    result = json.loads(ran(capfd, "privacy-audit", "mechanism", "noised.toml", "--json"))
     assert 0 <= result["epsilon"] <= result["claimed"] < 1 and result["delta"] == 0.1
     monkeypatch.setattr("hansa.privacy.secure_sampling.normal", lambda key, size: np.zeros(size))
-    assert ran(capfd, "audit", "mechanism", "noised.toml", code=1) == ""
+    assert ran(capfd, "privacy-audit", "mechanism", "noised.toml", code=1) == ""
 
 
 def test_leak_audit_fails_on_reconstruction(capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
@@ -349,20 +348,22 @@ def test_leak_audit_fails_on_reconstruction(capfd: pytest.CaptureFixture[str], m
     monkeypatch.setattr("hansa.auditing.gradient_leakage.audit_leak", fast)
     digits = VALID_PLAN.read_text().replace("sklearn:iris", "sklearn:digits").replace('"fedavg"', '"fedsgd"')
     Path("open.toml").write_text(digits.replace("parties = 5", "parties = 600"))
-    result = json.loads(ran(capfd, "audit", "leak", "open.toml", "--out", "seen.png", "--json", code=1))
+    result = json.loads(
+        ran(capfd, "privacy-audit", "gradient-inversion", "open.toml", "--out", "seen.png", "--json", code=1)
+    )
     assert 0 < result["recovered"] <= result["examples"] and result["together"] == 1
     assert Path("seen.png").read_bytes().startswith(b"\x89PNG")
     hidden = digits + '[[aggregation]]\nname = "clip"\nbound = 1.0\n[[aggregation]]\nname = "secure_sum"\n'
     Path("hidden.toml").write_text(hidden)
-    assert "0 examples recovered" in ran(capfd, "audit", "leak", "hidden.toml")
+    assert "0 examples recovered" in ran(capfd, "privacy-audit", "gradient-inversion", "hidden.toml")
 
 
 def test_property_audit_prints_auc(capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
         "hansa.auditing.property_inference.audit_property", lambda plan, data: PropertyLeak(2, 0.75, 0.5, 16, 40)
     )
-    assert json.loads(ran(capfd, "audit", "property", str(VALID_PLAN), "--json"))["view"] == 0.75
-    assert "AUC 75%" in ran(capfd, "audit", "property", str(VALID_PLAN))
+    assert json.loads(ran(capfd, "privacy-audit", "property", str(VALID_PLAN), "--json"))["view"] == 0.75
+    assert "AUC 75%" in ran(capfd, "privacy-audit", "property", str(VALID_PLAN))
 
 
 def test_attack_audit_prints_row_per_attack(capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
@@ -372,20 +373,20 @@ def test_attack_audit_prints_row_per_attack(capfd: pytest.CaptureFixture[str], m
     data = '{ source = "sklearn:iris", parties = 5, partition = "iid" }'
     plan = f'protocol = {protocol}\nlearner = "softmax"\ndata = {data}\naggregation = [{{ name = "median" }}]\n'
     Path("rule.toml").write_text(plan)
-    head, line, *rows, _, backdoor_header, _, backdoor_row = ran(capfd, "audit", "attacks", "rule.toml").splitlines()
+    head, line, *rows, _, backdoor_header, _, backdoor_row = ran(capfd, "robustness-audit", "rule.toml").splitlines()
     assert head.split() == ["|", "accuracy", "|", "mean", "|", "the", "plan's", "|"] and len(line) == len(head)
     assert [row.split()[1] for row in rows] == ["none", *few] and "no model" in rows[1]
     assert "clean" in backdoor_header and len(backdoor_row) == len(backdoor_header)
-    result = json.loads(ran(capfd, "audit", "attacks", "rule.toml", "--json"))
+    result = json.loads(ran(capfd, "robustness-audit", "rule.toml", "--json"))
     assert [outcome["attack"] for outcome in result] == ["none", *few] and result[1]["scores"]["mean"] is None
 
 
 @pytest.mark.slow
 def test_membership_audit_prints_tpr(capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("hansa.auditing.membership_inference.audit_membership", partial(audit_membership, runs=4))
-    result = json.loads(ran(capfd, "audit", "membership", str(VALID_PLAN), "--json"))
+    result = json.loads(ran(capfd, "privacy-audit", "membership", str(VALID_PLAN), "--json"))
     assert all(0 <= rates["0.01"] <= rates["0.1"] <= 1 for rates in result["true_positive_rates"].values())
-    assert "likelihood ratio: TPR" in ran(capfd, "audit", "membership", str(VALID_PLAN))
+    assert "likelihood ratio: TPR" in ran(capfd, "privacy-audit", "membership", str(VALID_PLAN))
 
 
 def test_predict_queries_service(capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:

@@ -10,8 +10,11 @@ from docs.cli_reference import render_page
 from hansa._compat.command_line import RENAMED_FLAGS
 from hansa.cli.app import PANELS
 from hansa.cli.audit.command import audit
+from hansa.cli.federation.quarantine import quarantine
 from hansa.cli.local.import_project import group as importers
 from hansa.cli.model.command import model
+from hansa.cli.privacy_audit.command import privacy_audit
+from hansa.cli.watermark.command import watermark
 
 
 @pytest.fixture(scope="module")
@@ -22,7 +25,7 @@ def sections():
 
 def test_every_command_and_subcommand_has_a_section(sections):
     commands = {name for panel in PANELS.values() for name in panel}
-    groups = (audit, importers, model)
+    groups = (audit, importers, model, privacy_audit, quarantine, watermark)
     subcommands = {f"{group.info.name} {info.name}" for group in groups for info in group.registered_commands}
     assert set(sections) == commands | subcommands and len(subcommands) >= 26
 
@@ -44,6 +47,6 @@ def test_former_flags_are_not_documented(sections):
 
 
 def test_peripheral_commands_are_marked_experimental(sections):
-    watermarks_and_encryption = {"mark", "teach", "ask", "questions", "check", "encrypt", "decrypt"}
-    expected = {f"model {name}" for name in watermarks_and_encryption} | {"audit anchor", "audit check"}
+    watermarks = {f"watermark {info.name}" for info in watermark.registered_commands}
+    expected = {"watermark", *watermarks, "model encrypt", "model decrypt", "audit anchor", "audit verify-proof"}
     assert {name for name, text in sections.items() if "(experimental)" in text} == expected

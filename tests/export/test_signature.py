@@ -98,7 +98,7 @@ def test_invalid_signer_options_are_rejected(ran: Run) -> None:
     address = json.loads(ran("model key own --json"))["address"]
     assert "mutually exclusive" in ran("export run m.md --key own --home n", code=2)
     assert "Missing option '--from'" in ran("model verify m.md", code=2)
-    assert "No such option" in ran("model check m.md --key own --home n", code=2)
+    assert "No such option" in ran("watermark detect m.md --key own --home n", code=2)
     assert "--home applies only" in ran(f"model verify m.md --from {address} --home n", code=2)
     assert "invalid address" in ran("model verify m.md --from north", code=2)
 

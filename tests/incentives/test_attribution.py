@@ -13,7 +13,7 @@ import pytest
 import hansa as hs
 from hansa.artifacts.credit import total_credits
 from hansa.attacks import poisoning
-from hansa.cli.local.report import write_report
+from hansa.cli.local.payouts import show_payouts
 from hansa.core.message import decode
 from hansa.core.params import Params
 from hansa.core.privacy.allowance import Allowance
@@ -113,17 +113,15 @@ def test_credits_are_saved_and_reported(tmp_path: Path) -> None:
 def test_payouts_are_reproducible_from_run_folder(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     folder = tmp_path / "run"
     run = hs.simulate(make_plan(), DATA, folder=folder).raise_if_failed()
-    write_report(folder, budget=1000.0, floor=50.0, json=True)
+    show_payouts(folder, budget=1000.0, floor=50.0, json=True)
     rows = json.loads(capsys.readouterr().out)
     credits = {party: sum(record.credits[party].value for record in run.history[1:]) for party in rows}
     assert {party: row["payout"] for party, row in rows.items()} == payouts(credits, 1000.0, floor=50.0)
-    write_report(folder, budget=1000.0)
+    show_payouts(folder, budget=1000.0)
     assert "payout" in capsys.readouterr().out
-    with pytest.raises(ConfigError, match="--floor and --cap require --budget"):
-        write_report(folder, floor=50.0)
     hs.simulate(make_plan(attribution=None), DATA, folder=tmp_path / "other")
     with pytest.raises(ConfigError, match="has no contribution credits"):
-        write_report(tmp_path / "other", budget=1.0)
+        show_payouts(tmp_path / "other", budget=1.0)
 
 
 @pytest.mark.slow

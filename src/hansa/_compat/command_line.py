@@ -1,7 +1,14 @@
-"""Command lines of releases 0.1.0 and 0.2.0: renamed flags, and the flat form of ``hansa audit`` and ``hansa model``.
+"""Command lines of earlier releases, which stay valid but appear in no help.
 
-Those two were single commands, ``hansa audit [OPTIONS] ACTION [ARGUMENT]``, with one set of options for all actions, in any position.
-Each group keeps that signature as its own hidden parameters, and :func:`to_subcommand_line` translates by them.
+:class:`FormerCommandLines` adds four kinds of former spelling to the ``hansa`` command:
+
+- Commands that were renamed, moved or split, such as ``hansa refuse`` and ``hansa forget``.
+- Options that became commands, such as ``hansa logs --quarantine``.
+- Renamed flags, such as ``--least``.
+- The flat form ``hansa audit [OPTIONS] ACTION [ARGUMENT]``. Until 0.2.0, ``audit`` and ``model`` were single commands
+  with one set of options for all actions, which could stand in any position.
+
+The functions with former signatures import the standard commands when they run, so that ``hansa --help`` stays fast.
 """
 
 from __future__ import annotations
@@ -9,10 +16,34 @@ from __future__ import annotations
 import copy
 from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
-from typing import Annotated, Any, Final
+from typing import Annotated, Any, Final, NamedTuple, get_type_hints
 
 import typer
 from typer.core import TyperGroup
+from typer.main import get_command
+
+from hansa.errors import ConfigError
+
+_Json = Annotated[bool, typer.Option("--json")]
+
+RENAMED_COMMANDS: Final[Mapping[str, str]] = {
+    "refuse": "reject",
+    "model mark": "watermark embed",
+    "model ask": "watermark make-triggers",
+    "model questions": "watermark export-triggers",
+    "model check": "watermark detect",
+    "audit check": "audit verify-proof",
+    "audit mechanism": "privacy-audit mechanism",
+    "audit run": "privacy-audit canaries",
+    "audit neighbours": "privacy-audit end-to-end",
+    "audit leak": "privacy-audit gradient-inversion",
+    "audit imprint": "privacy-audit imprint",
+    "audit membership": "privacy-audit membership",
+    "audit property": "privacy-audit property",
+    "audit vertical": "privacy-audit vertical",
+    "audit attacks": "robustness-audit",
+}
+"""For each former command, the standard command that takes the same arguments and options."""
 
 RENAMED_FLAGS: Final[Mapping[str, Mapping[str, str]]] = {
     "analyze": {"--plot": "--picture"},
@@ -22,16 +53,142 @@ RENAMED_FLAGS: Final[Mapping[str, Mapping[str, str]]] = {
 }
 """For each command, the former spelling of a flag."""
 
-_PLAN_AUDITS: Final = ("mechanism", "run", "leak", "imprint", "membership", "property", "attacks")
+
+# Commands whose successors have another signature
 
 
-def add_former_flags(command: Any) -> None:
+def _forget(
+    run: str,
+    party: str = "",
+    out: Path | None = None,
+    epochs: int | None = None,
+    home: Path | None = None,
+    json: _Json = False,
+) -> None:
+    """Run 'hansa delete RUN' or, with --party, 'hansa unlearn RUN PARTY', under their former name."""
+    if party:
+        from hansa.cli.model.unlearn import unlearn
+
+        unlearn(Path(run), party, out=out, epochs=epochs, json=json)
+        return
+
+    if out is not None or epochs is not None:
+        raise ConfigError("--out and --epochs apply only to unlearning; use: hansa unlearn RUN PARTY")
+
+    from hansa.cli.federation.runs import delete
+
+    delete(run, home=home, json=json)
+
+
+def _model_teach(
+    run: Path,
+    key: Annotated[Path, typer.Option()],
+    out: Annotated[Path, typer.Option()],
+    shape: Annotated[str, typer.Option()],
+    json: _Json = False,
+) -> None:
+    """Run 'hansa watermark embed --trigger-set' under its former name."""
+    from hansa.cli.watermark.command import embed
+
+    embed(run, key=key, out=out, trigger_set=True, shape=shape, json=json)
+
+
+def _audit_hub(head: str = "", home: Path | None = None, json: _Json = False) -> None:
+    """Run 'hansa audit head --hub' under its former name. There, --head is called --compare."""
+    from hansa.cli.audit.log import print_head
+
+    print_head(hub=True, compare=head, home=home, json=json)
+
+
+REPLACED_COMMANDS: Final[Mapping[str, Callable[..., None]]] = {
+    "forget": _forget,
+    "model teach": _model_teach,
+    "audit hub": _audit_hub,
+}
+"""For each former command, a function with its signature that calls its successor."""
+
+
+# Options that became commands
+
+
+def _resume_party(run: str, party: str = "", home: Path | None = None, json: _Json = False) -> None:
+    from hansa.cli.federation.quarantine import release
+
+    release(run, party, home=home, json=json)
+
+
+def _logs_quarantine(
+    run: str,
+    quarantine: Annotated[bool, typer.Option("--quarantine")] = False,
+    home: Path | None = None,
+    json: _Json = False,
+) -> None:
+    from hansa.cli.federation.quarantine import list_quarantined
+
+    list_quarantined(run, home=home, json=json)
+
+
+def _report_budget(
+    folder: Path,
+    budget: float | None = None,
+    floor: float = 0.0,
+    cap: float | None = None,
+    plot: Path | None = None,
+    json: _Json = False,
+) -> None:
+    from hansa.cli.local.payouts import show_payouts
+    from hansa.cli.output import write
+    from hansa.reporting.report import result_picture
+
+    if plot is not None:
+        write(plot, result_picture(folder))
+    if budget is None:
+        raise ConfigError("--floor and --cap require --budget; use: hansa payouts RUN --budget AMOUNT")
+
+    show_payouts(folder, budget=budget, floor=floor, cap=cap, json=json)
+
+
+_FORMER_OPTIONS: Final[Mapping[str, Callable[..., None]]] = {
+    "resume": _resume_party,
+    "logs": _logs_quarantine,
+    "report": _report_budget,
+}
+"""For each command that lost options, a function with its former signature. It runs if a line sets one of them."""
+
+
+def _add_former_options(command: Any, function: Callable[..., None]) -> None:
+    """Give a command, as hidden options, the parameters of ``function`` that it lacks."""
+    former = _build_command(command.name, function)
+    standard_names = {param.name for param in command.params}
+    former_options = [param for param in former.params if param.name not in standard_names]
+    for option in former_options:
+        option.hidden = True
+
+    run_standard = command.callback
+
+    def run_either(**values: Any) -> None:
+        if any(values[option.name] != option.default for option in former_options):
+            former.callback(**{param.name: values[param.name] for param in former.params})
+        else:
+            run_standard(**{name: values[name] for name in standard_names})
+
+    # The check against earlier releases reads the type of each parameter from the callback.
+    run_either.__annotations__ = get_type_hints(function) | get_type_hints(run_standard)
+    command.callback = run_either
+    command.params.extend(former_options)
+
+
+def _add_former_flags(command: Any, flags: Mapping[str, str]) -> None:
     """Give a command a hidden twin of each renamed option, which sets the same parameter."""
-    for flag, former in RENAMED_FLAGS.get(command.name, {}).items():
-        twin = copy.copy(next(param for param in command.params if flag in param.opts))
-        twin.opts = [former]
+    for flag, former_flag in flags.items():
+        option = next(param for param in command.params if flag in param.opts)
+        twin = copy.copy(option)
+        twin.opts = [former_flag]
         twin.hidden = True
         command.params.append(twin)
+
+
+# The flat form of ``hansa audit`` and ``hansa model``
 
 
 def _flat_audit(
@@ -44,7 +201,7 @@ def _flat_audit(
     listen: str = "",
     out: Path | None = None,
     home: Path | None = None,
-    json: Annotated[bool, typer.Option("--json")] = False,
+    json: _Json = False,
 ) -> None: ...
 
 
@@ -58,86 +215,196 @@ def _flat_model(
     to: list[str] | None = None,
     sender: Annotated[str | None, typer.Option("--from")] = None,
     home: Path | None = None,
-    json: Annotated[bool, typer.Option("--json")] = False,
+    json: _Json = False,
 ) -> None: ...
 
 
-FLAT_FORMS: Final[Mapping[str, Callable[..., None]]] = {"audit": _flat_audit, "model": _flat_model}
-"""The former signature of each group, to be registered as its callback."""
+_FLAT_FORMS: Final[Mapping[str, Callable[..., None]]] = {"audit": _flat_audit, "model": _flat_model}
+"""The former signature of each group."""
+
+_PLAN_AUDITS: Final = ("mechanism", "run", "leak", "imprint", "membership", "property", "attacks")
 
 
-def _ignored_flags(group: str, action: str, flags: Collection[str]) -> tuple[str, ...]:
+def _add_flat_form(group: Any, signature: Callable[..., None]) -> None:
+    """Give a group the parameters of its flat form, by which :func:`_to_subcommand_line` rewrites a line."""
+    flat_command = _build_command(group.name, signature)
+    for param in flat_command.params:
+        param.hidden = True
+
+    # The check against earlier releases reads the actions from the help of the first argument.
+    actions = [f"{name}: {command.get_short_help_str()}" for name, command in group.commands.items()]
+    flat_command.params[0].help = "; ".join(actions)
+
+    group.params = flat_command.params
+    group.callback = flat_command.callback
+    # The group itself parses only --help, because a rewritten line has every other option after the subcommand.
+    group.get_params = lambda ctx: [group.get_help_option(ctx)]
+
+
+class _FlatLine(NamedTuple):
+    """A command line, split by the parameters of a flat form.
+
+    Args:
+        words: the positional words.
+        options: for each flag that is set, the words that set it.
+        rest: everything from the first option that the flat form does not accept, such as ``--help``.
+    """
+
+    words: list[str]
+    options: dict[str, list[str]]
+    rest: list[str]
+
+
+def _split_line(args: Sequence[str], options: Mapping[str, Any]) -> _FlatLine:
+    """Split a line into positional words and the given options, which are keyed by their flags."""
+    words: list[str] = []
+    values: dict[str, list[str]] = {}
+    rest = list(args)
+    while rest:
+        if rest[0] == "--":
+            return _FlatLine(words + rest[1:], values, rest=[])
+        if rest[0] == "-" or not rest[0].startswith("-"):
+            words.append(rest.pop(0))
+            continue
+
+        flag, equals, value = rest[0].partition("=")
+        option = options.get(flag)
+        if option is None:
+            break
+
+        # A malformed option stays in the rest, so that the subcommand reports it.
+        if option.is_flag:
+            if equals:
+                break
+            values[flag] = [rest.pop(0)]
+            continue
+
+        if equals:
+            rest = rest[1:]
+        elif len(rest) > 1:
+            value = rest[1]
+            rest = rest[2:]
+        else:
+            break
+
+        if option.multiple:
+            values.setdefault(flag, []).extend([flag, value])
+        else:
+            values[flag] = [flag, value]
+
+    return _FlatLine(words, values, rest)
+
+
+def _get_ignored_flags(group: str, action: str, flags: Collection[str]) -> tuple[str, ...]:
     """Return the flags that an action accepted without using them. Any other foreign flag was, and is, an error."""
-    if group != "audit" or action in ("verify", "hub", "watch"):
+    if group != "audit" or action in ("verify", "hub", "watch", "verify-proof"):
         return ()
+    if action == "head" and "--hub" in flags:
+        return ()  # Ignoring --head here would look like a passed check for a split view.
     if action in _PLAN_AUDITS:
         return ("--head", "--log", "--key", "--ethereum", "--listen", "--home")
     if action == "witness":
         return ("--head", "--log", "--ethereum", "--out", "--home", "--json")
     if action == "check" and "--ethereum" in flags:
         return ("--head", "--log", "--key")
-
     return ("--head",)
 
 
-def to_subcommand_line(group: str, params: Sequence[Any], args: Sequence[str]) -> list[str]:
-    """Rewrite a flat command line as ``ACTION [OPTIONS] [ARGUMENT]``.
+def _to_subcommand_line(group: Any, args: Sequence[str]) -> list[str]:
+    """Rewrite the words after a group's name from its flat form to ``ACTION [OPTIONS] [ARGUMENT]``."""
+    action_param, argument_param = (param for param in group.params if param.param_type_name == "argument")
+    options = {param.opts[0]: param for param in group.params if param.param_type_name == "option"}
+    line = _split_line(args, options)
 
-    Args:
-        group: the name of the group.
-        params: the parameters of its flat form.
-        args: the words after the group's name. From the first option that the flat form lacks, such as ``--help``, they are passed on unchanged.
-    """
-    what, argument = (param for param in params if param.param_type_name == "argument")
-    options = {param.opts[0]: param for param in params if param.param_type_name == "option"}
-
-    words = list[str]()
-    values = dict[str, list[str]]()
-    rest = list(args)
-    while rest:
-        flag, equals, value = rest[0].partition("=")
-        option = options.get(flag)
-        if rest[0] == "--":
-            words = words + rest[1:]
-            rest = []
-        elif rest[0] == "-" or not rest[0].startswith("-"):
-            words.append(rest.pop(0))
-        elif option is None or (equals if option.is_flag else not equals and len(rest) == 1):
-            break
-        elif option.is_flag:
-            values[flag] = [rest.pop(0)]
-        else:
-            value, rest = (value, rest[1:]) if equals else (rest[1], rest[2:])
-            values[flag] = [*values.get(flag, []), flag, value] if option.multiple else [flag, value]
-
-    if not words and (what.required or rest[:1] in (["--help"], ["-h"])):
-        return rest
-
-    action, *arguments = words or [what.default]
+    asks_for_help = line.rest[:1] in (["--help"], ["-h"])
+    if not line.words and (action_param.required or asks_for_help):
+        return line.rest
+    action, *arguments = line.words or [action_param.default]
 
     # An empty string was the default of most parameters, so scripts could pass an unset variable to any action.
-    values = {flag: tokens for flag, tokens in values.items() if tokens[1:] != [options[flag].default]}
-    arguments = [] if arguments == [argument.default] else arguments
-    ignored = _ignored_flags(group, action, values)
-    line = [action, *(token for flag, tokens in values.items() if flag not in ignored for token in tokens)]
+    set_options = {flag: words for flag, words in line.options.items() if words[1:] != [options[flag].default]}
+    if arguments == [argument_param.default]:
+        arguments = []
 
-    return [*line, *arguments, *rest] if rest else [*line, "--", *arguments]
+    ignored_flags = _get_ignored_flags(group.name, action, [*set_options, *line.rest])
+    rewritten = [action]
+    for flag, words in set_options.items():
+        if flag not in ignored_flags:
+            rewritten += words
+
+    if line.rest:
+        return [*rewritten, *arguments, *line.rest]
+    return [*rewritten, "--", *arguments]
 
 
-class FlatFormGroup(TyperGroup):
-    """A command group that also accepts the flat form which its callback declares."""
+# The top-level group
 
-    def __init__(self, **settings: Any) -> None:
-        TyperGroup.__init__(self, **settings)
-        params: Sequence[Any] = self.params
-        for param in params:
-            param.hidden = True
-        params[0].help = "; ".join(f"{name}: {command.get_short_help_str()}" for name, command in self.commands.items())
 
-    def get_params(self, ctx: Any) -> list[Any]:
-        """Return the help option alone: once a line is rewritten, the subcommand parses the rest."""
-        return [self.get_help_option(ctx)]
+def _build_command(name: str, function: Callable[..., None]) -> Any:
+    app = typer.Typer(add_completion=False, rich_markup_mode=None)
+    app.command(name)(function)
+    return get_command(app)
 
-    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        """Parse a command line of either form."""
-        return TyperGroup.parse_args(self, ctx, to_subcommand_line(self.name or "", self.params, args))
+
+def _list_former_commands(group: str = "") -> list[str]:
+    """Return the names of a group's former subcommands, or of the former top-level commands."""
+    names = []
+    for line in (*RENAMED_COMMANDS, *REPLACED_COMMANDS):
+        parent, _, name = line.rpartition(" ")
+        if parent == group:
+            names.append(name)
+    return names
+
+
+class FormerCommandLines(TyperGroup):
+    """A mixin for the top-level group. It must precede the class that loads the standard commands."""
+
+    def list_commands(self, ctx: Any) -> list[str]:
+        """Return the names of the standard commands, followed by the former ones."""
+        return [*super().list_commands(ctx), *_list_former_commands()]
+
+    def get_command(self, ctx: Any, cmd_name: str) -> Any:
+        """Return a former command, or a standard one with its former subcommands, options and flags."""
+        if cmd_name in _list_former_commands():
+            return self._build_former_command(ctx, cmd_name)
+
+        command: Any = super().get_command(ctx, cmd_name)
+        if command is None:
+            return None
+
+        for name in _list_former_commands(cmd_name):
+            command.add_command(self._build_former_command(ctx, f"{cmd_name} {name}"))
+        if cmd_name in _FLAT_FORMS:
+            _add_flat_form(command, _FLAT_FORMS[cmd_name])
+        if cmd_name in _FORMER_OPTIONS:
+            _add_former_options(command, _FORMER_OPTIONS[cmd_name])
+        if cmd_name in RENAMED_FLAGS:
+            _add_former_flags(command, RENAMED_FLAGS[cmd_name])
+        return command
+
+    def resolve_command(self, ctx: Any, args: list[str]) -> Any:
+        """Return the command that a line names, with its name and the words that it is to parse."""
+        name, command, words = super().resolve_command(ctx, args)
+        if name in _FLAT_FORMS:
+            words = _to_subcommand_line(command, words)
+        return name, command, words
+
+    def _build_former_command(self, ctx: Any, line: str) -> Any:
+        """Return the hidden command for a former line such as ``refuse`` or ``model mark``."""
+        name = line.rpartition(" ")[2]
+        command: Any
+        if line in REPLACED_COMMANDS:
+            command = _build_command(name, REPLACED_COMMANDS[line])
+        else:
+            standard_line = RENAMED_COMMANDS[line]
+            top_level_name, _, subcommand = standard_line.partition(" ")
+            command = super().get_command(ctx, top_level_name)
+            if subcommand:
+                command = command.commands[subcommand]
+
+            command = copy.copy(command)
+            command.name = name
+            command.epilog = f"This is the former name of 'hansa {standard_line}'."
+
+        command.hidden = True
+        return command

@@ -8,13 +8,13 @@ import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from importlib import import_module
-from typing import Annotated, Any, Final, final
+from typing import Annotated, Any, Final, NamedTuple, final
 
 import typer
 from typer.core import TyperGroup
 from typer.main import get_command
 
-from hansa._compat.command_line import add_former_flags
+from hansa._compat.command_line import FormerCommandLines
 from hansa.cli.home import hint
 from hansa.cli.output import show
 from hansa.core.platforms import WINDOWS
@@ -25,85 +25,119 @@ BAD_INPUT: Final = 2
 FAILED: Final = 1
 """Exit code: a run failed."""
 
-PANELS: Final[Mapping[str, Mapping[str, tuple[str, str]]]] = {
+
+class Entry(NamedTuple):
+    """What the top-level group knows of a command without importing it.
+
+    Args:
+        location: the dotted path of its function or group, below ``hansa.cli``.
+        summary: the first line of its help.
+    """
+
+    location: str
+    summary: str
+
+
+PANELS: Final[Mapping[str, Mapping[str, Entry]]] = {
     "Plans and simulation": {
-        "demo": ("demo.command.demo", "Run a horizontal or vertical demo federation on this machine."),
-        "init": ("local.init.init", "Create a commented starter plan."),
-        "import": ("local.import_project.group", "Translate a Flower project into a plan."),
-        "list": ("local.listing.list_entries", "List the protocols, learners and other components of plans."),
-        "explain": ("local.explain.explain", "Show a plan's data flows, threat model and privacy guarantee."),
-        "simulate": ("local.simulate.simulate", "Run a plan with simulated parties."),
-        "analyze": ("local.simulate.analyze", "Run a federated analytics query with simulated parties."),
-        "tune": ("local.tune.tune", "Run a hyperparameter search over a plan's settings."),
-        "partition": ("local.partition.partition", "Partition a plan's dataset once, for reuse across runs."),
+        "demo": Entry("demo.command.demo", "Run a horizontal or vertical demo federation on this machine."),
+        "init": Entry("local.init.init", "Create a commented starter plan."),
+        "import": Entry("local.import_project.group", "Translate a Flower project into a plan."),
+        "list": Entry("local.listing.list_entries", "List the protocols, learners and other components of plans."),
+        "explain": Entry("local.explain.explain", "Show a plan's data flows, threat model and privacy guarantee."),
+        "simulate": Entry("local.simulate.simulate", "Run a plan with simulated parties."),
+        "analyze": Entry("local.simulate.analyze", "Run a federated analytics query with simulated parties."),
+        "tune": Entry("local.tune.tune", "Run a hyperparameter search over a plan's settings."),
+        "partition": Entry("local.partition.partition", "Partition a plan's dataset once, for reuse across runs."),
     },
     "Results and models": {
-        "console": ("local.console.console", "Serve a live web dashboard of runs."),
-        "compare": ("local.report.compare", "Compare runs by metrics, time to target, traffic and settings."),
-        "report": ("local.report.write_report", "Regenerate the HTML report of a finished or running run."),
-        "predict": ("local.predict.predict", "Run inference on a table with a run's model."),
-        "export": ("model.export.export", "Export a run's model (ONNX, peft, ...) or its model card."),
-        "model": ("model.command.model", "Create, verify, watermark and encrypt model files."),
+        "console": Entry("local.console.console", "Serve a live web dashboard of runs."),
+        "compare": Entry("local.report.compare", "Compare runs by metrics, time to target, traffic and settings."),
+        "report": Entry("local.report.write_report", "Regenerate the HTML report of a finished or running run."),
+        "predict": Entry("local.predict.predict", "Run inference on a table with a run's model."),
+        "payouts": Entry("local.payouts.show_payouts", "Divide a monetary reward by the parties' contributions."),
+        "unlearn": Entry("model.unlearn.unlearn", "Remove a party's influence from a simulated run's model."),
+        "export": Entry("model.export.export", "Export a run's model (ONNX, peft, ...) or its model card."),
+        "model": Entry("model.command.model", "Create, verify and encrypt model files."),
+        "watermark": Entry("watermark.command.watermark", "Embed and detect watermarks in models (experimental)."),
     },
     "Members, nodes and approvals": {
-        "hub": ("federation.members.hub", "Run the hub; the first start creates the federation."),
-        "invite": ("federation.invite.invite", "Create a single-use invitation token for a new member."),
-        "join": ("federation.members.join", "Join a federation with an invitation token."),
-        "members": ("federation.members.members", "List the federation's members and their connection status."),
-        "revoke": ("federation.members.revoke", "Revoke a member's access immediately."),
-        "node": ("federation.members.node", "Run a node, which joins the runs that its policy allows."),
-        "pending": ("federation.approvals.pending", "List the runs awaiting your approval."),
-        "approve": ("federation.approvals.approve", "Approve your node's participation in a pending run."),
-        "refuse": ("federation.approvals.refuse", "Reject your node's participation in a pending run."),
+        "hub": Entry("federation.members.hub", "Run the hub; the first start creates the federation."),
+        "invite": Entry("federation.invite.invite", "Create a single-use invitation token for a new member."),
+        "join": Entry("federation.members.join", "Join a federation with an invitation token."),
+        "members": Entry("federation.members.members", "List the federation's members and their connection status."),
+        "revoke": Entry("federation.members.revoke", "Revoke a member's access immediately."),
+        "node": Entry("federation.members.node", "Run a node, which joins the runs that its policy allows."),
+        "pending": Entry("federation.approvals.pending", "List the runs awaiting your approval."),
+        "approve": Entry("federation.approvals.approve", "Approve your node's participation in a pending run."),
+        "reject": Entry("federation.approvals.reject", "Reject your node's participation in a pending run."),
     },
     "Federated runs": {
-        "data": ("federation.catalogue.list_data", "List the nodes and the datasets that they publish."),
-        "submit": ("federation.submit.submit", "Submit a plan to the federation."),
-        "runs": ("federation.runs.list_runs", "List the runs visible to you, newest first."),
-        "watch": ("federation.watch.watch", "Follow a run's progress until it ends."),
-        "logs": ("federation.watch.logs", "Print a run's event log."),
-        "stop": ("federation.runs.stop", "Stop a run; it can be resumed later."),
-        "resume": ("federation.runs.resume", "Resume a stopped or failed run from its last checkpoint."),
-        "forget": ("federation.runs.forget", "Delete a run from the hub, or unlearn a party in a simulation."),
-        "fetch": ("federation.runs.fetch", "Download a run's model, metrics and report."),
+        "data": Entry("federation.catalogue.list_data", "List the nodes and the datasets that they publish."),
+        "submit": Entry("federation.submit.submit", "Submit a plan to the federation."),
+        "runs": Entry("federation.runs.list_runs", "List the runs visible to you, newest first."),
+        "watch": Entry("federation.watch.watch", "Follow a run's progress until it ends."),
+        "logs": Entry("federation.watch.logs", "Print a run's event log."),
+        "stop": Entry("federation.runs.stop", "Stop a run; it can be resumed later."),
+        "resume": Entry("federation.runs.resume", "Resume a stopped or failed run from its last checkpoint."),
+        "delete": Entry("federation.runs.delete", "Delete a finished run from the hub."),
+        "fetch": Entry("federation.runs.fetch", "Download a run's model, metrics and report."),
+        "quarantine": Entry(
+            "federation.quarantine.quarantine", "List or release the parties that a run has quarantined."
+        ),
     },
     "Auditing and maintenance": {
-        "audit": ("audit.command.audit", "Inspect and verify audit logs, or audit a plan by attacking it."),
-        "doctor": ("federation.doctor.doctor", "Diagnose a home, a failed run, or a plan's code."),
-        "backup": ("federation.backup.backup", "Back up a home to a single archive."),
-        "restore": ("federation.backup.restore", "Restore a backup into a new home."),
+        "audit": Entry("audit.command.audit", "Inspect and verify audit logs."),
+        "privacy-audit": Entry(
+            "privacy_audit.command.privacy_audit", "Audit a plan's privacy by attacking it in simulation."
+        ),
+        "robustness-audit": Entry(
+            "audit.privacy.run_attacks", "Run poisoning and backdoor attacks by Byzantine parties."
+        ),
+        "doctor": Entry("federation.doctor.doctor", "Diagnose a home, a failed run, or a plan's code."),
+        "backup": Entry("federation.backup.backup", "Back up a home to a single archive."),
+        "restore": Entry("federation.backup.restore", "Restore a backup into a new home."),
     },
 }
-"""The commands by help panel: the location of each function or group, imported on demand, and the first line of its help."""
+"""The commands by help panel and name."""
 
 
-@final
+_NAME_WIDTH: Final = 10
+"""The minimum width of the column of names in the help, which aligns the panels with each other."""
+
+
 class Panels(TyperGroup):
-    """The top-level group. It imports only the command that is invoked, so that ``hansa --help`` starts fast."""
+    """The standard commands. Only the one that is invoked is imported, so that ``hansa --help`` starts fast."""
 
     def format_commands(self, ctx: Any, formatter: Any) -> None:
         """Write the panels, with one line per command at 80 columns."""
         for panel, commands in PANELS.items():
+            rows = [(name.ljust(_NAME_WIDTH), entry.summary) for name, entry in commands.items()]
             with formatter.section(panel):
-                formatter.write_dl([(f"{name:<9}", summary) for name, (_, summary) in commands.items()])
+                formatter.write_dl(rows)
 
     def get_command(self, ctx: Any, cmd_name: str) -> Any:
         """Import and return a command or group; None if there is none of that name."""
-        location = next((commands[cmd_name][0] for commands in PANELS.values() if cmd_name in commands), "")
-        if not location:
-            return None
+        for commands in PANELS.values():
+            if cmd_name in commands:
+                return _load_command(cmd_name, commands[cmd_name].location)
+        return None
 
-        module, _, attribute = location.rpartition(".")
-        target = getattr(import_module(f"hansa.cli.{module}"), attribute)
-        if isinstance(target, typer.Typer):
-            return get_command(target)
 
-        app = typer.Typer(add_completion=False, rich_markup_mode=None)
-        app.command(cmd_name)(target)
-        command = get_command(app)
-        add_former_flags(command)
+@final
+class TopLevelGroup(FormerCommandLines, Panels):
+    """The ``hansa`` command: the standard commands, and those of earlier releases as hidden aliases."""
 
-        return command
+
+def _load_command(name: str, location: str) -> Any:
+    module, _, attribute = location.rpartition(".")
+    target = getattr(import_module(f"hansa.cli.{module}"), attribute)
+    if isinstance(target, typer.Typer):
+        return get_command(target)
+
+    app = typer.Typer(add_completion=False, rich_markup_mode=None)
+    app.command(name)(target)
+    return get_command(app)
 
 
 def _print_version(requested: bool) -> None:
@@ -125,7 +159,7 @@ def options(
 def application() -> typer.Typer:
     """Build the command line. Placeholders supply the names for suggestions; :class:`Panels` loads the real commands."""
     app = typer.Typer(
-        cls=Panels,
+        cls=TopLevelGroup,
         context_settings={"help_option_names": ["--help", "-h"]},
         no_args_is_help=True,
         add_completion=False,

@@ -7,8 +7,8 @@ from collections.abc import Callable, Mapping
 from typing import Any, TypeAlias, final
 
 import typer
+from typer.core import TyperGroup
 
-from hansa._compat.command_line import FLAT_FORMS, FlatFormGroup
 from hansa.errors import ConfigError, nearest
 
 Sections: TypeAlias = Mapping[str, Mapping[str, Callable[..., None]]]
@@ -16,16 +16,18 @@ Sections: TypeAlias = Mapping[str, Mapping[str, Callable[..., None]]]
 
 
 @final
-class CommandGroup(FlatFormGroup):
+class CommandGroup(TyperGroup):
     """A group with sections in its plain-text help; Typer has them only with Rich formatting."""
 
     def format_commands(self, ctx: Any, formatter: Any) -> None:
         """Write each section with the first line of each subcommand's help."""
-        sections = defaultdict[str, list[tuple[str, str]]](list)
-        commands: Mapping[str, Any] = self.commands
+        commands = self._get_visible_commands()
         width = max(map(len, commands))
+
+        sections = defaultdict[str, list[tuple[str, str]]](list)
         for name, command in commands.items():
-            sections[command.rich_help_panel].append((name.ljust(width), command.help.partition("\n")[0]))
+            summary = command.help.partition("\n")[0]
+            sections[command.rich_help_panel].append((name.ljust(width), summary))
 
         for title, rows in sections.items():
             with formatter.section(title):
@@ -37,9 +39,14 @@ class CommandGroup(FlatFormGroup):
         Raises:
             ConfigError: there is none; the message suggests the nearest.
         """
-        if args[0] not in self.commands:
-            raise ConfigError(f"hansa {self.name} has no subcommand {args[0]!r}; {nearest(args[0], self.commands)}")
-        return FlatFormGroup.resolve_command(self, ctx, args)
+        name = args[0]
+        if name not in self.commands:
+            suggestion = nearest(name, self._get_visible_commands())
+            raise ConfigError(f"hansa {self.name} has no subcommand {name!r}; {suggestion}")
+        return TyperGroup.resolve_command(self, ctx, args)
+
+    def _get_visible_commands(self) -> dict[str, Any]:
+        return {name: command for name, command in self.commands.items() if not command.hidden}
 
 
 def build_group(name: str, description: str, sections: Sections) -> typer.Typer:
@@ -54,7 +61,6 @@ def build_group(name: str, description: str, sections: Sections) -> typer.Typer:
         name=name,
         cls=CommandGroup,
         help=description,
-        callback=FLAT_FORMS[name],
         no_args_is_help=True,
         add_completion=False,
         rich_markup_mode=None,

@@ -205,7 +205,7 @@ def _check_node(home: Path) -> Iterator[Finding]:
         yield Finding(
             "problem",
             "the hub's audit log",
-            "split view: the hub has shown two inconsistent logs; see: hansa audit hub",
+            "split view: the hub has shown two inconsistent logs; see: hansa audit head --hub",
         )
 
     restores = explain_restores(home)

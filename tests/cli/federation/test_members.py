@@ -186,8 +186,8 @@ def test_submit_approve_fetch_and_audit(federation: Federation) -> None:
     assert "choose another with --out" in federation.ask("fetch", run, "--out", "got", code=2)
     assert f"run {run}: completed at round 3 of 3" in federation.ask("doctor", run)
 
-    assert f"deleted {run}" in federation.ask("forget", run[:8])
-    assert "no run that you may see" in federation.ask("forget", run, code=2)
+    assert f"deleted {run}" in federation.ask("delete", run[:8])
+    assert "no run that you may see" in federation.ask("delete", run, code=2)
     assert run not in [listed["run"] for listed in json.loads(federation.ask("runs", "--json", "--all"))]
     assert not (federation.home("hub") / "runs" / run).exists()
 
@@ -196,7 +196,7 @@ def test_submit_approve_fetch_and_audit(federation: Federation) -> None:
     head = federation.ask("audit", "head", home="hospital-a").strip()
     assert "log intact" in federation.ask("audit", "verify", "--head", head, home="hospital-a")
     (federation.place / "record.proof").write_text(federation.ask("audit", "prove", "1", home="hospital-a"))
-    assert "hansa.audit/2" in federation.ask("audit", "check", "record.proof", home="hospital-a")
+    assert "hansa.audit/2" in federation.ask("audit", "verify-proof", "record.proof", home="hospital-a")
     number, digest = head.split(":")
     forged = f"{number}:{digest[::-1]}"
     assert "not the one that was noted" in federation.ask(
@@ -226,7 +226,7 @@ def test_refusal_fails_run_and_names_party(federation: Federation) -> None:
     run = federation.ask("submit", "plan.toml").strip()
     watching = Process(federation.place / "watch.log", "watch", run, "--json", "--home", str(federation.home("hub")))
     watching.until("hansa approve")
-    federation.ask("refuse", run, "--reason", "not in August", home="hospital-b")
+    federation.ask("reject", run, "--reason", "not in August", home="hospital-b")
     ended = json.loads(watching.until('"event":"end"'))
     assert (ended["status"], ended["party"]) == ("failed", "hospital-b")
     assert watching.ended() == 1

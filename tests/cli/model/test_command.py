@@ -1,4 +1,4 @@
-"""``hansa model``: per-recipient watermarks, trigger sets and encryption."""
+"""``hansa watermark`` and ``hansa model``: per-recipient watermarks, trigger sets and encryption."""
 
 from __future__ import annotations
 
@@ -36,29 +36,29 @@ def _metadata() -> dict[str, str]:
 
 
 def run_cli(capfd: pytest.CaptureFixture[str], command: str, code: int = 0) -> str:
-    """Run a subcommand, check its exit code, and return its output."""
+    """Run a command, check its exit code, and return its output."""
     with pytest.raises(SystemExit) as exit_info:
-        main(["model", *command.split()])
+        main(command.split())
     out, err = capfd.readouterr()
     assert (exit_info.value.code or 0) == code, err
     return out + err
 
 
-def test_check_identifies_leaking_recipient(capfd: pytest.CaptureFixture[str]) -> None:
+def test_detect_identifies_leaking_recipient(capfd: pytest.CaptureFixture[str]) -> None:
     Path("keys").mkdir()
     for name in ("north", "south"):
-        run_cli(capfd, f"mark run --key keys/{name} --out {name}.safetensors")
+        run_cli(capfd, f"watermark embed run --key keys/{name} --out {name}.safetensors")
         assert stat.S_IMODE(Path(f"keys/{name}").stat().st_mode) == 0o600
     save_file(load_file("north.safetensors"), "leaked.safetensors")  # without Hansa's header
     assert "has the watermark of keys/north: 256 of 256 match" in run_cli(
-        capfd, "check leaked.safetensors --key keys/north"
+        capfd, "watermark detect leaked.safetensors --key keys/north"
     )
     assert "does not have the watermark of keys/south" in run_cli(
-        capfd, "check leaked.safetensors --key keys/south", code=1
+        capfd, "watermark detect leaked.safetensors --key keys/south", code=1
     )
-    (hit,) = run_cli(capfd, "check leaked.safetensors --key keys").splitlines()
+    (hit,) = run_cli(capfd, "watermark detect leaked.safetensors --key keys").splitlines()
     assert "has the watermark of keys/north" in hit
-    assert json.loads(run_cli(capfd, "check run --key keys --json", code=1))["found"] == []
+    assert json.loads(run_cli(capfd, "watermark detect run --key keys --json", code=1))["found"] == []
 
 
 def test_trigger_set_detects_stolen_model_from_predictions(capfd: pytest.CaptureFixture[str]) -> None:
@@ -66,47 +66,51 @@ def test_trigger_set_detects_stolen_model_from_predictions(capfd: pytest.Capture
     data = hs.data.from_parties({f"site-{i}": (rng.normal(size=(9, 150)), np.arange(9) % 4) for i in range(2)})
     plan = hs.Plan(hs.FedAvg(rounds=1, cohort=2), hs.learners.Softmax(classes=4, optimizer=hs.SGD(20.0)))
     hs.simulate(plan, data, folder="trained")
-    run_cli(capfd, "teach trained --key own.key --out taught.safetensors --shape 150")
-    run_cli(capfd, "questions own.key --out questions.npy")
+    run_cli(capfd, "watermark embed --trigger-set trained --key own.key --out taught.safetensors --shape 150")
+    run_cli(capfd, "watermark export-triggers own.key --out questions.npy")
     for model, code in (("taught.safetensors", 0), ("trained/model.safetensors", 1)):
         answers = plan.learner.predict(model_file.read(Path(model)), np.load("questions.npy")).argmax(1)  # type: ignore[attr-defined]
         Path("answers.txt").write_text("\n".join(map(str, answers)))
-        assert "of 100 match" in run_cli(capfd, "check answers.txt --key own.key", code)
+        assert "of 100 match" in run_cli(capfd, "watermark detect answers.txt --key own.key", code)
 
 
-def test_ask_writes_labelled_trigger_set(capfd: pytest.CaptureFixture[str]) -> None:
-    run_cli(capfd, "ask own.key --out own.npz --shape 1,30 --classes 4")
-    run_cli(capfd, "questions own.key --out questions.npy")
+def test_make_triggers_writes_labelled_trigger_set(capfd: pytest.CaptureFixture[str]) -> None:
+    run_cli(capfd, "watermark make-triggers own.key --out own.npz --shape 1,30 --classes 4")
+    run_cli(capfd, "watermark export-triggers own.key --out questions.npy")
     with np.load("own.npz") as file:
         assert np.array_equal(file["x"], np.load("questions.npy")) and set(file["y"].tolist()) == {0, 1, 2, 3}
     assert {stat.S_IMODE(Path(name).stat().st_mode) for name in ("own.key", "own.npz")} == {0o600}
-    run_cli(capfd, "ask other.key --out own.npz --shape 30 --classes 4", code=2)
+    run_cli(capfd, "watermark make-triggers other.key --out own.npz --shape 30 --classes 4", code=2)
     assert not Path("other.key").exists()
 
 
 def test_encrypted_model_decrypts_only_for_recipient(capfd: pytest.CaptureFixture[str]) -> None:
     owner, north, south = (
-        json.loads(run_cli(capfd, f"key {name} --json"))["address"] for name in ("own", "north", "south")
+        json.loads(run_cli(capfd, f"model key {name} --json"))["address"] for name in ("own", "north", "south")
     )
-    run_cli(capfd, f"encrypt run --key own --to {north} --out sent")
-    assert "original name: model.safetensors" in run_cli(capfd, f"decrypt sent --key north --from {owner} --out got")
+    run_cli(capfd, f"model encrypt run --key own --to {north} --out sent")
+    assert "original name: model.safetensors" in run_cli(
+        capfd, f"model decrypt sent --key north --from {owner} --out got"
+    )
     assert Path("got").read_bytes() == Path("run/model.safetensors").read_bytes()
     assert stat.S_IMODE(Path("got").stat().st_mode) == 0o600
     before = sorted(Path().iterdir())
     for key, sender in (("south", owner), ("north", south)):
-        assert "sender" in run_cli(capfd, f"decrypt sent --key {key} --from {sender} --out other", code=2)
+        assert "sender" in run_cli(capfd, f"model decrypt sent --key {key} --from {sender} --out other", code=2)
     Path("sent").write_bytes(Path("sent").read_bytes()[:-1])
-    assert "the file was changed" in run_cli(capfd, f"decrypt sent --key north --from {owner} --out other", code=2)
+    assert "the file was changed" in run_cli(
+        capfd, f"model decrypt sent --key north --from {owner} --out other", code=2
+    )
     assert sorted(Path().iterdir()) == before
 
 
 def test_decrypt_ignores_file_swapped_after_verification(
     capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    owner, north = (json.loads(run_cli(capfd, f"key {name} --json"))["address"] for name in ("own", "north"))
-    run_cli(capfd, f"encrypt run --key own --to {north} --out sent")
-    run_cli(capfd, "key thief")
-    run_cli(capfd, f"encrypt all.safetensors --key thief --to {north} --out forged")
+    owner, north = (json.loads(run_cli(capfd, f"model key {name} --json"))["address"] for name in ("own", "north"))
+    run_cli(capfd, f"model encrypt run --key own --to {north} --out sent")
+    run_cli(capfd, "model key thief")
+    run_cli(capfd, f"model encrypt all.safetensors --key thief --to {north} --out forged")
 
     def swapping(*arguments: Any) -> str:
         name = check_manifest(*arguments)
@@ -114,44 +118,46 @@ def test_decrypt_ignores_file_swapped_after_verification(
         return name
 
     monkeypatch.setattr(encrypted_copies, "check_manifest", swapping)
-    run_cli(capfd, f"decrypt sent --key north --from {owner} --out got")
+    run_cli(capfd, f"model decrypt sent --key north --from {owner} --out got")
     assert Path("got").read_bytes() == Path("run/model.safetensors").read_bytes()
 
 
 def test_watermarked_copy_keeps_frozen_tensors(capfd: pytest.CaptureFixture[str]) -> None:
-    run_cli(capfd, "mark all.safetensors --key a.key --out copy.safetensors")
+    run_cli(capfd, "watermark embed all.safetensors --key a.key --out copy.safetensors")
     assert np.array_equal(load_file("copy.safetensors")["frozen"], np.ones((3, 3)))
     assert model_file.read(Path("copy.safetensors")).layout == model_file.read(Path("run/model.safetensors")).layout
 
 
 def test_each_subcommand_has_its_own_options(capfd: pytest.CaptureFixture[str]) -> None:
-    assert "Missing option '--out'" in run_cli(capfd, "mark run --key a.key", code=2)
-    assert "No such option" in run_cli(capfd, "check run --key a.key --out b", code=2)
+    assert "Missing option '--out'" in run_cli(capfd, "watermark embed run --key a.key", code=2)
+    assert "No such option" in run_cli(capfd, "watermark detect run --key a.key --out b", code=2)
 
 
 @pytest.mark.parametrize(
     ("command", "message"),
     [
-        ("find run", "hansa model has no subcommand 'find'"),
-        ("mark run --key taken --out copy", "taken exists; a key file is never overwritten"),
-        ("mark run --key a.key --out taken", "taken already exists"),
-        ("mark run --key a.key --out none/copy", "none/copy cannot be written"),
-        ("mark run --key none/a.key --out copy", "none/a.key cannot be written"),
-        ("mark taken --key a.key --out copy", "taken is not a valid Hansa model file"),
-        ("teach run --key a.key --out copy --shape 2x2", "invalid --shape '2x2'"),
-        ("questions good --out q.npy", "good is a white-box watermark key"),
-        ("check run --key a.key", "a.key cannot be read"),
-        ("check run --key taken", "taken is not a watermark key"),
-        ("check run --key short", "short is not a watermark key"),
-        ("check taken --key good", "taken is not a valid safetensors file"),
-        ("check absent --key good", "absent is not a valid safetensors file"),
-        ("check digits --key good", "digits is not a valid safetensors file"),
-        ("check answers --key many", "many is not a watermark key"),
-        ("check answers --key good", "good has no key for predictions"),
-        ("check run --key good", "the model has none of the marked tensors: other"),
-        ("key good", "good exists"),
-        ("encrypt run --key good --to me --out sent", "good is not a private key"),
-        ("encrypt run --key pair --to me --out sent", "invalid address"),
+        ("model find run", "hansa model has no subcommand 'find'"),
+        ("watermark embed run --key taken --out copy", "taken exists; a key file is never overwritten"),
+        ("watermark embed run --key a.key --out taken", "taken already exists"),
+        ("watermark embed run --key a.key --out none/copy", "none/copy cannot be written"),
+        ("watermark embed run --key none/a.key --out copy", "none/a.key cannot be written"),
+        ("watermark embed taken --key a.key --out copy", "taken is not a valid Hansa model file"),
+        ("watermark embed --trigger-set run --key a.key --out copy --shape 2x2", "invalid --shape '2x2'"),
+        ("watermark embed run --key a.key --out copy --trigger-set", "--trigger-set requires --shape"),
+        ("watermark embed run --key a.key --out copy --shape 4", "--shape requires --trigger-set"),
+        ("watermark export-triggers good --out q.npy", "good is a white-box watermark key"),
+        ("watermark detect run --key a.key", "a.key cannot be read"),
+        ("watermark detect run --key taken", "taken is not a watermark key"),
+        ("watermark detect run --key short", "short is not a watermark key"),
+        ("watermark detect taken --key good", "taken is not a valid safetensors file"),
+        ("watermark detect absent --key good", "absent is not a valid safetensors file"),
+        ("watermark detect digits --key good", "digits is not a valid safetensors file"),
+        ("watermark detect answers --key many", "many is not a watermark key"),
+        ("watermark detect answers --key good", "good has no key for predictions"),
+        ("watermark detect run --key good", "the model has none of the marked tensors: other"),
+        ("model key good", "good exists"),
+        ("model encrypt run --key good --to me --out sent", "good is not a private key"),
+        ("model encrypt run --key pair --to me --out sent", "invalid address"),
     ],
 )
 def test_invalid_input_prints_one_line_and_writes_nothing(

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from hansa.aggregation.robust.preaggregation.quarantine import parse_quarantine_start
-from hansa.cli.federation.quarantine import show_quarantine
+from hansa.cli.federation.quarantine import list_quarantined, release
 from hansa.core.message import decode
 from hansa.core.protocol import Progress
 from hansa.deployment import client
@@ -51,7 +51,8 @@ def test_operator_releases_party_from_quarantine(
                 monkeypatch.setattr(
                     client, "credentials_at", lambda _: replace(credentials, addresses=(str(fed.address),))
                 )
-                await asyncio.to_thread(show_quarantine, tmp_path, run[:8], False, *party)
+                command = release if party else list_quarantined
+                await asyncio.to_thread(command, run[:8], *party, home=tmp_path)
                 return capsys.readouterr().out
 
             async with fed.person("ada", "submitter") as ada:

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from hansa.cli.audit.log import print_hub_head
+from hansa.cli.audit.log import print_head
 from hansa.crypto.transparency.signed_note import Checkpoint, read_checkpoint, sign_checkpoint
 from hansa.deployment.audit_log.reader import records, verify_cosignatures
 from hansa.deployment.audit_log.writer import AuditLog
@@ -176,7 +176,7 @@ def test_claimed_restores_keep_every_checkpoint_and_warn_owner(tmp_path: Path, c
 
     drive(scenario())
     assert {read_checkpoint(file.read_text()) for file in tmp_path.glob("node-0/hub.head.before*")} == set(heads[:3])
-    print_hub_head(home=tmp_path / "node-0")
+    print_head(hub=True, home=tmp_path / "node-0")
     assert "the hub reported a restore from backup" in capsys.readouterr().err
 
 

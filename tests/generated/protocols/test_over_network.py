@@ -223,7 +223,7 @@ def compare_metrics(trial, folder):
         credits = [
             [entry["credit"] for _, entry in sorted(json.loads(output).items())]
             for path in (folder, trial.simulation.folder)
-            for output in trial.cluster.hansa("", "report", path, "--budget", "100", "--json")[:1]
+            for output in trial.cluster.hansa("", "payouts", path, "--budget", "100", "--json")[:1]
         ]
         trial.compare(*credits, "the contribution values")
 

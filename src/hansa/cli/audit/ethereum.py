@@ -1,4 +1,4 @@
-"""``hansa audit anchor --ethereum`` and ``check --ethereum``: on-chain timestamps (experimental)."""
+"""``hansa audit anchor --ethereum`` and ``verify-proof --ethereum``: on-chain timestamps (experimental)."""
 
 from __future__ import annotations
 

@@ -17,6 +17,8 @@ from hansa.errors import AuditError, ConfigError
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
+    from hansa.deployment.audit_log.reader import Head
+
 
 def verify(
     head: Annotated[
@@ -64,31 +66,47 @@ def verify(
         show(f"cosigned by {entry.member} up to record {entry.head.n:,}, {date(entry.time)} UTC")
 
 
-def print_head(home: Home = None, json: Json = False) -> None:
-    """Print the log's head: its record count and hash.
-
-    Store it on another machine, and pass it to 'hansa audit verify --head' later.
-    """
-    path = require_log(home_of(home, "hansa audit"))
-    from hansa.deployment.audit_log.reader import read_head
-
-    head = str(read_head(path))
-    emit({"head": head}) if json else show(head)
-
-
-def print_hub_head(
-    head: Annotated[
-        str, typer.Option(metavar="HEAD|FILE", help="The head that another node was shown, to detect a split view.")
+def print_head(
+    hub: Annotated[
+        bool, typer.Option("--hub", help="On a node: print the hub's latest log head that this node cosigned.")
+    ] = False,
+    compare: Annotated[
+        str,
+        typer.Option(
+            metavar="HEAD|FILE", help="With --hub: the head that another node was shown, to detect a split view."
+        ),
     ] = "",
     home: Home = None,
     json: Json = False,
 ) -> None:
-    """Print the hub's latest log head that this node cosigned.
+    """Print the log's head: its record count and hash.
 
-    Fails if the hub has shown inconsistent logs to this node, or to this node and the one that --head comes from.
+    Store it on another machine, and pass it to 'hansa audit verify --head' later.
+
+    With --hub, fails if the hub has shown inconsistent logs to this node, or to this node and the one that --compare
+    comes from.
     """
+    if compare and not hub:
+        raise ConfigError("--compare requires --hub; to check this machine's own log, use: hansa audit verify --head")
+
     home = home_of(home, "hansa audit")
-    require_log(home)
+    path = require_log(home)
+    from hansa.deployment.audit_log.reader import read_head
+
+    head = _read_hub_head(home, compare) if hub else read_head(path)
+    if json:
+        emit({"head": str(head)})
+    else:
+        show(str(head))
+
+
+def _read_hub_head(home: Path, compare: str) -> Head:
+    """Return the hub's latest head that this node cosigned, after checking for a split view.
+
+    Args:
+        home: the node's home.
+        compare: the head that another node was shown, or a file that holds it; may be empty.
+    """
     from hansa.deployment.audit_log.reader import Head
     from hansa.deployment.node.witness import HEADS, OTHER, SEEN, explain_restores
 
@@ -106,12 +124,15 @@ def print_hub_head(
         raise ConfigError(f"{home} has no hub log head yet: a node receives the first within a minute of starting")
 
     cosigned = [Head.parse(line) for line in (home / HEADS).read_text(encoding="ascii").splitlines()]
-    if head and (peer_head := Head.parse(read_inline_or_file(head))) not in cosigned:
-        if any(entry.n == peer_head.n for entry in cosigned):
-            raise AuditError(f"split view: the hub showed this node a different log head at {peer_head.n} records")
-        raise ConfigError(f"this node has no hub log head at {peer_head.n} records; compare a head from {home / HEADS}")
+    if compare:
+        peer_head = Head.parse(read_inline_or_file(compare))
+        if peer_head not in cosigned:
+            size = peer_head.n
+            if any(head.n == size for head in cosigned):
+                raise AuditError(f"split view: the hub showed this node a different log head at {size} records")
+            raise ConfigError(f"this node has no hub log head at {size} records; compare a head from {home / HEADS}")
 
-    emit({"head": str(cosigned[-1])}) if json else show(str(cosigned[-1]))
+    return cosigned[-1]
 
 
 def watch(
@@ -184,7 +205,7 @@ def prove(
     emit({"proof": proof}) if json else show(proof.rstrip("\n"))
 
 
-def check_proof(
+def verify_proof(
     file: Annotated[
         str, typer.Argument(metavar="FILE", help="A proof from 'hansa audit prove'; with --ethereum, a timestamp.")
     ],

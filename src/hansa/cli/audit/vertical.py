@@ -1,4 +1,4 @@
-"""``hansa audit vertical``: label and feature inference between the parties of a vertical plan."""
+"""``hansa privacy-audit vertical``: label and feature inference between the parties of a vertical plan."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``hansa pending``, ``approve``, ``refuse``: manual approval of runs by a node's owner, on the node's machine."""
+"""``hansa pending``, ``approve``, ``reject``: manual approval of runs by a node's owner, on the node's machine."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ def pending(
 
     show(table(rows, headers))
     how = "hansa approve RUN --key FILE" if signed else "hansa approve RUN"
-    show(f"see its plan: hansa pending RUN{same_home(home)}; then {how}, or hansa refuse RUN")
+    show(f"see its plan: hansa pending RUN{same_home(home)}; then {how}, or hansa reject RUN")
 
 
 def _review(home_dir: Path, request: PendingRun, details: bool, save_code: Path | None) -> None:
@@ -162,14 +162,14 @@ def _decide_interactively(home_dir: Path, key: Path | None) -> None:
     while request := next((request for request in _list_pending(home_dir) if request.run not in shown), None):
         shown.add(request.run)
         _review(home_dir, request, details=False, save_code=None)
-        hint(f"approve run {request.run}? Type yes, no to refuse it, or nothing to decide later")
+        hint(f"approve run {request.run}? Type yes, no to reject it, or nothing to decide later")
 
         answer = sys.stdin.readline().strip().lower()
         if answer in ("y", "yes"):
             _require_unchanged(home_dir, request)
             _approve(home_dir, request, key, None, json=False)
         elif answer in ("n", "no"):
-            refuse(request.run, home=home_dir)
+            reject(request.run, home=home_dir)
 
     if not shown:
         show("no run awaits your approval")
@@ -223,14 +223,14 @@ def _sign_with_ssh(text: str, key: Path) -> str:
     return result.stdout.decode()
 
 
-def refuse(
+def reject(
     run: Run,
     reason: Annotated[str, typer.Option(metavar="TEXT", help="The reason shown to the run's submitter.")] = "",
     home: Home = None,
     json: Json = False,
 ) -> None:
     """Reject your node's participation in a pending run."""
-    home_dir = home_of(home, "hansa refuse")
+    home_dir = home_of(home, "hansa reject")
     from hansa.deployment.node import owner_socket
     from hansa.deployment.wire import api
 
@@ -240,7 +240,7 @@ def refuse(
     if json:
         emit({"refused": request.run})
     else:
-        show(f"refused {request.run} ('{unmistakable(request.name)}' of {unmistakable(request.submitter)})")
+        show(f"rejected {request.run} ('{unmistakable(request.name)}' of {unmistakable(request.submitter)})")
 
 
 def _list_pending(home_dir: Path) -> list[PendingRun]:
@@ -264,7 +264,7 @@ def _require_node(home_dir: Path) -> None:
     identity = Credentials.load(home_dir, 0.0, even_expired=True).identity
     if identity.kind != "node":
         raise ConfigError(
-            f"{home_dir} is the home of {identity}; only a node's owner approves or refuses, on the node's own machine and in its home"
+            f"{home_dir} is the home of {identity}; only a node's owner approves or rejects, on the node's own machine and in its home"
         )
 
 

@@ -1,84 +1,132 @@
-"""``hansa logs --quarantine`` and ``resume --party``: list a run's quarantined parties, and release one."""
+"""``hansa quarantine``: list a run's quarantined parties, and release one."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from pathlib import Path
+from collections.abc import Iterable, Mapping
+from typing import TYPE_CHECKING, Annotated, NamedTuple
+
+import typer
 
 from hansa.aggregation.robust.preaggregation.quarantine import parse_quarantine_start
-from hansa.cli.home import table
-from hansa.cli.output import emit, show
+from hansa.cli.federation.runs import Run
+from hansa.cli.groups import build_group
+from hansa.cli.home import Home, home_of, same_home, table
+from hansa.cli.output import Json, emit, show
 from hansa.core.escaping import unmistakable
 from hansa.core.patterns.progress import decode_progress
 from hansa.core.protocol import Progress
 from hansa.errors import ConfigError
 
+if TYPE_CHECKING:
+    from hansa.deployment.identity import Credentials
+
 _MAX_VERDICTS = 5
 """The number of verdicts shown as evidence, ending with the one that triggered the quarantine."""
 
 
-def show_quarantine(home: Path, run: str, json: bool, release: str = "") -> None:
-    """Print a run's quarantined parties with the round and the evidence, or release one of them.
+class Evidence(NamedTuple):
+    """Why a party is in quarantine. The fields are the keys of the JSON output.
 
     Args:
-        home: the calling member's home.
-        run: a run ID, or a unique prefix of it.
-        json: whether to print JSON.
-        release: the party to release; requires an operator.
-
-    Raises:
-        ConfigError: that party is not in quarantine.
-        NotAuthorized: the member lacks the permission.
+        since: the round in which its quarantine began.
+        verdicts: the verdicts that led to it, oldest first.
     """
+
+    since: int
+    verdicts: list[str]
+
+
+def list_quarantined(run: Run, home: Home = None, json: Json = False) -> None:
+    """List a run's quarantined parties, with the round and the evidence."""
+    home_dir = home_of(home, "hansa quarantine")
+    from hansa.deployment import client
+
+    credentials = client.credentials_at(home_dir)
+    run_id = client.find_run(credentials, run).run
+    quarantined = _fetch_quarantined(credentials, run_id)
+
+    if json:
+        emit({party: evidence._asdict() for party, evidence in quarantined.items()})
+    elif quarantined:
+        show(_format_table(quarantined))
+    else:
+        show(f"no party is in quarantine in run {run_id}")
+
+
+def release(
+    run: Run,
+    party: Annotated[str, typer.Argument(metavar="PARTY", help="The quarantined party.")],
+    home: Home = None,
+    json: Json = False,
+) -> None:
+    """Release a party from quarantine in a running run. Operators only.
+
+    The hub's audit log records the release. New verdicts can quarantine the party again.
+    """
+    home_dir = home_of(home, "hansa quarantine")
     from hansa.deployment import client
     from hansa.deployment.wire import api
 
-    credentials = client.credentials_at(home)
-    name = client.find_run(credentials, run).run
-    events: list[api.Event] = []
-    client.watch(credentials, name, events.append, follow=False)
+    credentials = client.credentials_at(home_dir)
+    run_id = client.find_run(credentials, run).run
+    evidence = _fetch_quarantined(credentials, run_id).get(party)
+    if evidence is None:
+        raise ConfigError(
+            f"'{party}' is not in quarantine in run {run_id}; see: hansa quarantine list {run_id[:6]}{same_home(home)}"
+        )
 
-    quarantined = find_quarantined(decode_progress(event.progress) for event in events if event.progress is not None)
-    if release:
-        if release not in quarantined:
-            raise ConfigError(
-                f"'{release}' is not in quarantine in run {name}; see: hansa logs {name[:6]} --quarantine"
-            )
-        client.ask(credentials, api.ReleaseParty(name, release), api.Done)
-        quarantined = {release: quarantined[release]}
-
+    client.ask(credentials, api.ReleaseParty(run_id, party), api.Done)
     if json:
-        by_party = {party: {"since": since, "verdicts": verdicts} for party, (since, verdicts) in quarantined.items()}
-        emit({"released": release} | by_party[release] if release else by_party)
-    elif not quarantined:
-        show(f"no party is in quarantine in run {name}")
+        emit({"released": party, **evidence._asdict()})
     else:
-        rows = [
-            (unmistakable(party), str(since), "; ".join(verdicts)) for party, (since, verdicts) in quarantined.items()
-        ]
-        show(table(rows, ("party", "since round", "verdicts")))
-        if release:
-            show(f"'{release}' is released from the next round on; new verdicts can quarantine it again")
+        show(_format_table({party: evidence}))
+        show(f"'{party}' is released from the next round on; new verdicts can quarantine it again")
 
 
-def find_quarantined(rounds: Iterable[Progress]) -> dict[str, tuple[int, list[str]]]:
+def _fetch_quarantined(credentials: Credentials, run_id: str) -> dict[str, Evidence]:
+    """Read a run's events from the hub, and return the parties that are in quarantine now."""
+    from hansa.deployment import client
+    from hansa.deployment.wire.api import Event
+
+    events: list[Event] = []
+    client.watch(credentials, run_id, events.append, follow=False)
+    return find_quarantined(decode_progress(event.progress) for event in events if event.progress is not None)
+
+
+def _format_table(quarantined: Mapping[str, Evidence]) -> str:
+    rows = [
+        (unmistakable(party), str(evidence.since), "; ".join(evidence.verdicts))
+        for party, evidence in quarantined.items()
+    ]
+    return table(rows, ("party", "since round", "verdicts"))
+
+
+def find_quarantined(rounds: Iterable[Progress]) -> dict[str, Evidence]:
     """Return the parties whose last verdict is quarantine, with the round since which, and the verdicts that led to it.
 
     >>> from hansa.core.protocol import Verdict
     >>> far, held = Verdict(8.0), Verdict(9.0, False, "it is in quarantine since round 2, with 3.0 strikes")
     >>> find_quarantined([Progress(1, {}, verdicts={"eve": far}), Progress(2, {}, verdicts={"eve": far}), Progress(3, {}, verdicts={"eve": held})])
-    {'eve': (2, ['round 1: outlier score 8.0', 'round 2: outlier score 8.0'])}
+    {'eve': Evidence(since=2, verdicts=['round 1: outlier score 8.0', 'round 2: outlier score 8.0'])}
     """
-    evidence: dict[str, list[tuple[int, str]]] = {}
+    history: dict[str, list[tuple[int, str]]] = {}
     by_party: dict[str, int | None] = {}
     for progress in rounds:
         for party, verdict in progress.verdicts.items():
             by_party[party] = parse_quarantine_start(verdict)
             reason = f", excluded: {verdict.reason}" if verdict.reason else ""
-            evidence.setdefault(party, []).append((progress.round, f"outlier score {verdict.score:.1f}{reason}"))
+            history.setdefault(party, []).append((progress.round, f"outlier score {verdict.score:.1f}{reason}"))
 
-    return {
-        party: (since, [f"round {round}: {text}" for round, text in evidence[party] if round <= since][-_MAX_VERDICTS:])
-        for party, since in by_party.items()
-        if since is not None
-    }
+    quarantined = {}
+    for party, since in by_party.items():
+        if since is not None:
+            verdicts = [f"round {round}: {text}" for round, text in history[party] if round <= since]
+            quarantined[party] = Evidence(since, verdicts[-_MAX_VERDICTS:])
+    return quarantined
+
+
+quarantine = build_group(
+    "quarantine",
+    "List or release the parties that a run has quarantined.",
+    {"Commands": {"list": list_quarantined, "release": release}},
+)

@@ -1,4 +1,4 @@
-"""``hansa runs``, ``stop``, ``resume``, ``forget``, ``fetch``: a federation's runs."""
+"""``hansa runs``, ``stop``, ``resume``, ``delete``, ``fetch``: a federation's runs."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ import typer
 from hansa.cli.home import Home, date, hint, home_of, same_home, table, terminal
 from hansa.cli.output import Json, emit, show
 from hansa.core.escaping import printable
-from hansa.errors import ConfigError
 
 if TYPE_CHECKING:
     from hansa.deployment.identity import Credentials
@@ -96,28 +95,12 @@ def stop(run: Run, home: Home = None, json: Json = False) -> None:
         show(f"stopped {name}; resume it with: hansa resume {name[:6]}{same_home(home)}")
 
 
-def resume(
-    run: Run,
-    party: Annotated[
-        str,
-        typer.Option(
-            metavar="NAME", help="Instead, release this party from quarantine in a running run. Operators only."
-        ),
-    ] = "",
-    home: Home = None,
-    json: Json = False,
-) -> None:
+def resume(run: Run, home: Home = None, json: Json = False) -> None:
     """Resume a stopped or failed run from its last checkpoint.
 
     The nodes are asked to accept the run again.
     """
     home_dir = home_of(home, "hansa resume")
-    if party:
-        from hansa.cli.federation.quarantine import show_quarantine
-
-        show_quarantine(home_dir, run, json, party)
-        return
-
     from hansa.deployment import client
     from hansa.deployment.wire import api
 
@@ -134,43 +117,12 @@ def resume(
     show(f"resumed {resumed}; watch it: hansa watch {resumed[:6]}{same_home(home)}")
 
 
-def forget(
-    run: Annotated[
-        str,
-        typer.Argument(
-            metavar="RUN", help="A run ID or a unique prefix of it; with --party, the folder of a simulated run."
-        ),
-    ],
-    party: Annotated[str, typer.Option(metavar="NAME", help="Unlearn this party from a simulated run.")] = "",
-    out: Annotated[
-        Path | None, typer.Option(metavar="DIR", help="With --party: the new run folder. Default: RUN-without-PARTY.")
-    ] = None,
-    epochs: Annotated[
-        int | None,
-        typer.Option(
-            metavar="N",
-            help="With --party: local calibration epochs for a 'federaser' run. This unlearning is approximate.",
-        ),
-    ] = None,
-    home: Home = None,
-    json: Json = False,
-) -> None:
-    """Delete a run from the hub, or unlearn a party in a simulation.
+def delete(run: Run, home: Home = None, json: Json = False) -> None:
+    """Delete a finished run from the hub.
 
-    Deletes the run's model, metrics and checkpoints from the hub. Nodes, fetched folders and backups keep their copies.
-
-    With --party, retrains without that party into a new folder. Delete the old folder and all copies of its model yourself.
+    Deletes the run's model, metrics and checkpoints. Nodes, fetched folders and backups keep their copies.
     """
-    if party:
-        from hansa.cli.model.unlearn import unlearn_from_run
-
-        unlearn_from_run(Path(run), party, out, epochs, json)
-        return
-
-    if out is not None or epochs is not None:
-        raise ConfigError("--out and --epochs require --party")
-
-    home_dir = home_of(home, "hansa forget")
+    home_dir = home_of(home, "hansa delete")
     from hansa.deployment import client
     from hansa.deployment.wire import api
 

@@ -123,22 +123,9 @@ def _emit_end_event(view: RunView) -> None:
     print(dumps({**ended, "remedy": view.remedy}), flush=True)
 
 
-def logs(
-    run: Run,
-    quarantine: Annotated[
-        bool, typer.Option("--quarantine", help="List only the quarantined parties, with the round and the evidence.")
-    ] = False,
-    home: Home = None,
-    json: Json = False,
-) -> None:
+def logs(run: Run, home: Home = None, json: Json = False) -> None:
     """Print a run's event log."""
     home_dir = home_of(home, "hansa logs")
-    if quarantine:
-        from hansa.cli.federation.quarantine import show_quarantine
-
-        show_quarantine(home_dir, run, json)
-        return
-
     from hansa.deployment import client
 
     credentials = client.credentials_at(home_dir)

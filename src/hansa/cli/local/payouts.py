@@ -1,28 +1,31 @@
-"""``hansa report RUN --budget``: the payout of each party, from the credits in the run's folder."""
+"""``hansa payouts``: the payout of each party, from the credits in the run's folder."""
 
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Annotated
+
+import typer
 
 from hansa.artifacts.credit import total_credits
 from hansa.artifacts.saved_run import read_run
 from hansa.cli.home import table
-from hansa.cli.output import emit, show
+from hansa.cli.output import Json, emit, show
 from hansa.core.escaping import unmistakable
 from hansa.errors import ConfigError
 from hansa.incentives import payouts
 
 
-def show_payouts(folder: Path, budget: float, floor: float, cap: float | None, json: bool) -> None:
-    """Print the credit and the payout of each party.
+def show_payouts(
+    folder: Annotated[Path, typer.Argument(metavar="RUN", help="The folder of a run with contribution credits.")],
+    budget: Annotated[float, typer.Option(metavar="AMOUNT", help="The amount of money to divide.")],
+    floor: Annotated[float, typer.Option(metavar="AMOUNT", help="The minimum payout per party.")] = 0.0,
+    cap: Annotated[float | None, typer.Option(metavar="AMOUNT", help="The maximum payout per party.")] = None,
+    json: Json = False,
+) -> None:
+    """Divide a monetary reward by the parties' contributions.
 
-    Args:
-        folder: the run directory.
-        budget, floor, cap: as in :func:`hansa.incentives.payouts`.
-        json: whether to print JSON.
-
-    Raises:
-        ConfigError: the run has no credits, or the amounts cannot be paid.
+    Prints each party's credit and payout. The run's protocol must have had an attribution, such as Shapley values.
     """
     credits = total_credits(read_run(folder).records)
     if not credits:

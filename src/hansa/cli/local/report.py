@@ -41,32 +41,12 @@ def compare(
 
 def write_report(
     folder: Annotated[Path, typer.Argument(metavar="RUN", help="The run folder.")],
-    budget: Annotated[
-        float | None,
-        typer.Option(
-            metavar="AMOUNT",
-            help="Instead of the report, print how this amount is split by the parties' contributions.",
-        ),
-    ] = None,
-    floor: Annotated[float, typer.Option(metavar="AMOUNT", help="With --budget: the minimum payout per party.")] = 0.0,
-    cap: Annotated[
-        float | None, typer.Option(metavar="AMOUNT", help="With --budget: the maximum payout per party.")
-    ] = None,
     plot: Annotated[Path | None, typer.Option(metavar="FILE", help="Also plot the result to this SVG file.")] = None,
     json: Json = False,
 ) -> None:
     """Regenerate the HTML report of a finished or running run."""
     if plot is not None:
         write(plot, reporting.result_picture(folder))
-
-    if budget is not None:
-        from hansa.cli.local.payouts import show_payouts
-
-        show_payouts(folder, budget, floor, cap, json)
-        return
-
-    if floor or cap is not None:
-        raise ConfigError("--floor and --cap require --budget")
 
     page = reporting.report(folder)
     file = folder / "report.html"

@@ -1,33 +1,57 @@
-"""``hansa forget --party``: machine unlearning of one party in a simulated run."""
+"""``hansa unlearn``: machine unlearning of one party in a simulated run."""
 
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Annotated
 
-from hansa.cli.output import emit, show
+import typer
+
+from hansa.cli.output import Json, emit, show
 from hansa.errors import ConfigError
 from hansa.monitoring.run_folder import holds_run
 from hansa.unlearning import unlearn_party
 
 
-def unlearn_from_run(folder: Path, party: str, out: Path | None, epochs: int | None, json: bool) -> None:
-    """Retrain a run without a party, and report membership inference on its data before and after."""
+def unlearn(
+    folder: Annotated[Path, typer.Argument(metavar="RUN", help="The folder of a simulated run.")],
+    party: Annotated[str, typer.Argument(metavar="PARTY", help="The party to unlearn.")],
+    out: Annotated[
+        Path | None, typer.Option(metavar="DIR", help="The new run folder. Default: RUN-without-PARTY.")
+    ] = None,
+    epochs: Annotated[
+        int | None,
+        typer.Option(
+            metavar="N", help="Local calibration epochs for a 'federaser' run. This unlearning is approximate."
+        ),
+    ] = None,
+    json: Json = False,
+) -> None:
+    """Remove a party's influence from a simulated run's model.
+
+    Retrains without that party into a new folder, and reports membership inference on its data before and after.
+    Delete the old folder and all copies of its model yourself.
+    """
     if not holds_run(folder):
-        raise ConfigError(f"{folder} is not a run folder; --party needs the folder of a simulated run")
+        raise ConfigError(f"{folder} is not a run folder; unlearning needs the folder of a simulated run")
 
     target = out or folder.with_name(f"{folder.name}-without-{party}")
     result = unlearn_party(folder, party, out=target, epochs=epochs)
-    if json:
-        attacks = dict(zip(("before", "after"), result.found or (), strict=False))
-        emit(
-            {
-                "folder": str(target),
-                "party": party,
-                "since": result.since,
-                "exact": result.exact,
-                "distance": result.distance,
-                "attack": attacks,
-            }
-        )
-    else:
+    if not json:
         show(f"{result}\nwrote {target}; delete {folder} and all copies of its model")
+        return
+
+    attack = {}
+    if result.found is not None:
+        before, after = result.found
+        attack = {"before": before, "after": after}
+    emit(
+        {
+            "folder": str(target),
+            "party": party,
+            "since": result.since,
+            "exact": result.exact,
+            "distance": result.distance,
+            "attack": attack,
+        }
+    )

@@ -1,4 +1,4 @@
-"""``hansa model mark``, ``teach``, ``ask``, ``questions`` and ``check``: white-box and trigger-set watermarks (experimental)."""
+"""The implementation of ``hansa watermark``: key files, embedding and detection."""
 
 from __future__ import annotations
 
@@ -108,7 +108,7 @@ def export_trigger_inputs(key: Path, out: Path, json: bool) -> None:
     triggers = _read_key(key)
     if isinstance(triggers, Watermark):
         raise ConfigError(
-            f"{key} is a white-box watermark key and has no trigger set; use one from 'hansa model teach'"
+            f"{key} is a white-box watermark key and has no trigger set; use one from 'hansa watermark embed --trigger-set'"
         )
 
     try:
@@ -153,7 +153,7 @@ def detect_watermark(suspect: Path, key: Path, json: bool) -> None:
     results = [_test(suspect, predictions, name, mark) for name, mark in keys.items() if isinstance(mark, kind)]
     if not results:
         raise ConfigError(
-            f"{key} has no key for {content}, which {suspect} holds: keys from 'mark' test weights, keys from 'teach' and 'ask' test predictions"
+            f"{key} has no key for {content}, which {suspect} holds: white-box keys test weights, and trigger-set keys test predictions"
         )
 
     hits = [result for result in results if result.detected]
@@ -221,4 +221,4 @@ def _read_key(path: Path) -> WatermarkKey:
                 return TriggerSet(bytes.fromhex(secret), tuple(map(int, shape)), classes)
     except (ValueError, TypeError):
         pass
-    raise ConfigError(f"{path} is not a watermark key; 'hansa model mark', 'teach' and 'ask' write one")
+    raise ConfigError(f"{path} is not a watermark key; 'hansa watermark embed' and 'make-triggers' write one")

@@ -3,7 +3,7 @@
 A hub that rewrites, truncates or restarts its log, or shows this node a fork, cannot produce the consistency proof.
 It can claim a restore from backup instead, which a node cannot verify: the node keeps the last checkpoint from before
 each restore, and tells its owner.
-A split view between two nodes is detected when their owners compare the output of ``hansa audit hub``, or immediately
+A split view between two nodes is detected when their owners compare the output of ``hansa audit head --hub``, or immediately
 if both require the same external witnesses.
 """
 

@@ -137,7 +137,7 @@ def quarantine(
     strike. Its verdict gives the reason, in the round record and in the report.
 
     The stage cannot distinguish a Byzantine party from an honest one with atypical data. After checking such a party,
-    list it in ``released``. In a running federation, an operator releases a party with ``hansa resume --party``; new
+    list it in ``released``. In a running federation, an operator releases a party with ``hansa quarantine release``; new
     strikes can then quarantine it again.
 
     *Guarantees*: at most f parties, and always fewer than half, are excluded per round: those with the highest average

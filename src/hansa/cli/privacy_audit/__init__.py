@@ -1,0 +1,1 @@
+"""``hansa privacy-audit``: empirical audits that attack a simulated plan."""

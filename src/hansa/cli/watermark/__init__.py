@@ -1,0 +1,1 @@
+"""``hansa watermark``: white-box and trigger-set watermarks of models (experimental)."""
