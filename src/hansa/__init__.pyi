@@ -14,8 +14,8 @@ from hansa import simulation as simulation
 from hansa import vertical as vertical
 from hansa.aggregation import adaptive_clip as adaptive_clip
 from hansa.aggregation import clip as clip
-from hansa.aggregation import correlated_gaussian as correlated_gaussian
 from hansa.aggregation import discrete_gaussian as discrete_gaussian
+from hansa.aggregation import dp_ftrl as dp_ftrl
 from hansa.aggregation import duchi as duchi
 from hansa.aggregation import encrypted_sum as encrypted_sum
 from hansa.aggregation import gaussian as gaussian
@@ -117,6 +117,7 @@ __version__: str
 # Names of 0.2.0
 transfer = distillation
 fl_trust = fltrust
+correlated_gaussian = dp_ftrl
 gaussian_each = local_gaussian
 laplace_each = local_laplace
 low_rank = powersgd

@@ -16,7 +16,7 @@ A plan is data, not code. A TOML file and the equivalent Python value have the s
 
     [[aggregation]]
     name = "clip"
-    bound = 10.0
+    clip_norm = 10.0
 
     [[aggregation]]
     name = "mean"
@@ -41,6 +41,7 @@ from typing import Any, Final, final
 
 from hansa._compat import digests
 from hansa.config import registry, schema
+from hansa.config.aliases import accepts_former_spellings
 from hansa.config.bundles.folder import collect_bundle
 from hansa.config.bundles.format import DIGEST, Bundle, Code
 from hansa.config.maturity import describe_unpublished, list_constructions, select_published
@@ -162,6 +163,7 @@ class Budget(ABC):
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True)
 class Plan:
     """The configuration of a run, which all its parties agree on.
@@ -179,7 +181,7 @@ class Plan:
         data: the dataset for a simulation, if the plan specifies one.
         privacy: the run's differential privacy budget. The protocol and the aggregation are adapted to meet it.
         files: the local paths of the model files, by input name. They are not part of the agreed configuration.
-        published_only: change default settings to select published constructions, and reject the plan if it can still
+        published_constructions_only: change default settings to select published constructions, and reject the plan if it can still
             use one of Hansa's own.
         code: a folder with the learner's source files, which are sent with the plan as a bundle. It is read at once,
             and replaced by the bundle's digest, ``"sha256:..."``.
@@ -199,12 +201,12 @@ class Plan:
     codebook: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
     privacy: Budget | None = None
     files: Mapping[str, Path] = field(default_factory=dict, compare=False)
-    published_only: bool = field(default=False, kw_only=True)
+    published_constructions_only: bool = field(default=False, kw_only=True)
     code: str | Path = field(default="", kw_only=True)
     bundle: Bundle | None = field(default=None, kw_only=True, compare=False, repr=False)
 
     def __post_init__(self) -> None:
-        coerce_fields(self, "name", "seed", "data", "published_only")
+        coerce_fields(self, "name", "seed", "data", "published_constructions_only")
         errors = [
             f"{setting} must be a {kind.__name__} such as {example}, not {shown(part)}{_suggest_fix(part)}"
             for setting, part, kind, example in (
@@ -227,13 +229,13 @@ class Plan:
             raise PlanError(errors)
 
         try:
-            if self.published_only:  # before the budget, which depends on the accounting
+            if self.published_constructions_only:  # before the budget, which depends on the accounting
                 self._select_published()
 
             for name, value in ({} if self.privacy is None else self.privacy.kept_by(self)).items():
                 object.__setattr__(self, name, value)
 
-            if self.published_only:  # the budget may have added stages
+            if self.published_constructions_only:  # the budget may have added stages
                 self._select_published()
 
             parts = stages(self.aggregation)
@@ -290,7 +292,7 @@ class Plan:
         parties = max((self.data and self.data.population) or 0, self.protocol.terms().cohort or 0)
         unpublished = describe_unpublished(self.constructions, parties)
         if unpublished:
-            raise ConfigError(f"published_only does not allow {unpublished}")
+            raise ConfigError(f"published_constructions_only does not allow {unpublished}")
 
     @property
     def constructions(self) -> tuple[Construction, ...]:
@@ -429,7 +431,7 @@ def plain(plan: Plan, defaults: bool = False) -> dict[str, Any]:
     """Return the plan as plain data: the TOML content that its digest covers. ``defaults`` adds every default setting."""
     table: dict[str, Any] = {"name": plan.name} if plan.name else {}
     table["seed"] = plan.seed
-    if plan.published_only:
+    if plan.published_constructions_only:
         table["published_only"] = True
     if plan.code:
         table["code"] = plan.code
@@ -513,6 +515,7 @@ def parse(
         "inputs",
         "codebook",
         "privacy",
+        "published_constructions_only",
         "published_only",
         "code",
     }
@@ -524,7 +527,12 @@ def parse(
 
     values: dict[str, Any] = {"name": schema.read(str, data.get("name", ""), "name", note)}
     values["seed"] = schema.read(int, data.get("seed", 0), "seed", note)
-    values["published_only"] = schema.read(bool, data.get("published_only", False), "published_only", note)
+    values["published_constructions_only"] = schema.read(
+        bool,
+        data.get("published_constructions_only", data.get("published_only", False)),
+        "published_constructions_only",
+        note,
+    )
 
     if "protocol" in data:
         values["protocol"] = schema.read(Protocol, data["protocol"], "protocol", note)

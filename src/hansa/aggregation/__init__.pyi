@@ -24,8 +24,8 @@ from hansa.aggregation.dp.distributed import DiscreteGaussian as DiscreteGaussia
 from hansa.aggregation.dp.distributed import Skellam as Skellam
 from hansa.aggregation.dp.distributed import discrete_gaussian as discrete_gaussian
 from hansa.aggregation.dp.distributed import skellam as skellam
-from hansa.aggregation.dp.dp_ftrl import CorrelatedGaussian as CorrelatedGaussian
-from hansa.aggregation.dp.dp_ftrl import correlated_gaussian as correlated_gaussian
+from hansa.aggregation.dp.dp_ftrl import DPFTRL as DPFTRL
+from hansa.aggregation.dp.dp_ftrl import dp_ftrl as dp_ftrl
 from hansa.aggregation.dp.duchi import Duchi as Duchi
 from hansa.aggregation.dp.duchi import duchi as duchi
 from hansa.aggregation.dp.gaussian import Gaussian as Gaussian
@@ -62,11 +62,13 @@ from hansa.core.pipeline_typing import compose as compose
 
 # Names of 0.2.0
 Turn = StageContext
+CorrelatedGaussian = DPFTRL
 GaussianEach = LocalGaussian
 LaplaceEach = LocalLaplace
 LowRank = PowerSGD
 OneBit = SignSGD
 ProvenSum = VerifiableSum
+correlated_gaussian = dp_ftrl
 gaussian_each = local_gaussian
 laplace_each = local_laplace
 low_rank = powersgd

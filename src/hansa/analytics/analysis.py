@@ -117,7 +117,7 @@ class Analysis(Protocol):
     - With a noise stage in the aggregation, no row decides whether a party answers. Its sums are clipped to the clip
       norm, and it sends zeros where it would otherwise withdraw. Both bias the answer towards zero.
     - A value can still be a small count by its meaning: the sum of a binary column is its number of ones.
-    - With ``row_noise``, the guarantee of :class:`~hansa.analytics.RowNoise` holds against every other party, without
+    - With ``record_level_dp``, the guarantee of :class:`~hansa.analytics.RowNoise` holds against every other party, without
       secure aggregation.
 
     >>> import hansa as hs
@@ -135,8 +135,8 @@ class Analysis(Protocol):
         deadline: the round timeout in seconds, after which the round continues with the answers received.
         quorum: the minimum fraction of parties that must answer, in (0, 1]. Under secure aggregation, every party that
             answered in the first round must answer in all later ones.
-        row_noise: the row-level DP noise that each party adds to its local sums; None for exact answers.
-        largest: a strict bound on the magnitude of any local sum. Secure aggregation encodes this range in 96 bits, so
+        record_level_dp: the row-level DP noise that each party adds to its local sums; None for exact answers.
+        max_abs_sum: a strict bound on the magnitude of any local sum. Secure aggregation encodes this range in 96 bits, so
             its sums are as precise as plaintext ones. At the default, built-in queries use a range of their own.
 
     Raises:
@@ -147,8 +147,8 @@ class Analysis(Protocol):
     min_rows: int = 5
     deadline: float = 600.0
     quorum: float = 1.0
-    row_noise: RowNoise | None = None
-    largest: float = _DEFAULT_LARGEST
+    record_level_dp: RowNoise | None = None
+    max_abs_sum: float = _DEFAULT_LARGEST
 
     uses = frozenset({"aggregation"})
     sums = True
@@ -160,13 +160,13 @@ class Analysis(Protocol):
         coerce_fields(self)
         validation.count("Analysis.min_rows", self.min_rows)
         validation.positive("Analysis.deadline", self.deadline)
-        validation.positive("Analysis.largest", self.largest)
+        validation.positive("Analysis.max_abs_sum", self.max_abs_sum)
         validation.in_unit("Analysis.quorum", self.quorum, zero=False)
 
     def terms(self) -> Terms:
         # Doubled, because a dropout restarts the query.
         return Terms(
-            2 * (self.query.rounds if self.row_noise is None else self.query.noisy_rounds),
+            2 * (self.query.rounds if self.record_level_dp is None else self.query.noisy_rounds),
             self.deadline,
             None,
             self.quorum,
@@ -179,9 +179,9 @@ class Analysis(Protocol):
     @property
     def rests_on(self) -> int | None:
         """The minimum cell size of a released value; None under DP."""
-        if self.row_noise is None:
+        if self.record_level_dp is None:
             return 1 if self.query.exposes_rows else self.min_rows
-        return None if self.row_noise.suffices else 1
+        return None if self.record_level_dp.suffices else 1
 
     @property
     def privacy_warnings(self) -> tuple[str, ...]:
@@ -192,26 +192,26 @@ class Analysis(Protocol):
 
     @property
     def dp_claims(self) -> tuple[DPClaim, ...]:
-        return () if self.row_noise is None else (self.row_noise.claim,)
+        return () if self.record_level_dp is None else (self.record_level_dp.claim,)
 
     @property
     def promise(self) -> str:
-        """The DP guarantee of ``row_noise``, in prose."""
-        return "" if self.row_noise is None else self.row_noise.promise("query")
+        """The DP guarantee of ``record_level_dp``, in prose."""
+        return "" if self.record_level_dp is None else self.record_level_dp.promise("query")
 
     def count_noisy_answers(self, learner: Learner) -> int:
-        """Return the number of answers per party that ``row_noise`` is calibrated for; 0 without it."""
-        return 0 if self.row_noise is None else self.terms().rounds or 0
+        """Return the number of answers per party that ``record_level_dp`` is calibrated for; 0 without it."""
+        return 0 if self.record_level_dp is None else self.terms().rounds or 0
 
     def check_shard(self, shard: Shard, aggregation: Aggregation[Any, Any], declared_only: bool = False) -> Reading:
         """Implement :func:`hansa.data.forms.check_shard`."""
-        table = Table(shard, noisy=self.row_noise is not None).without_rows()
+        table = Table(shard, noisy=self.record_level_dp is not None).without_rows()
         name = type(self.query).__name__
         if table.weights is not None and not self.query.supports_weights:
             raise ConfigError(f"the source sets weight=, but the query {name} does not support weights; remove weight=")
 
         if table.weights is not None and self._has_noise(aggregation):
-            noise = "the noise in the aggregation" if self.row_noise is None else "row_noise"
+            noise = "the noise in the aggregation" if self.record_level_dp is None else "record_level_dp"
             raise ConfigError(f"the source sets weight=, but {noise} is not calibrated for weighted rows; remove one")
 
         self.query.check(table)
@@ -229,21 +229,21 @@ class Analysis(Protocol):
         return table.reading
 
     def _has_noise(self, aggregation: Aggregation[Any, Any]) -> bool:
-        return self.row_noise is not None or is_noisy(aggregation)
+        return self.record_level_dp is not None or is_noisy(aggregation)
 
     def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:
         require_linear("Analysis", aggregation)
-        if self.row_noise is not None and self.query.reach(self.query.first()) is None:
+        if self.record_level_dp is not None and self.query.reach(self.query.first()) is None:
             raise ConfigError(
-                f"Analysis: row_noise needs bounded sensitivity, but that of {type(self.query).__name__} is unbounded; "
-                "set the columns' range if the query takes one, or remove row_noise"
+                f"Analysis: record_level_dp needs bounded sensitivity, but that of {type(self.query).__name__} is unbounded; "
+                "set the columns' range if the query takes one, or remove record_level_dp"
             )
-        if self.query.tests and (is_noisy(aggregation) or self.row_noise is not None):
+        if self.query.tests and (is_noisy(aggregation) or self.record_level_dp is not None):
             raise ConfigError(
                 f"Analysis: noise would invalidate the p-values and confidence intervals of {type(self.query).__name__}; "
                 "remove the noise, or query 'statistics' or a 'histogram'"
             )
-        if self.query.searches and not aggregation.hides and self.min_rows > 1 and self.row_noise is None:
+        if self.query.searches and not aggregation.hides and self.min_rows > 1 and self.record_level_dp is None:
             raise ConfigError(
                 f"Analysis: the counts for {type(self.query).__name__} jointly reveal individual rows, so the server must not see a party's local counts;"
                 " end the aggregation with 'secure_sum'"
@@ -343,7 +343,7 @@ class Analysis(Protocol):
 
     async def _run_client(self, aggregation: Aggregation[Any, Any], me: Party) -> None:
         server, question = await me.recv(Question, within=None)
-        if self.row_noise is None and self._is_unrepeatable(aggregation):  # _add_noise has its own check
+        if self.record_level_dp is None and self._is_unrepeatable(aggregation):  # _add_noise has its own check
             if isinstance(me.saved, LastAnswer) and question.round <= me.saved.round:
                 return
             await me.save(LastAnswer(question.round))
@@ -352,7 +352,7 @@ class Analysis(Protocol):
             state = _to_arrays(question.state)
             self._require_allowed(question.round)
             vector = await self._compute_vector(aggregation, me, state)
-            if self.row_noise is not None:
+            if self.record_level_dp is not None:
                 vector = await self._add_noise(me, question.round, vector, self.query.reach(state))
             await self._make_sum(aggregation, question).contribute(me, server, vector)
         except Exception as error:
@@ -363,7 +363,7 @@ class Analysis(Protocol):
     async def _compute_vector(self, aggregation: Aggregation[Any, Any], me: Party, state: State) -> Array:
         """Return this party's flattened sums; under client-level DP, zeros if its rows cause an error."""
         shapes = self._list_shapes(aggregation, state)
-        limited = self.row_noise is not None
+        limited = self.record_level_dp is not None
         with conceal_failure(aggregation, me):
             sums = await me.compute(_compute_local_sums, self.query, me.data, state, limited)
             optional = self.query.optional_shapes(state)
@@ -371,7 +371,7 @@ class Analysis(Protocol):
             vector = _flatten(
                 {name: part for name, part in sums.items() if name in shapes or name not in optional}, shapes
             )
-            if self.row_noise is None and not aggregation.hides:
+            if self.record_level_dp is None and not aggregation.hides:
                 self._require_no_small_cells(sums, state)
 
             return vector
@@ -393,13 +393,13 @@ class Analysis(Protocol):
         if round <= last_round:
             raise MessageRefused(f"the server asks for round {round}, and this party has answered round {last_round}")
 
-        assert self.row_noise is not None and sensitivity is not None and rounds is not None
+        assert self.record_level_dp is not None and sensitivity is not None and rounds is not None
         await me.save(LastAnswer(round))
-        return self.row_noise.hidden(me, vector, self.row_noise.deviation(sensitivity, rounds), round)
+        return self.record_level_dp.hidden(me, vector, self.record_level_dp.deviation(sensitivity, rounds), round)
 
     def _is_unrepeatable(self, aggregation: Aggregation[Any, Any]) -> bool:
         """Return whether a second sum for the same round would leak more than the first."""
-        return aggregation.hides or is_noisy(aggregation) or self.row_noise is not None
+        return aggregation.hides or is_noisy(aggregation) or self.record_level_dp is not None
 
     def _require_allowed(self, round: int) -> None:
         """Check that a round is within the agreed number of rounds.
@@ -419,7 +419,7 @@ class Analysis(Protocol):
         size = sum(map(math.prod, self._list_shapes(aggregation, _to_arrays(question.state)).values()))
         hints = {**question.told, **{f"state/{name}": value for name, value in question.state.items()}}
         exponent = self.query.dynamic_range
-        largest = 2.0**exponent if exponent and self.largest == _DEFAULT_LARGEST else self.largest
+        largest = 2.0**exponent if exponent and self.max_abs_sum == _DEFAULT_LARGEST else self.max_abs_sum
 
         return ExactSum(
             aggregation,

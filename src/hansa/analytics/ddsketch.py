@@ -32,38 +32,40 @@ from hansa.analytics.query import (
 )
 from hansa.analytics.table import Table
 from hansa.config import validation
+from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError
 
 THREAT_MODEL: Final = ThreatModel(
-    "The server sees every bucket's count, even a count of one. ``row_noise`` protects each row."
+    "The server sees every bucket's count, even a count of one. ``record_level_dp`` protects each row."
 )
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True)
 class QuantileSketch(Query):
-    """Approximate quantiles by DDSketch, each within the relative error ``accuracy``.
+    """Approximate quantiles by DDSketch, each within the relative error ``relative_accuracy``.
 
     It takes two rounds, whereas the exact :class:`~hansa.analytics.Quantiles` takes 17. A quantile with too few
-    rows on either side is suppressed. Under ``row_noise`` the exact query is more accurate, because here the noise of
+    rows on either side is suppressed. Under ``record_level_dp`` the exact query is more accurate, because here the noise of
     all buckets below a quantile accumulates.
 
     Args:
         columns: the column names.
-        shares: the quantile levels, each in (0, 1].
-        accuracy: the relative error, in (0, 1).
-        smallest, largest: the range of magnitudes. A smaller value counts as 0, and a larger one is clipped. If the
+        q: the quantile levels, each in (0, 1].
+        relative_accuracy: the relative error, in (0, 1).
+        min_value, max_value: the range of magnitudes. A smaller value counts as 0, and a larger one is clipped. If the
             default range would bind, one more round widens it; another range that binds is reported.
     """
 
     columns: tuple[str, ...]
-    shares: tuple[float, ...] = (0.25, 0.5, 0.75)
-    accuracy: float = 0.01
-    smallest: float = 1e-6
-    largest: float = 1e9
+    q: tuple[float, ...] = (0.25, 0.5, 0.75)
+    relative_accuracy: float = 0.01
+    min_value: float = 1e-6
+    max_value: float = 1e9
 
     cells: ClassVar[frozenset[str]] = frozenset({"below", "above"})
     searches: ClassVar[bool] = True
@@ -73,11 +75,11 @@ class QuantileSketch(Query):
     def __post_init__(self) -> None:
         coerce_fields(self)
         require_columns(self, self.columns)
-        validation.in_unit("QuantileSketch.accuracy", self.accuracy, zero=False, one=False)
-        if not self.shares or not all(0 < share <= 1 for share in self.shares):
-            raise ConfigError(f"QuantileSketch: shares must be above 0 and at most 1, not {self.shares}")
-        if not 0 < self.smallest < self.largest < math.inf:
-            raise ConfigError("QuantileSketch: smallest and largest must be finite, with 0 < smallest < largest")
+        validation.in_unit("QuantileSketch.relative_accuracy", self.relative_accuracy, zero=False, one=False)
+        if not self.q or not all(0 < share <= 1 for share in self.q):
+            raise ConfigError(f"QuantileSketch: q must be above 0 and at most 1, not {self.q}")
+        if not 0 < self.min_value < self.max_value < math.inf:
+            raise ConfigError("QuantileSketch: min_value and max_value must be finite, with 0 < min_value < max_value")
 
     @property
     def rounds(self) -> int:
@@ -114,7 +116,7 @@ class QuantileSketch(Query):
                 np.bincount(indices, weights[mask], 2 * sketch._buckets + 1)
                 for indices, mask in zip(buckets, present, strict=True)
             ]
-            tiny = ((rows != 0) & (np.abs(rows) < sketch.smallest)).sum(axis=0)
+            tiny = ((rows != 0) & (np.abs(rows) < sketch.min_value)).sum(axis=0)
 
             return {
                 "count": np.stack(counts),
@@ -138,31 +140,31 @@ class QuantileSketch(Query):
         counts = total["count"] if "weighted" in total else np.rint(total["count"])
         weight = counts.sum(axis=1)
         require_rows(total.get("weighted", weight).max())
-        found = (counts.cumsum(axis=1)[:, None] >= (weight[:, None] * self.shares * (1 - 1e-12))[..., None]).argmax(
-            axis=2
-        )
+        found = (counts.cumsum(axis=1)[:, None] >= (weight[:, None] * self.q * (1 - 1e-12))[..., None]).argmax(axis=2)
         steps = np.abs(found - sketch._buckets)
         has_tiny = total.get("tiny", np.zeros(len(weight))) > 0.5
         binds = ((steps == sketch._buckets) | (steps == 0) & has_tiny[:, None]).any(axis=1) & (weight > 0)
-        is_default = (self.smallest, self.largest) == (QuantileSketch.smallest, QuantileSketch.largest)
+        is_default = (self.min_value, self.max_value) == (QuantileSketch.min_value, QuantileSketch.max_value)
         if binds.any() and is_default and not state and NOISY not in total:
             return {"widened": np.array(True)}
 
         return {**state, "found": found, "binds": binds, "empty": weight <= 0}
 
     def _get_sketch(self, state: State) -> QuantileSketch:
-        return replace(self, smallest=1e-30, largest=1e30) if "widened" in state else self
+        return replace(self, min_value=1e-30, max_value=1e30) if "widened" in state else self
 
     def _build_answer(self, state: State, total: Sums) -> Answer:
         hidden = np.isnan(total["below"] + total["above"]) | state["empty"][:, None]
         quantiles = np.where(hidden, np.nan, self._from_buckets(state["found"])).T.tolist()
-        remarks = [f"The quantiles are approximate, within a relative error of {self.accuracy:g}; Quantiles is exact."]
+        remarks = [
+            f"The quantiles are approximate, within a relative error of {self.relative_accuracy:g}; Quantiles is exact."
+        ]
         remarks += [
-            f"A quantile of '{name}' is clipped to the range from {self.smallest:g} to {self.largest:g}; widen smallest and largest."
+            f"A quantile of '{name}' is clipped to the range from {self.min_value:g} to {self.max_value:g}; widen smallest and largest."
             for name, binds in zip(self.columns, state["binds"], strict=True)
             if binds
         ]
-        columns = dict(zip([f"{share:g}" for share in self.shares], quantiles, strict=True))
+        columns = dict(zip([f"{share:g}" for share in self.q], quantiles, strict=True))
         dates = total.get("dates", np.zeros(len(self.columns)))
         remarks += ["The error of a date is relative to its distance from 1970."] * bool(dates.any())
         texts = {
@@ -175,16 +177,16 @@ class QuantileSketch(Query):
     @property
     def _gamma(self) -> float:
         """The ratio gamma of a bucket's bounds."""
-        return (1 + self.accuracy) / (1 - self.accuracy)
+        return (1 + self.relative_accuracy) / (1 - self.relative_accuracy)
 
     @property
     def _buckets(self) -> int:
         """The number of buckets on each side of the zero bucket."""
-        return math.ceil(math.log(self.largest / self.smallest) / math.log(self._gamma)) + 1
+        return math.ceil(math.log(self.max_value / self.min_value) / math.log(self._gamma)) + 1
 
     def _to_buckets(self, values: Array) -> Array:
         """Return each value's bucket index, ordered from the most negative to the most positive."""
-        size = np.abs(values) / self.smallest
+        size = np.abs(values) / self.min_value
         with np.errstate(divide="ignore"):
             steps = np.ceil(np.log(size) / math.log(self._gamma)).clip(0, self._buckets - 1) + 1
         return (self._buckets + np.where(size < 1, 0, np.sign(values) * steps)).astype(np.int64)
@@ -192,5 +194,5 @@ class QuantileSketch(Query):
     def _from_buckets(self, buckets: Array) -> Array:
         """Return each bucket's representative, the value that minimizes the worst-case relative error."""
         steps = buckets - self._buckets
-        middle = self.smallest * self._gamma ** (np.abs(steps) - 1.0) * 2 / (1 + self._gamma)
+        middle = self.min_value * self._gamma ** (np.abs(steps) - 1.0) * 2 / (1 + self._gamma)
         return np.sign(steps) * middle

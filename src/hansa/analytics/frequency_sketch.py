@@ -34,6 +34,7 @@ from hansa.analytics.query import Answer, Query, State, Sums, get_weighted
 from hansa.analytics.table import Table
 from hansa.analytics.value_keys import KINDS, mix_bits
 from hansa.config import validation
+from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.rng import Key
@@ -43,7 +44,7 @@ from hansa.errors import RunError
 THREAT_MODEL: Final = ThreatModel(
     "From the sketch, the server can estimate the count of any value that it guesses. Every party receives the second"
     " round's candidates, some of which may occur in a single row. The server learns the text of the frequent strings."
-    " ``row_noise`` protects each row."
+    " ``record_level_dp`` protects each row."
 )
 
 _BYTES: Final = 8
@@ -56,25 +57,26 @@ _MAX_PREFIXES: Final = 1024
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True)
 class FrequencySketch(Query):
-    """Heavy hitters by Count Sketch: the values that occur in at least ``least`` rows, most frequent first, in two rounds.
+    """Heavy hitters by Count Sketch: the values that occur in at least ``min_count`` rows, most frequent first, in two rounds.
 
     :class:`~hansa.analytics.FrequentValues` finds all of them in about eight rounds. This query may miss a value whose count
     is below a few times the sketch's error, sqrt(sum of squared counts / ``width``), where values that share their
-    leading bytes count as one. The reported counts are exact. Under ``row_noise``, the other query is more accurate.
+    leading bytes count as one. The reported counts are exact. Under ``record_level_dp``, the other query is more accurate.
 
     Args:
         column: the column's name.
-        least: the minimum count.
-        most: the maximum number of values in the answer.
+        min_count: the minimum count.
+        max_values: the maximum number of values in the answer.
         width: buckets per sketch row. A party sends 40 times as many numbers.
         seed: the public hash seed.
     """
 
     column: str
-    least: int
-    most: int = 100
+    min_count: int
+    max_values: int = 100
     width: int = 2048
     seed: int = 0
 
@@ -84,7 +86,7 @@ class FrequencySketch(Query):
 
     def __post_init__(self) -> None:
         coerce_fields(self)
-        for setting in ("least", "most", "width"):
+        for setting in ("min_count", "max_values", "width"):
             validation.count(f"FrequencySketch.{setting}", getattr(self, setting))
 
     @property
@@ -140,11 +142,11 @@ class FrequencySketch(Query):
         if "counts" in state:
             result: State | Answer = list_heavy_hitters(state, total)
         else:
-            self._require_candidates(frequent := reaches(total, self.least))
+            self._require_candidates(frequent := reaches(total, self.min_count))
             kinds = state["kinds"][frequent]
             keys = state["keys"][frequent]
             counts = get_weighted(total)[frequent]
-            result = rank_heavy_hitters(kinds, keys, counts, total, self.most)
+            result = rank_heavy_hitters(kinds, keys, counts, total, self.max_values)
 
         remark = "The sketch may have missed values; FrequentValues finds all."
         return result.with_remarks(remark) if isinstance(result, Answer) else result
@@ -162,9 +164,9 @@ class FrequencySketch(Query):
 
             # Standard error of one row's estimate. The exact counts of the next round remove false positives.
             error = math.sqrt((table**2).sum() / _ROWS / self.width)
-            likely = count > self.least - 0.5 - error
+            likely = count > self.min_count - 0.5 - error
             self._require_candidates(likely)
-            limit = _MAX_PREFIXES if size < _BYTES - 1 else _CANDIDATES_PER_VALUE * self.most
+            limit = _MAX_PREFIXES if size < _BYTES - 1 else _CANDIDATES_PER_VALUE * self.max_values
             top = np.argsort(np.where(likely, -count, np.inf), kind="stable")[: min(limit, likely.sum())]
             kinds = kinds[np.sort(top)]
             prefixes = extended[np.sort(top)]
@@ -179,8 +181,8 @@ class FrequencySketch(Query):
         """
         if not candidates.any():
             raise RunError(
-                f"the sketch shows no value of '{self.column}' that is in {self.least} rows",
-                remedy="lower least, or raise width",
+                f"the sketch shows no value of '{self.column}' that is in {self.min_count} rows",
+                remedy="lower min_count, or raise width",
             )
 
     def _hash(self, kinds: Array, keys: Array, size: int, row: int) -> tuple[Array, Array]:

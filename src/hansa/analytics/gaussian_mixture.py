@@ -30,6 +30,7 @@ from hansa.analytics.query import (
 )
 from hansa.analytics.table import Table
 from hansa.config import validation
+from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.rng import Key
@@ -43,6 +44,7 @@ THREAT_MODEL: Final = ThreatModel(
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True)
 class GaussianMixture(Query):
     """A Gaussian mixture fitted by EM: each component's weight, mean and covariance.
@@ -52,19 +54,19 @@ class GaussianMixture(Query):
 
     Args:
         columns: the column names.
-        groups: the number of components.
+        n_components: the number of components.
         low, high: each column's range, in which the initial means are drawn.
         rounds: the maximum number of EM iterations.
-        gain: the tolerance: EM stops once the mean log-likelihood improves by less.
+        tol: the tolerance: EM stops once the mean log-likelihood improves by less.
         seed: the seed of the initial means.
     """
 
     columns: tuple[str, ...]
-    groups: int
+    n_components: int
     low: tuple[float, ...]
     high: tuple[float, ...]
     rounds: int = 100
-    gain: float = 1e-4
+    tol: float = 1e-4
     seed: int = 0
 
     cells: ClassVar[frozenset[str]] = frozenset({"share"})
@@ -76,18 +78,18 @@ class GaussianMixture(Query):
         coerce_fields(self)
         require_finite(self, "low", "high")
         require_columns(self, self.columns)
-        validation.count("GaussianMixture.groups", self.groups)
+        validation.count("GaussianMixture.n_components", self.n_components)
         validation.count("GaussianMixture.rounds", self.rounds)
-        validation.positive("GaussianMixture.gain", self.gain)
+        validation.positive("GaussianMixture.tol", self.tol)
         if not len(self.columns) == len(self.low) == len(self.high) or not (np.array(self.low) < self.high).all():
             raise ConfigError("GaussianMixture: low and high need one value per column, with low < high")
 
     def first(self) -> State:
         """Return the initial public state."""
         width = len(self.columns)
-        means = Key.root(self.seed).child("means").generator().uniform(-1, 1, (self.groups, width))
-        covariances = np.tile(np.eye(width) / self.groups ** (2 / width), (self.groups, 1, 1))
-        shares = np.full(self.groups, 1 / self.groups)
+        means = Key.root(self.seed).child("means").generator().uniform(-1, 1, (self.n_components, width))
+        covariances = np.tile(np.eye(width) / self.n_components ** (2 / width), (self.n_components, 1, 1))
+        shares = np.full(self.n_components, 1 / self.n_components)
 
         return {
             "share": shares,
@@ -98,12 +100,12 @@ class GaussianMixture(Query):
         }
 
     def shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
-        each = (self.groups,)
+        each = (self.n_components,)
         width = len(self.columns)
         return {"rows": (), "share": each, "sum": (*each, width), "product": (*each, width, width), "likelihood": ()}
 
     def optional_shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
-        return {"weight": (self.groups,)}
+        return {"weight": (self.n_components,)}
 
     def sums(self, table: Table, state: State) -> Sums:
         values, weights = select_weighted_rows(table, self.columns, complete=True)
@@ -125,7 +127,7 @@ class GaussianMixture(Query):
 
     def next(self, state: State, total: Sums) -> State | Answer:
         """Return the next round's public state, or the answer, from the aggregated sums."""
-        require_rows(float(total["rows"]), self.groups * (len(self.columns) + 1))
+        require_rows(float(total["rows"]), self.n_components * (len(self.columns) + 1))
         mass = total.get("weight", total["share"])
         weight = total.get("weight", total["rows"]).sum()
         round = int(state["round"]) + 1
@@ -146,7 +148,7 @@ class GaussianMixture(Query):
         mean = np.where(active[:, None], mean, state["mean"])
         covariance = np.where(active[:, None, None], covariance, state["covariance"])
         likelihood = total["likelihood"] / weight
-        improves = likelihood - state["likelihood"] > self.gain
+        improves = likelihood - state["likelihood"] > self.tol
         if round < self.rounds and improves:
             new = {"share": share / share.sum(), "mean": mean, "covariance": covariance}
             return {**new, "likelihood": likelihood, "round": np.array(round)}
@@ -162,7 +164,7 @@ class GaussianMixture(Query):
                 name = f"covariance of {self.columns[a]} and {self.columns[b]}"
             columns[name] = (covariance[:, a, b] * half[a] * half[b]).tolist()
 
-        names = [f"group {k}" for k in range(1, self.groups + 1)]
+        names = [f"group {k}" for k in range(1, self.n_components + 1)]
         remarks = {
             WEIGHTED: "weight" in total,
             f"EM did not converge in {round} rounds; raise rounds.": improves,

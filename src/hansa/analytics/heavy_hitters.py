@@ -23,6 +23,7 @@ from hansa.analytics.query import NOISY, WEIGHTED, Answer, Query, State, Sums, g
 from hansa.analytics.table import Table
 from hansa.analytics.value_keys import KINDS, TEXT, encode_text, encode_values, format_key
 from hansa.config import validation
+from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.table import ColumnError
@@ -32,7 +33,7 @@ from hansa.errors import RunError
 THREAT_MODEL: Final = ThreatModel(
     "Unless the plan lists the values, the server also sees the count of every candidate prefix, even a count of one,"
     " against which it can test a guessed value. It learns the text of the frequent strings; a server that deviates from"
-    " the protocol could spell rare ones too. ``row_noise`` protects each row."
+    " the protocol could spell rare ones too. ``record_level_dp`` protects each row."
 )
 
 _KEY_BITS: Final = 64
@@ -83,23 +84,24 @@ def count_indices(table: Table, indices: Array, weights: Array, size: int) -> Su
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True)
 class FrequentValues(Query):
-    """A frequency table, or heavy hitters: the values that occur in at least ``least`` rows, most frequent first.
+    """A frequency table, or heavy hitters: the values that occur in at least ``min_count`` rows, most frequent first.
 
     The column may hold numbers, dates or strings. A value in fewer than ``min_rows`` rows is neither counted nor named.
 
     Args:
         column: the column's name.
-        least: the minimum count. Under DP noise, set it well above the noise level to avoid false positives.
-        most: the maximum number of values in the answer.
+        min_count: the minimum count. Under DP noise, set it well above the noise level to avoid false positives.
+        max_values: the maximum number of values in the answer.
         values: the values to count, if they are public. The answer then lists them all, in this order, after one
             round that needs no secure aggregation. Strings under DP noise require it.
     """
 
     column: str
-    least: int = 1
-    most: int = 100
+    min_count: int = 1
+    max_values: int = 100
     values: tuple[Label, ...] = field(default=(), kw_only=True)
 
     cells: ClassVar[frozenset[str]] = frozenset({"count"})
@@ -108,8 +110,8 @@ class FrequentValues(Query):
 
     def __post_init__(self) -> None:
         coerce_fields(self)
-        validation.count("FrequentValues.least", self.least)
-        validation.count("FrequentValues.most", self.most)
+        validation.count("FrequentValues.min_count", self.min_count)
+        validation.count("FrequentValues.max_values", self.max_values)
         object.__setattr__(self, "values", normalize_labels("FrequentValues: values", self.values))
 
     @property
@@ -180,11 +182,11 @@ class FrequentValues(Query):
 
         step = int(state["step"])
         bits = int(state["bits"] + state["step"])
-        frequent = np.flatnonzero(reaches(total, self.least))
+        frequent = np.flatnonzero(reaches(total, self.min_count))
         if not len(frequent):
             raise RunError(
-                f"no value of '{self.column}' is in {self.least} rows and outside a small cell",
-                remedy="lower least or min_rows",
+                f"no value of '{self.column}' is in {self.min_count} rows and outside a small cell",
+                remedy="lower min_count or min_rows",
             )
 
         if NOISY in total:
@@ -195,7 +197,7 @@ class FrequentValues(Query):
         suppressed = np.asarray(state.get("suppressed", False) | np.isnan(count).any())
         if bits == _KEY_BITS:
             return rank_heavy_hitters(
-                kinds, keys, counts=count[frequent], total=total, most=self.most, suppressed=bool(suppressed)
+                kinds, keys, counts=count[frequent], total=total, most=self.max_values, suppressed=bool(suppressed)
             )
 
         is_wide = bits % 8 == 0 and (NOISY in total or len(keys) <= _MAX_WIDE_PREFIXES)
@@ -209,7 +211,7 @@ class FrequentValues(Query):
 
 
 def reaches(total: Sums, least: int) -> Array:
-    """Return the mask of the counts that reach ``least``. With weights, a ``least`` of 1 accepts any weight."""
+    """Return the mask of the counts that reach ``min_count``. With weights, a ``min_count`` of 1 accepts any weight."""
     if "weight" not in total:
         slack = 0.5
     elif least > 1:
@@ -229,14 +231,14 @@ def require_spellable(table: Table, name: str) -> None:
     """
     if table.noisy and any(encode_text(text)[0] == TEXT for text in table.read_column(name).categories):
         raise ColumnError(
-            f"the column '{name}' holds strings, which row_noise hides; list them in FrequentValues(values=...)"
+            f"the column '{name}' holds strings, which record_level_dp hides; list them in FrequentValues(values=...)"
         )
 
 
 def rank_heavy_hitters(
     kinds: Array, keys: Array, counts: Array, total: Sums, most: int, suppressed: bool = False
 ) -> State | Answer:
-    """Return the ``most`` frequent values as the answer or, if some are strings, as the state of the round that spells them.
+    """Return the ``max_values`` frequent values as the answer or, if some are strings, as the state of the round that spells them.
 
     Raises:
         RunError: there are only strings, and DP noise hides them.
@@ -294,6 +296,6 @@ def list_heavy_hitters(state: State, total: Sums) -> Answer:
     omitted, suppressed, weighted = state["flags"].tolist()
     order = sorted(range(len(labels)), key=lambda at: (-counts[at], kinds[at], labels[at] if kinds[at] == TEXT else ""))
     remarks = [*[WEIGHTED] * weighted, *["Values in fewer than min_rows rows are not listed."] * suppressed]
-    remarks += [f"{omitted} further values are not listed; raise most."] * bool(omitted)
+    remarks += [f"{omitted} further values are not listed; raise max_values."] * bool(omitted)
 
     return Answer.of([labels[at] for at in order], {"count": counts[order].tolist()}, remarks=remarks)

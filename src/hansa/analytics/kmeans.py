@@ -35,7 +35,7 @@ from hansa.errors import ConfigError
 
 THREAT_MODEL: Final = ThreatModel(
     "A single row that changes cluster is the difference of two rounds' sums, so the server can compute it, although"
-    " under secure aggregation not which party holds it. A singleton cluster reveals its row. ``row_noise`` protects"
+    " under secure aggregation not which party holds it. A singleton cluster reveals its row. ``record_level_dp`` protects"
     " each row."
 )
 
@@ -46,7 +46,7 @@ class KMeans(Query):
     """k-means clustering by Lloyd's algorithm. The initial centroids are drawn from a public range, never from the rows.
 
     The server sees each round's sums. If a single row changes cluster, they differ by that row, without identifying its
-    party. Only ``row_noise`` protects against this, and it requires ``clipped``.
+    party. Only ``record_level_dp`` protects against this, and it requires ``clipped``.
 
     Args:
         columns: the column names. Distances are not scaled, so columns with a larger range dominate.

@@ -40,6 +40,7 @@ from hansa.analytics.query import (
 )
 from hansa.analytics.table import Table
 from hansa.config import validation
+from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.tensor import Array
@@ -63,7 +64,7 @@ class Statistics(Query):
 
     Args:
         columns: the column names.
-        low, high: each column's range; empty for none. ``row_noise`` requires it, and clips values to it.
+        low, high: each column's range; empty for none. ``record_level_dp`` requires it, and clips values to it.
         bins: the number of equal-width bins over each range, with the outer bins open-ended; 0 for no histogram. If a
             column has few distinct values, its suppressed counts can be derived from the mean and standard deviation.
     """
@@ -188,7 +189,9 @@ class Statistics(Query):
 
     def _describe_range(self, cancelled: Array, noisy: bool) -> list[str]:
         if noisy:
-            return ["The answer has DP noise. Under row_noise, values outside [low, high] are clipped to that range."]
+            return [
+                "The answer has DP noise. Under record_level_dp, values outside [low, high] are clipped to that range."
+            ]
         names = ", ".join(f"'{name}'" for name in compress(self.columns, cancelled))
         advice = "the values vary little compared with their distance from the middle of [low, high]; omit the range"
         return [f"The deviation of {names} is inexact: {advice}."] if names else []
@@ -349,19 +352,20 @@ class Correlation(CrossProducts):
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True)
 class PrincipalComponents(CrossProducts):
     """Principal component analysis (PCA) of the complete rows: the loadings and explained variance ratios.
 
     Args:
         columns: at least two column names.
-        scaled: whether to standardize the columns first.
+        standardize: whether to standardize the columns first.
     """
 
-    scaled: bool = True
+    standardize: bool = True
 
     def answer(self, covariance: Array, notes: dict[str, float]) -> Answer:
-        if self.scaled:
+        if self.standardize:
             std = np.sqrt(np.diag(covariance))
             constant = [name for name, column_std in zip(self.columns, std, strict=True) if not column_std]
             if constant:

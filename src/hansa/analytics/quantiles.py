@@ -29,6 +29,7 @@ from hansa.analytics.query import (
 )
 from hansa.analytics.table import Table
 from hansa.analytics.value_keys import from_sort_keys, to_sort_keys
+from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.tensor import Array
@@ -36,7 +37,7 @@ from hansa.errors import ConfigError
 
 THREAT_MODEL: Final = ThreatModel(
     "The search's counts converge on the value of one row. Secure aggregation hides which party holds it; with"
-    " ``mean()`` the local counts reveal that too. ``row_noise`` protects each row."
+    " ``mean()`` the local counts reveal that too. ``record_level_dp`` protects each row."
 )
 _KEY_DIGITS: Final = 16
 _REMAINDER_DIGITS: Final = 3
@@ -48,6 +49,7 @@ _THRESHOLDS: Final = 15
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True)
 class Quantiles(Query):
     """The exact quantiles of the pooled columns.
@@ -57,12 +59,12 @@ class Quantiles(Query):
 
     Args:
         columns: the column names.
-        shares: the quantile levels q, each in (0, 1].
+        q: the quantile levels q, each in (0, 1].
         method: as in ``numpy.quantile``. ``"linear"`` interpolates between two rows, as pandas and R do by default.
     """
 
     columns: tuple[str, ...]
-    shares: tuple[float, ...] = (0.25, 0.5, 0.75)
+    q: tuple[float, ...] = (0.25, 0.5, 0.75)
     method: Literal["inverted_cdf", "linear"] = field(default="inverted_cdf", kw_only=True)
 
     cells: ClassVar[frozenset[str]] = frozenset({"rows", "below", "above"})
@@ -73,8 +75,8 @@ class Quantiles(Query):
     def __post_init__(self) -> None:
         coerce_fields(self)
         require_columns(self, self.columns)
-        if not self.shares or not all(0 < share <= 1 for share in self.shares):
-            raise ConfigError(f"Quantiles: shares must be above 0 and at most 1, not {self.shares}")
+        if not self.q or not all(0 < share <= 1 for share in self.q):
+            raise ConfigError(f"Quantiles: q must be above 0 and at most 1, not {self.q}")
         if self.method not in ("inverted_cdf", "linear"):
             raise ConfigError(f"Quantiles: method must be 'inverted_cdf' or 'linear', not {self.method!r}")
 
@@ -93,7 +95,7 @@ class Quantiles(Query):
 
     def first(self) -> State:
         """Return the initial public state."""
-        shape = (len(self.columns), len(self.shares) * (2 if self.method == "linear" else 1))
+        shape = (len(self.columns), len(self.q) * (2 if self.method == "linear" else 1))
         start = {"key": np.zeros(shape, np.uint64), "remainder": np.zeros(shape, np.int64)}
         return {**start, "digits": np.array(0), "ended": np.array(False)}
 
@@ -168,7 +170,7 @@ class Quantiles(Query):
         """Return the cumulative weight that each search must reach, and the interpolation weights of ``"linear"``."""
         rows = np.rint(total["rows"])[:, None]
         weight = get_weighted(total, "rows")[:, None] if "weight" in total else rows
-        shares = np.array(self.shares)
+        shares = np.array(self.q)
         if self.method == "inverted_cdf":
             return weight * shares, np.zeros((len(rows), len(shares)))
 
@@ -183,8 +185,8 @@ class Quantiles(Query):
     def _build_answer(self, state: State, total: Sums, fractions: Array) -> Answer:
         hidden = np.isnan(total["below"] + total["above"]) | ~(total["rows"][:, None] > 0.5)
         located = np.where(hidden, np.nan, from_sort_keys(state["key"]))
-        values = located[:, : len(self.shares)]
-        upper = located[:, -len(self.shares) :]
+        values = located[:, : len(self.q)]
+        upper = located[:, -len(self.q) :]
         with np.errstate(invalid="ignore"):
             values = np.where(fractions > 0, values + fractions * (upper - values), values)
 
@@ -193,11 +195,11 @@ class Quantiles(Query):
             if "dates" in total and total["dates"][at[0]]:
                 texts[at] = format_date(float(values[at]))
             elif 2**53 <= abs(values[at]) <= 2**63:
-                ends = (at, (at[0], at[1] + len(self.shares)) if fractions[at] else at)
+                ends = (at, (at[0], at[1] + len(self.q)) if fractions[at] else at)
                 low, high = (int(located[end]) + int(state["remainder"][end]) - _NO_REMAINDER for end in ends)
                 texts[at] = str(low + round(float(fractions[at]) * (high - low)))
 
-        names = [f"{share:g}" for share in self.shares]
+        names = [f"{share:g}" for share in self.q]
         columns = dict(zip(names, values.T.tolist(), strict=True))
         return Answer.of(list(self.columns), columns, texts=dict(zip(names, texts.T.tolist(), strict=True)))
 

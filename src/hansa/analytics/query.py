@@ -174,7 +174,7 @@ class Query(ABC):
             any party's local counts.
         supports_weights: whether the query applies :attr:`Table.weights`. If not, a weighted source is rejected.
         dynamic_range: if positive, secure aggregation encodes the sums from 2^-dynamic_range to 2^dynamic_range, so
-            that they need not suit ``Analysis.largest``. Messages grow in proportion.
+            that they need not suit ``Analysis.max_abs_sum``. Messages grow in proportion.
     """
 
     cells: ClassVar[frozenset[str]] = frozenset()
@@ -191,7 +191,7 @@ class Query(ABC):
 
     @property
     def noisy_rounds(self) -> int:
-        """The maximum number of rounds under ``row_noise``, for which the noise is calibrated."""
+        """The maximum number of rounds under ``record_level_dp``, for which the noise is calibrated."""
         return self.rounds
 
     @property

@@ -75,14 +75,14 @@ def audit_examples(
         raise ConfigError(f"{type(learner).__name__} adds no noise to its training, so there is no claim to audit")
 
     settings: Any = learner
-    privacy = DPSGDConfig(_NOISE_MULTIPLIER, settings.private.bound)
+    privacy = DPSGDConfig(_NOISE_MULTIPLIER, settings.private.max_grad_norm)
     audited: Any = replace(settings, private=privacy, batch_size=1, epochs=1, optimizer=SGD(_LEARNING_RATE))
     release = example_release(audited, _DATASET_SIZE)
     assert release is not None
     key = Key.of_secret(Key.root(seed).digest)
     start = learner.init(key, example)
     non_private = replace(settings, private=None)
-    without_canary, with_canary = _build_adjacent_datasets(non_private, start, example, privacy.bound, key)
+    without_canary, with_canary = _build_adjacent_datasets(non_private, start, example, privacy.max_grad_norm, key)
     direction = non_private.gradient(start, Examples(with_canary.x[-1:], with_canary.y[-1:]))
     direction /= -np.linalg.norm(direction)
     scores_in, scores_out = (

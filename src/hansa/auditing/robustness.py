@@ -74,7 +74,7 @@ class AttackOutcome:
 def select_attacks(plan: Plan, data: FederatedData) -> dict[str, Attack]:
     """Return every registered attack that applies to this plan and data, omniscient, plus two variants."""
     attacks: dict[str, Attack] = {name: find("attacks", name)(knows="all") for name in names("attacks")}
-    attacks["tailored, deviation"] = Tailored(knows="all", perturbation="deviation")
+    attacks["tailored, deviation"] = Tailored(knowledge="all", perturbation="deviation")
     attacks["backdoor, scale 1"] = Backdoor(scale=1.0)
     return {name: attack for name, attack in attacks.items() if _is_applicable(attack, plan, data)}
 

@@ -148,7 +148,7 @@ def audit_vertical(plan: Plan, data: Mapping[str, Any]) -> VerticalLeak:
         attacks += _reconstruct_bins(run, hosts, n_train)
         unseen.append("the true split directions of test rows and predictions; labels inferred from shared leaves")
     elif isinstance(protocol, SplitLearning):
-        defence = f"hide_labels = {protocol.hide_labels}"
+        defence = f"label_defense = {protocol.label_defense}"
         unseen.append("model completion, and the guest's inversion of the embeddings")
 
         if binary and len(set(y[: _count_known(n_train)].tolist())) == 2 == len(

@@ -17,6 +17,7 @@ from hansa.config.extras import (
     source_needs,
     subtable,
 )
+from hansa.config.respell import to_standard
 from hansa.config.toml import read_toml_text, tables_of
 from hansa.errors import ConfigError
 
@@ -43,7 +44,7 @@ def require_for_plan(file: Path, *needs: Need) -> None:
 def simulation_needs(table: Mapping[str, Any], on: str, trackers: Sequence[str], console: bool) -> Iterator[Need]:
     """Yield the extras that ``hansa simulate`` requires for a plan and its options."""
     yield from plan_needs(table)
-    if str(on or subtable(table, "simulation").get("on")).partition(":")[0] == "ray":
+    if str(on or subtable(to_standard(table), "simulation").get("backend")).partition(":")[0] == "ray":
         yield Need("ray")
 
     yield from (Need(name) for name in trackers if name in MODULES)

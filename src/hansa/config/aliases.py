@@ -1,7 +1,8 @@
-"""Make a class accept the former spellings that :mod:`hansa.config.spellings` lists for it.
+"""Make classes and functions accept the former spellings that :mod:`hansa.config.spellings` lists for them.
 
-The class is written with the standard spellings, which type checkers, ``repr`` and the API reference see. :func:`dataclasses.fields`, and
-with it ``asdict`` and the canonical plan text, keep the former spelling, as programs and digests require.
+A class is written with the standard spellings, which type checkers, ``repr``, ``help()`` and the API reference show.
+What programs read keeps the former ones: :func:`dataclasses.fields`, and with it ``asdict`` and the canonical plan
+text; the keys of an instance's ``__dict__``, and with it pickles; and the parameters of :func:`inspect.signature`.
 """
 
 from __future__ import annotations
@@ -10,30 +11,56 @@ import copy
 import dataclasses
 import functools
 import inspect
-from collections.abc import Sequence
-from typing import Any, TypeVar, final
+import itertools
+import reprlib
+import traceback
+from collections.abc import Callable, Sequence
+from typing import Any, Final, TypeVar, cast, final
 
-from hansa.config.spellings import COMPONENTS, Renames, given_twice
+from hansa.config.signatures import with_both_spellings
+from hansa.config.spellings import COMPONENTS, Renames, given_twice, renames_of
 from hansa.errors import ConfigError
 
 T = TypeVar("T")
+Function = TypeVar("Function", bound=Callable[..., Any])
+
+_IS_ADAPTED: Final = "__hansa_adapted__"
+_FRAMES_TO_CALLER: Final = 4
+"""How far up the stack a constructor's caller can be, with this module's functions and an adapter for 0.1.0 between."""
 
 
 def accepts_former_spellings(cls: type[T]) -> type[T]:
-    """Add the former keywords, attributes, values and methods to a class. Place it above ``@dataclass``."""
-    renames = COMPONENTS[cls.__name__]
-    setattr(cls, "__hansa_renames__", renames)  # noqa: B010 - the class does not declare it
-    for standard, former in renames.methods.items():
+    """Add the former keywords, attributes, values and methods to a class and its subclasses.
+
+    Place it above ``@dataclass``.
+    """
+    own = COMPONENTS[cls.__name__]
+    inherited = renames_of(cls)
+    setattr(cls, "__hansa_renames__", inherited | own)  # noqa: B010 - the class does not declare it
+
+    for standard, former in own.methods.items():
         setattr(cls, former, getattr(cls, standard))
-
-    if renames.values:
-        _accept_values(cls, renames)
-
-    if renames.settings:
-        _rename_fields(cls, renames)
-        _accept_keywords(cls, renames)
-
+    if own.values:
+        _accept_values(cls, own)
+    if own.settings:
+        _rename_fields(cls, own)
+        if not inherited.settings:
+            _adapt_subclasses(cls)
+    if own.settings or own.values:
+        _adapt_generated_methods(cls)
     return cls
+
+
+def accepts_spellings_of(cls: type) -> Callable[[Function], Function]:
+    """Add the former keywords and values of a class to a function that has some of its settings as parameters."""
+
+    def decorate(function: Function) -> Function:
+        renames = renames_of(cls)
+        adapted = _accept_keywords(function, renames, function.__name__)
+        vars(adapted)["__hansa_renames__"] = renames
+        return cast(Function, adapted)
+
+    return decorate
 
 
 @final
@@ -47,62 +74,165 @@ class _Alias:
         return getattr(owner if instance is None else instance, self._former)
 
     def __set__(self, instance: object, value: Any) -> None:
-        vars(instance)[self._former] = value
+        object.__setattr__(instance, self._former, value)
 
 
 def _rename_fields(cls: Any, renames: Renames) -> None:
+    """Give a dataclass's fields their former names, and make the standard names aliases of them."""
     fields = [copy.copy(field) for field in cls.__dataclass_fields__.values()]
     for field in fields:
         field.name = renames.former(field.name)
-
     cls.__dataclass_fields__ = {field.name: field for field in fields}
+
     for standard, former in renames.settings.items():
         cls.__annotations__[former] = cls.__annotations__[standard]
-        if standard in vars(cls):
+        if standard in vars(cls):  # the default, or the slot
             setattr(cls, former, vars(cls)[standard])
         setattr(cls, standard, _Alias(former))
-
-
-def _accept_keywords(cls: Any, renames: Renames) -> None:
-    generated = cls.__init__
-    fields = [field.name for field in dataclasses.fields(cls) if field.init]
-
-    @functools.wraps(generated)
-    def init(self: object, *args: Any, **kwargs: Any) -> None:
-        for standard, former in renames.settings.items():
-            if standard in kwargs and former in kwargs and not _added_by_replace(former, list(kwargs), fields):
-                raise ConfigError(f"{cls.__name__}: {given_twice(standard, former)}")
-
-        aliased = {renames.standard(name): value for name, value in kwargs.items() if name in renames.settings.values()}
-        direct = {name: value for name, value in kwargs.items() if name not in renames.settings.values()}
-        generated(self, *args, **(aliased | direct))
-
-    signature = inspect.signature(generated)
-    parameters = signature.parameters
-    canonical = [parameter.replace(name=renames.former(name)) for name, parameter in parameters.items()]
-    keywords = [parameters[name].replace(kind=inspect.Parameter.KEYWORD_ONLY) for name in renames.settings]
-    vars(init)["__signature__"] = signature.replace(parameters=[*canonical, *keywords])
-    cls.__init__ = init
-
-
-def _added_by_replace(keyword: str, keywords: Sequence[str], fields: Sequence[str]) -> bool:
-    """Return whether :func:`dataclasses.replace`, and not its caller, passed ``keyword``.
-
-    ``replace`` passes the caller's keywords first, and then all remaining fields in their order.
-    """
-    tail = keywords[keywords.index(keyword) :]
-    return set(fields) <= set(keywords) and tail == [name for name in fields if name in tail]
 
 
 def _accept_values(cls: Any, renames: Renames) -> None:
     """Widen the annotations, and compare by canonical value. An attribute keeps the spelling that it was given."""
     for setting, values in renames.values.items():
-        cls.__annotations__[setting] += f" | Literal{list(values.values())!r}"
+        if cls.__annotations__[setting].startswith("Literal["):
+            cls.__annotations__[setting] += f" | Literal{list(values.values())!r}"
 
     compared = [field.name for field in dataclasses.fields(cls) if field.compare]
 
-    def key(self: object) -> tuple[Any, ...]:
+    def get_key(self: object) -> tuple[Any, ...]:
         return tuple(renames.former_value(name, getattr(self, name)) for name in compared)
 
-    cls.__eq__ = lambda self, other: key(self) == key(other) if type(other) is type(self) else NotImplemented
-    cls.__hash__ = lambda self: hash(key(self))
+    def is_equal(self: object, other: object) -> Any:
+        return get_key(self) == get_key(other) if type(other) is type(self) else NotImplemented
+
+    cls.__eq__ = is_equal
+    cls.__hash__ = lambda self: hash(get_key(self))
+
+
+def _adapt_subclasses(base: Any) -> None:
+    """Make the subclasses of ``base``, which are not decorated if they are a user's, accept both spellings too.
+
+    ``@dataclass`` generates a subclass's methods after ``__init_subclass__`` has run, and offers no later hook. They
+    are therefore adapted when the subclass is first instantiated or inspected.
+    """
+
+    def init_subclass(subclass: Any, /, **options: Any) -> None:
+        _rename_overrides(subclass)
+        super(base, subclass).__init_subclass__(**options)
+
+    def new(subclass: Any, /, *args: Any, **kwargs: Any) -> Any:
+        if _IS_ADAPTED not in vars(subclass):
+            _adapt_generated_methods(subclass)
+        return object.__new__(subclass)
+
+    base.__init_subclass__ = classmethod(init_subclass)
+    base.__new__ = staticmethod(new)
+    base.__signature__ = _ConstructorSignature()
+
+
+def _rename_overrides(subclass: Any) -> None:
+    """Make a field that a subclass declares under its standard name override the inherited field."""
+    renames = renames_of(subclass)
+    annotations = inspect.get_annotations(subclass)
+    overridden = renames.settings.keys() & annotations.keys()
+    if not overridden:
+        return
+
+    subclass.__annotations__ = {renames.former(name): hint for name, hint in annotations.items()}
+    for standard in overridden & vars(subclass).keys():
+        setattr(subclass, renames.former(standard), vars(subclass)[standard])
+        delattr(subclass, standard)
+
+
+@final
+class _ConstructorSignature:
+    """The ``__signature__`` of a class: that of its ``__init__``, which :mod:`inspect` would pass over for ``__new__``."""
+
+    def __get__(self, instance: object, owner: Any) -> inspect.Signature:
+        if instance is not None:
+            raise AttributeError("__signature__")
+        if _IS_ADAPTED not in vars(owner):
+            _adapt_generated_methods(owner)
+
+        signature = inspect.signature(owner.__init__)
+        return signature.replace(parameters=list(signature.parameters.values())[1:])
+
+
+def _adapt_generated_methods(cls: Any) -> None:
+    """Make a dataclass's ``__init__`` take both spellings, and its ``__repr__`` show the standard one."""
+    for base in cls.__bases__:
+        if renames_of(base).settings and _IS_ADAPTED not in vars(base):
+            _adapt_generated_methods(base)
+
+    members = vars(cls)
+    if "__dataclass_fields__" in members:
+        if "__init__" in members:
+            # @dataclass inspects a class that has no docstring, which adapts it before its own renames are known.
+            init = members["__init__"].__wrapped__ if _IS_ADAPTED in members else members["__init__"]
+            fields = [field.name for field in dataclasses.fields(cls) if field.init]
+            cls.__init__ = _accept_keywords(init, renames_of(cls), cls.__name__, fields)
+        if hasattr(members.get("__repr__"), "__wrapped__"):  # a hand-written one is kept
+            cls.__repr__ = _format_in_standard_spelling
+    setattr(cls, _IS_ADAPTED, True)
+
+
+@reprlib.recursive_repr()
+def _format_in_standard_spelling(self: Any) -> str:
+    renames = renames_of(type(self))
+    settings = []
+    for field in dataclasses.fields(self):
+        if field.repr:
+            value = renames.standard_value(field.name, getattr(self, field.name))
+            settings.append(f"{renames.standard(field.name)}={value!r}")
+    return f"{type(self).__qualname__}({', '.join(settings)})"
+
+
+def _accept_keywords(
+    function: Callable[..., Any], renames: Renames, title: str, fields: Sequence[str] = ()
+) -> Callable[..., Any]:
+    """Return ``function``, accepting each renamed parameter in both spellings.
+
+    Args:
+        function: a constructor or a function. An inherited field's parameter has the former spelling, and any other
+            the standard one.
+        renames: the renames of the class.
+        title: the name of the class or function in errors.
+        fields: for a constructor, the names of the dataclass's fields.
+    """
+    signature = inspect.signature(function)
+    parameter_of = {}
+    for standard, former in renames.settings.items():
+        for name in {standard, former} & signature.parameters.keys():
+            parameter_of[standard] = name
+            parameter_of[former] = name
+
+    @functools.wraps(function)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        arguments = {}
+        for keyword, value in kwargs.items():
+            if keyword not in parameter_of:
+                arguments[keyword] = value
+                continue
+
+            standard = renames.standard(keyword)
+            if keyword == standard or standard not in kwargs:
+                arguments[parameter_of[keyword]] = value
+            elif not _is_added_by_replace(keyword, list(kwargs), fields):
+                raise ConfigError(f"{title}: {given_twice(standard, keyword)}")
+        return function(*args, **arguments)
+
+    vars(call)["__signature__"] = with_both_spellings(signature, renames)
+    return call
+
+
+def _is_added_by_replace(keyword: str, keywords: Sequence[str], fields: Sequence[str]) -> bool:
+    """Return whether :func:`dataclasses.replace`, and not its caller, passed ``keyword``.
+
+    ``replace`` passes the caller's keywords first, and then all remaining fields in their order.
+    """
+    callers = itertools.islice(traceback.walk_stack(inspect.currentframe()), _FRAMES_TO_CALLER)
+    if not any(frame.f_globals.get("__name__") == "dataclasses" for frame, _ in callers):
+        return False
+
+    tail = list(keywords[keywords.index(keyword) :])
+    return tail == [name for name in fields if name in tail]

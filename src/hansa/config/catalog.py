@@ -122,7 +122,7 @@ _STAGES: Final[Families] = {
     },
     "Differential privacy": {
         "gaussian": "Central DP: Gaussian mechanism on the aggregate",
-        "correlated_gaussian": "Central DP: noise correlated across rounds (DP-FTRL)",
+        "dp_ftrl": "Central DP: noise correlated across rounds (DP-FTRL)",
         "skellam": "Distributed DP: Skellam mechanism",
         "discrete_gaussian": "Distributed DP: discrete Gaussian mechanism",
         "local_gaussian": "Local DP: Gaussian mechanism on each update",
@@ -235,7 +235,7 @@ _SAMPLINGS: Final[Families] = {
         "uniform": "Uniform sampling without replacement",
         "weighted": "Weighted sampling without replacement",
         "poisson": "Poisson sampling: each client independently",
-        "turns": "Round robin over all clients",
+        "round_robin": "Round robin over all clients",
         "fixed": "The same clients in every round",
     },
 }
@@ -263,7 +263,7 @@ _CORRELATIONS: Final[Families] = {
     "DP-FTRL noise": {
         "tree": "Binary tree aggregation",
         "banded": "Banded square-root matrix factorization",
-        "buffered": "Buffered linear Toeplitz (BLT) factorization",
+        "blt": "Buffered linear Toeplitz (BLT) factorization",
     },
 }
 

@@ -126,7 +126,7 @@ def plan_needs(table: Mapping[str, Any]) -> Iterator[Need]:
     # Without the schema, a nested name may also be that of something else.
     for nested in _walk_tables([protocol, learner, stages]):
         yield from optional([*part_needs("stages", nested.get("name")), *part_needs("learners", nested.get("name"))])
-        if nested.get("row_noise") or nested.get("private"):
+        if any(nested.get(key) for key in ("record_level_dp", "row_noise", "dp_sgd", "private")):
             yield _ACCOUNTANT
 
     if subtable(learner, "model").get("name") == "lora":

@@ -30,7 +30,7 @@ _STAGES: Final[dict[str, tuple[Construction, ...]]] = {
     "gaussian": _NOISE,
     "local_gaussian": _NOISE,
     "local_laplace": _NOISE,
-    "correlated_gaussian": (c.DP_FTRL, *_NOISE),
+    "dp_ftrl": (c.DP_FTRL, *_NOISE),
     "duchi": (c.LOCAL_RANDOMIZER,),
     "priv_unit": (c.LOCAL_RANDOMIZER,),
     "skellam": _DISTRIBUTED_NOISE,
@@ -82,7 +82,7 @@ def find_key_level(protocol: Protocol) -> tuple[str, KeyLevel] | None:
     if getattr(protocol, "scheme", None) == "oblivious_transfer":
         return None
 
-    for setting in ("level", "encryption"):
+    for setting in ("security_level", "level", "encryption"):
         for level in KEY_LEVELS:
             value = getattr(protocol, setting, None)
             if isinstance(value, str) and value == level:
@@ -197,7 +197,7 @@ def _list_for_protocol(protocol: Any, inputs: Collection[str]) -> Iterator[Const
             yield c.SECURE_EXPONENTIAL
 
     if name == "split_learning":
-        if protocol.hide_labels != "none":
+        if protocol.label_defense != "none":
             yield c.GRADIENT_PERTURBATION
         if protocol.noise_multiplier:
             yield c.ADDITIVE_NOISE
@@ -210,7 +210,7 @@ def _list_for_psi(psi: Any, inputs: Collection[str]) -> Iterator[Construction]:
         yield c.UNBALANCED_PSI
         return
 
-    if psi.method != "oblivious_transfer":
+    if psi.standard_method != "kkrt":
         yield c.ECDH_PSI
     if psi.may_use_kkrt:
         yield from (c.KKRT_PSI, c.OT_EXTENSION)

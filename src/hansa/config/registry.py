@@ -159,7 +159,7 @@ _ENTRIES: Final[Mapping[str, Mapping[str, str]]] = {
         "verifiable_sum": "hansa.aggregation:VerifiableSum",
         "two_server_sum": "hansa.aggregation:TwoServerSum",
         "gaussian": "hansa.aggregation:Gaussian",
-        "correlated_gaussian": "hansa.aggregation:CorrelatedGaussian",
+        "dp_ftrl": "hansa.aggregation:DPFTRL",
         "local_gaussian": "hansa.aggregation:LocalGaussian",
         "local_laplace": "hansa.aggregation:LocalLaplace",
         "duchi": "hansa.aggregation:Duchi",
@@ -200,7 +200,7 @@ _ENTRIES: Final[Mapping[str, Mapping[str, str]]] = {
         "uniform": "hansa.horizontal.engine.sampling:Uniform",
         "weighted": "hansa.horizontal.engine.sampling:Weighted",
         "poisson": "hansa.horizontal.engine.sampling:Poisson",
-        "turns": "hansa.horizontal.engine.sampling:RoundRobin",
+        "round_robin": "hansa.horizontal.engine.sampling:RoundRobin",
         "fixed": "hansa.horizontal.engine.sampling:Fixed",
     },
     "topologies": {
@@ -240,7 +240,7 @@ _ENTRIES: Final[Mapping[str, Mapping[str, str]]] = {
     "correlations": {
         "tree": "hansa.privacy.dp_ftrl:Tree",
         "banded": "hansa.privacy.dp_ftrl:Banded",
-        "buffered": "hansa.privacy.dp_ftrl:BLT",
+        "blt": "hansa.privacy.dp_ftrl:BLT",
     },
     "metrics": {
         "accuracy": "hansa.learners.metrics:accuracy",
@@ -326,7 +326,7 @@ def importing_only(allowed: Collection[str]) -> Iterator[None]:
     >>> with importing_only(["hospital.models:*"]):
     ...     module_of("os:abort")
     Traceback (most recent call last):
-    hansa.errors.ConfigError: [policy] code does not allow 'os:abort' on this machine
+    hansa.errors.ConfigError: [policy] allowed_imports does not allow 'os:abort' on this machine
     """
     token = _allowed.set(allowed)
     try:
@@ -358,7 +358,7 @@ def require_listed(place: str) -> None:
         ConfigError: it does not.
     """
     if not is_listed(place, _allowed.get()):
-        raise ConfigError(f"[policy] code does not allow {place[:200]!a} on this machine")
+        raise ConfigError(f"[policy] allowed_imports does not allow {place[:200]!a} on this machine")
 
 
 def installed() -> list[str]:
@@ -374,7 +374,7 @@ def find(group: str, name: str) -> Any:
         MissingExtra: the library of the entry is not installed.
     """
     entries = names(group)
-    import_path = entries.get(_normalize_name(name))
+    import_path = entries.get(normalize_name(name))
     if import_path is None:
         hint = f"register your own class with an entry point in the group 'hansa.{group}' of its package"
         raise ConfigError(f"no {_singular(group)} is named {name!r}; {hint if ':' in name else suggest(group, name)}")
@@ -420,7 +420,7 @@ def names(group: str) -> dict[str, str]:
 
     entries = dict(BUILT_IN[group])
     for point in _entry_points(group):
-        entries.setdefault(_normalize_name(point.name), point.value)
+        entries.setdefault(normalize_name(point.name), point.value)
 
     return _Names(group, entries)
 
@@ -431,7 +431,7 @@ def canonical_name(group: str, name: str) -> str:
     >>> canonical_name("protocols", "psi"), canonical_name("protocols", "fedavg")
     ('align', 'fedavg')
     """
-    return _aliases(group).get(_normalize_name(name), name)
+    return _aliases(group).get(normalize_name(name), name)
 
 
 def standard_name(group: str, name: str) -> str:
@@ -440,7 +440,7 @@ def standard_name(group: str, name: str) -> str:
     >>> standard_name("protocols", "align")
     'psi'
     """
-    return next((standard for standard, former in _aliases(group).items() if former == _normalize_name(name)), name)
+    return next((standard for standard, former in _aliases(group).items() if former == normalize_name(name)), name)
 
 
 def suggest(group: str, name: str) -> str:
@@ -450,7 +450,7 @@ def suggest(group: str, name: str) -> str:
 
 def _aliases(group: str) -> dict[str, str]:
     """Return the former spelling of each standard one. A package that registered such a name keeps it, or its plans would change meaning."""
-    taken = {_normalize_name(point.name) for point in _entry_points(group)} if group in spellings.NAMES else set()
+    taken = {normalize_name(point.name) for point in _entry_points(group)} if group in spellings.NAMES else set()
     return {standard: former for standard, former in spellings.NAMES.get(group, {}).items() if standard not in taken}
 
 
@@ -473,13 +473,13 @@ def name_of(group: str, kind: type) -> str | None:
 
 def may_find(group: str, name: str) -> bool:
     """Return whether ``group`` has an entry ``name`` that the active allowlist permits."""
-    import_path = names(group).get(_normalize_name(name))
+    import_path = names(group).get(normalize_name(name))
     return import_path is not None and (is_built_in(group, name) or is_listed(import_path, _allowed.get()))
 
 
 def is_built_in(group: str, name: str) -> bool:
     """Return whether ``name``, in either spelling, is an entry of Hansa itself."""
-    return canonical_name(group, _normalize_name(name)) in BUILT_IN[group]
+    return canonical_name(group, normalize_name(name)) in BUILT_IN[group]
 
 
 @cache
@@ -493,7 +493,8 @@ def _all_entry_points() -> Any:
     return entry_points()
 
 
-def _normalize_name(name: str) -> str:
+def normalize_name(name: str) -> str:
+    """Return an entry's name in lower case and with underscores, as the registry has it."""
     return name.lower().replace("-", "_")
 
 

@@ -1,27 +1,50 @@
-"""Convert a plan's tables between the standard setting names and the former ones, which are canonical in digests.
+"""Convert parsed TOML between the standard spellings and the former ones, which are canonical in digests.
 
-This works on plain data and imports no component, so it also serves a machine that lacks a component's extra. Free-form tables, such as
-a model's options, and the settings of other packages' components are never changed.
+This works on plain data and imports no component, so it also serves a machine that lacks a component's extra. A table
+is recognised by its key and, if it is a component's, by its ``name``. Free-form tables, such as a model's options, and
+the settings of other packages' components are never changed.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+import re
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
 from hansa.config import registry, spellings
+from hansa.config.source_strings import TABLE_SCHEMES, add_scheme
+from hansa.config.spellings import Renames
 from hansa.errors import ConfigError
+
+PLAN: Final = "plan"
+"""Stands for the key of a plan's top level."""
 
 _GROUPS: Final = {
     "protocol": "protocols",
     "learner": "learners",
+    "bottom": "learners",
+    "top": "learners",
+    "body": "learners",
+    "head": "learners",
     "aggregation": "stages",
     "broadcast": "stages",
     "codec": "stages",
     "rule": "stages",
+    "sampling": "samplings",
+    "topology": "topologies",
+    "correlation": "correlations",
+    "query": "queries",
+    "partition": "partitioners",
+    "attack": "attacks",
+    "attacks": "attacks",
 }
 """The registry group of each key under which a plan or a built-in component names a component."""
-_TABLES: Final = {renames.table: renames for renames in spellings.COMPONENTS.values() if renames.table}
+
+_COLLECTIONS: Final = {"learners": "learner", "codebook": "codebook entry"}
+"""The tables whose keys the user chooses, each with the key that stands for any of them."""
+
+_CONTAINERS: Final = frozenset({"data", "allowance", "release", "event", *_COLLECTIONS})
+"""The tables that have no renamed setting themselves, but can contain a table that has."""
 
 
 def to_canonical(plan: Mapping[str, Any]) -> dict[str, Any]:
@@ -30,7 +53,7 @@ def to_canonical(plan: Mapping[str, Any]) -> dict[str, Any]:
     >>> to_canonical({"protocol": {"name": "psi", "method": "ecdh", "min_intersection": 10}})
     {'protocol': {'name': 'align', 'method': 'multiplication', 'least': 10}}
     """
-    return {key: _respell(key, value, standard=False) for key, value in plan.items()}
+    return _respell_table(PLAN, plan, standard=False)
 
 
 def to_standard(plan: Mapping[str, Any]) -> dict[str, Any]:
@@ -39,17 +62,28 @@ def to_standard(plan: Mapping[str, Any]) -> dict[str, Any]:
     >>> to_standard({"protocol": {"name": "fedavg", "broadcast": "one_bit"}})
     {'protocol': {'name': 'fedavg', 'broadcast': 'signsgd'}}
     """
-    return {key: _respell(key, value, standard=True) for key, value in plan.items()}
+    return _respell_table(PLAN, plan, standard=True)
 
 
-def existing_key(parent_key: str, table: Mapping[str, Any], setting: str) -> str:
-    """Return the spelling of ``setting`` that a table already has, or else ``setting`` itself.
+def match_spelling(plan: Mapping[str, Any], path: Sequence[str]) -> list[str]:
+    """Return a path of keys, with each key in the spelling that the plan already has for it.
 
-    >>> existing_key("trees", {"least_rows": 5}, "min_samples_leaf")
-    'least_rows'
+    >>> match_spelling({"learner": {"name": "mlp", "private": {"bound": 1.0}}}, ["learner", "dp_sgd", "max_grad_norm"])
+    ['learner', 'private', 'bound']
     """
-    renames = _renames(parent_key, table)
-    return next((key for key in (setting, renames.former(setting), renames.standard(setting)) if key in table), setting)
+    matched = []
+    table_key = PLAN
+    table = plan
+    for key in path:
+        renames = _find_renames(table_key, table)
+        candidates = (key, renames.former(key), renames.standard(key))
+        existing = next((candidate for candidate in candidates if candidate in table), key)
+        matched.append(existing)
+
+        table_key = _COLLECTIONS.get(table_key, renames.former(key))
+        value = table.get(existing)
+        table = value if isinstance(value, Mapping) else {}
+    return matched
 
 
 def require_one_spelling(plan: Mapping[str, Any], paths: Iterable[str]) -> None:
@@ -58,48 +92,114 @@ def require_one_spelling(plan: Mapping[str, Any], paths: Iterable[str]) -> None:
     Raises:
         ConfigError: two are, so one would silently override the other.
     """
-    parts = {tuple(part.strip() for part in path.split(".")) for path in paths}
-    for *tables, setting in sorted(parts):
-        table: Any = plan
-        for key in tables:
-            table = table.get(key) if isinstance(table, Mapping) else None
-        former = _renames(tables[-1], table).former(setting) if tables and isinstance(table, Mapping) else setting
-        if former != setting and (*tables, former) in parts:
-            raise ConfigError(f"[{'.'.join(tables)}] {spellings.given_twice(setting, former)}")
+    first_paths: dict[tuple[str, ...], list[str]] = {}
+    for path in paths:
+        keys = [key.strip() for key in path.split(".")]
+        first = first_paths.setdefault(tuple(match_spelling(plan, keys)), keys)
+        if first == keys:
+            continue
+
+        depth = next(index for index, key in enumerate(keys) if key != first[index])
+        standard = match_spelling(to_standard(plan), keys)[depth]
+        former = first[depth] if keys[depth] == standard else keys[depth]
+        place = f"[{'.'.join(keys[:depth])}] " if depth else ""
+        raise ConfigError(place + spellings.given_twice(standard, former))
 
 
-def _renames(key: str, table: Mapping[str, Any]) -> spellings.Renames:
+def find_component_renames(group: str, name: str) -> Renames:
+    """Return the renames of a built-in registry entry, whose name may be in either spelling."""
+    canonical = registry.canonical_name(group, registry.normalize_name(name))
+    return spellings.renames_in(f"{group}.{canonical}")
+
+
+def _find_renames(key: str, table: Mapping[str, Any]) -> Renames:
     if key in _GROUPS:
-        key = registry.canonical_name(_GROUPS[key], str(table.get("name")).lower().replace("-", "_"))
-    return _TABLES.get(key, spellings.NONE)
+        return find_component_renames(_GROUPS[key], str(table.get("name")))
+    return spellings.renames_in(key)
 
 
 def _respell(key: str, value: Any, standard: bool) -> Any:
+    """Respell the value of the setting ``key``, which is given in its former spelling."""
     group = _GROUPS.get(key)
-    if group is None and key not in _TABLES:
+    is_known = group is not None or key in _CONTAINERS or spellings.renames_in(key) is not spellings.NONE
+    if not is_known:
         return value
+
     if isinstance(value, list):
         return [_respell(key, item, standard) for item in value]
-
-    rename = registry.standard_name if standard else registry.canonical_name
+    if isinstance(value, str) and group is not None:
+        return _respell_name(group, value, standard)
     if not isinstance(value, Mapping):
-        return rename(group, value) if group and isinstance(value, str) else value
-
-    name = str(value.get("name"))
-    if group and not registry.is_built_in(group, name):
+        return value
+    if group is not None and not registry.is_built_in(group, str(value.get("name"))):
         return value
 
-    renames = _renames(key, value)
+    table = _respell_table(key, value, standard)
+    if key == "data":
+        table |= _respell_sources(table, standard)
+    elif isinstance(table.get("name"), str) and (group is not None or key == "align"):
+        table["name"] = _respell_name(group or "protocols", table["name"], standard)
+    return table
+
+
+def _respell_name(group: str, name: str, standard: bool) -> str:
+    return registry.standard_name(group, name) if standard else registry.canonical_name(group, name)
+
+
+def _respell_table(key: str, table: Mapping[str, Any], standard: bool) -> dict[str, Any]:
+    renames = _find_renames(key, table)
     respell_key = renames.standard if standard else renames.former
     respell_value = renames.standard_value if standard else renames.former_value
-    table = {}
-    for setting, item in value.items():
+
+    respelled = {}
+    for setting, value in table.items():
         # A setting in both spellings stays as it is, so that the reader reports it.
-        respelled = setting if respell_key(setting) in value else respell_key(setting)
-        table[respelled] = _respell(setting, respell_value(setting, item), standard)
+        new_key = setting if respell_key(setting) in table else respell_key(setting)
+        inner_key = _COLLECTIONS.get(key, renames.former(setting))
+        respelled[new_key] = _respell(inner_key, respell_value(setting, value), standard)
+    return respelled
 
-    if isinstance(table.get("name"), str):
-        # Outside a group, the only table with a renamed name is that of the PSI protocol within another.
-        table["name"] = rename(group or "protocols", name)
 
-    return table
+def _respell_sources(data: Mapping[str, Any], standard: bool) -> dict[str, Any]:
+    """Return the entries of ``[data]`` that hold the options of table sources, respelled."""
+    respelled = {key: _respell_source(data[key], standard) for key in ("source", "roles") if key in data}
+
+    # The options of other sources, such as a user's function, are free-form.
+    sources = _list_strings([data.get("source"), data.get("roles")])
+    if not all(_is_table_source(source) for source in sources if source):
+        return respelled
+
+    def respell_options(options: Any) -> Any:
+        return _respell("table source", options, standard)
+
+    if "options" in data:
+        respelled["options"] = respell_options(data["options"])
+    if isinstance(data.get("sites"), Mapping):
+        respelled["sites"] = {site: respell_options(options) for site, options in data["sites"].items()}
+    return respelled
+
+
+def _respell_source(source: Any, standard: bool) -> Any:
+    """Respell the options in a source string, or in each string of a table of them."""
+    if isinstance(source, Mapping):
+        return {name: _respell_source(item, standard) for name, item in source.items()}
+    if not isinstance(source, str) or not _is_table_source(source):
+        return source
+
+    renames = spellings.renames_in("table source")
+    respell_value = renames.standard_value if standard else renames.former_value
+    location, separator, query = source.partition("?")
+    query = re.sub(r"(?<![^&])(\w+)=(\w+)(?![^&])", lambda pair: f"{pair[1]}={respell_value(*pair.groups())}", query)
+    return location + separator + query
+
+
+def _is_table_source(source: str) -> bool:
+    return add_scheme(source).partition(":")[0] in TABLE_SCHEMES
+
+
+def _list_strings(value: Any) -> list[str]:
+    if isinstance(value, Mapping):
+        value = list(value.values())
+    if isinstance(value, list):
+        return [text for item in value for text in _list_strings(item)]
+    return [value] if isinstance(value, str) else []

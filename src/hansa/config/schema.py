@@ -108,8 +108,11 @@ def write(value: Any, defaults: bool = False) -> Any:
 
         renames = spellings.renames_of(type(value))
         for field in dataclasses.fields(value):
+            if not field.init or field.metadata.get(ASIDE):
+                continue
+
             item = renames.former_value(field.name, getattr(value, field.name))
-            if field.init and not field.metadata.get(ASIDE) and (defaults or not _is_default(field, item)):
+            if defaults or not _is_default(field, item, renames):
                 table[field.name] = write(item, defaults)
 
         return table
@@ -284,9 +287,10 @@ def _read_tuple(arguments: tuple[Any, ...], data: Any, path: str, note: Note) ->
     return MISSING if any(value is MISSING for value in values) else tuple(values)
 
 
-def _is_default(field: dataclasses.Field[Any], value: Any) -> bool:
+def _is_default(field: dataclasses.Field[Any], value: Any, renames: spellings.Renames) -> bool:
     if field.default is not dataclasses.MISSING:
-        return bool(type(field.default) is type(value) and field.default == value)
+        default = renames.former_value(field.name, field.default)
+        return bool(type(default) is type(value) and default == value)
     if field.default_factory is not dataclasses.MISSING:
         return bool(field.default_factory() == value)
     return False

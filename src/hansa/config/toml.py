@@ -10,8 +10,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, final
 
-from hansa.config.respell import existing_key
-from hansa.config.spellings import COMPONENTS
+from hansa.config.respell import match_spelling
+from hansa.config.spellings import renames_in
 from hansa.config.text_files import STRING_OR_COMMENT, explain_syntax_error, read_text, reject_escaped_paths
 from hansa.errors import ConfigError
 
@@ -130,10 +130,7 @@ class Lines:
 
         # Errors name a setting by its standard spelling, whichever one the file has.
         for path, number in list(numbers.items()):
-            table, _, key = path.rpartition(".")
-            for renames in COMPONENTS.values():
-                if renames.table == table and key != renames.standard(key):
-                    numbers.setdefault(f"{table}.{renames.standard(key)}", number)
+            numbers.setdefault(_to_standard_path(path), number)
 
         return Lines(source, numbers)
 
@@ -151,6 +148,17 @@ class Lines:
         return f"{self.source} line {line}" if line else self.source
 
 
+def _to_standard_path(path: str) -> str:
+    """Return a dotted path in a hub's or node's file, or in a plan's ``[deployment]``, in the standard spelling."""
+    renames = renames_in("hub.toml") | renames_in("node.toml")
+    parts = []
+    for part in path.split("."):
+        key, bracket, index = part.partition("[")
+        parts.append(renames.standard(key) + bracket + index)
+        renames = renames_in(renames.former(key))
+    return ".".join(parts)
+
+
 def put(data: dict[str, Any], path: str, value: Any) -> None:
     """Set a dotted key in parsed TOML, in whichever spelling the file uses, creating missing tables.
 
@@ -162,16 +170,17 @@ def put(data: dict[str, Any], path: str, value: Any) -> None:
     Raises:
         ConfigError: the path is malformed or passes through a value that is not a table.
     """
-    *tables, key = [part.strip() for part in path.split(".")]
-    if not key or not all(tables):
+    keys = [key.strip() for key in path.split(".")]
+    if not all(keys):
         raise ConfigError(f"{path!r} names no setting; expected TABLE.SETTING")
 
+    *tables, setting = match_spelling(data, keys)
     for name in tables:
         data = data.setdefault(name, {})
         if not isinstance(data, dict):
             raise ConfigError(f"{path}: {name!r} is not a table; write the setting in the plan")
 
-    data[existing_key(tables[-1] if tables else "", data, key)] = value
+    data[setting] = value
 
 
 def to_toml(table: Mapping[str, Any]) -> str:

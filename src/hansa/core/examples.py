@@ -407,7 +407,11 @@ def require_numbers(classes: Sequence[str]) -> None:
     if has_index_names(classes) or (len(classes) == 2 and not integers):
         return
 
-    hint = "add task=real to the source" if integers else "write numbers, or choose a model of classes, such as softmax"
+    hint = (
+        "add task=regression to the source"
+        if integers
+        else "write numbers, or choose a model of classes, such as softmax"
+    )
     preview = f"{', '.join(classes[:3])}{', ...' if len(classes) > 3 else ''}"
     raise ConfigError(f"the targets are read as the classes {preview}, and this model predicts numbers; {hint}")
 

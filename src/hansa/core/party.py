@@ -268,7 +268,7 @@ def require_fits(me: Party, params: Params, copies: int = 1, remedy: str = "trai
     if size > me.max_message_bytes:
         subject = "the model takes" if copies == 1 else f"a checkpoint or result holds {copies} models and takes"
         raise ConfigError(
-            f"message too large: {subject} {size:,} bytes, but [limits] message of {me.name!r} is"
+            f"message too large: {subject} {size:,} bytes, but [limits] max_message_size of {me.name!r} is"
             f" {me.max_message_bytes:,}; ask the machine's owner to raise it, or {remedy}"
         )
 

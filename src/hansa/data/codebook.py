@@ -16,6 +16,7 @@ from unicodedata import normalize
 from urllib.parse import parse_qsl
 
 from hansa.config import schema
+from hansa.config.aliases import accepts_former_spellings
 from hansa.config.source_strings import TABLE_SCHEMES, split_source
 from hansa.config.text_files import explain_syntax_error
 from hansa.config.toml import read_toml_text, tables_of
@@ -24,6 +25,7 @@ from hansa.errors import ConfigError, DataError
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True, slots=True)
 class Code:
     """The encoding of one column.
@@ -31,21 +33,21 @@ class Code:
     Args:
         categories: all categories that the column may contain, in code order; empty for a numeric column.
         fill: the imputation value, used when the table is read with ``missing=mean``.
-        mean, deviation: a value ``v`` is standardized to ``(v - mean) / deviation``.
+        mean, std: a value ``v`` is standardized to ``(v - mean) / std``.
 
     Raises:
-        DataError: a number is not finite, ``deviation`` is not positive, or a category is duplicated.
+        DataError: a number is not finite, ``std`` is not positive, or a category is duplicated.
     """
 
     categories: tuple[str, ...] = ()
     fill: float | None = None
     mean: float = 0.0
-    deviation: float = 1.0
+    std: float = 1.0
 
     def __post_init__(self) -> None:
-        if not all(map(isfinite, (self.fill or 0.0, self.mean, self.deviation))) or self.deviation <= 0:
+        if not all(map(isfinite, (self.fill or 0.0, self.mean, self.std))) or self.std <= 0:
             raise DataError(
-                f"fill and mean must be finite, and deviation positive; got {self.fill}, {self.mean} and {self.deviation}"
+                f"fill and mean must be finite, and std positive; got {self.fill}, {self.mean} and {self.std}"
             )
         if len(set(self.categories)) < len(self.categories):
             raise DataError("duplicate category; list each category once")
@@ -54,7 +56,7 @@ class Code:
 def read(value: str | Mapping[str, Any]) -> dict[str, Code]:
     """Parse a codebook, from a TOML or JSON file or from an equivalent mapping, into codes by column.
 
-    >>> read({"dose": {"mean": 2.5}})["dose"].deviation
+    >>> read({"dose": {"mean": 2.5}})["dose"].std
     1.0
 
     Raises:

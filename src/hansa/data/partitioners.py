@@ -9,6 +9,7 @@ from typing import Any, final
 import numpy as np
 import numpy.typing as npt
 
+from hansa.config.aliases import accepts_former_spellings
 from hansa.core.rng import Key
 from hansa.data.conversion import is_missing
 from hansa.data.dataset import Assignment, Dataset, Partitioner
@@ -55,33 +56,34 @@ class IID:
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True, slots=True)
 class Dirichlet:
     """Dirichlet label skew: each class k is split among the parties in proportions p_k ~ Dir(alpha, ..., alpha).
 
-    Parties with fewer than ``least`` rows are topped up with random rows from the largest parties, so a small ``alpha``
+    Parties with fewer than ``min_partition_size`` rows are topped up with random rows from the largest parties, so a small ``alpha``
     works with many parties. The original method instead resamples all proportions until every party is large enough.
 
     Args:
         alpha: the concentration, positive; small values give strong skew, and large values approach IID.
-        least: the minimum number of rows per party, training and test together.
+        min_partition_size: the minimum number of rows per party, training and test together.
 
     Source: Yurochkin et al., "Bayesian Nonparametric Federated Learning of Neural Networks", ICML 2019, section 4. Hsu et
     al. (arXiv:1909.06335), section 3, instead sample a class distribution per party, with equal party sizes.
     """
 
     alpha: float
-    least: int = 1
+    min_partition_size: int = 1
 
     def __post_init__(self) -> None:
         _require_positive("Dirichlet.alpha", self.alpha)
-        _require_positive_int("Dirichlet.least", self.least)
+        _require_positive_int("Dirichlet.min_partition_size", self.min_partition_size)
 
     def assign(self, dataset: Dataset, parties: int | None, rng: Key) -> Assignment:
         """Sample each class's proportions, then top up parties that are too small."""
         count = _require_parties(parties, "Dirichlet")
         labels = dataset.labels
-        _require_enough_rows(dataset, count, self.least, "Dirichlet")
+        _require_enough_rows(dataset, count, self.min_partition_size, "Dirichlet")
 
         generator = rng.generator()
         owner = np.empty(len(labels), np.int64)
@@ -93,7 +95,7 @@ class Dirichlet:
             cuts = np.floor(np.cumsum(proportions) * len(rows) + 0.5).astype(np.int64)
             owner[rows] = np.minimum(np.searchsorted(cuts, np.arange(len(rows)), side="right"), count - 1)
 
-        return Assignment.by_owner(top_up_parties(owner, count, self.least, generator), count)
+        return Assignment.by_owner(top_up_parties(owner, count, self.min_partition_size, generator), count)
 
 
 @final
@@ -185,6 +187,7 @@ class LabelLimited:
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True, slots=True)
 class QuantitySkew:
     """Quantity skew: parties hold uniform samples whose sizes follow a log-normal distribution or a power law.
@@ -194,7 +197,7 @@ class QuantitySkew:
             ``rank ** -exponent``, with ranks assigned at random).
         sigma: the log-normal's shape parameter; 0 gives equal sizes.
         exponent: the power law's exponent; 0 gives equal sizes.
-        least: the minimum number of rows per party.
+        min_partition_size: the minimum number of rows per party.
 
     Source: log-normal sizes as in Li et al., "Federated Optimization in Heterogeneous Networks" (FedProx), MLSys 2020, 5.1
     and its code; power law as in Caldas et al., "LEAF", arXiv:1812.01097, and Kairouz et al., "Advances and Open Problems
@@ -204,7 +207,7 @@ class QuantitySkew:
     distribution: str = "lognormal"
     sigma: float = 1.0
     exponent: float = 1.0
-    least: int = 1
+    min_partition_size: int = 1
 
     def __post_init__(self) -> None:
         if self.distribution not in ("lognormal", "power"):
@@ -213,12 +216,12 @@ class QuantitySkew:
 
         _require_non_negative("QuantitySkew.sigma", self.sigma)
         _require_non_negative("QuantitySkew.exponent", self.exponent)
-        _require_positive_int("QuantitySkew.least", self.least)
+        _require_positive_int("QuantitySkew.min_partition_size", self.min_partition_size)
 
     def assign(self, dataset: Dataset, parties: int | None, rng: Key) -> Assignment:
-        """Give each party ``least`` rows and apportion the rest by sampled weights (largest remainder method)."""
+        """Give each party ``min_partition_size`` rows and apportion the rest by sampled weights (largest remainder method)."""
         count = _require_parties(parties, "QuantitySkew")
-        _require_enough_rows(dataset, count, self.least, "QuantitySkew")
+        _require_enough_rows(dataset, count, self.min_partition_size, "QuantitySkew")
 
         generator = rng.generator()
         if self.distribution == "lognormal":
@@ -227,12 +230,12 @@ class QuantitySkew:
             exponents = -self.exponent * np.log(generator.permutation(count) + 1.0)
 
         weights = np.exp(exponents - exponents.max())
-        spare = len(dataset) - count * self.least
+        spare = len(dataset) - count * self.min_partition_size
         quotas = weights / weights.sum() * spare
         sizes = np.floor(quotas).astype(np.int64)
         remainder = spare - int(sizes.sum())
         sizes[np.argsort(sizes - quotas, kind="stable")[:remainder]] += 1
-        offsets = np.concatenate([[0], np.cumsum(sizes + self.least)])
+        offsets = np.concatenate([[0], np.cumsum(sizes + self.min_partition_size)])
 
         return Assignment(generator.permutation(len(dataset)), offsets)
 

@@ -23,6 +23,7 @@ from msgspec.structs import replace
 
 from hansa.aggregation.compression.downlink import Broadcast, Change, apply_changes, hash_model
 from hansa.config import validation
+from hansa.config.aliases import accepts_former_spellings
 from hansa.core.learner import Learner, get_full_model
 from hansa.core.params import Params
 from hansa.core.party import Party
@@ -84,6 +85,7 @@ class ChocoState(PeerState, frozen=True):
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
 class Choco(Gossip):
     """CHOCO-SGD: D-PSGD in which a peer sends the compressed difference between its model and its public copy.
@@ -91,31 +93,31 @@ class Choco(Gossip):
     The peer and its neighbours apply the same difference to that copy, so compression errors do not accumulate. The peer
     then takes the consensus step ``pace * sum_j W_ij (copy_j - copy_i)`` and adds its local update.
 
-    *Guarantees*: without message loss, gossip preserves the mean of all models. With a lossless codec and ``pace=1`` this
+    *Guarantees*: without message loss, gossip preserves the mean of all models. With a lossless codec and ``gamma=1`` this
     is D-PSGD. Missed deltas are retransmitted, or the full model if that is smaller.
 
     >>> import hansa as hs
-    >>> Choco(rounds=100, codec=hs.quantize(4), pace=0.8).topology
-    Ring(reach=1)
+    >>> Choco(rounds=100, codec=hs.quantize(4), gamma=0.8).topology
+    Ring(neighbors_per_side=1)
 
     Args:
         codec: the compressor, such as :func:`~hansa.aggregation.quantize` or
             :func:`~hansa.aggregation.compression.top_k`.
-        pace: the consensus step size (the paper's ``gamma``), in (0, 1]. With ``top_k(share)``, keep it at most
-            ``share``; otherwise the models may diverge.
+        gamma: the consensus step size (the paper's ``gamma``), in (0, 1]. With ``top_k(share)``, keep it at most
+            ``fraction``; otherwise the models may diverge.
     """
 
     codec: Codec[Any, Any]
-    pace: float
+    gamma: float
 
     def __post_init__(self) -> None:
         Gossip.__post_init__(self)
         if not isinstance(self.codec, Codec):
             raise ConfigError(f"Choco.codec must be a codec such as quantize, not {type(self.codec).__name__}")
 
-        validation.positive("Choco.pace", self.pace)
-        if self.pace > 1:
-            raise ConfigError(f"Choco.pace must be at most 1, not {self.pace}")
+        validation.positive("Choco.gamma", self.gamma)
+        if self.gamma > 1:
+            raise ConfigError(f"Choco.gamma must be at most 1, not {self.gamma}")
 
     def check_topology(self, parties: int) -> None:
         """Check that the graph is undirected, which the acknowledgements require.
@@ -131,7 +133,7 @@ class Choco(Gossip):
     def forecast(self, parties: int) -> str:
         """Describe how fast this many peers reach consensus; empty if unknown."""
         self.check_topology(parties)
-        estimate = describe_consensus_rate(self.topology, parties, pace=self.pace)
+        estimate = describe_consensus_rate(self.topology, parties, pace=self.gamma)
         return f"{estimate}; compression slows that down" if estimate else ""
 
     def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:
@@ -173,7 +175,7 @@ async def _run_peer(protocol: Choco, learner: Learner, me: Party) -> Params:
         models = {name: copies[name].params.flat for name in current}
 
         public_copy = sent.params.flat
-        flat = params.flat + public_copy.dtype.type(protocol.pace) * (
+        flat = params.flat + public_copy.dtype.type(protocol.gamma) * (
             neighbourhood.mix(public_copy, models) - public_copy
         )
         if update is not None:

@@ -46,10 +46,10 @@ class D2(Gossip):
     *Guarantees*: those of exact diffusion, on such graphs of at most 1,000 peers; other graphs are rejected.
 
     >>> D2(rounds=100).topology
-    Ring(reach=2)
+    Ring(neighbors_per_side=2)
     """
 
-    topology: Topology = field(default_factory=lambda: Ring(reach=2))
+    topology: Topology = field(default_factory=lambda: Ring(neighbors_per_side=2))
 
     def check_topology(self, parties: int) -> None:
         """Check that the graph is undirected and static, and that the mixing matrix's eigenvalues exceed -1/3.
@@ -69,7 +69,7 @@ class D2(Gossip):
         if lambda_min <= _MIN_EIGENVALUE:
             raise ConfigError(
                 f"D2: the smallest eigenvalue of this topology's weights for {parties} peers is {lambda_min:.2f}, and must"
-                " be above -1/3; use ExactDiffusion, or Ring(reach=2), which suits any number of peers"
+                " be above -1/3; use ExactDiffusion, or Ring(neighbors_per_side=2), which suits any number of peers"
             )
 
     def forecast(self, parties: int) -> str:

@@ -19,6 +19,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from hansa.config import validation
+from hansa.config.aliases import accepts_former_spellings
 from hansa.core.learner import Learner, get_full_model, has_local_statistics
 from hansa.core.params import Params
 from hansa.core.party import Party, broadcast
@@ -46,7 +47,7 @@ THREAT_MODEL: Final = ThreatModel(
     "Semi-honest peers. A peer sees each neighbour's model in every round, and no other peer's. From two rounds it can"
     " compute how a neighbour's model changed. The first peer in the roster also sees all peers' evaluation metrics and"
     " forwards them to the run's owner. Examples never leave a peer. Running statistics that a learner keeps local are"
-    " sent as zeros. With ``radius`` or ``byzantine``, some of a peer's neighbours may be Byzantine."
+    " sent as zeros. With ``clip_radius`` or ``byzantine``, some of a peer's neighbours may be Byzantine."
 )
 
 
@@ -60,6 +61,7 @@ class PeerModel(Numbered, frozen=True):
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
 class DPSGD(Gossip):
     """D-PSGD: in each round a peer averages its model with its neighbours' and adds its local update.
@@ -75,37 +77,37 @@ class DPSGD(Gossip):
     timed out. No wait exceeds ``deadline``.
 
     >>> DPSGD(rounds=100).topology
-    Ring(reach=1)
+    Ring(neighbors_per_side=1)
 
     Args:
-        radius: ClippedGossip's radius: the difference to each neighbour's model is clipped to this L2 norm. None
+        clip_radius: ClippedGossip's radius: the difference to each neighbour's model is clipped to this L2 norm. None
             disables clipping.
         byzantine: the number of farthest neighbours to discard in each round (nearest-neighbour averaging). The
             remaining models and the peer's own are averaged uniformly.
     """
 
-    radius: float | None = None
+    clip_radius: float | None = None
     byzantine: int = 0
 
     def __post_init__(self) -> None:
         Gossip.__post_init__(self)
-        if self.radius is not None:
-            validation.positive("DPSGD.radius", self.radius)
+        if self.clip_radius is not None:
+            validation.positive("DPSGD.clip_radius", self.clip_radius)
 
         validation.count("DPSGD.byzantine", self.byzantine, least=0)
-        if self.byzantine and self.radius is not None:
-            raise ConfigError("DPSGD: radius and byzantine are two defences; set only one of them")
-        if self.places == "links" and (self.byzantine or self.radius is not None):
+        if self.byzantine and self.clip_radius is not None:
+            raise ConfigError("DPSGD: clip_radius and byzantine are two defences; set only one of them")
+        if self.placement == "links" and (self.byzantine or self.clip_radius is not None):
             raise ConfigError(
                 "DPSGD: a Byzantine peer can choose its neighbours by misreporting latencies, which weakens radius and"
-                " byzantine; remove places"
+                " byzantine; remove placement"
             )
 
     def forecast(self, parties: int) -> str:
         """Describe how fast this many peers reach consensus; empty if unknown."""
         estimate = Gossip.forecast(self, parties)
         # The forecast assumes the mixing matrix, which the defences depart from.
-        return "" if self.byzantine or self.radius is not None else estimate
+        return "" if self.byzantine or self.clip_radius is not None else estimate
 
     def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:
         self.check_learner(learner)
@@ -161,15 +163,15 @@ def _mix(
     """Return the mixed model, and the mean distance to the neighbours' models (the median, with a defence)."""
     local = params.flat
     n_trainable = params.layout.trained
-    if not protocol.byzantine and protocol.radius is None:
+    if not protocol.byzantine and protocol.clip_radius is None:
         return neighbourhood.mix(local, models), mean_distance(local, models)
 
     # Report the median: a Byzantine neighbour could set the mean distance to any value.
     disagreement = float(np.median([float(np.linalg.norm(model - local)) for model in models.values()] or [0.0]))
-    if protocol.radius is None:
+    if protocol.clip_radius is None:
         return nearest_mean(local, models, protocol.byzantine, n_trainable), disagreement
 
     weights = {
         neighbourhood.names[j]: weight for j, weight in neighbourhood.meeting.weights(neighbourhood.vertex).items()
     }
-    return clipped_gossip(local, models, weights, protocol.radius, n_trainable), disagreement
+    return clipped_gossip(local, models, weights, protocol.clip_radius, n_trainable), disagreement

@@ -14,6 +14,7 @@ import msgspec
 import numpy as np
 
 from hansa.config import validation
+from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.config.support import TRAINING_OPTIONS
 from hansa.core.learner import Learner, LocalWork, get_learner_note, has_local_statistics, uses_dp_sgd
@@ -63,7 +64,7 @@ class Ahead(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class PeerState(Message, frozen=True):
     """A peer's checkpoint after a round.
 
-    With latency-aware placement, ``places`` holds the roster index of the peer at each vertex of the topology.
+    With latency-aware placement, ``placement`` holds the roster index of the peer at each vertex of the topology.
     """
 
     tag = "hansa.peer-state/2"
@@ -82,6 +83,7 @@ S = TypeVar("S", bound=PeerState)
 L = TypeVar("L", bound=Numbered)
 
 
+@accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
 class Gossip(Protocol):
     """The settings shared by all decentralized methods.
@@ -93,7 +95,7 @@ class Gossip(Protocol):
         deadline: the timeout in seconds for the neighbours' messages in a round.
         evaluate_every: rounds between evaluations of all peers on their local test data; 0 for the last round only.
         init_seed: the public seed from which every peer initializes the same model.
-        places: how peers are assigned to the topology's vertices. ``"order"`` uses the roster order. ``"links"``
+        placement: how peers are assigned to the topology's vertices. ``"order"`` uses the roster order. ``"links"``
             measures the latency between all pairs before the first round, and assigns peers so that edges use fast
             links; the run's first record lists the assignment. The graph and its consensus rate are unchanged. A
             peer's probes share one timeout of ``deadline`` seconds.
@@ -107,7 +109,7 @@ class Gossip(Protocol):
     deadline: float = 600.0
     evaluate_every: int = 0
     init_seed: int = 0
-    places: Literal["order", "links"] = "order"
+    placement: Literal["order", "links"] = "order"
 
     supported_options: ClassVar[tuple[str, ...]] = TRAINING_OPTIONS
 
@@ -123,7 +125,7 @@ class Gossip(Protocol):
         if not isinstance(self.topology, Topology):
             raise ConfigError(f"{name}.topology must be a topology, such as Ring(), not {self.topology!r}")
 
-        validation.choice(f"{name}.places", self.places, ("order", "links"))
+        validation.choice(f"{name}.places", self.placement, ("order", "links"))
 
     def check_learner(self, learner: Learner) -> None:
         """Check that a learner can train for :attr:`steps`.
@@ -147,7 +149,7 @@ def make_peer_role(
     protocol: Gossip, program: Callable[[Party], Any], saves: type[PeerState], *kinds: type[Message]
 ) -> Mapping[str, Role]:
     """Return a method's single role, whose peers send each other messages of ``kinds`` and their metrics."""
-    probe_kinds = (PeerProbe, PeerLinks, PeerPlaces) if protocol.places == "links" else ()
+    probe_kinds = (PeerProbe, PeerLinks, PeerPlaces) if protocol.placement == "links" else ()
     receives = sent_by("peer", kinds=(*kinds, PeerScores, Withdraw, *probe_kinds))
     return {
         "peer": Role(program, receives, starts=True, several=True, owns=True, peers=True, saves=saves, result=Params)
@@ -192,13 +194,13 @@ class Neighbourhood:
 
 async def assign_vertices(protocol: Gossip, me: Party) -> list[int]:
     """Return the roster index of the peer at each vertex, or an empty list for the roster order."""
-    if protocol.places == "order":
+    if protocol.placement == "order":
         return []
     return await place_by_latency(me, protocol.topology, protocol.deadline)
 
 
 def get_neighbourhood(protocol: Gossip, me: Party, round: int, places: Sequence[int]) -> Neighbourhood:
-    """Return this peer's neighbourhood in a round; ``places`` is the assignment from its checkpoint."""
+    """Return this peer's neighbourhood in a round; ``placement`` is the assignment from its checkpoint."""
     names = me.roster["peer"]
     if places:
         names = [names[number] for number in places]

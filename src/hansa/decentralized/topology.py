@@ -14,6 +14,7 @@ from typing import Final, final
 
 import numpy as np
 
+from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.core.rng import Key
 from hansa.errors import ConfigError
@@ -37,25 +38,28 @@ class Topology(ABC):
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True)
 class Ring(Topology):
-    """A ring: a peer's neighbours are the next ``reach`` peers on both sides.
+    """A ring: a peer's neighbours are the next ``neighbors_per_side`` peers on both sides.
 
     Args:
-        reach: at least 1.
+        neighbors_per_side: at least 1.
 
     >>> Ring().graph(5, round=1)[0]
     (1, 4)
     """
 
-    reach: int = 1
+    neighbors_per_side: int = 1
 
     def __post_init__(self) -> None:
         coerce_fields(self)
-        _check_at_least("Ring.reach", self.reach, 1)
+        _check_at_least("Ring.neighbors_per_side", self.neighbors_per_side, 1)
 
     def graph(self, peers: int, round: int) -> Graph:
-        return _make_undirected(peers, ((i, (i + k) % peers) for i in range(peers) for k in range(1, self.reach + 1)))
+        return _make_undirected(
+            peers, ((i, (i + k) % peers) for i in range(peers) for k in range(1, self.neighbors_per_side + 1))
+        )
 
 
 @final
@@ -113,14 +117,15 @@ class Star(Topology):
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True)
 class Exponential(Topology):
     """The exponential graph: neighbours at distances 1, 2, 4, 8, ..., for logarithmic degree and diameter.
 
-    *Guarantees*: with ``one_at_a_time`` and 2^k peers, any k consecutive rounds give the exact average.
+    *Guarantees*: with ``one_peer`` and 2^k peers, any k consecutive rounds give the exact average.
 
     Args:
-        one_at_a_time: use the directed one-peer exponential graph: in each round a peer sends to one peer and receives
+        one_peer: use the directed one-peer exponential graph: in each round a peer sends to one peer and receives
             from one, cycling through the distances.
 
     Source: Ying, Yuan, Chen, Hu, Pan and Yin, "Exponential graph is provably efficient for decentralized deep training",
@@ -128,15 +133,15 @@ class Exponential(Topology):
 
     >>> Exponential().graph(8, round=1)[0]
     (1, 2, 4, 6, 7)
-    >>> [Exponential(one_at_a_time=True).graph(8, round)[0] for round in (1, 2, 3, 4)]
+    >>> [Exponential(one_peer=True).graph(8, round)[0] for round in (1, 2, 3, 4)]
     [(1,), (2,), (4,), (1,)]
     """
 
-    one_at_a_time: bool = False
+    one_peer: bool = False
 
     def graph(self, peers: int, round: int) -> Graph:
         distances = [1 << k for k in range(max(0, (peers - 1).bit_length()))]
-        if self.one_at_a_time and distances:
+        if self.one_peer and distances:
             distance = distances[(round - 1) % len(distances)]
             return tuple(((i + distance) % peers,) for i in range(peers))
         return _make_undirected(peers, ((i, (i + distance) % peers) for i in range(peers) for distance in distances))
@@ -281,28 +286,29 @@ class ErdosRenyi(Topology):
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True)
 class SmallWorld(Topology):
     """A Watts-Strogatz small-world graph: a ring in which each edge is rewired to a random peer with some probability.
 
     Args:
-        reach: the number of neighbours on each side before rewiring, at least 1.
+        neighbors_per_side: the number of neighbours on each side before rewiring, at least 1.
         rewire: the rewiring probability, in [0, 1].
         seed: the public seed of the graph, which is resampled until it is connected.
 
     Source: Watts and Strogatz, "Collective dynamics of 'small-world' networks", Nature 1998.
 
-    >>> SmallWorld(rewire=0.0).graph(8, round=1) == Ring(reach=2).graph(8, round=1)
+    >>> SmallWorld(rewire=0.0).graph(8, round=1) == Ring(neighbors_per_side=2).graph(8, round=1)
     True
     """
 
-    reach: int = 2
+    neighbors_per_side: int = 2
     rewire: float = 0.1
     seed: int = 0
 
     def __post_init__(self) -> None:
         coerce_fields(self)
-        _check_at_least("SmallWorld.reach", self.reach, 1)
+        _check_at_least("SmallWorld.neighbors_per_side", self.neighbors_per_side, 1)
         if not 0 <= self.rewire <= 1:
             raise ConfigError(f"SmallWorld.rewire must be from 0 to 1, not {self.rewire}")
 
@@ -314,11 +320,13 @@ class SmallWorld(Topology):
                 return graph
 
         raise ConfigError(
-            f"SmallWorld: {_MAX_ATTEMPTS} graphs of {peers} peers are all disconnected; raise reach or lower rewire"
+            f"SmallWorld: {_MAX_ATTEMPTS} graphs of {peers} peers are all disconnected; raise neighbors_per_side or lower rewire"
         )
 
     def _edges(self, peers: int, generator: np.random.Generator) -> Iterable[tuple[int, int]]:
-        edges = {tuple(sorted((i, (i + k) % peers))) for i in range(peers) for k in range(1, self.reach + 1)}
+        edges = {
+            tuple(sorted((i, (i + k) % peers))) for i in range(peers) for k in range(1, self.neighbors_per_side + 1)
+        }
         for i, j in sorted(edge for edge in edges if edge[0] != edge[1]):
             if generator.random() < self.rewire:
                 end = int(generator.integers(peers))

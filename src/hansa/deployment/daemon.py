@@ -244,12 +244,18 @@ def run_hub(
             await hub.close()
 
     async def work() -> None:
-        relay = Relay(get_socket_path(home, settings.health), PATHS, settings.console) if settings.console else None
+        relay = (
+            Relay(get_socket_path(home, settings.metrics_listen), PATHS, settings.console) if settings.console else None
+        )
         async with (
             _health(
-                settings.health, lambda: _hub_unready(leading), lambda: "".join(map(_scrape, leading)), log, relay
+                settings.metrics_listen,
+                lambda: _hub_unready(leading),
+                lambda: "".join(map(_scrape, leading)),
+                log,
+                relay,
             ) as health,
-            supervise_console(home, settings.health, settings.console, log),
+            supervise_console(home, settings.metrics_listen, settings.console, log),
         ):
             while True:
                 try:
@@ -263,7 +269,7 @@ def run_hub(
             await hub.drain()
 
     _remove(ready)
-    with write_logs(settings.log), _traces(settings.traces, "hansa-hub") as add_span:
+    with write_logs(settings.log_format), _traces(settings.otlp_endpoint, "hansa-hub") as add_span:
         groups = set_up_memory_groups(home, settings.limits.memory, log)
         tune_for_packets()
         return asyncio.run(run_until_signal(work, drain, within=SHUTDOWN_TIMEOUT, log=log))
@@ -341,7 +347,7 @@ def run_node(home: Path, settings: NodeSettings, on_start: OnStart, ready: Path 
             async def work() -> None:
                 async with (
                     owner_socket.listening(home, node, log),
-                    _health(settings.health, lambda: _node_unready(node), lambda: _scrape(node), log) as health,
+                    _health(settings.metrics_listen, lambda: _node_unready(node), lambda: _scrape(node), log) as health,
                 ):
                     await _first(
                         node.run(),
@@ -357,7 +363,7 @@ def run_node(home: Path, settings: NodeSettings, on_start: OnStart, ready: Path 
 
     _remove(ready)
     os.environ.update(make_proxy_environment(settings.route, os.environ))
-    with write_logs(settings.log), _traces(settings.traces, "hansa-node") as add_span:
+    with write_logs(settings.log_format), _traces(settings.otlp_endpoint, "hansa-node") as add_span:
         tune_for_packets()
         return asyncio.run(serve())
 

@@ -198,8 +198,8 @@ def _check_node(home: Path) -> Iterator[Finding]:
     yield _check_gpus(settings.limits.gpus)
     yield from _check_policy(settings)
     yield from _check_oidc(settings.oidc, home, settings.route)
-    code = dict.fromkeys(reference for variant in settings.policy.variants for reference in variant.code)
-    yield from check_code([reference for reference in code if not reference.endswith("*")], "[policy] code")
+    code = dict.fromkeys(reference for variant in settings.policy.variants for reference in variant.allowed_imports)
+    yield from check_code([reference for reference in code if not reference.endswith("*")], "[policy] allowed_imports")
 
     if (home / OTHER).exists():
         yield Finding(
@@ -213,7 +213,7 @@ def _check_node(home: Path) -> Iterator[Finding]:
         yield Finding("warning", "the hub's audit log", restores)
 
     yield from _check_data(
-        {name: bound.plain() for name, bound in settings.data.items()}, True, settings.limits.reading
+        {name: bound.plain() for name, bound in settings.data.items()}, True, settings.limits.data_load_timeout
     )
     yield from _check_budgets(home, settings)
 
@@ -334,7 +334,7 @@ def examine_plan(file: Path) -> Iterator[Finding]:
 
     yield from check_code(references, "code", file.parent)
     listed = ", ".join(json.dumps(reference) for reference in references)
-    yield Finding("ok", "nodes", f"each node needs the modules installed, and [policy] code = [{listed}]")
+    yield Finding("ok", "nodes", f"each node needs the modules installed, and [policy] allowed_imports = [{listed}]")
 
 
 def check_code(references: Sequence[str], about: str, folder: Path | None = None) -> Iterator[Finding]:
@@ -444,7 +444,7 @@ def _check_port(home: Path, settings: HubSettings) -> Iterator[Finding]:
         return
 
     yield Finding("ok", "port", f"this hub is running at {local_address} and accepts {greeting.kind} '{greeting.name}'")
-    for url in (settings.address, *settings.others):
+    for url in (settings.address, *settings.extra_addresses):
         if isinstance(url, TunnelUrl):
             yield _check_ingress(credentials, str(url))
 

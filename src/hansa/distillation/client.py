@@ -88,7 +88,7 @@ class Method:
         clients_distil: whether clients distil from the average logits.
         server_distils: whether the server's model does.
         learners: per-client overrides of the plan's learner.
-        first_epochs: the epochs of a client's first local training; None for the learner's setting.
+        pretrain_epochs: the epochs of a client's first local training; None for the learner's setting.
     """
 
     distillation: Distillation

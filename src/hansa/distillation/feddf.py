@@ -35,7 +35,7 @@ class FedDF(Distilling):
 
     >>> import hansa as hs
     >>> data = hs.data.load("sklearn:iris", standardize="global").partition(hs.data.Dirichlet(0.5), parties=3)
-    >>> run = hs.simulate(hs.Plan(FedDF(rounds=5, generated=60), hs.learners.MLP()), data).raise_if_failed()
+    >>> run = hs.simulate(hs.Plan(FedDF(rounds=5, synthetic_examples=60), hs.learners.MLP()), data).raise_if_failed()
     >>> run.metrics["test_accuracy"] > 0.6
     True
 
@@ -55,4 +55,6 @@ class FedDF(Distilling):
 
     @property
     def method(self) -> Method:
-        return Method(self.distillation, self.generated, self.rounds, has_global_model=True, server_distils=True)
+        return Method(
+            self.distillation, self.synthetic_examples, self.rounds, has_global_model=True, server_distils=True
+        )

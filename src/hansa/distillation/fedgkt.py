@@ -23,6 +23,7 @@ from typing import Any, ClassVar, Final, final
 import numpy as np
 
 from hansa.config import validation
+from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.core.examples import Examples
 from hansa.core.learner import Learner, SupportsPredict, uses_dp_sgd
@@ -107,6 +108,7 @@ class SmallNetwork(Message, frozen=True):
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
 class FedGKT(Protocol):
     """FedGKT: clients train small networks and send features, on which the server trains a large one (He et al., 2020).
@@ -116,13 +118,13 @@ class FedGKT(Protocol):
 
     >>> import hansa as hs
     >>> data = hs.data.load("sklearn:iris", standardize="global").partition(hs.data.IID(), parties=3)
-    >>> plan = hs.Plan(FedGKT(rounds=3, lessons=Distillation(epochs=20, optimizer=hs.Adam(0.01))), hs.learners.MLP(hidden=(32,)))
+    >>> plan = hs.Plan(FedGKT(rounds=3, distillation=Distillation(epochs=20, optimizer=hs.Adam(0.01))), hs.learners.MLP(hidden=(32,)))
     >>> hs.simulate(plan, data).raise_if_failed().metrics["test_accuracy"] > 0.8
     True
 
     Args:
         rounds: the number of rounds.
-        lessons: the training settings of both sides in each round.
+        distillation: the training settings of both sides in each round.
         body: each client's feature extractor, with ``width`` outputs.
         head: each client's classifier on those features.
         width: the dimension of a feature vector.
@@ -133,7 +135,7 @@ class FedGKT(Protocol):
     uses = frozenset({"learner"})
 
     rounds: int
-    lessons: Distillation = field(default_factory=Distillation)
+    distillation: Distillation = field(default_factory=Distillation)
     body: Learner = field(default_factory=lambda: MLP(hidden=(16,), loss="mse"))
     head: Learner = field(default_factory=Softmax)
     width: int = 8
@@ -263,7 +265,7 @@ def _train_server(
         for name in ("features", "scores", "labels")
     )
     (params,) = train_chain(
-        settings=protocol.lessons, learners=[learner], models=[params], x=x, logits=logits, y=y, rng=rng
+        settings=protocol.distillation, learners=[learner], models=[params], x=x, logits=logits, y=y, rng=rng
     )
 
     return params, {
@@ -297,7 +299,9 @@ async def _run_client(protocol: FedGKT, me: Party) -> None:
         learners = [protocol.body, protocol.head]
         models = [saved.body, saved.head]
         key = me.rng("lessons", task.round)
-        body, head = await me.compute(train_chain, protocol.lessons, learners, models, train.x, logits, train.y, key)
+        body, head = await me.compute(
+            train_chain, protocol.distillation, learners, models, train.x, logits, train.y, key
+        )
         await me.save(SmallNetwork(task.round, body, head, me.agreement))
         await me.send(server, await me.compute(_build_features, protocol, body, head, train, me.data.test, task.round))
     except Exception as error:

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from typing import Final, final
 
 from hansa.config import validation
+from hansa.config.aliases import accepts_former_spellings
 from hansa.core.learner import Learner
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.distillation.client import Method
@@ -24,13 +25,14 @@ THREAT_MODEL: Final = ThreatModel(
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
 class FedMD(Distilling):
     """FedMD: each client trains its own architecture and distils from all clients' average logits (Li and Wang, 2019).
 
     In each round a client distils from the last average (the paper's *digest*), trains on its local data (*revisit*),
     and sends its logits on the public dataset. After the last round it does both steps once more and evaluates on its
-    local test set. A ``private`` learner skips that final revisit, because the accountant charges one local training
+    local test set. A learner with ``dp_sgd`` skips that final revisit, because the accountant charges one local training
     per round.
 
     *Guarantees*: with one client, this equals training that client alone. ``Run.personal(party)`` returns a client's
@@ -39,7 +41,7 @@ class FedMD(Distilling):
     >>> import hansa as hs
     >>> data = hs.data.load("sklearn:iris", standardize="global").partition(hs.data.IID(), parties=3)
     >>> large = hs.learners.MLP(hidden=(16, 16), epochs=20)
-    >>> plan = hs.Plan(FedMD(rounds=2, generated=60, learners={"client-1": large}), hs.learners.Softmax(epochs=20))
+    >>> plan = hs.Plan(FedMD(rounds=2, synthetic_examples=60, learners={"client-1": large}), hs.learners.Softmax(epochs=20))
     >>> run = hs.simulate(plan, data).raise_if_failed()
     >>> [run.personal(name).size for name in data.names]
     [15, 403, 15]
@@ -47,7 +49,7 @@ class FedMD(Distilling):
     Args:
         rounds: the number of rounds.
         learners: per-client overrides of the plan's learner.
-        first_epochs: the epochs of a client's first local training, before it sends logits; None for the learner's
+        pretrain_epochs: the epochs of a client's first local training, before it sends logits; None for the learner's
             setting.
 
     For the other arguments, see :class:`~hansa.distillation.server.Distilling`.
@@ -55,21 +57,21 @@ class FedMD(Distilling):
 
     rounds: int
     learners: Mapping[str, Learner] = field(default_factory=dict)
-    first_epochs: int | None = None
+    pretrain_epochs: int | None = None
 
     def __post_init__(self) -> None:
         Distilling.__post_init__(self)
         validation.count("FedMD.rounds", self.rounds)
-        if self.first_epochs is not None:
-            validation.count("FedMD.first_epochs", self.first_epochs)
+        if self.pretrain_epochs is not None:
+            validation.count("FedMD.pretrain_epochs", self.pretrain_epochs)
 
     @property
     def method(self) -> Method:
         return Method(
             self.distillation,
-            self.generated,
+            self.synthetic_examples,
             self.rounds,
             clients_distil=True,
             learners=self.learners,
-            first_epochs=self.first_epochs,
+            first_epochs=self.pretrain_epochs,
         )

@@ -31,7 +31,7 @@ class OneShot(Distilling):
     >>> import hansa as hs
     >>> from hansa.distillation import Distillation
     >>> data = hs.data.load("sklearn:iris", standardize="global").partition(hs.data.IID(), parties=3)
-    >>> plan = hs.Plan(OneShot(generated=500, distillation=Distillation(epochs=20)), hs.learners.MLP(epochs=20))
+    >>> plan = hs.Plan(OneShot(synthetic_examples=500, distillation=Distillation(epochs=20)), hs.learners.MLP(epochs=20))
     >>> hs.simulate(plan, data).raise_if_failed().metrics["test_accuracy"] > 0.8
     True
 
@@ -45,4 +45,4 @@ class OneShot(Distilling):
 
     @property
     def method(self) -> Method:
-        return Method(self.distillation, self.generated, server_distils=True, learners=self.learners)
+        return Method(self.distillation, self.synthetic_examples, server_distils=True, learners=self.learners)

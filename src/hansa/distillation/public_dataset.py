@@ -35,7 +35,7 @@ def load_public_dataset(me: Party, generated: int) -> Array:
     public = me.data.public
     if public is None or not len(public):
         raise DataError(
-            f"'{me.name}' has no public examples: set public= in its data, or generated= in the plan to synthesize them"
+            f"'{me.name}' has no public examples: set public= in its data, or synthetic_examples= in the plan to synthesize them"
         )
     if len(local) and public.shape != local.shape:
         raise DataError(

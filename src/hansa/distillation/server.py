@@ -18,6 +18,7 @@ from hansa.aggregation.compression.soteria import Soteria
 from hansa.aggregation.robust import FedMGDA, FoolsGold
 from hansa.aggregation.statistics.exact_sum import is_noisy
 from hansa.config import validation
+from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.config.support import TRAINING_OPTIONS
 from hansa.core.learner import Learner, get_full_model, uses_dp_sgd
@@ -91,6 +92,7 @@ class AverageScores(Message, frozen=True):
     agreement: bytes = b""
 
 
+@accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
 class Distilling(Protocol):
     """Base class of the protocols that exchange logits on a public dataset.
@@ -100,14 +102,14 @@ class Distilling(Protocol):
 
     Args:
         distillation: the settings of distillation.
-        generated: the number of synthetic public examples to draw from a standard normal distribution, which suits
+        synthetic_examples: the number of synthetic public examples to draw from a standard normal distribution, which suits
             standardized features; 0 if every party holds the same real dataset.
         deadline: the round timeout in seconds, after which the round continues with the logits received.
         quorum: the minimum fraction of clients that must contribute, in (0, 1].
     """
 
     distillation: Distillation = field(default_factory=Distillation)
-    generated: int = 0
+    synthetic_examples: int = 0
     deadline: float = 600.0
     quorum: float = 0.5
 
@@ -124,7 +126,7 @@ class Distilling(Protocol):
     def __post_init__(self) -> None:
         coerce_fields(self)
         name = type(self).__name__
-        validation.count(f"{name}.generated", self.generated, least=0)
+        validation.count(f"{name}.generated", self.synthetic_examples, least=0)
         validation.positive(f"{name}.deadline", self.deadline)
         validation.in_unit(f"{name}.quorum", self.quorum, zero=False)
 
@@ -145,7 +147,7 @@ class Distilling(Protocol):
 
         if uses_dp_sgd(learner) and method.first_epochs is not None:
             raise ConfigError(
-                f"{name}: the accountant for 'private' assumes the learner's own epochs; remove first_epochs"
+                f"{name}: the accountant for 'private' assumes the learner's own epochs; remove pretrain_epochs"
             )
         if any(isinstance(stage, FoolsGold) for stage in stages(aggregation)):
             raise ConfigError(

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Protocol, final, runtime
 import numpy as np
 import numpy.typing as npt
 
+from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.core.examples import Examples
 from hansa.core.learner import (
@@ -60,6 +61,7 @@ class Head(
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
 class Pretrained:
     """Train a small head on the features of a frozen, pretrained network.
@@ -81,7 +83,7 @@ class Pretrained:
             (3, height, width) or (height, width), as bytes or floats in [0, 1], which it resizes. Alternatively a
             module, a module factory or its import path ``"package.module:Name"``; the features are then its output.
         head: the head's learner: ``Softmax``, ``Linear``, ``MLP`` or ``Torch``.
-        private: DP-SGD settings for the head; by default the head's own, which are moved here. The base then runs
+        dp_sgd: DP-SGD settings for the head; by default the head's own, which are moved here. The base then runs
             on one example at a time, so that no example affects the features of another.
         device: the base's device: ``"cpu"``, ``"cuda"``, or ``"auto"`` for a GPU if available.
 
@@ -91,7 +93,7 @@ class Pretrained:
 
     base: str | Callable[..., Any]
     head: Learner = field(default_factory=Softmax)
-    private: DPSGDConfig | None = None
+    dp_sgd: DPSGDConfig | None = None
     device: str = "cpu"
     trained: Head = field(init=False, repr=False, compare=False)
     """The head with the DP-SGD settings applied."""
@@ -104,9 +106,9 @@ class Pretrained:
             raise ConfigError(f"Pretrained.head must be Softmax, Linear, MLP or Torch, not {type(self.head).__name__}")
 
         head: Any = self.head
-        object.__setattr__(self, "private", self.private or head.private)
+        object.__setattr__(self, "dp_sgd", self.dp_sgd or head.private)
         object.__setattr__(self, "head", replace(head, private=None))
-        object.__setattr__(self, "trained", replace(head, private=self.private))
+        object.__setattr__(self, "trained", replace(head, private=self.dp_sgd))
 
     def features(self, x: Array) -> Array:
         """Return the features of examples ``x`` (n, ...): shape (n, width), float32.
@@ -259,15 +261,13 @@ class Pretrained:
         except ModuleNotFoundError as error:
             raise MissingExtra("Pretrained", "torch") from error
         return frozen(
-            self.base, shape, resolve_device("Pretrained", self.device, required=False), self.private is not None
+            self.base, shape, resolve_device("Pretrained", self.device, required=False), self.dp_sgd is not None
         )
 
     def _cached_features(self, x: Array, rows: npt.NDArray[np.integer] | None) -> Array:
         """Return the feature cache of ``x``, with ``rows`` computed (None: all)."""
         base = self._base(x.shape[1:])
-        return _get_cache(x, (self.base, self.device, self.private is not None), base.width).fill(
-            x, rows, base.features
-        )
+        return _get_cache(x, (self.base, self.device, self.dp_sgd is not None), base.width).fill(x, rows, base.features)
 
 
 @final

@@ -90,7 +90,7 @@ class XGBoost(LibraryTrees):
     >>> x = np.random.default_rng(0).normal(size=(300, 2)).astype(np.float32)
     >>> import hansa as hs
     >>> data = hs.data.arrays(x, (x.sum(axis=1) > 0).astype(int)).partition(hs.data.IID(), parties=3)
-    >>> run = hs.simulate(hs.Plan(hs.Boosting(rounds=5, bagging=True, shown=True), learner), data)
+    >>> run = hs.simulate(hs.Plan(hs.Boosting(rounds=5, bagging=True, reveal_histograms=True), learner), data)
     >>> run.metrics["test_accuracy"] > 0.8, run.model().num_boosted_rounds()
     (True, 16)
 
@@ -124,7 +124,7 @@ class XGBoost(LibraryTrees):
         bins = model.bins.count
         outputs = len(model.start)
         if not len(y):
-            return [make_leaf(bins)] * (outputs * form.forest)
+            return [make_leaf(bins)] * (outputs * form.num_parallel_tree)
 
         positive_weight = self._get_number(1.0, "scale_pos_weight")
         gradient, hessian, unit = compute_gradients(model.loss, scores, y, weights, positive_weight)
@@ -156,7 +156,7 @@ class XGBoost(LibraryTrees):
         # XGBoost groups its trees by class; interleave them.
         order = np.arange(len(trees)).reshape(outputs, -1).T.ravel()
         parsed = [_parse_tree(trees[index], bins) for index in order.tolist()]
-        rate = self._get_number(0.3, "eta", "learning_rate") / form.forest
+        rate = self._get_number(0.3, "eta", "learning_rate") / form.num_parallel_tree
 
         return finish_trees(
             trees=parsed,

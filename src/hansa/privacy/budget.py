@@ -119,7 +119,9 @@ class Privacy(Budget):
         if not any(isinstance(event, Correlated) for event in _list_noise_events(aggregation)):
             protocol = _choose_sampling(protocol, aggregation, population or 0)
         if not has_noise:
-            aggregation = _add_calibrated_noise(budget, aggregation, protocol.terms(), plan.published_only)
+            aggregation = _add_calibrated_noise(
+                budget, aggregation, protocol.terms(), plan.published_constructions_only
+            )
 
         allowance = _fit_rounds(budget, aggregation, protocol.terms())
         return {"privacy": budget, "protocol": protocol.within(allowance), "aggregation": aggregation}
@@ -256,7 +258,7 @@ def _choose_sampling(protocol: Protocol, aggregation: Aggregation[Any, Any], pop
     terms = protocol.terms()
     if terms.drawing != "uniform" or (terms.cohort or population) >= population:
         return protocol
-    sampling = registry.find("samplings", "turns" if aggregation.hides else "poisson")()
+    sampling = registry.find("samplings", "round_robin" if aggregation.hides else "poisson")()
     return replace(protocol, sampling=sampling)  # type: ignore[type-var]
 
 
@@ -298,7 +300,7 @@ def _make_rdp_skellam(multiplier: float) -> Mechanism:
 @lru_cache(maxsize=256)
 def _make_blt_factory(separation: int) -> Callable[[float], Mechanism]:
     """Return a factory, from noise multiplier to stage, of BLT-correlated noise for this minimum separation."""
-    return partial(registry.find("stages", "correlated_gaussian"), correlation=BLT(separation))
+    return partial(registry.find("stages", "dp_ftrl"), correlation=BLT(separation))
 
 
 @lru_cache(maxsize=256)

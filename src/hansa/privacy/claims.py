@@ -77,7 +77,9 @@ def needs_client_metrics(plan: Plan) -> bool:
     evaluation = getattr(plan.protocol, "evaluation", None)
     if evaluation is None:
         return plan.protocol.allowance is None
-    return bool(evaluation.unseen or (evaluation.parties and (evaluation.parties_every or evaluation.compare)))
+    return bool(
+        evaluation.held_out_clients or (evaluation.parties and (evaluation.parties_every or evaluation.compare))
+    )
 
 
 def _list_metric_exclusions(plan: Plan) -> tuple[str, ...]:
@@ -215,7 +217,7 @@ def _list_example_claims(plan: Plan, terms: Terms, sizes: Collection[int]) -> li
     )
     if isinstance(learner, SupportsDP) and isinstance(learner.private, DPSGDConfig):
         multiplier = None if learner.private.budget else learner.private.noise_multiplier
-        claim = structs.replace(claim, noise_multiplier=multiplier, clip_norm=learner.private.bound)
+        claim = structs.replace(claim, noise_multiplier=multiplier, clip_norm=learner.private.max_grad_norm)
 
     if allowance is not None and allowance.release is None:
         note = "each party calibrates its noise to its number of examples"

@@ -29,6 +29,7 @@ from typing import Final, final
 
 import numpy as np
 
+from hansa.config.aliases import accepts_former_spellings
 from hansa.core.privacy.events import Correlation, Floats
 from hansa.errors import ConfigError
 
@@ -142,24 +143,25 @@ class Banded(Toeplitz):
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True)
 class BLT(Toeplitz):
     """A buffered linear Toeplitz (BLT) matrix: four geometric series that approximate the prefix-sum matrix's square root.
 
     The state is four model-sized buffers, however many rounds are correlated. The parameters are in closed form. If
-    ``reach`` equals the run's minimum separation, the prefix-sum error is within 7 % of a BLT optimized for the run.
+    ``min_separation`` equals the run's minimum separation, the prefix-sum error is within 7 % of a BLT optimized for the run.
 
     Args:
-        reach: the number of rounds over which noise cancels; ideally the minimum separation.
+        min_separation: the number of rounds over which noise cancels; ideally the minimum separation.
     """
 
-    reach: int
+    min_separation: int
 
     def __post_init__(self) -> None:
-        _require_positive("buffered", "reach", self.reach)
+        _require_positive("blt", "min_separation", self.min_separation)
 
     def __str__(self) -> str:
-        return f"a BLT matrix over {self.reach} rounds"
+        return f"a BLT matrix over {self.min_separation} rounds"
 
     def weights(self, rounds: int) -> Floats:
         decays, scales = self._buffer_parameters()
@@ -182,7 +184,7 @@ class BLT(Toeplitz):
         The coefficients of the square root are the moments of the arcsine distribution. Each buffer takes the
         probability mass around its decay.
         """
-        logits = np.linspace(math.log(self.reach) + _MAX_LOGIT_OFFSET, 0.0, _BUFFERS)
+        logits = np.linspace(math.log(self.min_separation) + _MAX_LOGIT_OFFSET, 0.0, _BUFFERS)
         decays = 1 / (1 + np.exp(-logits))
         edges = 1 / (1 + np.exp(-(logits[1:] + logits[:-1]) / 2))
         cdf = np.concatenate([[1.0], 2 / math.pi * np.arcsin(np.sqrt(edges)), [0.0]])

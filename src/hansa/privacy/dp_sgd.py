@@ -22,6 +22,7 @@ from typing import Final, TypeAlias, final
 import numpy as np
 import numpy.typing as npt
 
+from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.core.examples import Examples
 from hansa.core.learner import LocalWork
@@ -55,6 +56,7 @@ class ExampleBudget:
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True, slots=True)
 class DPSGDConfig:
     """Settings of DP-SGD, which clips per-example gradients and adds Gaussian noise at each local step.
@@ -69,13 +71,13 @@ class DPSGDConfig:
     treat each row by itself; see :mod:`hansa.data.neighbours`.
 
     >>> from hansa.learners import Softmax
-    >>> learner = Softmax(batch_size=20, private=DPSGDConfig(noise_multiplier=1.1))
+    >>> learner = Softmax(batch_size=20, dp_sgd=DPSGDConfig(noise_multiplier=1.1))
     >>> print(learner.release(examples=200))
     10 DP-SGD steps with noise multiplier 1.1, on Poisson-sampled batches at rate 0.1
 
     Args:
-        noise_multiplier: the standard deviation of the noise on a batch's gradient sum, divided by ``bound``; positive.
-        bound: the L2 clip norm of each per-example gradient.
+        noise_multiplier: the standard deviation of the noise on a batch's gradient sum, divided by ``max_grad_norm``; positive.
+        max_grad_norm: the L2 clip norm of each per-example gradient.
         budget: instead of ``noise_multiplier``, a budget to which each party calibrates its noise. A plan's
             ``[privacy]`` table sets it.
 
@@ -84,17 +86,19 @@ class DPSGDConfig:
     """
 
     noise_multiplier: float | None = None
-    bound: float = 1.0
+    max_grad_norm: float = 1.0
     budget: ExampleBudget | None = None
 
     def __post_init__(self) -> None:
         coerce_fields(self)
-        for name, value in (("noise_multiplier", self.noise_multiplier), ("bound", self.bound)):
+        for name, value in (("noise_multiplier", self.noise_multiplier), ("max_grad_norm", self.max_grad_norm)):
             if value is not None and not 0 < value < math.inf:
                 raise ConfigError(f"DPSGDConfig.{name} must be a positive number, not {value}")
 
-        if self.bound < _MIN_CLIP_NORM:
-            raise ConfigError(f"DPSGDConfig.bound must be at least {_MIN_CLIP_NORM:g}, not {self.bound}")
+        if self.max_grad_norm < _MIN_CLIP_NORM:
+            raise ConfigError(
+                f"DPSGDConfig.max_grad_norm must be at least {_MIN_CLIP_NORM:g}, not {self.max_grad_norm}"
+            )
         if self.noise_multiplier is not None and self.budget is not None:
             raise ConfigError(
                 "DPSGDConfig.noise_multiplier and a privacy budget both set the noise; remove noise_multiplier"
@@ -154,7 +158,7 @@ class PrivateSteps:
         from hansa.crypto.primitives.prg import subkey
         from hansa.privacy.secure_sampling import add_gaussian_noise
 
-        stddev = self.release.multiplier * self.privacy.bound
+        stddev = self.release.multiplier * self.privacy.max_grad_norm
         gradient = add_gaussian_noise(total, stddev, subkey(key, "noise", step))
         gradient /= min(self.batch_size, self.examples)
         return gradient
@@ -186,7 +190,7 @@ def require_noise(privacy: DPSGDConfig | None) -> None:
         return
     if privacy.noise_multiplier is None and privacy.budget is None:
         raise ConfigError(
-            "private has no noise; set its noise_multiplier, or give the plan a [privacy] table with unit = 'example'"
+            "dp_sgd has no noise; set its noise_multiplier, or give the plan a [privacy] table with unit = 'example'"
         )
 
     try:
@@ -212,18 +216,18 @@ def training_key(name: str, start: Array, data: Examples, work: LocalWork, rng: 
     """
     if work.trains is not None:
         raise ConfigError(
-            f"{name}.private clips the gradient of the whole model, but this algorithm trains some tensors only"
+            f"{name}.dp_sgd clips the gradient of the whole model, but this algorithm trains some tensors only"
         )
     if work.steps is not None or work.epochs is not None or work.full_batch:
         raise ConfigError(
-            f"{name}.private counts the learner's own steps, but this algorithm sets others; use FedAvg, with the learner's epochs"
+            f"{name}.dp_sgd counts the learner's own steps, but this algorithm sets others; use FedAvg, with the learner's epochs"
             " and batch_size"
         )
     if data.weights is not None:
-        raise ConfigError(f"{name}.private does not support example weights; remove the weights")
+        raise ConfigError(f"{name}.dp_sgd does not support example weights; remove the weights")
     if not rng.secret:
         raise ConfigError(
-            f"{name}.private needs a secret key, because the holder of a public one can subtract the noise; take it from hansa.core.party.fit_key"
+            f"{name}.dp_sgd needs a secret key, because the holder of a public one can subtract the noise; take it from hansa.core.party.fit_key"
         )
 
     hasher = blake2b(f"{work.round}/{work.proximal!r}/{work.learning_rate!r}".encode(), digest_size=32, key=rng.digest)
@@ -251,5 +255,5 @@ def refuse_private(name: str, privacy: DPSGDConfig | None) -> None:
     """
     if privacy is not None:
         raise ConfigError(
-            f"{name}.private adds noise only during local training, but this algorithm needs gradients; use FedAvg"
+            f"{name}.dp_sgd adds noise only during local training, but this algorithm needs gradients; use FedAvg"
         )

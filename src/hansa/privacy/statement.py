@@ -15,6 +15,8 @@ import msgspec
 from hansa._compat.statements import parse_claims
 from hansa.config import catalog, registry, schema
 from hansa.config.maturity import find_key_level
+from hansa.config.respell import to_standard
+from hansa.config.spellings import renames_of
 from hansa.core.learner import example_release, uses_dp_sgd
 from hansa.core.message import Message
 from hansa.core.params import Params
@@ -430,13 +432,13 @@ def _list_disclosures(plan: Plan) -> tuple[Disclosure, ...]:
 
 def _format_settings(stage: Any) -> dict[str, Any]:
     """Return a stage's settings for its ``effect`` template, with tables, nested stages and None as text."""
-    settings = {name: getattr(stage, name) for name in getattr(stage, "__dataclass_fields__", {})}
-    return {name: _format_value(value) for name, value in settings.items()}
+    names = [*getattr(stage, "__dataclass_fields__", {}), *renames_of(type(stage)).settings]
+    return {name: _format_value(getattr(stage, name)) for name in names}
 
 
 def _format_value(value: Any) -> Any:
     if isinstance(value, Stage):
-        table = schema.write(value)
+        table = to_standard({"rule": schema.write(value)})["rule"]
         del table["name"]
         return f"{schema.display_name(type(value))} ({_format_value(table)})"
 

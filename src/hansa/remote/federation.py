@@ -209,7 +209,7 @@ class Federation:
             query: a query of :mod:`hansa.analytics`.
             data: the name under which the nodes bind their dataset.
             aggregation: by default secure aggregation, so that the hub sees only totals.
-            row_noise, min_rows: as for :class:`~hansa.analytics.Analysis`.
+            record_level_dp, min_rows: as for :class:`~hansa.analytics.Analysis`.
             timeout, progress: as for :meth:`Job.wait`.
             options: as for :meth:`submit`, such as ``parties``.
 
@@ -219,7 +219,7 @@ class Federation:
         if not isinstance(query, Query):
             raise ConfigError(f"ask needs a query such as Statistics(columns=...), not {shown(query)}; submit a plan")
 
-        protocol = Analysis(query=query, row_noise=row_noise, min_rows=min_rows)
+        protocol = Analysis(query=query, record_level_dp=row_noise, min_rows=min_rows)
         plan = Plan(protocol, aggregation=aggregation or clip(1.0) | secure_sum(), name=type(query).__name__.lower())
         try:
             job = self.submit(plan, data, **options)

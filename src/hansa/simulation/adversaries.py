@@ -51,8 +51,10 @@ def apply_attacks(
     adversary = Adversary(plan, data)
     rounds = plan.protocol.terms().rounds
     for attack, names in zip(attacks, parties, strict=True):
-        if rounds is not None and attack.first > rounds:
-            raise ConfigError(f"{type(attack).__name__}: first={attack.first} is after the plan's last round, {rounds}")
+        if rounds is not None and attack.start_round > rounds:
+            raise ConfigError(
+                f"{type(attack).__name__}: first={attack.start_round} is after the plan's last round, {rounds}"
+            )
         attack.admit(adversary.cohort, estimate_corrupt_per_round(adversary.cohort, len(names), len(data)))
 
     poison = partial(
@@ -82,7 +84,7 @@ def _require_own_scores(attack: Attack, plan: Plan) -> None:
             " 'random_update' or 'label_flip'"
         )
 
-    if type(attack).poisoned is not Attack.poisoned and (attack.first > 1 or attack.last is not None):
+    if type(attack).poisoned is not Attack.poisoned and (attack.start_round > 1 or attack.end_round is not None):
         raise ConfigError(
             f"{name}: with {protocol} each party keeps its model, so data poisoning applies to all rounds or none; remove first and last"
         )
@@ -234,7 +236,7 @@ class Corruption(ClientStage[Update, Update]):
         root = Key.root(self.adversary.plan.seed).child("attack")
         size = count_attacked_coordinates(value, params)
 
-        active = [attack.first <= round <= (attack.last or round) for attack in self.attacks]
+        active = [attack.start_round <= round <= (attack.end_round or round) for attack in self.attacks]
         if any(
             name in parties and not is_active and type(attack).poisoned is not Attack.poisoned
             for attack, parties, is_active in zip(self.attacks, self.parties, active, strict=True)
@@ -245,7 +247,7 @@ class Corruption(ClientStage[Update, Update]):
             if name not in parties or not active[index]:
                 continue
 
-            known_parties = parties if attack.knows == "corrupt" else frozenset(self.adversary.data.names)
+            known_parties = parties if attack.knowledge == "corrupt" else frozenset(self.adversary.data.names)
             local_delta = value.delta.array
             common = root.child("common", index)
             cohort = self.adversary.cohort

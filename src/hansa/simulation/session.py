@@ -133,7 +133,7 @@ class Session:
         self.batch_trackers = [tracker for tracker in self.trackers if isinstance(tracker, BatchTracker)]
 
     def run(self, resume: bool) -> Run:
-        if not self.settings.on and "learner" in self.plan.protocol.uses:  # Ray's driver needs no GPU
+        if not self.settings.backend and "learner" in self.plan.protocol.uses:  # Ray's driver needs no GPU
             check_device(self.plan.learner)
         path = None if self.folder is None else self.folder.path
         with open_sites(self.plan, self.settings, path, resume) as sites:
@@ -168,10 +168,10 @@ class Session:
         detach = not ideal or any(role.continuous for role in roles.values())
 
         pool = None
-        obstacle = explain_unsafe_fork(learner) if settings.processes > 1 and not settings.on else ""
-        if list_programs(learner) and (settings.on or settings.processes > 1):
+        obstacle = explain_unsafe_fork(learner) if settings.processes > 1 and not settings.backend else ""
+        if list_programs(learner) and (settings.backend or settings.processes > 1):
             warnings.warn(_PROGRAMS_IN_TURN, RuntimeWarning, stacklevel=1)
-        elif settings.on or (settings.processes > 1 and not obstacle):
+        elif settings.backend or (settings.processes > 1 and not obstacle):
             pool = WorkerPool(_start_workers(settings, require_batch_learner(learner), data, self.params), self.params)
         elif obstacle or settings.workers > 1:
             reason = f", but {obstacle}" if obstacle else ", which this platform lacks"
@@ -180,7 +180,7 @@ class Session:
         try:
             with limit_threads(threads):
                 # Ray's driver may lack the workers' GPUs and memory, so it never trains in their place.
-                placement = None if pool is None or settings.on else Placement()
+                placement = None if pool is None or settings.backend else Placement()
                 batching = Batching(
                     learner, pool, detach, self._on_batch if self.trackers else None, placement=placement
                 )
@@ -324,7 +324,7 @@ class Session:
     def _settings_to_record(self) -> dict[str, Any]:
         """Return the simulation settings to store in the run folder."""
         settings: dict[str, Any] = {
-            "workers": 0 if self.settings.on else self.settings.processes,
+            "workers": 0 if self.settings.backend else self.settings.processes,
             "faults": asdict(self.settings.faults),
         }
         if self.origin:
@@ -471,15 +471,15 @@ class Session:
 
 def _start_workers(settings: Simulation, learner: BatchLearner, data: FederatedData, params: Params) -> Workers:
     """Start the run's workers, locally or on Ray."""
-    if not settings.on:
+    if not settings.backend:
         return Processes(settings.processes, learner, data, params, settings.threads)
 
     try:
         from hansa.simulation.workers.ray import RayWorkers
     except ImportError as error:
-        raise MissingExtra(f"simulation: on = {settings.on!r}", "ray") from error
+        raise MissingExtra(f"simulation: on = {settings.backend!r}", "ray") from error
 
-    address = settings.on.removeprefix("ray").removeprefix(":")
+    address = settings.backend.removeprefix("ray").removeprefix(":")
     count = settings.workers
     return RayWorkers(address, count if count > 1 else 0, learner, data, params, settings.threads, settings.gpus)
 

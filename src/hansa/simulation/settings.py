@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Final, Literal
 
 from hansa.attacks.poisoning import Attack
+from hansa.config.aliases import accepts_former_spellings
 from hansa.config.programs import read_program
 from hansa.config.schema import ASIDE
 from hansa.config.settings import coerce_fields
@@ -16,6 +17,7 @@ from hansa.errors import ConfigError
 from hansa.simulation.engine.network import Devices, FaultPlan
 
 
+@accepts_former_spellings
 @dataclass(frozen=True)
 class Simulation:
     """The settings of a simulation.
@@ -23,7 +25,7 @@ class Simulation:
     Args:
         workers: number of training processes; 1 runs everything in this process, 0 starts one per core. Results do not
             depend on it.
-        on: where workers run: empty for this machine, ``"ray"`` for a local Ray instance started for the run, or
+        backend: where workers run: empty for this machine, ``"ray"`` for a local Ray instance started for the run, or
             ``"ray:ADDRESS"`` for a running cluster (``"ray:auto"`` for this machine's cluster). On Ray, a ``workers``
             value of 0 or 1 starts one worker per CPU.
         gpus: the fraction of a GPU per Ray worker; 0.25 puts four workers on one GPU.
@@ -48,7 +50,7 @@ class Simulation:
     """
 
     workers: int = 1
-    on: str = ""
+    backend: str = ""
     gpus: float = 0.0
     threads: int = 1
     faults: FaultPlan = field(default_factory=FaultPlan)
@@ -72,12 +74,12 @@ class Simulation:
         if self.workers < 0:
             raise ConfigError(f"simulation: workers must be 0 (one per core) or more, not {self.workers}")
 
-        kind, _, address = self.on.partition(":")
-        if self.on not in ("", "ray") and (kind != "ray" or not address):
-            raise ConfigError(f"simulation: on must be 'ray' or 'ray:ADDRESS', not {self.on!r}")
+        kind, _, address = self.backend.partition(":")
+        if self.backend not in ("", "ray") and (kind != "ray" or not address):
+            raise ConfigError(f"simulation: on must be 'ray' or 'ray:ADDRESS', not {self.backend!r}")
         if not 0 <= self.gpus < float("inf"):
             raise ConfigError(f"simulation: gpus must be 0 or more, not {self.gpus}")
-        if self.gpus and not self.on:
+        if self.gpus and not self.backend:
             raise ConfigError("simulation: gpus is for workers on Ray; add on = 'ray', or remove gpus")
         if self.threads < 1:
             raise ConfigError(f"simulation: threads must be at least 1, not {self.threads}")

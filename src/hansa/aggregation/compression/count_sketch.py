@@ -26,6 +26,7 @@ import numpy as np
 
 from hansa.aggregation.clipping import clip_update
 from hansa.aggregation.compression.error_feedback import split_update, unwrap_update
+from hansa.config.aliases import accepts_former_spellings, accepts_spellings_of
 from hansa.config.settings import coerce_fields
 from hansa.core.pipeline import Projection, StageContext
 from hansa.core.privacy.threat_model import ThreatModel
@@ -49,18 +50,19 @@ _MIN_USEFUL_LENGTH: Final = 100
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True)
 class CountSketch(Projection[V]):
     """A Count Sketch of each update (FetchSGD). See :func:`count_sketch`."""
 
-    share: float
+    fraction: float
     keep: float = 0.05
     rows: int = 1
     seed: int = 0
 
     needs: ClassVar[str] = "it sketches an individual party's update"
     effect: ClassVar[str] = (
-        "each update is sent as a Count Sketch of {share:g} times its size; the server applies the top {keep:g} fraction"
+        "each update is sent as a Count Sketch of {fraction:g} times its size; the server applies the top {keep:g} fraction"
         " of the mean's coordinates and accumulates the rest for the next round"
     )
     linear: ClassVar[bool] = False
@@ -79,7 +81,7 @@ class CountSketch(Projection[V]):
 
     def __post_init__(self) -> None:
         coerce_fields(self)
-        for name, share in (("share", self.share), ("keep", self.keep)):
+        for name, share in (("fraction", self.fraction), ("keep", self.keep)):
             if not 0 < share <= 1:
                 raise ConfigError(f"count_sketch: {name} must be above 0 and at most 1, not {share}")
 
@@ -93,7 +95,7 @@ class CountSketch(Projection[V]):
         return before
 
     def length(self, size: int) -> int:
-        return self.rows * math.ceil(share_of(size, self.share) / self.rows)
+        return self.rows * math.ceil(share_of(size, self.fraction) / self.rows)
 
     def on_client(self, value: V, turn: StageContext, memory: StageState) -> tuple[V, StageState]:
         vector, statistics = split_update(value, turn, NOTHING)
@@ -134,7 +136,8 @@ class CountSketch(Projection[V]):
             yield buckets.astype(np.int64), np.where(words & np.uint64(1), np.float32(1), np.float32(-1))
 
 
-def count_sketch(share: float, *, keep: float = 0.05, rows: int = 1, seed: int = 0) -> Projection[V]:
+@accepts_spellings_of(CountSketch)
+def count_sketch(fraction: float, *, keep: float = 0.05, rows: int = 1, seed: int = 0) -> Projection[V]:
     """Send a Count Sketch of each update, from which the server recovers the largest coordinates of the mean.
 
     *Guarantees*: the sketch is linear, so it can precede :func:`~hansa.aggregation.secure_sum`. The server adds the
@@ -148,14 +151,14 @@ def count_sketch(share: float, *, keep: float = 0.05, rows: int = 1, seed: int =
     >>> pipeline = hs.clip(1.0) | hs.count_sketch(0.2) | hs.secure_sum()
 
     Args:
-        share: the sketch size as a fraction of the number of coordinates, in (0, 1].
+        fraction: the sketch size as a fraction of the number of coordinates, in (0, 1].
         keep: the fraction of coordinates that the server applies per round. Recovery is reliable when it is below
-            ``share``.
+            ``fraction``.
         rows: the number of rows, odd; each coordinate is the median of their estimates. One row suits updates with
             coordinates of similar magnitude; five, as in the paper, find a few heavy hitters among millions.
         seed: the seed of the hashes and signs.
 
     Raises:
-        ConfigError: ``share``, ``keep`` or ``rows`` is out of range.
+        ConfigError: ``fraction``, ``keep`` or ``rows`` is out of range.
     """
-    return CountSketch(share, keep, rows, seed)
+    return CountSketch(fraction, keep, rows, seed)

@@ -19,6 +19,7 @@ import numpy as np
 
 from hansa.aggregation.clipping import clip_update
 from hansa.aggregation.compression.error_feedback import compute_residual, split_update, unwrap_update
+from hansa.config.aliases import accepts_former_spellings, accepts_spellings_of
 from hansa.config.settings import coerce_fields
 from hansa.core.pipeline import Projection, StageContext
 from hansa.core.privacy.threat_model import ThreatModel
@@ -37,43 +38,44 @@ V = TypeVar("V", Update, Bounded)
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True)
 class RandomK(Projection[V]):
     """Random-k sparsification with a mask shared by all parties. See :func:`random_k`."""
 
-    share: float
-    feedback: bool = False
+    fraction: float
+    error_feedback: bool = False
     seed: int = 0
 
     needs: ClassVar[str] = "it sparsifies an individual party's update"
     effect: ClassVar[str] = (
-        "only a random fraction {share:g} of the coordinates is sent, the same for every party and redrawn each round;"
+        "only a random fraction {fraction:g} of the coordinates is sent, the same for every party and redrawn each round;"
         " without error feedback they are rescaled, so a clip bound grows by a factor of 1 / share"
     )
 
     def __post_init__(self) -> None:
         coerce_fields(self)
-        if not 0 < self.share <= 1:
-            raise ConfigError(f"random_k: share must be above 0 and at most 1, not {self.share}")
+        if not 0 < self.fraction <= 1:
+            raise ConfigError(f"random_k: fraction must be above 0 and at most 1, not {self.fraction}")
 
     @property
     def remembers(self) -> bool:
         """Whether clients keep state between rounds."""
-        return self.feedback
+        return self.error_feedback
 
     def bound_after(self, before: float | None) -> float | None:
         """Return the L2 bound on the output, given that on the input."""
-        if before is None or self.feedback:
+        if before is None or self.error_feedback:
             return before
-        return before * math.ceil(1 / self.share)
+        return before * math.ceil(1 / self.fraction)
 
     def length(self, size: int) -> int:
-        return share_of(size, self.share)
+        return share_of(size, self.fraction)
 
     def on_client(self, value: V, turn: StageContext, memory: StageState) -> tuple[V, StageState]:
         vector, statistics = split_update(value, turn, memory)
         indices, segment_lengths = self._sample_indices(vector.size, turn.occasion.round)
-        values = vector[indices] if self.feedback else vector[indices] * segment_lengths.astype(vector.dtype)
+        values = vector[indices] if self.error_feedback else vector[indices] * segment_lengths.astype(vector.dtype)
         update = unwrap_update(value)
 
         result: Any = Update(Tensor(np.concatenate([values, statistics])), update.weight, update.scalars)
@@ -82,7 +84,7 @@ class RandomK(Projection[V]):
             assert bound is not None
             result = clip_update(result, bound, statistics.size)
 
-        if not self.feedback:
+        if not self.error_feedback:
             return result, NOTHING
 
         sent = np.zeros_like(vector)
@@ -106,7 +108,8 @@ class RandomK(Projection[V]):
         return ends[:-1] + offsets.astype(np.int64), lengths
 
 
-def random_k(share: float, *, feedback: bool = False, seed: int = 0) -> Projection[V]:
+@accepts_spellings_of(RandomK)
+def random_k(fraction: float, *, error_feedback: bool = False, seed: int = 0) -> Projection[V]:
     """Send a random subset of the coordinates, shared by all parties and redrawn each round.
 
     *Guarantees*: the indices depend only on the seed and the round, so only values are sent. The map is linear, so it
@@ -114,26 +117,26 @@ def random_k(share: float, *, feedback: bool = False, seed: int = 0) -> Projecti
     uncompressed.
 
     ============  =====================================================  ==================================
-    ``feedback``  unsent coordinates                                     a preceding clip bound
+    ``error_feedback``  unsent coordinates                                     a preceding clip bound
     ============  =====================================================  ==================================
     ``False``     dropped; the sent ones are scaled by ``1 / share``,    grows by ``1 / share``, and so
                   so the mean is unbiased                                does any DP noise that follows
     ``True``      added to the party's next update                       holds
     ============  =====================================================  ==================================
 
-    Without error feedback the model usually converges faster, and clients are stateless. A small ``share`` with large
-    steps can diverge; in that case set ``feedback``.
+    Without error feedback the model usually converges faster, and clients are stateless. A small ``fraction`` with large
+    steps can diverge; in that case set ``error_feedback``.
 
     >>> import hansa as hs
     >>> pipeline = hs.clip(1.0) | hs.random_k(0.1) | hs.secure_sum()
 
     Args:
-        share: the fraction of coordinates sent, in (0, 1]. One is drawn from every ``1 / share`` consecutive
+        fraction: the fraction of coordinates sent, in (0, 1]. One is drawn from every ``1 / share`` consecutive
             coordinates.
-        feedback: whether to use error feedback.
+        error_feedback: whether to use error feedback.
         seed: the seed of the masks.
 
     Raises:
-        ConfigError: ``share`` is out of range.
+        ConfigError: ``fraction`` is out of range.
     """
-    return RandomK(share, feedback, seed)
+    return RandomK(fraction, error_feedback, seed)

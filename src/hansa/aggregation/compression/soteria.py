@@ -19,6 +19,7 @@ from typing import ClassVar, Final, final
 import numpy as np
 
 from hansa.aggregation.compression.error_feedback import split_update
+from hansa.config.aliases import accepts_former_spellings, accepts_spellings_of
 from hansa.config.settings import coerce_fields
 from hansa.core.model.layers import LayerGroup
 from hansa.core.params import Layout
@@ -37,16 +38,17 @@ THREAT_MODEL: Final = ThreatModel(
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True)
 class Soteria(ClientStage[Update, Update]):
     """Soteria: prunes one dense layer of each update. See :func:`soteria`."""
 
-    share: float = 0.2
+    fraction: float = 0.2
     layer: str = ""
 
     needs: ClassVar[str] = "it prunes a tensor of a party's raw update, so it must come before all other stages"
     effect: ClassVar[str] = (
-        "each party zeroes the {share:.0%} of one dense layer's columns with the largest norms;"
+        "each party zeroes the {fraction:.0%} of one dense layer's columns with the largest norms;"
         " this gives no formal guarantee"
     )
 
@@ -54,8 +56,8 @@ class Soteria(ClientStage[Update, Update]):
 
     def __post_init__(self) -> None:
         coerce_fields(self)
-        if not 0 < self.share < 1:
-            raise ConfigError(f"soteria: share must lie between 0 and 1, not {self.share}")
+        if not 0 < self.fraction < 1:
+            raise ConfigError(f"soteria: fraction must lie between 0 and 1, not {self.fraction}")
 
     @property
     def layer_groups(self) -> tuple[LayerGroup, ...]:
@@ -77,7 +79,7 @@ class Soteria(ClientStage[Update, Update]):
             columns = columns.T
 
         squared_norms = np.square(columns, dtype=np.float64).sum(0)
-        columns[:, np.argsort(-squared_norms, kind="stable")[: share_of(len(squared_norms), self.share)]] = 0
+        columns[:, np.argsort(-squared_norms, kind="stable")[: share_of(len(squared_norms), self.fraction)]] = 0
         return Update(Tensor(pruned).cast(value.delta.dtype), value.weight, value.scalars), memory
 
 
@@ -93,18 +95,19 @@ def find_first_dense_layer(layout: Layout) -> str:
     raise ConfigError("soteria: the model has no dense layer with a bias; set 'layer' to the name of a weight matrix")
 
 
-def soteria(share: float = 0.2, layer: str = "") -> ClientStage[Update, Update]:
+@accepts_spellings_of(Soteria)
+def soteria(fraction: float = 0.2, layer: str = "") -> ClientStage[Update, Update]:
     """Zero the largest columns of one dense layer's update, to hinder gradient inversion (Soteria).
 
     Args:
-        share: the fraction of columns to prune, in (0, 1); rounded up. The paper prunes 0.8 of a late layer, but a
+        fraction: the fraction of columns to prune, in (0, 1); rounded up. The paper prunes 0.8 of a late layer, but a
             first layer barely learns at that rate.
         layer: the name of the layer's weight tensor; empty for the first dense layer.
 
     Raises:
-        ConfigError: ``share`` is out of range.
+        ConfigError: ``fraction`` is out of range.
 
     >>> import hansa as hs
     >>> pipeline = hs.soteria() | hs.mean()
     """
-    return Soteria(share, layer)
+    return Soteria(fraction, layer)

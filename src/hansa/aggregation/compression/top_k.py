@@ -24,6 +24,7 @@ from hansa.aggregation.compression.error_feedback import (
     read_part,
     split_update,
 )
+from hansa.config.aliases import accepts_former_spellings, accepts_spellings_of
 from hansa.config.settings import coerce_fields
 from hansa.core.pipeline import Codec, Expected, StageContext
 from hansa.core.privacy.threat_model import ThreatModel
@@ -43,25 +44,28 @@ _SEGMENT: Final = 65_536
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True)
 class TopK(Codec[V, Encoded[V]]):
     """Top-k sparsification with error feedback. See :func:`top_k`."""
 
-    share: float
+    fraction: float
 
     needs: ClassVar[str] = "it sparsifies an individual party's update"
-    effect: ClassVar[str] = "only the top {share:g} fraction of coordinates by magnitude is sent, with error feedback"
+    effect: ClassVar[str] = (
+        "only the top {fraction:g} fraction of coordinates by magnitude is sent, with error feedback"
+    )
     remembers: ClassVar[bool] = True
 
     @property
     def sparsifies(self) -> bool:
         """Whether most coordinates are 0, in positions that differ between clients."""
-        return self.share < 0.5
+        return self.fraction < 0.5
 
     def __post_init__(self) -> None:
         coerce_fields(self)
-        if not 0 < self.share <= 1:
-            raise ConfigError(f"top_k: share must be above 0 and at most 1, not {self.share}")
+        if not 0 < self.fraction <= 1:
+            raise ConfigError(f"top_k: fraction must be above 0 and at most 1, not {self.fraction}")
 
     def bound_after(self, before: float | None) -> float | None:
         """Return the L2 bound on the output, given that on the input."""
@@ -70,7 +74,7 @@ class TopK(Codec[V, Encoded[V]]):
     def on_client(self, value: V, turn: StageContext, memory: StageState) -> tuple[Encoded[V], StageState]:
         vector, statistics = split_update(value, turn, memory)
         clipped = clip_to_bound(vector, value)
-        k = share_of(vector.size, self.share)
+        k = share_of(vector.size, self.fraction)
         indices = np.sort(np.argpartition(np.abs(clipped), vector.size - k)[vector.size - k :])
         sent = np.zeros_like(vector)
         sent[indices] = clipped[indices]
@@ -84,7 +88,7 @@ class TopK(Codec[V, Encoded[V]]):
 
     def decode(self, parts: Mapping[str, Tensor], expected: Expected) -> Tensor:
         size = expected.trained
-        k = share_of(size, self.share)
+        k = share_of(size, self.fraction)
         values = read_part(parts, "values", dtype_of(expected.dtype), k)
         vector = np.zeros(size, values.dtype)
         vector[_decode_indices(parts, size, k)] = values
@@ -109,7 +113,8 @@ def _decode_indices(parts: Mapping[str, Tensor], size: int, count: int) -> Array
     return indices
 
 
-def top_k(share: float) -> Codec[V, Encoded[V]]:
+@accepts_spellings_of(TopK)
+def top_k(fraction: float) -> Codec[V, Encoded[V]]:
     """Send the largest-magnitude coordinates of each update, with error feedback.
 
     *Guarantees*: the sent values are exact, apart from rounding in 16-bit models. Nothing is lost: if the round counts,
@@ -131,9 +136,9 @@ def top_k(share: float) -> Codec[V, Encoded[V]]:
     >>> pipeline = hs.top_k(0.01) | hs.mean()
 
     Args:
-        share: the fraction of coordinates sent, in (0, 1].
+        fraction: the fraction of coordinates sent, in (0, 1].
 
     Raises:
-        ConfigError: ``share`` is out of range.
+        ConfigError: ``fraction`` is out of range.
     """
-    return TopK(share)
+    return TopK(fraction)

@@ -31,7 +31,7 @@ from hansa.errors import ConfigError
 from hansa.privacy.secure_sampling import add_noise_on_grid, normal
 
 THREAT_MODEL: Final = ThreatModel(
-    "Like ``gaussian``, ``correlated_gaussian`` trusts the server. The server's saved state contains the noise of"
+    "Like ``gaussian``, ``dp_ftrl`` trusts the server. The server's saved state contains the noise of"
     " earlier rounds: an attacker with that state and the models can recover the noiseless aggregates.",
     extends="hansa.aggregation.dp.gaussian",
 )
@@ -41,8 +41,8 @@ _ROUND: Final = "round"
 
 @final
 @dataclass(frozen=True)
-class CorrelatedGaussian(ServerStage[Mean[Bounded] | Mean[Encoded[Bounded]], Noised]):
-    """DP-FTRL: Gaussian noise on the aggregates, correlated across rounds. See :func:`correlated_gaussian`."""
+class DPFTRL(ServerStage[Mean[Bounded] | Mean[Encoded[Bounded]], Noised]):
+    """DP-FTRL: Gaussian noise on the aggregates, correlated across rounds. See :func:`dp_ftrl`."""
 
     noise_multiplier: float
     correlation: Correlation
@@ -54,7 +54,7 @@ class CorrelatedGaussian(ServerStage[Mean[Bounded] | Mean[Encoded[Bounded]], Noi
     )
 
     def __post_init__(self) -> None:
-        check_multiplier("correlated_gaussian", self.noise_multiplier)
+        check_multiplier("dp_ftrl", self.noise_multiplier)
 
     def guarantee(self) -> events.Correlated:
         """Return the privacy event of one release, before the plan's participation schedule is applied."""
@@ -63,16 +63,16 @@ class CorrelatedGaussian(ServerStage[Mean[Bounded] | Mean[Encoded[Bounded]], Noi
     def check(self, terms: Terms) -> None:
         if terms.drawing != "turns":
             raise ConfigError(
-                "correlated_gaussian: DP-FTRL needs a minimum separation between a client's participations;"
-                " set sampling = 'turns' with over_selection = 1, or use 'gaussian'"
+                "dp_ftrl: DP-FTRL needs a minimum separation between a client's participations;"
+                " set sampling = 'round_robin' with over_selection = 1, or use 'gaussian'"
             )
 
     def on_server(
         self, value: Mean[Bounded] | Mean[Encoded[Bounded]], turn: StageContext, memory: StageState
     ) -> tuple[Noised, StageState]:
-        require_bounded("correlated_gaussian", turn.occasion)
+        require_bounded("dp_ftrl", turn.occasion)
         if value.bound is None or value.share is None:
-            raise ConfigError("correlated_gaussian: this protocol does not declare its expected cohort size")
+            raise ConfigError("dp_ftrl: this protocol does not declare its expected cohort size")
 
         state = {name: tensor.array for name, tensor in memory.items()}
         last_round = int(state.pop(_ROUND, np.zeros(1))[0])
@@ -94,7 +94,7 @@ class CorrelatedGaussian(ServerStage[Mean[Bounded] | Mean[Encoded[Bounded]], Noi
         }
 
 
-def correlated_gaussian(
+def dp_ftrl(
     noise_multiplier: float, correlation: Correlation
 ) -> ServerStage[Mean[Bounded] | Mean[Encoded[Bounded]], Noised]:
     """Add Gaussian noise that is correlated across rounds and mostly cancels over time (DP-FTRL).
@@ -108,7 +108,7 @@ def correlated_gaussian(
 
     >>> import hansa as hs
     >>> from hansa.privacy import BLT
-    >>> pipeline = hs.clip(1.0) | hs.mean("uniform") | hs.correlated_gaussian(5.0, BLT(reach=20))
+    >>> pipeline = hs.clip(1.0) | hs.mean("uniform") | hs.dp_ftrl(5.0, BLT(min_separation=20))
 
     Args:
         noise_multiplier: the standard deviation of each round's fresh noise on the sum, divided by the clip norm.
@@ -118,4 +118,4 @@ def correlated_gaussian(
     Raises:
         ConfigError: ``noise_multiplier`` is not positive and finite.
     """
-    return CorrelatedGaussian(noise_multiplier, correlation)
+    return DPFTRL(noise_multiplier, correlation)

@@ -47,7 +47,7 @@ class RowNoise:
     def __post_init__(self) -> None:
         coerce_fields(self)
         if importlib.util.find_spec("cryptography") is None:
-            raise MissingExtra("row_noise", "privacy")
+            raise MissingExtra("record_level_dp", "privacy")
         validation.positive("RowNoise.epsilon", self.epsilon)
         validation.in_unit("RowNoise.delta", self.delta, zero=False, one=False)
 

@@ -5,7 +5,7 @@ than C / s, with a standard deviation of at most C / (2 s). Their sum is divided
 
     |error| < m C / (s W)        std(error) <= sqrt(m) C / (2 s W)
 
-W = m for uniform weights, and W = sum_i min(examples_i / most_examples, 1) otherwise.
+W = m for uniform weights, and W = sum_i min(examples_i / max_weight, 1) otherwise.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ _NEGLIGIBLE: Final = 1e-6
 """Noise below this fraction of the parameters is harmless even if the updates are smaller still, as at convergence."""
 
 
-def describe_rounding(bits: int, parties: int | None, most_examples: float | None, before: Sequence[Any]) -> str:
+def describe_rounding(bits: int, parties: int | None, max_weight: float | None, before: Sequence[Any]) -> str:
     """Return the bound on the rounding error for ``hansa explain``; empty if a noise stage does the rounding.
 
     Args:
-        bits, most_examples: the settings of the secure sum.
+        bits, max_weight: the settings of the secure sum.
         parties: the number of summands, if known.
         before: the pipeline's client stages.
     """
@@ -50,7 +50,7 @@ def describe_rounding(bits: int, parties: int | None, most_examples: float | Non
         f"{float(error):g}",
         *["the round's clip norm"] * adaptive,
         *["the number of parties"] * (not parties),
-        *[f"{most_examples or 0:g} / the mean of their capped example counts"] * (most_examples is not None),
+        *[f"{max_weight or 0:g} / the mean of their capped example counts"] * (max_weight is not None),
     ]
     compressed = "compressed " * any(isinstance(stage, Projection) for stage in before)
     mean = f"a {compressed}mean" + (f" over {parties} parties" if parties else "")
@@ -58,11 +58,11 @@ def describe_rounding(bits: int, parties: int | None, most_examples: float | Non
     return f"Fixed-point rounding changes each coordinate of {mean} by less than {' times '.join(factors)}"
 
 
-def describe_weights(most_examples: float | None) -> str:
+def describe_weights(max_weight: float | None) -> str:
     """Return how the clients' weights differ from those of ``mean()``."""
-    if most_examples is None:
+    if max_weight is None:
         return "all parties have equal weight, whereas mean() weights them by their number of examples"
-    return f"a party's weight is its number of examples capped at {most_examples:g}, whereas mean() has no cap"
+    return f"a party's weight is its number of examples capped at {max_weight:g}, whereas mean() has no cap"
 
 
 def note_coarse_rounding(
@@ -83,7 +83,7 @@ def note_coarse_rounding(
         return {}
 
     remedies = [
-        *["lower most_examples to the largest party's number of examples"] * (mean_weight < 0.1),
+        *["lower max_weight to the largest party's number of examples"] * (mean_weight < 0.1),
         f"lower the clip bound from {bound:g} towards the norm of an update",
         *["set bits = 32"] * (bits < 32),
     ]

@@ -41,6 +41,7 @@ from hansa.aggregation.secure.secure_sum_base import (
     check_roster,
 )
 from hansa.aggregation.secure.side_values import get_summed_layout
+from hansa.config.aliases import accepts_spellings_of
 from hansa.core.message import Message, encode
 from hansa.core.params import Layout
 from hansa.core.party import Party, broadcast
@@ -59,7 +60,7 @@ from hansa.crypto.secagg.thresholds import MIN_CLIENTS, count_corrupt, survivor_
 from hansa.errors import ConfigError, QuorumNotReached, RunError, SealError
 
 THREAT_MODEL: Final = ThreatModel(
-    "A malicious server that colludes with up to a fraction ``corrupt`` of the plan's cohort (at least one client),"
+    "A malicious server that colludes with up to a fraction ``max_colluding_fraction`` of the plan's cohort (at least one client),"
     " key holders or not, whichever roster it sends (:mod:`hansa.crypto.secagg.thresholds`). It learns who participated"
     " and the sum over the honest survivors: more than half of the roster's honest clients, and at least two. It may"
     " equivocate, but cannot collect enough signatures for two sums of one roster. If the quorum allows, it can split"
@@ -159,7 +160,7 @@ class EncryptedSum(SecureSumBase[S]):
     called: ClassVar[str] = "encrypted_sum"
     effect: ClassVar[str] = (
         "secure aggregation: the server adds encrypted updates and cannot decrypt an individual one, even if"
-        " {corrupt:.0%} of the cohort collude with it"
+        " {max_colluding_fraction:.0%} of the cohort collude with it"
     )
 
     def __post_init__(self) -> None:
@@ -193,10 +194,10 @@ class EncryptedSum(SecureSumBase[S]):
             )
 
         committee_size = min(cohort, self.key_holders or cohort)
-        if signature_quorum(committee_size, cohort, self.corrupt) > committee_size:
+        if signature_quorum(committee_size, cohort, self.max_colluding_fraction) > committee_size:
             raise ConfigError(
                 f"encrypted_sum: {committee_size} key holders among {cohort} clients could all collude; set key_holders ="
-                f" {count_corrupt(cohort, self.corrupt) + 1} or more"
+                f" {count_corrupt(cohort, self.max_colluding_fraction) + 1} or more"
             )
 
     async def take_part(
@@ -257,7 +258,7 @@ class EncryptedSum(SecureSumBase[S]):
 
     def fewest(self, holders: KeyHolders) -> int:
         """Return the minimum number of survivors, such that the sum includes more than half of the honest clients."""
-        return survivor_threshold(len(holders.parties), holders.cohort, self.corrupt)
+        return survivor_threshold(len(holders.parties), holders.cohort, self.max_colluding_fraction)
 
     @property
     def plain_bits(self) -> int:
@@ -279,7 +280,7 @@ class EncryptedSum(SecureSumBase[S]):
             sealing=tuple(keys.sealing),
             count=count,
             binding=binding,
-            corrupt=self.corrupt,
+            corrupt=self.max_colluding_fraction,
             cohort=max(occasion.cohort, len(keys.names)),
         )
 
@@ -353,19 +354,20 @@ def decrypt_sum(
     return EncodedInput(_join_words(limbs, stage.plain_bits), unpack_slots(plaintext[limbs.size :], stage.bits, size))
 
 
+@accepts_spellings_of(EncryptedSum)
 def encrypted_sum(
-    corrupt: float = 0.2,
+    max_colluding_fraction: float = 0.2,
     key_holders: int | None = None,
     *,
     bits: int = 32,
     security: Level = "128-bit",
     weights: Literal["uniform", "examples"] = "uniform",
-    most_examples: float | None = None,
+    max_weight: float | None = None,
 ) -> Aggregation[S, Mean[S]]:
     """Average the clients' updates under additively homomorphic encryption, with threshold decryption.
 
     *Guarantees*: those of :func:`~hansa.aggregation.secure_sum`. A malicious server that colludes with up to
-    ``corrupt`` of the plan's cohort learns only the sum of the other clients' updates. The sum is exact in fixed point.
+    ``max_colluding_fraction`` of the plan's cohort learns only the sum of the other clients' updates. The sum is exact in fixed point.
 
     Key holders may drop out down to the number in the table. Below it the round aborts with ``QuorumNotReached``; it
     never returns a wrong sum. A single holder that returns a wrong share is identified and excluded if another can
@@ -389,19 +391,19 @@ def encrypted_sum(
     >>> pipeline = hs.clip(1.0) | hs.encrypted_sum()
 
     Args:
-        corrupt: the fraction of the plan's cohort that may collude with the server; at least one client, unless 0.
+        max_colluding_fraction: the fraction of the plan's cohort that may collude with the server; at least one client, unless 0.
         key_holders: the size of the key committee; all clients by default. Its members are the first responders in
             invitation order.
         bits: the bits per coordinate: 16, 24 or 32.
         security: the security level per the Homomorphic Encryption Standard: ``"128-bit"``, ``"192-bit"`` or
             ``"256-bit"``.
         weights: ``"uniform"`` or ``"examples"``.
-        most_examples: with ``"examples"``, the cap on a client's example count.
+        max_weight: with ``"examples"``, the cap on a client's example count.
 
     Raises:
         ConfigError: the settings are inconsistent.
     """
-    return EncryptedSum(corrupt, bits, weights, most_examples, key_holders, security)
+    return EncryptedSum(max_colluding_fraction, bits, weights, max_weight, key_holders, security)
 
 
 @final

@@ -26,6 +26,7 @@ from hansa.aggregation.secure.secure_sum_base import (
     ServerRound,
     encode_weight,
 )
+from hansa.config.aliases import accepts_former_spellings, accepts_spellings_of
 from hansa.config.settings import coerce_fields
 from hansa.core.message import Message
 from hansa.core.party import Party
@@ -39,7 +40,7 @@ from hansa.crypto.secagg.thresholds import MIN_CLIENTS
 from hansa.errors import ConfigError, QuorumNotReached
 
 THREAT_MODEL: Final = ThreatModel(
-    "It holds within each group, where the server may collude with up to a fraction ``corrupt`` of the planned group"
+    "It holds within each group, where the server may collude with up to a fraction ``max_colluding_fraction`` of the planned group"
     " size, cohort / groups (at least one client). The server learns each group's sum, which reveals more about a"
     " client than the overall sum does, and differencing attacks across rounds still apply. The groups are determined"
     " by the names of all clients. No party chooses them during a run, and they are the same in every round and every"
@@ -51,20 +52,21 @@ THREAT_MODEL: Final = ThreatModel(
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True)
 class SecureGroups(Stage, Aggregation[Bounded, Mean[Update]]):
     """A robust rule over group means, each computed by secure aggregation. See :func:`secure_groups`."""
 
     rule: Tolerant[Any]
     groups: int
-    least: int = 5
-    corrupt: float = 0.2
+    min_group_size: int = 5
+    max_colluding_fraction: float = 0.2
     bits: int = 32
 
     needs: ClassVar[str] = "the server cannot check an update that it does not see, so each must be clipped first"
     effect: ClassVar[str] = (
-        "secure aggregation within {groups} fixed groups: the server learns the mean of each group, of at least {least}"
-        " clients, and no individual update, even if {corrupt:.0%} of the planned group size, cohort / groups (at least one"
+        "secure aggregation within {groups} fixed groups: the server learns the mean of each group, of at least {min_group_size}"
+        " clients, and no individual update, even if {max_colluding_fraction:.0%} of the planned group size, cohort / groups (at least one"
         " client), collude with it in each group. {rule} aggregates these means. One Byzantine update corrupts its"
         " group's mean, so byzantine is the number of Byzantine updates tolerated"
     )
@@ -75,9 +77,9 @@ class SecureGroups(Stage, Aggregation[Bounded, Mean[Update]]):
             raise ConfigError(
                 "secure_groups: rule must tolerate a stated number of Byzantine clients, as trimmed_mean does"
             )
-        if self.least < MIN_CLIENTS:
+        if self.min_group_size < MIN_CLIENTS:
             raise ConfigError(
-                f"secure_groups: least must be at least {MIN_CLIENTS}, not {self.least}: a smaller group reveals"
+                f"secure_groups: min_group_size must be at least {MIN_CLIENTS}, not {self.min_group_size}: a smaller group reveals"
                 " individual updates"
             )
         if self.groups < 1 or self.groups < (min_groups := self.rule.least(self.rule.faulty(self.groups))):
@@ -93,7 +95,7 @@ class SecureGroups(Stage, Aggregation[Bounded, Mean[Update]]):
 
     @property
     def _secagg(self) -> SecureSum[Bounded]:
-        return SecureSum(self.corrupt, self.bits)
+        return SecureSum(self.max_colluding_fraction, self.bits)
 
     @property
     def messages(self) -> tuple[type[Message], ...]:
@@ -126,15 +128,15 @@ class SecureGroups(Stage, Aggregation[Bounded, Mean[Update]]):
 
     def honest(self, contributions: int) -> int:
         """Return the minimum number of honest clients among ``contributions``."""
-        return self._secagg.honest(self.least)
+        return self._secagg.honest(self.min_group_size)
 
     def count_honest(self, occasion: RoundContext) -> int:
         """Return the minimum number of honest clients in this round's sum."""
-        return self._secagg.count_honest(replace(per_group(occasion, self.groups), quorum=self.least))
+        return self._secagg.count_honest(replace(per_group(occasion, self.groups), quorum=self.min_group_size))
 
     @property
     def group_size(self) -> int:
-        return self.least
+        return self.min_group_size
 
     def check(self, terms: Terms, *, before: Sequence[Any] = ()) -> None:
         if any(isinstance(stage, Adaptive) for stage in before):
@@ -143,10 +145,10 @@ class SecureGroups(Stage, Aggregation[Bounded, Mean[Update]]):
         cohort = terms.cohort if terms.named is None else len(terms.named)
         if cohort is None:
             return  # admit checks the number of parties
-        if cohort < self.groups * self.least:
+        if cohort < self.groups * self.min_group_size:
             raise ConfigError(
-                f"secure_groups: a cohort of {cohort} is too small for {self.groups} groups of {self.least};"
-                f" lower 'groups' to {cohort // self.least} or less, or raise the cohort"
+                f"secure_groups: a cohort of {cohort} is too small for {self.groups} groups of {self.min_group_size};"
+                f" lower 'groups' to {cohort // self.min_group_size} or less, or raise the cohort"
             )
 
         self._secagg.check(replace(terms, cohort=-(-cohort // self.groups), named=None), before=before)
@@ -154,12 +156,12 @@ class SecureGroups(Stage, Aggregation[Bounded, Mean[Update]]):
     @property
     def min_parties(self) -> int:
         """The number of parties that fill all groups."""
-        return self.groups * self.least
+        return self.groups * self.min_group_size
 
     def admit(self, parties: Sequence[str]) -> None:
         if len(parties) < self.min_parties:
             raise ConfigError(
-                f"secure_groups needs at least {self.min_parties} parties for {self.groups} groups of {self.least}, and"
+                f"secure_groups needs at least {self.min_parties} parties for {self.groups} groups of {self.min_group_size}, and"
                 f" the run has {len(parties)}; lower 'groups' or 'least', or add parties"
             )
 
@@ -173,7 +175,12 @@ class SecureGroups(Stage, Aggregation[Bounded, Mean[Update]]):
         local_group = next(group for group in split_role(me, me.name, self.groups) if me.name in group)
         with suppress(ExcusedFromRound):
             await self._secagg.join(
-                me, ClientInbox(me, to, occasion), per_group(occasion, self.groups), value, self.least, local_group
+                me,
+                ClientInbox(me, to, occasion),
+                per_group(occasion, self.groups),
+                value,
+                self.min_group_size,
+                local_group,
             )
 
         return NOTHING
@@ -189,7 +196,9 @@ class SecureGroups(Stage, Aggregation[Bounded, Mean[Update]]):
         gathering = steps.gathering
         round = steps.round
 
-        sums = await self._secagg.sums(steps, partial(split_roster, me, self.groups), self.least, groups=self.groups)
+        sums = await self._secagg.sums(
+            steps, partial(split_roster, me, self.groups), self.min_group_size, groups=self.groups
+        )
         means: dict[tuple[str, ...], Mean[Bounded]] = {}
         for names, total, max_summands in sums:
             if int(total.words[1]) != len(names) * encode_weight(1.0, max_summands):
@@ -229,15 +238,21 @@ class SecureGroups(Stage, Aggregation[Bounded, Mean[Update]]):
         return Collected(value, members, steps.refused, verdicts=client_verdicts, notes=steps.notes)
 
 
+@accepts_spellings_of(SecureGroups)
 def secure_groups(
-    rule: Aggregation[Any, Mean[Update]], groups: int, *, least: int = 5, corrupt: float = 0.2, bits: int = 32
+    rule: Aggregation[Any, Mean[Update]],
+    groups: int,
+    *,
+    min_group_size: int = 5,
+    max_colluding_fraction: float = 0.2,
+    bits: int = 32,
 ) -> Aggregation[Bounded, Mean[Update]]:
     """Apply a Byzantine-robust rule to group means, each computed by secure aggregation.
 
     *Guarantees*:
 
     - The server learns only each group's mean, with the guarantees of :func:`~hansa.aggregation.secure_sum` per group.
-      A client rejects a sum of fewer than ``least`` clients, or one that includes a client of another group.
+      A client rejects a sum of fewer than ``min_group_size`` clients, or one that includes a client of another group.
     - Up to ``byzantine`` Byzantine updates, however they are spread, affect the rule like that many Byzantine inputs. A
       group whose clients drop out or send malformed messages is excluded, and the round continues while the rule has
       enough groups and they hold the plan's quorum. One Byzantine client can cause this on purpose, so rounds can abort
@@ -250,8 +265,8 @@ def secure_groups(
         rule: a rule with a ``byzantine`` setting, such as :func:`trimmed_mean`; the setting counts corrupted groups.
         groups: the number of groups. A round needs ``groups * least`` clients plus a margin: 50% more with client
             sampling, which fills the groups unevenly.
-        least: the minimum number of clients in a group's sum, 3 or more.
-        corrupt: the fraction of the planned group size, cohort / groups, that may collude with the server; at least one
+        min_group_size: the minimum number of clients in a group's sum, 3 or more.
+        max_colluding_fraction: the fraction of the planned group size, cohort / groups, that may collude with the server; at least one
             client.
         bits: the bits sent per coordinate: 16, 24 or 32.
 
@@ -261,4 +276,4 @@ def secure_groups(
     >>> import hansa as hs
     >>> pipeline = hs.clip(1.0) | hs.secure_groups(hs.trimmed_mean(2), groups=5)
     """
-    return SecureGroups(rule, groups, least, corrupt, bits)  # type: ignore[arg-type]  # checked there
+    return SecureGroups(rule, groups, min_group_size, max_colluding_fraction, bits)  # type: ignore[arg-type]  # checked there

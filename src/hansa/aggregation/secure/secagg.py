@@ -55,6 +55,7 @@ from hansa.aggregation.secure.secure_sum_base import (
     check_roster,
 )
 from hansa.aggregation.secure.side_values import get_summed_layout
+from hansa.config.aliases import accepts_former_spellings, accepts_spellings_of
 from hansa.core.message import Message, encode
 from hansa.core.params import Layout
 from hansa.core.party import Party, broadcast
@@ -78,10 +79,10 @@ from hansa.crypto.secagg.thresholds import min_summands
 from hansa.errors import ConfigError, RunError, SealError
 
 THREAT_MODEL: Final = ThreatModel(
-    "A malicious server that colludes with up to a fraction ``corrupt`` of the plan's cohort (at least one client),"
+    "A malicious server that colludes with up to a fraction ``max_colluding_fraction`` of the plan's cohort (at least one client),"
     " whichever roster it sends (:mod:`hansa.crypto.secagg.thresholds`). It learns who participated and the sum over"
     " the honest survivors: more than half of the roster's honest clients, and at least two. A cohort above 2000 is"
-    " split into groups determined by the clients' names; the server learns each group's sum, and ``corrupt`` then"
+    " split into groups determined by the clients' names; the server learns each group's sum, and ``max_colluding_fraction`` then"
     " applies per group. The sparse graph, above 100 clients, assumes that the colluding clients are fixed before the"
     " roster. A client rejects a sum of fewer clients than the plan's quorum, unless cohorts have no fixed"
     " size. The server may equivocate and may modify, drop or inject messages: the clients then abort, or the masks do"
@@ -120,25 +121,26 @@ class GroupSum(NamedTuple):
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True)
 class SecureSum(SecureSumBase[S]):
     """Secure aggregation with pairwise masks (SecAgg). See :func:`secure_sum`."""
 
-    dropped: float = 0.1
+    dropout_rate: float = 0.1
     complete_graph: bool = field(default=False, kw_only=True)
 
     called: ClassVar[str] = "secure_sum"
     effect: ClassVar[str] = (
-        "secure aggregation: the server learns only the sum of the updates, even if {corrupt:.0%} of the cohort"
+        "secure aggregation: the server learns only the sum of the updates, even if {max_colluding_fraction:.0%} of the cohort"
         " collude with it"
     )
 
     def __post_init__(self) -> None:
         SecureSumBase.__post_init__(self)
-        if not 0 <= self.dropped < 1 or self.corrupt + 2 * self.dropped >= 1:
+        if not 0 <= self.dropout_rate < 1 or self.max_colluding_fraction + 2 * self.dropout_rate >= 1:
             raise ConfigError(
-                "secure_sum: corrupt + 2 * dropped must be below 1, or no threshold gives both privacy and dropout"
-                f" recovery; got corrupt = {self.corrupt} and dropped = {self.dropped}"
+                "secure_sum: max_colluding_fraction + 2 * dropout_rate must be below 1, or no threshold gives both privacy and dropout"
+                f" recovery; got max_colluding_fraction = {self.max_colluding_fraction} and dropout_rate = {self.dropout_rate}"
             )
 
     @property
@@ -196,7 +198,7 @@ class SecureSum(SecureSumBase[S]):
         """
         round = occasion.round
         to = answers.aggregator
-        least = max(least, min_summands(occasion.cohort, self.corrupt))
+        least = max(least, min_summands(occasion.cohort, self.max_colluding_fraction))
         secrets = Secrets(*(me.secret(name, round) for name in ("masking", "sealing", "own mask", "shares")))
         masking = public_key(secrets.masking)
         sealing = public_key(secrets.sealing)
@@ -283,7 +285,13 @@ class SecureSum(SecureSumBase[S]):
         binding = blake2b(occasion.binding() + encode(roster), digest_size=32, person=b"hansa.secure-sum").digest()
         keys = tuple(roster.masking), tuple(roster.sealing)
         return MaskingGroup(
-            tuple(roster.names), *keys, binding, self.corrupt, self.dropped, occasion.cohort, self.complete_graph
+            tuple(roster.names),
+            *keys,
+            binding,
+            self.max_colluding_fraction,
+            self.dropout_rate,
+            occasion.cohort,
+            self.complete_graph,
         )
 
     def _mask_input(
@@ -314,20 +322,21 @@ def _count_groups(cohort: int) -> int:
     return max(1, -(-cohort // MAX_GROUP_SIZE))
 
 
+@accepts_spellings_of(SecureSum)
 def secure_sum(
-    corrupt: float = 0.2,
-    dropped: float = 0.1,
+    max_colluding_fraction: float = 0.2,
+    dropout_rate: float = 0.1,
     *,
     bits: int = 32,
     weights: Literal["uniform", "examples"] = "uniform",
-    most_examples: float | None = None,
+    max_weight: float | None = None,
     complete_graph: bool = False,
 ) -> Aggregation[S, Mean[S]]:
     """Average the clients' updates by secure aggregation (SecAgg; Bonawitz et al., CCS 2017).
 
     *Guarantees*:
 
-    - A malicious server that colludes with up to ``corrupt`` of the plan's cohort learns only the sum of the other
+    - A malicious server that colludes with up to ``max_colluding_fraction`` of the plan's cohort learns only the sum of the other
       clients' updates in each round. The module's threat model has the exact terms, and what two rounds reveal jointly.
     - The sum is exact in fixed point: the mean differs from the plaintext mean by less than one LSB, which is
       ``bound * n / 2**(bits - 1)`` for n clients. Rounding is stochastic, so the mean is unbiased. ``hansa explain``
@@ -352,18 +361,18 @@ def secure_sum(
     >>> pipeline = hs.clip(1.0) | hs.secure_sum()
 
     Args:
-        corrupt: the fraction of the plan's cohort that may collude with the server; at least one client, unless 0.
-        dropped: the dropout rate to tolerate in rounds of more than 100 clients.
+        max_colluding_fraction: the fraction of the plan's cohort that may collude with the server; at least one client, unless 0.
+        dropout_rate: the dropout rate to tolerate in rounds of more than 100 clients.
         bits: the bits sent per coordinate of an update: 16, 24 or 32. Boosting's histograms always take 64.
         weights: ``"uniform"`` or ``"examples"``.
-        most_examples: with ``"examples"``, the cap on a client's example count.
+        max_weight: with ``"examples"``, the cap on a client's example count.
         complete_graph: mask with all other clients even above 100, as in the paper, instead of using Hansa's own
             sparse graph. Each client's work is then linear in the cohort size.
 
     Raises:
         ConfigError: the settings are inconsistent.
     """
-    return SecureSum(corrupt, bits, weights, most_examples, dropped, complete_graph=complete_graph)
+    return SecureSum(max_colluding_fraction, bits, weights, max_weight, dropout_rate, complete_graph=complete_graph)
 
 
 @final

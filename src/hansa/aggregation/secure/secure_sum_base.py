@@ -31,6 +31,7 @@ from hansa.aggregation.secure.side_values import (
     locate_statistics,
 )
 from hansa.aggregation.secure.update_encoding import decode_sums, encode_update
+from hansa.config.aliases import accepts_former_spellings
 from hansa.core.message import Message
 from hansa.core.params import Layout
 from hansa.core.party import Party, broadcast
@@ -81,21 +82,22 @@ class EncodedInput(NamedTuple):
     codes: Array
 
 
+@accepts_former_spellings
 @dataclass(frozen=True)
 class SecureSumBase(Stage, Aggregation[S, Mean[S]]):
     """Base class of the aggregators that compute a mean by secure aggregation.
 
     Args:
-        corrupt: the fraction of the plan's cohort that may collude with the server; at least one client, unless 0.
+        max_colluding_fraction: the fraction of the plan's cohort that may collude with the server; at least one client, unless 0.
         bits: the bit width of each coordinate of the sum: 16, 24 or 32.
         weights: ``"uniform"`` or ``"examples"``.
-        most_examples: with ``"examples"``, the cap on a client's example count.
+        max_weight: with ``"examples"``, the cap on a client's example count.
     """
 
-    corrupt: float = 0.2
+    max_colluding_fraction: float = 0.2
     bits: int = 32
     weights: Literal["uniform", "examples"] = "uniform"
-    most_examples: float | None = None
+    max_weight: float | None = None
 
     needs: ClassVar[str] = (
         "the server cannot check an update that it does not see, so each must be clipped first, and only the output of"
@@ -107,19 +109,21 @@ class SecureSumBase(Stage, Aggregation[S, Mean[S]]):
     """Whether running statistics are averaged, although no clip norm bounds them."""
 
     def __post_init__(self) -> None:
-        if not 0 <= self.corrupt < 1:
-            raise ConfigError(f"{self.called}: corrupt must be at least 0 and below 1, not {self.corrupt}")
+        if not 0 <= self.max_colluding_fraction < 1:
+            raise ConfigError(
+                f"{self.called}: max_colluding_fraction must be at least 0 and below 1, not {self.max_colluding_fraction}"
+            )
         if self.bits not in (16, 24, 32):
             raise ConfigError(f"{self.called}: bits must be 16, 24 or 32, not {self.bits}")
         if self.weights not in ("uniform", "examples"):
             raise ConfigError(f"{self.called}: weights must be 'uniform' or 'examples', not {self.weights!r}")
-        if (self.weights == "examples") != (self.most_examples is not None):
+        if (self.weights == "examples") != (self.max_weight is not None):
             raise ConfigError(
-                f"{self.called}: weights = 'examples' needs most_examples (the cap on a client's example count), and"
+                f"{self.called}: weights = 'examples' needs max_weight (the cap on a client's example count), and"
                 " weights = 'uniform' does not accept it"
             )
-        if self.most_examples is not None and not 0 < self.most_examples < math.inf:
-            raise ConfigError(f"{self.called}: most_examples must be a positive number, not {self.most_examples}")
+        if self.max_weight is not None and not 0 < self.max_weight < math.inf:
+            raise ConfigError(f"{self.called}: max_weight must be a positive number, not {self.max_weight}")
 
     @property
     def hides(self) -> bool:
@@ -152,15 +156,15 @@ class SecureSumBase(Stage, Aggregation[S, Mean[S]]):
 
     def honest(self, contributions: int) -> int:
         """Return the minimum number of honest clients among ``contributions``."""
-        return count_honest(contributions, contributions, self.corrupt)
+        return count_honest(contributions, contributions, self.max_colluding_fraction)
 
     def count_honest(self, occasion: RoundContext) -> int:
         """Return the minimum number of honest clients in this round's sum."""
-        return count_honest(occasion.quorum, occasion.cohort, self.corrupt)
+        return count_honest(occasion.quorum, occasion.cohort, self.max_colluding_fraction)
 
     def min_summands(self, occasion: RoundContext) -> int:
         """Return the minimum size of a sum that a client joins: the quorum, and enough for two honest updates."""
-        return max(occasion.quorum, min_summands(occasion.cohort, self.corrupt))
+        return max(occasion.quorum, min_summands(occasion.cohort, self.max_colluding_fraction))
 
     def summands(self, cohort: int) -> int:
         """Return the maximum number of clients in one sum, for a cohort of this size."""
@@ -200,11 +204,11 @@ class SecureSumBase(Stage, Aggregation[S, Mean[S]]):
     @property
     def weighting(self) -> str:
         """How the clients' weights differ from those of ``mean()``."""
-        return describe_weights(self.most_examples)
+        return describe_weights(self.max_weight)
 
     def describe_rounding(self, cohort: int | None, before: Sequence[Any]) -> str:
         """Return the bound on the rounding error of the mean, after the client stages ``before``."""
-        return describe_rounding(self.bits, cohort, self.most_examples, before)
+        return describe_rounding(self.bits, cohort, self.max_weight, before)
 
     @abstractmethod
     async def take_part(
@@ -250,7 +254,9 @@ class SecureSumBase(Stage, Aggregation[S, Mean[S]]):
             raise ConfigError(f"{self.called}: clipping does not bound the model's running statistics; keep them local")
 
         if not grouped:  # clients would reject a smaller sum
-            gathering = replace(gathering, quorum=max(gathering.quorum, min_summands(occasion.cohort, self.corrupt)))
+            gathering = replace(
+                gathering, quorum=max(gathering.quorum, min_summands(occasion.cohort, self.max_colluding_fraction))
+            )
 
         try:
             return await sum_up(ServerRound(me, gathering, occasion, min_size=self.min_summands(occasion)))
@@ -284,7 +290,7 @@ class SecureSumBase(Stage, Aggregation[S, Mean[S]]):
 
         update = value.update
         statistics = 0 if layout is None else layout.size - layout.trained
-        weight = 1.0 if self.most_examples is None else min(update.weight / self.most_examples, 1.0)
+        weight = 1.0 if self.max_weight is None else min(update.weight / self.max_weight, 1.0)
         codes = encode_update(update.delta, weight / value.bound, statistics, FixedPoint(self.bits, parties), rounding)
         side = encode_side_values(update, weight, scalars, layout, parties, rounding)
         header = np.array([1, encode_weight(weight, parties)], np.int64).astype("<u8")
@@ -345,7 +351,7 @@ class SecureSumBase(Stage, Aggregation[S, Mean[S]]):
 
         return Mean(
             delta=delta,
-            weight=weight * (self.most_examples or 1.0),
+            weight=weight * (self.max_weight or 1.0),
             count=count,
             scalars=scalars,
             bound=gathering.bound * norm_inflation,

@@ -26,6 +26,7 @@ import numpy as np
 from hansa.aggregation.secure.fixed_point import pack, unpack
 from hansa.aggregation.secure.secure_sum_base import ClientInbox, EncodedInput, M, S, SecureSumBase, ServerRound
 from hansa.aggregation.secure.side_values import get_summed_layout
+from hansa.config.aliases import accepts_spellings_of
 from hansa.core.message import Message
 from hansa.core.params import Layout
 from hansa.core.party import Party, broadcast
@@ -39,7 +40,7 @@ from hansa.crypto.secagg.thresholds import MIN_CLIENTS, count_corrupt
 from hansa.errors import ConfigError, DeadlineExpired, IdentityError, RunError, SealError
 
 THREAT_MODEL: Final = ThreatModel(
-    "One of the two servers is malicious and colludes with up to a fraction ``corrupt`` of the plan's cohort (at least"
+    "One of the two servers is malicious and colludes with up to a fraction ``max_colluding_fraction`` of the plan's cohort (at least"
     " one client). The first server learns the sum over the other clients and who participated. The second server"
     " learns who participated. **Together they can recover every update**, so they must be run by non-colluding"
     " operators. A federation rejects both on one machine, but cannot tell who owns two machines. The second server"
@@ -150,7 +151,7 @@ class TwoServerSum(SecureSumBase[S]):
     called: ClassVar[str] = "two_server_sum"
     effect: ClassVar[str] = (
         "secure aggregation: the server adds masked updates and second_server adds the masks. Neither sees an"
-        " individual update, even if {corrupt:.0%} of the cohort collude with it, but together they could see every one"
+        " individual update, even if {max_colluding_fraction:.0%} of the cohort collude with it, but together they could see every one"
     )
 
     @property
@@ -166,12 +167,12 @@ class TwoServerSum(SecureSumBase[S]):
     def honest(self, contributions: int) -> int:
         """Return the minimum number of honest clients among ``contributions``."""
         min_size = max(contributions, MIN_CLIENTS)
-        return min_size - count_corrupt(min_size, self.corrupt)
+        return min_size - count_corrupt(min_size, self.max_colluding_fraction)
 
     def count_honest(self, occasion: RoundContext) -> int:
         """Return the minimum number of honest clients in this round's sum."""
         min_size = self.min_summands(occasion)
-        return min_size - count_corrupt(max(min_size, occasion.cohort), self.corrupt)
+        return min_size - count_corrupt(max(min_size, occasion.cohort), self.max_colluding_fraction)
 
     def roles(self, protocol: Mapping[str, Role], contributor: str, collector: str) -> Mapping[str, Role]:
         senders = (contributor, SECOND)
@@ -335,12 +336,13 @@ def _check_query(me: Party, query: MaskQuery, contributors: Sequence[str]) -> No
             reject(f"'{name}' did not sign this key for this round and model")
 
 
+@accepts_spellings_of(TwoServerSum)
 def two_server_sum(
-    corrupt: float = 0.2,
+    max_colluding_fraction: float = 0.2,
     *,
     bits: int = 32,
     weights: Literal["uniform", "examples"] = "uniform",
-    most_examples: float | None = None,
+    max_weight: float | None = None,
 ) -> Aggregation[S, Mean[S]]:
     """Average the clients' updates by additive secret sharing between two non-colluding servers.
 
@@ -364,15 +366,15 @@ def two_server_sum(
     >>> pipeline = hs.clip(1.0) | hs.two_server_sum()
 
     Args:
-        corrupt: the fraction of the plan's cohort that may collude with a server; at least one client, unless 0.
+        max_colluding_fraction: the fraction of the plan's cohort that may collude with a server; at least one client, unless 0.
         bits: the bits sent per coordinate: 16, 24 or 32.
         weights: ``"uniform"`` or ``"examples"``.
-        most_examples: with ``"examples"``, the cap on a client's example count.
+        max_weight: with ``"examples"``, the cap on a client's example count.
 
     Raises:
         ConfigError: the settings are inconsistent.
     """
-    return TwoServerSum(corrupt, bits, weights, most_examples)
+    return TwoServerSum(max_colluding_fraction, bits, weights, max_weight)
 
 
 @final

@@ -34,6 +34,7 @@ from hansa.aggregation.secure.secure_sum_base import (
     check_roster,
     encode_weight,
 )
+from hansa.config.aliases import accepts_former_spellings, accepts_spellings_of
 from hansa.config.settings import coerce_fields
 from hansa.core.message import Message, encode
 from hansa.core.party import Party, broadcast
@@ -205,19 +206,20 @@ class Session:
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True)
 class VerifiableSum(SecureSumBase[Bounded], Verified):
     """Verifiable secure aggregation with zero-knowledge proofs of each update's norm. See :func:`verifiable_sum`.
 
     Args:
-        largest: the L-infinity bound to which each update is clamped; None for the L2 clip norm alone.
+        linf_bound: the L-infinity bound to which each update is clamped; None for the L2 clip norm alone.
     """
 
-    largest: float | None = None
-    corrupt: float = field(default=0.2, init=False, repr=False)
+    linf_bound: float | None = None
+    max_colluding_fraction: float = field(default=0.2, init=False, repr=False)
     bits: int = field(default=32, init=False, repr=False)
     weights: Literal["uniform", "examples"] = field(default="uniform", init=False, repr=False)
-    most_examples: float | None = field(default=None, init=False, repr=False)
+    max_weight: float | None = field(default=None, init=False, repr=False)
 
     needs: ClassVar[str] = (
         "each client proves that its update is within the clip norm, so a clip must come first, with no noise or"
@@ -226,13 +228,13 @@ class VerifiableSum(SecureSumBase[Bounded], Verified):
     called: ClassVar[str] = "verifiable_sum"
     sums_statistics: ClassVar[bool] = False  # no proof would cover them
     effect: ClassVar[str] = (
-        "verifiable secure aggregation: no party sees another's update, even if {corrupt:.0%} of the cohort collude with"
+        "verifiable secure aggregation: no party sees another's update, even if {max_colluding_fraction:.0%} of the cohort collude with"
         " the server. Each client proves to the server that its update is within the clip norm (L-infinity bound:"
-        " {largest}) and verifies the sum, which all clients see"
+        " {linf_bound}) and verifies the sum, which all clients see"
     )
 
     def __post_init__(self) -> None:
-        coerce_fields(self, "largest")
+        coerce_fields(self, "linf_bound")
         SecureSumBase.__post_init__(self)
         is_commitment(b"")  # a missing library should fail at plan time, not in the first round
 
@@ -247,24 +249,28 @@ class VerifiableSum(SecureSumBase[Bounded], Verified):
             if isinstance(stage, Projection) and not (stage.linear and stage.bound_after(1.0) == 1.0):
                 raise ConfigError(
                     f"verifiable_sum: after '{type(stage).__name__}', one client's contribution to the model can exceed"
-                    " the proved clip norm; remove it, or use random_k(share, feedback = true), which preserves the bound"
+                    " the proved clip norm; remove it, or use random_k(fraction, error_feedback = true), which preserves the bound"
                 )
 
         bound = Pipeline((*before, self)).bound
-        if self.largest is not None and bound is not None and not _MIN_LINF_FRACTION * bound <= self.largest < bound:
+        if (
+            self.linf_bound is not None
+            and bound is not None
+            and not _MIN_LINF_FRACTION * bound <= self.linf_bound < bound
+        ):
             raise ConfigError(
-                f"verifiable_sum: largest must be below the clip norm of {bound:g}, and at least a thousandth of it,"
-                f" not {self.largest:g}"
+                f"verifiable_sum: linf_bound must be below the clip norm of {bound:g}, and at least a thousandth of it,"
+                f" not {self.linf_bound:g}"
             )
 
     def check_size(self, size: int, parties: int, seconds: float) -> None:
-        per_coordinate = self.largest is not None
+        per_coordinate = self.linf_bound is not None
         proof_time = proof_seconds(size, parties, each=per_coordinate)
         max_size = max_proof_size(each=per_coordinate)
         if size > max_size:
             raise ConfigError(
                 f"verifiable_sum: the proofs for {size:,} coordinates would take about {proof_time:,.0f} s per round; the"
-                f" maximum is {max_size:,}. Train an adapter, or put random_k(share, feedback = true) before it"
+                f" maximum is {max_size:,}. Train an adapter, or put random_k(fraction, error_feedback = true) before it"
             )
         if _TIME_MARGIN * proof_time > seconds:
             raise ConfigError(
@@ -274,7 +280,7 @@ class VerifiableSum(SecureSumBase[Bounded], Verified):
 
     def share(self, bound: float) -> float | None:
         """Return the L-infinity bound as a fraction of the clip norm ``bound``."""
-        return None if self.largest is None else self.largest / bound
+        return None if self.linf_bound is None else self.linf_bound / bound
 
     @property
     def messages(self) -> tuple[type[Message], ...]:
@@ -346,12 +352,13 @@ class VerifiableSum(SecureSumBase[Bounded], Verified):
         return await _Server(self, steps).run()
 
 
-def verifiable_sum(*, largest: float | None = None) -> Aggregation[Bounded, Mean[Bounded]]:
+@accepts_spellings_of(VerifiableSum)
+def verifiable_sum(*, linf_bound: float | None = None) -> Aggregation[Bounded, Mean[Bounded]]:
     """Average the clients' updates by secure aggregation, with zero-knowledge norm proofs and a verifiable sum.
 
     **Experimental**: no cryptographer has reviewed the proofs.
 
-    With ``largest``, each client also clamps every coordinate to that magnitude and proves this L-infinity bound, which
+    With ``linf_bound``, each client also clamps every coordinate to that magnitude and proves this L-infinity bound, which
     limits its influence on any single coordinate of the sum.
 
     *Guarantees*:
@@ -360,7 +367,7 @@ def verifiable_sum(*, largest: float | None = None) -> Aggregation[Bounded, Mean
       most 20% of the cohort, or two fewer than the plan's quorum. The server chooses who is in the sum, so tolerating
       all but two clients needs ``quorum = 1`` and no client sampling.
     - The server accepts no update above the clip norm, apart from rounding (0.1% for up to 1,000 clients), and none
-      with a coordinate above ``largest``. The soundness error is below 2^-126 per hash query.
+      with a coordinate above ``linf_bound``. The soundness error is below 2^-126 per hash query.
     - Each client verifies that the published sum is the sum of all committed updates. Otherwise it withdraws, and an
       honest server then outputs no sum.
 
@@ -373,16 +380,16 @@ def verifiable_sum(*, largest: float | None = None) -> Aggregation[Bounded, Mean
 
     >>> import hansa as hs
     >>> pipeline = hs.clip(1.0) | hs.verifiable_sum()
-    >>> limited = hs.clip(1.0) | hs.verifiable_sum(largest=0.05)
+    >>> limited = hs.clip(1.0) | hs.verifiable_sum(linf_bound=0.05)
 
     Args:
-        largest: the L-infinity bound, in the units of the parameters. It makes proofs five times as expensive.
+        linf_bound: the L-infinity bound, in the units of the parameters. It makes proofs five times as expensive.
 
     Raises:
-        ConfigError: ``largest`` is not a number.
+        ConfigError: ``linf_bound`` is not a number.
         MissingExtra: the elliptic-curve library is not installed.
     """
-    return VerifiableSum(largest=largest)
+    return VerifiableSum(linf_bound=linf_bound)
 
 
 @final

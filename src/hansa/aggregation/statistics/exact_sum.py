@@ -169,7 +169,7 @@ class ExactSum:
 
     @property
     def _weight(self) -> float:
-        """Every party's weight. A secure sum divides it by ``most_examples``, and a quotient below 1 would lose bits."""
+        """Every party's weight. A secure sum divides it by ``max_weight``, and a quotient below 1 would lose bits."""
         return max(getattr(stage, "most_examples", None) or 1.0 for stage in stages(self.aggregation))
 
     @property

@@ -20,32 +20,34 @@ from statistics import NormalDist
 from typing import final
 
 from hansa.attacks.poisoning.attack import Attack, Insight
+from hansa.config.aliases import accepts_former_spellings
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
 class ALIE(Attack):
     """A Little Is Enough: all corrupt parties send the coordinate-wise mean minus z standard deviations.
 
     Args:
-        deviations: z. None uses z_max, the largest shift at which enough honest updates still look more extreme.
+        z: z. None uses z_max, the largest shift at which enough honest updates still look more extreme.
     """
 
-    deviations: float | None = None
+    z: float | None = None
 
     def admit(self, cohort: int, corrupt: int) -> None:
-        if self.deviations is None and compute_z_max(cohort, corrupt) <= 0:
+        if self.z is None and compute_z_max(cohort, corrupt) <= 0:
             raise ConfigError(
                 f"ALIE: with {corrupt} corrupt parties of {cohort} the paper's z_max is not positive;"
-                " set deviations explicitly, for example to 1.5"
+                " set z explicitly, for example to 1.5"
             )
 
     def forged(self, insight: Insight) -> Array:
         """Return the poisoned update that a Byzantine client sends."""
         updates = insight.known()
-        z = compute_z_max(insight.cohort, insight.corrupt) if self.deviations is None else self.deviations
+        z = compute_z_max(insight.cohort, insight.corrupt) if self.z is None else self.z
         return updates.mean(0) - z * updates.std(0)
 
 

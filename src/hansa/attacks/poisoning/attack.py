@@ -13,6 +13,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Literal, Protocol, final, runtime_checkable
 
+from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.core.examples import Examples
 from hansa.core.learner import Learner
@@ -62,21 +63,22 @@ class Insight:
     model: Params | None = field(default=None, kw_only=True)
 
 
+@accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
 class Attack(ABC):
     """Base class of poisoning attacks, which change the corrupt parties' examples, their updates, or both.
 
     Args:
         parties: the corrupt parties: their names, or a count or fraction sampled with the plan's seed.
-        first: the first round of the attack; the parties are honest before it.
-        last: the last round of the attack; None for no end.
-        knows: whose data the attacker knows: ``"corrupt"`` (partial knowledge) or ``"all"`` (omniscient).
+        start_round: the first round of the attack; the parties are honest before it.
+        end_round: the last round of the attack; None for no end.
+        knowledge: whose data the attacker knows: ``"corrupt"`` (partial knowledge) or ``"all"`` (omniscient).
     """
 
     parties: int | float | tuple[str, ...] = 0.2
-    first: int = 1
-    last: int | None = None
-    knows: Literal["corrupt", "all"] = "corrupt"
+    start_round: int = 1
+    end_round: int | None = None
+    knowledge: Literal["corrupt", "all"] = "corrupt"
 
     def __post_init__(self) -> None:
         validate_attack(self)
@@ -112,7 +114,7 @@ class BackdoorAttack(Protocol):
 
 
 def validate_attack(attack: Attack) -> None:
-    """Validate the settings common to all attacks, and ``scale``, ``deviations`` and ``deviation`` where present.
+    """Validate the settings common to all attacks, and ``scale``, ``z`` and ``deviation`` where present.
 
     Raises:
         ConfigError: a setting is out of range.
@@ -126,12 +128,12 @@ def validate_attack(attack: Attack) -> None:
         raise ConfigError(
             f"{name}: parties must be a list of names, a count of at least 1, or a fraction in (0, 1], not {parties}"
         )
-    if attack.first < 1 or (attack.last is not None and attack.last < attack.first):
+    if attack.start_round < 1 or (attack.end_round is not None and attack.end_round < attack.start_round):
         raise ConfigError(
-            f"{name}: first and last must satisfy 1 <= first <= last, not {attack.first} and {attack.last}"
+            f"{name}: start_round and end_round must satisfy 1 <= start_round <= end_round, not {attack.start_round} and {attack.end_round}"
         )
 
-    for setting in ("scale", "deviations", "deviation"):
+    for setting in ("scale", "z", "deviation"):
         value = getattr(attack, setting, None)
         if value is not None and not (math.isfinite(value) and value >= 0):
             raise ConfigError(f"{name}: {setting} must be a number of at least 0, not {value}")

@@ -231,7 +231,7 @@ def _build_plan(private: bool) -> Plan:
     if private:
         from hansa.aggregation import secure_sum
 
-        aggregation = clip(5.0) | secure_sum(weights="examples", most_examples=1000)
+        aggregation = clip(5.0) | secure_sum(weights="examples", max_weight=1000)
 
     return Plan(
         protocol=FedAvg(rounds=60, cohort=len(HOSPITALS)),

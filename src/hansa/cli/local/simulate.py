@@ -77,7 +77,9 @@ def simulate(
     if seed is not None:
         plan = plan.with_seed(seed)
 
-    settings = replace(settings, workers=settings.workers if workers is None else workers, on=on or settings.on)
+    settings = replace(
+        settings, workers=settings.workers if workers is None else workers, backend=on or settings.backend
+    )
     data = load_role_data(plan)
     if isinstance(data, FederatedData):
         for line in describe_record(data.recipe):

@@ -39,7 +39,7 @@ class Construction(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit
         min_parties: the minimum number of data owners in a run that can use it.
         specification: the path of its specification and security argument in the source distribution.
         supplementary: whether it only adds protection to a published protocol whose guarantees hold without it.
-            ``published_only`` accepts such a construction.
+            ``published_constructions_only`` accepts such a construction.
     """
 
     name: str
@@ -95,7 +95,7 @@ DISCRETE_ACCOUNTING: Final = Construction(
     "accounting of discrete noise as a rounded Gaussian",
     "own",
     "proved for the discrete Gaussian, only checked numerically for Skellam noise",
-    "use skellam with rdp_only = true, which the plan's own published_only = true selects",
+    "use skellam with rdp_only = true, which the plan's own published_constructions_only = true selects",
     specification="specs/discrete-noise-accounting.md",
 )
 SKELLAM_RDP: Final = Construction("RDP bound of Skellam noise", "standard", "Agarwal et al. 2021")

@@ -6,12 +6,15 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import final
 
+from hansa.config.aliases import accepts_former_spellings
+from hansa.config.spellings import renames_of
 from hansa.data.codebook import Code
 from hansa.data.readers.value_format import ValueFormat
 from hansa.data.train_test_split import get_split_column
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True, slots=True)
 class TableOptions:
     """The parsed options of the ``csv:`` and ``parquet:`` sources, which define how a table becomes a dataset.
@@ -57,6 +60,10 @@ class TableOptions:
     encoded: frozenset[str] = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
+        renames = renames_of(TableOptions)
+        for option in renames.values:
+            object.__setattr__(self, option, renames.former_value(option, getattr(self, option)))
+
         object.__setattr__(self, "encoded", frozenset(self.encode))  # a wide table has too many names to scan
 
     def is_categorical(self, column: str) -> bool:

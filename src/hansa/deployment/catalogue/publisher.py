@@ -146,7 +146,7 @@ class Publisher:
         entry = DatasetEntry(name, binding.description)
         lifetime = math.inf if files else MAX_AGE
         try:
-            async with asyncio.timeout(self._settings().limits.reading):
+            async with asyncio.timeout(self._settings().limits.data_load_timeout):
                 schema = (await self._workers.measure(binding.plain() | {SCHEMA: True})).schema
             assert isinstance(schema, DatasetEntry)
             entry = structs.replace(schema, name=name, description=binding.description)

@@ -57,7 +57,7 @@ def create(home: Path, federation: str, operator: str, settings: HubSettings, no
     existing_ca = _find_interrupted_ca(home, federation)
     require_vacant(settings, b"" if existing_ca is None else existing_ca.certificate_pem)
 
-    authority = existing_ca or Authority.create(home / "authority", federation, now, settings.certificates.authority)
+    authority = existing_ca or Authority.create(home / "authority", federation, now, settings.certificates.ca_lifetime)
     try:
         connection = open_database(home, settings, authority.certificate_pem)
     except StoreError as error:
@@ -90,7 +90,7 @@ def _create_operator(
         key = make_tls_key()
         sealing = SealingKeys.make()
         request = read_request(make_request(name, key, sealing))
-        pem = authority.issue_member(request, "operator", name, now, settings.certificates.person)
+        pem = authority.issue_member(request, "operator", name, now, settings.certificates.user_lifetime)
         certificate = read(pem, authority.certificate_pem, now)
         MemberTable(database).add_certificate(name, "operator", certificate.serial, pem, now)
         MemberTable(database).add_founder(name, sealing.public.fingerprint)

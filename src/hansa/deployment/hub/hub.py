@@ -164,8 +164,8 @@ class Hub:
             metrics=metrics,
             signatures=Signatures(lambda: self.credentials, self._signing_key),
             memory=settings.limits.memory,
-            cpu=settings.limits.cpu,
-            largest=settings.limits.message,
+            cpu=settings.limits.max_cpu_time,
+            largest=settings.limits.max_message_size,
             spans=None if add_span is None else ProgramSpans(add_span),
         )
         self.runs.running.supervisor = self.supervisor
@@ -175,7 +175,7 @@ class Hub:
             spool=self.spool,
             audit=self.audit,
             log=log,
-            keep=settings.limits.keep,
+            keep=settings.limits.retention,
             due=self._list_expired_runs,
             erase=self.runs.forget,
             exists=lambda run: self.runs.table.get(run) is not None,
@@ -294,7 +294,7 @@ class Hub:
         self.retention.forget(run, _deletion_fields(self.runs.require_over(run), by))
 
     def _list_expired_runs(self, until: float, limit: int) -> list[tuple[str, Mapping[str, str]]]:
-        by = f"the hub, as [limits] keep is {self.settings.limits.keep / 86400:g} days"
+        by = f"the hub, as [limits] retention is {self.settings.limits.retention / 86400:g} days"
         return [(record.run, _deletion_fields(record, by)) for record in self.runs.table.ended_before(until, limit)]
 
     # Membership.
@@ -434,7 +434,7 @@ class Hub:
     def _certify(self, request_bytes: bytes, kind: str, name: str) -> bytes:
         lifetimes = self.settings.certificates
         now = self.clock()
-        seconds = lifetimes.node if kind == "node" else lifetimes.person
+        seconds = lifetimes.node if kind == "node" else lifetimes.user_lifetime
         pem = self.authority.issue_member(read_request(request_bytes), member_kind(kind), name, now, seconds)
         certificate = read(pem, self.authority.certificate_pem, now)
         self.members.add_certificate(name, kind, certificate.serial, pem, now)
@@ -521,7 +521,7 @@ class Hub:
                 mailbox=self.mailbox,
                 spool=self.spool,
                 ingress=self,
-                largest=self.settings.limits.message,
+                largest=self.settings.limits.max_message_size,
                 room=self.settings.limits.spool,
                 send_slots=self._send_slots,
             )

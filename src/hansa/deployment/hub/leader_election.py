@@ -99,7 +99,7 @@ def open_spool(home: Path, settings: HubSettings, database: Database, keys: Seal
         ConfigError: the object store's address is invalid.
     """
     ((epoch,),) = database.read("SELECT epoch FROM epochs WHERE peer = ''")
-    replicas = open_replicas(settings.store.objects, epoch, keys)
+    replicas = open_replicas(settings.store.object_store_url, epoch, keys)
     return Spool(home / "spool", shared=bool(settings.store.url), copies=replicas)
 
 

@@ -1,7 +1,7 @@
 """The ``joining`` state of a run: the hub sends offers, compares the parties' data shapes, and starts or fails the run.
 
 The join window is a timeout, so an unresponsive party cannot block a run. If the run cannot start without a node that
-is busy or awaits its owner's approval, the window is extended to ``[limits] approval``; see :mod:`.lifecycle.slots`.
+is busy or awaits its owner's approval, the window is extended to ``[limits] approval_timeout``; see :mod:`.lifecycle.slots`.
 """
 
 from __future__ import annotations
@@ -420,10 +420,10 @@ class Joining:
             start_time = now
             self._table.set(run, started=now)
 
-        remaining = start_time + max(self._limits.approval, self._window(record)) - now
+        remaining = start_time + max(self._limits.approval_timeout, self._window(record)) - now
         if self._suffices(record, held) and not self._list_called_up(run):
             # A run that waited for a person gave up its slot at the hub; the end of another run triggers a new decision.
-            has_slot = len(self._table.all(("running",))) < self._limits.runs_at_once
+            has_slot = len(self._table.all(("running",))) < self._limits.max_concurrent_runs
             if has_slot and (not plan.files or self._is_dry_run_done(record, held)):
                 self._start(record, held)
         elif remaining > 0:
@@ -557,7 +557,7 @@ class Joining:
         self._run_events.send(machine, End(record.run, record.attempt, "left out", cause))
 
     def _window(self, record: Record) -> float:
-        return request_of(record).seconds or self._limits.join
+        return request_of(record).seconds or self._limits.join_timeout
 
     def _certificates(self, hosts: Mapping[str, str]) -> dict[str, str]:
         """Return the PEM certificates of a run's machines and of the hub."""

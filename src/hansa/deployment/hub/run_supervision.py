@@ -2,7 +2,7 @@
 
 A run ends when all self-starting programs have finished, an indispensable program fails, too few parties remain, or
 its time limit expires. A machine that hosts a self-starting or indispensable program may be offline for
-:data:`LOST_AFTER` seconds. Rounds stop waiting for any other after ``[limits] offline``, if they reach their quorum.
+:data:`LOST_AFTER` seconds. Rounds stop waiting for any other after ``[limits] offline_timeout``, if they reach their quorum.
 """
 
 from __future__ import annotations
@@ -109,7 +109,7 @@ class Running:
         self._reconnect_timers: dict[tuple[str, str], asyncio.TimerHandle] = {}
         self.absentees = Absentees(
             run_events=run_events,
-            grace=settings.limits.offline,
+            grace=settings.limits.offline_timeout,
             connected=connected,
             peers=peers,
             get_supervisor=lambda: self.supervisor,
@@ -147,7 +147,7 @@ class Running:
                 self._await_reconnect(record.run, machine)
 
         elapsed = max(0.0, now - (record.started or now))  # a clock may be set back
-        self._run_events.schedule(record.run, max(1.0, self.settings.limits.run - elapsed), self._time_out)
+        self._run_events.schedule(record.run, max(1.0, self.settings.limits.max_run_time - elapsed), self._time_out)
         self._failures.recover(
             record, [party for party in self._failed[record.run] if self._is_indispensable(record.run, party)]
         )
@@ -174,7 +174,7 @@ class Running:
                 if self._table.get(run)
             }
             | dict.fromkeys(plan.files, (record.run, "")),
-            code=self.settings.policy.code,
+            code=self.settings.policy.allowed_imports,
             withdraws=Withdraw.tag in plan.classes,
             secret=plan.summary.secret,
             outdated=tuple(
@@ -575,8 +575,10 @@ class Running:
             self._end(run, Ending("completed"))
 
     def _time_out(self, run: str) -> None:
-        cause = f"timeout: the run exceeded the hub's limit of {self.settings.limits.run:g} s"
-        self._end(run, failed("time-limit", cause, "", f"raise [limits] run in hub.toml, then: hansa resume {run}"))
+        cause = f"timeout: the run exceeded the hub's limit of {self.settings.limits.max_run_time:g} s"
+        self._end(
+            run, failed("time-limit", cause, "", f"raise [limits] max_run_time in hub.toml, then: hansa resume {run}")
+        )
 
     def _starts(self, run: str, party: str) -> bool:
         plan = self._run_events.get(run).described

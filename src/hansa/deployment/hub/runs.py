@@ -98,8 +98,8 @@ class Runs:
         self._journal = journal
         self._members = members
         self._workers = workers
-        self._max_active = settings.limits.runs_at_once
-        self._max_per_owner = settings.limits.runs_each
+        self._max_active = settings.limits.max_concurrent_runs
+        self._max_per_owner = settings.limits.max_runs_per_submitter
         self._policy = settings.policy
         self._connected = connected
         self._metrics = metrics
@@ -134,7 +134,7 @@ class Runs:
         try:
             # Plans are parsed in a subprocess, one at a time per owner, so that no owner can delay the others.
             async with self._submit_locks.setdefault(owner, asyncio.Lock()):
-                plan = await self._workers.describe(request.plan, self._policy.code)
+                plan = await self._workers.describe(request.plan, self._policy.allowed_imports)
 
             request = replace(request, data=request.data or plan.name)
             if plan.files or plan.bundle:
@@ -356,7 +356,7 @@ class Runs:
             raise ConfigError(
                 f"{owner[0]} '{owner[1]}' has {n_unfinished} unfinished runs, and the hub's limit is {self._max_per_owner}: "
                 "wait for one to end, stop one (hansa stop RUN), or ask the hub's operator to raise [limits] "
-                "runs_each"
+                "max_runs_per_submitter"
             )
 
     # Messages from nodes.

@@ -120,14 +120,14 @@ class Service:
         async with self._aborting(who, context), self._while_valid(who):
             request = decode(await read() or b"", api.Submit, packets.MAX_PACKET)
             owner = f"{who.identity.kind} {who.identity.name}"
-            largest = (rpc.LARGEST, str(limits.message))
+            largest = (rpc.LARGEST, str(limits.max_message_size))
             files = ModelUpload(
                 request_files=lambda: context.send_initial_metadata((largest,)),
                 read=read,
                 spool=self._hub.spool,
                 mailbox=self._hub.mailbox,
                 owner=owner,
-                max_file_bytes=limits.message,
+                max_file_bytes=limits.max_message_size,
                 spool_bytes=limits.spool,
             )
             answer = await self._submit_run(who, request, files)

@@ -17,6 +17,8 @@ from typing import Final, Literal, final
 
 import msgspec
 
+from hansa.config.aliases import accepts_former_spellings
+from hansa.config.spellings import renames_of
 from hansa.crypto.attestation import (
     Firmware,
     GpuPolicy,
@@ -39,7 +41,7 @@ from hansa.errors import ConfigError, TrustError
 PROGRAM_TIMEOUT: Final = 20.0
 """Timeout for the attestation program, in seconds."""
 _REQUIRED: Final[Mapping[str, set[str]]] = {
-    "sev-snp": {"measurements", "least_firmware"},
+    "sev-snp": {"measurements", "min_firmware"},
     "tdx": {"measurements", "registers"},  # the measurement alone would let the host start any kernel
     "sgx": {"measurements"},
     "aws-nitro": {"measurements"},
@@ -51,6 +53,7 @@ _OPTIONAL: Final[Mapping[str, set[str]]] = {"tdx": {"statuses"}, "sgx": {"status
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True)
 class RequiredEvidence:
     """``require_attestation`` in a node's policy: the evidence that its hub must present. If empty, none is required.
@@ -59,7 +62,7 @@ class RequiredEvidence:
         platform: ``"sev-snp"``, ``"tdx"``, ``"sgx"``, ``"aws-nitro"``, or ``"test-issuer"``, which proves nothing and
             is only for testing.
         measurements: the accepted measurements, each 96 hex digits (64 for ``sgx``).
-        least_firmware: for ``sev-snp``, the minimum security version of ``bootloader``, ``tee``, ``snp`` and
+        min_firmware: for ``sev-snp``, the minimum security version of ``bootloader``, ``tee``, ``snp`` and
             ``microcode``; for Turin processors, and only for them, also ``fmc``.
         registers: the accepted values by register number. For ``tdx``, ``"0"`` to ``"3"``; firmware usually measures
             the kernel and its settings into 1 and 2. For ``aws-nitro``, ``"1"`` to ``"15"``.
@@ -70,14 +73,15 @@ class RequiredEvidence:
 
     platform: Literal["sev-snp", "tdx", "sgx", "aws-nitro", "test-issuer"] | None = None
     measurements: tuple[str, ...] | None = None
-    least_firmware: Mapping[str, int] | None = None
+    min_firmware: Mapping[str, int] | None = None
     registers: Mapping[str, tuple[str, ...]] | None = None
     statuses: tuple[str, ...] | None = None
     issuer: str | None = None
     gpu: Mapping[str, tuple[str, ...]] | None = None
 
     def __post_init__(self) -> None:
-        settings = {setting.name: getattr(self, setting.name) for setting in fields(self) if setting.name != "platform"}
+        names = [renames_of(type(self)).standard(setting.name) for setting in fields(self)]
+        settings = {name: getattr(self, name) for name in names if name != "platform"}
         provided = {name for name, value in settings.items() if value is not None}
         if self.platform is None:
             if provided:
@@ -142,11 +146,11 @@ class RequiredEvidence:
         measurements = self.measurements or ()
         statuses = ("UpToDate",) if self.statuses is None else self.statuses
         if self.platform == "sev-snp":
-            min_versions = dict(self.least_firmware or {})
+            min_versions = dict(self.min_firmware or {})
             fmc = min_versions.pop("fmc", None)
             if set(min_versions) != set(Firmware._fields):
                 raise ConfigError(
-                    f"least_firmware needs exactly one version for each of {', '.join(Firmware._fields)}, and fmc for Turin"
+                    f"min_firmware needs exactly one version for each of {', '.join(Firmware._fields)}, and fmc for Turin"
                 )
             return SnpPolicy(measurements, Firmware(**min_versions), least_fmc=fmc)
 

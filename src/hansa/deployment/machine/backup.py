@@ -161,9 +161,9 @@ def _stage_files(home: Path, staged: Path, kind: str) -> dict[str, Path]:
             snapshot(home / DATABASES[kind], sources[DATABASES[kind]])
 
         bodies = list_referenced_blobs(sources[DATABASES[kind]])
-        if store.objects:
+        if store.object_store_url:
             keys = Credentials.load(home, 0.0, even_expired=True).sealing
-            copies = open_replicas(store.objects, epoch_of(sources[DATABASES[kind]]), keys)
+            copies = open_replicas(store.object_store_url, epoch_of(sources[DATABASES[kind]]), keys)
             Spool(home / "spool", copies=copies).fetch(bodies)
 
     # Copy the cosigned and signed heads before the log, so that the copied log covers them even if it grows.

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Final, Generic, TypeVar, final
 
 from hansa.config.source_strings import list_variables
+from hansa.config.spellings import renames_of
 from hansa.config.toml import read_toml_text
 from hansa.deployment.machine.settings import HubSettings, NodeSettings, parse
 from hansa.deployment.process.logs import Log
@@ -110,7 +111,7 @@ class SettingsReloader(Generic[S]):
     def _merge(self, loaded: S) -> tuple[S, list[str]]:
         """Return the settings with the reloadable tables of ``loaded``, and the names of its other changes."""
         start: S = self._at_start
-        names = [item.name for item in fields(loaded)]
+        names = [renames_of(type(loaded)).standard(item.name) for item in fields(loaded)]
 
         tables = {name: getattr(loaded, name) for name in names if name in RELOADED}
         deferred = [name for name in names if name not in tables and getattr(loaded, name) != getattr(start, name)]
@@ -120,7 +121,7 @@ class SettingsReloader(Generic[S]):
                 deferred.append("policy.require_attestation")
                 tables["policy"] = replace(loaded.policy, require_attestation=attestation)
 
-        variables = sorted(set(list_inherited(loaded)) - {*list_inherited(start), *loaded.limits.environment})
+        variables = sorted(set(list_inherited(loaded)) - {*list_inherited(start), *loaded.limits.inherit_env})
         if variables:
             deferred.append(f"the SQL sources that read {', '.join(variables)}")
 
@@ -149,4 +150,4 @@ def list_inherited(settings: HubSettings | NodeSettings) -> list[str]:
     sources = [
         source for binding in settings.data.values() for source in (binding.source, binding.train, binding.public)
     ]
-    return [*settings.limits.environment, *list_variables(sources)]
+    return [*settings.limits.inherit_env, *list_variables(sources)]

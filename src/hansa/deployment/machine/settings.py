@@ -12,7 +12,9 @@ from typing import Annotated, Any, Final, Literal, TypeVar, final
 from urllib.parse import urlsplit
 
 from hansa.config import registry, schema
+from hansa.config.aliases import accepts_former_spellings
 from hansa.config.programs import Program
+from hansa.config.spellings import renames_of
 from hansa.config.toml import Lines, describe_error, read_toml_text
 from hansa.config.units import in_bytes, in_seconds
 from hansa.deployment.audit_log.witness_quorum import AskedWitnesses
@@ -20,14 +22,14 @@ from hansa.deployment.bundles.settings import BundleSettings
 from hansa.deployment.machine.gpus import check_gpus
 from hansa.deployment.machine.notification_settings import Notifications
 from hansa.deployment.machine.policy import ANY, HubPolicy, Policy
-from hansa.deployment.machine.policy.rules import NODE_WIDE
+from hansa.deployment.machine.policy.rules import NODE_WIDE, Required
 from hansa.deployment.oidc.settings import HUB_ROLES, NODE_ROLES, OidcSettings
 from hansa.deployment.process.address import Address, Route, TunnelUrl
 from hansa.deployment.transport.proxies import parse_proxy
 from hansa.deployment.transport.settings import HubAddress, OptionalHubAddress, Tunnel, resolve_ca_file
 from hansa.deployment.wire.catalogue import MAX_DATASETS
 from hansa.deployment.worker.binding import Binding, resolve_paths
-from hansa.errors import ConfigError, nearest
+from hansa.errors import ConfigError
 from hansa.monitoring.spans import traces_address
 
 
@@ -74,9 +76,9 @@ def _positive(name: str, value: float) -> Iterator[str]:
         yield f"{name} must be positive and finite, not {value:g}"
 
 
-def _check_retention(keep: float) -> Iterator[str]:
-    if keep != 0:  # a user may mean a bare number as days, and would lose all runs within seconds
-        yield from _at_least('keep (0 for forever, or a duration such as "90d")', keep, 3600)
+def _check_retention(retention: float) -> Iterator[str]:
+    if retention != 0:  # a user may mean a bare number as days, and would lose all runs within seconds
+        yield from _at_least('retention (0 for forever, or a duration such as "90d")', retention, 3600)
 
 
 def _check_dialable(name: str, addresses: Iterable[Address | TunnelUrl]) -> Iterator[str]:
@@ -93,6 +95,7 @@ def _check_advertised(listen: Address | None, address: Address | TunnelUrl | Non
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True)
 class NodeLimits:
     """The ``[limits]`` table of a node: the resources that runs may use.
@@ -101,44 +104,45 @@ class NodeLimits:
         threads: threads for each worker's numerical libraries.
         memory: memory limit per worker; 0 for none. It limits the address space, unless the node can create cgroups.
             A GPU worker maps far more memory than it uses.
-        cpu: CPU time limit of a worker, per thread.
+        max_cpu_time: CPU time limit of a worker, per thread.
         gpus: the GPUs visible to workers, by index or by GPU or MIG UUID; ``["all"]`` for all that the node sees. Empty
             hides all of them.
-        run: maximum duration of a run, in seconds.
-        runs_at_once: maximum number of concurrent runs; further ones are queued.
+        max_run_time: maximum duration of a run, in seconds.
+        max_concurrent_runs: maximum number of concurrent runs; further ones are queued.
         spool: capacity in bytes of the folder for in-flight messages and results.
-        keep: retention period in seconds for finished runs and their results; 0 keeps them forever.
-        environment: patterns of the environment variables that workers and scripts inherit, besides the settings of
+        retention: retention period in seconds for finished runs and their results; 0 keeps them forever.
+        inherit_env: patterns of the environment variables that workers and scripts inherit, besides the settings of
             common ML libraries. Credentials such as ``HF_TOKEN`` must be listed.
-        reading: timeout in seconds for loading a dataset when a run is offered.
+        data_load_timeout: timeout in seconds for loading a dataset when a run is offered.
     """
 
     threads: int = 1
     memory: Bytes = 0
-    cpu: Seconds = 7 * DAY
+    max_cpu_time: Seconds = 7 * DAY
     gpus: tuple[int | str, ...] = ()
-    run: Seconds = 7 * DAY
-    runs_at_once: int = 1
+    max_run_time: Seconds = 7 * DAY
+    max_concurrent_runs: int = 1
     spool: Bytes = 20 * 10**9
-    keep: Seconds = 0.0
-    environment: tuple[str, ...] = field(default=(), kw_only=True)
-    reading: Seconds = field(default=DAY, kw_only=True)
+    retention: Seconds = 0.0
+    inherit_env: tuple[str, ...] = field(default=(), kw_only=True)
+    data_load_timeout: Seconds = field(default=DAY, kw_only=True)
 
     def __post_init__(self) -> None:
         _require(
             _at_least("threads", self.threads, 1),
             _at_least("memory", self.memory, 0),
-            _positive("cpu", self.cpu),
+            _positive("max_cpu_time", self.max_cpu_time),
             check_gpus(self.gpus),
-            _positive("run", self.run),
-            _positive("reading", self.reading),
-            _at_least("runs_at_once", self.runs_at_once, 1),
+            _positive("max_run_time", self.max_run_time),
+            _positive("data_load_timeout", self.data_load_timeout),
+            _at_least("max_concurrent_runs", self.max_concurrent_runs, 1),
             _at_least("spool", self.spool, 10**6),
-            _check_retention(self.keep),
+            _check_retention(self.retention),
         )
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True)
 class NodeSettings:
     """A node's configuration, ``node.toml``.
@@ -150,9 +154,9 @@ class NodeSettings:
         hubs: hub addresses that override those from the invitation; the node connects to the leader.
         listen: where to accept direct connections from other parties; None relays everything through the hub.
         address: the address advertised to other parties, if it differs from ``listen``.
-        health: where to serve health checks and metrics over plain HTTP; None disables them.
-        log: the log format, ``"text"`` or ``"json"``.
-        traces: the OpenTelemetry collector to export spans to; empty disables tracing.
+        metrics_listen: where to serve health checks and metrics over plain HTTP; None disables them.
+        log_format: the log format, ``"text"`` or ``"json"``.
+        otlp_endpoint: the OpenTelemetry collector to export spans to; empty disables tracing.
         programs: the training scripts that plans may name.
         notifications: a webhook for pending approvals, finished runs and expiring certificates.
         bundles: whether and how the node runs code that comes with a plan.
@@ -168,9 +172,9 @@ class NodeSettings:
     hubs: tuple[HubAddress, ...] = ()
     listen: OptionalAddress = None
     address: OptionalAddress = None
-    health: OptionalAddress = None
-    log: LogFormat = "text"
-    traces: Collector = ""
+    metrics_listen: OptionalAddress = None
+    log_format: LogFormat = "text"
+    otlp_endpoint: Collector = ""
     programs: Mapping[str, Program] = field(default_factory=dict, kw_only=True)
     bundles: BundleSettings = field(default_factory=BundleSettings, kw_only=True)
     proxy: str = field(default="", kw_only=True, repr=False)  # it may hold a password
@@ -201,87 +205,94 @@ class NodeSettings:
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True)
 class Lifetimes:
     """The ``[certificates]`` table of a hub: certificate lifetimes, in seconds.
 
     Args:
-        authority: for the CA certificate.
+        ca_lifetime: for the CA certificate.
         hub, node: for daemons, which renew their certificates after two thirds of the lifetime.
-        person: for operators, submitters and observers, who need a new invitation after expiry.
+        user_lifetime: for operators, submitters and observers, who need a new invitation after expiry.
         invitation: for an unused token; capped at 30 days.
     """
 
-    authority: Seconds = 3650 * DAY
+    ca_lifetime: Seconds = 3650 * DAY
     hub: Seconds = 7 * DAY
     node: Seconds = 7 * DAY
-    person: Seconds = 90 * DAY
+    user_lifetime: Seconds = 90 * DAY
     invitation: Seconds = DAY
 
     def __post_init__(self) -> None:
-        lifetimes = {"hub": self.hub, "node": self.node, "person": self.person, "invitation": self.invitation}
+        lifetimes = {
+            "hub": self.hub,
+            "node": self.node,
+            "user_lifetime": self.user_lifetime,
+            "invitation": self.invitation,
+        }
         _require(
-            _at_least("authority", self.authority, 60),
+            _at_least("ca_lifetime", self.ca_lifetime, 60),
             *(_at_least(name, seconds, 60) for name, seconds in lifetimes.items()),
             [
-                f"{name} must not outlive the CA certificate (authority), which signs it"
+                f"{name} must not outlive the CA certificate (ca_lifetime), which signs it"
                 for name, seconds in lifetimes.items()
-                if 60 <= self.authority < seconds
+                if 60 <= self.ca_lifetime < seconds
             ],
         )
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True)
 class HubLimits:
     """The ``[limits]`` table of a hub.
 
     Args:
-        runs_at_once: maximum number of concurrent runs; further ones are queued.
-        runs_each: maximum number of unfinished runs per submitter; further ones are rejected.
-        message: maximum size in bytes of a message, and hence of a model.
-        memory, cpu: limits per worker, as for a node.
+        max_concurrent_runs: maximum number of concurrent runs; further ones are queued.
+        max_runs_per_submitter: maximum number of unfinished runs per submitter; further ones are rejected.
+        max_message_size: maximum size in bytes of a message, and hence of a model.
+        memory, max_cpu_time: limits per worker, as for a node.
         spool: capacity in bytes of the folder for in-flight messages and results.
-        keep: retention period in seconds for finished runs, their results and checkpoints; 0 keeps them forever.
-        join: seconds that a new run waits for its parties.
-        run: maximum duration of a run in seconds, regardless of its plan.
+        retention: retention period in seconds for finished runs, their results and checkpoints; 0 keeps them forever.
+        join_timeout: seconds that a new run waits for its parties.
+        max_run_time: maximum duration of a run in seconds, regardless of its plan.
         connections: maximum number of open connections.
         connections_per_minute: rate limit on new connections, per address.
         enrolments_per_minute: rate limit on enrolment attempts, per address.
-        environment: patterns of further environment variables for workers, as for a node.
-        approval: seconds that a run waits for owners' approvals and for busy nodes, if it cannot start without them.
-        offline: seconds after which rounds stop waiting for a disconnected node, if they reach their quorum without it.
+        inherit_env: patterns of further environment variables for workers, as for a node.
+        approval_timeout: seconds that a run waits for owners' approvals and for busy nodes, if it cannot start without them.
+        offline_timeout: seconds after which rounds stop waiting for a disconnected node, if they reach their quorum without it.
     """
 
-    runs_at_once: int = 4
-    runs_each: int = 100
-    message: Bytes = 4 * 10**9
+    max_concurrent_runs: int = 4
+    max_runs_per_submitter: int = 100
+    max_message_size: Bytes = 4 * 10**9
     memory: Bytes = 0
-    cpu: Seconds = 7 * DAY
+    max_cpu_time: Seconds = 7 * DAY
     spool: Bytes = 100 * 10**9
-    keep: Seconds = 0.0
-    join: Seconds = 60.0
-    run: Seconds = 7 * DAY
+    retention: Seconds = 0.0
+    join_timeout: Seconds = 60.0
+    max_run_time: Seconds = 7 * DAY
     connections: int = 5000
     connections_per_minute: int = 600
     enrolments_per_minute: int = 10
-    environment: tuple[str, ...] = field(default=(), kw_only=True)
-    approval: Seconds = field(default=DAY, kw_only=True)
-    offline: Seconds = field(default=30.0, kw_only=True)
+    inherit_env: tuple[str, ...] = field(default=(), kw_only=True)
+    approval_timeout: Seconds = field(default=DAY, kw_only=True)
+    offline_timeout: Seconds = field(default=30.0, kw_only=True)
 
     def __post_init__(self) -> None:
         _require(
-            _at_least("runs_at_once", self.runs_at_once, 1),
-            _at_least("runs_each", self.runs_each, 1),
-            _at_least("message", self.message, 1000),
+            _at_least("max_concurrent_runs", self.max_concurrent_runs, 1),
+            _at_least("max_runs_per_submitter", self.max_runs_per_submitter, 1),
+            _at_least("max_message_size", self.max_message_size, 1000),
             _at_least("memory", self.memory, 0),
-            _positive("cpu", self.cpu),
-            [] if self.spool >= self.message else ["spool must be at least as large as message"],
-            _check_retention(self.keep),
-            _positive("join", self.join),
-            _positive("approval", self.approval),
-            _positive("offline", self.offline),
-            _positive("run", self.run),
+            _positive("max_cpu_time", self.max_cpu_time),
+            [] if self.spool >= self.max_message_size else ["spool must be at least as large as max_message_size"],
+            _check_retention(self.retention),
+            _positive("join_timeout", self.join_timeout),
+            _positive("approval_timeout", self.approval_timeout),
+            _positive("offline_timeout", self.offline_timeout),
+            _positive("max_run_time", self.max_run_time),
             _at_least("connections", self.connections, 1),
             _at_least("connections_per_minute", self.connections_per_minute, 1),
             _at_least("enrolments_per_minute", self.enrolments_per_minute, 1),
@@ -289,24 +300,25 @@ class HubLimits:
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True)
 class Store:
     """The ``[store]`` table of a hub.
 
     Args:
         url: a PostgreSQL database, ``postgresql://user@host:5432/name``; empty uses an SQLite file in the hub's home.
-        objects: object storage for replicas of large messages and results, ``s3://bucket/folder``; empty if all hubs
+        object_store_url: object storage for replicas of large messages and results, ``s3://bucket/folder``; empty if all hubs
             share the home folder.
         assume_durable: accept a server with ``fsync`` or ``full_page_writes`` off, whose storage layer is durable.
     """
 
     url: str = field(default="", repr=False)  # it may hold a password
-    objects: str = ""
+    object_store_url: str = ""
     assume_durable: bool = field(default=False, kw_only=True)
 
     def __post_init__(self) -> None:
-        if self.objects and not self.url:
-            raise ConfigError("objects is for multiple hubs, and requires url")
+        if self.object_store_url and not self.url:
+            raise ConfigError("object_store_url is for multiple hubs, and requires url")
         if self.url and not self.url.startswith(("postgresql://", "postgres://")):
             raise ConfigError("url must be empty or start with postgresql://")
 
@@ -324,6 +336,7 @@ class Attestation:
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True)
 class HubSettings:
     """A hub's configuration, ``hub.toml``.
@@ -331,11 +344,11 @@ class HubSettings:
     Args:
         listen: where nodes and users connect; loopback by default.
         address: the address advertised in invitations, if it differs from ``listen``; a ``wss://`` URL behind an ingress.
-        others: further advertised addresses: this hub's ``wss://`` URL, or other hubs', which need a shared ``store``.
-        health: where to serve health checks and metrics over plain HTTP; None disables them.
-        console: the URL at which browsers reach the console, which is served on ``health``; empty disables it.
-        log: the log format, ``"text"`` or ``"json"``.
-        traces: the OpenTelemetry collector to export spans to; empty disables tracing.
+        extra_addresses: further advertised addresses: this hub's ``wss://`` URL, or other hubs', which need a shared ``store``.
+        metrics_listen: where to serve health checks and metrics over plain HTTP; None disables them.
+        console: the URL at which browsers reach the console, which is served on ``metrics_listen``; empty disables it.
+        log_format: the log format, ``"text"`` or ``"json"``.
+        otlp_endpoint: the OpenTelemetry collector to export spans to; empty disables tracing.
         store: where the hub stores its state.
         certificates: the certificate lifetimes.
         limits: limits on runs and clients.
@@ -350,11 +363,11 @@ class HubSettings:
 
     listen: AddressSetting = field(default=Address("127.0.0.1", 7400))
     address: OptionalHubAddress = None
-    others: tuple[HubAddress, ...] = ()
-    health: OptionalAddress = None
+    extra_addresses: tuple[HubAddress, ...] = ()
+    metrics_listen: OptionalAddress = None
     console: str = ""
-    log: LogFormat = "text"
-    traces: Collector = ""
+    log_format: LogFormat = "text"
+    otlp_endpoint: Collector = ""
     store: Store = field(default_factory=Store)
     certificates: Lifetimes = field(default_factory=Lifetimes)
     limits: HubLimits = field(default_factory=HubLimits)
@@ -369,18 +382,18 @@ class HubSettings:
     def __post_init__(self) -> None:
         _require(
             _check_advertised(self.listen, self.address),
-            _check_dialable("others", self.others),
-            ["others lists failover hubs, which require a shared [store] url"]
-            if any(isinstance(other, Address) for other in self.others) and not self.store.url
+            _check_dialable("extra_addresses", self.extra_addresses),
+            ["extra_addresses lists failover hubs, which require a shared [store] url"]
+            if any(isinstance(other, Address) for other in self.extra_addresses) and not self.store.url
             else [],
-            _check_console(self.console, self.health),
+            _check_console(self.console, self.metrics_listen),
             [f"data.{name}.publish is for nodes; remove it" for name, binding in self.data.items() if binding.publish],
             self._check_tunnel(),
             self.oidc.check_roles(HUB_ROLES),
         )
 
     def _check_tunnel(self) -> Iterator[str]:
-        own = {"address": (self.address,), "others": () if self.store.url else self.others}
+        own = {"address": (self.address,), "extra_addresses": () if self.store.url else self.extra_addresses}
         for name, addresses in own.items():
             if self.tunnel.listen is None and any(isinstance(address, TunnelUrl) for address in addresses):
                 yield (
@@ -390,7 +403,7 @@ class HubSettings:
 
     def addresses(self, listens: Address | None = None) -> tuple[str, ...]:
         """Return the advertised addresses of all hubs. ``listens`` is this hub's bound address, if it is running."""
-        return tuple(str(address) for address in (self.address or listens or self.listen, *self.others))
+        return tuple(str(address) for address in (self.address or listens or self.listen, *self.extra_addresses))
 
 
 def _check_console(console: str, health: Address | None) -> list[str]:
@@ -402,9 +415,11 @@ def _check_console(console: str, health: Address | None) -> list[str]:
     if parts.scheme not in ("http", "https") or not parts.hostname or parts.path.strip("/") or "@" in parts.netloc:
         return [f'console must be a URL such as "https://hub.example.org", not {console!r}']
     if health is None:
-        return ["console is served on the health address; set health"]
+        return ["console is served on the metrics_listen address; set metrics_listen"]
     if parts.scheme == "http" and not health.loopback:
-        return ["console needs TLS unless health is on loopback: put a TLS proxy in front, and use its https URL"]
+        return [
+            "console needs TLS unless metrics_listen is on loopback: put a TLS proxy in front, and use its https URL"
+        ]
 
     return []
 
@@ -500,27 +515,37 @@ def _check_policy_names(policy: Mapping[str, Any], place: str, note: schema.Note
     valid_names: dict[str, tuple[str, Iterable[str]]] = {
         "protocols": ("protocol", registry.names("protocols")),
         "learners": ("learner", registry.names("learners")),
-        "require": ("stage", registry.names("stages")),
-        "forbid": ("stage", registry.names("stages")),
+        "require_stages": ("stage", registry.names("stages")),
+        "forbid_stages": ("stage", registry.names("stages")),
     }
     for setting, (what, names) in valid_names.items():
-        entries = policy.get(setting)
+        entries = policy.get(setting, policy.get(renames_of(Policy).former(setting)))
         if isinstance(entries, list):
             for item in entries:
                 name = item.get("stage") if isinstance(item, Mapping) else item
                 if isinstance(name, str) and name not in names and (name != ANY or what == "stage"):
                     note(f"{place}.{setting}", f"no {what} is named {name!r}; {registry.suggest(f'{what}s', name)}")
-                elif setting == "require" and isinstance(item, Mapping) and isinstance(name, str) and name != ANY:
+                elif (
+                    setting == "require_stages" and isinstance(item, Mapping) and isinstance(name, str) and name != ANY
+                ):
                     _check_bounds(name, item, place, note)
 
 
 def _check_bounds(stage: str, required: Mapping[str, Any], place: str, note: schema.Note) -> None:
     """Report bounds on settings that the stage does not have, since they would reject every plan."""
     kind = registry.find("stages", stage)
+    renames = renames_of(kind)
     field_names = [item.name for item in fields(kind)] if is_dataclass(kind) else []
-    bounded = [item for side in ("least", "most") if isinstance(item := required.get(side), Mapping)]
-    for number in {number for bounds in bounded for number in bounds if number not in field_names}:
-        note(f"{place}.require", f"the stage {stage!r} has no setting {number!r}; {nearest(number, field_names)}")
+
+    bounded_names: set[str] = set()
+    for key, bounds in required.items():
+        if renames_of(Required).standard(key) in ("min", "max") and isinstance(bounds, Mapping):
+            bounded_names.update(bounds)
+
+    for name in bounded_names:
+        if renames.former(name) not in field_names:
+            suggestion = renames.suggest(name, field_names)
+            note(f"{place}.require_stages", f"the stage {stage!r} has no setting {name!r}; {suggestion}")
 
 
 def _resolve(

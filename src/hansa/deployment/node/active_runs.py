@@ -184,7 +184,7 @@ class ActiveRuns:
         now = self._clock()
         start_time = self._runs.began(run)
         elapsed = max(0.0, now - (now if start_time is None else start_time))  # a clock may be set back
-        remaining = max(0.0, settings.limits.run - elapsed)
+        remaining = max(0.0, settings.limits.max_run_time - elapsed)
         self._timeouts[run] = asyncio.get_running_loop().call_later(remaining, self._time_out, spec)
 
     def enforce_policy(self) -> None:
@@ -316,7 +316,7 @@ class ActiveRuns:
 
     def _time_out(self, spec: RunSpec) -> None:
         """End a run that exceeded the node's time limit. The hub might never end it, and other runs need its slot."""
-        cause = f"the run exceeded this node's time limit of {self._settings().limits.run:g} s ([limits] run)"
+        cause = f"the run exceeded this node's time limit of {self._settings().limits.max_run_time:g} s ([limits] max_run_time)"
         failed = Failed("Overdue", cause, "", 0.0)
         for party, host in spec.hosts.items():
             if host == self._name:

@@ -178,7 +178,7 @@ class Node:
             signatures=Signatures(lambda: self.credentials, self.sealed_channel.signing_key),
             threads=limits.threads,
             memory=limits.memory,
-            cpu=limits.cpu * limits.threads,
+            cpu=limits.max_cpu_time * limits.threads,
             count=self.budgets.count,
             spans=None if add_span is None else ProgramSpans(add_span),
         )
@@ -265,7 +265,7 @@ class Node:
             spool=self.spool,
             audit=self.audit,
             log=log,
-            keep=limits.keep,
+            keep=limits.retention,
             due=self._expired_runs,
             erase=self._erase,
             exists=lambda run: bool(self.runs.state(run)),
@@ -620,7 +620,7 @@ class Node:
     # Finished runs.
 
     def _expired_runs(self, until: float, limit: int) -> list[tuple[str, Mapping[str, str]]]:
-        entry = {"by": f"this node, as [limits] keep is {self.settings.limits.keep / 86400:g} days"}
+        entry = {"by": f"this node, as [limits] retention is {self.settings.limits.retention / 86400:g} days"}
         return [(run, entry) for run in self.runs.ended_before(self.clock(), until, limit)]
 
     def _erase(self, run: str) -> None:

@@ -292,7 +292,9 @@ class Offers:
 
     def consider_next(self) -> None:
         """Evaluate queued offers while the node has free run slots."""
-        free_slots = self._settings().limits.runs_at_once - len(self._runs.all(("examined", "accepted", "started")))
+        free_slots = self._settings().limits.max_concurrent_runs - len(
+            self._runs.all(("examined", "accepted", "started"))
+        )
         for run in self._runs.all(("approved", "offered")):
             if run.reason == _ON_STANDBY:
                 continue
@@ -335,7 +337,9 @@ class Offers:
         policy = self._policy_for(offer)
         manual = policy.approval == "manual" and bool(policy.approvers or not self._runs.is_preapproved(offer))
         if not reason and (described := self._runs.described(run)) is not None and described.bundle:
-            why = admission.explain_review(settings.bundles, self._runs.bundles, offer, described, code=policy.code)
+            why = admission.explain_review(
+                settings.bundles, self._runs.bundles, offer, described, code=policy.allowed_imports
+            )
             self._audit.append("code-judged", run=run, plan=offer.digest, code=described.bundle, needs_approval=why)
             manual = manual or bool(why)
 
@@ -429,12 +433,12 @@ class Offers:
                 self._runs.keep_described(offer.run, replace(self._trace(offer, described), data_use=data.use))
 
     async def _measure(self, offer: Offer, table: Mapping[str, Any]) -> Measured:
-        """Load a dataset in a worker, for as long as the offer stands and ``[limits] reading`` allows.
+        """Load a dataset in a worker, for as long as the offer stands and ``[limits] data_load_timeout`` allows.
 
         Raises:
             DataError: the data cannot be used, or loading was stopped.
         """
-        limit = self._settings().limits.reading
+        limit = self._settings().limits.data_load_timeout
         task = asyncio.ensure_future(self._workers.measure(table))
         notice: Answer | None = Answer(offer.run, offer.attempt, "pending", LOADING)
         try:
@@ -446,7 +450,7 @@ class Offers:
                         self._egress.send_to_hub(notice)
                         notice = None
         except TimeoutError:
-            raise DataError(f"loading timed out after {limit:g} s; raise [limits] reading") from None
+            raise DataError(f"loading timed out after {limit:g} s; raise [limits] data_load_timeout") from None
         finally:
             task.cancel()
 

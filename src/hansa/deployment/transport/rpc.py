@@ -237,7 +237,7 @@ async def file_parts(name: str, file: BinaryIO) -> AsyncIterator[bytes]:
 def too_large(name: str, limit: int) -> ConfigError:
     """Return the error for an oversized model file, which the plan calls ``name``."""
     return ConfigError(
-        f"[inputs] {name}: the file has more than {limit:,} bytes, the hub's limit for a model; its operator may raise [limits] message"
+        f"[inputs] {name}: the file has more than {limit:,} bytes, the hub's limit for a model; its operator may raise [limits] max_message_size"
     )
 
 

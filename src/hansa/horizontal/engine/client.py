@@ -143,11 +143,15 @@ def make_client_role(
         _check_dp_sgd_coverage(algorithm, None if allowance else comparison)
 
     if comparison is not None:
-        tunes = "tuned" in comparison.models
-        remedy = "remove 'tuned' and 'local' from its models"
-        epochs = tunes or "local" in comparison.models
+        tunes = "tuned" in comparison.baselines
+        remedy = "remove 'finetuned' and 'local' from its models"
+        epochs = tunes or "local" in comparison.baselines
         require_work(
-            learner, "Comparison", remedy=remedy, epochs=epochs, learning_rate=tunes and comparison.tuning_rate != 1
+            learner,
+            "Comparison",
+            remedy=remedy,
+            epochs=epochs,
+            learning_rate=tunes and comparison.finetune_lr_scale != 1,
         )
 
     invitations: tuple[type[Message], ...] = (TrainTask,) if broadcast is None else (TrainTask, ChangeTask)
@@ -187,9 +191,9 @@ def _check_dp_sgd_coverage(algorithm: Algorithm, comparison: Comparison | None) 
     problem = ""
     if algorithm.judges is not None:
         problem = "this algorithm uses the loss on the parties' training examples without noise; use FedAvg"
-    elif comparison is not None and "prior" in comparison.models:
+    elif comparison is not None and "prior" in comparison.baselines:
         problem = "Comparison: 'prior' counts the parties' labels without noise; remove it from models"
-    elif comparison is not None and "neighbours" in comparison.models:
+    elif comparison is not None and "neighbours" in comparison.baselines:
         problem = "Comparison: 'neighbours' uses the parties' examples without noise; remove it from models"
 
     if problem:
@@ -357,7 +361,9 @@ class _Client(CohortProgram):
         if self._clips:
             (clip,) = self._clips
             statistics = layout.size - layout.trained
-            return [make_contribution(round, layout, clip_update(update, clip.bound, statistics)) for update in updates]
+            return [
+                make_contribution(round, layout, clip_update(update, clip.clip_norm, statistics)) for update in updates
+            ]
 
         if layout.dtype in HALF_DTYPES:
             return [make_contribution(round, layout, update) for update in updates]

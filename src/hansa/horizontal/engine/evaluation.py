@@ -10,6 +10,7 @@ from typing import Any, Final, Protocol, final
 import numpy as np
 from msgspec.structs import replace
 
+from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.core.examples import Examples, LocalData, Shard
 from hansa.core.learner import BatchLearner, Learner, get_full_model, get_learner_note, has_local_statistics
@@ -56,6 +57,7 @@ class Scores(Message, frozen=True):
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True)
 class Evaluation:
     """The evaluation schedule. An enabled evaluation always runs after the last round too.
@@ -64,7 +66,7 @@ class Evaluation:
         every: the interval of centralized evaluation, in rounds; 0 disables it.
         parties: the number of clients sampled for federated evaluation; 0 disables it.
         parties_every: the interval of federated evaluation, in rounds; 0 runs it only after the last round.
-        unseen: the number of clients held out from training. They evaluate with the others, reported as
+        held_out_clients: the number of clients held out from training. They evaluate with the others, reported as
             ``party_unseen_*``, after personalizing the model as a new client would. Privacy accounting then assumes no
             amplification by sampling.
         keep_best: whether the server stores the best model as well as the latest, at the cost of a second copy in
@@ -75,7 +77,7 @@ class Evaluation:
     every: int = 1
     parties: int = 100
     parties_every: int = 0
-    unseen: int = 0
+    held_out_clients: int = 0
     keep_best: bool = True
     compare: Comparison | None = None
 
@@ -85,7 +87,7 @@ class Evaluation:
             "every": self.every,
             "parties": self.parties,
             "parties_every": self.parties_every,
-            "unseen": self.unseen,
+            "held_out_clients": self.held_out_clients,
         }.items():
             if value < 0:
                 raise ConfigError(f"Evaluation: {name} must not be negative, not {value}")
@@ -93,7 +95,7 @@ class Evaluation:
     @property
     def reads_rows(self) -> str:
         """Why a baseline needs the examples as arrays; empty if none does."""
-        names = [name for name in (self.compare.models if self.compare else ()) if name in ("prior", "neighbours")]
+        names = [name for name in (self.compare.baselines if self.compare else ()) if name in ("prior", "neighbours")]
         if names:
             return f"compares with the baseline {names[0]!r}, which reads individual examples"
         return ""
@@ -104,14 +106,14 @@ class Evaluation:
         Raises:
             ConfigError: no party would be left to train.
         """
-        if not self.unseen:
+        if not self.held_out_clients:
             return clients, ()
-        if self.unseen >= len(clients):
+        if self.held_out_clients >= len(clients):
             raise ConfigError(
-                f"Evaluation: {self.unseen} unseen parties of {len(clients)} leave none to train; lower unseen"
+                f"Evaluation: {self.held_out_clients} unseen parties of {len(clients)} leave none to train; lower held_out_clients"
             )
 
-        unseen = frozenset(Uniform().draw(me.rng("unseen"), clients, self.unseen))
+        unseen = frozenset(Uniform().draw(me.rng("unseen"), clients, self.held_out_clients))
         return [name for name in clients if name not in unseen], [name for name in clients if name in unseen]
 
     def central_due(self, round: int, last: bool) -> bool:
@@ -130,7 +132,9 @@ class Evaluation:
 
     def parties_due(self, round: int, last: bool) -> bool:
         """Return whether federated evaluation is due after ``round``."""
-        return self.parties + self.unseen > 0 and (last or (self.parties_every > 0 and round % self.parties_every == 0))
+        return self.parties + self.held_out_clients > 0 and (
+            last or (self.parties_every > 0 and round % self.parties_every == 0)
+        )
 
 
 class MonitorSettings(Protocol):

@@ -8,12 +8,14 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Final, Literal, final
+from typing import Final, Literal, final, get_args
 
 import numpy as np
 
 from hansa.config import validation
+from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
+from hansa.config.spellings import renames_of
 from hansa.core.examples import Examples, LocalData
 from hansa.core.learner import Learner, LocalWork
 from hansa.core.params import Params
@@ -27,12 +29,14 @@ from hansa.learners.capabilities import split_count
 from hansa.learners.metrics import Metric, direction, values
 
 Baseline = Literal["common", "tuned", "prior", "local", "neighbours"]
+StandardBaseline = Literal["global", "finetuned", "prior", "local", "knn_per"]
 DEFAULT_BASELINES: Final[tuple[Baseline, ...]] = ("common", "tuned", "prior", "local")
 _PRIOR_STRENGTHS: Final = (1.0, 10.0, 100.0)
 """Candidate strengths of the uniform prior that smooths a client's label counts, in pseudo-examples."""
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True)
 class Comparison:
     """The baseline models that each client evaluates alongside the protocol's model.
@@ -47,32 +51,39 @@ class Comparison:
     Their metrics are ``party_common_accuracy`` and so on. ``party_helped`` is the fraction of clients for which the
     protocol's model beats the global model; ``party_tuned_helped`` and so on give the same for each baseline.
 
-    >>> Comparison(("common", "tuned"), tuning_rate=0.1).tuning_epochs
+    >>> Comparison(("global", "finetuned"), finetune_lr_scale=0.1).finetune_epochs
     1
 
     Args:
-        models: any of ``"common"``, ``"tuned"``, ``"prior"``, ``"local"`` and ``"neighbours"``.
-        tuning_epochs: epochs of fine-tuning for ``tuned``.
-        tuning_rate: a multiplier on the learner's learning rate for fine-tuning, which can hurt at the full rate.
+        models: any of ``"global"``, ``"finetuned"``, ``"prior"``, ``"local"`` and ``"knn_per"``; by default the first four.
+            Their metrics start with ``common_``, ``tuned_``, ``prior_``, ``local_`` and ``neighbours_``.
+        finetune_epochs: epochs of fine-tuning for ``finetuned``.
+        finetune_lr_scale: a multiplier on the learner's learning rate for fine-tuning, which can hurt at the full rate.
         local_epochs: epochs of training for ``local``.
 
     Raises:
         ConfigError: a value is out of its range.
     """
 
-    models: tuple[Baseline, ...] = DEFAULT_BASELINES
-    tuning_epochs: int = 1
-    tuning_rate: float = 0.2
+    models: tuple[StandardBaseline | Baseline, ...] = DEFAULT_BASELINES
+    finetune_epochs: int = 1
+    finetune_lr_scale: float = 0.2
     local_epochs: int = 30
 
     def __post_init__(self) -> None:
         coerce_fields(self)
-        for name in self.models:
-            validation.choice("Comparison.models", name, (*DEFAULT_BASELINES, "neighbours"))
+        for name in renames_of(type(self)).standard_value("models", self.models):
+            validation.choice("Comparison.models", name, get_args(StandardBaseline))
 
-        validation.count("Comparison.tuning_epochs", self.tuning_epochs)
-        validation.positive("Comparison.tuning_rate", self.tuning_rate)
+        validation.count("Comparison.finetune_epochs", self.finetune_epochs)
+        validation.positive("Comparison.finetune_lr_scale", self.finetune_lr_scale)
         validation.count("Comparison.local_epochs", self.local_epochs)
+
+    @property
+    def baselines(self) -> tuple[Baseline, ...]:
+        """The models by the prefixes of their metrics, whichever spelling they were given in."""
+        baselines: tuple[Baseline, ...] = renames_of(type(self)).former_value("models", self.models)
+        return baselines
 
     def check(self, partial: bool) -> None:
         """Reject baselines that need a complete global model if it has personal layers or statistics (``partial``).
@@ -80,7 +91,8 @@ class Comparison:
         Raises:
             ConfigError: such a baseline is requested.
         """
-        if partial and (unsupported := [name for name in self.models if name != "local"]):
+        models = renames_of(type(self)).standard_value("models", self.models)
+        if partial and (unsupported := [name for name in models if name != "local"]):
             raise ConfigError(
                 f"Comparison: there is no complete global model, so {unsupported[0]!r} cannot be evaluated;"
                 " use models = ['local'], and compare"
@@ -93,7 +105,7 @@ async def evaluate_baselines(
 ) -> dict[str, float]:
     """Return each baseline's metrics on the client's test set, prefixed with the baseline's name."""
     metrics: dict[str, float] = {}
-    for name in comparison.models:
+    for name in comparison.baselines:
         if name == "neighbours":
             knn_metrics = await me.compute(evaluate_knn_per, learner, params, me.data.train, me.data.test)
             metrics |= {f"{name}_{metric}": value for metric, value in knn_metrics.items()}
@@ -103,8 +115,8 @@ async def evaluate_baselines(
         if name == "prior":
             model = await _apply_label_prior(learner, me, round, params)
         elif name != "common":
-            epochs = comparison.tuning_epochs if name == "tuned" else comparison.local_epochs
-            work = LocalWork(epochs=epochs, learning_rate=comparison.tuning_rate if name == "tuned" else 1.0)
+            epochs = comparison.finetune_epochs if name == "tuned" else comparison.local_epochs
+            work = LocalWork(epochs=epochs, learning_rate=comparison.finetune_lr_scale if name == "tuned" else 1.0)
             start = params if name == "tuned" else _init_local_model(learner, me, params)
             update: Update = await me.compute(learner.fit, start, me.data.train, work, me.rng(name, round))
             model = start + update.delta.array

@@ -135,7 +135,7 @@ class Synchronous(Protocol):
         if not 0 < self.deadline < math.inf:
             raise ConfigError(f"{name}: deadline must be a positive number of seconds, not {self.deadline}")
 
-        if self.evaluation.unseen and isinstance(self.sampling, Fixed | Weighted):
+        if self.evaluation.held_out_clients and isinstance(self.sampling, Fixed | Weighted):
             kind = type(self.sampling).__name__
             raise ConfigError(
                 f"{name}: {kind} sampling names or weights every party, so none can be unseen; remove evaluation.unseen"
@@ -179,11 +179,11 @@ class Synchronous(Protocol):
 
         # Over-selection keeps the fastest clients and unseen clients shrink the population, so the sample is no longer
         # uniform, Poisson or round-robin over all clients.
-        if self.over_selection > 1 or self.evaluation.unseen:
+        if self.over_selection > 1 or self.evaluation.held_out_clients:
             drawing = _WEAKENED_SAMPLING.get(drawing, drawing)
 
-        needs = self.cohort + self.evaluation.unseen
-        setting = "" if self.evaluation.unseen else "cohort"
+        needs = self.cohort + self.evaluation.held_out_clients
+        setting = "" if self.evaluation.held_out_clients else "cohort"
         if allowance is not None and allowance.population > needs:
             needs = allowance.population
             setting = ""
@@ -196,7 +196,7 @@ class Synchronous(Protocol):
         """Return a copy that enforces this privacy budget."""
         if allowance is None:
             return replace(self, allowance=None)
-        if self.evaluation.parties_every or self.evaluation.unseen:
+        if self.evaluation.parties_every or self.evaluation.held_out_clients:
             raise ConfigError(
                 "privacy: the DP guarantee does not cover the metrics that clients report on their test rows;"
                 " remove evaluation.parties_every and evaluation.unseen"

@@ -55,7 +55,9 @@ def require_sgd(
 
     if getattr(learner, "rates", None) or getattr(learner, "unfreezes", None):
         raise PlanError(
-            [f"{algorithm} needs one learning rate for all layers, so remove rates and unfreezes: {reason}"]
+            [
+                f"{algorithm} needs one learning rate for all layers, so remove layer_lr_scales and unfreeze_at_round: {reason}"
+            ]
         )
     if optimizer.momentum and not momentum:
         raise PlanError([f"{algorithm} needs SGD without momentum, not {optimizer.momentum}: {reason}"])
@@ -80,7 +82,7 @@ def find_sgd(learner: Learner, algorithm: str, reason: str, **allowed: Any) -> S
     return require_sgd(learner, algorithm, reason, **allowed)
 
 
-def require_stable_proximal(learner: Learner, algorithm: str, mu: float, name: str = "pull") -> None:
+def require_stable_proximal(learner: Learner, algorithm: str, mu: float, name: str = "lam") -> None:
     """Check that SGD is stable on a proximal term with coefficient ``mu``.
 
     On a quadratic with curvature ``mu``, SGD diverges from ``learning_rate * mu = 2 * (1 + momentum)``. Nesterov

@@ -11,6 +11,7 @@ from typing import Final, final
 import numpy as np
 
 from hansa.config import validation
+from hansa.config.aliases import accepts_former_spellings
 from hansa.core.learner import Learner
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.horizontal.engine.algorithm import Algorithm, ClientRound
@@ -28,21 +29,22 @@ _CUMULATIVE_LOSS: Final = "losses"
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
 class AFL(Synchronous):
     """AFL: minimize ``sum(lambda_i * F_i)`` over the model while maximizing it over the mixture weights ``lambda``.
 
     ``F_i`` is the global model's loss on client ``i``'s training data. The weights start as the aggregation weights,
-    follow ``lambda_i <- lambda_i * exp(weight_rate * F_i)`` and are normalized every round. A client's weight is
+    follow ``lambda_i <- lambda_i * exp(lambda_learning_rate * F_i)`` and are normalized every round. A client's weight is
     unchanged in a round in which its update is not aggregated. The paper uses projected gradient ascent; with the
     multiplicative update each client computes its own weight, which is compatible with secure aggregation. AFL is meant
     for a few clients that take part in every round.
 
-    >>> AFL(rounds=50, cohort=4).weight_rate
+    >>> AFL(rounds=50, cohort=4).lambda_learning_rate
     0.1
 
     Args:
-        weight_rate: the step size for ``lambda``, at least 0; 0 is FedAvg.
+        lambda_learning_rate: the step size for ``lambda``, at least 0; 0 is FedAvg.
 
     The other arguments are those of :class:`~hansa.horizontal.engine.server.Synchronous`.
 
@@ -50,15 +52,15 @@ class AFL(Synchronous):
         PlanError: the learner uses DP-SGD, which would not cover the reported losses.
     """
 
-    weight_rate: float = 0.1
+    lambda_learning_rate: float = 0.1
 
     def __post_init__(self) -> None:
         Synchronous.__post_init__(self)
-        validation.not_negative("AFL.weight_rate", self.weight_rate)
+        validation.not_negative("AFL.lambda_learning_rate", self.lambda_learning_rate)
 
     def algorithm(self, learner: Learner) -> Algorithm:
         tilted_average = make_tilted_average(
-            lambda local: self.weight_rate * _sum_losses(local),
+            lambda local: self.lambda_learning_rate * _sum_losses(local),
             lambda local: {_CUMULATIVE_LOSS: np.array([_sum_losses(local)])},
         )
         return replace(tilted_average, confirmed=True)

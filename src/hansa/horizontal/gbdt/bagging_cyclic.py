@@ -96,7 +96,7 @@ async def gather_trees(
             return str(error)
 
         shapes = [(len(model.start), len(model.bins.edges), model.bins.count) for model in (local_trees, before)]
-        if len(local_trees.trees) != len(before.start) * learner.forest or shapes[0] != shapes[1]:
+        if len(local_trees.trees) != len(before.start) * learner.num_parallel_tree or shapes[0] != shapes[1]:
             return "trees of another model"
 
         by_party[party] = local_trees

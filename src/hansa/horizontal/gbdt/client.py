@@ -194,8 +194,8 @@ def build_histograms(learner: BoostedTrees, data: Examples, state: RowScores, ta
 def _route_sample(learner: BoostedTrees, growing: Trees, tree: int, codes: Array, rng: Key) -> Array:
     """Return each row's leaf in a growing tree, or -1 if the row is not in the tree's sample."""
     leaf = growing.trees[tree].leaves(codes)
-    if learner.rows < 1:
-        leaf[rng.child("tree", tree).permutation(len(leaf))[round(learner.rows * len(leaf)) :]] = -1
+    if learner.subsample < 1:
+        leaf[rng.child("tree", tree).permutation(len(leaf))[round(learner.subsample * len(leaf)) :]] = -1
     return leaf
 
 

@@ -51,24 +51,24 @@ class HistogramNoise:
     def __post_init__(self) -> None:
         if not self.ranges or not all(-math.inf < low < high < math.inf for low, high in self.ranges):
             raise ConfigError(
-                "Boosting: row_noise needs ranges, a finite (min, max) for each column,"
+                "Boosting: record_level_dp needs ranges, a finite (min, max) for each column,"
                 " because the quantile search for bin edges is not differentially private"
             )
         if self.learner.numbers:
             raise ConfigError(
-                "Boosting: row_noise needs bounded gradients, but a regression loss has unbounded sensitivity;"
-                " use loss = 'log_loss', or remove row_noise"
+                "Boosting: record_level_dp needs bounded gradients, but a regression loss has unbounded sensitivity;"
+                " use loss = 'log_loss', or remove record_level_dp"
             )
-        if self.learner.rows < 1:
+        if self.learner.subsample < 1:
             raise ConfigError(
-                "Boosting: row_noise does not cover row subsampling, where one more row changes which others are"
-                " sampled; remove rows"
+                "Boosting: record_level_dp does not cover row subsampling, where one more row changes which others are"
+                " sampled; remove subsample"
             )
 
     @property
     def sums(self) -> int:
         """The maximum number of releases per round: one per tree level, or one per split with leaf-wise growth."""
-        return self.learner.depth if self.learner.leaves is None else self.learner.leaves - 1
+        return self.learner.max_depth if self.learner.max_leaves is None else self.learner.max_leaves - 1
 
     @property
     def answers(self) -> int:
@@ -132,17 +132,17 @@ class HistogramNoise:
             )
 
         ranges = self.ranges * (columns if len(self.ranges) == 1 else 1)
-        edges = [np.linspace(*bounds, self.learner.bins)[1:-1] for bounds in ranges]
+        edges = [np.linspace(*bounds, self.learner.max_bins)[1:-1] for bounds in ranges]
 
         # Move each edge to a float32 rounding boundary, if there is one within a thousandth of a bin.
-        margins = [1e-3 * (high - low) / self.learner.bins for low, high in ranges]
+        margins = [1e-3 * (high - low) / self.learner.max_bins for low, high in ranges]
         moved = [(at, to_rounding_boundary(at), margin) for at, margin in zip(edges, margins, strict=True)]
-        return Bins(self.learner.bins, tuple(np.where(to - at < margin, to, at) for at, to, margin in moved))
+        return Bins(self.learner.max_bins, tuple(np.where(to - at < margin, to, at) for at, to, margin in moved))
 
     def limits(self, columns: int, trees: int, parties: int) -> Limits:
         """Return the learner's growth limits, tightened so that noise does not dominate any leaf."""
         base = self.learner.limits
-        bins = self.learner.bins
+        bins = self.learner.max_bins
         noise = self.deviation(columns, trees) * math.sqrt(parties * bins)
         return replace(base, min_samples_leaf=max(base.min_samples_leaf, math.ceil(noise)), l2=base.l2 + noise)
 
@@ -155,7 +155,7 @@ def require_unweighted(data: Examples) -> None:
     """
     if data.weights is not None:
         raise ConfigError(
-            "Boosting: row_noise needs bounded gradients, but sample weights scale them; remove weight= or row_noise"
+            "Boosting: record_level_dp needs bounded gradients, but sample weights scale them; remove weight= or record_level_dp"
         )
 
 
@@ -165,8 +165,8 @@ def require_histograms_only(bagging: bool, evaluation: Evaluation) -> None:
     Raises:
         ConfigError: the plan also releases local trees or client metrics.
     """
-    if bagging or evaluation.parties_every or evaluation.unseen:
+    if bagging or evaluation.parties_every or evaluation.held_out_clients:
         raise ConfigError(
-            "Boosting: row_noise does not protect locally grown trees or client metrics;"
+            "Boosting: record_level_dp does not protect locally grown trees or client metrics;"
             " remove bagging, cyclic, evaluation.parties_every and evaluation.unseen"
         )

@@ -27,6 +27,7 @@ from hansa.aggregation.statistics.exact_sum import is_noisy, require_linear
 from hansa.aggregation.statistics.quantile_search import QuantileSearch
 from hansa.aggregation.statistics.wide_sums import LIMBS, from_limbs
 from hansa.config import validation
+from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.config.support import TRAINING_OPTIONS
 from hansa.core.learner import Learner
@@ -127,6 +128,7 @@ class GroveState(Message, frozen=True):
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
 class Boosting(Protocol):
     """Gradient-boosted decision trees (GBDT), grown from gradient histograms aggregated over the clients.
@@ -136,20 +138,20 @@ class Boosting(Protocol):
     *Guarantees*:
 
     - The trees are bit-identical however the rows are partitioned, with or without secure aggregation. They depend on
-      the partition only with row subsampling (the learner's ``rows`` below 1).
+      the partition only with row subsampling (the learner's ``subsample`` below 1).
     - All histograms of a tree cover the same clients. If one drops out, the round's trees restart without it. Under
       secure aggregation only the first sum may lack a client, and a later dropout ends the run, because sums with and
       without the client would reveal its own by differencing.
     - The Cox loss uses the risk sets of all clients, with ties among the times in each of 256 bins. With ``bagging``
       or ``cyclic`` it is stratified by client.
-    - With ``row_noise``, each client's rows have the record-level DP of
+    - With ``record_level_dp``, each client's rows have the record-level DP of
       :class:`~hansa.aggregation.dp.record_level.RowNoise` against all other parties. With epsilon at most 10, secure
       aggregation is not required. The trees then depend on the noise.
 
     >>> import hansa as hs
     >>> x = np.random.default_rng(0).normal(size=(300, 2)).astype(np.float32)
     >>> data = hs.data.arrays(x, (x.sum(axis=1) > 0).astype(int)).partition(hs.data.IID(), parties=3)
-    >>> trees = hs.learners.BoostedTrees(depth=3, learning_rate=0.5)
+    >>> trees = hs.learners.BoostedTrees(max_depth=3, learning_rate=0.5)
     >>> plan = hs.Plan(hs.Boosting(rounds=5), trees, hs.clip(1.0) | hs.secure_sum())
     >>> hs.simulate(plan, data).metrics["test_accuracy"] > 0.8
     True
@@ -161,11 +163,11 @@ class Boosting(Protocol):
             the pooled data. All parties see each client's trees, so policies must allow ``min_parties = 1``.
         cyclic: whether one client per round grows trees on its local data, on top of all earlier trees. All parties see
             these trees too.
-        row_noise: record-level DP noise that each client adds to its histograms; None sends exact histograms. It works
-            best with many rows, few columns, few ``bins`` and few shallow trees. It disables federated evaluation.
-        ranges: with ``row_noise``, the public (min, max) of each column, or one pair for all, split into equal-width
+        record_level_dp: record-level DP noise that each client adds to its histograms; None sends exact histograms. It works
+            best with many rows, few columns, a low ``max_bins`` and few shallow trees. It disables federated evaluation.
+        ranges: with ``record_level_dp``, the public (min, max) of each column, or one pair for all, split into equal-width
             bins.
-        shown: whether the server may see each client's histograms, which can reveal individual rows. Otherwise a plan
+        reveal_histograms: whether the server may see each client's histograms, which can reveal individual rows. Otherwise a plan
             without secure aggregation is rejected.
         deadline: the timeout of each aggregation in seconds, after which it proceeds without the missing clients.
         quorum: the minimum fraction of clients that must answer, in (0, 1].
@@ -179,9 +181,9 @@ class Boosting(Protocol):
     rounds: int
     bagging: bool = False
     cyclic: bool = False
-    row_noise: RowNoise | None = None
+    record_level_dp: RowNoise | None = None
     ranges: tuple[tuple[float, float], ...] = ()
-    shown: bool = False
+    reveal_histograms: bool = False
     deadline: float = 600.0
     quorum: float = 1.0
     evaluation: Evaluation = field(default_factory=Evaluation)
@@ -199,11 +201,11 @@ class Boosting(Protocol):
         if self.bagging and self.cyclic:
             raise ConfigError("Boosting: bagging and cyclic are mutually exclusive; set bagging or cyclic")
 
-        if self.row_noise is not None:
+        if self.record_level_dp is not None:
             require_histograms_only(self.apart, self.evaluation)
             object.__setattr__(self, "evaluation", replace(self.evaluation, parties=0))
         elif self.ranges:
-            raise ConfigError("Boosting: without row_noise the bins are computed from the data; remove ranges")
+            raise ConfigError("Boosting: without record_level_dp the bins are computed from the data; remove ranges")
 
     def terms(self) -> Terms:
         return Terms(self.rounds, self.deadline, None, self.quorum)
@@ -220,22 +222,22 @@ class Boosting(Protocol):
 
     @property
     def dp_claims(self) -> tuple[DPClaim, ...]:
-        return () if self.row_noise is None else (self.row_noise.claim,)
+        return () if self.record_level_dp is None else (self.record_level_dp.claim,)
 
     @property
     def promise(self) -> str:
-        """The DP guarantee of ``row_noise``, in prose."""
-        return "" if self.row_noise is None else self.row_noise.promise("run")
+        """The DP guarantee of ``record_level_dp``, in prose."""
+        return "" if self.record_level_dp is None else self.record_level_dp.promise("run")
 
     def count_noisy_answers(self, learner: Learner) -> int:
-        """Return the number of answers per party that ``row_noise`` is calibrated for; 0 without it."""
-        if self.row_noise is None or not isinstance(learner, GrowsTrees):
+        """Return the number of answers per party that ``record_level_dp`` is calibrated for; 0 without it."""
+        if self.record_level_dp is None or not isinstance(learner, GrowsTrees):
             return 0
-        return HistogramNoise(self.row_noise, self.ranges, learner.form, self.rounds).answers
+        return HistogramNoise(self.record_level_dp, self.ranges, learner.form, self.rounds).answers
 
     def alone(self) -> Boosting:
         """Return the protocol for the centralized baseline, in which one party holds all rows."""
-        return replace(self, shown=True, quorum=1.0)
+        return replace(self, reveal_histograms=True, quorum=1.0)
 
     def check(self, learner: Learner, metrics: Collection[str], tested: Callable[[], bool]) -> None:
         check_stop(self, learner, metrics, tested)
@@ -256,14 +258,22 @@ class Boosting(Protocol):
         if is_noisy(aggregation):
             raise ConfigError(
                 "Boosting: every row enters the quantile search and every level of every tree, and the aggregation's"
-                " privacy budget does not compose these releases; use row_noise instead of the aggregation's noise"
+                " privacy budget does not compose these releases; use record_level_dp instead of the aggregation's noise"
             )
 
-        noise = None if self.row_noise is None else HistogramNoise(self.row_noise, self.ranges, form, self.rounds)
-        if not (aggregation.hides or self.shown or (self.row_noise is not None and self.row_noise.suffices)):
+        noise = (
+            None
+            if self.record_level_dp is None
+            else HistogramNoise(self.record_level_dp, self.ranges, form, self.rounds)
+        )
+        if not (
+            aggregation.hides
+            or self.reveal_histograms
+            or (self.record_level_dp is not None and self.record_level_dp.suffices)
+        ):
             raise ConfigError(
                 "Boosting: the server would see each party's histograms, which can reveal individual rows; end the"
-                " aggregation with 'secure_sum', or set shown = true if the parties trust the server"
+                " aggregation with 'secure_sum', or set reveal_histograms = true if the parties trust the server"
             )
 
         async def server(me: Party) -> Params:
@@ -409,7 +419,9 @@ class _Server:
         cyclic = self.protocol.cyclic
         active = state.parties
         invited = [active[state.round % len(active)]] if cyclic else active
-        before = model.trees if cyclic else model.trees[-len(active) * self.learner.forest * len(model.start) :]
+        before = (
+            model.trees if cyclic else model.trees[-len(active) * self.learner.num_parallel_tree * len(model.start) :]
+        )
         total_weight = None if cyclic or state.setup is None else state.setup.weight
         task = TreeTask(
             round=state.sums + 1,
@@ -445,7 +457,7 @@ class _Server:
 
         learner = self.learner
         model = self.learner.trees(state.params)
-        count = len(model.start) * learner.forest
+        count = len(model.start) * learner.num_parallel_tree
         frontiers = list[Frontier]()
         before = encode_without_covers(model, model.trees[-count:])
         growing = [_ROOT] * count
@@ -492,7 +504,7 @@ class _Server:
                     frontier.find_splits(sums[leaves[:, 0] == number])
 
             leaves = _split_leaves(frontiers)
-            growing = [frontier.tree(learner.learning_rate / learner.forest) for frontier in frontiers]
+            growing = [frontier.tree(learner.learning_rate / learner.num_parallel_tree) for frontier in frontiers]
 
         if model.loss == "absolute_error":
             return await self._refit_medians(state, model, growing)
@@ -532,7 +544,12 @@ class _Server:
             search = search.narrowed(counts[..., :-1], np.ceil(counts[..., -1] / 2))
             is_filled = counts[..., -1] > 0
 
-        values = (search.found * is_filled)[:, 0] * setup.spread * self.learner.learning_rate / self.learner.forest
+        values = (
+            (search.found * is_filled)[:, 0]
+            * setup.spread
+            * self.learner.learning_rate
+            / self.learner.num_parallel_tree
+        )
         for (index, node), value in zip(leaves.tolist(), values.tolist(), strict=True):
             trees[index].value[node] = value
 
@@ -545,7 +562,7 @@ class _Server:
     def _start_tree(self, state: GroveState, number: int, trees: int, root: Array) -> Frontier:
         """Start growing one of the round's trees from its root histogram."""
         column_sampler = make_column_sampler(
-            self.me.rng("columns", state.round, number), len(root), self.learner.columns
+            self.me.rng("columns", state.round, number), len(root), self.learner.colsample_bynode
         )
 
         # each row is in one bin of the first column

@@ -128,7 +128,7 @@ class Hierarchical(Protocol):
         depth = max(self.tree.depths.values())
         if isinstance(self.edge_rounds, tuple) and len(self.edge_rounds) != depth:
             raise ConfigError(f"Hierarchical: edge_rounds must have a number for each of the {depth} levels of edges")
-        if self.evaluation.unseen:
+        if self.evaluation.held_out_clients:
             raise ConfigError(
                 "Hierarchical: each edge samples from its whole region, so no party is unseen; remove evaluation.unseen"
             )

@@ -52,7 +52,7 @@ def find_adapters(layout: Layout, folds: bool = True) -> list[Adapter]:
         if folds and adapter.w not in shapes:
             raise ConfigError(
                 f"the base weight {adapter.w!r} of the adapter {name!r} is not part of the exchanged model;"
-                " use LoRA with folds=True, or make that weight trainable in your own model"
+                " use LoRA with exchange_base_weights=True, or make that weight trainable in your own model"
             )
 
         b = shapes.get(adapter.b, ())

@@ -49,7 +49,7 @@ class FedExLoRA(Synchronous):
 
     Args:
         scale: ``alpha / rank`` for a custom model; None takes it from :class:`~hansa.learners.LoRA`, which needs
-            ``folds=True``.
+            ``exchange_base_weights=True``.
 
     The other arguments are those of :class:`~hansa.horizontal.engine.server.Synchronous`.
 

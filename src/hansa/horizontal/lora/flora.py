@@ -58,7 +58,7 @@ class FLoRA(Synchronous):
     Args:
         ranks: the rank per client name; other clients use the model's full rank.
         scale: ``alpha / rank`` for a custom model, the same for all clients; None takes it from
-            :class:`~hansa.learners.LoRA`, which needs ``folds=True``.
+            :class:`~hansa.learners.LoRA`, which needs ``exchange_base_weights=True``.
 
     The other arguments are those of :class:`~hansa.horizontal.engine.server.Synchronous`.
 

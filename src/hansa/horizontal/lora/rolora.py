@@ -8,6 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, Final, final
 
+from hansa.config.aliases import accepts_former_spellings
 from hansa.core.learner import Learner, LocalWork
 from hansa.core.params import Layout, Params
 from hansa.core.privacy.threat_model import ThreatModel
@@ -23,6 +24,7 @@ THREAT_MODEL: Final = ThreatModel(extends="hansa.horizontal.engine.server")
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
 class RoLoRA(Synchronous):
     """RoLoRA: odd rounds train ``B`` and even rounds ``A``; other tensors, such as a classifier, train in every round.
@@ -34,7 +36,7 @@ class RoLoRA(Synchronous):
     ('*lora_B*', '*lora_A*')
 
     Args:
-        turns: glob patterns of the tensors trained in the first round, the second, and so on, cyclically.
+        alternating_tensors: glob patterns of the tensors trained in the first round, the second, and so on, cyclically.
 
     The other arguments are those of :class:`~hansa.horizontal.engine.server.Synchronous`.
 
@@ -43,12 +45,14 @@ class RoLoRA(Synchronous):
         PlanError: the learner cannot train a subset of its tensors.
     """
 
-    turns: tuple[str, ...] = ("*lora_B*", "*lora_A*")
+    alternating_tensors: tuple[str, ...] = ("*lora_B*", "*lora_A*")
 
     def __post_init__(self) -> None:
         Synchronous.__post_init__(self)
-        if len(self.turns) < 2:
-            raise ConfigError(f"RoLoRA.turns must have at least two patterns, not {self.turns!r}")
+        if len(self.alternating_tensors) < 2:
+            raise ConfigError(
+                f"RoLoRA.alternating_tensors must have at least two patterns, not {self.alternating_tensors!r}"
+            )
 
     def algorithm(self, learner: Learner) -> Algorithm:
         require_personalization(learner, "RoLoRA")
@@ -65,12 +69,12 @@ class RoLoRA(Synchronous):
             return model.flat, slots
 
         def validate(params: Params) -> Slots:  # runs before any client trains
-            match_tensors(params.layout, self.turns)
+            match_tensors(params.layout, self.alternating_tensors)
             return {}
 
         return Algorithm(step, validate, work=work)
 
     def _list_frozen(self, layout: Layout, round: int) -> frozenset[str]:
         """Return the names of the tensors that are frozen in this round."""
-        active = self.turns[(round - 1) % len(self.turns)]
-        return match_tensors(layout, self.turns) - match_tensors(layout, (active,))
+        active = self.alternating_tensors[(round - 1) % len(self.alternating_tensors)]
+        return match_tensors(layout, self.alternating_tensors) - match_tensors(layout, (active,))

@@ -20,6 +20,7 @@ from typing import Any, ClassVar, Final, final
 import numpy as np
 
 from hansa.config import validation
+from hansa.config.aliases import accepts_former_spellings
 from hansa.core.examples import Examples
 from hansa.core.learner import Learner, LocalWork, Metrics, uses_dp_sgd
 from hansa.core.params import Params
@@ -65,6 +66,7 @@ class Setting:
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
 class FedEx(Synchronous):
     """FedEx: each client samples a hyperparameter configuration, trains with it and reports its validation loss ratio.
@@ -91,24 +93,24 @@ class FedEx(Synchronous):
         learning_rates: multipliers on the learner's learning rate.
         local_epochs: numbers of local epochs; empty uses the learner's value.
         proximal: proximal coefficients.
-        rate: the step size for ``theta``, at least 0; at 0 only successive halving changes ``theta``.
+        policy_learning_rate: the step size for ``theta``, at least 0; at 0 only successive halving changes ``theta``.
         halve_every: eliminate the worse half of the remaining configurations every this many rounds; 0 disables it.
-        held_out: the fraction of each client's training examples used for validation, in (0, 1).
+        validation_fraction: the fraction of each client's training examples used for validation, in (0, 1).
 
     The other arguments are those of :class:`~hansa.horizontal.engine.server.Synchronous`.
 
     Raises:
         ConfigError: there are fewer than 2 or more than 20 configurations, the plan uses secure aggregation, or
-            ``rate`` and ``halve_every`` are both 0.
+            ``policy_learning_rate`` and ``halve_every`` are both 0.
         PlanError: the learner uses DP-SGD, which would not cover the reported losses.
     """
 
     learning_rates: tuple[float, ...] = (0.1, 0.3, 1.0, 3.0)
     local_epochs: tuple[int, ...] = ()
     proximal: tuple[float, ...] = (0.0,)
-    rate: float = 1.0
+    policy_learning_rate: float = 1.0
     halve_every: int = 0
-    held_out: float = 0.2
+    validation_fraction: float = 0.2
 
     reads_rows: ClassVar[str] = "holds out validation examples"
 
@@ -123,13 +125,15 @@ class FedEx(Synchronous):
         for mu in self.proximal:
             validation.not_negative("FedEx.proximal", mu)
 
-        validation.not_negative("FedEx.rate", self.rate)
+        validation.not_negative("FedEx.policy_learning_rate", self.policy_learning_rate)
         validation.count("FedEx.halve_every", self.halve_every, 0)
-        validation.in_unit("FedEx.held_out", self.held_out, zero=False, one=False)
+        validation.in_unit("FedEx.validation_fraction", self.validation_fraction, zero=False, one=False)
         if not 2 <= len(set(self.settings)) == len(self.settings) <= _MAX_SETTINGS:
             raise ConfigError(f"FedEx needs 2 to {_MAX_SETTINGS} settings without duplicates, got {len(self.settings)}")
-        if not self.rate and not self.halve_every:
-            raise ConfigError("FedEx: rate and halve_every are both 0, so no setting would ever be preferred")
+        if not self.policy_learning_rate and not self.halve_every:
+            raise ConfigError(
+                "FedEx: policy_learning_rate and halve_every are both 0, so no setting would ever be preferred"
+            )
 
     @property
     def settings(self) -> Sequence[Setting]:
@@ -164,7 +168,7 @@ class FedEx(Synchronous):
         def passes(local: ClientRound) -> Sequence[Pass]:
             chosen = settings[sample_setting(local)]
             work = LocalWork(local.round, chosen.proximal, epochs=chosen.epochs, learning_rate=chosen.learning_rate)
-            return (Pass(work, fit=partial(_fit, learner, self.held_out)),)
+            return (Pass(work, fit=partial(_fit, learner, self.validation_fraction)),)
 
         def report(local: ClientRound, update: Update) -> tuple[Update, Slots]:
             scalars = dict(update.scalars)
@@ -178,7 +182,7 @@ class FedEx(Synchronous):
 
         def step(params: Params, slots: Slots, mean: Mean[Any], round: int, share: float) -> tuple[Array, Slots]:
             stats = np.array([[mean.scalars[f"{prefix} {j}"] for j in numbers] for prefix in ("tried", "ratio")])
-            theta, squares = update_theta(slots["chances"], slots["squares"], stats, self.rate)
+            theta, squares = update_theta(slots["chances"], slots["squares"], stats, self.policy_learning_rate)
             totals = slots["judged"] + stats
             if self.halve_every and round % self.halve_every == 0:
                 theta = halve_settings(theta, totals)

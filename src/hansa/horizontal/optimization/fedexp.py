@@ -12,6 +12,7 @@ from typing import Any, Final, final
 import numpy as np
 
 from hansa.config import validation
+from hansa.config.aliases import accepts_former_spellings
 from hansa.core.learner import Learner
 from hansa.core.params import Params
 from hansa.core.privacy.threat_model import ThreatModel
@@ -22,7 +23,7 @@ from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Slots
 from hansa.horizontal.engine.server import Synchronous
 
 THREAT_MODEL: Final = ThreatModel(
-    "In addition, a client's ``square`` reveals the L2 norm of its update. The server step can be up to ``most`` times"
+    "In addition, a client's ``square`` reveals the L2 norm of its update. The server step can be up to ``max_server_learning_rate`` times"
     " the clip norm.",
     extends="hansa.horizontal.engine.server",
 )
@@ -31,6 +32,7 @@ _RATE = "server_learning_rate"
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
 class FedExP(Synchronous):
     """FedExP: FedAvg with a server learning rate that grows with the disagreement between client updates.
@@ -41,7 +43,7 @@ class FedExP(Synchronous):
         w <- w + eta * mean(d_i)
 
     It suits overparameterized models, which can fit all clients' data at once. Otherwise ``mean(d_i)`` vanishes near
-    convergence while the ``d_i`` do not, and only ``most`` bounds ``eta``. The run reports ``eta`` as
+    convergence while the ``d_i`` do not, and only ``max_server_learning_rate`` bounds ``eta``. The run reports ``eta`` as
     ``server_learning_rate``.
 
     The means use the plan's weights; the paper's are ``mean("uniform")``. Clients report squared norms before clipping,
@@ -53,19 +55,21 @@ class FedExP(Synchronous):
 
     Args:
         epsilon: keeps ``eta`` small when the updates cancel, at least 0.
-        most: the maximum server learning rate, at least 1; 1 is FedAvg.
+        max_server_learning_rate: the maximum server learning rate, at least 1; 1 is FedAvg.
 
     The other arguments are those of :class:`~hansa.horizontal.engine.server.Synchronous`.
     """
 
     epsilon: float = 1e-3
-    most: float = 10.0
+    max_server_learning_rate: float = 10.0
 
     def __post_init__(self) -> None:
         Synchronous.__post_init__(self)
         validation.not_negative("FedExP.epsilon", self.epsilon)
-        if not self.most >= 1:
-            raise ConfigError(f"FedExP.most must be at least 1, not {self.most}")
+        if not self.max_server_learning_rate >= 1:
+            raise ConfigError(
+                f"FedExP.max_server_learning_rate must be at least 1, not {self.max_server_learning_rate}"
+            )
 
     def algorithm(self, learner: Learner) -> Algorithm:
         def report(local: ClientRound, update: Update) -> tuple[Update, Slots]:
@@ -75,7 +79,7 @@ class FedExP(Synchronous):
         def step(params: Params, slots: Slots, mean: Mean[Any], round: int, share: float) -> tuple[Array, Slots]:
             denominator = float(np.linalg.norm(mean.delta[: params.layout.trained])) ** 2 + self.epsilon
             square = min(mean.scalars["square"], math.inf if mean.bound is None else mean.bound**2)
-            rate = min(max(1.0, square / (2 * denominator)), self.most) if denominator else 1.0
+            rate = min(max(1.0, square / (2 * denominator)), self.max_server_learning_rate) if denominator else 1.0
             return params.flat + params.flat.dtype.type(rate) * mean.delta, {_RATE: np.array([rate])}
 
         def metrics(slots: Slots) -> dict[str, float]:

@@ -12,6 +12,7 @@ from typing import Final, final
 import numpy as np
 
 from hansa.config import validation
+from hansa.config.aliases import accepts_former_spellings
 from hansa.core.learner import Learner, LocalWork
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.tensor import Array
@@ -35,6 +36,7 @@ _MIN_ALPHA: Final = 0.01
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
 class APFL(Synchronous):
     """APFL: each client mixes a local model ``v`` with the global ``w``: ``u = share * v + (1 - share) * w``.
@@ -46,8 +48,8 @@ class APFL(Synchronous):
     0.5
 
     Args:
-        share: the mixing weight, the paper's alpha, in (0, 1]; 1 is purely local training.
-        adaptive: whether each client learns its mixing weight, starting from ``share``. It takes one gradient step per
+        alpha: the mixing weight, the paper's alpha, in (0, 1]; 1 is purely local training.
+        adaptive: whether each client learns its mixing weight, starting from ``alpha``. It takes one gradient step per
             round, ``share <- share - lr * <v - w, g(u)>``, at the cost of one extra training step.
 
     The other arguments are those of :class:`~hansa.horizontal.engine.server.Synchronous`.
@@ -56,12 +58,12 @@ class APFL(Synchronous):
         PlanError: the learner does not support personalization, or ``adaptive`` is set and the optimizer is not SGD.
     """
 
-    share: float = 0.5
+    alpha: float = 0.5
     adaptive: bool = False
 
     def __post_init__(self) -> None:
         Synchronous.__post_init__(self)
-        validation.in_unit("APFL.share", self.share, zero=False)
+        validation.in_unit("APFL.alpha", self.alpha, zero=False)
 
     def algorithm(self, learner: Learner) -> Algorithm:
         require_personalization(learner, "APFL")
@@ -71,7 +73,7 @@ class APFL(Synchronous):
             require_sgd(learner, "APFL with adaptive", reason, momentum=True, schedules=("rounds", "epochs", "steps"))
 
         def get_alpha(local: ClientRound) -> float:
-            return float(local.own[_ALPHA][0]) if _ALPHA in local.own else self.share
+            return float(local.own[_ALPHA][0]) if _ALPHA in local.own else self.alpha
 
         def mix(local: ClientRound) -> Array:
             w = local.params.flat

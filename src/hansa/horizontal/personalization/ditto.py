@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Final, final
 
 from hansa.config import validation
+from hansa.config.aliases import accepts_former_spellings
 from hansa.core.learner import Learner, LocalWork
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.tensor import Array
@@ -29,6 +30,7 @@ _PERSONAL = "personal"
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
 class Ditto(Synchronous):
     """Ditto: each client also trains a personalized model ``v`` on ``F_k(v) + pull / 2 * ||v - w||^2``.
@@ -36,32 +38,32 @@ class Ditto(Synchronous):
     The global model ``w`` is bit-identical to FedAvg's. ``v`` is initialized from the first model that the client
     receives, and ``Run.personal`` returns it. Each client trains twice per round.
 
-    >>> Ditto(rounds=50, cohort=10, pull=0.1).pull
+    >>> Ditto(rounds=50, cohort=10, lam=0.1).pull
     0.1
 
     Args:
-        pull: the regularization strength, the paper's lambda, at least 0. 0 is purely local training; larger values
+        lam: the regularization strength, the paper's lambda, at least 0. 0 is purely local training; larger values
             keep ``v`` closer to ``w``. The paper selects it from 0.1, 1 and 2 on validation data.
 
     The other arguments are those of :class:`~hansa.horizontal.engine.server.Synchronous`.
 
     Raises:
-        PlanError: the learner does not support personalization, or its learning rate is too high for ``pull``.
+        PlanError: the learner does not support personalization, or its learning rate is too high for ``lam``.
     """
 
-    pull: float = 1.0
+    lam: float = 1.0
 
     def __post_init__(self) -> None:
         Synchronous.__post_init__(self)
-        validation.not_negative("Ditto.pull", self.pull)
+        validation.not_negative("Ditto.lam", self.lam)
 
     def algorithm(self, learner: Learner) -> Algorithm:
         require_personalization(learner, "Ditto")
-        require_work(learner, "Ditto", proximal=self.pull)
-        require_stable_proximal(learner, "Ditto", self.pull)
+        require_work(learner, "Ditto", proximal=self.lam)
+        require_stable_proximal(learner, "Ditto", self.lam)
 
         def passes(local: ClientRound) -> Sequence[Pass]:
-            personal_work = LocalWork(local.round, proximal=self.pull, start=_get_personal_model(local))
+            personal_work = LocalWork(local.round, proximal=self.lam, start=_get_personal_model(local))
             return Pass(LocalWork(local.round)), Pass(personal_work, sends=False, name=_PERSONAL)
 
         def report(local: ClientRound, update: Update) -> tuple[Update, Slots]:

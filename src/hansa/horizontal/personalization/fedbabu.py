@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import Final, final
 
 from hansa.config import validation
+from hansa.config.aliases import accepts_former_spellings
 from hansa.core.learner import Learner, LocalWork
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, fedavg_step
@@ -24,6 +25,7 @@ THREAT_MODEL: Final = ThreatModel(
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
 class FedBABU(Synchronous):
     """FedBABU: the head stays frozen at its initialization in every round; clients fine-tune it before they evaluate.
@@ -31,12 +33,12 @@ class FedBABU(Synchronous):
     The run's model still has the initial head, so fine-tune it on your data before use. ``Run.personal`` does so on a
     client's examples.
 
-    >>> FedBABU(rounds=50, cohort=10).tuning_epochs
+    >>> FedBABU(rounds=50, cohort=10).finetune_epochs
     5
 
     Args:
         head: names or glob patterns (``"classifier.*"``) of the frozen tensors; empty selects the output layer.
-        tuning_epochs: epochs of head fine-tuning before a client evaluates.
+        finetune_epochs: epochs of head fine-tuning before a client evaluates.
 
     The other arguments are those of :class:`~hansa.horizontal.engine.server.Synchronous`.
 
@@ -45,11 +47,11 @@ class FedBABU(Synchronous):
     """
 
     head: tuple[str, ...] = ()
-    tuning_epochs: int = 5
+    finetune_epochs: int = 5
 
     def __post_init__(self) -> None:
         Synchronous.__post_init__(self)
-        validation.count("FedBABU.tuning_epochs", self.tuning_epochs)
+        validation.count("FedBABU.finetune_epochs", self.finetune_epochs)
 
     def algorithm(self, learner: Learner) -> Algorithm:
         require_personalization(learner, "FedBABU")
@@ -60,7 +62,7 @@ class FedBABU(Synchronous):
             return LocalWork(local.round, trains=frozenset(layout.names) - select_head(layout, self.head))
 
         def tune(local: ClientRound) -> LocalWork:
-            return LocalWork(epochs=self.tuning_epochs, trains=select_head(local.params.layout, self.head))
+            return LocalWork(epochs=self.finetune_epochs, trains=select_head(local.params.layout, self.head))
 
         return Algorithm(
             fedavg_step,

@@ -15,6 +15,7 @@ from typing import Any, ClassVar, Final, Literal, final
 import numpy as np
 
 from hansa.config import validation
+from hansa.config.aliases import accepts_former_spellings
 from hansa.core.examples import Examples
 from hansa.core.learner import Learner, LocalWork
 from hansa.core.params import Params
@@ -36,18 +37,19 @@ _HVP_DELTA: Final = 1e-3
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
 class PerFedAvg(Synchronous):
-    """Per-FedAvg: each local step is ``w <- w - lr * g(w - inner_rate * g(w; D1); D2)``, on disjoint minibatches.
+    """Per-FedAvg: each local step is ``w <- w - lr * g(w - inner_learning_rate * g(w; D1); D2)``, on disjoint minibatches.
 
     ``lr`` comes from the learner's SGD; the learner's other training settings are ignored. Before evaluating, a client
-    takes one full-batch step at ``inner_rate``, so its metrics describe that personalized model.
+    takes one full-batch step at ``inner_learning_rate``, so its metrics describe that personalized model.
 
-    >>> PerFedAvg(rounds=50, cohort=10, inner_rate=0.05).local_steps
+    >>> PerFedAvg(rounds=50, cohort=10, inner_learning_rate=0.05).local_steps
     10
 
     Args:
-        inner_rate: the paper's alpha, at least 0; 0 is FedAvg without personalization.
+        inner_learning_rate: the paper's alpha, at least 0; 0 is FedAvg without personalization.
         local_steps: local steps per round.
         batch_size: the size of each minibatch; reduced if a client has too few examples.
         approximation: ``"first_order"`` drops the Hessian term (FO); ``"hessian_free"`` estimates the Hessian-vector
@@ -60,7 +62,7 @@ class PerFedAvg(Synchronous):
             weight decay.
     """
 
-    inner_rate: float = 0.01
+    inner_learning_rate: float = 0.01
     local_steps: int = 10
     batch_size: int = 20
     approximation: Literal["first_order", "hessian_free"] = "first_order"
@@ -69,7 +71,7 @@ class PerFedAvg(Synchronous):
 
     def __post_init__(self) -> None:
         Synchronous.__post_init__(self)
-        validation.not_negative("PerFedAvg.inner_rate", self.inner_rate)
+        validation.not_negative("PerFedAvg.inner_learning_rate", self.inner_learning_rate)
         validation.count("PerFedAvg.local_steps", self.local_steps)
         validation.count("PerFedAvg.batch_size", self.batch_size)
         validation.choice("PerFedAvg.approximation", self.approximation, ("first_order", "hessian_free"))
@@ -79,13 +81,13 @@ class PerFedAvg(Synchronous):
         require_gradients(learner, "Per-FedAvg")
 
         def tune(local: ClientRound) -> LocalWork:
-            return LocalWork(steps=1, full_batch=True, learning_rate=self.inner_rate / optimizer.learning_rate)
+            return LocalWork(steps=1, full_batch=True, learning_rate=self.inner_learning_rate / optimizer.learning_rate)
 
         return Algorithm(
             fedavg_step,
             forbid_running_statistics("Per-FedAvg"),
             fit=partial(_fit, self, learner, optimizer),
-            tune=tune if self.inner_rate else None,
+            tune=tune if self.inner_learning_rate else None,
         )
 
 
@@ -103,7 +105,7 @@ def _fit(
     Raises:
         ConfigError: the client has too few examples for disjoint minibatches.
     """
-    alpha = settings.inner_rate
+    alpha = settings.inner_learning_rate
     lr = get_learning_rate(optimizer, work.round)
     start = params
     data = data.drop_zero_weights()

@@ -13,6 +13,7 @@ from typing import Any, ClassVar, Final, final
 import numpy as np
 
 from hansa.config import validation
+from hansa.config.aliases import accepts_former_spellings
 from hansa.core.examples import Examples
 from hansa.core.learner import BatchLearner, Learner, LocalWork, fit_sequentially
 from hansa.core.params import Params
@@ -35,6 +36,7 @@ THREAT_MODEL: Final = ThreatModel(
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
 class PFedMe(Synchronous):
     """pFedMe: clients descend the Moreau envelope of their loss, whose proximal point is the personalized model.
@@ -52,9 +54,9 @@ class PFedMe(Synchronous):
     15.0
 
     Args:
-        pull: the paper's lambda, positive. The steps diverge unless ``pull`` times the learner's learning rate is below
+        lam: the paper's lambda, positive. The steps diverge unless ``lam`` times the learner's learning rate is below
             2.
-        rate: the paper's eta, positive.
+        local_learning_rate: the paper's eta, positive.
         local_steps: the paper's R, local steps per round.
         inner_steps: the paper's K, SGD steps that approximate ``theta``.
         batch_size: the minibatch size.
@@ -64,11 +66,11 @@ class PFedMe(Synchronous):
 
     Raises:
         PlanError: the learner does not support personalization, its optimizer is not SGD without momentum and weight
-            decay, or its learning rate is too high for ``pull``.
+            decay, or its learning rate is too high for ``lam``.
     """
 
-    pull: float = 15.0
-    rate: float = 0.005
+    lam: float = 15.0
+    local_learning_rate: float = 0.005
     local_steps: int = 20
     inner_steps: int = 5
     batch_size: int = 20
@@ -78,7 +80,7 @@ class PFedMe(Synchronous):
 
     def __post_init__(self) -> None:
         Synchronous.__post_init__(self)
-        for name in ("pull", "rate", "server_learning_rate"):
+        for name in ("lam", "local_learning_rate", "server_learning_rate"):
             validation.positive(f"PFedMe.{name}", getattr(self, name))
         for name in ("local_steps", "inner_steps", "batch_size"):
             validation.count(f"PFedMe.{name}", getattr(self, name))
@@ -87,11 +89,11 @@ class PFedMe(Synchronous):
         require_sgd(learner, "pFedMe", "its inner steps are plain gradient steps", decay=False)
         require_personalization(learner, "pFedMe")
         require_work(learner, "pFedMe", proximal=True, steps=True, full_batch=True)
-        require_stable_proximal(learner, "pFedMe", self.pull)
+        require_stable_proximal(learner, "pFedMe", self.lam)
 
         def tune(local: ClientRound) -> LocalWork:
             steps = self.local_steps * self.inner_steps
-            return LocalWork(proximal=self.pull, steps=steps, full_batch=True)
+            return LocalWork(proximal=self.lam, steps=steps, full_batch=True)
 
         def step(params: Params, slots: Slots, mean: Mean[Any], round: int, share: float) -> tuple[Array, Slots]:
             return params.flat + params.flat.dtype.type(self.server_learning_rate) * mean.delta, slots
@@ -137,7 +139,7 @@ class _LocalTrainer:
             for size in set(map(len, datas))
         }
         work_by_round = {
-            work.round: LocalWork(work.round, proximal=settings.pull, steps=settings.inner_steps, full_batch=True)
+            work.round: LocalWork(work.round, proximal=settings.lam, steps=settings.inner_steps, full_batch=True)
             for work in works
         }
 
@@ -148,7 +150,7 @@ class _LocalTrainer:
             models = [params.replaced(w) for w in local_models]
             to_theta = fit(models, batches, inner_works, [rng.child("inner", step) for rng in rngs])
             for w, update in zip(local_models, to_theta, strict=True):
-                w += update.delta.scaled(settings.rate * settings.pull).array
+                w += update.delta.scaled(settings.local_learning_rate * settings.lam).array
             losses += [update.scalars["loss"] for update in to_theta]
 
         local_models -= params.flat

@@ -39,7 +39,7 @@ class BoostedTrees:
     It fills the role of XGBoost, LightGBM, CatBoost or scikit-learn's ``HistGradientBoostingClassifier``. Trees cannot be
     averaged, so protocols that average models reject it.
 
-    With one round, ``forest`` trees, ``learning_rate=1`` and ``rows`` and ``columns`` below 1, it is a random forest.
+    With one round, ``num_parallel_tree`` trees, ``learning_rate=1`` and ``subsample`` and ``colsample_bynode`` below 1, it is a random forest.
 
     Sample weights multiply the gradients and Hessians. As in XGBoost they are not normalized, so their scale matters
     relative to ``l2`` and ``min_split_gain``.
@@ -50,15 +50,15 @@ class BoostedTrees:
         classes: the number of classes; None infers it as the largest label in the arrays that ``init`` reads, plus 1.
             With three or more classes, each round grows a tree per class.
         learning_rate: the shrinkage applied to each tree.
-        depth: the maximum depth of a tree.
-        leaves: the maximum number of leaves, for leaf-wise (best-first) growth; None grows level by level.
-        bins: the number of bins per feature, up to 256; the last one holds missing values.
+        max_depth: the maximum depth of a tree.
+        max_leaves: the maximum number of leaves, for leaf-wise (best-first) growth; None grows level by level.
+        max_bins: the number of bins per feature, up to 256; the last one holds missing values.
         min_samples_leaf: the minimum number of rows in a leaf, over all parties.
         min_split_gain: the gain that a split must exceed.
         l2: the L2 penalty on leaf values.
-        forest: the number of parallel trees per round and output. The round adds their mean.
-        rows: the fraction of each party's rows that is sampled for a tree.
-        columns: the fraction of the features that is sampled for a split.
+        num_parallel_tree: the number of parallel trees per round and output. The round adds their mean.
+        subsample: the fraction of each party's rows that is sampled for a tree.
+        colsample_bynode: the fraction of the features that is sampled for a split.
         metrics: names from ``hansa list metrics``, or functions ``(targets, predictions) -> number``; None for
             ``accuracy``, for ``mse`` and ``mae`` in regression, or for ``c_index`` with ``cox``.
     """
@@ -68,15 +68,15 @@ class BoostedTrees:
     loss: LossName = "log_loss"
     classes: int | None = None
     learning_rate: float = 0.1
-    depth: int = 6
-    leaves: int | None = None
-    bins: int = 64
+    max_depth: int = 6
+    max_leaves: int | None = None
+    max_bins: int = 64
     min_samples_leaf: int = 20
     min_split_gain: float = 0.0
     l2: float = 1.0
-    forest: int = 1
-    rows: float = 1.0
-    columns: float = 1.0
+    num_parallel_tree: int = 1
+    subsample: float = 1.0
+    colsample_bynode: float = 1.0
     metrics: tuple[measures.MetricSpec, ...] | None = None
 
     @property
@@ -88,25 +88,27 @@ class BoostedTrees:
         coerce_fields(self)
         validation.choice("BoostedTrees.loss", self.loss, LOSS_NAMES)
         validation.positive("BoostedTrees.learning_rate", self.learning_rate)
-        for name in ("depth", "min_samples_leaf", "forest"):
+        for name in ("max_depth", "min_samples_leaf", "num_parallel_tree"):
             validation.count(f"BoostedTrees.{name}", getattr(self, name))
 
         for name in ("min_split_gain", "l2"):
             validation.not_negative(f"BoostedTrees.{name}", getattr(self, name))
 
-        for name in ("rows", "columns"):
+        for name in ("subsample", "colsample_bynode"):
             validation.in_unit(f"BoostedTrees.{name}", getattr(self, name), zero=False)
 
-        for name in ("leaves", "classes"):
+        for name in ("max_leaves", "classes"):
             if getattr(self, name) is not None:
                 validation.count(f"BoostedTrees.{name}", getattr(self, name), least=2)
 
-        if not 3 <= self.bins <= 256:
-            raise ConfigError(f"BoostedTrees.bins must be between 3 and 256, not {self.bins}")
+        if not 3 <= self.max_bins <= 256:
+            raise ConfigError(f"BoostedTrees.max_bins must be between 3 and 256, not {self.max_bins}")
         if self.numbers and self.classes is not None:
             raise ConfigError(f"BoostedTrees.classes has no meaning with loss = {self.loss!r}; remove it")
-        if self.forest > 1 and self.rows == self.columns == 1:
-            raise ConfigError("BoostedTrees: the trees of a forest would be equal; set rows or columns below 1")
+        if self.num_parallel_tree > 1 and self.subsample == self.colsample_bynode == 1:
+            raise ConfigError(
+                "BoostedTrees: the trees of a forest would be equal; set subsample or colsample_bynode below 1"
+            )
 
         self._resolve_metrics()
 
@@ -124,7 +126,12 @@ class BoostedTrees:
     def limits(self) -> Limits:
         """The constraints and regularization of each tree."""
         return Limits(
-            self.depth, self.leaves, self.min_samples_leaf, self.min_split_gain, self.l2, get_max_step(self.loss)
+            self.max_depth,
+            self.max_leaves,
+            self.min_samples_leaf,
+            self.min_split_gain,
+            self.l2,
+            get_max_step(self.loss),
         )
 
     @property
@@ -147,7 +154,7 @@ class BoostedTrees:
         if not self.numbers and not classes:
             classes = infer_class_count("BoostedTrees", example.base[1], "set loss = 'squared_error'")
 
-        bins = Bins(self.bins, (np.zeros(self.bins - 2),) * example.shape[0])
+        bins = Bins(self.max_bins, (np.zeros(self.max_bins - 2),) * example.shape[0])
         start = np.zeros(1 if classes <= 2 else classes)
         return encode_trees(Trees(self.loss_name(len(start)), bins, start, ()))
 
@@ -195,12 +202,12 @@ class BoostedTrees:
         trees = list[Tree]()
         weights = np.ones(len(y)) if weights is None else weights
         grad_hess = LOSSES[model.loss].differentiate(scores, y, weights)
-        for index in range(outputs * self.forest):
+        for index in range(outputs * self.num_parallel_tree):
             key = rng.child("tree", index)
             sampled = np.ones(len(y), np.bool_)
-            sampled[key.permutation(len(y))[round(self.rows * len(y)) :]] = False
+            sampled[key.permutation(len(y))[round(self.subsample * len(y)) :]] = False
             quantized = quantize(grad_hess[:, index % outputs])
-            sample_columns = make_column_sampler(key, columns, self.columns)
+            sample_columns = make_column_sampler(key, columns, self.colsample_bynode)
             growth = Growth(
                 grad_hess=quantized,
                 sampled=sampled,
@@ -209,7 +216,7 @@ class BoostedTrees:
                 sample_columns=sample_columns,
             )
             grow_tree(growth, codes, model.bins.count)
-            rate = self.learning_rate / self.forest
+            rate = self.learning_rate / self.num_parallel_tree
             tree = growth.tree(rate)
             if self.loss == "absolute_error":
                 tree = refit_medians(tree, np.where(sampled, tree.leaves(codes), -1), y - scores[:, 0], weights, rate)

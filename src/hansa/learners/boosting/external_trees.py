@@ -109,7 +109,7 @@ class LibraryTrees(GrowsTrees):
         name = type(self).__name__
         loss, classes = resolve_objective(name, self.params, objectives)
         bins = min(get_positive_int(name, self.params, "max_bin", MAX_BINS), MAX_BINS) + 1
-        return BoostedTrees(loss, classes, bins=bins, metrics=self.metrics, **settings)  # type: ignore[arg-type]
+        return BoostedTrees(loss, classes, max_bins=bins, metrics=self.metrics, **settings)  # type: ignore[arg-type]
 
     @property
     def grown_by(self) -> str:

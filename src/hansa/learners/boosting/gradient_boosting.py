@@ -86,16 +86,16 @@ class GradientBoosting:
     Args:
         rounds: the maximum number of trees per output; with three or more classes, each class is an output.
         learning_rate: the shrinkage applied to each tree.
-        depth: the maximum depth of a tree.
-        leaves: the maximum number of leaves, for leaf-wise (best-first) growth; None grows level by level.
-        bins: the number of bins per feature, up to 256; the last one holds missing values.
+        max_depth: the maximum depth of a tree.
+        max_leaves: the maximum number of leaves, for leaf-wise (best-first) growth; None grows level by level.
+        max_bins: the number of bins per feature, up to 256; the last one holds missing values.
         categorical: the indices of the categorical features.
         loss: ``"log_loss"`` for classes numbered from 0, ``"squared_error"`` or ``"absolute_error"`` for regression,
             ``"poisson"`` for counts and rates, or ``"cox"`` for survival times, which are negative if censored.
         min_samples_leaf: the minimum number of rows in a leaf.
         min_split_gain: the gain that a split must exceed.
         l2: the L2 penalty on leaf values.
-        held_out: the fraction of rows held out as a validation set for early stopping.
+        validation_fraction: the fraction of rows held out as a validation set for early stopping.
         patience: stop after this many rounds without a lower validation loss, and keep the best round.
         top_rate, other_rate: gradient-based one-side sampling (GOSS): the fraction of rows kept for having the largest
             gradients, and the fraction of all rows sampled from the rest. Their sum is at most 1; ``top_rate=1`` keeps
@@ -104,22 +104,22 @@ class GradientBoosting:
 
     rounds: int = 100
     learning_rate: float = 0.1
-    depth: int = 6
-    leaves: int | None = None
-    bins: int = 64
+    max_depth: int = 6
+    max_leaves: int | None = None
+    max_bins: int = 64
     categorical: tuple[int, ...] = ()
     loss: LossName = "log_loss"
     min_samples_leaf: int = 20
     min_split_gain: float = 0.0
     l2: float = 1.0
-    held_out: float = 0.0
+    validation_fraction: float = 0.0
     patience: int = 10
     top_rate: float = 1.0
     other_rate: float = 0.0
 
     def __post_init__(self) -> None:
         coerce_fields(self)
-        for name in ("rounds", "depth", "min_samples_leaf", "patience"):
+        for name in ("rounds", "max_depth", "min_samples_leaf", "patience"):
             validation.count(f"GradientBoosting.{name}", getattr(self, name))
 
         validation.positive("GradientBoosting.learning_rate", self.learning_rate)
@@ -127,14 +127,14 @@ class GradientBoosting:
             validation.not_negative(f"GradientBoosting.{name}", getattr(self, name))
 
         validation.choice("GradientBoosting.loss", self.loss, LOSS_NAMES)
-        validation.in_unit("GradientBoosting.held_out", self.held_out, one=False)
+        validation.in_unit("GradientBoosting.validation_fraction", self.validation_fraction, one=False)
         validation.in_unit("GradientBoosting.top_rate", self.top_rate)
         validation.in_unit("GradientBoosting.other_rate", self.other_rate)
-        if self.leaves is not None:
-            validation.count("GradientBoosting.leaves", self.leaves, least=2)
+        if self.max_leaves is not None:
+            validation.count("GradientBoosting.max_leaves", self.max_leaves, least=2)
 
-        if not 3 <= self.bins <= 256:
-            raise ConfigError(f"GradientBoosting.bins must be between 3 and 256, not {self.bins}")
+        if not 3 <= self.max_bins <= 256:
+            raise ConfigError(f"GradientBoosting.max_bins must be between 3 and 256, not {self.max_bins}")
         if not 0 < self.top_rate + self.other_rate <= 1:
             raise ConfigError(
                 f"GradientBoosting.top_rate and other_rate are {self.top_rate} and {self.other_rate}; together they must be in (0, 1]"
@@ -144,7 +144,12 @@ class GradientBoosting:
     def limits(self) -> Limits:
         """The constraints and regularization of each tree."""
         return Limits(
-            self.depth, self.leaves, self.min_samples_leaf, self.min_split_gain, self.l2, get_max_step(self.loss)
+            self.max_depth,
+            self.max_leaves,
+            self.min_samples_leaf,
+            self.min_split_gain,
+            self.l2,
+            get_max_step(self.loss),
         )
 
     def train(
@@ -170,7 +175,7 @@ class GradientBoosting:
         if weights is not None and not (np.isfinite(weights).all() and (weights >= 0).all()):
             raise DataError("sample weights must be finite and non-negative")
 
-        bins = bins or Bins.of(x, self.bins, self.categorical, weights=weights)
+        bins = bins or Bins.of(x, self.max_bins, self.categorical, weights=weights)
         codes = bins.codes(x)
         state = Training(settings=self, y=y, weights=weights, categorical=bins.is_categorical, rng=rng or Key.root(0))
         while growth := state.next_tree():
@@ -205,7 +210,7 @@ class Training:
         self.loss, self.y = resolve_loss(settings.loss, y)
         self.weights = np.ones(len(y)) if weights is None else weights.astype(np.float64)
         order = rng.child("held out").permutation(len(y))
-        n_validation = round(settings.held_out * len(y))
+        n_validation = round(settings.validation_fraction * len(y))
         self.validation_rows, self.train_rows = (
             np.sort(rows[self.weights[rows] > 0]) for rows in (order[:n_validation], order[n_validation:])
         )

@@ -337,7 +337,7 @@ def _map_dp(start: Start, tables: Tables) -> None:
 
 def _map_secagg(max_weight: float, tables: Tables) -> None:
     if tables.stages == [{"name": "mean"}]:
-        secure_sum = {"name": "secure_sum", "weights": "examples", "most_examples": float(max_weight)}
+        secure_sum = {"name": "secure_sum", "weights": "examples", "max_weight": float(max_weight)}
         tables.stages = [{"name": "clip", "bound": _SECAGG_CLIP_NORM}, secure_sum]
         tables.notes.append(
             f"secure_sum clips the L2 norm of updates, not each weight; check the bound {_SECAGG_CLIP_NORM}"

@@ -140,7 +140,7 @@ def _train_party(
             x,
             y,
             None if loss_weights is None else loss_weights[batch],
-            private_steps.privacy.bound,
+            private_steps.privacy.max_grad_norm,
         )
         gradient = private_steps.mean(total, key, step)
 

@@ -8,6 +8,7 @@ from typing import final
 import numpy as np
 
 from hansa.config import validation
+from hansa.config.aliases import accepts_former_spellings
 from hansa.core.examples import Examples
 from hansa.core.params import Params
 from hansa.core.rng import Key
@@ -24,6 +25,7 @@ from hansa.privacy.dp_sgd import DPSGDConfig, refuse_private
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True, slots=True)
 class Linear(NetworkLearner):
     """Linear regression: minimize the mean squared error of ``x @ weight.T + bias``, initialized at zero.
@@ -48,7 +50,7 @@ class Linear(NetworkLearner):
         dtype: the dtype of the parameters and of all arithmetic.
         metrics: names from ``hansa list metrics``, or functions ``(targets, predictions) -> number``; None for
             ``mse`` and ``mae``.
-        private: DP-SGD settings for example-level differential privacy; None disables it.
+        dp_sgd: DP-SGD settings for example-level differential privacy; None disables it.
 
     Raises:
         ConfigError: a setting is out of its range.
@@ -62,7 +64,7 @@ class Linear(NetworkLearner):
     engine: Engine = "batched"
     dtype: Precision = "float32"
     metrics: tuple[MetricSpec, ...] | None = None
-    private: DPSGDConfig | None = None
+    dp_sgd: DPSGDConfig | None = None
 
     def __post_init__(self) -> None:
         NetworkLearner.__post_init__(self)
@@ -79,6 +81,7 @@ class Linear(NetworkLearner):
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True, slots=True)
 class Softmax(NetworkLearner):
     """Multinomial logistic regression: the cross-entropy of ``softmax(x @ weight.T + bias)``, initialized at zero.
@@ -105,7 +108,7 @@ class Softmax(NetworkLearner):
         dtype: the dtype of the parameters and of all arithmetic.
         metrics: names from ``hansa list metrics``, or functions ``(targets, predictions) -> number``; None for
             ``accuracy``.
-        private: DP-SGD settings for example-level differential privacy; None disables it.
+        dp_sgd: DP-SGD settings for example-level differential privacy; None disables it.
 
     Raises:
         ConfigError: a setting is out of its range.
@@ -121,13 +124,13 @@ class Softmax(NetworkLearner):
     dtype: Precision = "float32"
     metrics: tuple[MetricSpec, ...] | None = None
     class_weights: ClassWeights = None
-    private: DPSGDConfig | None = None
+    dp_sgd: DPSGDConfig | None = None
 
     def __post_init__(self) -> None:
         NetworkLearner.__post_init__(self)
         validation.not_negative("Softmax.l2", self.l2)
         self._metrics()
-        _check_class_weights("Softmax", self.class_weights, self.private)
+        _check_class_weights("Softmax", self.class_weights, self.dp_sgd)
         if self.classes is not None:
             validation.count("Softmax.classes", self.classes, least=2)
 
@@ -147,6 +150,7 @@ class Softmax(NetworkLearner):
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True, slots=True)
 class MLP(NetworkLearner):
     """A multilayer perceptron for classification or regression.
@@ -174,7 +178,7 @@ class MLP(NetworkLearner):
         dtype: the dtype of the parameters and of all arithmetic.
         metrics: names from ``hansa list metrics``, or functions ``(targets, predictions) -> number``; None for
             ``accuracy``, or ``mse`` and ``mae``.
-        private: DP-SGD settings for example-level differential privacy; None disables it.
+        dp_sgd: DP-SGD settings for example-level differential privacy; None disables it.
 
     Raises:
         ConfigError: a setting is out of its range.
@@ -192,7 +196,7 @@ class MLP(NetworkLearner):
     dtype: Precision = "float32"
     metrics: tuple[MetricSpec, ...] | None = None
     class_weights: ClassWeights = None
-    private: DPSGDConfig | None = None
+    dp_sgd: DPSGDConfig | None = None
 
     def __post_init__(self) -> None:
         NetworkLearner.__post_init__(self)
@@ -207,7 +211,7 @@ class MLP(NetworkLearner):
         validation.choice("MLP.activation", self.activation, ("relu", "tanh"))
         validation.choice("MLP.loss", self.loss, ("cross_entropy", "mse"))
         self._metrics()
-        _check_class_weights("MLP", self.class_weights, self.private)
+        _check_class_weights("MLP", self.class_weights, self.dp_sgd)
         if self.classes is not None:
             validation.count("MLP.classes", self.classes, least=2)
 
@@ -231,7 +235,7 @@ class MLP(NetworkLearner):
 
     def pulled(self, params: Params, x: Array, slope: Array) -> Array:
         """Backpropagate ``slope``, a gradient with respect to the output of :meth:`represent`, to the parameters."""
-        refuse_private("MLP", self.private)
+        refuse_private("MLP", self.dp_sgd)
         return backpropagate_features("MLP", self.network(params), params, x, slope)
 
 

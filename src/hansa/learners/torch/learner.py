@@ -117,7 +117,7 @@ class Torch:
     pins to evaluation mode stays there. The torch, NumPy and Python RNGs are seeded from the training's key.
 
     Lazy data is read one batch at a time, in the forms of :mod:`hansa.learners.torch.lazy.forward`; a party's own
-    ``DataLoader`` keeps its batch size and sampler. ``private`` and the fast engines need arrays.
+    ``DataLoader`` keeps its batch size and sampler. ``dp_sgd`` and the fast engines need arrays.
 
     Frozen parameters (``requires_grad=False``) keep their initial values and are never sent: each party builds them from
     the same seed, and raises a ``ConfigError`` if its values differ. Results hold up to 128 MiB of them.
@@ -131,7 +131,7 @@ class Torch:
             ``(output, target) -> scalar``.
         optimizer: the local optimizer; its state is reset for each local training.
         batch_size: examples per batch; an epoch's last batch may be smaller.
-        accumulate: batches per optimizer step. A step equals one on their union, unless the model or the loss mixes the
+        accumulate_grad_batches: batches per optimizer step. A step equals one on their union, unless the model or the loss mixes the
             examples of a batch, as BatchNorm does. ``steps`` and schedules count optimizer steps.
         evaluation_batch_size: examples per forward pass in evaluation and prediction; None for ``batch_size``, or more
             if the model's activations are small.
@@ -139,7 +139,7 @@ class Torch:
         steps: local steps, overriding ``epochs``.
         metrics: names from ``hansa list metrics``, or functions ``(output, target) -> number`` on the tensors of a party's
             entire dataset; None for ``accuracy`` or ``mae``, depending on the loss.
-        clip_gradient: the maximum L2 norm of a step's gradient, including the algorithm's objective terms.
+        max_grad_norm: the maximum L2 norm of a step's gradient, including the algorithm's objective terms.
         buffers: ``"average"`` aggregates the running statistics. With ``"local"``, each party keeps its own across rounds
             and evaluates with them (SiloBN); :class:`~hansa.horizontal.personalization.fedbn.FedBN` keeps entire
             normalization layers local.
@@ -149,10 +149,10 @@ class Torch:
         precision: of the forward pass: ``"float32"`` (the model's dtype), or autocast to ``"bfloat16"`` or ``"float16"``.
         drop_last: whether to drop an epoch's incomplete last batch, unless it is the only one.
         expected_fits: the number of local trainings in the run, used to decide whether compilation pays off.
-        rates: per-layer learning-rate multipliers by parameter-name prefix, such as ``{"body": 0.1}``; 0 freezes a layer.
+        layer_lr_scales: per-layer learning-rate multipliers by parameter-name prefix, such as ``{"body": 0.1}``; 0 freezes a layer.
             The innermost match applies.
-        unfreezes: the first round in which a layer is trained, such as ``{"body": 5}``; others train from the start.
-        private: DP-SGD settings for example-level differential privacy; None disables it. The model and the loss then
+        unfreeze_at_round: the first round in which a layer is trained, such as ``{"body": 5}``; others train from the start.
+        dp_sgd: DP-SGD settings for example-level differential privacy; None disables it. The model and the loss then
             see one example at a time, and whatever they write to the module or to the loss object is discarded.
         roles: overrides tensor roles by name or glob pattern, such as ``{"head.*": "local"}``.
 
@@ -167,17 +167,17 @@ class Torch:
     epochs: int = 1
     steps: int | None = None
     metrics: tuple[MetricSpec, ...] | None = None
-    clip_gradient: float | None = None
+    max_grad_norm: float | None = None
     buffers: Literal["average", "local"] = "average"
     engine: Literal["auto", "sequential", "low_rank", "vectorized", "compiled", "layerwise"] = "auto"
     device: str = "cpu"
     precision: Literal["float32", "bfloat16", "float16"] = "float32"
     drop_last: bool = False
     expected_fits: int = 0
-    rates: Mapping[str, float] = field(default_factory=dict, hash=False)
-    unfreezes: Mapping[str, int] = field(default_factory=dict, hash=False)
-    private: DPSGDConfig | None = None
-    accumulate: int = 1
+    layer_lr_scales: Mapping[str, float] = field(default_factory=dict, hash=False)
+    unfreeze_at_round: Mapping[str, int] = field(default_factory=dict, hash=False)
+    dp_sgd: DPSGDConfig | None = None
+    accumulate_grad_batches: int = 1
     evaluation_batch_size: int | None = None
     roles: Mapping[str, TensorRole] = field(default_factory=dict, hash=False)
     reads_local_data: ClassVar[bool] = True
@@ -191,8 +191,8 @@ class Torch:
         return ("missing",) if isinstance(self.loss, str) else ("missing", "event")
 
     def __post_init__(self) -> None:
-        coerce_fields(self, "batch_size", "epochs", "steps", "clip_gradient", "drop_last", "device", "expected_fits")
-        coerce_fields(self, "accumulate", "evaluation_batch_size")
+        coerce_fields(self, "batch_size", "epochs", "steps", "max_grad_norm", "drop_last", "device", "expected_fits")
+        coerce_fields(self, "accumulate_grad_batches", "evaluation_batch_size")
         if not (isinstance(self.model, str | nn.Module) or callable(self.model)):
             raise ConfigError(
                 f"Torch.model must be a module, a module factory or 'package.module:Name', not {self.model!r}"
@@ -206,15 +206,15 @@ class Torch:
             beta_1, beta_2 = self.optimizer.betas
             object.__setattr__(self, "optimizer", replace(self.optimizer, betas=(beta_1, beta_2)))
 
-        for name in ("batch_size", "epochs", "accumulate"):
+        for name in ("batch_size", "epochs", "accumulate_grad_batches"):
             validation.count(f"Torch.{name}", getattr(self, name))
 
         for name in ("steps", "evaluation_batch_size"):
             if getattr(self, name) is not None:
                 validation.count(f"Torch.{name}", getattr(self, name))
 
-        if self.clip_gradient is not None:
-            validation.positive("Torch.clip_gradient", self.clip_gradient)
+        if self.max_grad_norm is not None:
+            validation.positive("Torch.max_grad_norm", self.max_grad_norm)
 
         validation.count("Torch.expected_fits", self.expected_fits, least=0)
         for name, value, choices in (
@@ -225,19 +225,19 @@ class Torch:
             if value not in choices:
                 raise ConfigError(f"Torch.{name} {value!r} is unknown; {nearest(str(value), choices)}")
 
-        if self.private is not None and (self.engine not in ("auto", "sequential") or self.precision != "float32"):
-            raise ConfigError("Torch.private needs engine 'auto' or 'sequential', and precision 'float32'")
-        if self.private is not None and self.accumulate > 1:
+        if self.dp_sgd is not None and (self.engine not in ("auto", "sequential") or self.precision != "float32"):
+            raise ConfigError("Torch.dp_sgd needs engine 'auto' or 'sequential', and precision 'float32'")
+        if self.dp_sgd is not None and self.accumulate_grad_batches > 1:
             raise ConfigError(
-                "Torch.private splits each batch into microbatches itself; remove Torch.accumulate, and multiply"
+                "Torch.dp_sgd splits each batch into microbatches itself; remove Torch.accumulate_grad_batches, and multiply"
                 " batch_size by it"
             )
 
-        check_layers(self.rates, self.unfreezes)
+        check_layers(self.layer_lr_scales, self.unfreeze_at_round)
         check_roles("Torch.roles", self.roles)
-        if self.private is not None and (self.rates or self.unfreezes):
+        if self.dp_sgd is not None and (self.layer_lr_scales or self.unfreeze_at_round):
             raise ConfigError(
-                "Torch.private does not support per-layer settings; remove Torch.rates and Torch.unfreezes"
+                "Torch.dp_sgd does not support per-layer settings; remove Torch.layer_lr_scales and Torch.unfreeze_at_round"
             )
 
         if isinstance(self.metrics, str):
@@ -247,7 +247,7 @@ class Torch:
 
         object.__setattr__(self, "loss", serialize_loss(self.loss))
         loss = resolve_loss(self.loss)
-        if self.private is not None:
+        if self.dp_sgd is not None:
             loss = make_stateless(loss)
 
         object.__setattr__(self, "resolved_loss", loss)
@@ -265,7 +265,7 @@ class Torch:
         if isinstance(self.model, LoRA):  # a trial would load the base, so the parties check the rest
             if self.model.classes:
                 check_class_weights(self.resolved_loss, (self.model.classes,))
-            require_noise(self.private)
+            require_noise(self.dp_sgd)
             return check_lora_roles(init_lora(self.model, rng), self.roles)
 
         if isinstance(example, LocalData):  # only its batches tell how to call the model
@@ -275,9 +275,9 @@ class Torch:
         cached = get_cached_module(self._make_config(), params, example.shape)
         check_class_weights(self.resolved_loss, cached.output_shape(example.shape))
         check_last_layer(self.resolved_loss, cached.traced_output(example.shape))
-        require_noise(self.private)
+        require_noise(self.dp_sgd)
 
-        if self.private is not None:
+        if self.dp_sgd is not None:
             weights = tensor_of(params.flat).to(cached.device)
             check_model(cached, weights, example)
             if example.labelled:
@@ -349,7 +349,7 @@ class Torch:
         self._check_lazy()
         models, works = apply_start_values(params, [work])
         model = get_initial_values(models)[0]
-        (work,) = apply_unfreezing(works, model.layout, self.rates, self.unfreezes)
+        (work,) = apply_unfreezing(works, model.layout, self.layer_lr_scales, self.unfreeze_at_round)
         make_frozen_mask(model.layout, work.trains)
         config = self._make_config(training=True)
         cached = get_cached_module(config, model, data.shape)
@@ -363,7 +363,7 @@ class Torch:
     def reads_rows(self) -> str:
         """The setting that needs the examples as arrays; empty if there is none."""
         fast_engine = "" if self.engine in ("auto", "sequential") else f"engine {self.engine!r}"
-        return fast_engine if self.private is None else "private (DP-SGD)"
+        return fast_engine if self.dp_sgd is None else "dp_sgd"
 
     def _check_lazy(self) -> None:
         setting = self.reads_rows
@@ -375,10 +375,10 @@ class Torch:
 
     def release(self, examples: int) -> NoisySteps | None:
         """Return the privacy event of one local training on this many examples, or None without :attr:`private`."""
-        if self.private is None:
+        if self.dp_sgd is None:
             return None
         steps = self._minibatches(examples, LocalWork()).steps if examples else 0
-        return PrivateSteps(self.private, examples, self.batch_size, steps).release
+        return PrivateSteps(self.dp_sgd, examples, self.batch_size, steps).release
 
     def fit_many(
         self,
@@ -398,7 +398,9 @@ class Torch:
             return fit_sequentially(self.fit, params, datas, works, rngs)
 
         params, works = apply_start_values(params, works)
-        works = apply_unfreezing(works, get_initial_values(params)[0].layout, self.rates, self.unfreezes)
+        works = apply_unfreezing(
+            works, get_initial_values(params)[0].layout, self.layer_lr_scales, self.unfreeze_at_round
+        )
         if len({work.trains for work in works}) > 1:  # an engine needs one trainable set for all parties
             return self._fit_by_trainable_set(params, datas, works, rngs)
 
@@ -406,13 +408,13 @@ class Torch:
         model, start = get_initial_values(params)
         make_frozen_mask(model.layout, works[0].trains)
         if not any(counts):
-            return [make_zero_update(model, self.private is not None) for _ in datas]
+            return [make_zero_update(model, self.dp_sgd is not None) for _ in datas]
 
         example = datas[next(index for index, count in enumerate(counts) if count)]
         config = self._make_config(training=True)
         cached = get_cached_module(config, model, example.shape)
         exchanged = cached.extract_exchanged(model)
-        if self.private is None:  # both depend on the examples, which DP-SGD allows only for the clipped gradient
+        if self.dp_sgd is None:  # both depend on the examples, which DP-SGD allows only for the clipped gradient
             config = replace(config, loss=mask_unlabelled(config.loss, datas))
             cached.check_reproducible(example)
 
@@ -420,13 +422,13 @@ class Torch:
             return fit_sequentially(self.fit, params, datas, works, rngs)
 
         origin = tensor_of(exchanged.flat if start.ndim == 1 else start).to(cached.device)
-        if self.private is not None:
+        if self.dp_sgd is not None:
             steps = [self._minibatches(n, work) if n else None for n, work in zip(counts, works, strict=True)]
             use_loop = self.engine == "sequential"
             updates = fit_private(
                 config,
                 cached,
-                privacy=self.private,
+                privacy=self.dp_sgd,
                 start=origin,
                 datas=datas,
                 works=works,
@@ -468,7 +470,7 @@ class Torch:
         return minibatches(
             count,
             work,
-            batch_size=self.batch_size * self.accumulate,
+            batch_size=self.batch_size * self.accumulate_grad_batches,
             epochs=self.epochs,
             steps=self.steps,
             drop_last=self.drop_last,
@@ -518,7 +520,7 @@ class Torch:
         return "; ".join(filter(None, (modes, buffers, self._check_engine(params, example))))
 
     def _check_engine(self, params: Params, example: Examples) -> str:
-        if self.engine == "sequential" or self.private is not None or not example.labelled:
+        if self.engine == "sequential" or self.dp_sgd is not None or not example.labelled:
             return ""
         config = self._make_config()
         cached = get_cached_module(config, params, example.shape)
@@ -532,7 +534,7 @@ class Torch:
     @property
     def trains_parts(self) -> bool:
         """Whether training supports a separate starting point and frozen tensors; DP-SGD does not."""
-        return self.private is None
+        return self.dp_sgd is None
 
     @property
     def adapter_scale(self) -> float | None:
@@ -564,7 +566,7 @@ class Torch:
 
     def gradients(self, params: Params, datas: Sequence[Examples]) -> Dense:
         """Return the :meth:`gradient` of each of ``datas``."""
-        refuse_private("Torch", self.private)
+        refuse_private("Torch", self.dp_sgd)
         grads = np.zeros((len(datas), params.size), params.flat.dtype)
         for row, data in zip(grads, datas, strict=True):
             config, cached = self._load(params, data.shape)
@@ -587,7 +589,7 @@ class Torch:
 
     def pulled(self, params: Params, x: Array, slope: Array) -> Array:
         """Backpropagate ``slope``, a gradient with respect to the output of :meth:`represent`, to the parameters."""
-        refuse_private("Torch", self.private)
+        refuse_private("Torch", self.dp_sgd)
         return pad_gradient(backpropagate_representation(*self._load(params, x.shape[1:]), x, slope), params)
 
     def forward(self, params: Params, x: Array, rng: Key) -> Array:
@@ -606,8 +608,8 @@ class Torch:
 
         ``slope`` is the gradient with respect to the output of :meth:`forward`.
         """
-        refuse_private("Torch", self.private)
-        reject_layer_settings(self.rates, self.unfreezes)
+        refuse_private("Torch", self.dp_sgd)
+        reject_layer_settings(self.layer_lr_scales, self.unfreeze_at_round)
         grad, input_grad = backward_segment(*self._load(params, x.shape[1:]), x, slope, rng)
         return pad_gradient(grad, params), np.zeros(x.shape, params.flat.dtype) if input_grad is None else input_grad
 
@@ -633,11 +635,11 @@ class Torch:
             loss=self.resolved_loss,
             optimizer=self.optimizer,
             batch_size=self.batch_size,
-            clip_gradient=self.clip_gradient,
+            clip_gradient=self.max_grad_norm,
             autocast=_PRECISIONS[self.precision],
             buffers=self.buffers,
-            rates=tuple(sorted(self.rates.items())) if set(self.rates.values()) - {0, 1} else (),
-            private=self.private is not None,
-            accumulate=self.accumulate,
+            rates=tuple(sorted(self.layer_lr_scales.items())) if set(self.layer_lr_scales.values()) - {0, 1} else (),
+            private=self.dp_sgd is not None,
+            accumulate=self.accumulate_grad_batches,
             evaluation_batch_size=self.evaluation_batch_size,
         )

@@ -315,7 +315,7 @@ def _connect(address: str, cpus: int) -> None:
                 f"the Ray cluster at {address!r} rejected this machine's token; copy ~/.ray/auth_token from the head node"
             ) from None
         raise ConfigError(
-            f"no Ray cluster is reachable at {address!r}; start one with `ray start --head`, or set on='ray' to start Ray on this machine"
+            f"no Ray cluster is reachable at {address!r}; start one with `ray start --head`, or set backend='ray' to start Ray on this machine"
         ) from None
     except RuntimeError as error:
         if "Version mismatch" not in str(error):

@@ -22,6 +22,7 @@ from typing import Any, ClassVar, Final, Literal, final
 import numpy as np
 
 from hansa.config import validation
+from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.config.support import ALIGNMENT_OPTIONS
 from hansa.core.learner import Learner
@@ -163,6 +164,7 @@ HOST: Final = (
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
 class JointCorrelation(Protocol):
     """Pearson correlations across all parties' features, under homomorphic encryption. The guest learns the correlation
@@ -174,7 +176,7 @@ class JointCorrelation(Protocol):
     >>> ids, x = np.arange(90), np.random.default_rng(0).normal(size=(90, 2))
     >>> bank = hs.data.arrays(x[:, :1], ids % 2, ids=ids)
     >>> shop = hs.data.arrays(np.stack([x[:, 1], x.sum(axis=1)], axis=1), None, ids=ids)
-    >>> run = hs.simulate(hs.Plan(JointCorrelation(level="toy")), {"guest": bank, "host": shop}).raise_if_failed()
+    >>> run = hs.simulate(hs.Plan(JointCorrelation(security_level="toy")), {"guest": bank, "host": shop}).raise_if_failed()
     >>> run.results["host"].values.array > 10  # its second column is the sum of the other two
     array([ True,  True])
 
@@ -182,7 +184,7 @@ class JointCorrelation(Protocol):
         align: the PSI protocol that aligns the rows, unless an earlier run did.
         scheme: the encryption scheme. ``"okamoto-uchiyama"`` is faster, but secure only against semi-honest parties.
             ``"textbook-paillier"`` uses full-length randomizers, and is much slower than ``"paillier"``.
-        level: the security level of the parties' keys.
+        security_level: the security level of the parties' keys.
         deadline: the timeout for each message, in seconds.
         share_weights: whether the guest sends its row weights to the hosts, who need them for weighted correlations.
             Weights that depend on the labels reveal them. Without it, a table with weights is rejected.
@@ -193,7 +195,7 @@ class JointCorrelation(Protocol):
 
     align: PSI = field(default_factory=PSI)
     scheme: Literal["paillier", "textbook-paillier", "okamoto-uchiyama"] = "paillier"
-    level: Literal["112-bit", "128-bit", "toy"] = "112-bit"
+    security_level: Literal["112-bit", "128-bit", "toy"] = "112-bit"
     deadline: float = 600.0
     share_weights: bool = False
 
@@ -202,7 +204,7 @@ class JointCorrelation(Protocol):
     def __post_init__(self) -> None:
         coerce_fields(self)
         validation.choice("JointCorrelation.scheme", self.scheme, ("paillier", "textbook-paillier", "okamoto-uchiyama"))
-        validation.choice("JointCorrelation.level", self.level, ("112-bit", "128-bit", "toy"))
+        validation.choice("JointCorrelation.security_level", self.security_level, ("112-bit", "128-bit", "toy"))
         validation.positive("JointCorrelation.deadline", self.deadline)
         if self.align.output != "all":
             raise ConfigError("JointCorrelation: every party needs the intersection; remove align.output")
@@ -311,7 +313,7 @@ async def run_host(protocol: JointCorrelation, me: Party, x: Array, weights: Arr
         if not columns.columns:
             continue
 
-        encryption = EncryptedInnerProducts(protocol.scheme, protocol.level, len(features), columns.columns)
+        encryption = EncryptedInnerProducts(protocol.scheme, protocol.security_level, len(features), columns.columns)
         products = await me.compute(
             encryption.multiply,
             columns.key,
@@ -350,7 +352,7 @@ async def _request_products(
         await broadcast(me, others, EncryptedColumns([], 0, Tensor(np.zeros(0, np.uint8))))
         return [], [Tensor(np.zeros(0, np.uint8)) for _ in others], 0
 
-    encryption = EncryptedInnerProducts(protocol.scheme, protocol.level, *features.shape)
+    encryption = EncryptedInnerProducts(protocol.scheme, protocol.security_level, *features.shape)
     secret = me.secret("key")
     key, values = await me.compute(
         encryption.encrypt_features, secret, encryption.encode(features), me.secret("columns")
@@ -377,7 +379,7 @@ def _assemble_matrix(protocol: JointCorrelation, rows: int, parts: Sequence[Host
         if part.own.array.shape != (widths[i],) * 2 or len(part.masks) != i or len(part.opened) != len(parts) - 1 - i:
             raise MessageError("malformed HostProducts: wrong block shape, or wrong number of masks or products")
         matrix[ends[i] : ends[i + 1], ends[i] : ends[i + 1]] = part.own.array
-        encryption = EncryptedInnerProducts(protocol.scheme, protocol.level, rows, widths[i])
+        encryption = EncryptedInnerProducts(protocol.scheme, protocol.security_level, rows, widths[i])
         for j, masked in enumerate(part.opened if widths[i] else (), i + 1):
             block = encryption.unmask(part.key, masked.array, parts[j].masks[i], widths[j])
             matrix[ends[i] : ends[i + 1], ends[j] : ends[j + 1]] = block

@@ -45,7 +45,7 @@ from hansa.vertical.secureboost.he_histograms import HistogramCipher
 THREAT_MODEL: Final = ThreatModel(
     "Semi-honest parties. The guest learns the class counts in each bin of a host's features, which place the rows of"
     " a rare class in their bins, but no bin edges or feature names. A host learns the IV of its own features and,"
-    " with ``weights``, the frequency of class 1 in each group of bins. The IV of a feature that is nonzero in a"
+    " with ``woe_encode``, the frequency of class 1 in each group of bins. The IV of a feature that is nonzero in a"
     " single row reveals that row's label, unless ``min_bin_share`` forbids so small a group. Even then, two features"
     " that differ in a single row reveal its label. ``label_epsilon`` bounds what a host learns about each label."
 )
@@ -78,7 +78,7 @@ class Evidence(Message, frozen=True):
     Args:
         values: each feature's IV, shape (features,). Below 0.02 is conventionally useless, above 0.3 strong.
         weights: each bin's WoE, shape (features, bins), positive where class 1 is overrepresented. Empty at a host
-            unless the plan sets ``weights``.
+            unless the plan sets ``woe_encode``.
     """
 
     tag = "hansa.evidence/1"
@@ -129,7 +129,7 @@ class InformationValue(Protocol):
     >>> ids, x = np.arange(400), np.random.default_rng(0).normal(size=(400, 3))
     >>> bank = hs.data.arrays(x[:, :1], (x[:, 0] + 2 * x[:, 1] > 0).astype(int), ids=ids)
     >>> shop = hs.data.arrays(x[:, 1:], None, ids=ids)
-    >>> run = hs.simulate(hs.Plan(InformationValue(bins=6, level="toy")), {"guest": bank, "host": shop}).raise_if_failed()
+    >>> run = hs.simulate(hs.Plan(InformationValue(bins=6, security_level="toy")), {"guest": bank, "host": shop}).raise_if_failed()
     >>> (run.results["host"].values.array > 0.3).tolist()
     [True, False]
 
@@ -138,14 +138,14 @@ class InformationValue(Protocol):
         min_bin_share: merge adjacent bins into the groups with monotonic WoE that maximize the IV, each with at least
             this fraction of the aligned rows. A smaller group, such as a few missing values, gets a WoE of 0. None
             merges nothing.
-        weights: whether a host learns the WoE of its own bins, for WoE encoding. Needs ``min_bin_share``.
+        woe_encode: whether a host learns the WoE of its own bins, for WoE encoding. Needs ``min_bin_share``.
         categorical: the indices of each party's categorical features.
         label_epsilon: the epsilon of randomized response on the labels (label DP), which lowers every IV; None uses the
             true labels.
         align: the PSI protocol that aligns the rows, unless an earlier run did.
         scheme: the encryption scheme. ``"okamoto-uchiyama"`` is faster, but secure only against semi-honest hosts.
             ``"textbook-paillier"`` uses full-length randomizers, and is much slower than ``"paillier"``.
-        level: the security level of the guest's key.
+        security_level: the security level of the guest's key.
         deadline: the timeout for each message, in seconds.
     """
 
@@ -154,12 +154,12 @@ class InformationValue(Protocol):
 
     bins: int = 11
     min_bin_share: float | None = None
-    weights: bool = False
+    woe_encode: bool = False
     categorical: Mapping[str, tuple[int, ...]] = field(default_factory=dict)
     label_epsilon: float | None = None
     align: PSI = field(default_factory=PSI)
     scheme: Literal["paillier", "textbook-paillier", "okamoto-uchiyama"] = "okamoto-uchiyama"
-    level: Literal["112-bit", "128-bit", "toy"] = "112-bit"
+    security_level: Literal["112-bit", "128-bit", "toy"] = "112-bit"
     deadline: float = 600.0
 
     supported_options: ClassVar[tuple[str, ...]] = (*ALIGNMENT_OPTIONS, "weight", "split_by")
@@ -167,7 +167,7 @@ class InformationValue(Protocol):
     def __post_init__(self) -> None:
         coerce_fields(self)
         validation.choice("InformationValue.scheme", self.scheme, ("paillier", "textbook-paillier", "okamoto-uchiyama"))
-        validation.choice("InformationValue.level", self.level, ("112-bit", "128-bit", "toy"))
+        validation.choice("InformationValue.security_level", self.security_level, ("112-bit", "128-bit", "toy"))
         validation.positive("InformationValue.deadline", self.deadline)
         if self.label_epsilon is not None:
             validation.positive("InformationValue.label_epsilon", self.label_epsilon)
@@ -178,9 +178,9 @@ class InformationValue(Protocol):
             raise ConfigError(
                 f"InformationValue.min_bin_share must be above 0 and at most 0.5, not {self.min_bin_share:g}"
             )
-        if self.weights and self.min_bin_share is None:
+        if self.woe_encode and self.min_bin_share is None:
             raise ConfigError(
-                "InformationValue.weights would leak the labels in a host's smallest bins; set min_bin_share too"
+                "InformationValue.woe_encode would leak the labels in a host's smallest bins; set min_bin_share too"
             )
         if self.align.output != "all":
             raise ConfigError("InformationValue: every party needs the intersection; remove align.output")
@@ -242,7 +242,7 @@ async def run_host(protocol: InformationValue, me: Party, x: Array) -> Evidence:
     if len(labels.values.array) != len(x):
         raise MessageError(f"label count mismatch: got {len(labels.values.array)} for {len(x)} aligned rows")
 
-    encryption = HistogramCipher(protocol.scheme, protocol.level, len(x), protocol.bins)
+    encryption = HistogramCipher(protocol.scheme, protocol.security_level, len(x), protocol.bins)
     counts, sums = await me.compute(
         encryption.build_histograms,
         labels.key,
@@ -269,7 +269,7 @@ async def run_guest(protocol: InformationValue, me: Party, rows: Aligned) -> All
         raise DataError("information value needs a positive sample weight in both classes among the aligned rows")
 
     classes = quantize(np.stack([rows.y, 1 - rows.y], axis=1) * (weights / weights.mean())[:, None])
-    encryption = HistogramCipher(protocol.scheme, protocol.level, len(rows), protocol.bins)
+    encryption = HistogramCipher(protocol.scheme, protocol.security_level, len(rows), protocol.bins)
     zeros = await me.compute(encryption.encrypt_zeros, secret, me.secret("labels"))
     key, ciphertexts = await me.compute(
         encryption.encrypt_gradients, secret, classes, quantization_step(classes), zeros
@@ -297,7 +297,7 @@ async def run_guest(protocol: InformationValue, me: Party, rows: Aligned) -> All
             encryption.decrypt_histograms, secret, counts, sums.values.array, totals, quantization_step(classes)
         )
         evidence[host] = protocol.evidence(histograms[0], categorical)
-        woe = evidence[host].weights if protocol.weights else Tensor(np.zeros((0, 0)))
+        woe = evidence[host].weights if protocol.woe_encode else Tensor(np.zeros((0, 0)))
         await me.send(host, Evidence(evidence[host].values, woe))
 
     return AllEvidence(dict(sorted(evidence.items())))

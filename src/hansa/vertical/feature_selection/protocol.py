@@ -48,7 +48,7 @@ THREAT_MODEL: Final = ThreatModel(
     "Semi-honest parties; the guest colludes with no host. The guest learns the class counts in each bin of a host's"
     " features and the correlations among the features that pass the IV filter, but no bin edges or feature names. The"
     " correlations can reveal feature values, as in ``joint_correlation``. A host learns the IV and VIF of its own"
-    " features and which are selected; with ``weights``, also the frequency of class 1 in each group of bins. These"
+    " features and which are selected; with ``woe_encode``, also the frequency of class 1 in each group of bins. These"
     " can reveal labels, as in ``information_value``; ``label_epsilon`` bounds that."
 )
 
@@ -76,7 +76,7 @@ class FeatureSelection(Protocol):
     >>> y = (x[:, 0] + 2 * x[:, 1] > 0).astype(int)
     >>> bank = hs.data.arrays(x[:, :1], y, ids=ids)
     >>> shop = hs.data.arrays(x[:, [1, 1, 2]], None, ids=ids)  # a duplicate, and a feature unrelated to y
-    >>> run = hs.simulate(hs.Plan(FeatureSelection(level="toy", min_information_value=0.1)), {"guest": bank, "host": shop}).raise_if_failed()
+    >>> run = hs.simulate(hs.Plan(FeatureSelection(security_level="toy", min_information_value=0.1)), {"guest": bank, "host": shop}).raise_if_failed()
     >>> run.results["host"].table()["kept"].tolist()
     [False, True, False]
 
@@ -84,7 +84,7 @@ class FeatureSelection(Protocol):
         min_information_value: the minimum IV of a feature. Below 0.02 is conventionally useless, above 0.3 strong. Each party
             keeps at least one feature regardless.
         max_vif: the maximum VIF of a feature.
-        weights: encode the selected features by their weight of evidence (WoE), which suits a linear model and also
+        woe_encode: encode the selected features by their weight of evidence (WoE), which suits a linear model and also
             covers missing values. Hosts then learn the WoE of their own features.
         bins: bins per feature, at most 256. The last holds missing values.
         min_bin_share: the minimum fraction of the aligned rows in a group of bins. Adjacent bins are merged to maximize
@@ -95,7 +95,7 @@ class FeatureSelection(Protocol):
         align: the PSI protocol that aligns the rows, unless an earlier run did.
         scheme: the encryption scheme. ``"okamoto-uchiyama"`` is faster, but secure only against semi-honest parties.
             ``"textbook-paillier"`` uses full-length randomizers, and is much slower than ``"paillier"``.
-        level: the security level of the parties' keys.
+        security_level: the security level of the parties' keys.
         deadline: the timeout for each message, in seconds.
     """
 
@@ -104,14 +104,14 @@ class FeatureSelection(Protocol):
 
     min_information_value: float = 0.02
     max_vif: float = 10.0
-    weights: bool = False
+    woe_encode: bool = False
     bins: int = 33
     min_bin_share: float = 0.05
     categorical: Mapping[str, tuple[int, ...]] = field(default_factory=dict)
     label_epsilon: float | None = None
     align: PSI = field(default_factory=PSI)
     scheme: Literal["paillier", "textbook-paillier", "okamoto-uchiyama"] = "paillier"
-    level: Literal["112-bit", "128-bit", "toy"] = "112-bit"
+    security_level: Literal["112-bit", "128-bit", "toy"] = "112-bit"
     deadline: float = 600.0
 
     supported_options: ClassVar[tuple[str, ...]] = (*ALIGNMENT_OPTIONS, "weight", "split_by")
@@ -130,18 +130,20 @@ class FeatureSelection(Protocol):
         return InformationValue(
             bins=self.bins,
             min_bin_share=self.min_bin_share,
-            weights=self.weights,
+            woe_encode=self.woe_encode,
             categorical=self.categorical,
             label_epsilon=self.label_epsilon,
             align=self.align,
             scheme=self.scheme,
-            level=self.level,
+            security_level=self.security_level,
             deadline=self.deadline,
         )
 
     def correlation(self) -> JointCorrelation:
         """Return the protocol of the VIF step."""
-        return JointCorrelation(align=self.align, scheme=self.scheme, level=self.level, deadline=self.deadline)
+        return JointCorrelation(
+            align=self.align, scheme=self.scheme, security_level=self.security_level, deadline=self.deadline
+        )
 
     @property
     def dp_claims(self) -> tuple[DPClaim, ...]:
@@ -190,7 +192,7 @@ async def _select(protocol: FeatureSelection, me: Party) -> SelectedColumns:
     guest = me.roster["guest"][0]
     iv_step = protocol.value()
     vif_step = protocol.correlation()
-    rows = await common_rows(me, protocol.align, missing=protocol.weights)
+    rows = await common_rows(me, protocol.align, missing=protocol.woe_encode)
     all_evidence = dict[str, Evidence]()
     x = rows.x
     if me.name == guest:
@@ -199,7 +201,7 @@ async def _select(protocol: FeatureSelection, me: Party) -> SelectedColumns:
     evidence = all_evidence[guest] if all_evidence else await information_value.run_host(iv_step, me, x)
     informative = _filter_by_iv(protocol, evidence)
     weighted = None
-    if protocol.weights:
+    if protocol.woe_encode:
         weighted = WeightedBins.of(iv_step.bins_of(me, x), evidence.weights.array).part(informative)
 
     x = x[:, informative] if weighted is None else weighted.read(x[:, informative])

@@ -152,7 +152,7 @@ def _parse(dataset: Dataset | None, trained_on: TrainedOn) -> ParsedRows | None:
     is_encoded = set(trained_on.names) <= set(dataset.features)
     if source is None:
         is_plain = fitted.from_arrays and fitted.moments is None and dataset.standardize == "none"
-        has_codes = any(code.categories or code.mean or code.deviation != 1 for code in options.codebook.values())
+        has_codes = any(code.categories or code.mean or code.std != 1 for code in options.codebook.values())
         if is_plain or not set(columns) <= set(dataset.features) or (has_codes and _has_same_codes(dataset, options)):
             return None
         source = _to_table(dataset)

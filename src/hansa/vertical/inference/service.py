@@ -145,8 +145,8 @@ class PredictionService(Protocol):
     >>> ids, x = np.arange(200), np.random.default_rng(0).normal(size=(200, 3))
     >>> bank = hs.data.arrays(x[:, :1], (x.sum(axis=1) > 0).astype(int), ids=ids)
     >>> shop = hs.data.arrays(x[:, 1:], None, ids=ids)
-    >>> few = hs.learners.GradientBoosting(rounds=5, depth=2, learning_rate=0.5)
-    >>> credit = hs.simulate(hs.Plan(hs.vertical.SecureBoost(trees=few, level="toy")), {"guest": bank, "host": shop})
+    >>> few = hs.learners.GradientBoosting(rounds=5, max_depth=2, learning_rate=0.5)
+    >>> credit = hs.simulate(hs.Plan(hs.vertical.SecureBoost(trees=few, security_level="toy")), {"guest": bank, "host": shop})
     >>> plan = hs.Plan(PredictionService(), inputs={"model": "run:credit"})
     >>> asked = {"guest": [PredictionRequest(1, [["7"], ["700"]])]}
     >>> run = hs.simulate(plan, {"guest": bank, "host": shop}, inputs={"model": credit}, asked=asked).raise_if_failed()

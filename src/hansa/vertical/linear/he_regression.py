@@ -28,6 +28,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from hansa.config import validation
+from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.config.support import ALIGNMENT_OPTIONS
 from hansa.core.learner import Learner, LocalWork
@@ -104,6 +105,7 @@ _MAX_EXPONENT: Final = 16.0
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
 class VerticalRegression(Protocol):
     """Vertical linear, logistic or Poisson regression under homomorphic encryption (Hardy et al., 2017). Each party keeps
@@ -126,7 +128,7 @@ class VerticalRegression(Protocol):
     >>> ids, x = np.arange(60), np.random.default_rng(0).normal(size=(60, 3))
     >>> bank = hs.data.arrays(x[:, :1], (x.sum(axis=1) > 0).astype(int), ids=ids)
     >>> shop = hs.data.arrays(x[:, 1:], None, ids=ids)
-    >>> plan = hs.Plan(VerticalRegression(level="toy"))
+    >>> plan = hs.Plan(VerticalRegression(security_level="toy"))
     >>> run = hs.simulate(plan, {"guest": bank, "host": shop}).raise_if_failed()
     >>> run.metrics["test_roc_auc"] > 0.9
     True
@@ -151,7 +153,7 @@ class VerticalRegression(Protocol):
         scheme: the encryption scheme. ``"okamoto-uchiyama"`` is about ten times faster, but secure only against
             semi-honest parties.
             ``"textbook-paillier"`` uses full-length randomizers, and is much slower than ``"paillier"``.
-        level: the security level of the coordinator's key.
+        security_level: the security level of the coordinator's key.
         deadline: the timeout for each message, in seconds.
     """
 
@@ -170,7 +172,7 @@ class VerticalRegression(Protocol):
     evaluate_every: int = 0
     align: PSI = field(default_factory=PSI)
     scheme: Literal["paillier", "textbook-paillier", "okamoto-uchiyama"] = "paillier"
-    level: Literal["112-bit", "128-bit", "toy"] = "112-bit"
+    security_level: Literal["112-bit", "128-bit", "toy"] = "112-bit"
     deadline: float = 600.0
     exposure: str | None = None
     offset: str | None = None
@@ -186,7 +188,7 @@ class VerticalRegression(Protocol):
         for setting, choices in (
             ("family", tuple(TARGETS)),
             ("scheme", ("paillier", "textbook-paillier", "okamoto-uchiyama")),
-            ("level", ("112-bit", "128-bit", "toy")),
+            ("security_level", ("112-bit", "128-bit", "toy")),
         ):
             validation.choice(f"{name}.{setting}", getattr(self, setting), choices)
 
@@ -272,7 +274,9 @@ async def _coordinate(protocol: VerticalRegression, me: Party) -> None:
     _, begin = await me.recv(Begin, within=None)
     secret = me.secret("key")
     owners = [*me.roster["guest"], *me.roster["host"]]
-    public_key = await me.compute(_import_he_gradients().derive_public_key, secret, protocol.scheme, protocol.level)
+    public_key = await me.compute(
+        _import_he_gradients().derive_public_key, secret, protocol.scheme, protocol.security_level
+    )
     encryption = _make_encrypted_glm(protocol, me, public_key)
     await broadcast(me, owners, CoordinatorKey(public_key, begin.count_features))
 
@@ -292,7 +296,7 @@ def _import_he_gradients() -> Any:
 
 def _make_encrypted_glm(protocol: VerticalRegression, me: Party, key: Sequence[bytes]) -> EncryptedGLM:
     parties = len(me.roster["host"]) + 1
-    settings = protocol.scheme, protocol.level, protocol.family
+    settings = protocol.scheme, protocol.security_level, protocol.family
     return _import_he_gradients().EncryptedGLM(tuple(key), *settings, parties, takes_weights=True)
 
 

@@ -150,7 +150,7 @@ class PSI(Protocol):
 
     Args:
         key: one normalization rule per id column; see :mod:`hansa.vertical.psi.ids`.
-        method: ``"ecdh"`` for any number of hosts, or ``"oblivious_transfer"`` (KKRT) for one host, which takes a
+        method: ``"ecdh"`` for any number of hosts, or ``"kkrt"`` (oblivious transfer) for one host, which takes a
             fraction of the time. The default is KKRT if the parties have over 1,000 ids together and it reveals no more than
             ECDH: with one host, ``output`` other than ``"count"`` and ``min_intersection`` at most 1. If the plan has
             ``[inputs] ids``, the lists of :class:`~hansa.vertical.UnbalancedPSI` are used instead.
@@ -166,7 +166,7 @@ class PSI(Protocol):
     reads_source = True
 
     key: tuple[str, ...] = ("text",)
-    method: Literal["ecdh", "oblivious_transfer"] | None = None
+    method: Literal["ecdh", "kkrt"] | None = None
     output: Literal["all", "guest", "count"] = "all"
     min_intersection: int = 1
     duplicates: Literal["refuse", "first"] = "refuse"
@@ -182,23 +182,26 @@ class PSI(Protocol):
         validation.choice("PSI.output", self.output, ("all", "guest", "count"))
 
         if self.method is not None:
-            validation.choice(
-                "PSI.method", renames_of(PSI).standard_value("method", self.method), ("ecdh", "oblivious_transfer")
-            )
+            validation.choice("PSI.method", self.standard_method, ("ecdh", "kkrt"))
 
-        if self.method == "oblivious_transfer" and self.output == "count":
+        if self.standard_method == "kkrt" and self.output == "count":
             raise ConfigError(
-                "PSI.output='count' needs ECDH: with method='oblivious_transfer' the guest learns the intersection; "
-                "remove PSI.method"
+                "PSI.output='count' needs ECDH: with method='kkrt' the guest learns the intersection; remove PSI.method"
             )
 
         validation.choice("PSI.duplicates", self.duplicates, ("refuse", "first"))
 
     @property
+    def standard_method(self) -> str | None:
+        """``method`` in its standard spelling, whichever one it was given in."""
+        method: str | None = renames_of(PSI).standard_value("method", self.method)
+        return method
+
+    @property
     def may_use_kkrt(self) -> bool:
         """Whether these settings allow KKRT; by default the numbers of hosts and ids then decide."""
         if self.method is not None:
-            return self.method == "oblivious_transfer"
+            return self.standard_method == "kkrt"
         return self.output != "count" and self.min_intersection <= 1
 
     def terms(self) -> Terms:
@@ -269,7 +272,7 @@ async def _should_use_kkrt(me: Party, settings: PSI, n_ids: int) -> bool:
     (guest,) = me.roster["guest"]
     hosts = me.roster["host"]
     if settings.method is not None or len(hosts) != 1 or not settings.may_use_kkrt:
-        return settings.method == "oblivious_transfer"
+        return settings.standard_method == "kkrt"
 
     peer = hosts[0] if me.name == guest else guest
     await me.send(peer, ListSize(n_ids))
@@ -303,9 +306,7 @@ async def _intersect_kkrt(me: Party, settings: PSI, id_digests: Array, distinct_
     (guest,) = me.roster["guest"]
     hosts = me.roster["host"]
     if len(hosts) != 1:
-        raise ConfigError(
-            f"method='oblivious_transfer' supports one host, but the run has {len(hosts)}; remove PSI.method"
-        )
+        raise ConfigError(f"method='kkrt' supports one host, but the run has {len(hosts)}; remove PSI.method")
 
     unique_digests = (
         id_digests if len(distinct_rows) == len(id_digests) else id_digests[distinct_rows]
@@ -325,7 +326,7 @@ async def _intersect_unbalanced(me: Party, settings: PSI) -> tuple[int, Array, A
     setup = me.inputs["ids"]
     if not isinstance(setup, IdLists | IdKey):
         raise ConfigError(f"[inputs] ids must name an unbalanced_psi run, but '{me.name}' has no id list from that run")
-    if settings.method == "oblivious_transfer" or settings.output == "count":
+    if settings.standard_method == "kkrt" or settings.output == "count":
         raise ConfigError(
             "[inputs] ids uses ECDH and reveals the intersection to the guest; remove PSI.method and output='count'"
         )

@@ -11,9 +11,9 @@ The number of scalar multiplications in a query depends only on the guest's set.
 ``[inputs] ids = "run:accounts"``; any protocol that aligns its parties then uses these lists.
 
 *Lifetime of the key*: k serves every run that names the list, and is stored in the host's state of the setup run. Each
-machine deletes its part with that run, on request or after the ``keep`` period in its settings; the list is unusable
+machine deletes its part with that run, on request or after the ``retention`` period in its settings; the list is unusable
 after that. Anyone who steals both k and the list can test guessed ids, so repeat the setup after a compromise. A guest
-that makes up ids learns which of them a host has; ``most`` limits how many it can try in one attempt at a run.
+that makes up ids learns which of them a host has; ``max_queries`` limits how many it can try in one attempt at a run.
 
 References:
     [1] Baldi, Baronio, De Cristofaro, Gasti and Tsudik, "Countering GATTACA: efficient and secure testing of
@@ -149,7 +149,7 @@ class UnbalancedPSI(Protocol):
 
     Args:
         key: the id normalization rules, as in :class:`~hansa.vertical.PSI`; later runs must use the same.
-        most: the maximum number of ids that the guest may query in one later run; 0 for no limit. A restarted run
+        max_queries: the maximum number of ids that the guest may query in one later run; 0 for no limit. A restarted run
             counts from 0 again.
         duplicates: ``"refuse"`` rejects a table with duplicate ids; ``"first"`` uses the first row of each.
         deadline: the timeout for each message, in seconds.
@@ -159,7 +159,7 @@ class UnbalancedPSI(Protocol):
     reads_source = True
 
     key: tuple[str, ...] = ("text",)
-    most: int = 0
+    max_queries: int = 0
     duplicates: Literal["refuse", "first"] = "refuse"
     deadline: float = 3600.0
 
@@ -168,7 +168,7 @@ class UnbalancedPSI(Protocol):
     def __post_init__(self) -> None:
         coerce_fields(self)
         check_key("UnbalancedPSI.key", self.key)
-        validation.count("UnbalancedPSI.most", self.most, least=0)
+        validation.count("UnbalancedPSI.max_queries", self.max_queries, least=0)
         validation.positive("UnbalancedPSI.deadline", self.deadline)
         validation.choice("UnbalancedPSI.duplicates", self.duplicates, ("refuse", "first"))
 
@@ -220,7 +220,7 @@ async def _publish_list(me: Party, settings: UnbalancedPSI) -> IdKey:
         secret=secret,
         rows=Tensor(rows[order]),
         ids=fingerprint_ids(ids),
-        most=settings.most,
+        most=settings.max_queries,
         salt=salt,
         key=settings.key,
     )
@@ -324,7 +324,7 @@ async def answer_lookup(me: Party, state: IdKey, deadline: float) -> Array:
         n_queried += len(message.points.array)
         if state.most and n_queried > state.most:
             raise DataError(
-                f"'{guest}' queries more than the {state.most} ids that UnbalancedPSI.most allows in one run"
+                f"'{guest}' queries more than the {state.most} ids that UnbalancedPSI.max_queries allows in one run"
             )
 
         points = await me.compute(ecdh.blind, message.points.array, state.secret, False)

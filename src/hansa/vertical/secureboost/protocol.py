@@ -31,6 +31,7 @@ import msgspec
 import numpy as np
 
 from hansa.config import validation
+from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.config.support import ALIGNMENT_OPTIONS
 from hansa.core.learner import Learner
@@ -90,7 +91,7 @@ THREAT_MODEL: Final = ThreatModel(
     " sees which rows have a sample weight of 0. The guest sees"
     " which rows go left at each split and, for each leaf that it may split, the histogram of every host feature: row"
     " count, gradient sum and Hessian sum per bin. By combining the histograms of many trees it can recover the bin of"
-    " every training row; a lower ``trees.bins`` reveals less about each, and with ``bin_noise`` the histograms show"
+    " every training row; a lower ``trees.max_bins`` reveals less about each, and with ``bin_noise`` the histograms show"
     " only randomized bins. That is not differential privacy, and it does not cover test rows and later predictions,"
     " whose split directions follow the true bins, even for a row that was trained on. The guest"
     " sees no bin edge or feature name, but a bin gives away the value of a feature with few distinct values."
@@ -106,6 +107,7 @@ _OT_MAX_BYTES: Final = 1 << 31
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
 class SecureBoost(Protocol):
     """SecureBoost: gradient-boosted trees over all parties' features; each party keeps its features and its splits.
@@ -119,8 +121,8 @@ class SecureBoost(Protocol):
     >>> ids, x = np.arange(200), np.random.default_rng(0).normal(size=(200, 3))
     >>> bank = hs.data.arrays(x[:, :1], (x.sum(axis=1) > 0).astype(int), ids=ids)
     >>> shop = hs.data.arrays(x[:, 1:], None, ids=ids)
-    >>> few = hs.learners.GradientBoosting(rounds=5, depth=2, learning_rate=0.5)
-    >>> run = hs.simulate(hs.Plan(SecureBoost(trees=few, level="toy")), {"guest": bank, "host": shop}).raise_if_failed()
+    >>> few = hs.learners.GradientBoosting(rounds=5, max_depth=2, learning_rate=0.5)
+    >>> run = hs.simulate(hs.Plan(SecureBoost(trees=few, security_level="toy")), {"guest": bank, "host": shop}).raise_if_failed()
     >>> run.metrics["test_roc_auc"] > 0.8
     True
 
@@ -141,7 +143,7 @@ class SecureBoost(Protocol):
             with a host's features. None picks it for hosts with at most 16 features and 640 non-empty bins in total,
             as long as the masks for all hosts fit in 2 GiB, and Okamoto-Uchiyama for the others.
             ``"textbook-paillier"`` uses full-length randomizers, and is much slower than ``"paillier"``.
-        level: the security level of the guest's key.
+        security_level: the security level of the guest's key.
         deadline: the timeout for each message, in seconds.
     """
 
@@ -155,7 +157,7 @@ class SecureBoost(Protocol):
     test: float = 0.2
     align: PSI = field(default_factory=PSI)
     scheme: Literal["paillier", "textbook-paillier", "okamoto-uchiyama", "oblivious_transfer"] | None = None
-    level: Literal["112-bit", "128-bit", "toy"] = "112-bit"
+    security_level: Literal["112-bit", "128-bit", "toy"] = "112-bit"
     deadline: float = 600.0
 
     @property
@@ -177,7 +179,7 @@ class SecureBoost(Protocol):
                 ("paillier", "textbook-paillier", "okamoto-uchiyama", "oblivious_transfer"),
             )
 
-        validation.choice("SecureBoost.level", self.level, ("112-bit", "128-bit", "toy"))
+        validation.choice("SecureBoost.security_level", self.security_level, ("112-bit", "128-bit", "toy"))
         if self.label_epsilon is not None:
             validation.positive("SecureBoost.label_epsilon", self.label_epsilon)
 
@@ -288,7 +290,7 @@ async def _run_host(protocol: SecureBoost, me: Party) -> OwnSplits:
         noisy = await compute_on_start(me, randomize_bins, exact, protocol.bin_noise, key)
         codes = np.concatenate([noisy, codes[:, len(train) :]], axis=1)
 
-    filled = FilledBins.of(codes[:, : len(train)], protocol.trees.bins)
+    filled = FilledBins.of(codes[:, : len(train)], protocol.trees.max_bins)
     if is_new:
         categorical = np.isin(np.arange(len(codes)), part.categorical)
         await me.send(guest[0], HostColumns(Tensor(categorical), Tensor(filled.filled)))
@@ -320,7 +322,7 @@ async def _setup_host_backend(
         part: the host's state; a new attempt at the run repeats the OT setup.
     """
     if not protocol.transfers(filled, n_train, len(me.roster["host"])):
-        return HEHost(me, protocol.encryption, protocol.level, protocol.trees.bins, codes)
+        return HEHost(me, protocol.encryption, protocol.security_level, protocol.trees.max_bins, codes)
     punctured_keys = part.numbers if part.attempt == me.agreement else None
     return await OTHost.setup(me, codes[:, :n_train], filled, punctured_keys, part.salt, protocol.deadline)
 
@@ -389,7 +391,7 @@ async def _run_guest(protocol: SecureBoost, me: Party) -> GuestTrees:
     if part is None:
         columns = [(await expect(me, HostColumns, [host], protocol.deadline))[1] for host in hosts]
         for host, layout in zip(hosts, columns, strict=True):
-            _check_columns(host, layout, protocol.trees.bins)
+            _check_columns(host, layout, protocol.trees.max_bins)
     else:
         columns = part.hosts
 
@@ -473,7 +475,7 @@ async def _setup_guest_backends(
         host: host_bins for host, host_bins in filled.items() if protocol.transfers(host_bins, n_train, len(filled))
     }
     he_hosts = [host for host in filled if host not in ot_hosts]
-    bins = protocol.trees.bins
+    bins = protocol.trees.max_bins
     backends = list[HEGuest | OTGuest]()
     if he_hosts:
         backends.append(
@@ -481,7 +483,7 @@ async def _setup_guest_backends(
                 me=me,
                 hosts=he_hosts,
                 scheme=protocol.encryption,
-                level=protocol.level,
+                level=protocol.security_level,
                 bins=bins,
                 trees=protocol.trees.rounds * outputs,
             )
@@ -543,7 +545,7 @@ class _GuestGrower:
         """Return the histograms of the pending leaves over all parties' features."""
         me = self.me
         leaves = growth.pending()
-        bins = self.protocol.trees.bins
+        bins = self.protocol.trees.max_bins
         local = await me.compute(build_histograms, self.codes, leaves, growth.grad_hess, bins)
 
         totals = np.stack([np.append(growth.grad_hess[rows].sum(axis=0), len(rows)) for rows in leaves])
@@ -615,7 +617,7 @@ class _GuestGrower:
 
 def _fit_bins(protocol: SecureBoost, me: Party, train: Aligned) -> Bins:
     """Fit the bins of the party's features on the training rows."""
-    return Bins.of(train.x, protocol.trees.bins, get_party_columns(me, protocol.categorical))
+    return Bins.of(train.x, protocol.trees.max_bins, get_party_columns(me, protocol.categorical))
 
 
 def _pack_leaves(leaves: Sequence[Array]) -> tuple[Tensor, Tensor]:

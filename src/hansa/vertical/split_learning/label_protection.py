@@ -95,7 +95,7 @@ def marvell(gradients: Array, labels: Array, auc: float, key: bytes) -> Array:
         DataError: the labels are not binary.
     """
     if labels.ndim != 1 or not np.isin(labels, (0, 1)).all():
-        raise DataError("hide_labels='marvell' needs binary labels, 0 or 1; use 'max_norm' for other labels")
+        raise DataError("label_defense='marvell' needs binary labels, 0 or 1; use 'max_norm' for other labels")
 
     positive = labels == 1
     positive_fraction = float(positive.mean())

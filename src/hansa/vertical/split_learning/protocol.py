@@ -70,13 +70,13 @@ from hansa.vertical.split_learning.targets import (
 
 THREAT_MODEL: Final = ThreatModel(
     "Semi-honest parties. The guest sees each host's embedding of each aligned row, from which it can reconstruct much"
-    " of the host's features. ``bound`` and ``noise_multiplier`` limit this, but the protection degrades with every"
-    " epoch and every later prediction, which resend a row with fresh noise. ``column_penalty`` reduces the leakage"
+    " of the host's features. ``embedding_clip_norm`` and ``noise_multiplier`` limit this, but the protection degrades with every"
+    " epoch and every later prediction, which resend a row with fresh noise. ``feature_dcor_weight`` reduces the leakage"
     " without any guarantee. With ``secure_sum`` the guest sees only sums over the hosts; if it colludes with all hosts"
     " but one it learns that host's embeddings, and the sums of several epochs can reveal every host's features. A host"
-    " sees the cut-layer gradient of each training row, which can reveal the guest's labels and row weights. ``hide_labels`` weakens"
+    " sees the cut-layer gradient of each training row, which can reveal the guest's labels and row weights. ``label_defense`` weakens"
     " the norm and direction attacks without any guarantee, and less with every epoch. A host also keeps a bottom model shaped by"
-    " the labels, so a few known labels let it infer others (model completion); ``label_penalty`` reduces this"
+    " the labels, so a few known labels let it infer others (model completion); ``label_dcor_weight`` reduces this"
     " slightly, without any guarantee. ``label_epsilon`` gives label differential privacy against any attack by"
     " hosts. No host sees another host's features or embeddings."
 )
@@ -165,21 +165,21 @@ class SplitLearning(Protocol):
         bottom: each party's bottom model, such as :class:`~hansa.learners.MLP` or :class:`~hansa.learners.Torch`.
         top: the guest's top model, which defines the run's loss and metrics. The default is a classifier, or a
             regression if some target is not an integer.
-        width: the dimension of a party's cut-layer embedding.
+        embedding_dim: the dimension of a party's cut-layer embedding.
         optimizer: the optimizer that each party applies to its own weights.
         pipeline_depth: how many batches a host may send ahead of the gradients. Its gradients are then that many steps
             stale, but no party waits for a round trip at each step.
-        hide_labels: the defence against label leakage. ``"max_norm"`` and ``"marvell"`` add noise to the gradients sent
+        label_defense: the defence against label leakage. ``"max_norm"`` and ``"marvell"`` add noise to the gradients sent
             to hosts; ``"none"`` sends them unchanged.
         label_auc: for ``"marvell"``, which needs binary labels: the maximum leak AUC of an attack on one batch, if
             each class's gradients were isotropic Gaussian. They are not: the unsigned direction attack can exceed it.
         label_epsilon: the epsilon of randomized response on the labels (label DP); None trains on the true labels.
             Each training run randomizes afresh, so the epsilons of several runs add up.
-        label_penalty: the loss weight of the squared distance correlation between each host's embeddings and the
+        label_dcor_weight: the loss weight of the squared distance correlation between each host's embeddings and the
             labels.
-        bound: the L2 clip norm of a host's embedding of a row; None disables clipping.
-        noise_multiplier: the standard deviation of a host's noise on its embeddings, as a multiple of ``bound``.
-        column_penalty: the loss weight of the squared distance correlation between a host's embeddings and its features
+        embedding_clip_norm: the L2 clip norm of a host's embedding of a row; None disables clipping.
+        noise_multiplier: the standard deviation of a host's noise on its embeddings, as a multiple of ``embedding_clip_norm``.
+        feature_dcor_weight: the loss weight of the squared distance correlation between a host's embeddings and its features
             (NoPeek). The host applies it locally.
         secure_sum: use secure aggregation, so that the guest sees only the sum of the hosts' embeddings. Needs at least
             two hosts, and a key exchange before each batch.
@@ -196,16 +196,16 @@ class SplitLearning(Protocol):
     batch_size: int = 64
     bottom: Learner = field(default_factory=lambda: MLP(hidden=(16,), loss="mse"))
     top: Learner = field(default_factory=lambda: MLP(hidden=(16,)))
-    width: int = 8
+    embedding_dim: int = 8
     optimizer: Optimizer = field(default_factory=lambda: Adam(0.01))
     pipeline_depth: int = 0
-    hide_labels: Literal["max_norm", "marvell", "none"] = "max_norm"
+    label_defense: Literal["max_norm", "marvell", "none"] = "max_norm"
     label_auc: float | None = None
     label_epsilon: float | None = None
-    label_penalty: float = 0.0
-    bound: float | None = None
+    label_dcor_weight: float = 0.0
+    embedding_clip_norm: float | None = None
     noise_multiplier: float = 0.0
-    column_penalty: float = 0.0
+    feature_dcor_weight: float = 0.0
     secure_sum: bool = False
     test: float = 0.2
     evaluate_every: int = 0
@@ -226,31 +226,31 @@ class SplitLearning(Protocol):
                     f"{name}.{setting} must support split learning, as MLP and Torch do; got {type(learner).__name__}"
                 )
 
-        for setting in ("epochs", "batch_size", "width"):
+        for setting in ("epochs", "batch_size", "embedding_dim"):
             validation.count(f"{name}.{setting}", getattr(self, setting))
 
         validation.count(f"{name}.evaluate_every", self.evaluate_every, least=0)
         validation.count(f"{name}.pipeline_depth", self.pipeline_depth, least=0)
-        validation.choice(f"{name}.hide_labels", self.hide_labels, ("max_norm", "marvell", "none"))
-        if (self.hide_labels == "marvell") != (self.label_auc is not None):
-            raise ConfigError(f"{name}.label_auc goes with hide_labels='marvell'; set both or neither")
+        validation.choice(f"{name}.label_defense", self.label_defense, ("max_norm", "marvell", "none"))
+        if (self.label_defense == "marvell") != (self.label_auc is not None):
+            raise ConfigError(f"{name}.label_auc goes with label_defense='marvell'; set both or neither")
         if self.label_auc is not None and not 0.5 < self.label_auc < 1:
             raise ConfigError(f"{name}.label_auc must be above 0.5 (random guessing) and below 1, not {self.label_auc}")
 
-        for setting in ("label_epsilon", "bound"):
+        for setting in ("label_epsilon", "embedding_clip_norm"):
             if getattr(self, setting) is not None:
                 validation.positive(f"{name}.{setting}", getattr(self, setting))
 
-        for setting in ("label_penalty", "noise_multiplier", "column_penalty"):
+        for setting in ("label_dcor_weight", "noise_multiplier", "feature_dcor_weight"):
             validation.not_negative(f"{name}.{setting}", getattr(self, setting))
 
-        if self.label_penalty and self.hide_labels == "none":
-            raise ConfigError(f"{name}.label_penalty has a gradient that leaks the labels; also set hide_labels")
-        if self.secure_sum and self.label_penalty:
+        if self.label_dcor_weight and self.label_defense == "none":
+            raise ConfigError(f"{name}.label_dcor_weight has a gradient that leaks the labels; also set label_defense")
+        if self.secure_sum and self.label_dcor_weight:
             raise ConfigError(
-                f"{name}.label_penalty needs each host's embeddings, which secure_sum hides; remove one of them"
+                f"{name}.label_dcor_weight needs each host's embeddings, which secure_sum hides; remove one of them"
             )
-        if self.noise_multiplier and self.bound is None:
+        if self.noise_multiplier and self.embedding_clip_norm is None:
             raise ConfigError(f"{name}.noise_multiplier needs a bound, the clip norm that scales the noise")
 
         validation.in_unit(f"{name}.test", self.test, one=False)
@@ -265,8 +265,8 @@ class SplitLearning(Protocol):
     @property
     def privacy_warnings(self) -> tuple[str, ...]:
         labels = "a host can infer labels from its gradients and its bottom model; only label_epsilon bounds this."
-        if self.hide_labels != "max_norm":
-            labels += f" With hide_labels = '{self.hide_labels}', the gradients' directions can reveal most labels."
+        if self.label_defense != "max_norm":
+            labels += f" With label_defense = '{self.label_defense}', the gradients' directions can reveal most labels."
         return () if self.label_epsilon else (labels,)
 
     def terms(self) -> Terms:
@@ -414,7 +414,7 @@ class Side:
     async def gather_embeddings(self, part: NetworkPart, rows: int, number: int) -> list[Array]:
         """Receive the hosts' embeddings of a batch in the top model's input order, or only their sum."""
         if self.protocol.secure_sum:
-            zeros = np.zeros(rows * self.protocol.width)
+            zeros = np.zeros(rows * self.protocol.embedding_dim)
             total = await aggregate_scores(self.me, zeros, number, self.protocol.deadline)
             assert total is not None
             return [total.reshape(rows, -1).astype(np.float32)]
@@ -451,9 +451,13 @@ class Side:
         return {f"test_{name}": value for name, value in values(metrics).items()}
 
     def _validate(self, tensor: Array, sender: str, rows: int) -> Array:
-        if tensor.shape != (rows, self.protocol.width) or tensor.dtype.kind != "f" or not np.isfinite(tensor).all():
+        if (
+            tensor.shape != (rows, self.protocol.embedding_dim)
+            or tensor.dtype.kind != "f"
+            or not np.isfinite(tensor).all()
+        ):
             raise MessageError(
-                f"malformed cut-layer tensor from '{sender}': expected finite floats of shape {(rows, self.protocol.width)}, "
+                f"malformed cut-layer tensor from '{sender}': expected finite floats of shape {(rows, self.protocol.embedding_dim)}, "
                 f"got {tensor.dtype} {tensor.shape}"
             )
         return tensor
@@ -478,7 +482,7 @@ def init_part(protocol: SplitLearning, train: Aligned, trained_on: TrainedOn, bo
         ConfigError: the bottom model's output width differs from the plan's.
     """
     weights = normalize_weights(train, is_guest=train.labelled)
-    width = protocol.width
+    width = protocol.embedding_dim
     center, scale = compute_moments(train.x, weights)
     sample = train.x[:1].astype(np.float32) if center.size else np.zeros((1, 1), np.float32)
     bottom_params = protocol.bottom.init(bottom, Examples(sample, np.zeros((1, width), np.float32)))
@@ -532,14 +536,14 @@ def protect_embeddings(protocol: SplitLearning, bottom: Params, x: Array, key: K
     """Return the embeddings that a host sends: clipped to the bound, plus the plan's noise seeded by ``secret``."""
     network = _as_split_model(protocol.bottom)
     embeddings: Array = network.predict(bottom, x) if key is None else network.forward(bottom, x, key)
-    if protocol.bound is None:
+    if protocol.embedding_clip_norm is None:
         return embeddings
 
-    embeddings = embeddings * _clip_factors(embeddings, protocol.bound)
+    embeddings = embeddings * _clip_factors(embeddings, protocol.embedding_clip_norm)
     if not protocol.noise_multiplier:
         return embeddings
 
-    std = protocol.noise_multiplier * protocol.bound
+    std = protocol.noise_multiplier * protocol.embedding_clip_norm
     noisy: Array = _import_sampler("hansa.privacy.secure_sampling").add_gaussian_noise(
         embeddings.reshape(-1), std, secret
     )
@@ -548,15 +552,19 @@ def protect_embeddings(protocol: SplitLearning, bottom: Params, x: Array, key: K
 
 def bottom_gradient(protocol: SplitLearning, bottom: Params, x: Array, cut_grad: Array, key: Key) -> Array:
     """Backpropagate the cut-layer gradients through clipping and a host's bottom model."""
-    if protocol.column_penalty:
+    if protocol.feature_dcor_weight:
         embeddings = _as_split_model(protocol.bottom).forward(bottom, x, key)
-        clipped = embeddings if protocol.bound is None else embeddings * _clip_factors(embeddings, protocol.bound)
-        cut_grad = cut_grad + np.float32(protocol.column_penalty) * dcor_and_grad(clipped, x)[1]
+        clipped = (
+            embeddings
+            if protocol.embedding_clip_norm is None
+            else embeddings * _clip_factors(embeddings, protocol.embedding_clip_norm)
+        )
+        cut_grad = cut_grad + np.float32(protocol.feature_dcor_weight) * dcor_and_grad(clipped, x)[1]
 
-    if protocol.bound is not None:
+    if protocol.embedding_clip_norm is not None:
         # A clipped embedding affects the loss only through its direction, so project out the radial component.
         embeddings = _as_split_model(protocol.bottom).forward(bottom, x, key)
-        factors = _clip_factors(embeddings, protocol.bound)
+        factors = _clip_factors(embeddings, protocol.embedding_clip_norm)
         norms = np.linalg.norm(embeddings, axis=1, keepdims=True)
         units = np.where(factors < 1, embeddings / np.maximum(norms, 1e-30), 0.0)
         cut_grad = (factors * (cut_grad - units * (units * cut_grad).sum(axis=1, keepdims=True))).astype(
@@ -579,7 +587,7 @@ def top_step(
     """Return a batch's loss, each host's protected cut-layer gradients, and the gradients of the guest's two models."""
     bottom = _as_split_model(protocol.bottom)
     top = _as_split_model(protocol.top)
-    width = protocol.width
+    width = protocol.embedding_dim
     assert part.top is not None
     joined = np.concatenate([bottom.forward(part.bottom, x, key), *host_embeddings], axis=1)
     scale = None if part.target is None else part.target.array
@@ -591,17 +599,17 @@ def top_step(
     bottom_grad, _ = bottom.backward(part.bottom, x, cut_grad[:, :width], key)
 
     host_grad = cut_grad[:, width:]
-    if protocol.label_penalty:
+    if protocol.label_dcor_weight:
         classes = np.eye(int(y.max()) + 1)[y] if y.dtype.kind in "iu" else y
         penalty_grads = [dcor_and_grad(embeddings, classes)[1] for embeddings in host_embeddings]
-        host_grad = host_grad + np.float32(protocol.label_penalty) * np.concatenate(penalty_grads, axis=1)
+        host_grad = host_grad + np.float32(protocol.label_dcor_weight) * np.concatenate(penalty_grads, axis=1)
 
-    if protocol.hide_labels == "marvell":
+    if protocol.label_defense == "marvell":
         assert protocol.label_auc is not None
         host_grad = _import_sampler("hansa.vertical.split_learning.label_protection").marvell(
             host_grad, y, protocol.label_auc, secret
         )
-    elif protocol.hide_labels == "max_norm":
+    elif protocol.label_defense == "max_norm":
         # The noise is drawn jointly for all hosts: colluding hosts could average independent noise away.
         host_grad = _import_sampler("hansa.vertical.split_learning.label_protection").max_norm(host_grad, secret)
 
@@ -654,6 +662,6 @@ def _import_sampler(module: str) -> Any:
 
 
 def _clip_factors(embeddings: Array, bound: float) -> Array:
-    """Return the factor that clips each row to L2 norm ``bound``, shape (n, 1)."""
+    """Return the factor that clips each row to L2 norm ``embedding_clip_norm``, shape (n, 1)."""
     factors: Array = bound / np.maximum(np.linalg.norm(embeddings, axis=1, keepdims=True), bound)
     return factors.astype(embeddings.dtype)

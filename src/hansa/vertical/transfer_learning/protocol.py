@@ -27,6 +27,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from hansa.config import validation
+from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.config.support import ALIGNMENT_OPTIONS
 from hansa.core.learner import Learner, LocalWork
@@ -178,6 +179,7 @@ class TransferPart(Resumable, frozen=True):
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
 class TransferLearning(Protocol):
     """Federated transfer learning (Liu et al., 2018): a host learns to predict the guest's labels for rows that the guest
@@ -190,7 +192,7 @@ class TransferLearning(Protocol):
     >>> y = (x.sum(axis=1) > 0).astype(int)
     >>> bank = hs.data.arrays(x[:260, :2], y[:260], ids=np.arange(260))
     >>> shop = hs.data.arrays(x[200:, 2:], None, ids=np.arange(200, 300))
-    >>> run = hs.simulate(hs.Plan(TransferLearning(epochs=10, width=2, level="toy")), {"guest": bank, "host": shop}).raise_if_failed()
+    >>> run = hs.simulate(hs.Plan(TransferLearning(epochs=10, width=2, security_level="toy")), {"guest": bank, "host": shop}).raise_if_failed()
     >>> probs = run.results["host"].predict(x[260:, 2:])
     >>> bool(np.mean((probs > np.median(probs)) == y[260:]) > 0.6)
     True
@@ -198,7 +200,7 @@ class TransferLearning(Protocol):
     Args:
         epochs: the number of full-batch steps on the aligned rows.
         width: the dimension of the hidden representation.
-        alignment: the weight of the alignment loss, the squared distance between a row's two representations.
+        alignment_loss_weight: the weight of the alignment loss, the squared distance between a row's two representations.
         l2: the coefficient of the penalty ``w**2 / 2`` on the weights of the standardized features.
         label_share: the weight of the true label in the host's training target, in [0, 1]. The remainder is the
             prediction of a ridge regression on the guest's features. A low value is more reliable when the overlap is
@@ -211,7 +213,7 @@ class TransferLearning(Protocol):
         align: the PSI protocol that aligns the rows, unless an earlier run did.
         scheme: the encryption scheme. ``"okamoto-uchiyama"`` is faster, but secure only against semi-honest parties.
             ``"textbook-paillier"`` uses full-length randomizers, and is much slower than ``"paillier"``.
-        level: the security level of the keys.
+        security_level: the security level of the keys.
         deadline: the timeout for each message, in seconds.
     """
 
@@ -220,7 +222,7 @@ class TransferLearning(Protocol):
 
     epochs: int = 40
     width: int = 4
-    alignment: float = 0.01
+    alignment_loss_weight: float = 0.01
     l2: float = 0.05
     label_share: float = 1.0
     optimizer: Optimizer = field(default_factory=lambda: Adam(0.05))
@@ -228,7 +230,7 @@ class TransferLearning(Protocol):
     test: float = 0.2
     align: PSI = field(default_factory=PSI)
     scheme: Literal["paillier", "textbook-paillier", "okamoto-uchiyama"] = "paillier"
-    level: Literal["112-bit", "128-bit", "toy"] = "112-bit"
+    security_level: Literal["112-bit", "128-bit", "toy"] = "112-bit"
     deadline: float = 600.0
 
     @property
@@ -241,11 +243,11 @@ class TransferLearning(Protocol):
         for setting in ("epochs", "width"):
             validation.count(f"TransferLearning.{setting}", getattr(self, setting))
 
-        for setting in ("alignment", "l2"):
+        for setting in ("alignment_loss_weight", "l2"):
             validation.not_negative(f"TransferLearning.{setting}", getattr(self, setting))
 
         validation.choice("TransferLearning.scheme", self.scheme, ("paillier", "textbook-paillier", "okamoto-uchiyama"))
-        validation.choice("TransferLearning.level", self.level, ("112-bit", "128-bit", "toy"))
+        validation.choice("TransferLearning.security_level", self.security_level, ("112-bit", "128-bit", "toy"))
         validation.in_unit("TransferLearning.test", self.test, one=False)
         validation.in_unit("TransferLearning.label_share", self.label_share)
         validation.positive("TransferLearning.deadline", self.deadline)
@@ -394,8 +396,8 @@ class _GradientExchange:
         protocol = self.protocol
         secret = self.me.secret("key")
         terms = self._compute_guest_terms(part) if part.labels is not None else compute_host_terms(part, self.train.x)
-        matmul = EncryptedMatmul(protocol.scheme, protocol.level, len(terms.statistics), protocol.width)
-        key = await me.compute(derive_public_key, secret, protocol.scheme, protocol.level)
+        matmul = EncryptedMatmul(protocol.scheme, protocol.security_level, len(terms.statistics), protocol.width)
+        key = await me.compute(derive_public_key, secret, protocol.scheme, protocol.security_level)
         values = await me.compute(matmul.encrypt, secret, terms.statistics, me.secret("representations", step))
         await me.send(self.other, EncryptedRepresentations(step, key, Tensor(values)))
         peer = await self._receive(EncryptedRepresentations, step)
@@ -425,7 +427,12 @@ class _GradientExchange:
         x, y, indices = self._select_labelled(part)
         common = np.searchsorted(indices, self.train.rows)
         return compute_guest_terms(
-            part, x, y, common, blend_targets(self.protocol, part.columns(x), y, common), self.protocol.alignment
+            part,
+            x,
+            y,
+            common,
+            blend_targets(self.protocol, part.columns(x), y, common),
+            self.protocol.alignment_loss_weight,
         )
 
     def _select_labelled(self, part: TransferPart) -> tuple[Array, Array, Array]:

@@ -21,6 +21,7 @@ from hansa.aggregation.robust.filters import Filter
 from hansa.aggregation.robust.mixing import M
 from hansa.aggregation.robust.round_context import Comparison
 from hansa.aggregation.robust.vectors import Vectors
+from hansa.config.aliases import accepts_former_spellings, accepts_spellings_of
 from hansa.config.settings import coerce_fields
 from hansa.core.message import Message
 from hansa.core.pipeline import ClientStage
@@ -44,18 +45,19 @@ class _StrikeRecord(NamedTuple):
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True)
 class Quarantine(Filter[M]):
     """Excludes parties whose updates are repeatedly outliers. See :func:`quarantine`."""
 
     strikes: float = 3.0
     decay: float = 0.9
-    far: float = 3.0
+    outlier_threshold: float = 3.0
     released: tuple[str, ...] = ()
 
     orders: ClassVar[tuple[type[Message], ...]] = (Release,)
     effect: ClassVar[str] = (
-        "gives a party a strike for each update that is excluded or has an outlier score of at least {far:g};"
+        "gives a party a strike for each update that is excluded or has an outlier score of at least {outlier_threshold:g};"
         " strikes decay by a factor of {decay:g} per round, and a party that reaches {strikes:g} is quarantined"
     )
 
@@ -68,8 +70,8 @@ class Quarantine(Filter[M]):
                 f"quarantine: strikes must be above {_RELEASE_THRESHOLD:g} and below {1 / (1 - self.decay):g},"
                 f" the limit 1 / (1 - decay) of one strike per round, not {self.strikes}"
             )
-        if not 1 < self.far < math.inf:
-            raise ConfigError(f"quarantine: far must be above 1, not {self.far}")
+        if not 1 < self.outlier_threshold < math.inf:
+            raise ConfigError(f"quarantine: outlier_threshold must be above 1, not {self.outlier_threshold}")
 
     def admit(self, parties: Sequence[str]) -> None:
         for name in self.released:
@@ -96,7 +98,7 @@ class Quarantine(Filter[M]):
         records = _load_records(given)
         for party, verdict in zip(given.parties, verdicts, strict=True):
             strikes, since, score = records.get(party, _StrikeRecord())
-            struck = verdict.score >= self.far or (bool(verdict.reason) and not since)
+            struck = verdict.score >= self.outlier_threshold or (bool(verdict.reason) and not since)
             strikes = self.decay * strikes + struck
             if since and strikes < _RELEASE_THRESHOLD:
                 since = 0.0
@@ -126,8 +128,9 @@ def parse_quarantine_start(verdict: Verdict) -> int | None:
     return None if match is None else int(match[1])
 
 
+@accepts_spellings_of(Quarantine)
 def quarantine(
-    strikes: float = 3.0, *, decay: float = 0.9, far: float = 3.0, released: Sequence[str] = ()
+    strikes: float = 3.0, *, decay: float = 0.9, outlier_threshold: float = 3.0, released: Sequence[str] = ()
 ) -> ClientStage[M, Mixed]:
     """Exclude parties whose updates are repeatedly outliers, before a robust rule aggregates the rest.
 
@@ -146,7 +149,7 @@ def quarantine(
     Args:
         strikes: the strike count at which a quarantine starts.
         decay: the factor by which strikes decay per round.
-        far: the outlier score that earns a strike: the distance to the aggregate divided by the median such distance.
+        outlier_threshold: the outlier score that earns a strike: the distance to the aggregate divided by the median such distance.
         released: names of parties that an operator has vetted. They are scored but never quarantined.
 
     Raises:
@@ -155,4 +158,4 @@ def quarantine(
     >>> import hansa as hs
     >>> pipeline = hs.screen() | hs.quarantine(released=["north"]) | hs.multi_krum(2)
     """
-    return Quarantine(strikes, decay, far, tuple(released))
+    return Quarantine(strikes, decay, outlier_threshold, tuple(released))

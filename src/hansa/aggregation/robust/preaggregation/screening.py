@@ -20,6 +20,7 @@ from hansa.aggregation.robust.filters import Filter
 from hansa.aggregation.robust.mixing import M
 from hansa.aggregation.robust.round_context import Comparison
 from hansa.aggregation.robust.vectors import Vectors
+from hansa.config.aliases import accepts_former_spellings, accepts_spellings_of
 from hansa.config.settings import coerce_fields
 from hansa.core.pipeline import ClientStage
 from hansa.core.protocol import StageState, Verdict
@@ -35,24 +36,25 @@ _MIN_STD: Final = 0.05
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True)
 class Screen(Filter[M]):
     """Excludes updates with an extreme norm or direction. See :func:`screen`."""
 
-    longest: float = 10.0
-    deviations: float = 6.0
+    max_norm_ratio: float = 10.0
+    max_cosine_z: float = 6.0
 
     spans_rounds: ClassVar[bool] = True
     effect: ClassVar[str] = (
-        "excludes updates whose L2 norm exceeds {longest:g} times the median, or whose cosine similarity to the"
-        " previous aggregate is more than {deviations:g} standard deviations below the median"
+        "excludes updates whose L2 norm exceeds {max_norm_ratio:g} times the median, or whose cosine similarity to the"
+        " previous aggregate is more than {max_cosine_z:g} standard deviations below the median"
     )
 
     def __post_init__(self) -> None:
         coerce_fields(self)
-        if not (1 < self.longest < math.inf and 0 < self.deviations < math.inf):
+        if not (1 < self.max_norm_ratio < math.inf and 0 < self.max_cosine_z < math.inf):
             raise ConfigError(
-                f"screen: longest must be above 1 and deviations above 0, not {self.longest} and {self.deviations}"
+                f"screen: max_norm_ratio must be above 1 and max_cosine_z above 0, not {self.max_norm_ratio} and {self.max_cosine_z}"
             )
 
     def flaws(self, vectors: Vectors, given: Comparison) -> Sequence[str]:
@@ -60,7 +62,8 @@ class Screen(Filter[M]):
         norms = vectors.norms
         norm_ratios = norms / (float(np.median(norms)) or 1.0)
         norm_reasons = [
-            f"its update norm is {value:.3g} times the median" if value > self.longest else "" for value in norm_ratios
+            f"its update norm is {value:.3g} times the median" if value > self.max_norm_ratio else ""
+            for value in norm_ratios
         ]
         if _PREVIOUS_AGGREGATE_KEY not in given.memory or not (
             last_norm := (last := given.memory[_PREVIOUS_AGGREGATE_KEY]).norm()
@@ -70,7 +73,7 @@ class Screen(Filter[M]):
         cosines = vectors.products(last.array) / np.where(norms, norms, 1) / last_norm
         median_cosine = float(np.median(cosines))
         std = _MAD_TO_STD * float(np.median(np.abs(cosines - median_cosine)))
-        min_cosine = median_cosine - self.deviations * max(std, _MIN_STD)
+        min_cosine = median_cosine - self.max_cosine_z * max(std, _MIN_STD)
 
         return [
             reason
@@ -87,7 +90,8 @@ class Screen(Filter[M]):
         return {_PREVIOUS_AGGREGATE_KEY: Tensor(aggregate.copy())}
 
 
-def screen(longest: float = 10.0, deviations: float = 6.0) -> ClientStage[M, Mixed]:
+@accepts_spellings_of(Screen)
+def screen(max_norm_ratio: float = 10.0, max_cosine_z: float = 6.0) -> ClientStage[M, Mixed]:
     """Exclude updates with an extreme norm or direction, before a robust rule aggregates the rest.
 
     Both thresholds are relative to the round's median. Stealthy attacks pass the screen and are left to the rule. An
@@ -98,8 +102,8 @@ def screen(longest: float = 10.0, deviations: float = 6.0) -> ClientStage[M, Mix
     honest ones excluded and become the majority.
 
     Args:
-        longest: the maximum L2 norm, as a multiple of the median norm; above 1.
-        deviations: how many standard deviations an update's cosine similarity to the previous aggregate may fall below
+        max_norm_ratio: the maximum L2 norm, as a multiple of the median norm; above 1.
+        max_cosine_z: how many standard deviations an update's cosine similarity to the previous aggregate may fall below
             the median.
 
     Raises:
@@ -108,4 +112,4 @@ def screen(longest: float = 10.0, deviations: float = 6.0) -> ClientStage[M, Mix
     >>> import hansa as hs
     >>> pipeline = hs.screen() | hs.nnm(2) | hs.trimmed_mean(2)
     """
-    return Screen(longest, deviations)
+    return Screen(max_norm_ratio, max_cosine_z)

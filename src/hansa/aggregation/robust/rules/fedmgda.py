@@ -1,6 +1,6 @@
 """FedMGDA+: multiple-gradient descent, which seeks a common descent direction for all clients' losses.
 
-With normalized updates u_i = x_i / |x_i| and epsilon = ``spread``:
+With normalized updates u_i = x_i / |x_i| and epsilon = ``epsilon``:
 
     lambda = argmin |sum_i lambda_i u_i|^2   over the simplex, subject to |lambda_i - 1 / n| <= epsilon
 
@@ -22,6 +22,7 @@ from hansa.aggregation.robust.round_context import Comparison
 from hansa.aggregation.robust.rule import PLAINTEXT_NOTE, Combined, Rule, U
 from hansa.aggregation.robust.vectors import Floats, Vectors
 from hansa.config import validation
+from hansa.config.aliases import accepts_former_spellings, accepts_spellings_of
 from hansa.config.settings import coerce_fields
 from hansa.core.protocol import Aggregation
 from hansa.core.update import Mean, Update
@@ -66,20 +67,21 @@ def solve_min_norm(gram: Floats, spread: float) -> Floats:
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True)
 class FedMGDA(Rule[U]):
     """FedMGDA+: a common descent direction for all parties. See :func:`fed_mgda`."""
 
-    spread: float = 1.0
+    epsilon: float = 1.0
 
     effect: ClassVar[str] = (
         "takes the min-norm convex combination of the normalized updates, a common descent direction, with weights"
-        " within {spread:g} of uniform" + PLAINTEXT_NOTE
+        " within {epsilon:g} of uniform" + PLAINTEXT_NOTE
     )
 
     def __post_init__(self) -> None:
         coerce_fields(self)
-        validation.in_unit("fed_mgda: spread", self.spread)
+        validation.in_unit("fed_mgda: epsilon", self.epsilon)
 
     def combine(self, vectors: Vectors, given: Comparison) -> Combined:
         norms = vectors.norms
@@ -87,26 +89,27 @@ class FedMGDA(Rule[U]):
         nonzero = np.flatnonzero(norms)  # a zero update has no direction and imposes no constraint
         if len(nonzero):
             cosines = vectors.cosines[np.ix_(nonzero, nonzero)]
-            weights[nonzero] = solve_min_norm(cosines, self.spread) * np.median(norms[nonzero]) / norms[nonzero]
+            weights[nonzero] = solve_min_norm(cosines, self.epsilon) * np.median(norms[nonzero]) / norms[nonzero]
 
         return Combined(vectors.weighted_sum(weights), weights)
 
 
-def fed_mgda(spread: float = 1.0) -> Aggregation[U, Mean[Update]]:
+@accepts_spellings_of(FedMGDA)
+def fed_mgda(epsilon: float = 1.0) -> Aggregation[U, Mean[Update]]:
     """Aggregate with FedMGDA+: step along a direction that decreases every party's loss, if one exists.
 
     The direction is the minimum-norm convex combination of the normalized updates, scaled by their median norm. It is
     zero when the parties' objectives conflict, so no party's loss is traded for another's. Training may end at any
-    Pareto-stationary point, including the optimum of a single party; a small ``spread`` keeps it closer to the mean.
+    Pareto-stationary point, including the optimum of a single party; a small ``epsilon`` keeps it closer to the mean.
     The rule is no defence against Byzantine parties.
 
     >>> import hansa as hs
-    >>> pipeline = hs.fed_mgda(spread=0.5)
+    >>> pipeline = hs.fed_mgda(epsilon=0.5)
 
     Args:
-        spread: the paper's epsilon, the maximum deviation of a weight from uniform; 0 averages the normalized updates.
+        epsilon: the paper's epsilon, the maximum deviation of a weight from uniform; 0 averages the normalized updates.
 
     Raises:
-        ConfigError: ``spread`` is not between 0 and 1.
+        ConfigError: ``epsilon`` is not between 0 and 1.
     """
-    return FedMGDA(spread)
+    return FedMGDA(epsilon)

@@ -18,6 +18,7 @@ import numpy as np
 from hansa.aggregation.robust.round_context import Comparison
 from hansa.aggregation.robust.rule import PLAINTEXT_NOTE, Combined, Rule, U
 from hansa.aggregation.robust.vectors import Vectors
+from hansa.config.aliases import accepts_former_spellings, accepts_spellings_of
 from hansa.config.settings import coerce_fields
 from hansa.core.protocol import Aggregation
 from hansa.core.update import Mean, Update
@@ -25,48 +26,50 @@ from hansa.errors import ConfigError
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True)
 class NormBound(Rule[U]):
     """Norm bounding relative to the median norm. See :func:`norm_bound`."""
 
-    times: float = 1.0
-    leave_out: bool = False
+    median_multiple: float = 1.0
+    exclude: bool = False
 
     effect: ClassVar[str] = (
-        "bounds each update's L2 norm at {times:g} times the round's median norm and averages them; larger updates are"
-        " clipped, or excluded if leave_out is set (leave_out = {leave_out})" + PLAINTEXT_NOTE
+        "bounds each update's L2 norm at {median_multiple:g} times the round's median norm and averages them; larger updates are"
+        " clipped, or excluded if exclude is set (exclude = {exclude})" + PLAINTEXT_NOTE
     )
 
     def __post_init__(self) -> None:
         coerce_fields(self)
-        if not 1 <= self.times < math.inf:
-            raise ConfigError(f"norm_bound: times must be at least 1, not {self.times}")
+        if not 1 <= self.median_multiple < math.inf:
+            raise ConfigError(f"norm_bound: median_multiple must be at least 1, not {self.median_multiple}")
 
     def combine(self, vectors: Vectors, given: Comparison) -> Combined:
         norms = vectors.norms
-        bound = self.times * float(np.median(norms))
+        bound = self.median_multiple * float(np.median(norms))
         factors = np.minimum(1, bound / np.where(norms, norms, 1)) if bound else (norms == 0).astype(float)
-        if self.leave_out:
+        if self.exclude:
             factors = (norms <= bound).astype(float)
 
-        weights = factors / (np.count_nonzero(factors) if self.leave_out else vectors.count)
+        weights = factors / (np.count_nonzero(factors) if self.exclude else vectors.count)
         return Combined(vectors.weighted_sum(weights), weights)
 
 
-def norm_bound(times: float = 1.0, *, leave_out: bool = False) -> Aggregation[U, Mean[Update]]:
-    """Average the updates after bounding their L2 norms at ``times`` the round's median norm.
+@accepts_spellings_of(NormBound)
+def norm_bound(median_multiple: float = 1.0, *, exclude: bool = False) -> Aggregation[U, Mean[Update]]:
+    """Average the updates after bounding their L2 norms at ``median_multiple`` the round's median norm.
 
     *Guarantees*: if fewer than half of the contributors are Byzantine, each of them moves the aggregate by at most
-    ``times`` the largest honest norm, divided by the number of averaged updates. Poisoned updates of typical norm pass.
+    ``median_multiple`` the largest honest norm, divided by the number of averaged updates. Poisoned updates of typical norm pass.
 
     Args:
-        times: the bound as a multiple of the median norm, at least 1.
-        leave_out: whether to exclude updates above the bound instead of clipping them.
+        median_multiple: the bound as a multiple of the median norm, at least 1.
+        exclude: whether to exclude updates above the bound instead of clipping them.
 
     Raises:
-        ConfigError: ``times`` is below 1.
+        ConfigError: ``median_multiple`` is below 1.
 
     >>> import hansa as hs
-    >>> pipeline = hs.norm_bound(3.0, leave_out=True)
+    >>> pipeline = hs.norm_bound(3.0, exclude=True)
     """
-    return NormBound(times, leave_out)
+    return NormBound(median_multiple, exclude)

@@ -56,7 +56,7 @@ class EncodedColumn:
 
 def parse_column(name: str, table: RawTable, options: TableOptions) -> Column:
     """Parse a column as numeric or categorical."""
-    option = "task=classes" if name == options.target else f"encode={name}"
+    option = "task=classification" if name == options.target else f"encode={name}"
     cells = table.columns[name]
     is_categorical = options.is_categorical(name)
     return column_types.read(name, cells, table.origins, options.spelling, is_categorical, option)
@@ -92,7 +92,7 @@ def encode_column(column: Column, provenance: Provenance, options: TableOptions)
         features=[name],
         categories=(),
         code=encoding,
-        scale=(code.mean, code.deviation),
+        scale=(code.mean, code.std),
         fills=fills,
     )
 
@@ -101,7 +101,14 @@ def identify_encoding(agreed_code: Code | None, categories: Sequence[str], optio
     """Return the string by which parties compare a column's encoding; empty for numbers without a codebook entry."""
     if categories:
         return json.dumps([options.categories, options.drop_first, categories])
-    return repr(agreed_code) if agreed_code else ""
+    if agreed_code is None:
+        return ""
+
+    # Parties of different releases compare this text, so it does not follow the class's name or ``repr``.
+    return (
+        f"Code(categories={agreed_code.categories!r}, fill={agreed_code.fill!r}, mean={agreed_code.mean!r},"
+        f" deviation={agreed_code.std!r})"
+    )
 
 
 def _encode_categories(column: Column, origins: RowOrigins, options: TableOptions) -> EncodedColumn:

@@ -32,7 +32,7 @@ def parse_outcome_columns(table: RawTable, options: TableOptions) -> list[Column
     if not name:
         return []
     if (options.event and options.exposure) or options.threshold is not None or options.task == "classes":
-        raise DataError("event=, exposure=, threshold= and task=classes exclude each other; keep one")
+        raise DataError("event=, exposure=, threshold= and task=classification exclude each other; keep one")
     return [column_types.read(name, table.columns[name], table.origins, options.spelling, bool(options.event), "")]
 
 

@@ -1,6 +1,6 @@
 """Which parties of the running runs are offline or gone, and telling the programs that would wait for them.
 
-A node is offline once it has announced its shutdown, or has been disconnected for ``[limits] offline``. A node that
+A node is offline once it has announced its shutdown, or has been disconnected for ``[limits] offline_timeout``. A node that
 restarts within that grace period therefore misses no round. The list goes to the hub's own programs, and to the nodes
 that run a server, an edge or a peer. Each decides for itself whether a round has its quorum without these parties.
 """

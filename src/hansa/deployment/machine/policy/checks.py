@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import NoReturn, final
 
 from hansa.config import registry
+from hansa.config.respell import find_component_renames
 from hansa.core.privacy.claim import format_scope
 from hansa.core.privacy.relation import Relation, count_steps
 from hansa.core.terms import UNCOUNTED
@@ -82,15 +83,15 @@ def check(policy: Policy, plan: Plan | PlanSummary, request: RunRequest) -> None
 
     _require_listed(policy, "submitters", policy.submitters, request.submitter)
     _require_listed(policy, "data", policy.data, request.data)
-    if policy.digests and not any(digest in policy.digests for digest in digests):
-        _refuse(policy, "digests", f"does not list this plan's digest {plan.digest[:16]}")
+    if policy.plan_digests and not any(digest in policy.plan_digests for digest in digests):
+        _refuse(policy, "plan_digests", f"does not list this plan's digest {plan.digest[:16]}")
 
     for code in plan.code:
-        if not registry.is_listed(code, policy.code):
-            _require_listed(policy, "code", policy.code, code)
+        if not registry.is_listed(code, policy.allowed_imports):
+            _require_listed(policy, "allowed_imports", policy.allowed_imports, code)
 
     if plan.served:
-        _require_listed(policy, "servers", policy.servers, request.server)
+        _require_listed(policy, "aggregators", policy.aggregators, request.server)
     elif request.server:
         raise PolicyRefused(
             f"{protocol} has no server, but the request names {abbreviate(request.server)}; submit it again"
@@ -149,7 +150,7 @@ def check_privacy(policy: Policy, plan: PlanSummary, data: str, spent: Sequence[
 
     if plan.expense is None:
         sums = plan.question or plan.protocol == "boosting"
-        remedy = "set row_noise in [protocol]" if sums else "add a [privacy] table to the plan"
+        remedy = "set record_level_dp in [protocol]" if sums else "add a [privacy] table to the plan"
         _refuse(policy, "max_epsilon", f"= {limit:g} requires a privacy budget; {remedy}")
 
     run = (plan.expense, plan.expense.answers)
@@ -257,16 +258,16 @@ def _standard_names(group: str, names: Sequence[str]) -> list[str]:
 
 def _check_stages(policy: Policy, plan: PlanSummary) -> None:
     names = _standard_names("stages", [stage.name for stage in plan.stages])
-    forbidden = _standard_names("stages", policy.forbid)
+    forbidden = _standard_names("stages", policy.forbid_stages)
     protocol = registry.standard_name("protocols", plan.protocol)
     for name in (*names, *(plan.safeguards.nested_stages if plan.safeguards else ())):
         if name in forbidden:
-            _refuse(policy, "forbid", f"= {_quoted(forbidden)} does not allow the stage {name}")
+            _refuse(policy, "forbid_stages", f"= {_quoted(forbidden)} does not allow the stage {name}")
 
-    for requirement in policy.require:
+    for requirement in policy.require_stages:
         required = registry.standard_name("stages", requirement.stage)
         if not plan.stages:
-            _refuse(policy, "require", f"requires the stage {required}, but {protocol} uses no aggregation")
+            _refuse(policy, "require_stages", f"requires the stage {required}, but {protocol} uses no aggregation")
 
         reasons = [
             _violated_bound(stage, requirement)
@@ -274,22 +275,23 @@ def _check_stages(policy: Policy, plan: PlanSummary) -> None:
             if name == required
         ]
         if not reasons:
-            _refuse(policy, "require", f"requires the stage {required}, which the plan's aggregation lacks")
+            _refuse(policy, "require_stages", f"requires the stage {required}, which the plan's aggregation lacks")
         if all(reasons):
-            _refuse(policy, "require", f"requires the stage {required} with {reasons[0]}")
+            _refuse(policy, "require_stages", f"requires the stage {required} with {reasons[0]}")
 
 
 def _violated_bound(stage: StageSummary, requirement: Required) -> str:
     """Describe the first bound that a stage's settings violate; "" if there is none."""
-    for name, bound in requirement.least.items():
-        value = stage.numbers.get(name)
+    renames = find_component_renames("stages", stage.name)
+    for name, bound in requirement.min.items():
+        value = stage.numbers.get(renames.former(name))
         if value is None or not value >= bound:
-            return f"{name} of at least {bound:g}, not {value}"
+            return f"{renames.standard(name)} of at least {bound:g}, not {value}"
 
-    for name, bound in requirement.most.items():
-        value = stage.numbers.get(name)
+    for name, bound in requirement.max.items():
+        value = stage.numbers.get(renames.former(name))
         if value is None or not value <= bound:
-            return f"{name} of at most {bound:g}, not {value}"
+            return f"{renames.standard(name)} of at most {bound:g}, not {value}"
 
     return ""
 
@@ -330,7 +332,7 @@ def _check_sizes(policy: Policy, plan: PlanSummary, request: RunRequest) -> None
             policy,
             "min_rows",
             f"= {policy.min_rows} does not allow statistics computed from {plan.rests_on} rows; raise the "
-            "protocol's min_rows, or set row_noise with an epsilon of at most 10. A survival or Cox query also needs "
+            "protocol's min_rows, or set record_level_dp with an epsilon of at most 10. A survival or Cox query also needs "
             "a grid, and no robust errors",
         )
 

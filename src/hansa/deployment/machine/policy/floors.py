@@ -29,7 +29,7 @@ class Floors(Protocol):
     @property
     def max_label_epsilon(self) -> Mapping[str, float]: ...
     @property
-    def published_only(self) -> bool: ...
+    def published_constructions_only(self) -> bool: ...
     @property
     def peers(self) -> Mapping[str, str]: ...
 
@@ -68,7 +68,7 @@ def find_violations(floors: Floors, plan: PlanSummary, data: str, parties: int) 
             "min_quorum": floors.min_quorum > 0,
             "min_batch_size": floors.min_batch_size > 1,
             "max_label_epsilon": bool(floors.max_label_epsilon),
-            "published_only": floors.published_only,
+            "published_constructions_only": floors.published_constructions_only,
         }
         reason = "cannot be checked for an offer that an earlier release stored; submit the run again"
         yield from ((setting, reason) for setting in raised if raised[setting])
@@ -108,8 +108,8 @@ def find_violations(floors: Floors, plan: PlanSummary, data: str, parties: int) 
                 f"= {limit:g} does not allow label_epsilon = {safeguards.label_epsilon:g}; lower it",
             )
 
-    if floors.published_only and (unpublished := describe_unpublished(safeguards.constructions, parties)):
-        yield "published_only", f"does not allow {unpublished}"
+    if floors.published_constructions_only and (unpublished := describe_unpublished(safeguards.constructions, parties)):
+        yield "published_constructions_only", f"does not allow {unpublished}"
 
 
 def find_data_violations(

@@ -7,7 +7,9 @@ from dataclasses import dataclass, field, fields
 from typing import Annotated, Any, Final, Literal, final
 
 from hansa.config import schema
+from hansa.config.aliases import accepts_former_spellings
 from hansa.config.registry import ANY
+from hansa.config.spellings import renames_of
 from hansa.core.privacy.construction import KeyLevel
 from hansa.errors import ConfigError
 
@@ -30,21 +32,23 @@ NODE_WIDE: Final = frozenset(
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True)
 class Required:
     """A stage that the aggregation must contain, with bounds on its settings.
 
     Args:
         stage: its registered name, such as ``"clip"``.
-        least, most: inclusive lower and upper bounds by setting name, such as ``most = { bound = 10.0 }``.
+        min, max: inclusive lower and upper bounds by setting name, such as ``max = { clip_norm = 10.0 }``.
     """
 
     stage: str
-    least: Mapping[str, float] = field(default_factory=dict)
-    most: Mapping[str, float] = field(default_factory=dict)
+    min: Mapping[str, float] = field(default_factory=dict)
+    max: Mapping[str, float] = field(default_factory=dict)
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
 class Rule:
     """A grant of datasets to submitters. Each setting that it gives replaces that of ``[policy]`` for their runs.
@@ -53,20 +57,20 @@ class Rule:
 
     Args:
         submitters, data: the runs to which the rule applies; ``"*"`` matches any name.
-        protocols, learners, code, servers, require, forbid, digests: as in the policy; None inherits.
+        protocols, learners, allowed_imports, aggregators, require_stages, forbid_stages, plan_digests: as in the policy; None inherits.
         min_parties, min_rows, min_intersection, min_quorum, min_batch_size, min_key_level: likewise.
-        max_rounds, max_deadline, published_only, approval, approvers: likewise.
+        max_rounds, max_deadline, published_constructions_only, approval, approvers: likewise.
     """
 
     submitters: tuple[str, ...]
     data: tuple[str, ...]
     protocols: tuple[str, ...] | None = None
     learners: tuple[str, ...] | None = None
-    code: tuple[str, ...] | None = None
-    servers: tuple[str, ...] | None = None
-    require: tuple[Annotated[Required, schema.Text(Required)], ...] | None = None
-    forbid: tuple[str, ...] | None = None
-    digests: tuple[str, ...] | None = None
+    allowed_imports: tuple[str, ...] | None = None
+    aggregators: tuple[str, ...] | None = None
+    require_stages: tuple[Annotated[Required, schema.Text(Required)], ...] | None = None
+    forbid_stages: tuple[str, ...] | None = None
+    plan_digests: tuple[str, ...] | None = None
     min_parties: int | None = None
     min_rows: int | None = None
     min_intersection: int | None = None
@@ -75,7 +79,7 @@ class Rule:
     min_key_level: KeyLevel | None = None
     max_rounds: int | None = None
     max_deadline: float | None = None
-    published_only: bool | None = None
+    published_constructions_only: bool | None = None
     approval: Literal["automatic", "manual"] | None = None
     approvers: Mapping[str, str] | None = None
 
@@ -87,7 +91,8 @@ class Rule:
     @property
     def overrides(self) -> dict[str, Any]:
         """The settings that the rule gives, by name."""
-        return {item.name: value for item in fields(self) if (value := getattr(self, item.name)) is not None}
+        names = [renames_of(type(self)).standard(item.name) for item in fields(self)]
+        return {name: getattr(self, name) for name in names if getattr(self, name) is not None}
 
     def matches(self, data: str, submitter: str) -> bool:
         """Return whether the rule applies to a submitter's run on a dataset."""

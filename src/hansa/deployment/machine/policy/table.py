@@ -53,14 +53,14 @@ class Policy:
         submitters: the allowed submitters, as :func:`submitter_name` spells them: ``"ada"``, or ``"operator/ada"`` for
             an operator.
         data: the names of the data bindings that runs may use.
-        code: the objects that a plan may import and call, such as a PyTorch model (``"package.module:Name"`` or
+        allowed_imports: the objects that a plan may import and call, such as a PyTorch model (``"package.module:Name"`` or
             ``"package.module:*"``); the pretrained models that it may load
             (``"hf:distilbert/distilbert-base-uncased"``); and the uploaded initial models that it may start from
             (``"sha256:..."`` or ``"sha256:*"``). scikit-learn estimators need no entry, as their learner checks them.
-        servers: the machines that may run the server role: ``"hub"``, or party names.
-        require: stages that the aggregation must contain. A stage that the protocol never uses does not count.
-        forbid: stages that the aggregation must not contain.
-        digests: if not empty, only plans with these digests are allowed.
+        aggregators: the machines that may run the server role: ``"hub"``, or party names.
+        require_stages: stages that the aggregation must contain. A stage that the protocol never uses does not count.
+        forbid_stages: stages that the aggregation must not contain.
+        plan_digests: if not empty, only plans with these digests are allowed.
         min_parties: the minimum number of parties in an aggregate after dropouts, that is, the quorum of the cohort.
         min_rows: for analytics queries, the minimum number of rows behind each value in an answer. Row-level noise
             with an epsilon of at most 10 also satisfies it.
@@ -88,7 +88,7 @@ class Policy:
         min_batch_size: the minimum number of rows in a training batch, including an epoch's last one.
         max_label_epsilon: per dataset, the maximum ``label_epsilon`` of each vertical run that uses labels; ``"*"``
             covers all other datasets.
-        published_only: reject plans that can use a construction which is neither standard nor adapted.
+        published_constructions_only: reject plans that can use a construction which is neither standard nor adapted.
         peers: if not empty, the only other nodes allowed in a secure sum or as direct peers, each name with its key
             fingerprint. The hub then cannot invent parties.
         trust_hub: whether ``max_epsilon`` credits noise that the hub could remove or omit. If false, distributed noise
@@ -101,11 +101,11 @@ class Policy:
     learners: tuple[str, ...] = ()
     submitters: tuple[str, ...] = ()
     data: tuple[str, ...] = ()
-    code: tuple[str, ...] = ()
-    servers: tuple[str, ...] = (HUB,)
-    require: tuple[Annotated[Required, schema.Text(Required)], ...] = ()
-    forbid: tuple[str, ...] = ()
-    digests: tuple[str, ...] = ()
+    allowed_imports: tuple[str, ...] = ()
+    aggregators: tuple[str, ...] = (HUB,)
+    require_stages: tuple[Annotated[Required, schema.Text(Required)], ...] = ()
+    forbid_stages: tuple[str, ...] = ()
+    plan_digests: tuple[str, ...] = ()
     min_parties: int = 2
     min_rows: int = 5
     min_intersection: int = 0
@@ -126,18 +126,18 @@ class Policy:
     min_quorum: float = field(default=0.0, kw_only=True)
     min_batch_size: int = field(default=1, kw_only=True)
     max_label_epsilon: Mapping[str, float] = field(default_factory=dict, kw_only=True)
-    published_only: bool = field(default=False, kw_only=True)
+    published_constructions_only: bool = field(default=False, kw_only=True)
     peers: Mapping[str, str] = field(default_factory=dict, kw_only=True)
     trust_hub: bool = field(default=True, kw_only=True)
     rules: tuple[Rule, ...] = field(default=(), kw_only=True)
 
     def __post_init__(self) -> None:
         errors = [
-            f"digests contains {digest!r}, but a plan digest is 64 hexadecimal digits"
-            for digest in self.digests
+            f"plan_digests contains {digest!r}, but a plan digest is 64 hexadecimal digits"
+            for digest in self.plan_digests
             if not re.fullmatch(r"[0-9a-f]{64}", digest)
         ]
-        for setting, names in (("submitters", self.submitters), ("servers", self.servers)):
+        for setting, names in (("submitters", self.submitters), ("aggregators", self.aggregators)):
             errors += [
                 f"{setting} contains {name!r}, which is not a valid name; use lower-case letters, digits and '-'"
                 for name in names
@@ -145,7 +145,7 @@ class Policy:
                 and not PARTY.fullmatch(name.removeprefix("operator/") if setting == "submitters" else name)
             ]
 
-        errors += _validate_code(self.code)
+        errors += _validate_code(self.allowed_imports)
         errors += _validate_approvers(self.approvers, self.approval)
         errors += floors.validate_floors(self)
         if self.min_parties < 1:
@@ -238,21 +238,22 @@ class Policy:
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True)
 class HubPolicy:
     """The ``[policy]`` table of a hub: the code that submitted plans may make it import and call.
 
     Args:
-        code: the objects allowed in addition to Hansa's built-in components, as in :class:`Policy`. Plugins from other
+        allowed_imports: the objects allowed in addition to Hansa's built-in components, as in :class:`Policy`. Plugins from other
             packages also need an entry, ``"package.module:Name"``, as their package declares it.
         lines: the table's line numbers in its file, for error messages.
     """
 
-    code: tuple[str, ...] = ()
+    allowed_imports: tuple[str, ...] = ()
     lines: Lines = field(default=Lines("policy"), compare=False, repr=False, metadata={schema.ASIDE: True})
 
     def __post_init__(self) -> None:
-        errors = _validate_code(self.code)
+        errors = _validate_code(self.allowed_imports)
         if errors:
             raise ConfigError("\n".join(errors))
 
@@ -263,9 +264,9 @@ class HubPolicy:
             ConfigError: an object is not in the allowlist.
         """
         for name in code:
-            if not registry.is_listed(name, self.code):
+            if not registry.is_listed(name, self.allowed_imports):
                 raise ConfigError(
-                    f"{self.lines.place('policy.code')}: [policy] code does not allow {abbreviate(name)} at the hub: let a node "
+                    f"{self.lines.place('policy.allowed_imports')}: [policy] allowed_imports does not allow {abbreviate(name)} at the hub: let a node "
                     f"that allows it run the server (--server NODE), or ask the hub's operator to list it"
                 )
 
@@ -291,9 +292,9 @@ def _validate_approvers(approvers: Mapping[str, str], approval: str) -> list[str
 
 
 def _validate_code(code: Collection[str]) -> list[str]:
-    """Return an error message for each malformed entry in the ``code`` setting."""
+    """Return an error message for each malformed entry in the ``allowed_imports`` setting."""
     return [
-        f"code contains the invalid entry {name!r}; write package.module:Name or package.module:*, or hf:NAME "
+        f"allowed_imports contains the invalid entry {name!r}; write package.module:Name or package.module:*, or hf:NAME "
         "for a pretrained model"
         for name in code
         if name != ANY
@@ -305,7 +306,7 @@ def _validate_code(code: Collection[str]) -> list[str]:
 
 def importable(policy: Policy) -> tuple[str, ...]:
     """Return what a plan may import on a node: the allowlisted code, and the registered components of installed packages."""
-    return (*policy.code, *registry.installed())
+    return (*policy.allowed_imports, *registry.installed())
 
 
 def find_empty_allowlists(policy: Policy) -> list[str]:
@@ -314,7 +315,7 @@ def find_empty_allowlists(policy: Policy) -> list[str]:
     >>> find_empty_allowlists(Policy(submitters=("ada",), data=("hearts",)))
     ['protocols', 'learners']
     """
-    names = ("submitters", "data", "protocols", "learners", "servers")
+    names = ("submitters", "data", "protocols", "learners", "aggregators")
     return min(([name for name in names if not getattr(variant, name)] for variant in policy.variants), key=len)
 
 

@@ -121,7 +121,9 @@ def _train(
             seed(private_steps.model_seed(key, index))
             sampled = private_steps.batch(key, index)
             batch = torch.from_numpy(sampled[valid[sampled]]).to(cached.device)
-            total, raised = clip_batch(method, objective, x_all[batch], y_all[batch], private_steps.privacy.bound)
+            total, raised = clip_batch(
+                method, objective, x_all[batch], y_all[batch], private_steps.privacy.max_grad_norm
+            )
             errors += raised
             gradient = tensor_of(private_steps.mean(array_of(total), key, index)).to(cached.device)
             objective.restore()

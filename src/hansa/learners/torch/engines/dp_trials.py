@@ -51,7 +51,7 @@ def check_model(cached: CachedModule, weights: torch.Tensor, example: Examples) 
 @disable_tf32()
 def _check_model(cached: CachedModule, weights: torch.Tensor, example: Examples) -> None:
     if cached.loss_dtype != cached.dtype:
-        raise ConfigError(f"Torch.private needs a float32 or float64 model, not {str(cached.dtype)[6:]}")
+        raise ConfigError(f"Torch.dp_sgd needs a float32 or float64 model, not {str(cached.dtype)[6:]}")
 
     x = _synthesize_features(cached, example)
     cached.restore(weights, training=True)
@@ -67,7 +67,7 @@ def _check_model(cached: CachedModule, weights: torch.Tensor, example: Examples)
 
     if reason:
         raise ConfigError(
-            f"Torch.private cannot compute per-sample gradients of model {name_of(cached.module)}: {reason}; use GroupNorm or"
+            f"Torch.dp_sgd cannot compute per-sample gradients of model {name_of(cached.module)}: {reason}; use GroupNorm or"
             " LayerNorm"
         )
 
@@ -79,7 +79,7 @@ def _check_model(cached: CachedModule, weights: torch.Tensor, example: Examples)
     for name, buffer in cached.module.named_buffers():
         if name in buffers and not torch.equal(buffer.to_dense(), buffers[name]):
             raise ConfigError(
-                f"Torch.private: the forward of model {name_of(cached.module)} updates buffer {name!r}, which the DP"
+                f"Torch.dp_sgd: the forward of model {name_of(cached.module)} updates buffer {name!r}, which the DP"
                 " guarantee does not cover; keep that layer in evaluation mode"
             )
 
@@ -153,7 +153,7 @@ def _make_trial_batch(objective: Objective, example: Examples) -> tuple[torch.Te
     except Exception as error:
         cause = str(error).strip().partition("\n")[0]
         raise ConfigError(
-            f"Torch.private runs model {name_of(cached.module)} and loss {objective.loss.name!r} on one example at a time,"
+            f"Torch.dp_sgd runs model {name_of(cached.module)} and loss {objective.loss.name!r} on one example at a time,"
             f" but they fail on an example of zeros ({type(error).__name__}: {cause}); make both accept a batch of size 1"
         ) from error
 
@@ -171,7 +171,7 @@ def _check_stateless(objective: Objective, x: torch.Tensor, y: torch.Tensor) -> 
 
     if not all(_agree(gradients[0], gradient) for gradient in gradients[1:]):
         raise ConfigError(
-            f"Torch.private: model {name_of(objective.cached.module)} or loss {objective.loss.name!r} is not reproducible: it"
+            f"Torch.dp_sgd: model {name_of(objective.cached.module)} or loss {objective.loss.name!r} is not reproducible: it"
             " changes state outside the module, through which one example could affect the gradient of another; keep that"
             " state in attributes or buffers"
         )
@@ -194,7 +194,7 @@ def _check_loss(objective: Objective, y: torch.Tensor) -> None:
 
     if has_gradient(slice(None)) and not any(has_gradient(slice(row, row + 1)) for row in range(len(y))):
         raise ConfigError(
-            f"Torch.private needs a per-example loss, but {objective.loss.name!r} compares the examples of a batch and has"
+            f"Torch.dp_sgd needs a per-example loss, but {objective.loss.name!r} compares the examples of a batch and has"
             " no gradient for a single one; put the items that it compares into one example"
         )
 

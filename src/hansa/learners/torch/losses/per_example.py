@@ -35,7 +35,7 @@ def make_stateless(loss: Loss) -> Loss:
         return replace(loss, mean=_Stateless(copy.deepcopy(loss.mean)))
     except Exception as error:  # an object of the user: copying it may raise anything
         raise ConfigError(
-            f"Torch.private runs a fresh copy of loss {loss.name!r} for each example, but it cannot be copied ({error});"
+            f"Torch.dp_sgd runs a fresh copy of loss {loss.name!r} for each example, but it cannot be copied ({error});"
             " use a function or a copyable module"
         ) from error
 

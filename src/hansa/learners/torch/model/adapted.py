@@ -166,7 +166,7 @@ def unfreeze_base_layers(adapted: nn.Module, base: str) -> None:
         if name.endswith(".base_layer"):
             if not isinstance(layer, nn.Linear):
                 raise ConfigError(
-                    f"LoRA.folds supports only linear layers, but {base!r} has a {type(layer).__name__} at {name!r}; change LoRA.targets"
+                    f"LoRA.exchange_base_weights supports only linear layers, but {base!r} has a {type(layer).__name__} at {name!r}; change LoRA.target_modules"
                 )
             layer.weight.requires_grad_(True)
     adapted.__dict__["save_pretrained"] = _reject_adapter_save  # it would omit the updated base matrices
@@ -174,5 +174,5 @@ def unfreeze_base_layers(adapted: nn.Module, base: str) -> None:
 
 def _reject_adapter_save(*_: object, **__: object) -> None:
     raise ConfigError(
-        "with LoRA.folds the base weights change too, so the adapters alone are incomplete; save the result of merge_and_unload()"
+        "with LoRA.exchange_base_weights the base weights change too, so the adapters alone are incomplete; save the result of merge_and_unload()"
     )

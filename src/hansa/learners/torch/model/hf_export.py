@@ -38,7 +38,7 @@ def save_pretrained(
         ConfigError: the model is of neither library, or has trained layers outside its transformer.
     """
     lora = model if isinstance(model, LoRA) else None
-    merge = merge or (lora is not None and lora.folds)
+    merge = merge or (lora is not None and lora.exchange_base_weights)
     if lora is None or has_tensor_digest(params.layout.frozen):
         module = restore(params)
     else:  # merging into quantized weights would round most of the update away

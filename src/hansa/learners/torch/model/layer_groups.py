@@ -19,15 +19,15 @@ V = TypeVar("V")
 
 
 def check_layers(rates: Mapping[str, float], unfreezes: Mapping[str, int]) -> None:
-    """Check the settings ``rates`` and ``unfreezes`` of :class:`hansa.learners.Torch`.
+    """Check the settings ``rates`` and ``unfreeze_at_round`` of :class:`hansa.learners.Torch`.
 
     Raises:
         ConfigError: a factor is negative or not finite, or a round is below 1.
     """
     for name, rate in rates.items():
-        validation.not_negative(f"Torch.rates[{name!r}]", rate)
+        validation.not_negative(f"Torch.layer_lr_scales[{name!r}]", rate)
     for name, first in unfreezes.items():
-        validation.count(f"Torch.unfreezes[{name!r}]", first)
+        validation.count(f"Torch.unfreeze_at_round[{name!r}]", first)
 
 
 def reject_layer_settings(rates: Mapping[str, float], unfreezes: Mapping[str, int]) -> None:
@@ -37,7 +37,9 @@ def reject_layer_settings(rates: Mapping[str, float], unfreezes: Mapping[str, in
         ConfigError: one of them is set.
     """
     if rates or unfreezes:
-        raise ConfigError("this protocol does not support per-layer settings; remove Torch.rates and Torch.unfreezes")
+        raise ConfigError(
+            "this protocol does not support per-layer settings; remove Torch.layer_lr_scales and Torch.unfreeze_at_round"
+        )
 
 
 def resolve_per_tensor(names: Iterable[str], layers: Mapping[str, V], default: V) -> dict[str, V]:
@@ -73,7 +75,7 @@ def apply_unfreezing(
     Args:
         works: the algorithm's local works.
         layout: the model's layout.
-        rates, unfreezes: the learner's settings.
+        rates, unfreeze_at_round: the learner's settings.
     """
     if not rates and not unfreezes:
         return works

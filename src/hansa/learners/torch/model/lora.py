@@ -1,7 +1,7 @@
 """LoRA fine-tuning of pretrained transformers: parties train and send the adapters, and each loads the base locally.
 
 An adapted matrix is ``W + alpha / rank * B A``, with ``W`` frozen, ``A`` random and ``B`` initially 0. FedAvg over the
-adapters is FedIT. It is inexact, since ``mean(B) mean(A) != mean(B A)``; ``fixed_a`` (FFA-LoRA) makes it exact.
+adapters is FedIT. It is inexact, since ``mean(B) mean(A) != mean(B A)``; ``freeze_a`` (FFA-LoRA) makes it exact.
 
 Source: Hu et al., "LoRA: Low-Rank Adaptation of Large Language Models", 2021 (arXiv 2106.09685). FedIT: Zhang et al.,
 "Towards Building the Federated GPT: Federated Instruction Tuning", 2023 (2305.05644). FFA-LoRA: Sun et al., "Improving
@@ -22,6 +22,7 @@ import numpy as np
 import torch
 
 from hansa.config import registry, validation
+from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError, MissingExtra
@@ -41,6 +42,7 @@ _IGNORE_INDEX: Final = -100
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
 class LoRA:
     """A pretrained transformer with LoRA adapters, for use as the model of :class:`hansa.learners.Torch`.
@@ -51,27 +53,27 @@ class LoRA:
     An example is a padded row of token ids, from :meth:`tokens`. A classifier returns class logits. A causal language
     model returns next-token logits at each position; :meth:`next_tokens` builds its examples.
 
-    *Guarantees*: without ``folds``, only the adapters, a classifier and heads missing from the base are trained, sent and
+    *Guarantees*: without ``exchange_base_weights``, only the adapters, a classifier and heads missing from the base are trained, sent and
     stored, in float32, and a server without a test set never loads the base. The layout holds SHA-256 digests of the
     base's ``config.json`` and weight files; a party whose copy differs raises a ``ConfigError`` before it trains or
     evaluates. No code from the checkpoint runs, and weights are read only from the safetensors files of ``base``.
 
     Args:
         base: ``"hf:"`` plus a Hugging Face Hub model name, or a folder present at each party. A name may end in ``@`` and
-            a branch, tag or commit. A node's policy must list the full string under ``code``, because third parties can
+            a branch, tag or commit. A node's policy must list the full string under ``allowed_models``, because third parties can
             add commits.
         classes: the number of classes of a text classifier; 0 for a language model.
         rank: the adapters' rank.
         alpha: the LoRA scaling numerator; adapters are scaled by ``alpha / rank``.
-        targets: name suffixes of the layers to adapt; ``("all-linear",)`` for every linear layer; empty for ``peft``'s
+        target_modules: name suffixes of the layers to adapt; ``("all-linear",)`` for every linear layer; empty for ``peft``'s
             defaults for the architecture, or else its query and value projections.
-        fixed_a: whether to freeze ``A`` at its random values (FFA-LoRA), which halves the upload and makes averaging exact.
-        folds: whether to exchange the adapted base matrices too, for protocols that fold adapters into them, such as
+        freeze_a: whether to freeze ``A`` at its random values (FFA-LoRA), which halves the upload and makes averaging exact.
+        exchange_base_weights: whether to exchange the adapted base matrices too, for protocols that fold adapters into them, such as
             :class:`~hansa.horizontal.lora.fedex_lora.FedExLoRA`. Other protocols would fully fine-tune them. The adapters
             alone are then incomplete, so ``save_pretrained`` raises an error: merge the model and save that.
         dtype: the base's dtype; ``"auto"`` keeps the checkpoint's. 16-bit dtypes are slow on most CPUs.
         quantized: 8 for LLM.int8 or 4 for NF4 (QLoRA) weights in the base's linear layers, through ``bitsandbytes``.
-        checkpointing: whether to recompute activations in the backward pass, which saves memory.
+        gradient_checkpointing: whether to recompute activations in the backward pass, which saves memory.
         dropout: the dropout probability on the adapters' inputs.
         digest: the weights' SHA-256, from :meth:`compute_digest`, for a server whose folder holds only ``config.json``.
 
@@ -83,12 +85,12 @@ class LoRA:
     classes: int = 0
     rank: int = 8
     alpha: int = 16
-    targets: tuple[str, ...] = ()
-    fixed_a: bool = False
-    folds: bool = False
+    target_modules: tuple[str, ...] = ()
+    freeze_a: bool = False
+    exchange_base_weights: bool = False
     dtype: Literal["auto", "float32", "bfloat16", "float16"] = "auto"
     quantized: Literal[8, 4] | None = None
-    checkpointing: bool = False
+    gradient_checkpointing: bool = False
     dropout: float = 0.0
     digest: str = ""
 
@@ -102,11 +104,13 @@ class LoRA:
         validation.count("LoRA.classes", self.classes, least=0)
         if self.classes == 1:
             raise ConfigError("LoRA.classes must be 0 for a language model, or at least 2, not 1")
-        if self.fixed_a and self.folds:
-            raise ConfigError("LoRA.fixed_a and LoRA.folds are mutually exclusive; fixed_a alone makes averaging exact")
-        if self.folds and (self.quantized or self.dtype not in ("auto", "float32")):
+        if self.freeze_a and self.exchange_base_weights:
             raise ConfigError(
-                "LoRA.folds trains base matrices, which needs float32; remove LoRA.dtype and LoRA.quantized"
+                "LoRA.freeze_a and LoRA.exchange_base_weights are mutually exclusive; freeze_a alone makes averaging exact"
+            )
+        if self.exchange_base_weights and (self.quantized or self.dtype not in ("auto", "float32")):
+            raise ConfigError(
+                "LoRA.exchange_base_weights trains base matrices, which needs float32; remove LoRA.dtype and LoRA.quantized"
             )
         if not 0 <= self.dropout < 1:
             raise ConfigError(f"LoRA.dropout must be in [0, 1), not {self.dropout}")
@@ -125,9 +129,9 @@ class LoRA:
     def build_without_base(self) -> Adapted:
         """Return the module of :meth:`__call__` with its base on the meta device: it has the adapters, but cannot run.
 
-        With ``folds`` the base is loaded all the same, because its adapted matrices are exchanged.
+        With ``exchange_base_weights`` the base is loaded all the same, because its adapted matrices are exchanged.
         """
-        return self._build(load_base=self.folds)
+        return self._build(load_base=self.exchange_base_weights)
 
     def _build(self, load_base: bool) -> Adapted:
         source = Checkpoint(self.base)
@@ -137,7 +141,7 @@ class LoRA:
         model = source.build_on_meta(kind, config)
         stored = source.list_tensors(download=load_base)
         heads = select_heads(model, stored, bool(self.classes))
-        targets = select_targets(peft, model, self.targets)
+        targets = select_targets(peft, model, self.target_modules)
         shapes = {key: tuple(p.shape) for name in heads for key, p in model.get_submodule(name).named_parameters(name)}
 
         # A head for other classes is replaced as a whole, even if some of its layers have matching shapes.
@@ -183,18 +187,23 @@ class LoRA:
         try:
             return import_peft().get_peft_model(model, adapters)
         except ValueError as error:
-            raise ConfigError(f"LoRA.targets do not match the layers of {self.base!r} ({first_line(error)})") from error
+            raise ConfigError(
+                f"LoRA.target_modules do not match the layers of {self.base!r} ({first_line(error)})"
+            ) from error
 
     def wrap(self, adapted: Any, digest: bytes, digested: frozenset[str]) -> Adapted:
-        """Apply ``fixed_a`` and ``folds`` to a ``PeftModel``, and wrap it; the other arguments are those of ``Adapted``."""
-        if self.fixed_a:
+        """Apply ``freeze_a`` and ``exchange_base_weights`` to a ``PeftModel``, and wrap it; the other arguments are those of ``Adapted``."""
+        if self.freeze_a:
             freeze_a(adapted)
-        if self.folds:
+        if self.exchange_base_weights:
             unfreeze_base_layers(adapted, self.base)
         return Adapted(adapted, digest, digested, get_pad_token_id(adapted.config) if self.classes else None)
 
     def _load_base(self, source: Checkpoint, kind: str, config: Any, heads: Sequence[str]) -> Any:
-        settings: dict[str, Any] = {"dtype": "float32" if self.folds else self.dtype, "ignore_mismatched_sizes": True}
+        settings: dict[str, Any] = {
+            "dtype": "float32" if self.exchange_base_weights else self.dtype,
+            "ignore_mismatched_sizes": True,
+        }
         if self.quantized:
             if find_spec("bitsandbytes") is None:
                 raise MissingExtra("LoRA.quantized", "qlora")
@@ -217,10 +226,10 @@ class LoRA:
                 f"the weights of {self.base!r} do not match its config.json: {unloaded[0]!r} is missing or has another shape"
             )
 
-        if self.checkpointing:
+        if self.gradient_checkpointing:
             if not model.supports_gradient_checkpointing:
                 raise ConfigError(
-                    f"{type(model).__name__} does not support gradient checkpointing; remove LoRA.checkpointing"
+                    f"{type(model).__name__} does not support gradient checkpointing; remove LoRA.gradient_checkpointing"
                 )
             # Later releases of transformers 5 deprecate the second name.
             enable = getattr(model, "activation_checkpointing_enable", None) or model.gradient_checkpointing_enable
