@@ -1,11 +1,9 @@
-"""Shared test setup: single-threaded numerics, deterministic Hypothesis profiles and access to the real data sets."""
+"""Shared test setup: single-threaded numerics, reproducible Hypothesis profiles and access to the real data sets."""
 
 from __future__ import annotations
 
 import gc
-import hashlib
 import importlib
-import math
 import os
 import re
 import shutil
@@ -18,15 +16,19 @@ import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
+from tests.ci.seed import SEED
 from tests.offline import OFFLINE_ENVIRONMENT
 
+pytest_plugins = ["tests.ci.plugin"]
+
 ROOT = Path(__file__).resolve().parent.parent
-SOURCE, DATA = ROOT / "src", ROOT.parent / "shared" / "data"
-NEVER_SAMPLED = ("tests/releases/", "tests/generated/protocols/test_over_network.py")  # each release, and each family
+SOURCE = ROOT / "src"
+DATA = ROOT.parent / "shared" / "data"
 
 # A hub syncs what it accepts to disk before it replies, which would dominate the deployment tests, so use tmpfs unless
 # the user has set TMPDIR.
-TMPFS, MIN_FREE_BYTES = Path("/dev/shm"), 2 << 30
+TMPFS = Path("/dev/shm")
+MIN_FREE_BYTES = 2 << 30
 if (
     "TMPDIR" not in os.environ
     and os.access(TMPFS, os.W_OK | os.X_OK)
@@ -60,17 +62,17 @@ init_grpc_aio()
 # seconds to scan a thousand files.
 providers._get_local_constants = lambda: providers._local_constants
 
-# Derandomized for reproducibility, and without deadlines because a busy machine is not a failure. A plain run uses
-# "few" examples per property, CI uses "ci", `make slow` "many", and "explore" draws new ones each time.
+# A plain run uses "few" examples per property, `make slow` "many", and "explore" draws new ones each time. The examples
+# are fixed unless HANSA_TEST_SEED chooses them. There are no deadlines, because a busy machine is not a failure. Nor is
+# a seed for which a strategy happens to discard many examples, so the health checks apply only to the fixed examples.
 settings.register_profile(
     "few",
-    derandomize=True,
+    derandomize=not SEED,
     deadline=None,
     database=None,
     max_examples=25,
-    suppress_health_check=[HealthCheck.too_slow],
+    suppress_health_check=list(HealthCheck) if SEED else [HealthCheck.too_slow],
 )
-settings.register_profile("ci", settings.get_profile("few"), max_examples=60)
 settings.register_profile("many", settings.get_profile("few"), max_examples=150)
 settings.register_profile("explore", settings.get_profile("few"), derandomize=False, max_examples=2000)
 settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "few"))
@@ -97,26 +99,6 @@ class DoctestFilter:
 def pytest_configure(config: pytest.Config) -> None:
     # A registered plugin also applies to src/ and docs/, unlike the hooks of this conftest.
     config.pluginmanager.register(DoctestFilter())
-
-
-@pytest.hookimpl(trylast=True)
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """With ``HANSA_TEST_SAMPLE``, drop the ``extended`` tests, and keep a quarter of each parametrization, but at least two cases.
-
-    Cases are ranked by hash, so the sample is the same in every run, and a new case displaces at most one other.
-    """
-    if not os.environ.get("HANSA_TEST_SAMPLE"):
-        return
-    groups: dict[str, list[pytest.Item]] = {}
-    for item in items:
-        if not item.nodeid.startswith(NEVER_SAMPLED):
-            groups.setdefault(item.nodeid.partition("[")[0], []).append(item)
-    dropped = {item for item in items if item.get_closest_marker("extended")}
-    for cases in groups.values():
-        cases.sort(key=lambda item: hashlib.sha256(item.nodeid.encode()).digest())
-        dropped.update(cases[max(2, math.ceil(len(cases) / 4)) :])
-    config.hook.pytest_deselected(items=list(dropped))
-    items[:] = [item for item in items if item not in dropped]
 
 
 def pytest_collection_finish() -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from datetime import date
 
 import numpy as np
@@ -14,12 +13,13 @@ from hansa.analytics import Analysis, Comparison, Contingency, Cox, Regression, 
 from hansa.analytics.inference import event_times
 from hansa.deployment.wire.plan_summary import summary_of
 from hansa.errors import ConfigError, DataError, RunError
+from tests.ci.seed import choose
 
 pd = pytest.importorskip("pandas")
 
 pytestmark = pytest.mark.filterwarnings("ignore:::(lifelines|statsmodels|autograd|formulaic|patsy)")
 SECURE = hs.clip(1.0) | hs.secure_sum()
-SEEDS = range(12 if os.environ.get("HANSA_TEST_EXHAUSTIVE") else 1)
+SEEDS = choose(range(12), 1)
 RESPONSES = {"linear": "pressure", "logistic": "died", "poisson": "visits"}
 
 

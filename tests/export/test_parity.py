@@ -6,7 +6,6 @@ source is tried with one learner.
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
 
 import numpy as np
@@ -15,6 +14,7 @@ import pytest
 import hansa as hs
 from hansa.artifacts.prediction import probabilities
 from hansa.export import export
+from tests.ci.seed import choose_one_per_group
 
 pd = pytest.importorskip("pandas")
 onnxruntime = pytest.importorskip("onnxruntime")
@@ -41,9 +41,6 @@ LEARNERS = {
     "trees": (hs.learners.BoostedTrees, [".json", ".txt"]),
 }
 ALL = [(s, name) for s in SOURCES for name in LEARNERS if s != "missing kept" or name == "trees"]
-SAMPLE = [("plain", "mlp"), ("global", "trees"), ("party", "softmax"), ("codebook", "trees"), ("imputed", "trees")]
-SAMPLE += [("codebook and global", "softmax"), ("imputed by codebook", "sklearn"), ("imputed per party", "softmax")]
-SAMPLE += [("ordinal", "mlp"), ("drop_first", "sklearn"), ("large offset", "softmax"), ("missing kept", "trees")]
 
 
 def make_table(source):
@@ -79,7 +76,7 @@ def predict_with_export(file, x):
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*standardize=global")
-@pytest.mark.parametrize(("source", "learner_name"), ALL if os.environ.get("HANSA_TEST_EXHAUSTIVE") else SAMPLE)
+@pytest.mark.parametrize(("source", "learner_name"), choose_one_per_group(ALL, get_group=lambda case: case[0]))
 def test_every_route_predicts_alike(source, learner_name, tmp_path: Path):
     table, (make_learner, suffixes) = make_table(source), LEARNERS[learner_name]
     table.assign(site=["a", "b"] * 60).to_csv(tmp_path / "train.csv", index=False)

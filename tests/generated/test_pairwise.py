@@ -8,7 +8,6 @@ share of rejections.
 import dataclasses
 import functools
 import itertools
-import os
 import random
 import warnings
 
@@ -23,6 +22,7 @@ from hansa.core.privacy.events import Mechanism
 from hansa.errors import ConfigError, DataError
 from hansa.export import export
 from hansa.testing import loopback
+from tests.ci.seed import EXHAUSTIVE, shuffle
 from tests.generated.pairwise_components import (
     ROWS,
     build,
@@ -33,7 +33,7 @@ from tests.generated.pairwise_components import (
     write_table,
 )
 
-EXHAUSTIVE = os.environ.get("HANSA_TEST_EXHAUSTIVE") == "1"
+SAMPLED_ROWS = 4
 MIN_ACCURACY = 0.85
 """FedAvg reaches 1.0 with every classifier here, and chance is 0.5."""
 SOURCES = {
@@ -264,14 +264,20 @@ def check(row, tables, folder):
     return ""
 
 
-def check_all(generated, tables, folder):
-    faults, rejected, count = [], 0, 0
+def check_all(generated, tables, folder, limit=None):
+    """Check the combinations in order, or only until ``limit`` of them have not been rejected."""
+    faults = []
+    rejected = 0
+    count = 0
     for count, (_, row) in enumerate(generated, 1):
         (folder / str(count)).mkdir()
         try:
             rejected += row is None or bool(check(row, tables, folder / str(count)))
         except Exception as error:
             faults.append(f"{' '.join(row.values())}: {type(error).__name__}: {str(error)[:300]}")
+        if count - rejected == limit:
+            break
+
     print(f"\n{count} combinations, {rejected / count:.0%} rejected before round 1")  # noqa: T201
     assert not faults, "\n".join(faults)
     assert rejected < count
@@ -289,7 +295,9 @@ def test_sample(tables, tmp_path):
 
 @pytest.mark.slow
 def test_covering_array(tables, tmp_path):
-    check_all(itertools.islice(generate(list_levels()), None if EXHAUSTIVE else 6), tables, tmp_path)
+    # The array itself is the same for every seed, so that the exhaustive run covers each row that a sample can take.
+    array = shuffle(generate(list_levels()))
+    check_all(array, tables, tmp_path, limit=None if EXHAUSTIVE else SAMPLED_ROWS)
 
 
 def test_array_covers_every_pair():

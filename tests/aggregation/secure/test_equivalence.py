@@ -1,6 +1,5 @@
 """A plan gives the same model and metrics with a secure sum as with the plain mean, within the bound that it states."""
 
-import os
 import random
 import re
 from dataclasses import MISSING, fields
@@ -24,6 +23,7 @@ from hansa.errors import ConfigError
 from hansa.horizontal import Hierarchical
 from hansa.horizontal.engine.server import Synchronous
 from hansa.privacy.statement import statement
+from tests.ci.seed import choose_one_per_group
 from tests.horizontal.lora_model import SCALE, Adapted
 
 SUMS = ("secure_sum", "two_server_sum", "encrypted_sum")
@@ -166,9 +166,7 @@ def list_cases():
         *((name, MODELS.get(name, "mlp"), *rest) for name, *rest in cover_pairs((list_protocols(), *SETTINGS))),
         *cover_pairs((("fedavg",), LEARNERS, *SETTINGS)),
     ]
-    if os.environ.get("HANSA_TEST_EXHAUSTIVE"):
-        return [*dict.fromkeys(cases)]
-    return [*{case[:2]: case for case in random.Random(0).sample(cases, len(cases))}.values()]
+    return choose_one_per_group(dict.fromkeys(cases), get_group=lambda case: case[:2])
 
 
 def test_every_registered_learner_is_covered():

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import gzip
-import os
 import pickle
 import random
 import re
@@ -20,6 +19,7 @@ from hansa.data.readers.csv import CsvDialect, read_csv
 from hansa.data.readers.raw_table import concatenate_tables
 from hansa.data.readers.tokenizing import blocks, decimals, large_csv
 from hansa.errors import DataError
+from tests.ci.seed import EXHAUSTIVE, choose
 
 ROWS = 150
 KINDS = {
@@ -91,7 +91,7 @@ def describe(path, options):
 @pytest.mark.filterwarnings("ignore")
 def test_generated_files_match_the_reference_parser(tmp_path, stream):
     path, streamed = tmp_path / "t.csv", 0
-    seeds = range(1500 if os.environ.get("HANSA_TEST_EXHAUSTIVE") else 30)
+    seeds = choose(range(1500), 30)
     for seed in seeds:
         options = generate(random.Random(seed), path)
         stream(False)
@@ -104,7 +104,7 @@ def test_generated_files_match_the_reference_parser(tmp_path, stream):
 
 @pytest.mark.parametrize("longest", [8, 15, 25])
 def test_vectorized_decimals_have_the_bits_of_float(longest):
-    rng, count = random.Random(0), 200_000 if os.environ.get("HANSA_TEST_EXHAUSTIVE") else 5000
+    rng, count = random.Random(0), 200_000 if EXHAUSTIVE else 5000
     alphabets = ["0123456789"] * 3 + ["0123456789.", "09.", "9.", "0.", "0123456789.-/:e " + "é" * (longest > 8)]
     texts = ["".join(rng.choices(rng.choice(alphabets), k=rng.randint(0, longest))) for _ in range(count)]
     for value in (rng.random() * 10 ** rng.randint(-3, 14) for _ in range(count)):

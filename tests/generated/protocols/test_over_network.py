@@ -6,7 +6,6 @@ The result must equal the simulation's, reach only the members who are entitled 
 
 import csv
 import json
-import os
 import re
 from collections import Counter
 
@@ -18,6 +17,7 @@ import hansa as hs
 from hansa.artifacts.saved_run import read_run
 from hansa.core.params import Params
 from hansa.errors import RunError
+from tests.ci.seed import choose_one_per_group
 from tests.generated.protocols.cluster import Cluster, CommandFailed, until
 from tests.generated.protocols.recipes import (
     NAMES,
@@ -30,12 +30,11 @@ from tests.generated.protocols.recipes import (
     write_tables,
 )
 
-SAMPLE = ("ditto", "d_psgd", "secureboost", "feddf", "analysis")
 PART_PREDICTS = {"secureboost", "split_learning", "vertical_regression", "mpc_regression"}
 
 
-def test_sample_has_every_family():
-    assert {get_family(name) for name in SAMPLE} == {get_family(get_recipe(name).protocol["name"]) for name in NAMES}
+def get_recipe_family(name):
+    return get_family(get_recipe(name).protocol["name"])
 
 
 @pytest.fixture(scope="module")
@@ -312,6 +311,7 @@ def run_trial(shared, name):
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_joint_prediction_needs_a_vertical_model_of_ones_own(shared):
     cluster, horizontal, vertical = shared[0], run_trial(shared, "ditto"), run_trial(shared, "secureboost")
     with pytest.raises(CommandFailed, match="did not train a model that is split across parties"):
@@ -324,6 +324,6 @@ def test_joint_prediction_needs_a_vertical_model_of_ones_own(shared):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", NAMES if os.environ.get("HANSA_TEST_EXHAUSTIVE") else SAMPLE)
+@pytest.mark.parametrize("name", choose_one_per_group(NAMES, get_recipe_family))
 def test_protocol_delivers_its_result_despite_kills(name, shared):
     run_trial(shared, name)

@@ -1,7 +1,6 @@
 """Every protocol recovers by replay, whichever of its computed values the journal holds."""
 
 import dataclasses
-import os
 import secrets
 
 import numpy as np
@@ -30,9 +29,14 @@ def folder(tmp_path_factory):
 
 
 def select(names):
-    """Return pytest parameters; the costly cases run only under ``make protocols``."""
-    chosen = [name for name in names if name not in COSTLY or os.environ.get("HANSA_TEST_EXHAUSTIVE")]
-    return [pytest.param(name, marks=() if name in FAST else pytest.mark.slow) for name in chosen]
+    """Return pytest parameters. The costly cases take turns in CI."""
+    parameters = []
+    for name in names:
+        marks = [] if name in FAST else [pytest.mark.slow]
+        if name in COSTLY:
+            marks.append(pytest.mark.extended)
+        parameters.append(pytest.param(name, marks=marks))
+    return parameters
 
 
 @pytest.mark.parametrize("name", select([*NAMES, *OPTIONS]))

@@ -2,8 +2,6 @@
 
 import itertools
 import logging
-import os
-import random
 
 import numpy as np
 import pandas as pd
@@ -15,6 +13,7 @@ from hansa.core.protocol import PredictionRequest
 from hansa.errors import DataError
 from hansa.testing.interception import attempted_anew
 from hansa.vertical.engine.checkpoint import Resumable
+from tests.ci.seed import choose_one_per_group
 
 pytestmark = pytest.mark.filterwarnings("ignore:column .zip. is read as numbers")
 
@@ -94,10 +93,7 @@ def held_out_ids(model, guest):
 
 def sample_matrix():
     cases = [case for case in itertools.product(PROTOCOLS, OPTIONS) if case[1] != "keep" or case[0] == "trees"]
-    if os.environ.get("HANSA_TEST_EXHAUSTIVE"):
-        return cases
-    cheap = [case for case in cases if case[0] != "encrypted"]
-    return sorted({("trees", "standardize"), *random.Random(0).sample(cheap, 5)})
+    return choose_one_per_group(cases, get_group=lambda case: case[0])
 
 
 @pytest.mark.slow

@@ -1,7 +1,6 @@
 """With default settings, both vertical regressions give the fit of the joined table, or say that they do not."""
 
 import csv
-import os
 
 import numpy as np
 import pytest
@@ -25,7 +24,6 @@ def mpc(**settings):
     return MPCRegression(**{"test": 0.0, **settings})
 
 
-EXHAUSTIVE = pytest.mark.skipif(not os.environ.get("HANSA_TEST_EXHAUSTIVE"), reason="set HANSA_TEST_EXHAUSTIVE=1")
 BOTH = pytest.mark.parametrize("make", [he, mpc])
 
 
@@ -85,10 +83,10 @@ def make_table(kind, rows=160):
     [
         ("units", {}),
         pytest.param("correlated", {"hosts": 2}, marks=pytest.mark.slow),
-        *(
-            pytest.param(*case, marks=[pytest.mark.slow, *[EXHAUSTIVE] * (case[0] in ("outlier", "constant"))])
-            for case in (("skewed", {"guest": 0}), ("outlier", {}), ("one-hot", {}), ("constant", {}))
-        ),
+        pytest.param("skewed", {"guest": 0}, marks=pytest.mark.slow),
+        pytest.param("outlier", {}, marks=[pytest.mark.slow, pytest.mark.extended]),
+        pytest.param("one-hot", {}, marks=pytest.mark.slow),
+        pytest.param("constant", {}, marks=[pytest.mark.slow, pytest.mark.extended]),
     ],
 )
 def test_linear_fit_is_least_squares(make, kind, layout):
@@ -124,10 +122,10 @@ def test_weight_two_equals_a_duplicated_row(make, family):
     ("make", "shift", "kind", "settings"),
     [
         (mpc, -5.3, "normal", {}),
-        pytest.param(mpc, -4.2, "normal", {"learning_rate": 1.0}, marks=EXHAUSTIVE),
+        pytest.param(mpc, -4.2, "normal", {"learning_rate": 1.0}, marks=pytest.mark.extended),
         (mpc, -1.0, "normal", {"l2": 0.01, "epochs": 30}),
         (mpc, -4.2, "skewed", {"test": 0.2}),
-        pytest.param(mpc, -4.2, "binary", {"test": 0.2}, marks=EXHAUSTIVE),
+        pytest.param(mpc, -4.2, "binary", {"test": 0.2}, marks=pytest.mark.extended),
         (he, -4.2, "normal", {}),
     ],
 )

@@ -1,7 +1,7 @@
 """A failed role that a run cannot do without ends the run under its own name and cause, long before any deadline."""
 
 import contextlib
-import os
+import itertools
 from dataclasses import replace
 
 import numpy as np
@@ -16,6 +16,7 @@ from hansa.deployment.worker.inline import InlineWorker
 from hansa.deployment.worker.party import DeployedParty
 from hansa.errors import ConfigError, RunError
 from hansa.testing import loopback
+from tests.ci.seed import choose_one_per_group
 from tests.deployment.federation import ANYTHING, DATA, PLAN, TWO, drive, federation, iris
 from tests.deployment.hub.test_runs import FEDAVG, get_record
 
@@ -40,7 +41,8 @@ CASES = {  # the plan, the nodes of its roles, the party that fails, and its nod
 }  # fmt: skip
 FAST = {("guest", "raises"), ("client", "raises")}
 WAYS = ("raises", "is killed", "is revoked")
-EXHAUSTIVE = os.environ.get("HANSA_TEST_EXHAUSTIVE") == "1"
+# Every role raises an error, and outside an exhaustive run it fails in one of the other ways.
+FAILURES = choose_one_per_group(itertools.product(CASES, WAYS), get_group=lambda pair: (pair[0], pair[1] == "raises"))
 
 
 @contextlib.asynccontextmanager
@@ -81,12 +83,7 @@ def sabotage(monkeypatch, party, how):
 
 @pytest.mark.parametrize(
     ("case", "how"),
-    [
-        pytest.param(case, how, marks=() if (case, how) in FAST else slow)
-        for number, case in enumerate(CASES)
-        for how in WAYS
-        if EXHAUSTIVE or how in ("raises", WAYS[1 + number % 2])
-    ],
+    [pytest.param(case, how, marks=() if (case, how) in FAST else slow) for case, how in FAILURES],
 )
 def test_failed_role_ends_the_run_with_its_own_cause(case, how, tmp_path, monkeypatch):
     plan, roles, party, node = CASES[case]

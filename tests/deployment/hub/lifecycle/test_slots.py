@@ -1,7 +1,6 @@
 """A run that waits for a person reserves nothing, and runs that compete for nodes never deadlock."""
 
 import asyncio
-import os
 import random
 from dataclasses import replace
 
@@ -11,6 +10,7 @@ from hansa.deployment.machine.settings import HubLimits, HubSettings, NodeLimits
 from hansa.deployment.wire import api, versions
 from hansa.deployment.wire.waiting import describe_wait
 from hansa.errors import ConfigError
+from tests.ci.seed import choose
 from tests.deployment.federation import ANYTHING, DATA, drive, federation, iris
 from tests.deployment.hub.test_runs import FEDAVG, LONG, get_record, wait_for_round
 from tests.deployment.node.test_privacy_ledger import PLAN as BUDGETED
@@ -88,7 +88,7 @@ def test_approved_run_waits_for_the_hubs_slot(tmp_path):
 
 
 @slow
-@pytest.mark.parametrize("seed", range(20 if os.environ.get("HANSA_TEST_EXHAUSTIVE") == "1" else 2))
+@pytest.mark.parametrize("seed", choose(range(20), 2))
 def test_runs_approved_in_any_order_all_complete_one_at_a_time(seed, tmp_path):
     rng = random.Random(seed)
 

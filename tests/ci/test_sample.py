@@ -1,0 +1,73 @@
+"""The seed rotates the sample through all cases, and one seed always gives the same sample."""
+
+import pytest
+
+from tests.ci import seed
+from tests.ci.sample import EXTENDED_PERIOD, select_sample
+
+SEEDS = [str(number) for number in range(200)]
+
+
+def list_cases(function, count):
+    return [f"{function}[{number}]" for number in range(count)]
+
+
+@pytest.mark.parametrize(("count", "chosen"), [(1, 1), (4, 1), (5, 2), (40, 10)])
+def test_sample_has_a_quarter_of_each_function(count, chosen):
+    assert len(select_sample(list_cases("tests/test_a.py::test_a", count), (), "seed")) == chosen
+
+
+def test_every_case_has_a_turn():
+    cases = list_cases("tests/test_a.py::test_a", 40)
+    samples = [select_sample(cases, (), each) for each in SEEDS]
+
+    assert set().union(*samples) == set(cases)
+    assert not set.intersection(*samples)
+
+
+def test_sample_depends_neither_on_order_nor_on_other_functions():
+    cases = list_cases("tests/test_a.py::test_a", 40)
+    others = list_cases("tests/test_a.py::test_b", 40)
+
+    together = select_sample([*others, *reversed(cases)], (), "seed")
+
+    assert together - set(others) == select_sample(cases, (), "seed")
+
+
+def test_extended_test_takes_turns_and_plain_test_always_runs():
+    plain = "tests/test_a.py::test_plain"
+    extended = "tests/test_a.py::test_extended"
+    samples = [select_sample([plain, extended], {extended}, each) for each in SEEDS]
+
+    assert all(plain in sample for sample in samples)
+    turns = sum(extended in sample for sample in samples)
+    assert turns == pytest.approx(len(SEEDS) / EXTENDED_PERIOD, rel=0.5)
+
+
+def test_extended_case_does_not_leave_its_function_without_a_case():
+    cases = list_cases("tests/test_a.py::test_a", 2)
+
+    assert all(select_sample(cases, {cases[0]}, each) for each in SEEDS)
+
+
+def test_every_release_is_checked():
+    cases = list_cases("tests/releases/test_releases.py::test_surface", 3)
+
+    assert select_sample(cases, (), "seed") == set(cases)
+
+
+def test_seed_changes_the_order_of_generated_cases():
+    assert seed.shuffle(range(20), "a") == seed.shuffle(reversed(range(20)), "a")
+    assert seed.shuffle(range(20), "a") != seed.shuffle(range(20), "b")
+
+
+def test_generated_cases_are_sampled_unless_the_run_is_exhaustive(monkeypatch):
+    def get_remainder(number):
+        return number % 3
+
+    monkeypatch.setattr(seed, "EXHAUSTIVE", False)
+    assert len(seed.choose(range(20), 5)) == 5
+    assert sorted(map(get_remainder, seed.choose_one_per_group(range(20), get_remainder))) == [0, 1, 2]
+
+    monkeypatch.setattr(seed, "EXHAUSTIVE", True)
+    assert seed.choose(range(20), 5) == seed.choose_one_per_group(range(20), get_remainder) == list(range(20))
