@@ -49,10 +49,14 @@ def build_table(candidates: Array, size: int) -> Array:
     for _ in range(_MAX_ROUNDS):
         if not len(pending):
             return table
+
+        # All pending items claim their current candidate at once. Where several claim one slot, one of them wins.
         slots = candidates[pending, hash_index[pending]]
         evicted = table[slots]
-        table[slots] = pending  # when items collide in a slot, one of them wins
+        table[slots] = pending
         inserted = table[slots] == pending
+
+        # The losers and the evicted items try their next candidate.
         pending = np.concatenate([pending[~inserted], evicted[inserted & (evicted >= 0)]])
         hash_index[pending] = (hash_index[pending] + 1) % 3
 

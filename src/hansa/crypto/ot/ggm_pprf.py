@@ -120,7 +120,8 @@ class GGMForest:
 
         Returns: uint64 of shapes (rows, leaves, 2) and (rows, levels, 2, 2).
         """
-        roots = np.frombuffer(keystream(secret, 16 * rows * len(self.places)), np.uint64).reshape(rows, -1, _WORDS)
+        root_bytes = keystream(secret, 16 * rows * len(self.places))
+        roots = np.frombuffer(root_bytes, np.uint64).reshape(rows, -1, _WORDS)
         leaves = np.empty((rows, self.leaves, _WORDS), np.uint64)
         sums = np.empty((rows, self.levels, 2, _WORDS), np.uint64)
         for group in self._groups:
@@ -174,8 +175,10 @@ class GGMForest:
         choices = np.empty((len(indices), self.levels), np.uint8)
         for group in self._groups:
             levels = np.arange(group.depth, dtype=indices.dtype)[:, None]
-            bits = indices[:, None, group.columns] >> levels & 1 ^ 1
-            choices[:, group.levels] = bits.reshape(len(indices), -1)
+            path_bits = (indices[:, None, group.columns] >> levels) & 1
+
+            # At each level the receiver asks for the side that its path does not take.
+            choices[:, group.levels] = (path_bits ^ 1).reshape(len(indices), -1)
 
         return choices
 
@@ -205,12 +208,18 @@ def _expand_punctured(sums: Array, indices: Array, salt: bytes, first_row: int) 
     nodes = np.zeros((1, rows, columns, _WORDS), np.uint64)
     for level in range(depth):
         nodes = _expand_level(_child_ciphers(salt, depth, first_row, level), nodes)
-        path = indices % (2 << level)
         blocks = as_blocks(nodes)
-        sibling = path ^ 1 << level
-        blocks[path, row, column] = blocks[sibling, row, column] = 0  # children of the punctured node are unknown
-        partial_xor = as_blocks(_xor_by_side(nodes))[sibling >> level, row, column]
-        blocks[sibling, row, column] = as_blocks(partial_xor[..., None].view(np.uint64) ^ sums[:, level])
+        path = indices % (2 << level)
+        sibling = path ^ (1 << level)
+
+        # Both children of the punctured node are unknown, so they must not enter the XOR of their side.
+        blocks[path, row, column] = 0
+        blocks[sibling, row, column] = 0
+
+        # The sibling is the sender's XOR of that side, without the nodes that the receiver could expand.
+        sibling_side = sibling >> level
+        known_xor = as_blocks(_xor_by_side(nodes))[sibling_side, row, column]
+        blocks[sibling, row, column] = as_blocks(known_xor[..., None].view(np.uint64) ^ sums[:, level])
 
     return nodes
 
@@ -238,8 +247,14 @@ def encrypt_sums(chosen: Array, choices: Array, u: Array, sums: Array, salt: byt
         sums, salt: the level XORs from :meth:`GGMForest.expand`, and its salt.
     """
     rows = kkrt_oprf.extend_as_sender(chosen, choices, 0, u)
-    row_pair = rows, rows ^ np.packbits(choices, bitorder="little")
-    keys = np.stack([_hash_rows(matrix, salt)[: sums.size // (2 * _WORDS)] for matrix in row_pair], axis=1)
+    secret_bits = np.packbits(choices, bitorder="little")
+
+    # The keys of OT j are H(j, Q[j]) for the left children and H(j, Q[j] ^ s) for the right ones.
+    n_transfers = sums.size // (2 * _WORDS)
+    left_keys = _hash_rows(rows, salt)[:n_transfers]
+    right_keys = _hash_rows(rows ^ secret_bits, salt)[:n_transfers]
+    keys = np.stack([left_keys, right_keys], axis=1)
+
     return sums ^ keys.reshape(sums.shape)
 
 
@@ -301,7 +316,7 @@ def _hash_rows(rows: Array, salt: bytes) -> Array:
 def _expand_level(ciphers: Sequence[CipherContext], nodes: Array) -> Array:
     """Return all left children, then all right ones, so a node's index spells its path from the lowest bit up."""
     count = len(nodes)
-    children = np.empty((2 * count + 1, *nodes.shape[1:]), np.uint64)
+    children = np.empty((2 * count + 1, *nodes.shape[1:]), np.uint64)  # The spare row is for _permute.
     for side, cipher in enumerate(ciphers):
         _mmo_hash(cipher, nodes, children[side * count :])
     return children[:-1]
@@ -325,13 +340,14 @@ def _mmo_hash(cipher: CipherContext, blocks: Array, out: Array | None = None) ->
 
 
 def _permute(cipher: CipherContext, blocks: Array, out: Array | None = None) -> Array:
+    """Return pi(x) for each 128-bit block x. ``out`` must be at least one row longer than ``blocks``."""
     if out is None:
         out = np.empty((len(blocks) + 1, *blocks.shape[1:]), np.uint64)
 
     # update_into requires a buffer one block longer than its output.
-    cipher.update_into(
-        np.ascontiguousarray(blocks).reshape(-1).view(np.uint8).data, out.reshape(-1).view(np.uint8).data
-    )
+    source = np.ascontiguousarray(blocks).reshape(-1).view(np.uint8)
+    target = out.reshape(-1).view(np.uint8)
+    cipher.update_into(source.data, target.data)
     return out[: len(blocks)]
 
 
@@ -340,6 +356,7 @@ def _tweaked_aes(purpose: bytes, number: int, salt: bytes, *position: int) -> Ci
 
     An empty salt gives the keys of 0.2.0, which ignore the position, so that its simulations can be resumed.
     """
-    tweak = b"".join(index.to_bytes(8, "little") for index in (number, *(position if salt else ())))
+    indices = (number, *position) if salt else (number,)
+    tweak = b"".join(index.to_bytes(8, "little") for index in indices)
     key = blake2b(purpose + tweak, digest_size=16, key=salt, person=b"hansa.punctured").digest()
     return Cipher(algorithms.AES(key), modes.ECB()).encryptor()  # noqa: S305 - a public permutation, not an encryption

@@ -48,7 +48,9 @@ def extend_as_receiver(pairs: Array, chunk: int, codes: Array) -> tuple[Array, A
 
     Returns: uint8 of shapes (512, n / 8) and (n, 64).
     """
-    t0, t1 = (_expand_columns(pairs[:, bit], chunk, codes.shape[1]) for bit in (0, 1))
+    column_bytes = codes.shape[1]
+    t0 = _expand_columns(pairs[:, 0], chunk, column_bytes)
+    t1 = _expand_columns(pairs[:, 1], chunk, column_bytes)
     return t0 ^ t1 ^ codes, transpose_bits(t0)
 
 
@@ -60,7 +62,9 @@ def extend_as_sender(chosen: Array, choices: Array, chunk: int, u: Array) -> Arr
         choices: s, its choice bits, bool of shape (512,).
         chunk, u: the index of the chunk, and the receiver's message U.
     """
-    return transpose_bits(_expand_columns(chosen, chunk, u.shape[1]) ^ np.where(choices[:, None], u, np.uint8(0)))
+    expanded = _expand_columns(chosen, chunk, u.shape[1])
+    corrections = np.where(choices[:, None], u, np.uint8(0))
+    return transpose_bits(expanded ^ corrections)
 
 
 def hash_rows(slots: Array, rows: Array) -> Array:
@@ -70,7 +74,8 @@ def hash_rows(slots: Array, rows: Array) -> Array:
         slots: j, the slot of each row, counted across all chunks; integers of shape (n,).
         rows: T[j] for the receiver, or Q[j] ^ (s & code(x)) for the sender.
     """
-    raw = np.hstack([slots.astype("<i8")[:, None].view(np.uint8), rows]).tobytes()
+    slot_bytes = slots.astype("<i8")[:, None].view(np.uint8)
+    raw = np.hstack([slot_bytes, rows]).tobytes()
     width = 8 + CODE_BYTES
     digests = [
         blake2b(raw[start : start + width], digest_size=OUTPUT_BYTES).digest() for start in range(0, len(raw), width)
@@ -87,13 +92,14 @@ def transpose_bits(bits: Array) -> Array:
     rows = bits.shape[0] // 8
     columns = bits.shape[1]
 
-    # Always copy: with a single column, this layout would alias the argument.
+    # Each word holds one block of 8 x 8 bits. Always copy: with a single column, this layout would alias the argument.
     blocks = np.array(bits.reshape(rows, 8, columns).transpose(2, 0, 1), order="C").view("<u8")
     for shift, mask in _SWAPS:
         delta = (blocks ^ (blocks >> shift)) & mask
         blocks ^= delta ^ (delta << shift)
 
-    return np.ascontiguousarray(blocks.view(np.uint8).reshape(columns, rows, 8).transpose(0, 2, 1)).reshape(-1, rows)
+    transposed = blocks.view(np.uint8).reshape(columns, rows, 8).transpose(0, 2, 1)
+    return np.ascontiguousarray(transposed).reshape(-1, rows)
 
 
 _SWAPS: Final = [
@@ -105,5 +111,6 @@ _SWAPS: Final = [
 
 
 def _expand_columns(keys: Iterable[Array], chunk: int, size: int) -> Array:
+    """Expand each base OT key into a column of ``size`` pseudorandom bytes, fresh for this chunk."""
     streams = b"".join(keystream(subkey(key.tobytes(), "part", chunk), size) for key in keys)
     return np.frombuffer(streams, np.uint8).reshape(-1, size)

@@ -47,6 +47,11 @@ HAS_X25519: Final = hasattr(_sodium, "crypto_scalarmult_curve25519")
 """Whether this build of libsodium exports X25519, which ``rbcl`` does not wrap."""
 _FIELD_PRIME: Final = 2**255 - 19
 
+# The rough cost of each operation per point, in seconds, from which compute_in_threads decides whether threads pay.
+_MAP_SECONDS: Final = 15e-6
+_MULTIPLY_SECONDS: Final = 60e-6
+_X25519_SECONDS: Final = 40e-6
+
 
 def derive_scalar(secret: bytes) -> bytes:
     """Derive a 32-byte scalar from a 32-byte seed; it is uniform if SHA-512 is modelled as a random oracle."""
@@ -72,7 +77,7 @@ def map_to_points(hashes: Array) -> Array:
     def compute(rows: slice) -> Array:
         return _stack([crypto_core_ristretto255_from_hash(raw[start : start + 64]) for start in starts[rows]])
 
-    return compute_in_threads(compute, len(starts), 15e-6 * len(starts))
+    return compute_in_threads(compute, len(starts), _MAP_SECONDS * len(starts))
 
 
 def multiply(scalar: bytes, elements: Array) -> Array:
@@ -95,7 +100,7 @@ def multiply(scalar: bytes, elements: Array) -> Array:
         return _stack([crypto_scalarmult_ristretto255(scalar, raw[i : i + POINT_BYTES]) for i in starts[rows]])
 
     try:
-        return compute_in_threads(compute, len(starts), 60e-6 * len(starts))
+        return compute_in_threads(compute, len(starts), _MULTIPLY_SECONDS * len(starts))
     except (RuntimeError, ValueError):
         raise MalformedMessage("invalid ristretto255 point") from None
 
@@ -133,13 +138,14 @@ def multiply_x25519(scalar: bytes, coordinates: Array) -> Array:
         output = ctypes.create_string_buffer(POINT_BYTES)
         products = []
         for start in starts[rows]:
-            if ladder(output, scalar, raw[start : start + POINT_BYTES]):
+            status = ladder(output, scalar, raw[start : start + POINT_BYTES])
+            if status != 0:
                 raise MalformedMessage("invalid X25519 point: it has small order")
             products.append(output.raw)
 
         return _stack(products)
 
-    return compute_in_threads(compute, len(starts), 40e-6 * len(starts))
+    return compute_in_threads(compute, len(starts), _X25519_SECONDS * len(starts))
 
 
 def multiply_base(scalars: Sequence[bytes]) -> Array:

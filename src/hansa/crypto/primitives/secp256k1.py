@@ -29,8 +29,9 @@ _OFFSET: Final = PrivateKey().public_key
 It differs per process, so chosen inputs cannot make an intermediate sum the point at infinity.
 """
 _MIN_PIPPENGER = 32
+"""The number of points from which buckets are faster than single multiplications."""
 _MIN_WIDE_WINDOW = 4000
-"""The sizes from which buckets beat single multiplications, and 8-bit windows beat 4-bit ones."""
+"""The number of points from which 8-bit windows are faster than 4-bit ones."""
 
 
 def read_point(encoded: bytes) -> PublicKey:
@@ -77,27 +78,37 @@ def multi_scalar_mul(points: Sequence[PublicKey], weights: Sequence[int], blind:
     """
     bits = max((abs(weight) for weight in weights), default=0).bit_length()
 
-    # Make short weights positive with a common offset, and long ones by reducing modulo the order.
-    shift = 2 ** (31 + bits // 32 * 32) if bits < 128 else 0
+    # Reducing a negative weight modulo the order makes it 256 bits long. Short weights therefore become positive by a
+    # common shift, which is taken out of the sum below.
+    if bits < 128:
+        scalar_bytes = 4 * (bits // 32 + 1)
+        shift = 2 ** (8 * scalar_bytes - 1)
+    else:
+        scalar_bytes = 32
+        shift = 0
     scalars = [(weight + shift) % ORDER for weight in weights]
+
+    # offset_count is the multiple of _OFFSET that the parts contain.
     if len(points) < _MIN_PIPPENGER:
-        parts = [_OFFSET, *(_multiply(point, scalar) for point, scalar in zip(points, scalars, strict=True) if scalar)]
+        products = [_multiply(point, scalar) for point, scalar in zip(points, scalars, strict=True) if scalar]
+        parts = [_OFFSET, *products]
         offset_count = 1
     else:
-        bucket_total, offset_count = _pippenger(points, scalars, 4 + bits // 32 * 4 if shift else 32)
+        bucket_total, offset_count = _pippenger(points, scalars, scalar_bytes)
         parts = [bucket_total]
 
     if shift:
         parts.append(_multiply(_add(_OFFSET, *points), -shift))
         offset_count -= shift
-
     parts.append(_multiply(_OFFSET, -offset_count))
+
     if blind % ORDER:
-        parts.append(PrivateKey((blind % ORDER).to_bytes(32, "big")).public_key)
+        blinding_term = PrivateKey((blind % ORDER).to_bytes(32, "big")).public_key
+        parts.append(blinding_term)
 
     try:
         return _add(*parts).format()
-    except ValueError:
+    except ValueError:  # This is how the library reports the point at infinity.
         return IDENTITY
 
 
@@ -113,12 +124,16 @@ def _pippenger(points: Sequence[PublicKey], scalars: Sequence[int], size: int) -
     total = _OFFSET
     offset_count = 1
     for column in digits.T:
+        # Bucket d is the sum of the points whose scalar has the digit d in this window.
         order = np.argsort(column, kind="stable")
         ends = np.searchsorted(column[order], np.arange(2**width + 1)).tolist()
         sorted_points = [points[index] for index in order.tolist()]
         buckets = [_add(_OFFSET, *sorted_points[start:end]) for start, end in pairwise(ends)]
+
+        # total = 2^width total + sum_d d bucket_d, by doubling and adding over the bits of d.
         for bit in reversed(range(width)):
-            total = _add(total, total, *(bucket for digit, bucket in enumerate(buckets) if digit >> bit & 1))
+            selected = [bucket for digit, bucket in enumerate(buckets) if (digit >> bit) & 1]
+            total = _add(total, total, *selected)
         offset_count = (offset_count << width) + sum(range(2**width))
 
     return total, offset_count
@@ -140,7 +155,10 @@ def sign(secret: bytes, digest: bytes) -> tuple[int, int, int]:
         ValueError: the private key is invalid.
     """
     signature = _parse_private_key(secret).sign_recoverable(digest, hasher=None)
-    return int.from_bytes(signature[:32], "big"), int.from_bytes(signature[32:64], "big"), signature[64]
+    r = int.from_bytes(signature[:32], "big")
+    s = int.from_bytes(signature[32:64], "big")
+    recovery_id = signature[64]
+    return r, s, recovery_id
 
 
 def _parse_private_key(secret: bytes) -> PrivateKey:

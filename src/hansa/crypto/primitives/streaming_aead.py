@@ -19,10 +19,11 @@ from hansa.errors import ConfigError, MissingExtra, SealError
 CHUNK: Final = 1 << 16
 """The plaintext bytes per chunk; the last chunk may be shorter."""
 _MAGIC: Final = b"age-encryption.org/"
-"""As long as the first line of the former format."""
+"""The start of an age file. It is as long as the first line of the former format, so one read tells them apart."""
 _MAX_HEADER_BYTES: Final = 1 << 18
 _BECH32_ALPHABET: Final = "qpzry9x8gf2tvdw0s3jn54khce6mua7l"
 _BECH32_GENERATOR: Final = (0x3B6A57B2, 0x26508E6D, 0x1EA119FA, 0x3D4233DD, 0x2A1462B3)
+_BECH32_CHECKSUM_GROUPS: Final = 6
 
 
 def encrypt(plain: BinaryIO, encrypted: BinaryIO, recipients: Sequence[bytes | str]) -> None:
@@ -52,8 +53,10 @@ def encrypt(plain: BinaryIO, encrypted: BinaryIO, recipients: Sequence[bytes | s
     """
     if not 1 <= len(recipients) <= 255:
         raise ConfigError(f"a file is encrypted for 1 to 255 recipients, not {len(recipients)}")
+
     pyrage = _import_pyrage()
-    _run(pyrage.encrypt_io, _Pipe(plain, encrypted), [_parse_recipient(pyrage, key) for key in recipients])
+    age_recipients = [_parse_recipient(pyrage, key) for key in recipients]
+    _run(pyrage.encrypt_io, _Pipe(plain, encrypted), age_recipients)
 
 
 def decrypt(encrypted: BinaryIO, plain: BinaryIO, secret: bytes) -> None:
@@ -118,8 +121,10 @@ def _parse_recipient(pyrage: ModuleType, key: bytes | str) -> Any:
         raise SealError("invalid X25519 public key: expected 32 bytes, or the age1... that age-keygen prints") from None
 
     # The library panics on a point of low order, which the key agreement rejects.
-    bits = "".join(f"{_BECH32_ALPHABET.index(letter):05b}" for letter in text[len("age1") : -6])
-    agreed_key(bytes(32), int(bits[:256], 2).to_bytes(32, "big"), b"", "validate")
+    letters = text[len("age1") : -_BECH32_CHECKSUM_GROUPS]
+    bits = "".join(f"{_BECH32_ALPHABET.index(letter):05b}" for letter in letters)
+    public = int(bits[:256], 2).to_bytes(32, "big")
+    agreed_key(bytes(32), public, b"", "validate")
     return recipient
 
 
@@ -154,6 +159,7 @@ class _Pipe:
 
 
 def _run(function: Callable[..., None], pipe: _Pipe, keys: list[Any]) -> None:
+    """Call the library's encryption or decryption on a pipe, and raise the pipe's own error if it had one."""
     try:
         function(pipe, pipe, keys)
     except OSError:  # unless the pipe failed, this is how the library reports an invalid chunk
@@ -172,17 +178,34 @@ def _read_up_to(stream: BinaryIO, size: int) -> bytes:
 
 
 def _encode_bech32(prefix: str, key: bytes) -> str:
+    """Encode a 32-byte key as the prefix, "1", the key in groups of 5 bits, and a checksum."""
     if len(key) != 32:
-        raise SealError(f"invalid X25519 {'public' if prefix == 'age' else 'private'} key: {len(key)} bytes, not 32")
+        kind = "public" if prefix == "age" else "private"
+        raise SealError(f"invalid X25519 {kind} key: {len(key)} bytes, not 32")
 
-    number = int.from_bytes(key, "big") << 4  # padded to 52 groups of 5 bits
-    groups = [number >> shift & 31 for shift in range(255, -1, -5)]
-    checksum = 1
-    for value in (*(ord(c) >> 5 for c in prefix), 0, *(ord(c) & 31 for c in prefix), *groups, *[0] * 6):
-        top = checksum >> 25
-        checksum = (checksum & 0x1FFFFFF) << 5 ^ value
-        for bit, generator in enumerate(_BECH32_GENERATOR):
-            checksum ^= generator * (top >> bit & 1)
-
-    groups += [(checksum ^ 1) >> shift & 31 for shift in range(25, -1, -5)]
+    padded_key = int.from_bytes(key, "big") << 4  # 260 bits fill 52 groups.
+    groups = _split_into_groups(padded_key, 52)
+    groups += _split_into_groups(_compute_bech32_checksum(prefix, groups), _BECH32_CHECKSUM_GROUPS)
     return f"{prefix}1" + "".join(_BECH32_ALPHABET[group] for group in groups)
+
+
+def _split_into_groups(number: int, count: int) -> list[int]:
+    """Return ``count`` groups of 5 bits of a number, the most significant first."""
+    return [(number >> (5 * index)) & 31 for index in reversed(range(count))]
+
+
+def _compute_bech32_checksum(prefix: str, groups: Sequence[int]) -> int:
+    """Return the 30-bit checksum of BIP 173."""
+    high_bits = [ord(letter) >> 5 for letter in prefix]
+    low_bits = [ord(letter) & 31 for letter in prefix]
+    placeholder = [0] * _BECH32_CHECKSUM_GROUPS
+
+    checksum = 1
+    for value in (*high_bits, 0, *low_bits, *groups, *placeholder):
+        overflow = checksum >> 25
+        checksum = ((checksum & 0x1FFFFFF) << 5) ^ value
+        for bit, generator in enumerate(_BECH32_GENERATOR):
+            if (overflow >> bit) & 1:
+                checksum ^= generator
+
+    return checksum ^ 1

@@ -88,10 +88,11 @@ class KeyHolders:
         shares = share_vector(key, self.threshold, self.count, coins)
         private_key = PrivateKey(sealing)
 
-        return {
-            name: seal(self._derive_share_key(private_key, name, me, name), share.astype("<u4").tobytes(), self.binding)
-            for name, share in zip(self.names, shares, strict=True)
-        }
+        sealed = {}
+        for holder, share in zip(self.names, shares, strict=True):
+            channel_key = self._derive_share_key(private_key, peer=holder, dealer=me, holder=holder)
+            sealed[holder] = seal(channel_key, share.astype("<u4").tobytes(), self.binding)
+        return sealed
 
     def add(self, me: str, sealing: bytes, sealed: Mapping[str, bytes], size: int) -> Array:
         """Decrypt the shares addressed to a holder and return their sum, ``uint32`` of shape (size,).
@@ -103,9 +104,11 @@ class KeyHolders:
         private_key = PrivateKey(sealing)
         for name, ciphertext in sealed.items():
             try:
-                share = unseal(self._derive_share_key(private_key, name, name, me), ciphertext, self.binding)
+                channel_key = self._derive_share_key(private_key, peer=name, dealer=name, holder=me)
+                share = unseal(channel_key, ciphertext, self.binding)
             except SealError:
                 raise SealError(f"the key share of '{name}' cannot be opened") from None
+
             if len(share) != 4 * size:
                 raise SealError(f"the key share of '{name}' has {len(share)} bytes, not {4 * size}")
             total += np.frombuffer(share, "<u4")
@@ -118,4 +121,5 @@ class KeyHolders:
         return reconstruct_vector(dict(points[: self.threshold]))
 
     def _derive_share_key(self, private_key: PrivateKey, peer: str, dealer: str, holder: str) -> bytes:
+        """Return the key that encrypts the share from ``dealer`` to ``holder``; ``peer`` is the other of the two."""
         return private_key.agree(self.sealing[self._indices[peer]], self.binding, f"share/{dealer}/{holder}")

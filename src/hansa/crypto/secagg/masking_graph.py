@@ -56,22 +56,21 @@ def choose_graph_params(count: int, corrupt: int, dropped: int) -> GraphParams |
         dropped: the maximum number of dropouts.
     """
     for degree in range(2, count - 1, 2):
-        lost = next(
-            hits
-            for hits, tail in enumerate(_hypergeom_tails(count - 1, dropped, degree))
-            if tail <= _MAX_ABORT_PROB / count
-        )
+        # With all but negligible probability, fewer than `lost` of a client's neighbours drop out.
+        dropout_tails = _hypergeom_tails(count - 1, dropped, degree)
+        lost = next(hits for hits, tail in enumerate(dropout_tails) if tail <= _MAX_ABORT_PROB / count)
         threshold = degree - lost + 1
 
         # A client in a removed arc has only degree / 2 + 1 neighbours outside it; other shares must come from inside.
         corrupt_per_arc = threshold - degree // 2 - 1
-        if (
-            corrupt_per_arc > 0
-            and _exposure_bound(count, corrupt, degree, threshold)
-            + _disconnection_bound(count, corrupt, degree, corrupt_per_arc)
-            <= _MAX_BREACH_PROB
-        ):
+        if corrupt_per_arc <= 0:
+            continue
+
+        exposure = _exposure_bound(count, corrupt, degree, threshold)
+        disconnection = _disconnection_bound(count, corrupt, degree, corrupt_per_arc)
+        if exposure + disconnection <= _MAX_BREACH_PROB:
             return GraphParams(degree, threshold)
+
     return None
 
 
@@ -112,7 +111,9 @@ def _exposure_bound(count: int, corrupt: int, degree: int, threshold: int) -> fl
 
 def _disconnection_bound(count: int, corrupt: int, degree: int, corrupt_per_arc: int) -> float:
     """Return a union bound on the probability that two arcs of ``degree / 2`` each hold this many corrupt clients."""
-    return count**2 / 2 * _hypergeom_tails(count, corrupt, degree)[min(2 * corrupt_per_arc, degree + 1)]
+    corrupt_in_both = min(2 * corrupt_per_arc, degree + 1)
+    pairs_of_arcs = count**2 / 2
+    return pairs_of_arcs * _hypergeom_tails(count, corrupt, degree)[corrupt_in_both]
 
 
 def _log_binomial(n: int, k: int) -> float:

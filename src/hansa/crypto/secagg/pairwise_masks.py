@@ -114,9 +114,9 @@ class MaskingGroup:
         if self.complete_graph or count <= MAX_COMPLETE_GRAPH:
             return None
 
-        return choose_graph_params(
-            count, count_corrupt(max(self.cohort, count), self.corrupt), int(self.dropped * count)
-        )
+        n_corrupt = count_corrupt(max(self.cohort, count), self.corrupt)
+        n_dropped = int(self.dropped * count)
+        return choose_graph_params(count, n_corrupt, n_dropped)
 
     @cached_property
     def _ring(self) -> tuple[Sequence[int], list[int]]:
@@ -138,10 +138,8 @@ class MaskingGroup:
             return self.names
 
         order, positions = self._ring
-        return [
-            self.names[index]
-            for index in ring_neighbours(order, positions[self.indices[name]], self._sparse_graph.degree)
-        ]
+        position = positions[self.indices[name]]
+        return [self.names[index] for index in ring_neighbours(order, position, self._sparse_graph.degree)]
 
     def neighbours(self, name: str, among: Iterable[str]) -> list[str]:
         """Return the clients in ``among`` with which a client has a pairwise mask."""
@@ -193,50 +191,53 @@ def check_group(me: str, names: Sequence[str], allowed: Iterable[str], min_size:
             raise SealError(f"the aggregator's list of {what} is refused: it has {flaw}")
 
 
-def deal_shares(circle: MaskingGroup, me: str, secrets: Secrets) -> DealtShares:
+def deal_shares(group: MaskingGroup, me: str, secrets: Secrets) -> DealtShares:
     """Shamir-share a client's masking key and self-mask seed, and encrypt the shares for their holders."""
-    holders = circle.holders(me)
-    key_shares, seed_shares = (
-        split(secret, circle.threshold, len(holders), secrets.coins + kind)
-        for secret, kind in ((secrets.masking, b"masking"), (secrets.self_seed, b"own"))
-    )
+    holders = group.holders(me)
+    key_shares = split(secrets.masking, group.threshold, len(holders), secrets.coins + b"masking")
+    seed_shares = split(secrets.self_seed, group.threshold, len(holders), secrets.coins + b"own")
 
     sealed = {}
     digests = {}
     private_key = PrivateKey(secrets.sealing)
     for name, key_share, seed_share in zip(holders, key_shares, seed_shares, strict=True):
-        channel_key = private_key.agree(circle.sealing[circle.indices[name]], circle.binding, f"share/{me}/{name}")
-        sealed[name] = seal(channel_key, key_share + seed_share, circle.binding)
+        holder_public = group.sealing[group.indices[name]]
+        channel_key = private_key.agree(holder_public, group.binding, f"share/{me}/{name}")
+        sealed[name] = seal(channel_key, key_share + seed_share, group.binding)
         digests[name] = _digest(key_share) + _digest(seed_share)
 
     return DealtShares(sealed, digests, _digest(secrets.self_seed))
 
 
 def decrypt_shares(
-    circle: MaskingGroup, me: str, sealing: bytes, sealed: Mapping[str, bytes], digests: Mapping[str, bytes]
+    group: MaskingGroup, me: str, sealing: bytes, sealed: Mapping[str, bytes], digests: Mapping[str, bytes]
 ) -> dict[str, bytes]:
     """Decrypt the shares addressed to ``me``, by dealer; skip any that fails to decrypt or to match its digest."""
     by_dealer = {}
     private_key = PrivateKey(sealing)
     for name, ciphertext in sealed.items():
-        if name not in circle.indices:
+        if name not in group.indices:
             continue
 
         try:
-            key = private_key.agree(circle.sealing[circle.indices[name]], circle.binding, f"share/{name}/{me}")
-            shares = unseal(key, ciphertext, circle.binding)
+            key = private_key.agree(group.sealing[group.indices[name]], group.binding, f"share/{name}/{me}")
+            shares = unseal(key, ciphertext, group.binding)
         except SealError:
             continue
 
-        if compare_digest(_digest(shares[:SHARE_BYTES]) + _digest(shares[SHARE_BYTES:]), digests.get(name, b"")):
+        key_share = shares[:SHARE_BYTES]
+        seed_share = shares[SHARE_BYTES:]
+        if compare_digest(_digest(key_share) + _digest(seed_share), digests.get(name, b"")):
             by_dealer[name] = shares
 
     return by_dealer
 
 
-def mask(circle: MaskingGroup, me: str, secrets: Secrets, dealers: Iterable[str], arrays: Sequence[Array]) -> None:
+def mask(group: MaskingGroup, me: str, secrets: Secrets, dealers: Iterable[str], arrays: Sequence[Array]) -> None:
     """Add the self mask, and the pairwise masks with ``dealers``, to unsigned integer arrays in place."""
-    add_keystreams(arrays, [(secrets.self_seed, False), *_derive_pairwise_seeds(circle, secrets.masking, me, dealers)])
+    self_mask = (secrets.self_seed, False)
+    pairwise_masks = _derive_pairwise_seeds(group, secrets.masking, me, dealers)
+    add_keystreams(arrays, [self_mask, *pairwise_masks])
 
 
 def reveal_shares(shares: Mapping[str, bytes], survivors: Iterable[str]) -> dict[str, bytes]:
@@ -258,13 +259,13 @@ class RevealedShares:
         survivors: the dealers whose vectors are in the sum.
     """
 
-    def __init__(self, circle: MaskingGroup, dealt: Mapping[str, DealtShares], survivors: Sequence[str]) -> None:
-        self._threshold = circle.threshold
+    def __init__(self, group: MaskingGroup, dealt: Mapping[str, DealtShares], survivors: Sequence[str]) -> None:
+        self._threshold = group.threshold
         self._dealt = dealt
         self._alive = frozenset(survivors)
 
         # A dropped client's pairwise masks are in the sum only if one of its neighbours survived.
-        needed = [name for name in dealt if name in self._alive or circle.neighbours(name, survivors)]
+        needed = [name for name in dealt if name in self._alive or group.neighbours(name, survivors)]
         self.shares: dict[str, dict[str, bytes]] = {name: {} for name in needed}
         self._missing = set(needed)
 
@@ -293,7 +294,7 @@ class RevealedShares:
 
 
 def unmask(
-    circle: MaskingGroup,
+    group: MaskingGroup,
     arrays: Sequence[Array],
     survivors: Sequence[str],
     shares: Mapping[str, Mapping[str, bytes]],
@@ -315,31 +316,43 @@ def unmask(
     alive = frozenset(survivors)
     seeds = list[tuple[bytes, bool]]()
     for name, by_holder in shares.items():
-        dropped = name not in alive
         # Take holders in a fixed order, so that many secrets share one cached set of Lagrange coefficients.
-        points = [(x, by_holder[holder]) for x, holder in enumerate(circle.holders(name), 1) if holder in by_holder]
-        secret = join(dict(points[: circle.threshold]))
-        expected = circle.masking[circle.indices[name]] if dropped else commitments[name]
-        if not compare_digest(public_key(secret) if dropped else _digest(secret), expected):
-            raise SealError(f"'{name}' dealt inconsistent shares: the reconstructed secret does not match its keys")
-        seeds += _derive_pairwise_seeds(circle, secret, name, survivors) if dropped else [(secret, True)]
+        points = [(x, by_holder[holder]) for x, holder in enumerate(group.holders(name), 1) if holder in by_holder]
+        secret = join(dict(points[: group.threshold]))
+
+        if name in alive:
+            # The secret is b_u, whose mask is subtracted.
+            _require_consistent(name, _digest(secret), commitments[name])
+            seeds.append((secret, True))
+        else:
+            # The secret is the masking key. The masks that this client would have added cancel the survivors'.
+            _require_consistent(name, public_key(secret), group.masking[group.indices[name]])
+            seeds += _derive_pairwise_seeds(group, secret, name, survivors)
 
     total = [array.copy() for array in arrays]
     add_keystreams(total, seeds)
     return total
 
 
+def _require_consistent(dealer: str, reconstructed: bytes, published: bytes) -> None:
+    """Check that a reconstructed secret has the digest or public key that its dealer published."""
+    if not compare_digest(reconstructed, published):
+        raise SealError(f"'{dealer}' dealt inconsistent shares: the reconstructed secret does not match its keys")
+
+
 def _derive_pairwise_seeds(
-    circle: MaskingGroup, secret: bytes, me: str, among: Iterable[str]
+    group: MaskingGroup, secret: bytes, me: str, among: Iterable[str]
 ) -> list[tuple[bytes, bool]]:
     """Return s_uv for each neighbour in ``among``, and whether ``me`` subtracts its mask, as the higher index does."""
     private_key = PrivateKey(secret)
-    u = circle.indices[me]
+    u = group.indices[me]
 
-    return [
-        (private_key.agree(circle.masking[v], circle.binding, f"mask/{min(u, v)}/{max(u, v)}"), u > v)
-        for v in (circle.indices[peer] for peer in circle.neighbours(me, among))
-    ]
+    seeds = []
+    for peer in group.neighbours(me, among):
+        v = group.indices[peer]
+        seed = private_key.agree(group.masking[v], group.binding, f"mask/{min(u, v)}/{max(u, v)}")
+        seeds.append((seed, u > v))
+    return seeds
 
 
 def _digest(secret: bytes) -> bytes:

@@ -46,7 +46,8 @@ def survivor_threshold(roster: int, cohort: int, fraction: float) -> int:
     (6, 36)
     """
     cohort = max(cohort, roster)
-    return max((roster + count_corrupt(cohort, fraction)) // 2 + 1, min_summands(cohort, fraction))
+    intersecting_quorum = (roster + count_corrupt(cohort, fraction)) // 2 + 1
+    return max(intersecting_quorum, min_summands(cohort, fraction))
 
 
 @lru_cache(maxsize=64)
@@ -57,8 +58,12 @@ def count_honest(quorum: int, cohort: int, fraction: float) -> int:
     (2, 3, 30)
     """
     quorum = max(quorum, min_summands(cohort, fraction))
+
     # Beyond 2 * quorum the threshold exceeds the quorum, and t - c grows with the roster.
-    return min(
-        max(quorum, survivor_threshold(roster, cohort, fraction)) - count_corrupt(max(cohort, roster), fraction)
-        for roster in range(quorum, 2 * quorum + 1)
-    )
+    honest_counts = []
+    for roster in range(quorum, 2 * quorum + 1):
+        summands = max(quorum, survivor_threshold(roster, cohort, fraction))
+        n_corrupt = count_corrupt(max(cohort, roster), fraction)
+        honest_counts.append(summands - n_corrupt)
+
+    return min(honest_counts)

@@ -16,6 +16,13 @@ from Crypto.Hash import keccak
 from hansa.crypto.primitives.secp256k1 import public_key, sign
 
 _TYPE: Final = b"\x02"
+"""The first byte of an EIP-1559 transaction."""
+
+# An RLP item starts with one of these offsets plus its length. A single byte below _RLP_STRING stands for itself. A
+# length above _RLP_MAX_SHORT follows in bytes of its own, and the first byte then counts those.
+_RLP_STRING: Final = 0x80
+_RLP_LIST: Final = 0xC0
+_RLP_MAX_SHORT: Final = 55
 
 Item: TypeAlias = "int | bytes | Sequence[Item]"
 
@@ -66,19 +73,29 @@ def read_account_and_nonce(transaction: bytes) -> tuple[str, int]:
     Raises:
         ValueError: it is not such a transaction.
     """
-    if len(transaction) < 3 or transaction[:1] != _TYPE or transaction[1] < 0xF8:
+    long_list = _RLP_LIST + _RLP_MAX_SHORT
+    if len(transaction) < 3 or transaction[:1] != _TYPE or transaction[1] <= long_list:
         raise ValueError("not an EIP-1559 transaction")
 
-    rest = transaction[2 + transaction[1] - 0xF7 :]
+    length_bytes = transaction[1] - long_list
+    rest = transaction[2 + length_bytes :]
+
+    # The first six fields are strings of at most 32 bytes: chain, nonce, tip, fee, gas and recipient.
     fields = list[bytes]()
-    while rest and len(fields) < 6 and rest[0] <= 0x80 + 32:  # the first six fields are short strings
-        start, end = (0, 1) if rest[0] < 0x80 else (1, 1 + rest[0] - 0x80)
-        fields.append(rest[start:end])
-        rest = rest[end:]
+    while rest and len(fields) < 6 and rest[0] <= _RLP_STRING + 32:
+        if rest[0] < _RLP_STRING:
+            fields.append(rest[:1])
+            rest = rest[1:]
+        else:
+            end = 1 + rest[0] - _RLP_STRING
+            fields.append(rest[1:end])
+            rest = rest[end:]
 
     if len(fields) < 6 or len(fields[5]) != 20:
         raise ValueError("not an EIP-1559 transaction")
-    return f"0x{fields[5].hex()}", int.from_bytes(fields[1], "big")
+
+    _, nonce, _, _, _, recipient = fields
+    return f"0x{recipient.hex()}", int.from_bytes(nonce, "big")
 
 
 def _address_bytes(key: bytes) -> bytes:
@@ -93,17 +110,20 @@ def _encode_rlp(item: Item) -> bytes:
     if isinstance(item, int):
         item = _encode_int(item)
     if not isinstance(item, bytes):
-        return _prefix_length(0xC0, b"".join(map(_encode_rlp, item)))
-    return item if len(item) == 1 and item[0] < 0x80 else _prefix_length(0x80, item)
+        return _prefix_length(_RLP_LIST, b"".join(map(_encode_rlp, item)))
+    if len(item) == 1 and item[0] < _RLP_STRING:
+        return item
+    return _prefix_length(_RLP_STRING, item)
 
 
 def _prefix_length(offset: int, content: bytes) -> bytes:
-    """Prepend the RLP length prefix; ``offset`` is 0x80 for a string and 0xC0 for a list."""
-    if len(content) < 56:
+    """Prepend the RLP length prefix, with the ``offset`` of a string or of a list."""
+    if len(content) <= _RLP_MAX_SHORT:
         return bytes((offset + len(content),)) + content
+
     size = _encode_int(len(content))
-    return bytes((offset + 55 + len(size),)) + size + content
+    return bytes((offset + _RLP_MAX_SHORT + len(size),)) + size + content
 
 
 def _encode_int(number: int) -> bytes:
-    return number.to_bytes(-(-number.bit_length() // 8), "big")
+    return number.to_bytes((number.bit_length() + 7) // 8, "big")

@@ -52,11 +52,11 @@ def open_proof(text: str, key: Ed25519PublicKey) -> tuple[bytes, int, Checkpoint
     if parsed is None:
         raise AuditError("malformed inclusion proof: expected c2sp.org/tlog-proof@v1 with the entry in its extra line")
 
-    entry = decode_base64(parsed[1])
-    index = int(parsed[2])
-    checkpoint = open_checkpoint(parsed[4], key)
-    verify_inclusion(
-        entry, index, checkpoint.size, [decode_base64(line) for line in parsed[3].split()], checkpoint.root
-    )
+    encoded_entry, index_text, path_lines, note = parsed.groups()
+    entry = decode_base64(encoded_entry)
+    index = int(index_text)
+    checkpoint = open_checkpoint(note, key)
+    path = [decode_base64(line) for line in path_lines.split()]
 
+    verify_inclusion(entry, index, checkpoint.size, path, checkpoint.root)
     return entry, index, checkpoint

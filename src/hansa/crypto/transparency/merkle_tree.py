@@ -93,11 +93,10 @@ class MerkleTree:
             parents = self._levels[level]
             computed = len(parents)
             if computed < pairs * HASH_BYTES:
-                parents[computed:] = _hash_with_prefix(
-                    _NODE, iter_unpack(f"{_PAIR_BYTES}s", row[2 * computed : pairs * _PAIR_BYTES])
-                )
+                children = row[2 * computed : pairs * _PAIR_BYTES]
+                parents[computed:] = _hash_with_prefix(_NODE, iter_unpack(f"{_PAIR_BYTES}s", children))
 
-            level = level + 1
+            level += 1
             row = parents
 
         return self._levels
@@ -166,8 +165,11 @@ def compute_root(size: int, subtree: Subtree) -> bytes:
     """Return the root of the tree of the first ``size`` entries."""
     remaining = size
     root = b""
-    while remaining:  # fold the complete subtrees from right (smallest) to left
-        level = (remaining & -remaining).bit_length() - 1
+
+    # Each set bit of the size is a complete subtree. They are folded from the right, where the smallest is.
+    while remaining:
+        lowest_set_bit = remaining & -remaining
+        level = lowest_set_bit.bit_length() - 1
         peak = subtree(level, (remaining >> level) - 1)
         root = node_hash(peak, root) if root else peak
         remaining -= 1 << level
@@ -194,13 +196,17 @@ def prove_consistency(old: int, size: int, subtree: Subtree) -> tuple[bytes, ...
     """
     if not 0 <= old <= size:
         raise AuditError(f"no consistency proof from size {old} to size {size}")
-    return tuple(reversed(list(_subproof(old, size, subtree)))) if 0 < old < size else ()
+    if old in (0, size):
+        return ()
+
+    from_root = list(_subproof(old, size, subtree))
+    return tuple(reversed(from_root))
 
 
 def _range_hash(start: int, end: int, subtree: Subtree) -> bytes:
     """Return MTH(D[start:end]), for a range that is a subtree in the RFC's recursive split."""
     size = end - start
-    if size & (size - 1) == 0:
+    if _is_power_of_two(size):
         level = size.bit_length() - 1
         return subtree(level, start >> level)
 
@@ -211,7 +217,7 @@ def _range_hash(start: int, end: int, subtree: Subtree) -> bytes:
 def _path(index: int, size: int, subtree: Subtree) -> Iterator[bytes]:
     """Yield PATH of RFC 9162, 2.1.3.1: the sibling of each subtree that contains the entry, from the leaf up."""
     for level in range((size - 1).bit_length()):
-        sibling = index >> level ^ 1
+        sibling = (index >> level) ^ 1
         start = sibling << level
         if start + (1 << level) <= size:
             yield subtree(level, sibling)
@@ -221,9 +227,8 @@ def _path(index: int, size: int, subtree: Subtree) -> Iterator[bytes]:
 
 def _subproof(old: int, end: int, subtree: Subtree) -> Iterator[bytes]:
     """Yield SUBPROOF of RFC 9162, 2.1.4.1, from the root down."""
-    # the RFC's flag b: the verifier already knows this subtree's root
     start = 0
-    is_old_root = True
+    is_old_root = True  # This is the RFC's flag b: the verifier already knows this subtree's root.
     while old != end:
         middle = start + _split_point(end - start)
         if old <= middle:
@@ -259,13 +264,13 @@ def verify_inclusion(entry: bytes, index: int, size: int, proof: Sequence[bytes]
         if fn & 1 or fn == sn:
             r = node_hash(p, r)
             while not fn & 1 and fn:
-                fn = fn >> 1
-                sn = sn >> 1
+                fn >>= 1
+                sn >>= 1
         else:
             r = node_hash(r, p)
 
-        fn = fn >> 1
-        sn = sn >> 1
+        fn >>= 1
+        sn >>= 1
 
     if sn or r != root:
         raise AuditError(f"inclusion proof failed: entry {index} is not in the log of {size} entries with this root")
@@ -299,14 +304,20 @@ def verify_consistency(old: int, old_root: bytes, size: int, root: bytes, proof:
     if not proof:
         raise error
 
-    path = [*([old_root] if old & (old - 1) == 0 else []), *_check_hashes(proof)]
+    # If the old tree is complete, it is a node of the new one. The proof omits it, since the verifier has its hash.
+    path = list(_check_hashes(proof))
+    if _is_power_of_two(old):
+        path.insert(0, old_root)
+
     fn = old - 1
     sn = size - 1
     while fn & 1:
-        fn = fn >> 1
-        sn = sn >> 1
+        fn >>= 1
+        sn >>= 1
 
-    fr = sr = path[0]
+    # fr and sr become the roots of the first (old) and the second (new) tree.
+    fr = path[0]
+    sr = path[0]
     for c in path[1:]:
         if sn == 0:
             raise error
@@ -315,13 +326,13 @@ def verify_consistency(old: int, old_root: bytes, size: int, root: bytes, proof:
             fr = node_hash(c, fr)
             sr = node_hash(c, sr)
             while not fn & 1 and fn:
-                fn = fn >> 1
-                sn = sn >> 1
+                fn >>= 1
+                sn >>= 1
         else:
             sr = node_hash(sr, c)
 
-        fn = fn >> 1
-        sn = sn >> 1
+        fn >>= 1
+        sn >>= 1
 
     if sn or fr != old_root or sr != root:
         raise error
@@ -340,7 +351,11 @@ def _hash_with_prefix(prefix: Hash, parts: Iterable[tuple[bytes]]) -> bytes:
 
 def _split_point(size: int) -> int:
     """Return the largest power of two that is smaller than ``size``."""
-    return 1 << (size - 1).bit_length() - 1
+    return 1 << ((size - 1).bit_length() - 1)
+
+
+def _is_power_of_two(size: int) -> bool:
+    return size & (size - 1) == 0
 
 
 def _check_hashes(proof: Sequence[bytes]) -> Sequence[bytes]:

@@ -70,8 +70,10 @@ class Branch:
         for opcode, operand in self.steps:
             if opcode == _SHA256:
                 digest = hashlib.sha256(digest).digest()
+            elif opcode == _APPEND:
+                digest = digest + operand
             else:
-                digest = digest + operand if opcode == _APPEND else operand + digest
+                digest = operand + digest
         return digest
 
     def followed_by(self, later: Branch) -> Branch:
@@ -85,16 +87,19 @@ def read_branches(data: bytes) -> list[Branch]:
     Raises:
         AuditError: it is malformed, or uses an operation that Bitcoin timestamps do not need.
     """
-    branches: list[Branch] = []
-    try:
-        end = _parse_tree(data, 0, (), branches) if len(data) <= MAX_TIMESTAMP else -1
-        for branch in branches:
-            _ = branch.calendar, branch.block
-    except IndexError:
-        end = -1
+    if len(data) > MAX_TIMESTAMP:
+        raise _invalid(f"longer than {MAX_TIMESTAMP} bytes")
 
+    branches: list[Branch] = []
+    end = _parse_tree(data, 0, (), branches)
     if end != len(data):
-        raise AuditError("invalid OpenTimestamps proof: malformed or truncated")
+        raise _invalid("bytes after its end")
+
+    # These properties decode the payload, so a malformed one is rejected here and not on first use.
+    for branch in branches:
+        _ = branch.calendar
+        _ = branch.block
+
     return branches
 
 
@@ -105,14 +110,19 @@ def write_branches(branches: Sequence[Branch]) -> bytes:
     >>> read_branches(write_branches([branch])) == [branch]
     True
     """
-    parts = [b"\x00" + branch.notary + _write_varbytes(branch.payload) for branch in branches if not branch.steps]
-    for first in dict.fromkeys(branch.steps[0] for branch in branches if branch.steps):
-        rest = [replace(branch, steps=branch.steps[1:]) for branch in branches if branch.steps[:1] == (first,)]
-        parts.append(
-            bytes((first[0],)) + (b"" if first[0] == _SHA256 else _write_varbytes(first[1])) + write_branches(rest)
-        )
+    children = []
+    for branch in branches:
+        if not branch.steps:
+            children.append(bytes((_ATTESTATION,)) + branch.notary + _write_varbytes(branch.payload))
 
-    return bytes((_FORK,)).join([b"", *parts[:-1]]) + parts[-1]
+    first_steps = dict.fromkeys(branch.steps[0] for branch in branches if branch.steps)
+    for step in first_steps:
+        remainders = [replace(branch, steps=branch.steps[1:]) for branch in branches if branch.steps[:1] == (step,)]
+        children.append(_write_step(step) + write_branches(remainders))
+
+    # Every child but the last is preceded by a fork marker.
+    forks = b"".join(bytes((_FORK,)) + child for child in children[:-1])
+    return forks + children[-1]
 
 
 def write_timestamp(text: bytes, branches: Sequence[Branch]) -> bytes:
@@ -137,48 +147,69 @@ def read_timestamp(text: bytes, file: bytes) -> list[Branch]:
 def _parse_tree(data: bytes, offset: int, steps: tuple[Step, ...], branches: list[Branch]) -> int:
     """Append the branches that start at ``offset`` to ``branches``, and return the end offset."""
     if len(steps) > MAX_STEPS:
-        raise IndexError
+        raise _invalid(f"more than {MAX_STEPS} operations in a branch")
 
-    more = True
-    while more:
-        more = data[offset] == _FORK
-        offset += more
+    has_sibling = True
+    while has_sibling:
+        # Every child but the last is preceded by a fork marker.
+        opcode, offset = _read_byte(data, offset)
+        has_sibling = opcode == _FORK
+        if has_sibling:
+            opcode, offset = _read_byte(data, offset)
 
-        opcode = data[offset]
-        offset = offset + 1
-        if opcode == _ATTESTATION and len(branches) < _MAX_BRANCHES:
+        if opcode == _ATTESTATION:
+            if len(branches) >= _MAX_BRANCHES:
+                raise _invalid(f"more than {_MAX_BRANCHES} branches")
             notary = data[offset : offset + 8]
-            payload, end = _read_varbytes(data, offset + 8)
+            payload, offset = _read_varbytes(data, offset + 8)
             branches.append(Branch(steps, notary, payload))
-            offset = end
-        elif opcode in (_SHA256, _APPEND, _PREPEND):
-            operand, offset = (b"", offset) if opcode == _SHA256 else _read_varbytes(data, offset)
+        elif opcode == _SHA256:
+            offset = _parse_tree(data, offset, (*steps, (opcode, b"")), branches)
+        elif opcode in (_APPEND, _PREPEND):
+            operand, offset = _read_varbytes(data, offset)
             offset = _parse_tree(data, offset, (*steps, (opcode, operand)), branches)
         else:
-            raise IndexError
+            raise _invalid(f"unsupported opcode {opcode:#04x}")
 
     return offset
 
 
+def _invalid(fault: str) -> AuditError:
+    return AuditError(f"invalid OpenTimestamps proof: malformed or truncated ({fault})")
+
+
+def _read_byte(data: bytes, offset: int) -> tuple[int, int]:
+    """Return the byte at ``offset``, and the offset after it."""
+    if offset >= len(data):
+        raise _invalid("it ends too early")
+    return data[offset], offset + 1
+
+
 def _read_varint(data: bytes, offset: int) -> tuple[int, int]:
     """Decode a LEB128 varint; return it and the end offset."""
-    number = shift = 0
-    while shift < 63:
-        number |= (data[offset] & 0x7F) << shift
-        offset = offset + 1
-        shift = shift + 7
-        if data[offset - 1] < 0x80:
+    number = 0
+    for shift in range(0, 63, 7):
+        byte, offset = _read_byte(data, offset)
+        number |= (byte & 0x7F) << shift
+        if byte < 0x80:
             return number, offset
 
-    raise IndexError
+    raise _invalid("an integer of more than 63 bits")
 
 
 def _read_varbytes(data: bytes, offset: int) -> tuple[bytes, int]:
     """Decode varint-prefixed bytes; return them and the end offset."""
     size, offset = _read_varint(data, offset)
     if offset + size > len(data):
-        raise IndexError
+        raise _invalid("it ends too early")
     return data[offset : offset + size], offset + size
+
+
+def _write_step(step: Step) -> bytes:
+    opcode, operand = step
+    if opcode == _SHA256:
+        return bytes((opcode,))
+    return bytes((opcode,)) + _write_varbytes(operand)
 
 
 def _write_varbytes(data: bytes) -> bytes:

@@ -83,22 +83,29 @@ def read_key(text: str, *, witness: bool = False) -> tuple[str, Ed25519PublicKey
     Raises:
         AuditError: it is malformed, or its key ID does not match.
     """
-    parsed = _KEY.fullmatch(text.strip())
-    raw = decode_base64(parsed[3]) if parsed else b""
-    kind = _COSIGNATURE if witness else _NOTE
-    if parsed and len(raw) == 33 and raw[:1] == kind:
-        key = Ed25519PublicKey.from_public_bytes(raw[1:])
-        if _key_id(parsed[1], kind, key).hex() == parsed[2]:
-            return parsed[1], key
-
     role = "witness" if witness else "log"
-    if parsed and len(raw) > 32 and raw[:1] != kind:
+    kind = _COSIGNATURE if witness else _NOTE
+    malformed = AuditError(f"invalid {role} verifier key: expected <name>+<8 hex digits>+<base64 key>")
+
+    parsed = _KEY.fullmatch(text.strip())
+    if parsed is None:
+        raise malformed
+    name, key_id, encoded = parsed.groups()
+
+    # The encoded key is one byte for the signature type, and then the 32 bytes of an Ed25519 key.
+    raw = decode_base64(encoded)
+    if len(raw) > 32 and raw[:1] != kind:
         raise AuditError(
             f"invalid {role} verifier key: its signature type is 0x{raw[0]:02x}, and only Ed25519 (0x{kind.hex()}) is "
             f"supported for a {role}"
         )
+    if len(raw) != 33:
+        raise malformed
 
-    raise AuditError(f"invalid {role} verifier key: expected <name>+<8 hex digits>+<base64 key>")
+    key = Ed25519PublicKey.from_public_bytes(raw[1:])
+    if _key_id(name, kind, key).hex() != key_id:
+        raise malformed
+    return name, key
 
 
 def read_log_key(line: str) -> tuple[str, Ed25519PublicKey]:
@@ -157,7 +164,11 @@ def find_key_name(note: str, key: Ed25519PublicKey) -> str:
     Raises:
         AuditError: the note is malformed.
     """
-    return next((name for name, raw in _parse_note(note)[1] if raw[:4] == _key_id(name, _NOTE, key)), "")
+    _, signatures = _parse_note(note)
+    for name, raw in signatures:
+        if raw[:4] == _key_id(name, _NOTE, key):
+            return name
+    return ""
 
 
 def read_checkpoint(note: str) -> Checkpoint:
@@ -166,7 +177,8 @@ def read_checkpoint(note: str) -> Checkpoint:
     Raises:
         AuditError: the checkpoint is malformed.
     """
-    return _parse_checkpoint(_parse_note(note)[0])
+    text, _ = _parse_note(note)
+    return _parse_checkpoint(text)
 
 
 def _parse_checkpoint(text: str) -> Checkpoint:
@@ -192,7 +204,8 @@ def cosign(note: str, name: str, key: Ed25519PrivateKey, time: int) -> str:
     Raises:
         AuditError: note and line together would exceed :data:`MAX_NOTE`, so the witness could not read them back.
     """
-    signature = time.to_bytes(8, "big") + key.sign(_cosigned_message(_parse_note(note)[0], time).encode())
+    text, _ = _parse_note(note)
+    signature = time.to_bytes(8, "big") + key.sign(_cosigned_message(text, time).encode())
     line = _format_signature(name, key, _COSIGNATURE, signature)
     if len(note) + len(line) > MAX_NOTE:
         raise AuditError(
@@ -247,6 +260,7 @@ def _signature_line(name: str, raw: bytes) -> str:
 
 
 def _key_id(name: str, kind: bytes, key: Ed25519PublicKey) -> bytes:
+    """Return the 4 bytes that precede each signature by this key."""
     return hashlib.sha256(name.encode() + b"\n" + kind + key.public_bytes_raw()).digest()[:4]
 
 

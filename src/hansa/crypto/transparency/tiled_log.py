@@ -11,6 +11,7 @@ The host of the files is untrusted. Every result is verified against the log's s
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from functools import lru_cache
 from typing import Final, final
@@ -42,10 +43,11 @@ def tile_path(index: int, width: int = TILE_WIDTH) -> str:
     >>> tile_path(1234067), tile_path(1, 44)
     ('x001/x234/067', '001.p/44')
     """
-    digits = f"{index:03d}"
-    digits = digits.zfill(-(-len(digits) // 3) * 3)
-    groups = [digits[start : start + 3] for start in range(0, len(digits), 3)]
-    path = "/".join([*(f"x{group}" for group in groups[:-1]), groups[-1]])
+    digits = str(index)
+    digits = digits.zfill(3 * math.ceil(len(digits) / 3))
+
+    *folders, name = [digits[start : start + 3] for start in range(0, len(digits), 3)]
+    path = "".join(f"x{folder}/" for folder in folders) + name
     return path if width == TILE_WIDTH else f"{path}.p/{width}"
 
 
@@ -115,20 +117,22 @@ class TiledLog:
 
     def _subtree(self, level: int, index: int) -> bytes:
         """Return the hash of a complete subtree, read from its tile or computed from the tile's hashes."""
-        height = level % TILE_HEIGHT
-        first = index << height
-        tile = self._tile(level // TILE_HEIGHT, first // TILE_WIDTH)
-        start = first % TILE_WIDTH * HASH_BYTES
-        row = [
-            tile[offset : offset + HASH_BYTES] for offset in range(start, start + (HASH_BYTES << height), HASH_BYTES)
-        ]
+        # Tiles store every eighth level of the tree. The subtree covers 2^height hashes of the stored level below it.
+        tile_level, height = divmod(level, TILE_HEIGHT)
+        tile_index, first_hash = divmod(index << height, TILE_WIDTH)
+        tile = self._tile(tile_level, tile_index)
+
+        start = first_hash * HASH_BYTES
+        end = start + (HASH_BYTES << height)
+        row = [tile[offset : offset + HASH_BYTES] for offset in range(start, end, HASH_BYTES)]
         while len(row) > 1:
             row = [node_hash(left, right) for left, right in zip(row[::2], row[1::2], strict=True)]
 
         return row[0]
 
     def _read_tile(self, level: int, index: int) -> bytes:
-        width = min(TILE_WIDTH, (self.head.size >> level * TILE_HEIGHT) - index * TILE_WIDTH)
+        hashes_in_level = self.head.size >> (level * TILE_HEIGHT)
+        width = min(TILE_WIDTH, hashes_in_level - index * TILE_WIDTH)
         path = f"tile/{level}/{tile_path(index, width)}"
         tile = self._fetch(path, TILE_WIDTH * HASH_BYTES)
         if len(tile) != width * HASH_BYTES:

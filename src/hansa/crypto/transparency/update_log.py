@@ -95,8 +95,10 @@ class UpdateLog:
 
     def covered(self, hash: str) -> int:
         """Return the size of the checkpoint whose digest is ``hash``, or 0 if this log has none."""
-        sizes = range(len(self.entries), 0, -1)
-        return next((size for size in sizes if hash_checkpoint(self.head(size)) == hash), 0)
+        for size in range(len(self.entries), 0, -1):
+            if hash_checkpoint(self.head(size)) == hash:
+                return size
+        return 0
 
 
 def format_origin(run: str, party: str) -> str:
@@ -110,7 +112,9 @@ def hash_checkpoint(head: str) -> str:
 
 
 def _commit(salt: bytes, message: Content) -> bytes:
+    chunks = (message,) if isinstance(message, bytes | bytearray | memoryview) else message
+
     hasher = hashlib.sha256(salt)
-    for chunk in (message,) if isinstance(message, bytes | bytearray | memoryview) else message:
+    for chunk in chunks:
         hasher.update(chunk)
     return hasher.digest()

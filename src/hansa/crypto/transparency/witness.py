@@ -84,7 +84,10 @@ def read_request(request: str) -> tuple[int, list[bytes], str]:
     parsed = _REQUEST.fullmatch(request) if len(request) <= MAX_REQUEST else None
     if parsed is None:
         raise AuditError("malformed witness request: expected an old size, a proof, an empty line and a checkpoint")
-    return int(parsed[1]), [decode_base64(line) for line in parsed[2].split()], parsed[3]
+
+    old_size, proof_lines, note = parsed.groups()
+    proof = [decode_base64(line) for line in proof_lines.split()]
+    return int(old_size), proof, note
 
 
 @final

@@ -122,9 +122,9 @@ class CommittedSum:
             if not is_commitment(point):
                 raise AuditError(f"the commitment of {party!a} is not a valid curve point")
 
-        if combine_commitments(list(points.values()), [1] * len(points)) != commitment(
-            generators("sum", self.size), total.tolist(), 0
-        ):
+        sum_of_commitments = combine_commitments(list(points.values()), [1] * len(points))
+        commitment_to_sum = commitment(generators("sum", self.size), total.tolist(), blind=0)
+        if sum_of_commitments != commitment_to_sum:
             raise AuditError("the published sum is not the sum of the committed vectors")
 
     def numbers(self, values: Array) -> list[int]:
@@ -153,15 +153,16 @@ class CommittedSum:
         if {party, *keys} != set(self.parties) or party in keys:
             raise ConfigError(f"{party!a} needs one key with each other party of the sum: {', '.join(self.parties)}")
 
-        pairwise = {
-            peer: hmac.digest(key, self.context(*sorted((party, peer))), "sha512") for peer, key in keys.items()
-        }
-        return (
-            sum((1 if party < peer else -1) * int.from_bytes(term, "little") for peer, term in pairwise.items()) % ORDER
-        )
+        # Both parties of a pair derive the same term. The first in alphabetical order adds it, the other subtracts it.
+        total = 0
+        for peer, key in keys.items():
+            pair_context = self.context(*sorted((party, peer)))
+            term = int.from_bytes(hmac.digest(key, pair_context, "sha512"), "little")
+            total += term if party < peer else -term
+
+        return total % ORDER
 
     def context(self, *parties: str) -> bytes:
         """Return the domain-separation string of one party's commitment and proofs, or of a pair's blinding term."""
-        return json.dumps(
-            ["hansa/committed-sum/1", self.run, self.round, sorted(self.parties), self.size, *parties]
-        ).encode()
+        fields = ["hansa/committed-sum/1", self.run, self.round, sorted(self.parties), self.size, *parties]
+        return json.dumps(fields).encode()

@@ -43,7 +43,6 @@ import hmac
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from hashlib import sha512, shake_256
-from itertools import chain
 from math import isqrt
 from operator import mul
 from typing import Final, NamedTuple, final
@@ -86,7 +85,10 @@ _BATCH_SECONDS_PER_COORD: Final = 5e-6
 """The time per coordinate of each further proof in a batch verification."""
 _SCALAR_BYTES: Final = 32
 """The size of a scalar in bytes."""
+_SUM_BYTES: Final = _MASK_BITS // 8
+"""The size of a masked subset sum in bytes."""
 _BLOCK: Final = 8192
+"""The number of witness entries for which the matrix R is unpacked at a time."""
 
 
 class _Proof(NamedTuple):
@@ -173,11 +175,13 @@ class NormProof:
 
         size = self.committed.size
         per_coordinate = self.largest is not None
-        if size > max_proof_size(each=per_coordinate):
+        max_size = max_proof_size(each=per_coordinate)
+        if size > max_size:
+            slowdown = _LINF_SLOWDOWN if per_coordinate else 1
+            seconds = 2 * _SECONDS_PER_COORD * size * slowdown
             raise ConfigError(
-                f"proving and verifying {size:,} coordinates would take about "
-                f"{2 * _SECONDS_PER_COORD * size * (_LINF_SLOWDOWN if per_coordinate else 1):,.0f} s; "
-                f"prove at most {max_proof_size(each=per_coordinate):,}, for example an adapter's"
+                f"proving and verifying {size:,} coordinates would take about {seconds:,.0f} s; "
+                f"prove at most {max_size:,}, for example an adapter's"
             )
 
     def prove(self, party: str, point: bytes, values: Array, keys: Mapping[str, bytes], coins: bytes) -> bytes:
@@ -200,55 +204,74 @@ class NormProof:
         if self.largest is not None:
             if max(squares) > self.largest**2:
                 raise ConfigError(f"a coordinate's magnitude is above {self.largest}; clip it before it is committed")
+
             # Vary the start of the search: otherwise zeros would be solved at once, and timing would leak their count.
-            roots += chain.from_iterable(
-                three_squares(_target(self.largest) - 4 * square, index % _SEARCH_OFFSETS)
-                for index, square in enumerate(squares)
-            )
+            for index, square in enumerate(squares):
+                roots += three_squares(_target(self.largest) - 4 * square, index % _SEARCH_OFFSETS)
 
         blind = self.committed.blind(party, keys)
         return _serialize(self._prove_witness(party, point, [*vector, *roots], blind, coins))
 
     def _prove_witness(self, party: str, point: bytes, witness: Sequence[int], blind: int, coins: bytes) -> _Proof:
+        """Run the prover of the module docstring on the witness w: the vector, followed by its roots."""
         size = self.committed.size
 
         # The seed includes the commitment, so that nonces are never reused for another vector.
         seed = hmac.digest(coins, self._hash_transcript(party, point, b""), "sha512")
-        aux_blind, *blinds = _sample_scalars(seed + b"blinds", 5)
-        total = _target(self.norm) + (0 if self.largest is None else size * _target(self.largest))
-        max_sum = isqrt(len(witness) * total) + 1  # bounds any subset sum, by Cauchy-Schwarz
-        masks = [
-            max_sum + nonces % (2**_MASK_BITS - 2 * max_sum)
-            for nonces in _sample_scalars(seed + b"masks", _N_PROJECTIONS)
-        ]
+        aux_blind, nonce_blind, aux_nonce_blind, constant_blind, linear_blind = _sample_scalars(seed + b"blinds", 5)
+        masks = self._sample_masks(seed, len(witness))
         extended = [*witness, *masks]
         nonces = _sample_scalars(seed + b"numbers", len(extended))
 
-        # The roots are much shorter than the masks, so a separate multi-scalar multiplication is faster.
-        roots = commitment(self._aux_bases[:-_N_PROJECTIONS], witness[size:], aux_blind)
-        aux = combine_commitments([roots, commitment(self._aux_bases[-_N_PROJECTIONS:], masks, 0)], [1, 1])
+        # A = Com(y, mu). The roots are much shorter than the masks, so separate multi-scalar multiplications are faster.
+        roots_commitment = commitment(self._aux_bases[:-_N_PROJECTIONS], witness[size:], aux_blind)
+        masks_commitment = commitment(self._aux_bases[-_N_PROJECTIONS:], masks, 0)
+        aux = combine_commitments([roots_commitment, masks_commitment], [1, 1])
         transcript = self._hash_transcript(party, point, aux)
+
+        # p = R w + mu
         sums = [mask + subset_sum for mask, subset_sum in zip(masks, _project(transcript, witness), strict=True)]
-        form = _linear_form(transcript, sums, len(witness))
-        weighted = _hadamard(self._merge_equations(transcript)[0], nonces)
-        announcement = (
-            commitment(self._bases, nonces[:size], blinds[0]),
-            commitment(self._aux_bases, nonces[size:], blinds[1]),
-            commitment(generators("square", 1), [_dot(weighted, nonces)], blinds[2]),
-            commitment(generators("square", 1), [2 * _dot(weighted, witness)], blinds[3]),
-        )
-        value = _dot(form, nonces)
-        e = _derive_challenge(transcript, sums, announcement, value)
-        openings = (blinds[0] + e * blind, blinds[1] + e * aux_blind, blinds[2] + e * blinds[3])
+
+        # The first message of the sigma protocol: D, D', T_0, T_1 and v.
+        weights, _ = self._merge_equations(transcript)
+        weighted_nonces = _hadamard(weights, nonces)
+        nonce = commitment(self._bases, nonces[:size], nonce_blind)
+        aux_nonce = commitment(self._aux_bases, nonces[size:], aux_nonce_blind)
+        constant = commitment(generators("square", 1), [_dot(weighted_nonces, nonces)], constant_blind)
+        linear = commitment(generators("square", 1), [2 * _dot(weighted_nonces, witness)], linear_blind)
+        form_value = _dot(_linear_form(transcript, sums, len(witness)), nonces)
+
+        # z = d + e (w, mu), and likewise the blinding factor of each of the verifier's three equations.
+        e = _derive_challenge(transcript, sums, (nonce, aux_nonce, constant, linear), form_value)
+        z = [(d + e * scalar) % ORDER for d, scalar in zip(nonces, extended, strict=True)]
+        blinds = [
+            (nonce_blind + e * blind) % ORDER,
+            (aux_nonce_blind + e * aux_blind) % ORDER,
+            (constant_blind + e * linear_blind) % ORDER,
+        ]
 
         return _Proof(
-            aux,
-            *announcement,
-            sums,
-            value,
-            [scalar % ORDER for scalar in openings],
-            [(d + e * scalar) % ORDER for d, scalar in zip(nonces, extended, strict=True)],
+            aux=aux,
+            nonce=nonce,
+            aux_nonce=aux_nonce,
+            constant=constant,
+            linear=linear,
+            sums=sums,
+            form=form_value,
+            blinds=blinds,
+            numbers=z,
         )
+
+    def _sample_masks(self, seed: bytes, witness_size: int) -> list[int]:
+        """Return the masks mu, with enough margin at both ends that every honest masked sum fits its bits."""
+        max_squared_norm = _target(self.norm)
+        if self.largest is not None:
+            max_squared_norm += self.committed.size * _target(self.largest)
+
+        # By the Cauchy-Schwarz inequality, this bounds the magnitude of any subset sum of the witness.
+        max_sum = isqrt(witness_size * max_squared_norm) + 1
+        span = 2**_MASK_BITS - 2 * max_sum
+        return [max_sum + scalar % span for scalar in _sample_scalars(seed + b"masks", _N_PROJECTIONS)]
 
     def verify(self, party: str, point: bytes, proof: bytes) -> None:
         """Verify that the vector behind a party's commitment is within the bounds.
@@ -271,9 +294,8 @@ class NormProof:
         Raises:
             AuditError: a proof is invalid; the message names one such party.
         """
-        if self._verify_batch(
-            self._reduce_to_equations(party, points[party], proof) for party, proof in proofs.items()
-        ):
+        batch = (self._reduce_to_equations(party, points[party], proof) for party, proof in proofs.items())
+        if self._verify_batch(batch):
             return
 
         # Find the culprit by verifying one by one; if all others pass, it is the last.
@@ -299,8 +321,11 @@ class NormProof:
         announcement = (parsed.nonce, parsed.aux_nonce, parsed.constant, parsed.linear)
         e = _derive_challenge(transcript, parsed.sums, announcement, parsed.form)
         z = parsed.numbers
+
+        # f(z) = v + e <gamma, p>. The form's coefficients for the masks are gamma.
         form = _linear_form(transcript, parsed.sums, witness_size)
-        if _dot(form, z) != (parsed.form + e * _dot(form[witness_size:], parsed.sums)) % ORDER:
+        gamma = form[witness_size:]
+        if _dot(form, z) != (parsed.form + e * _dot(gamma, parsed.sums)) % ORDER:
             raise self._rejection(party)
 
         weights, target = self._merge_equations(transcript)
@@ -320,12 +345,14 @@ class NormProof:
         Each weight is a hash of the proofs up to its own, so only one proof is in memory at a time.
         """
         bases = (self._bases, self._aux_bases, generators("square", 1))
+
+        # The running sums of the three equations: Com(scalars; blind) on the left, factors times points on the right.
         scalars = [[0] * len(basis) for basis in bases]
         blinds = [0] * len(bases)
-
         points = [list[bytes]() for _ in bases]
-        seed = b""
         factors = list[int]()
+
+        seed = b""
         for equations in batch:
             seed = sha512(seed + equations.digest).digest()
             weight = int.from_bytes(seed[:_WEIGHT_BYTES], "little") if factors else 1
@@ -357,12 +384,12 @@ class NormProof:
             return [4] * size + [1] * _ROOTS, target
 
         stream = shake_256(b"bounds" + transcript).digest(_WEIGHT_BYTES * size)
-        weights = [
-            int.from_bytes(stream[start : start + _WEIGHT_BYTES], "little")
-            for start in range(0, len(stream), _WEIGHT_BYTES)
-        ]
-        roots = [weight for weight in (1, *weights) for _ in range(_ROOTS)]
-        return [4 * (1 + weight) for weight in weights] + roots, target + sum(weights) * _target(self.largest)
+        weights = _decode_ints(stream, _WEIGHT_BYTES)
+
+        # The norm's equation has the weight 1, and each coordinate's its own. x_i^2 occurs in both, times 4.
+        vector_weights = [4 * (1 + weight) for weight in weights]
+        root_weights = [weight for weight in (1, *weights) for _ in range(_ROOTS)]
+        return vector_weights + root_weights, target + sum(weights) * _target(self.largest)
 
     @property
     def _bases(self) -> Points:
@@ -391,10 +418,9 @@ def proof_seconds(size: int, parties: int, *, each: bool = False) -> float:
         parties: the number of parties.
         each: whether there is an L-infinity bound.
     """
-    return _FIXED_SECONDS + size * (
-        _SECONDS_PER_COORD
-        + (_LINF_SLOWDOWN if each else 1) * (2 * _SECONDS_PER_COORD + _BATCH_SECONDS_PER_COORD * parties)
-    )
+    slowdown = _LINF_SLOWDOWN if each else 1
+    proofs_per_coordinate = slowdown * (2 * _SECONDS_PER_COORD + _BATCH_SECONDS_PER_COORD * parties)
+    return _FIXED_SECONDS + size * (_SECONDS_PER_COORD + proofs_per_coordinate)
 
 
 def max_proof_size(*, each: bool) -> int:
@@ -409,15 +435,15 @@ def _target(bound: int) -> int:
 
 def _projection_blocks(transcript: bytes, count: int) -> Iterator[tuple[slice, Array]]:
     """Yield the transpose of R in blocks of witness entries: 0 or 1, int64 of shape (block, 128)."""
-    packed = np.frombuffer(shake_256(b"sums" + transcript).digest(count * _N_PROJECTIONS // 8), np.uint8).reshape(
-        count, -1
-    )
+    stream = shake_256(b"sums" + transcript).digest(count * _N_PROJECTIONS // 8)
+    packed = np.frombuffer(stream, np.uint8).reshape(count, -1)
     for start in range(0, count, _BLOCK):
         block = slice(start, start + _BLOCK)
         yield block, np.unpackbits(packed[block], axis=1).astype(np.int64)
 
 
 def _project(transcript: bytes, witness: Sequence[int]) -> list[int]:
+    """Return the subset sums R w."""
     w = np.array(witness, np.int64)
     total = np.zeros(_N_PROJECTIONS, np.int64)
     for block, r in _projection_blocks(transcript, len(witness)):
@@ -427,9 +453,12 @@ def _project(transcript: bytes, witness: Sequence[int]) -> list[int]:
 
 def _linear_form(transcript: bytes, sums: Sequence[int], count: int) -> list[int]:
     """Return the coefficients of the linear form f: first for the witness, then for the masks."""
-    stream = shake_256(b"combination" + transcript + _encode_ints(sums, _MASK_BITS // 8)).digest(16 * _N_PROJECTIONS)
+    stream = shake_256(b"combination" + transcript + _encode_ints(sums, _SUM_BYTES)).digest(16 * _N_PROJECTIONS)
+
+    # Each entry of gamma has 128 bits. In limbs of 16 bits, its product with R fits int64.
     limbs = np.frombuffer(stream, "<u2").reshape(_N_PROJECTIONS, -1).astype(np.int64)
-    powers = [1 << 16 * limb for limb in range(limbs.shape[1])]
+    powers = [1 << (16 * limb) for limb in range(limbs.shape[1])]
+
     coefficients: list[int] = []
     for _, r in _projection_blocks(transcript, count):
         coefficients += ((r @ limbs).astype(object) @ powers).tolist()
@@ -443,7 +472,7 @@ def _derive_challenge(transcript: bytes, sums: Sequence[int], announcement: Sequ
     text = (
         b"factor"
         + transcript
-        + _encode_ints(sums, _MASK_BITS // 8)
+        + _encode_ints(sums, _SUM_BYTES)
         + b"".join(announcement)
         + _encode_ints([form], _SCALAR_BYTES)
     )
@@ -470,32 +499,32 @@ def _encode_ints(numbers: Sequence[int], width: int) -> bytes:
     return b"".join(number.to_bytes(width, "little") for number in numbers)
 
 
+def _decode_ints(raw: bytes, width: int) -> list[int]:
+    return [int.from_bytes(raw[start : start + width], "little") for start in range(0, len(raw), width)]
+
+
 def _serialize(proof: _Proof) -> bytes:
     points = b"".join((proof.aux, proof.nonce, proof.aux_nonce, proof.constant, proof.linear))
-    return (
-        points
-        + _encode_ints(proof.sums, _MASK_BITS // 8)
-        + _encode_ints([proof.form, *proof.blinds, *proof.numbers], _SCALAR_BYTES)
-    )
+    sums = _encode_ints(proof.sums, _SUM_BYTES)
+    scalars = _encode_ints([proof.form, *proof.blinds, *proof.numbers], _SCALAR_BYTES)
+    return points + sums + scalars
 
 
 def _parse(raw: bytes, count: int) -> _Proof | None:
     """Parse a proof for a witness of ``count`` entries; return None for a wrong length, scalar or point."""
-    start = 5 * POINT_BYTES
-    end = 5 * POINT_BYTES + _N_PROJECTIONS * _MASK_BITS // 8
-    if len(raw) != end + _SCALAR_BYTES * (4 + count + _N_PROJECTIONS):
+    sums_start = 5 * POINT_BYTES
+    scalars_start = sums_start + _N_PROJECTIONS * _SUM_BYTES
+    n_scalars = 1 + 3 + count + _N_PROJECTIONS  # These are v, the blinding factors and z.
+    if len(raw) != scalars_start + _SCALAR_BYTES * n_scalars:
         return None
 
-    points = aux, nonce, aux_nonce, constant, linear = [
-        raw[at : at + POINT_BYTES] for at in range(0, start, POINT_BYTES)
-    ]
-    sums = [int.from_bytes(raw[at : at + _MASK_BITS // 8], "little") for at in range(start, end, _MASK_BITS // 8)]
-    form, *scalars = (
-        int.from_bytes(raw[at : at + _SCALAR_BYTES], "little") for at in range(end, len(raw), _SCALAR_BYTES)
-    )
+    points = [raw[start : start + POINT_BYTES] for start in range(0, sums_start, POINT_BYTES)]
+    sums = _decode_ints(raw[sums_start:scalars_start], _SUM_BYTES)
+    form, *scalars = _decode_ints(raw[scalars_start:], _SCALAR_BYTES)
     if not all(map(is_commitment, points)) or max(form, *scalars) >= ORDER:
         return None
 
+    aux, nonce, aux_nonce, constant, linear = points
     return _Proof(
         aux=aux,
         nonce=nonce,

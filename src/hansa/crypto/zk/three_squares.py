@@ -48,9 +48,11 @@ def _two_squares(number: int) -> tuple[int, int] | None:
         return None
 
     for base in _BASES:
+        # For a prime p = 4 n + 1, base^n is a square root of -1 if the base is a quadratic non-residue.
         root = pow(base, number // 4, number)
         sign = root**2 % number
         if sign == number - 1:
+            # In Euclid's algorithm on (p, root), the first remainder below sqrt(p) is one of the two integers.
             previous = number
             while root > floor_sqrt:
                 previous, root = root, previous % root
