@@ -8,10 +8,12 @@ WORKERS ?= 2
 PIP := $(BIN)/python -m pip install --quiet --quiet --disable-pip-version-check --no-compile --constraint constraints.txt
 
 .DEFAULT_GOAL := help
-.PHONY: help demo demo-private quick test slow generated protocols check lint types docs packaging smoke bench clean
+.PHONY: help demo demo-private install quick test slow sample mirrored generated protocols check lint types docs packaging smoke bench clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z]+:.*## / { printf "  make %-9s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+
+install: $(VENV)/.hansa-dev $(VENV)/flower/.installed $(VENV)/packaging/.linters ## install what the tests and checks need
 
 demo: $(VENV)/.hansa-base ## train a model with a hub and four hospitals as local processes
 	@$(BIN)/hansa demo
@@ -29,9 +31,19 @@ quick: $(VENV)/.hansa-dev ## run the tests that break most often, in under a min
 test: $(VENV)/.hansa-dev ## run all tests except the slow ones, and the doctests
 	@$(BIN)/python -m pytest -q -n $(WORKERS) --dist worksteal -m "not slow"
 
-slow: $(VENV)/.hansa-dev $(VENV)/flower/.installed ## run the slow tests, and the property tests with many examples
-	@PYTHONPATH=$(abspath $(VENV)/flower) HYPOTHESIS_PROFILE=$${HYPOTHESIS_PROFILE:-many} \
-	  $(BIN)/python -m pytest -q -n $(WORKERS) --dist worksteal -m "slow or hypothesis" tests || [ $$? -eq 5 ]
+SLOW_NEEDS  := $(VENV)/.hansa-dev $(VENV)/flower/.installed
+WITH_FLOWER := PYTHONPATH=$(abspath $(VENV)/flower)
+
+slow: $(SLOW_NEEDS) ## run the slow tests, and the property tests with many examples
+	@$(WITH_FLOWER) HYPOTHESIS_PROFILE=$${HYPOTHESIS_PROFILE:-many} \
+	  $(BIN)/python -m pytest -q -n $(WORKERS) --dist worksteal -m "slow or hypothesis" tests
+
+sample: $(SLOW_NEEDS) ## run the sample of the slow tests that HANSA_TEST_SEED chooses
+	@$(WITH_FLOWER) $(BIN)/python -m pytest -q -n $(WORKERS) --dist worksteal -m slow --sample=chosen --durations=20 tests
+
+# Tests are handed out one at a time, so that they start in the order of their importance.
+mirrored: $(SLOW_NEEDS) ## run the slow tests of the changed files that the sample leaves out
+	@$(WITH_FLOWER) $(BIN)/python -m tests.ci.mirrored -q -n $(WORKERS) --dist load --maxschedchunk 1 -m slow
 
 generated: $(VENV)/.hansa-dev ## run every case of the generated suites, of which test and slow run samples
 	@HANSA_TEST_EXHAUSTIVE=1 $(BIN)/python -m pytest -q -n $(WORKERS) --dist worksteal tests/generated
@@ -39,7 +51,7 @@ generated: $(VENV)/.hansa-dev ## run every case of the generated suites, of whic
 protocols: $(VENV)/.hansa-dev ## run every protocol over a network of processes, and kill each role in mid-run
 	@HANSA_TEST_EXHAUSTIVE=1 $(BIN)/python -m pytest -q -n $(WORKERS) --dist worksteal tests/generated/protocols
 
-check: lint types docs ## style, types, imports, public names and the documentation
+check: types docs lint ## style, types, imports, public names and the documentation
 	@SITE=site $(BIN)/python -m pytest -q -m "not slow" tests/test_architecture.py tests/test_public_names.py tests/docs/test_site.py
 
 lint: $(VENV)/.hansa-dev
@@ -83,7 +95,7 @@ $(VENV)/.hansa-dev: pyproject.toml constraints.txt | $(BIN)/python
 	@touch $@ $(VENV)/.hansa-base
 
 # flwr's version bounds conflict with constraints.txt, so it gets a folder of its own. Its other imports are in the dev set.
-$(VENV)/flower/.installed: Makefile | $(BIN)/python
+$(VENV)/flower/.installed: Makefile | $(VENV)/.hansa-dev
 	@echo "installing Flower into $(VENV)/flower"
 	@$(PIP) --no-deps --upgrade --target $(VENV)/flower flwr==1.42.0 iterators==0.0.2
 	@touch $@

@@ -164,9 +164,9 @@ def test_discloses_only_detects_undeclared_messages_and_updates() -> None:
 
 @pytest.fixture
 def unshrunk() -> Iterator[None]:
-    """Disable Hypothesis's shrinking: any failing schedule is enough here."""
+    """Disable Hypothesis's shrinking, since any failing schedule is enough, and fix the examples, so that one is found."""
     before = settings.get_current_profile_name()
-    settings.register_profile("unshrunk", settings.get_profile(before), phases=[Phase.generate])
+    settings.register_profile("unshrunk", settings.get_profile(before), phases=[Phase.generate], derandomize=True)
     settings.load_profile("unshrunk")
     yield
     settings.load_profile(before)
