@@ -49,6 +49,10 @@ class CommandGroup(TyperGroup):
         return {name: command for name, command in self.commands.items() if not command.hidden}
 
 
+def _take_no_options() -> None:
+    """Declare that a group has no options of its own: Typer reads a group's parameters from its callback."""
+
+
 def build_group(name: str, description: str, sections: Sections) -> typer.Typer:
     """Return the group ``hansa NAME``.
 
@@ -61,6 +65,7 @@ def build_group(name: str, description: str, sections: Sections) -> typer.Typer:
         name=name,
         cls=CommandGroup,
         help=description,
+        callback=_take_no_options,
         no_args_is_help=True,
         add_completion=False,
         rich_markup_mode=None,
