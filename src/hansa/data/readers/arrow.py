@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import numpy as np
 
@@ -15,6 +15,9 @@ from hansa.data.readers.cells.typed import DictionaryCells
 from hansa.data.readers.raw_table import RawTable
 from hansa.data.readers.row_origins import RowOrigins
 from hansa.errors import DataError, MissingExtra
+
+_BYTES_PER_VALUE: Final = {"BOOLEAN": 1, "INT32": 4, "FLOAT": 4, "BYTE_ARRAY": 4}
+"""The size in memory of a value of each physical Parquet type; any other type counts as 8 bytes."""
 
 
 def is_frame(value: object) -> bool:
@@ -46,8 +49,10 @@ def read_parquet(path: Path, drop: Collection[str], only: Sequence[str] = ()) ->
             limits.check_columns(path, len(names))
             skipped = set(drop) | (set(file.schema_arrow.names) - set(names))
             limits.check_decompressed_size(path, _estimate_size(metadata, skipped))
+
             # Decoding a dictionary could repeat one long string in every row.
             strings = [field.name for field in file.schema_arrow if str(field.type) in ("string", "large_string")]
+
         with parquet.ParquetFile(path, metadata=metadata, pre_buffer=False, read_dictionary=strings) as file:
             table = file.read([name for name in names if name not in skipped], use_threads=False)
     except MemoryError:  # Arrow's is also an ArrowException
@@ -66,11 +71,16 @@ def read_parquet(path: Path, drop: Collection[str], only: Sequence[str] = ()) ->
 def _estimate_size(metadata: Any, skipped: Collection[str]) -> int:
     """Estimate a Parquet file's bytes in memory. Its own count is after run-length encoding, so it may be far less."""
     size = 0
-    for group in map(metadata.row_group, range(metadata.num_row_groups)):
+    for group_index in range(metadata.num_row_groups):
+        group = metadata.row_group(group_index)
         for chunk in map(group.column, range(group.num_columns)):
-            if chunk.path_in_schema not in skipped and chunk.path_in_schema.partition(".")[0] not in skipped:
-                width = {"BOOLEAN": 1, "INT32": 4, "FLOAT": 4, "BYTE_ARRAY": 4}.get(chunk.physical_type, 8)
-                size += max(chunk.total_uncompressed_size, width * chunk.num_values)
+            path = chunk.path_in_schema
+            outer_column = path.partition(".")[0]  # differs from the path in a nested column
+            if path in skipped or outer_column in skipped:
+                continue
+
+            decoded_size = _BYTES_PER_VALUE.get(chunk.physical_type, 8) * chunk.num_values
+            size += max(chunk.total_uncompressed_size, decoded_size)
 
     return size
 
@@ -100,7 +110,8 @@ def read_frame(frame: Any, drop: Collection[str], name: str, index_levels: Colle
 
     rows, width = frame.shape
     limits.check_columns(name, width)
-    return _to_table(columns, convert, drop, where=name, origins=RowOrigins.of(f"{name}, row", range(rows)), stem=name)
+    origins = RowOrigins.of(f"{name}, row", range(rows))
+    return _to_table(columns, convert, drop, where=name, origins=origins, stem=name)
 
 
 def _to_arrow(frame: Any, name: str) -> Any:
@@ -118,14 +129,21 @@ def _iter_arrow_columns(table: Any, index_levels: Collection[str] | None) -> Ite
     """Yield each column with its name, but of a stored pandas index only the levels in ``index_levels``."""
     import pyarrow as pa
 
-    levels = () if index_levels is None else (table.schema.pandas_metadata or {}).get("index_columns", ())
+    if index_levels is None:
+        yield from zip(table.column_names, table.columns, strict=True)
+        return
+
+    stored_levels = (table.schema.pandas_metadata or {}).get("index_columns", ())
     for name, column in zip(table.column_names, table.columns, strict=True):
-        if name not in levels or name in (index_levels or ()):
+        if name not in stored_levels or name in index_levels:
             yield name, column
 
-    for level in levels:  # PyArrow stores only the bounds of a RangeIndex
-        if not isinstance(level, str) and level["name"] in (index_levels or ()):
-            yield level["name"], pa.chunked_array([np.arange(level["start"], level["stop"], level["step"])])
+    # PyArrow stores a RangeIndex as its bounds in the metadata, and not as a column.
+    for level in stored_levels:
+        is_range = not isinstance(level, str)
+        if is_range and level["name"] in index_levels:
+            values = np.arange(level["start"], level["stop"], level["step"])
+            yield level["name"], pa.chunked_array([values])
 
 
 def _to_table(
@@ -136,6 +154,7 @@ def _to_table(
     origins: RowOrigins,
     stem: str,
 ) -> RawTable:
+    """Convert each column that is not dropped. ``where`` names the source in errors, and ``stem`` names its party."""
     if not len(origins):
         raise DataError(f"{where} has no rows")
 

@@ -13,7 +13,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from itertools import repeat
+from itertools import chain, repeat
 from operator import contains
 from typing import Final, final
 
@@ -40,6 +40,8 @@ FEW_CATEGORIES: Final = 20
 
 _LEADING_ZERO: Final = re.compile(r"\n0[0-9]{2}")
 _SAMPLE_ROWS: Final = 1000
+_MIN_LONG_CODE: Final = 1e11
+"""The smallest number with twelve digits, from which a spreadsheet shows numbers in scientific notation."""
 
 
 @final
@@ -100,6 +102,7 @@ def read(
     if categories and name not in value_format.parse_dates:
         return _read_categories(source, _index_cells(source), is_declared=True)
 
+    # Most columns hold plain numbers, which need neither a dictionary nor detection.
     column = _read_typed(name, values, value_format) or _read_plain(source)
     if column is not None and not _may_be_grouped(source, column):
         _warn_of_rounded_codes(source, column)
@@ -109,15 +112,17 @@ def read(
     if _are_colliding_codes(source, cells):
         return _read_categories(source, cells, is_declared=True)
 
-    has_many = len(cells.encoded.distinct) > FEW_CATEGORIES and not source.is_screened
+    # The column is numeric if every file has a reading as numbers or dates.
+    distinct = cells.encoded.distinct
+    has_many = len(distinct) > FEW_CATEGORIES and not source.is_screened
     readings = [_read_file(source, texts, file, has_many) for file, texts in enumerate(cells.by_file)]
-    if None not in readings:
-        return _merge_readings(source, cells, list(filter(None, readings)))
+    numeric_readings = [reading for reading in readings if reading is not None]
+    if len(numeric_readings) == len(readings):
+        return _merge_readings(source, cells, numeric_readings)
 
-    _require_categorical(source, cells, readings)
-    if has_many and len(distinct := cells.encoded.distinct) <= min(MAX_CATEGORIES, len(values) // 2):
+    _require_categorical(source, cells, numeric_readings)
+    if has_many and len(distinct) <= min(MAX_CATEGORIES, len(values) // 2):
         _warn_of_unparsed_values(source, distinct)
-
     return _read_categories(source, cells, is_declared=False)
 
 
@@ -134,6 +139,7 @@ class _Source:
 
     @property
     def remedy(self) -> str:
+        """The end of an error message, which names the option that makes the column categorical."""
         return f"; {self.option} treats the column as categorical" if self.option else ""
 
     @property
@@ -142,6 +148,7 @@ class _Source:
         return any(layout.is_screened for layout in self.format.evidence.layouts)
 
     def locate(self, text: str, file: int | None = None) -> str:
+        """Quote a cell with the file and line in which it first occurs, starting the search at ``file`` if given."""
         start = 0 if file is None else split_by_file(self.origins)[file].start
         row = start + int(match_cells(self.values, frozenset([text]))[start:].argmax())
         return f"'{text[:60]}' ({self.origins[row]})"
@@ -150,12 +157,23 @@ class _Source:
 @final
 @dataclass(frozen=True, slots=True)
 class _IndexedCells:
-    """A dictionary-encoded column, with each file's rows and its distinct cells that are not missing."""
+    """A dictionary-encoded column, indexed by file.
+
+    Args:
+        encoded: the whole column.
+        rows: each file's rows.
+        by_file: each file's distinct cells, without the missing ones.
+        codes_by_file: the dictionary codes of those cells.
+    """
 
     encoded: DictionaryCells
     rows: list[slice]
     by_file: list[list[str]]
     codes_by_file: list[list[int]]
+
+    def list_texts(self) -> list[str]:
+        """Return the distinct cells of all files, without the missing ones."""
+        return list(dict.fromkeys(chain.from_iterable(self.by_file)))
 
 
 def _index_cells(source: _Source) -> _IndexedCells:
@@ -163,17 +181,24 @@ def _index_cells(source: _Source) -> _IndexedCells:
     rows = split_by_file(source.origins)
     missing = source.format.missing_markers(source.name)
     distinct = encoded.distinct
-    used = [range(len(distinct))] if len(rows) == 1 else [np.unique(encoded.codes[part]).tolist() for part in rows]
-    codes = [[code for code in part if distinct[code] not in missing] for part in used]
 
-    return _IndexedCells(encoded, rows, [[distinct[code] for code in part] for part in codes], codes)
+    texts_by_file = []
+    codes_by_file = []
+    for file_rows in rows:
+        used_codes = range(len(distinct)) if len(rows) == 1 else np.unique(encoded.codes[file_rows]).tolist()
+        codes = [code for code in used_codes if distinct[code] not in missing]
+        codes_by_file.append(codes)
+        texts_by_file.append([distinct[code] for code in codes])
+
+    return _IndexedCells(encoded=encoded, rows=rows, by_file=texts_by_file, codes_by_file=codes_by_file)
 
 
 def _read_plain(source: _Source) -> Column | None:
     """Read a column of plain numbers without hashing its cells, or return None."""
     value_format = source.format
     values = source.values
-    if value_format != ValueFormat(na_values=value_format.na_values) or isinstance(values, DictionaryCells):
+    is_default_format = value_format == ValueFormat(na_values=value_format.na_values)
+    if not is_default_format or isinstance(values, DictionaryCells):
         return None
 
     floats = _parse_plain_numbers(values, value_format.missing_markers(source.name))
@@ -183,6 +208,7 @@ def _read_plain(source: _Source) -> Column | None:
 
 
 def _mask_missing_codes(source: _Source, floats: Floats, formats: tuple[ColumnFormat, ...] = ()) -> Column:
+    """Build a numeric column in which the user's missing-value codes are NaN. This modifies ``floats``."""
     absent = np.isnan(floats)
     if not any(column_format.dates for column_format in formats):
         for text in source.format.missing_markers(source.name) - MISSING:  # a code such as -9 may be written as -9.0
@@ -203,32 +229,52 @@ def _may_be_grouped(source: _Source, column: Column) -> bool:
     for file, rows in enumerate(split_by_file(source.origins)):
         if not evidence.may_have_decimal_commas(file):
             continue
+
+        # Grouped integers that were misread as decimals are below 1000, and have at most three decimal places.
         numbers = column.numbers[rows][~column.absent[rows]]
-        if len(numbers) and np.abs(numbers).max() < 1000 and (numbers == numbers.round(3)).all():
-            head = source.values[rows.start : min(rows.stop, rows.start + _SAMPLE_ROWS)]
-            if find_period_grouped(head) or ((numbers % 1).any() and not any("." in text[1:] for text in head)):
-                return True
+        fits_grouping = len(numbers) and np.abs(numbers).max() < 1000 and (numbers == numbers.round(3)).all()
+        if not fits_grouping:
+            continue
+
+        head = source.values[rows.start : min(rows.stop, rows.start + _SAMPLE_ROWS)]
+        if find_period_grouped(head):
+            return True
+
+        # If the periods only appear after the sample, the sample cannot rule grouping out.
+        has_fractions = (numbers % 1).any()
+        if has_fractions and not any("." in text[1:] for text in head):
+            return True
 
     return False
 
 
 def _warn_of_rounded_codes(source: _Source, column: Column) -> None:
     """Warn of scientific notation in a column of numbers that all have the same twelve or more digits."""
-    if column.numbers is None or not column.numbers[int(column.absent.argmin())] >= 1e11:
+    if column.numbers is None:
+        return
+
+    first_number = column.numbers[int(column.absent.argmin())]
+    is_long = first_number >= _MIN_LONG_CODE  # false for NaN
+    if not is_long:
         return
 
     numbers = column.numbers[~column.absent]
     has_one_length = np.isfinite(numbers.max()) and len(f"{numbers.min():.0f}") == len(f"{numbers.max():.0f}")
-    if (
-        has_one_length
-        and (numbers % 1e6 == 0).any()
-        and (code := next(filter(spellings.is_rounded_code, source.values), ""))
-    ):
+    if not has_one_length or not (numbers % 1e6 == 0).any():  # rounding leaves at least six trailing zeros
+        return
+
+    code = _find_rounded_code(source.values)
+    if code:
         warnings.warn(
             f"column '{source.name}' holds {source.locate(code)}; if it is a code, a spreadsheet has rounded it, so "
             "export the column again as text",
             stacklevel=2,
         )
+
+
+def _find_rounded_code(texts: Iterable[str]) -> str:
+    """Return the first code that a spreadsheet has rounded to scientific notation, or an empty string."""
+    return next(filter(spellings.is_rounded_code, texts), "")
 
 
 def _are_colliding_codes(source: _Source, cells: _IndexedCells) -> bool:
@@ -243,10 +289,11 @@ def _are_colliding_codes(source: _Source, cells: _IndexedCells) -> bool:
         if spellings.find_numeric_collision(text for text in codes if text.isdigit()):
             return True
 
-        padded = next((text for text in codes if text.isdigit() and text[0] == "0" and len(text) > 3), "")
-        if padded and source.option:
+        padded_codes = (text for text in codes if text.isdigit() and text[0] == "0" and len(text) > 3)
+        example = next(padded_codes, "")
+        if example and source.option:
             warnings.warn(
-                f"column '{source.name}' is read as numbers, but {source.locate(padded)} looks like a code{source.remedy}",
+                f"column '{source.name}' is read as numbers, but {source.locate(example)} looks like a code{source.remedy}",
                 stacklevel=2,
             )
 
@@ -255,43 +302,74 @@ def _are_colliding_codes(source: _Source, cells: _IndexedCells) -> bool:
 
 def _read_file(source: _Source, texts: Sequence[str], file: int, has_many: bool) -> Reading | None:
     """Read one file's distinct cells as numbers or dates; return None if they are categories."""
-    value_format = source.format
-    name = source.name
-    evidence = source.format.evidence
-    placeholders = value_format.placeholders
+    placeholders = source.format.placeholders
     texts = [text for text in texts if text not in placeholders]
-    cells = Cells(name, texts, file, evidence, partial(source.locate, file=file), source.remedy, has_many)
     if not texts:
         return Reading({}, ColumnFormat())
 
-    if name in value_format.parse_dates:
-        days = _parse_all(value_format.parse_date, texts)
-        if len(days) == len(texts):
-            return Reading(days, ColumnFormat(dates=UNAMBIGUOUS))
-        if value_format.date_format and evidence.recorded is None:
-            raise DataError(
-                f"column '{name}': {cells.locate(texts[len(days)])} is not a date in the format "
-                f"{value_format.date_format}; correct it, or change or remove date_format="
-            )
+    cells = Cells(
+        name=source.name,
+        texts=texts,
+        file=file,
+        evidence=source.format.evidence,
+        locate=partial(source.locate, file=file),
+        remedy=source.remedy,
+        has_many=has_many,
+    )
+    if source.name in source.format.parse_dates:
+        return _read_declared_dates(cells, source.format)
+    return _read_numbers(cells, source.format) or _read_undeclared_dates(cells, source.format)
 
-        return detect_dates(cells, is_required=True)
 
-    numbers = _parse_all(value_format.parse_number, texts)
+def _read_declared_dates(cells: Cells, value_format: ValueFormat) -> Reading | None:
+    """Read a column of ``parse_dates`` in the options' format, or else in a detected one."""
+    days = _parse_all(value_format.parse_date, cells.texts)
+    if len(days) == len(cells.texts):
+        return Reading(days, ColumnFormat(dates=UNAMBIGUOUS))
+
+    # New rows need not use the date format of the training data.
+    is_training = cells.evidence.recorded is None
+    if value_format.date_format and is_training:
+        first_invalid = cells.texts[len(days)]
+        raise DataError(
+            f"column '{cells.name}': {cells.locate(first_invalid)} is not a date in the format "
+            f"{value_format.date_format}; correct it, or change or remove date_format="
+        )
+
+    return detect_dates(cells, is_required=True)
+
+
+def _read_numbers(cells: Cells, value_format: ValueFormat) -> Reading | None:
+    """Read cells as numbers in the options' format, or else in a detected one; return None if they are not numbers."""
+    texts = cells.texts
     marks = value_format.decimal_marks
-    if len(numbers) == len(texts) and not (len(marks) > 1 and find_period_grouped(texts)):
-        bare = [text for text in texts if not text.endswith("%")]
-        if 0 < len(bare) < len(texts):
-            raise DataError(
-                f"column '{name}' holds percentages, but {cells.locate(bare[0])} has no % sign; use one format"
-            )
-        return Reading(numbers, ColumnFormat(unit="" if bare else "%"))
+    numbers = _parse_all(value_format.parse_number, texts)
+    are_all_parsed = len(numbers) == len(texts)
 
-    if marks and (reading := detect_numbers(cells, marks)):
-        return reading
-    if len(numbers) == len(texts):
+    is_ambiguous = are_all_parsed and len(marks) > 1 and find_period_grouped(texts)  # 21.500 may mean 21500
+    if are_all_parsed and not is_ambiguous:
+        without_percent = [text for text in texts if not text.endswith("%")]
+        if 0 < len(without_percent) < len(texts):
+            raise DataError(
+                f"column '{cells.name}' holds percentages, but {cells.locate(without_percent[0])} has no % sign; "
+                "use one format"
+            )
+        return Reading(numbers, ColumnFormat(unit="" if without_percent else "%"))
+
+    detected = detect_numbers(cells, marks) if marks else None
+    if detected is None and are_all_parsed:
         return Reading(numbers, ColumnFormat())
-    if value_format.date_format and len(days := _parse_all(value_format.parse_date, texts)) == len(texts):
-        return Reading(days, ColumnFormat(dates=infer_order(value_format.date_format) or UNAMBIGUOUS))
+    return detected
+
+
+def _read_undeclared_dates(cells: Cells, value_format: ValueFormat) -> Reading | None:
+    """Read cells as dates in the options' format, or else in a detected one; return None if they are not dates."""
+    if value_format.date_format:
+        days = _parse_all(value_format.parse_date, cells.texts)
+        if len(days) == len(cells.texts):
+            order = infer_order(value_format.date_format) or UNAMBIGUOUS
+            return Reading(days, ColumnFormat(dates=order))
+
     return detect_dates(cells, is_required=False)
 
 
@@ -306,60 +384,90 @@ def _parse_all(parse: Callable[[str], float], texts: Iterable[str]) -> dict[str,
 
 def _merge_readings(source: _Source, cells: _IndexedCells, readings: Sequence[Reading]) -> Column:
     """Combine the files' readings into one numeric column, after checking that they measure the same."""
-    name = source.name
-    evidence = source.format.evidence
     floats = np.empty(len(source.values))
-    lookup = np.full(len(cells.encoded.distinct), np.nan)
+    value_by_code = np.full(len(cells.encoded.distinct), np.nan)
     for rows, texts, codes, reading in zip(cells.rows, cells.by_file, cells.codes_by_file, readings, strict=True):
-        lookup[codes] = [reading.values.get(text, np.nan) for text in texts]
-        floats[rows] = lookup[cells.encoded.codes[rows]]
+        value_by_code[codes] = [reading.values.get(text, np.nan) for text in texts]
+        floats[rows] = value_by_code[cells.encoded.codes[rows]]
 
-    used = {file: reading for file, reading in enumerate(readings) if reading.values}
-    examples = {bool(reading.format.dates): (next(iter(reading.values)), file) for file, reading in used.items()}
-    if len(examples) > 1:
-        date = source.locate(*examples[True])
-        number = source.locate(*examples[False])
-        raise DataError(f"column '{name}' holds dates such as {date}, but {number} is a number; write it as a date")
-
-    if True in examples and evidence.recorded is not None and name not in source.format.parse_dates:
-        raise DataError(f"column '{name}' holds the date {source.locate(*examples[True])}, but was numeric in training")
-
-    if len({reading.format.unit for reading in used.values()}) > 1:
-        places = {source.origins.files[file].rpartition(",")[0]: reading.format.unit for file, reading in used.items()}
-        require_same_units(name, places)
-
+    _require_same_quantity(source, readings)
     column = _mask_missing_codes(source, floats, tuple(reading.format for reading in readings))
-    unknown = next((text for text in cells.encoded.distinct if text.lower() == "unknown"), "")
-    if unknown and name == evidence.target and unknown not in source.format.missing_markers(name):
-        labels = np.unique(floats[~column.absent])
-        if 0 < len(labels) <= FEW_CATEGORIES and not (labels % 1).any() and not source.is_screened:
-            raise DataError(
-                f"target '{name}' holds {source.locate(unknown)} among numbered classes; set na_values={unknown} if it "
-                "means a missing label, or task=classes if it is a class"
-            )
-
+    _reject_unknown_among_classes(source, cells.encoded.distinct, floats, column.absent)
     return column
 
 
-def _require_categorical(source: _Source, cells: _IndexedCells, readings: Sequence[Reading | None]) -> None:
+def _require_same_quantity(source: _Source, readings: Sequence[Reading]) -> None:
+    """Require that all files hold dates or all hold numbers, as in training, and that they state the same unit."""
+    name = source.name
+    nonempty = {file: reading for file, reading in enumerate(readings) if reading.values}
+    date_files = [file for file, reading in nonempty.items() if reading.format.dates]
+    number_files = [file for file, reading in nonempty.items() if not reading.format.dates]
+
+    def quote_example(files: Sequence[int]) -> str:
+        first_cell = next(iter(readings[files[-1]].values))
+        return source.locate(first_cell, files[-1])
+
+    if date_files and number_files:
+        date = quote_example(date_files)
+        number = quote_example(number_files)
+        raise DataError(f"column '{name}' holds dates such as {date}, but {number} is a number; write it as a date")
+
+    is_inference = source.format.evidence.recorded is not None
+    if date_files and is_inference and name not in source.format.parse_dates:
+        raise DataError(f"column '{name}' holds the date {quote_example(date_files)}, but was numeric in training")
+
+    if len({reading.format.unit for reading in nonempty.values()}) > 1:
+        file_names = [prefix.rpartition(",")[0] for prefix in source.origins.files]
+        require_same_units(name, {file_names[file]: reading.format.unit for file, reading in nonempty.items()})
+
+
+def _reject_unknown_among_classes(
+    source: _Source, texts: Sequence[str], floats: Floats, absent: npt.NDArray[np.bool_]
+) -> None:
+    """Reject the word "unknown" in a target of numbered classes, where it may be a class or a missing label."""
+    name = source.name
+    if name != source.format.evidence.target or source.is_screened:
+        return
+
+    unknown = next((text for text in texts if text.lower() == "unknown"), "")
+    if not unknown or unknown in source.format.missing_markers(name):
+        return
+
+    labels = np.unique(floats[~absent])
+    are_classes = 0 < len(labels) <= FEW_CATEGORIES and not (labels % 1).any()
+    if are_classes:
+        raise DataError(
+            f"target '{name}' holds {source.locate(unknown)} among numbered classes; set na_values={unknown} if it "
+            "means a missing label, or task=classes if it is a class"
+        )
+
+
+def _require_categorical(source: _Source, cells: _IndexedCells, numeric_readings: Sequence[Reading]) -> None:
     """Reject a column that mixes strings with numbers, unless all are truth values."""
     name = source.name
     placeholders = source.format.placeholders
-    texts = list(dict.fromkeys(text for part in cells.by_file for text in part if text not in placeholders))
+    texts = [text for text in cells.list_texts() if text not in placeholders]
     if all(spellings.parse_boolean(text) is not None for text in texts):
         return
 
-    parsed = {text for reading in readings if reading for text in reading.values}
-    is_number = {text: text in parsed or is_numeric_text(text, source.format) for text in texts}
-    numbers, strings = ([text for text in texts if is_number[text] == wanted] for wanted in (True, False))
+    parsed = {text for reading in numeric_readings for text in reading.values}
+    numbers = []
+    strings = []
+    for text in texts:
+        if text in parsed or is_numeric_text(text, source.format):
+            numbers.append(text)
+        else:
+            strings.append(text)
+
+    # The error shows a cell of the rarer kind.
     if len(strings) > len(numbers) > 0:
         raise DataError(f"column '{name}' holds strings, but {source.locate(numbers[0])} is a number{source.remedy}")
 
     if numbers:
-        odd = (strings or numbers)[0]
+        odd_cell = strings[0] if strings else numbers[0]
         raise DataError(
-            f"column '{name}' holds numbers, but {source.locate(odd)} is not numeric: correct it, or set "
-            f"na_values={odd[:60]} if it means a missing value{source.remedy}"
+            f"column '{name}' holds numbers, but {source.locate(odd_cell)} is not numeric: correct it, or set "
+            f"na_values={odd_cell[:60]} if it means a missing value{source.remedy}"
         )
 
 
@@ -377,55 +485,78 @@ def is_numeric_text(text: str, value_format: ValueFormat) -> bool:
     """Return whether a cell is a number without a unit, in the options' format or with any separators."""
     if _parse_all(value_format.parse_number, [text]):
         return True
+
     quantity = split_quantity(text)
-    is_bare = quantity is not None and not quantity.unit and not text.startswith("(")
-    return is_bare and quantity is not None and any(quantity.parse(mark) is not None for mark in DECIMAL_MARKS)
+    if quantity is None or quantity.unit or text.startswith("("):
+        return False
+    return any(quantity.parse(mark) is not None for mark in DECIMAL_MARKS)
 
 
 def _read_categories(source: _Source, cells: _IndexedCells, is_declared: bool) -> Column:
     """Label a column's cells; ``is_declared`` says that it is categorical even where its cells are numbers."""
-    value_format = source.format
-    name = source.name
-    texts = list(dict.fromkeys(text for part in cells.by_file for text in part))
-
-    labels = list[dict[str, str]]()
-    canonical = partial(canonicalize, value_format=value_format)
-    declared = value_format.evidence.declared.get(name)
+    declared = source.format.evidence.declared.get(source.name)
     if declared:
-        match = build_matcher(declared, value_format)
-        blank = BLANKS & value_format.placeholders if name == value_format.evidence.target else frozenset()
-        labels = [{text: match(text) or ("" if text in blank else text) for text in texts}] * len(cells.by_file)
+        labels_by_file = [_match_declared(source, cells.list_texts(), declared)] * len(cells.by_file)
     else:
-        blank = frozenset(() if is_declared else _find_missing_labels(source, texts))
-        rounded = "" if source.is_screened else next(filter(spellings.is_rounded_code, texts), "")
-        if rounded:
-            raise DataError(
-                f"column '{name}' holds {source.locate(rounded)}, a code that a spreadsheet has rounded to scientific "
-                "notation; export the column again as text"
-            )
+        labels_by_file = _infer_labels(source, cells, is_declared)
 
-        for part in cells.by_file:
-            if source.is_screened:
-                labels.append({text: canonical(text) if is_declared else text for text in part})
-            elif is_declared:
-                labels.append(spellings.label_cells(part, canonical))
-            else:
-                labels.append(spellings.merge_stray_spellings([t for t in part if t not in blank], NUMERIC_MISSING))
+    # The empty label has the code 0, and stands for every missing cell.
+    code_by_label = {"": 0}
+    for labels in labels_by_file:
+        for label in labels.values():
+            code_by_label.setdefault(label, len(code_by_label))
 
-        aligned = spellings.align_vocabularies([dict.fromkeys(part.values()) for part in labels])
-        labels = [{text: aligned[label] for text, label in part.items()} for part in labels]
-
-    dictionary = {
-        label: code for code, label in enumerate(dict.fromkeys(["", *(v for part in labels for v in part.values())]))
-    }
     codes = np.empty(len(source.values), np.int32)
-    lookup = np.zeros(len(cells.encoded.distinct), np.int32)
-    for rows, part, part_codes, part_labels in zip(cells.rows, cells.by_file, cells.codes_by_file, labels, strict=True):
-        lookup[part_codes] = [dictionary[part_labels.get(text, "")] for text in part]
-        codes[rows] = lookup[cells.encoded.codes[rows]]
+    recode = np.zeros(len(cells.encoded.distinct), np.int32)
+    for rows, texts, old_codes, labels in zip(
+        cells.rows, cells.by_file, cells.codes_by_file, labels_by_file, strict=True
+    ):
+        recode[old_codes] = [code_by_label[labels.get(text, "")] for text in texts]
+        codes[rows] = recode[cells.encoded.codes[rows]]
 
-    order = tuple(labels[0].get(text, text) for text in cells.encoded.order)
-    return Column(name, codes == 0, None, DictionaryCells.of(list(dictionary), codes, order))
+    order = tuple(labels_by_file[0].get(text, text) for text in cells.encoded.order)
+    return Column(source.name, absent=codes == 0, strings=DictionaryCells.of(list(code_by_label), codes, order))
+
+
+def _match_declared(source: _Source, texts: Sequence[str], declared: Sequence[str]) -> dict[str, str]:
+    """Map cells to declared categories. An unmatched cell keeps its text, unless it is a blank in the target."""
+    match = build_matcher(declared, source.format)
+    is_target = source.name == source.format.evidence.target
+    blanks = BLANKS & source.format.placeholders if is_target else frozenset()
+
+    labels = {}
+    for text in texts:
+        fallback = "" if text in blanks else text
+        labels[text] = match(text) or fallback
+    return labels
+
+
+def _infer_labels(source: _Source, cells: _IndexedCells, is_declared: bool) -> list[dict[str, str]]:
+    """Map each file's cells to categories that no codebook lists, with one spelling across the files."""
+    all_texts = cells.list_texts()
+    missing_labels = set() if is_declared else _find_missing_labels(source, all_texts)
+    rounded = "" if source.is_screened else _find_rounded_code(all_texts)
+    if rounded:
+        raise DataError(
+            f"column '{source.name}' holds {source.locate(rounded)}, a code that a spreadsheet has rounded to scientific "
+            "notation; export the column again as text"
+        )
+
+    to_canonical = partial(canonicalize, value_format=source.format)
+    labels_by_file = []
+    for texts in cells.by_file:
+        if source.is_screened:  # under DP, a cell's label must not depend on the file's other cells
+            labels = {text: to_canonical(text) if is_declared else text for text in texts}
+        elif is_declared:
+            labels = spellings.label_cells(texts, to_canonical)
+        else:
+            present = [text for text in texts if text not in missing_labels]
+            labels = spellings.merge_stray_spellings(present, NUMERIC_MISSING)
+        labels_by_file.append(labels)
+
+    vocabularies = [dict.fromkeys(labels.values()) for labels in labels_by_file]
+    aligned = spellings.align_vocabularies(vocabularies)
+    return [{text: aligned[label] for text, label in labels.items()} for labels in labels_by_file]
 
 
 def _find_missing_labels(source: _Source, texts: Collection[str]) -> set[str]:
@@ -434,8 +565,10 @@ def _find_missing_labels(source: _Source, texts: Collection[str]) -> set[str]:
     if source.name != source.format.evidence.target or not placeholders:
         return set()
 
+    # Beside classes such as + and **, the placeholders - and * are classes too.
     others = [text for text in texts if text not in placeholders]
-    missing = set() if any("+" in text or "*" in text for text in others) else set(placeholders & BLANKS)
+    has_symbol_classes = any("+" in text or "*" in text for text in others)
+    missing = set() if has_symbol_classes else set(placeholders & BLANKS)
     if all(spellings.parse_boolean(text) is not None for text in others):
         missing |= {text for text in placeholders if text.lower() in ("none", "missing")}
 
@@ -463,8 +596,11 @@ def build_matcher(categories: Sequence[str], value_format: ValueFormat) -> Calla
 
 def _read_typed(name: str, values: Sequence[str], value_format: ValueFormat) -> Column | None:
     """Read typed numbers or dates without their text; return None if the options need the text."""
-    custom = value_format.missing_markers(name) - MISSING
-    if isinstance(values, DateCells) and not any(text[:4].isdigit() and "-" in text for text in custom):
+    custom_markers = value_format.missing_markers(name) - MISSING
+    if isinstance(values, DateCells):
+        has_date_marker = any(text[:4].isdigit() and "-" in text for text in custom_markers)
+        if has_date_marker:  # such as 9999-12-31, which is matched as text
+            return None
         days = values.to_days()
         return Column(name, np.isnan(days), days, formats=(ColumnFormat(dates=UNAMBIGUOUS),))
 
@@ -473,21 +609,25 @@ def _read_typed(name: str, values: Sequence[str], value_format: ValueFormat) -> 
 
     numbers = values.to_float64()
     absent = values.absent
+
+    # Numbers from a text file were parsed with the default separators and missing values, which the options may change.
     if values.is_text and not value_format.keep_default_na and absent.any():
         return None
     if values.is_text and (value_format.decimal != "." or value_format.thousands == "."):
         return None
 
-    for text in custom:
-        with suppress(ValueError):
-            absent |= numbers == value_format.parse_number(text)
+    if custom_markers:
+        for text in custom_markers:
+            with suppress(ValueError):
+                absent |= numbers == value_format.parse_number(text)
+        numbers = np.where(absent, np.nan, numbers)
 
-    return Column(name, absent, np.where(absent, np.nan, numbers) if custom else numbers)
+    return Column(name, absent, numbers)
 
 
 def _parse_plain_numbers(values: Sequence[str], missing: frozenset[str]) -> Floats | None:
     """Parse all values with ``float``, or return None. This is the fast path for the common case."""
-    if any(map(contains, values, repeat("_"))):
+    if any(map(contains, values, repeat("_"))):  # float() would read 1_000 as a number
         return None
 
     try:
@@ -533,9 +673,15 @@ def sort_categories(values: Iterable[str], last: str = "") -> tuple[str, ...]:
     >>> sort_categories(["10", "missing", "9", "9"], "missing"), sort_categories(["b", "a", "10"])
     (('9', '10', 'missing'), ('10', 'a', 'b'))
     """
+
+    def numeric_key(text: str) -> tuple[bool, float, str]:
+        if text == last:
+            return True, 0.0, text
+        return False, float(text), text
+
     distinct = set(values)
     try:
-        return tuple(sorted(distinct, key=lambda text: (text == last, 0.0 if text == last else float(text), text)))
+        return tuple(sorted(distinct, key=numeric_key))
     except ValueError:
         return tuple(sorted(distinct))
 

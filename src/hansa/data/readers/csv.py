@@ -1,4 +1,9 @@
-"""A CSV reader for real-world exports: detects compression, encoding and delimiter, and handles unnamed columns."""
+"""A CSV reader for real-world exports: it detects compression, encoding and delimiter, and handles unnamed columns.
+
+The *reference parser* in this module decodes a whole file and splits it with :mod:`csv`. A large file is first offered
+to the streaming reader in :mod:`hansa.data.readers.tokenizing.large_csv`, which raises ``IrregularCsv`` for anything
+that it might read differently. The reference parser then reads the file from the start.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +16,7 @@ from contextlib import closing, suppress
 from dataclasses import dataclass, replace
 from itertools import chain, islice
 from pathlib import Path
-from typing import Final, final
+from typing import Final, NamedTuple, final
 from unicodedata import normalize
 
 import numpy as np
@@ -44,6 +49,7 @@ _HEAD_LINES: Final = 1200
 """The number of lines from which a large file's layout and header are read."""
 _MIN_LARGE_BYTES: Final = 1 << 20
 """Below this size, the reference parser is faster than importing PyArrow."""
+_TAR_MAGIC_POSITION: Final = slice(257, 262)
 
 
 @final
@@ -86,8 +92,11 @@ def read_csv(path: Path, layout: CsvDialect, *, wanted: Collection[str] = ()) ->
 
 def _infer_encoding(raw: bytes, layout: CsvDialect) -> tuple[CsvDialect, str]:
     """Return the dialect with the encoding that the bytes suggest, and that encoding; empty if none is needed."""
-    inferred = "" if layout.encoding or raw.startswith(tuple(bom for bom, _ in _BOMS)) else detect_encoding(raw)
-    return replace(layout, encoding=layout.encoding or inferred), inferred
+    if layout.encoding or _find_bom_codec(raw):
+        return layout, ""
+
+    inferred = detect_encoding(raw)
+    return replace(layout, encoding=inferred), inferred
 
 
 def _parse_text(
@@ -100,10 +109,14 @@ def _parse_text(
     )
     try:
         rows = iter_rows(islice(_iter_lines(text), skipped, None), delimiter, skipped)
-        return _transpose_rows(rows, layout.header, path, FileLayout(delimiter, inferred, skipped)), delimiter
+        table = _transpose_rows(rows, layout.header, path, FileLayout(delimiter, inferred, skipped))
     except csv.Error as error:
-        hint = "; close its quote, or raise the environment variable HANSA_MAX_FIELD_LENGTH" * ("limit" in str(error))
-        raise DataError(f"{path} cannot be read as CSV: {error}{hint}") from error
+        message = f"{path} cannot be read as CSV: {error}"
+        if "limit" in str(error):
+            message += "; close its quote, or raise the environment variable HANSA_MAX_FIELD_LENGTH"
+        raise DataError(message) from error
+
+    return table, delimiter
 
 
 def _read_large(path: Path, layout: CsvDialect, wanted: Collection[str] = ()) -> RawTable:
@@ -118,17 +131,24 @@ def _read_large(path: Path, layout: CsvDialect, wanted: Collection[str] = ()) ->
         text = _decode(raw, path, layout.encoding)
         head, delimiter = _parse_text(text, path, layout, inferred, wanted)
         skipped = int(head.origins.number[0]) - 1
-        width = len(next(iter_rows(islice(_iter_lines(text), skipped, None), delimiter, 0))[1])
+        body_lines = islice(_iter_lines(text), skipped, None)
+        _, first_row = next(iter_rows(body_lines, delimiter, 0))
     except (DataError, csv.Error, StopIteration):
         raise IrregularCsv from None
 
-    if width < len(head.columns):
+    if len(first_row) < len(head.columns):
         raise IrregularCsv
 
-    columns, lines = read_body(CsvBody(path, _choose_codec(raw, layout.encoding), delimiter, skipped, width))
-    if not np.array_equal(lines[: len(head.origins)], head.origins.number) or len(find_blank_rows(columns)):
+    codec = _choose_codec(raw, layout.encoding)
+    body = CsvBody(path=path, encoding=codec, delimiter=delimiter, skipped=skipped, width=len(first_row))
+    columns, lines = read_body(body)
+
+    finds_same_rows = np.array_equal(lines[: len(head.origins)], head.origins.number)
+    if not finds_same_rows or len(find_blank_rows(columns)):
         raise IrregularCsv
-    if any(any(cells) for cells in columns[len(head.columns) :]):  # values after a trailing delimiter
+
+    unnamed_columns = columns[len(head.columns) :]  # these follow a trailing delimiter, and must be empty
+    if any(any(cells) for cells in unnamed_columns):
         raise IrregularCsv
 
     for cells, head_cells in zip(columns, head.columns.values(), strict=False):
@@ -142,14 +162,15 @@ def _read_large(path: Path, layout: CsvDialect, wanted: Collection[str] = ()) ->
 def _read_head(path: Path, lines: int) -> bytes:
     """Return a large file's first lines, ending outside quotes if possible."""
     head = bytearray()
-    found = 0
+    lines_read = 0
     with closing(iter_line_chunks(path)) as chunks:
         for chunk in chunks:
             head += chunk
-            found += chunk.count(b"\n")
-            if found > lines and len(head) >= _MIN_LARGE_BYTES:
-                size = len(head) - len(head.split(b"\n", lines)[-1])
-                return bytes(head[: find_block_end(head, size)])
+            lines_read += chunk.count(b"\n")
+            if lines_read > lines and len(head) >= _MIN_LARGE_BYTES:
+                remainder = head.split(b"\n", lines)[-1]
+                end = find_block_end(head, len(head) - len(remainder))
+                return bytes(head[:end])
 
     raise IrregularCsv
 
@@ -163,52 +184,83 @@ def _iter_lines(text: str) -> Iterator[str]:
     """Yield lines with their terminators, which may be LF, CRLF or CR."""
     start = 0
     while start < len(text):
-        end = text.find("\n", start + _CHARS_PER_CHUNK) + 1 or len(text)
+        newline = text.find("\n", start + _CHARS_PER_CHUNK)
+        end = len(text) if newline < 0 else newline + 1
         yield from io.StringIO(text[start:end], newline="")
         start = end
+
+
+class _RaggedRow(NamedTuple):
+    """A row whose number of fields differs from the header's. ``used_fields`` does not count trailing blank ones."""
+
+    line: int
+    fields: int
+    used_fields: int
 
 
 def _transpose_rows(
     rows: Iterator[tuple[int, list[str]]], header: Sequence[str], path: Path, layout: FileLayout
 ) -> RawTable:
-    """Transpose rows into a table. The first row is the header unless ``header`` is given."""
+    """Transpose (line number, fields) pairs into a table. The first row is the header unless ``header`` is given."""
     names = list(header)
-    lookahead = list(islice(rows, 1 if header else 2))
-    if not names and lookahead:
-        names = [name.strip() for name in lookahead.pop(0)[1]]
-        if lookahead and 1 < len(names) == len(lookahead[0][1]) - 1 and lookahead[0][1][-1].strip():
-            names.insert(0, "")  # R writes row names without a header for them
+    if not names:
+        _, header_fields = next(rows, (0, []))
+        names = [name.strip() for name in header_fields]
 
-    if not lookahead:
+    first_row = next(rows, None)
+    if first_row is None:
         raise DataError(f"{path} has no rows")
 
-    limits.check_columns(path, len(names))
-    columns = [StringColumn() for _ in names]
-    line_numbers = array("I")
+    # R writes row names as a first column without a header.
+    _, first_fields = first_row
+    has_extra_field = len(first_fields) == len(names) + 1 and first_fields[-1].strip()
+    if not header and len(names) > 1 and has_extra_field:
+        names.insert(0, "")
 
-    ragged = list[tuple[int, int, int]]()
-    rows = chain(lookahead, rows)
-    size = max(_FIELDS_PER_CHUNK // len(names), 64)
-    while chunk := list(islice(rows, size)):
+    limits.check_columns(path, len(names))
+    columns, line_numbers, ragged = _collect_columns(chain([first_row], rows), len(names))
+    names = _validate_header(names, columns, ragged, path)
+
+    origins = RowOrigins.of(f"{path.name}, line", line_numbers)
+    table = RawTable(dict(zip(names, columns, strict=False)), origins, (_stem(path),), (layout,))
+    return _drop_ragged_rows(table, ragged, path)
+
+
+def _collect_columns(
+    rows: Iterator[tuple[int, list[str]]], width: int
+) -> tuple[list[StringColumn], Sequence[int], list[_RaggedRow]]:
+    """Return the columns, each row's line number, and the ragged rows, which are padded or cut to ``width``."""
+    columns = [StringColumn() for _ in range(width)]
+    line_numbers = array("I")
+    ragged: list[_RaggedRow] = []
+
+    rows_per_chunk = max(_FIELDS_PER_CHUNK // width, 64)
+    while chunk := list(islice(rows, rows_per_chunk)):
         lines, records = zip(*chunk, strict=True)
         line_numbers.extend(lines)
-        if set(map(len, records)) != {len(names)}:
-            ragged += [(line, len(row), _count_used_fields(row)) for line, row in chunk if len(row) != len(names)]
-            records = tuple([*row, *[""] * (len(names) - len(row))] for row in records)
+        if set(map(len, records)) != {width}:
+            ragged += [_RaggedRow(line, len(row), _count_used_fields(row)) for line, row in chunk if len(row) != width]
+            records = tuple(row + [""] * (width - len(row)) for row in records)
+
         for column, cells in zip(columns, zip(*records, strict=False), strict=False):
             column.extend(map(str.strip, cells))
 
-    names = _validate_header(names, columns, ragged, path)
-    origins = RowOrigins.of(f"{path.name}, line", line_numbers)
-    table = RawTable(dict(zip(names, columns, strict=False)), origins, (_stem(path),), (layout,))
-    invalid = {line: width for line, width, used in ragged if width < len(names) or used > len(names)}
-    if invalid:  # they may be notes or comments
-        table = drop_extra_rows(table, invalid)
+    return columns, line_numbers, ragged
 
-    line = min(invalid.keys() - set(table.layouts[0].skipped_lines), default=0)
-    if line:
+
+def _drop_ragged_rows(table: RawTable, ragged: Sequence[_RaggedRow], path: Path) -> RawTable:
+    """Drop the rows of the wrong width that are notes or comments, and raise an error for any other."""
+    width = len(table.columns)
+    fields_by_line = {row.line: row.fields for row in ragged if row.fields < width or row.used_fields > width}
+    if not fields_by_line:
+        return table
+
+    table = drop_extra_rows(table, fields_by_line)
+    invalid_lines = fields_by_line.keys() - set(table.layouts[0].skipped_lines)
+    if invalid_lines:
+        line = min(invalid_lines)
         raise DataError(
-            f"{path}, line {line}: {invalid[line]} fields, but the table has {len(names)} columns; correct the line, "
+            f"{path}, line {line}: {fields_by_line[line]} fields, but the table has {width} columns; correct the line, "
             "or set delimiter= or skiprows="
         )
 
@@ -221,38 +273,41 @@ def _count_used_fields(row: Sequence[str]) -> int:
 
 
 def _validate_header(
-    names: list[str], columns: Sequence[Sequence[str]], ragged: Sequence[tuple[int, int, int]], path: Path
+    names: list[str], columns: Sequence[Sequence[str]], ragged: Sequence[_RaggedRow], path: Path
 ) -> list[str]:
-    """Validate the header, and return the column names without trailing blank columns.
-
-    Args:
-        names, columns: the file's header and columns.
-        ragged: (line, field count, field count without trailing blanks) for each row of unexpected width.
-        path: the file.
-    """
+    """Validate the header, and return the column names without trailing blank columns."""
     while len(names) > 1 and not names[-1] and not any(columns[len(names) - 1]):
-        if any(used >= len(names) for _, _, used in ragged):
+        if any(row.used_fields >= len(names) for row in ragged):
             break
         names.pop()
 
-    first_index: dict[str, int] = {}
+    earlier_names: set[str] = set()
     for index, name in enumerate(names):
-        if first_index.setdefault(name, index) < index:
+        if name in earlier_names:
             raise DataError(f"{path} has two columns named '{name}'; name the columns with header=a,b,...")
-        if not name and index:
+        if not name and index > 0:  # an unnamed first column is an exported index
             raise DataError(
-                f"{path}: column {index + 1} has values but no name; name it, or skip the lines above the header with skiprows="
+                f"{path}: column {index + 1} has values but no name; name it, or skip the lines above the header "
+                "with skiprows="
             )
-
+        earlier_names.add(name)
     return names
 
 
 def _choose_codec(raw: bytes, encoding: str) -> str:
-    return encoding or next((codec for bom, codec in _BOMS if raw.startswith(bom)), "utf-8")
+    return encoding or _find_bom_codec(raw) or "utf-8"
+
+
+def _find_bom_codec(raw: bytes) -> str:
+    """Return the codec that the byte-order mark names, or an empty string if there is no mark."""
+    for bom, codec in _BOMS:
+        if raw.startswith(bom):
+            return codec
+    return ""
 
 
 def _decode(raw: bytes, path: Path, encoding: str) -> str:
-    if raw[257:262] == b"ustar":
+    if raw[_TAR_MAGIC_POSITION] == b"ustar":
         raise DataError(f"{path} is a tar archive; extract it and load its files")
 
     codec_name = _choose_codec(raw, encoding)

@@ -53,31 +53,41 @@ def get_party_recipe(recipe: Mapping[str, Any], party: str) -> Mapping[str, Any]
     Raises:
         DataError: the party is unknown, or none is given although standardization is per party.
     """
-    scales = recipe.get("parties", {})
-    if party in scales:
-        fills = dict(zip(recipe["features"], scales[party]["fill"], strict=True))
-        options = recipe.get("reading", {})
-        declared = recipe.get("declared_fills", ())
-        codes = {
-            # A party's fill is a feature value, to which the codebook's scale has been applied.
-            name: {**code, "fill": fills[name] * code.get("deviation", 1.0) + code.get("mean", 0.0)}
-            if "fill" in code and name in fills and name not in declared
-            else code
-            for name, code in options.get("codebook", {}).items()
-        }
-        shared = {key: value for key, value in recipe.items() if key not in ("parties", "features")}
-        moments = {key: scales[party][key] for key in ("mean", "deviation")}
-
-        return {**shared, **moments, "reading": {**options, "codebook": codes}}
+    statistics = recipe.get("parties", {})
+    if party in statistics:
+        return _apply_party_statistics(recipe, statistics[party])
 
     if party:
-        hint = nearest(party, scales) if scales else "all parties share one preprocessing, so omit the party"
+        hint = nearest(party, statistics) if statistics else "all parties share one preprocessing, so omit the party"
         raise DataError(f"the run has no standardization statistics for party {party!r}; {hint}")
 
-    if scales:
-        names = f"{', '.join([*scales][:5])}{' and others' if len(scales) > 5 else ''}"
+    if statistics:
+        names = ", ".join(list(statistics)[:5])
+        if len(statistics) > 5:
+            names += " and others"
         raise DataError(f"the run used standardize=party, so name the party that these rows belong to: {names}")
+
     return recipe
+
+
+def _apply_party_statistics(recipe: Mapping[str, Any], statistics: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a recipe with one party's means, standard deviations and fill values in place of the per-party entries."""
+    fills = dict(zip(recipe["features"], statistics["fill"], strict=True))
+    options = recipe.get("reading", {})
+    declared_fills = recipe.get("declared_fills", ())
+
+    codebook = dict(options.get("codebook", {}))
+    for name, code in codebook.items():
+        if "fill" in code and name in fills and name not in declared_fills:
+            # A party's fill is a feature value, to which the codebook's scale has been applied. This undoes the scale.
+            fill = fills[name] * code.get("deviation", 1.0) + code.get("mean", 0.0)
+            codebook[name] = {**code, "fill": fill}
+
+    party_recipe = {key: value for key, value in recipe.items() if key not in ("parties", "features")}
+    party_recipe["mean"] = statistics["mean"]
+    party_recipe["deviation"] = statistics["deviation"]
+    party_recipe["reading"] = {**options, "codebook": codebook}
+    return party_recipe
 
 
 def read(
@@ -93,20 +103,22 @@ def read(
     Raises:
         DataError: the table is unreadable, lacks a column, or holds a value that the recipe cannot encode.
     """
-    name = source.name if isinstance(source, Path) else "the data frame"
     options = recall_formats(parse_options(recipe), recipe)
+
     is_file = isinstance(source, Path) and source.is_file()
-    if isinstance(source, Path) and not is_file:
-        if not str(source).startswith("sql:"):
-            raise DataError(f"the file {source} does not exist")
-        location, _, query = str(source).removeprefix("sql:").partition("?")
-        name = "the query"
-        table = read_query(location, dict(parse_qsl(query)), replace(options, drop=()))
-    elif is_file:
+    if is_file:
+        name = source.name
         layout = _parse_section(CsvDialect, recipe.get("layout", {}))
         table = read_new_rows(source, options, {**recipe.get("formats", {}), "csv": {"layout": layout}})
-    else:
+    elif not isinstance(source, Path):
+        name = "the data frame"
         table = read_frame(source, (), name)
+    elif str(source).startswith("sql:"):
+        name = "the query"
+        location, _, query = str(source).removeprefix("sql:").partition("?")
+        table = read_query(location, dict(parse_qsl(query)), replace(options, drop=()))
+    else:
+        raise DataError(f"the file {source} does not exist")
 
     if not is_file or detect_scheme(source, "csv") != "csv":
         # Typed columns do not use the number format of the training CSV.
@@ -117,7 +129,9 @@ def read(
     if "mean" in recipe:
         x = (x - np.array(recipe["mean"])) / np.array(recipe["deviation"])
 
-    return table, x if float64 else x.astype(np.float32), rows
+    if not float64:
+        x = x.astype(np.float32)
+    return table, x, rows
 
 
 def parse_options(recipe: Mapping[str, Any]) -> TableOptions:

@@ -77,7 +77,8 @@ def get_memory_limit() -> int:
 def get_max_decompressed_bytes(file_size: int, *, is_text: bool) -> int:
     """Return the maximum decompressed size of a file."""
     by_ratio = max(_MIN_DECOMPRESSED_BYTES, MAX_COMPRESSION_RATIO * file_size)
-    by_memory = max(get_memory_limit() // (4 if is_text else 2), 2 * file_size)
+    memory_divisor = 4 if is_text else 2
+    by_memory = max(get_memory_limit() // memory_divisor, 2 * file_size)
     return get_limit("HANSA_MAX_DECOMPRESSED_BYTES", min(by_ratio, by_memory))
 
 
@@ -108,20 +109,21 @@ def check_one_hot_size(rows: int, widths: Mapping[str, int], itemsize: int) -> N
         return
 
     size = rows * features * itemsize
-    limit = get_max_columns()
-    if features > limit:
-        excess = f"{limit:,} features"
+    max_features = get_max_columns()
+    if features > max_features:
+        exceeded_limit = f"{max_features:,} features"
         variable = "HANSA_MAX_COLUMNS"
-    elif size > (limit := get_limit("HANSA_MAX_FEATURE_BYTES", get_memory_limit() // 2)):
-        excess = _format_bytes(limit)
-        variable = "HANSA_MAX_FEATURE_BYTES"
     else:
-        return
+        variable = "HANSA_MAX_FEATURE_BYTES"
+        max_bytes = get_limit(variable, get_memory_limit() // 2)
+        if size <= max_bytes:
+            return
+        exceeded_limit = _format_bytes(max_bytes)
 
     widest = max(widths, key=widths.__getitem__)
     raise DataError(
         f"one-hot encoding gives {rows:,} rows of {features:,} features ({_format_bytes(size)}), more than the limit of "
-        f"{excess}; use categories=ordinal, exclude the widest column with drop={widest}, or raise the environment "
+        f"{exceeded_limit}; use categories=ordinal, exclude the widest column with drop={widest}, or raise the environment "
         f"variable {variable}"
     )
 

@@ -45,16 +45,13 @@ def load(source: str, options: Mapping[str, Any], features_path: Path) -> Datase
     pattern, _, query = rest.partition("?")
     merged_options = {**dict(parse_qsl(query)), **options}
     paths = [Path(path) for path in sorted(glob.glob(pattern))]
-    if (
-        scheme != "parquet"
-        or not paths
-        or not merged_options.get("target")
-        or not merged_options.keys() <= {"target", "party", "drop"}
-    ):
+    has_supported_options = merged_options.get("target") and merged_options.keys() <= {"target", "party", "drop"}
+    if scheme != "parquet" or not paths or not has_supported_options:
         return None
 
     drop = merged_options.get("drop", ())
-    drop = [name.strip() for name in (drop.split(",") if isinstance(drop, str) else drop)]
+    if isinstance(drop, str):
+        drop = drop.split(",")
 
     return _stream_features(
         source=f"parquet:{pattern}",
@@ -62,7 +59,7 @@ def load(source: str, options: Mapping[str, Any], features_path: Path) -> Datase
         features_path=features_path,
         target=merged_options["target"],
         party=merged_options.get("party", ""),
-        drop=drop,
+        drop=[name.strip() for name in drop],
     )
 
 
@@ -81,43 +78,17 @@ def _stream_features(
             if file.schema_arrow.names != schema.names:
                 raise DataError(f"{path} and {paths[0]} have different columns")
 
-        if not {name for name in (target, party, *drop) if name} <= set(schema.names):
+        named_columns = {name for name in (target, party, *drop) if name}
+        if not named_columns <= set(schema.names):
             return None  # the in-memory reader reports the error and suggests a column
 
-        features = [
-            field_name
-            for field_name in schema.names
-            if field_name not in (target, party, *drop) and not INDEX_COLUMN.fullmatch(field_name)
-        ]
-        for name in features:
-            kind = schema.field(name).type
-            if not (types.is_integer(kind) or types.is_floating(kind)):
-                return None
-
-        if not features:
+        features = [name for name in schema.names if name not in named_columns and not INDEX_COLUMN.fullmatch(name)]
+        feature_types = (schema.field(name).type for name in features)
+        if not features or not all(types.is_integer(kind) or types.is_floating(kind) for kind in feature_types):
             return None
 
         skeleton = _build_skeleton(source, paths, features[0], target, party)
-        step = max(1, _BATCH_BYTES // (4 * max(1, len(features))))
-        start = 0
-        with features_path.open("wb") as copy:
-            write_npy_header(copy, np.dtype(np.float32), (sum(file.metadata.num_rows for file in files), len(features)))
-            for path, file in zip(paths, files, strict=True):
-                for batch in file.iter_batches(step, columns=features, use_threads=False):
-                    rows = np.empty((batch.num_rows, len(features)), np.float32)
-                    with np.errstate(over="ignore"):  # float32 overflow becomes inf, which is rejected below
-                        for column, name in enumerate(features):
-                            rows[:, column] = batch.column(name).to_numpy(zero_copy_only=False)
-
-                    if not np.isfinite(rows).all():
-                        row, column = np.argwhere(~np.isfinite(rows))[0]
-                        raise DataError(
-                            f"{path}: column '{features[column]}' has a missing or non-finite float32 value in row {start + row} of the table"
-                        )
-
-                    copy.write(rows.data)
-                    start += batch.num_rows
-
+        _copy_features(paths, files, features, features_path)
         x = np.load(features_path, mmap_mode="r", allow_pickle=False)
     except (ArrowException, OSError) as error:
         raise DataError(
@@ -129,8 +100,39 @@ def _stream_features(
     return replace(skeleton, x=np.asarray(x), features=tuple(features), codes=codes, recipe=recipe)
 
 
+def _copy_features(paths: Sequence[Path], files: Sequence[Any], features: list[str], features_path: Path) -> None:
+    """Write the feature columns of the open Parquet ``files`` to one float32 ``.npy`` file, a batch at a time."""
+    dtype = np.dtype(np.float32)
+    total_rows = sum(file.metadata.num_rows for file in files)
+    batch_size = max(1, _BATCH_BYTES // (dtype.itemsize * len(features)))
+
+    rows_written = 0
+    with features_path.open("wb") as output:
+        write_npy_header(output, dtype, (total_rows, len(features)))
+        for path, file in zip(paths, files, strict=True):
+            for batch in file.iter_batches(batch_size, columns=features, use_threads=False):
+                rows = np.empty((batch.num_rows, len(features)), dtype)
+                with np.errstate(over="ignore"):  # float32 overflow becomes inf, which is rejected below
+                    for column, name in enumerate(features):
+                        rows[:, column] = batch.column(name).to_numpy(zero_copy_only=False)
+
+                if not np.isfinite(rows).all():
+                    row, column = np.argwhere(~np.isfinite(rows))[0]
+                    raise DataError(
+                        f"{path}: column '{features[column]}' has a missing or non-finite float32 value in row "
+                        f"{rows_written + row} of the table"
+                    )
+
+                output.write(rows.data)
+                rows_written += batch.num_rows
+
+
 def _build_skeleton(source: str, paths: Sequence[Path], feature: str, target: str, party: str) -> Dataset:
     """Build the dataset with one all-zero placeholder feature, to encode targets and parties as a full read would."""
-    tables = [read_parquet(path, (), list(dict.fromkeys(filter(None, (target, party))))) for path in paths]
+    needed_columns = [target]
+    if party and party != target:
+        needed_columns.append(party)
+
+    tables = [read_parquet(path, drop=(), only=needed_columns) for path in paths]
     tables = [replace(table, columns={**table.columns, feature: ["0"] * len(table.origins)}) for table in tables]
     return build(concatenate_tables(tables), TableOptions(target, party), source)

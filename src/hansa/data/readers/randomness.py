@@ -15,27 +15,32 @@ from typing import Any, Final
 
 import numpy as np
 
-_MIN_REREADS = 32
 _REREADS = 256
+"""The number of examples that are read again if no generator advanced during the first read."""
 _REREAD_SECONDS = 2.0
-"""Without a sign of randomness, this many examples are read again; fewer, down to the minimum, if reading is slow."""
+_MIN_REREADS = 32
+"""If reading takes longer than ``_REREAD_SECONDS``, it stops after this many examples instead."""
 _REREADS_AFTER_DRAW: Final = 5000
 """The number after a generator advanced. It misses a transform of probability p with probability (1 - p)^5000."""
 _MAX_OBJECTS: Final = 2000
+"""The number of objects that are searched for generators."""
+_MAX_ITEMS_PER_CONTAINER: Final = 32
 
 
 @contextmanager
 def preserve_generators() -> Iterator[None]:
     """Restore the global generators of Python, NumPy and PyTorch, so that inspecting data changes no later draw."""
     torch = sys.modules.get("torch")
-    states = random.getstate(), np.random.get_state(), torch and torch.get_rng_state()  # noqa: NPY002
+    python_state = random.getstate()
+    numpy_state = np.random.get_state()  # noqa: NPY002
+    torch_state = None if torch is None else torch.get_rng_state()
     try:
         yield
     finally:
-        random.setstate(states[0])
-        np.random.set_state(states[1])  # noqa: NPY002
+        random.setstate(python_state)
+        np.random.set_state(numpy_state)  # noqa: NPY002
         if torch is not None:
-            torch.set_rng_state(states[2])
+            torch.set_rng_state(torch_state)
 
 
 def hash_sample(value: Any) -> bytes:
@@ -46,20 +51,30 @@ def hash_sample(value: Any) -> bytes:
     if isinstance(value, list | tuple):
         return sha256(b"".join(map(hash_sample, value))).digest()
 
-    if callable(getattr(value, "detach", None)) and hasattr(value, "dtype"):
+    is_tensor = callable(getattr(value, "detach", None)) and hasattr(value, "dtype")
+    if is_tensor:
         value = value.detach().cpu()
-        value = value.float() if "bfloat" in str(value.dtype) else value
+        if "bfloat" in str(value.dtype):  # NumPy has no such type
+            value = value.float()
 
-    array = np.asarray(value) if hasattr(value, "__array__") or hasattr(value, "__array_interface__") else None
-    if array is None or array.dtype.kind == "O":
-        return sha256(repr(value if isinstance(value, str | bytes | int | float) else type(value)).encode()).digest()
-    return sha256(repr(array.shape).encode() + array.tobytes()).digest()
+    if hasattr(value, "__array__") or hasattr(value, "__array_interface__"):
+        array = np.asarray(value)
+        if array.dtype.kind != "O":
+            return sha256(repr(array.shape).encode() + array.tobytes()).digest()
+
+    # The repr of another object may hold its address, which differs between reads, so only its type counts.
+    if not isinstance(value, str | bytes | int | float):
+        value = type(value)
+    return sha256(repr(value).encode()).digest()
 
 
 def hash_generators(root: object) -> bytes:
     """Return a digest of the states of the global generators, and of those that ``root`` refers to."""
     torch = sys.modules.get("torch")
-    states: list[Any] = [random.getstate(), np.random.get_state(), torch and torch.get_rng_state()]  # noqa: NPY002
+    torch_state = None if torch is None else torch.get_rng_state()
+    states: list[Any] = [repr(random.getstate()), np.random.get_state(), torch_state]  # noqa: NPY002
+
+    # This is a breadth-first search: the queue grows while the loop runs over it.
     queue = [root]
     seen = {id(root)}
     for value in islice(queue, _MAX_OBJECTS):
@@ -74,14 +89,15 @@ def hash_generators(root: object) -> bytes:
             seen.update(map(id, children))
             queue += children
 
-    return hash_sample([repr(states[0]), *states[1:]])
+    return hash_sample(states)
 
 
 def _list_children(value: Any) -> list[Any]:
     if isinstance(value, ModuleType | type):
         return []
     if isinstance(value, dict | list | tuple):
-        return list(islice(value.values() if isinstance(value, dict) else value, 32))
+        items = value.values() if isinstance(value, dict) else value
+        return list(islice(items, _MAX_ITEMS_PER_CONTAINER))
     if isinstance(value, partial):
         return [value.func, *value.args, *value.keywords.values()]
     return list(getattr(value, "__dict__", {}).values())

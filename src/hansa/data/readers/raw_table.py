@@ -75,13 +75,12 @@ def concatenate_tables(tables: Sequence[RawTable]) -> RawTable:
 
     common_columns = set(first.columns).intersection(*(table.columns for table in tables))
     for table in tables[1:]:
-        difference = sorted(
-            name for name in set(first.columns) ^ set(table.columns) if not INDEX_COLUMN.fullmatch(name)
-        )
+        unshared = set(first.columns) ^ set(table.columns)
+        difference = sorted(name for name in unshared if not INDEX_COLUMN.fullmatch(name))
         if difference and not skips_features():  # a query needs only its own columns
-            raise DataError(
-                f"{table.origins[0].split(',')[0]} and {first.origins[0].split(',')[0]} differ in columns: {', '.join(difference)}"
-            )
+            file_name = table.origins[0].split(",")[0]
+            first_file_name = first.origins[0].split(",")[0]
+            raise DataError(f"{file_name} and {first_file_name} differ in columns: {', '.join(difference)}")
 
     columns = {
         name: concatenate_cells([table.columns[name] for table in tables])
@@ -90,4 +89,5 @@ def concatenate_tables(tables: Sequence[RawTable]) -> RawTable:
     }
     origins = RowOrigins.concatenate([table.origins for table in tables])
     files = tuple(file for table in tables for file in table.files)
-    return RawTable(columns, origins, files, tuple(layout for table in tables for layout in table.layouts))
+    layouts = tuple(layout for table in tables for layout in table.layouts)
+    return RawTable(columns, origins, files, layouts)

@@ -40,10 +40,14 @@ class RowOrigins:
     @staticmethod
     def concatenate(parts: Sequence[RowOrigins]) -> RowOrigins:
         """Concatenate the locations of several tables."""
-        starts = np.cumsum([0, *(len(part.files) for part in parts)]).astype(_INDEX_DTYPE)
-        file = [part.file + start for part, start in zip(parts, starts, strict=False)]
-        number = np.concatenate([part.number for part in parts])
-        return RowOrigins(tuple(name for part in parts for name in part.files), np.concatenate(file), number)
+        files: list[str] = []
+        file_indices = []
+        for part in parts:
+            file_indices.append(part.file + _INDEX_DTYPE(len(files)))
+            files += part.files
+
+        numbers = np.concatenate([part.number for part in parts])
+        return RowOrigins(tuple(files), np.concatenate(file_indices), numbers)
 
     def __len__(self) -> int:
         return len(self.number)

@@ -14,9 +14,9 @@ from typing import Any, Final, final
 
 import numpy as np
 
-_FILES: Final = {"digits": ("digits.csv.gz", (1797, 65)), "iris": ("iris.csv", (150, 5))}
-"""Each dataset's file name and expected array shape."""
-_IRIS: Final = ("sepal length (cm)", "sepal width (cm)", "petal length (cm)", "petal width (cm)")
+_DIGITS_SHAPE: Final = (1797, 65)
+_IRIS_SHAPE: Final = (150, 5)
+_IRIS_FEATURES: Final = ("sepal length (cm)", "sepal width (cm)", "petal length (cm)", "petal width (cm)")
 
 
 @final
@@ -33,23 +33,41 @@ class ToyDataset:
 def read(name: str) -> ToyDataset | None:
     """Read a toy dataset as scikit-learn would, or return None if scikit-learn itself is needed."""
     if name == "digits":
-        folder = Path(__file__).parent.parent / "bundled"
-    elif name in _FILES and (library := find_spec("sklearn")) and library.submodule_search_locations:
-        folder = Path(library.submodule_search_locations[0], "datasets", "data")
-    else:
-        return None
+        return _read_digits()
+    if name == "iris":
+        return _read_iris()
+    return None
 
-    file_name, shape = _FILES[name]
-    path = folder / file_name
+
+def _read_digits() -> ToyDataset | None:
+    path = Path(__file__).parent.parent / "bundled" / "digits.csv.gz"
     if not path.is_file():
         return None
 
-    with gzip.open(path, "rt", encoding="ascii") if path.suffix == ".gz" else path.open(encoding="ascii") as file:
-        classes = [str(digit) for digit in range(10)] if name == "digits" else file.readline().strip().split(",")[2:]
+    with gzip.open(path, "rt", encoding="ascii") as file:
         rows = np.loadtxt(file, delimiter=",")
-
-    if rows.shape != shape:
+    if rows.shape != _DIGITS_SHAPE:
         return None
 
-    features = _IRIS if name == "iris" else [f"pixel_{row}_{column}" for row in range(8) for column in range(8)]
+    features = [f"pixel_{row}_{column}" for row in range(8) for column in range(8)]
+    classes = [str(digit) for digit in range(10)]
     return ToyDataset(rows[:, :-1], rows[:, -1].astype(np.int64), features, classes)
+
+
+def _read_iris() -> ToyDataset | None:
+    """Read the file in scikit-learn's installation, if it is there and has the expected shape."""
+    library = find_spec("sklearn")
+    if library is None or not library.submodule_search_locations:
+        return None
+
+    path = Path(library.submodule_search_locations[0], "datasets", "data", "iris.csv")
+    if not path.is_file():
+        return None
+
+    with path.open(encoding="ascii") as file:
+        classes = file.readline().strip().split(",")[2:]  # after the numbers of rows and features
+        rows = np.loadtxt(file, delimiter=",")
+    if rows.shape != _IRIS_SHAPE:
+        return None
+
+    return ToyDataset(rows[:, :-1], rows[:, -1].astype(np.int64), _IRIS_FEATURES, classes)

@@ -17,7 +17,7 @@ class StringColumn(Sequence[str]):
     >>> column = StringColumn()
     >>> column.extend(["ada", "bob"])
     >>> column.extend(["eve"])
-    >>> len(column), column[2], [*column]
+    >>> len(column), column[2], list(column)
     (3, 'eve', ['ada', 'bob', 'eve'])
     """
 

@@ -1,15 +1,18 @@
 """Conversion of a table to a dataset: its features, target, ids, weights and parties.
 
-:mod:`hansa.data.readers.column_types` parses the cells, and :mod:`hansa.data.readers.encoding` encodes the features.
+:func:`build` parses the cells with :mod:`hansa.data.readers.column_types`, selects the rows that the ``missing`` option
+allows, and encodes them with :mod:`hansa.data.readers.encoding`. A table that cannot be trained on, for example because
+it has no target, may still answer analytics queries. It becomes a dataset without features, whose ``raw.error`` is
+raised if a plan needs them.
+
 ``Dataset.mappings`` records each categorical encoding, and ``Dataset.codes`` records everything that could give equal
 feature values different meanings at two parties.
 """
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import compress, islice
 from typing import Any
@@ -19,29 +22,25 @@ import numpy.typing as npt
 
 from hansa.core.examples import Examples
 from hansa.core.table import Table
-from hansa.data.codebook import Code
 from hansa.data.dataset import Dataset, arrays
 from hansa.data.raw import RawData, keep_float64_targets, skips_features
 from hansa.data.readers import column_types
-from hansa.data.readers.cells.typed import DateCells, DictionaryCells, match_cells, to_string_array
+from hansa.data.readers.cells.typed import DateCells, match_cells, to_string_array
 from hansa.data.readers.column_types import Column
-from hansa.data.readers.detection.categories import find_typo
 from hansa.data.readers.encoding.columns import (
     EncodedColumn,
-    check_categories,
     encode_column,
-    index_categories,
     parse_column,
 )
 from hansa.data.readers.encoding.fitted_steps import describe_fitted_steps, find_mixing_option
 from hansa.data.readers.encoding.matrix import build_matrix, require_finite
 from hansa.data.readers.encoding.missing_values import select_rows
-from hansa.data.readers.encoding.outcomes import combine_outcome, parse_outcome_columns
+from hansa.data.readers.encoding.outcomes import combine_outcome, parse_outcome_column
 from hansa.data.readers.encoding.provenance import Provenance, Rows
 from hansa.data.readers.encoding.recipe import build_recipe
 from hansa.data.readers.encoding.source_table import SourceTable
+from hansa.data.readers.encoding.target import encode_target
 from hansa.data.readers.raw_table import INDEX_COLUMN, RawTable
-from hansa.data.readers.row_origins import RowOrigins
 from hansa.data.readers.table_evidence import attach_evidence, record_detection
 from hansa.data.readers.table_options import TableOptions
 from hansa.data.readers.typed_table import build_typed_table, parse_formatted
@@ -49,7 +48,6 @@ from hansa.data.train_test_split import get_split_column
 from hansa.errors import DataError, join_names, nearest
 
 Array = npt.NDArray[Any]
-MAX_INFERRED_CLASSES = 20
 _IDS_PER_CHUNK = 1 << 16
 """The number of ids materialized as Python strings at a time."""
 
@@ -71,20 +69,37 @@ def build(table: RawTable, options: TableOptions, name: str, held_out: int = 0) 
         if skips_features():
             return _build_table_only(table, options, name, held_out, f"{name} was read for a query")
 
-        keeps_gaps = options.missing == "keep" and options.target and not options.ids
-        if keeps_gaps and (gaps := parse_column(options.target, table, options).absent).any():
-            error = f"{name}: the target '{options.target}' is missing in {table.origins[int(gaps.argmax())]}"
-            return _build_table_only(table, options, name, held_out, f"{error}; to train, choose missing=drop")
-
-        if not (options.target or options.ids):
-            error = f"{name} needs target=, the column to predict, or ids= if another party holds the labels"
-            return _build_table_only(table, options, name, held_out, f"{error}; columns: {join_names(table.columns)}")
+        error = _explain_unusable_target(table, options, name)
+        if error:
+            return _build_table_only(table, options, name, held_out, error)
 
         dataset = _build_dataset(table, options, name, held_out)
         options.spelling.evidence.release_table()
         return dataset
-    except DataError as error:
-        raise error if str(error).startswith(name) else DataError(f"{name}: {error}") from None
+    except DataError as failure:
+        if str(failure).startswith(name):
+            raise failure from None
+        raise DataError(f"{name}: {failure}") from None
+
+
+def _explain_unusable_target(table: RawTable, options: TableOptions, name: str) -> str:
+    """Return why the target rules out training although a query could read the table, or an empty string."""
+    if options.ids:
+        return ""
+
+    if not options.target:
+        return (
+            f"{name} needs target=, the column to predict, or ids= if another party holds the labels; "
+            f"columns: {join_names(table.columns)}"
+        )
+
+    if options.missing == "keep":
+        absent = parse_column(options.target, table, options).absent
+        if absent.any():
+            location = table.origins[int(absent.argmax())]
+            return f"{name}: the target '{options.target}' is missing in {location}; to train, choose missing=drop"
+
+    return ""
 
 
 def _build_with_ids(table: RawTable, options: TableOptions, name: str) -> Dataset:
@@ -94,28 +109,34 @@ def _build_with_ids(table: RawTable, options: TableOptions, name: str) -> Datase
     ``raw.error``, and raised only by a plan that needs these features.
     """
     all_rows = np.arange(len(table.origins))
-    has_named_columns = False
+    are_options_valid = False
     try:
         _check_options(table, options, name)
-        has_named_columns = True
-        dataset = _build_dataset(table, options, name, 0)
+        are_options_valid = True
+        dataset = _build_dataset(table, options, name, held_out=0)
     except DataError as error:
-        reason = str(error) if str(error).startswith(name) else f"{name}: {error}"
-        if has_named_columns:
-            dataset = _build_table_only(table, options, name, 0, reason)
-        else:  # a misspelled drop= must not expose the column to a query
+        reason = str(error)
+        if not reason.startswith(name):
+            reason = f"{name}: {reason}"
+
+        if are_options_valid:
+            dataset = _build_table_only(table, options, name, held_out=0, error=reason)
+        else:
+            # A misspelled drop= must not expose the column to a query, so this dataset has no columns at all.
             empty = np.zeros((len(all_rows), 0), np.float32)
             dataset = Dataset(empty, empty, name=name, raw=RawData(table=Table({}, len(empty)), error=reason))
 
-        if len(dataset) < len(all_rows):
+        if len(dataset) < len(all_rows):  # rows were dropped, so the ids below would not line up
             raise
-
         dataset = replace(dataset, ids=_read_ids(table, options, all_rows))
 
     options.spelling.evidence.release_table()
+
+    # The dataset's own ids serve the source table too, unless rows were dropped.
+    all_ids = None if dataset.raw.kept is None else _read_ids(table, options, all_rows)
     columns = {column: cells for column, cells in table.columns.items() if column not in options.ids}
-    ids = None if dataset.raw.kept is None else _read_ids(table, options, all_rows)
-    return replace(dataset, raw=replace(dataset.raw, source=SourceTable(replace(table, columns=columns), options, ids)))
+    source = SourceTable(replace(table, columns=columns), options, all_ids)
+    return replace(dataset, raw=replace(dataset.raw, source=source))
 
 
 def _declare_typed_dates(table: RawTable, options: TableOptions) -> TableOptions:
@@ -126,7 +147,8 @@ def _declare_typed_dates(table: RawTable, options: TableOptions) -> TableOptions
         for name, cells in table.columns.items()
         if isinstance(cells, DateCells) and name not in skipped and not options.is_categorical(name)
     ]
-    return replace(options, spelling=replace(options.spelling, parse_dates=(*options.spelling.parse_dates, *dates)))
+    value_format = replace(options.spelling, parse_dates=(*options.spelling.parse_dates, *dates))
+    return replace(options, spelling=value_format)
 
 
 def list_feature_columns(table: RawTable, options: TableOptions) -> list[str]:
@@ -145,9 +167,9 @@ def list_feature_columns(table: RawTable, options: TableOptions) -> list[str]:
 def _build_table_only(table: RawTable, options: TableOptions, name: str, held_out: int, error: str) -> Dataset:
     """Build a dataset without features, which only a query can read; ``error`` is raised for any other use."""
     provenance = Provenance.of(table, options, held_out)
-    size = len(table.origins) - held_out
-    rows = np.flatnonzero(~provenance.owner_missing[:size])
-    if len(rows) < size and options.missing != "drop":
+    num_train_rows = len(table.origins) - held_out
+    rows = np.flatnonzero(~provenance.owner_missing[:num_train_rows])
+    if len(rows) < num_train_rows and options.missing != "drop":
         row = int(provenance.owner_missing.argmax())
         raise DataError(f"column '{options.party}' names no party in {table.origins[row]}; add one or remove the row")
 
@@ -161,94 +183,201 @@ def _build_table_only(table: RawTable, options: TableOptions, name: str, held_ou
 
 
 def _get_party_column(table: RawTable, options: TableOptions, provenance: Provenance) -> str:
+    """Return the name of the column that tells the parties apart: ``file`` if each file is one, or empty if none."""
+    if options.party:
+        return options.party
+
     owners = provenance.owner[~provenance.is_test]  # the test file does not count as a party
-    return options.party or ("file" if len(set(table.files)) > 1 and (owners != owners[0]).any() else "")
+    has_several_files = len(set(table.files)) > 1 and (owners != owners[0]).any()
+    return "file" if has_several_files else ""
 
 
 def _encode_float64(blocks: Sequence[EncodedColumn], size: int) -> tuple[Array, Array | None]:
     """Return the unrounded features of the first ``size`` rows, and those of the test rows after them."""
     x = build_matrix(blocks, np.float64)
-    return x[:size], x[size:] if size < len(x) else None
+    test_x = x[size:] if size < len(x) else None
+    return x[:size], test_x
+
+
+@dataclass(frozen=True, slots=True)
+class _ParsedColumns:
+    """A table's parsed columns by role, with all their rows. A role that the options do not assign is None.
+
+    Args:
+        features: the columns that become features.
+        target: the target, or a placeholder without values if there is none.
+        split: the column of ``split_by``.
+        weight: the sample weights.
+        outcome: the ``event`` or ``exposure`` column.
+    """
+
+    features: list[Column]
+    target: Column
+    split: Column | None
+    weight: Column | None
+    outcome: Column | None
+
+    @property
+    def non_features(self) -> list[Column]:
+        """The target, and the columns that have another role."""
+        columns = (self.target, self.split, self.weight, self.outcome)
+        return [column for column in columns if column is not None]
+
+    @property
+    def reusable(self) -> dict[str, Column]:
+        """The columns by name that were parsed as a query would parse them, so that the typed table can share them."""
+        columns = (*self.features, self.target, self.weight)
+        return {column.name: column for column in columns if column is not None}
+
+
+@dataclass(frozen=True, slots=True)
+class _EncodedRows:
+    """The selected rows of a table as arrays. The rows of the predefined test set come last.
+
+    Args:
+        rows: their indices in the table.
+        provenance: their origins and parties.
+        columns: the parsed feature columns.
+        blocks: the encoding of each feature column.
+        x, y, weights: the features, targets and sample weights.
+        classes: the names of the classes; empty for regression.
+    """
+
+    rows: Rows
+    provenance: Provenance
+    columns: list[Column]
+    blocks: list[EncodedColumn]
+    x: Array
+    y: Array | None
+    weights: Array | None
+    classes: tuple[str, ...]
+
+    @property
+    def train(self) -> slice:
+        """The rows before the test set. Unlike a mask, a slice does not copy ``x``."""
+        return slice(np.count_nonzero(~self.provenance.is_test))
 
 
 def _build_dataset(table: RawTable, options: TableOptions, name: str, held_out: int) -> Dataset:
-    split_column = get_split_column(options.split_by)
-    inputs = list_feature_columns(table, options)
-    parsed = [parse_column(column, table, options) for column in inputs]
-    no_target = Column("", np.zeros(len(table.origins), bool))
-    target = parse_column(options.target, table, options) if options.target else no_target
+    """Build a dataset with features, and record how they were made."""
+    parsed = _parse_columns(table, options)
     provenance = Provenance.of(table, options, held_out)
-    split_columns = [_read_split_column(split_column, table, options)] if split_column else []
-    weight = [parse_column(options.weight, table, options)] if options.weight else []
-    if weight and weight[0].numbers is None:
+    encoded = _encode_rows(parsed, provenance, options)
+    party = _get_party_column(table, options, encoded.provenance)
+    dataset = _build_training_set(table, options, name, encoded, party=party, split=parsed.split)
+
+    # Some plans need more than the float32 arrays: the typed table, or features and targets that are not rounded.
+    typed_table = build_typed_table(table, options, parsed.reusable)
+    num_train_rows = len(table.origins) - held_out
+    if held_out:
+        typed_table = typed_table.take(np.arange(num_train_rows))
+
+    has_dropped_rows = len(dataset) != num_train_rows
+    has_inputs = bool(parsed.features or options.ids)
+    raw = RawData(
+        float64=partial(_encode_float64, encoded.blocks, len(dataset)) if encoded.blocks else None,
+        table=typed_table,
+        kept=encoded.rows[encoded.train] if has_dropped_rows else None,
+        owners=provenance.owners if party and has_dropped_rows else None,
+        error="" if has_inputs else f"{name}: no feature columns left after target, party and drop",
+    )
+    if encoded.y is not None:
+        is_test = encoded.provenance.is_test
+        test_y = encoded.y[is_test] if is_test.any() else None
+        raw = replace(raw, targets=keep_float64_targets(encoded.y[encoded.train], test_y, dataset.y))
+
+    recipe = build_recipe(encoded.columns, encoded.blocks, options) | record_detection(table, parsed.reusable)
+    return replace(
+        dataset,
+        raw=raw,
+        mappings={block.column: block.categories for block in encoded.blocks if block.categories},
+        codes={block.column: block.code for block in encoded.blocks},
+        recipe=recipe,
+        mixed_by=dataset.mixed_by or _find_first_mixing_option(encoded.columns, options),
+        test=_select_test_set(encoded),
+        party=party,
+        options=(*dataset.options, "event") if options.event else dataset.options,
+        **describe_fitted_steps(encoded.columns, encoded.blocks, options, bool(encoded.classes), party),
+    )
+
+
+def _parse_columns(table: RawTable, options: TableOptions) -> _ParsedColumns:
+    split_name = get_split_column(options.split_by)
+    features = [parse_column(column, table, options) for column in list_feature_columns(table, options)]
+    if options.target:
+        target = parse_column(options.target, table, options)
+    else:
+        target = Column(name="", absent=np.zeros(len(table.origins), bool))
+
+    split = _read_split_column(split_name, table, options) if split_name else None
+    weight = parse_column(options.weight, table, options) if options.weight else None
+    if weight is not None and weight.numbers is None:
         raise DataError(f"column '{options.weight}' for weight holds strings; weights must be non-negative numbers")
 
-    outcome = parse_outcome_columns(table, options)
-    rows = select_rows(parsed, [target, *split_columns, *weight, *outcome], provenance, options)
-    unselected = {column.name: column for column in (*parsed, target, *weight)}
-    all_rows = provenance
-    parsed = [column.select(rows) for column in parsed]
-    target = target.select(rows)
+    outcome = parse_outcome_column(table, options)
+    return _ParsedColumns(features=features, target=target, split=split, weight=weight, outcome=outcome)
+
+
+def _encode_rows(parsed: _ParsedColumns, provenance: Provenance, options: TableOptions) -> _EncodedRows:
+    """Select the rows that the ``missing`` option allows, and encode their features, targets and weights."""
+    rows = select_rows(parsed.features, parsed.non_features, provenance, options)
+    columns = [column.select(rows) for column in parsed.features]
+    target = parsed.target.select(rows)
     provenance = provenance.select(rows)
-    blocks = [encode_column(column, provenance, options) for column in parsed]
+
+    blocks = [encode_column(column, provenance, options) for column in columns]
     x = build_matrix(blocks, np.float32) if blocks else np.zeros((len(rows), 0), np.float32)
-    features = [feature for block in blocks for feature in block.features]
     require_finite(
         x, blocks, provenance.origins, allow_nan=options.missing == "keep", standardized=options.standardize != "none"
     )
-    weights = _values(weight[0].select(rows)) if weight else None
-    if outcome:
-        target, weights = combine_outcome(target, outcome[0].select(rows), weights, options)
 
-    y, classes = _encode_target(target, provenance.origins, options) if options.target else (None, ())
-    party = _get_party_column(table, options, provenance)
-    columns = {party: provenance.owners} if party else {}
-    columns |= {column.name: _values(column.select(rows)) for column in split_columns}
+    weights = None if parsed.weight is None else _to_array(parsed.weight.select(rows))
+    if parsed.outcome is not None:
+        target, weights = combine_outcome(target, parsed.outcome.select(rows), weights, options)
 
-    # a slice does not copy x
-    train = slice(np.count_nonzero(~provenance.is_test))
-    is_test = provenance.is_test
-    dataset = arrays(
-        x[train],
-        None if y is None else y[train],
-        ids=_read_ids(table, options, rows[train]) if options.ids else None,
-        features=features,
-        classes=classes,
-        columns={key: values[train] for key, values in columns.items()},
-        weights=None if weights is None else weights[train],
+    y = None
+    classes: tuple[str, ...] = ()
+    if options.target:
+        y, classes = encode_target(target, provenance.origins, options)
+
+    return _EncodedRows(
+        rows=rows, provenance=provenance, columns=columns, blocks=blocks, x=x, y=y, weights=weights, classes=classes
+    )
+
+
+def _build_training_set(
+    table: RawTable, options: TableOptions, name: str, encoded: _EncodedRows, *, party: str, split: Column | None
+) -> Dataset:
+    """Build a dataset from the rows before the test set, with the columns that partitioning and splitting need."""
+    train = encoded.train
+    auxiliary_columns = {}
+    if party:
+        auxiliary_columns[party] = encoded.provenance.owners[train]
+    if split is not None:
+        auxiliary_columns[split.name] = _to_array(split.select(encoded.rows))[train]
+
+    return arrays(
+        encoded.x[train],
+        None if encoded.y is None else encoded.y[train],
+        ids=_read_ids(table, options, encoded.rows[train]) if options.ids else None,
+        features=[feature for block in encoded.blocks for feature in block.features],
+        classes=encoded.classes,
+        columns=auxiliary_columns,
+        weights=None if encoded.weights is None else encoded.weights[train],
         standardize=options.standardize,
         split_by=options.split_by,
         missing="keep" if options.missing == "keep" else "refuse",
         name=name,
     )
-    mappings = {block.column: block.categories for block in blocks if block.categories}
-    size = len(table.origins) - held_out
-    typed = build_typed_table(table, options, unselected)
-    kept = None if len(dataset) == size else rows[train]
-    float64 = partial(_encode_float64, blocks, len(dataset)) if blocks else None
-    error = "" if inputs or options.ids else f"{name}: no feature columns left after target, party and drop"
 
-    return replace(
-        dataset,
-        raw=RawData(
-            float64=float64,
-            table=typed.take(np.arange(size)) if held_out else typed,
-            kept=kept,
-            owners=all_rows.owners if party and kept is not None else None,
-            error=error,
-            targets=None
-            if y is None
-            else keep_float64_targets(y[train], y[is_test] if is_test.any() else None, dataset.y),
-        ),
-        mappings=mappings,
-        codes={block.column: block.code for block in blocks},
-        recipe=build_recipe(parsed, blocks, options) | record_detection(table, unselected),
-        mixed_by=dataset.mixed_by or next(filter(None, (find_mixing_option(column, options) for column in parsed)), ""),
-        test=_select_test_set(x, y, weights, is_test) if is_test.any() else None,
-        party=party,
-        options=dataset.options + (("event",) if options.event else ()),
-        **describe_fitted_steps(parsed, blocks, options, bool(classes), party),
-    )
+
+def _find_first_mixing_option(columns: Sequence[Column], options: TableOptions) -> str:
+    """Return the first option that makes a row's features depend on other rows, or an empty string."""
+    for column in columns:
+        option = find_mixing_option(column, options)
+        if option:
+            return option
+    return ""
 
 
 def _read_ids(table: RawTable, options: TableOptions, rows: Rows) -> Array:
@@ -267,28 +396,40 @@ def _read_ids(table: RawTable, options: TableOptions, rows: Rows) -> Array:
 
     # NumPy's fixed-width strings would take four bytes per character.
     ids = np.empty((len(rows), len(options.ids)), np.dtypes.StringDType())
-    for index, strings in enumerate(table.columns[name] for name in options.ids):
-        selected = compress(strings, np.bincount(rows, minlength=len(strings)).astype(bool))
+    for index, name in enumerate(options.ids):
+        strings = table.columns[name]
+        is_selected = np.bincount(rows, minlength=len(strings)).astype(bool)
+        selected = compress(strings, is_selected)
         for start in range(0, len(rows), _IDS_PER_CHUNK):
             ids[start : start + _IDS_PER_CHUNK, index] = list(islice(selected, _IDS_PER_CHUNK))
 
     return ids[:, 0] if len(options.ids) == 1 else ids
 
 
-def _select_test_set(x: Array, y: Array | None, weights: Array | None, is_test: npt.NDArray[np.bool_]) -> Examples:
-    if y is None:
+def _select_test_set(encoded: _EncodedRows) -> Examples | None:
+    """Return the predefined test set, or None if the table has none."""
+    is_test = encoded.provenance.is_test
+    if not is_test.any():
+        return None
+    if encoded.y is None:
         raise DataError("a table without a target cannot have a predefined test set; remove test=")
-    targets = y[is_test].astype(np.float32) if y.dtype.kind == "f" else y[is_test]
-    return Examples(x[is_test], targets, weights=None if weights is None else weights[is_test])
+
+    targets = encoded.y[is_test]
+    if targets.dtype.kind == "f":
+        targets = targets.astype(np.float32)
+    weights = None if encoded.weights is None else encoded.weights[is_test]
+    return Examples(encoded.x[is_test], targets, weights=weights)
 
 
 def _check_options(table: RawTable, options: TableOptions, name: str, *, keys_only: bool = False) -> None:
     """Check the options' values and columns; with ``keys_only``, only the columns that a prediction needs too."""
     for option, column in options.named_columns:
-        if column not in table.columns and (not keys_only or option in ("ids", "target", "party")):
+        is_required = not keys_only or option in ("ids", "target", "party")
+        if is_required and column not in table.columns:
             hint = nearest(column, table.columns)
             listing = "" if hint.startswith("known") else f" (columns: {join_names(table.columns)})"
             raise DataError(f"{name} has no column '{column}' for {option}: {hint}{listing}")
+
     for option, value, allowed in (
         ("missing", options.missing, ("refuse", "drop", "mean", "keep")),
         ("categories", options.categories, ("onehot", "ordinal")),
@@ -300,88 +441,15 @@ def _check_options(table: RawTable, options: TableOptions, name: str, *, keys_on
 
 def _read_split_column(name: str, table: RawTable, options: TableOptions) -> Column:
     """Parse the ``split_by`` column: times as numbers, and groups and train/test flags as strings."""
-    values = table.columns[name]
+    cells = table.columns[name]
     value_format = options.spelling
-    temporal = options.split_by.startswith("time")
+    is_time = options.split_by.startswith("time")
     markers = value_format.missing_markers(name)
-    if temporal and name not in value_format.parse_dates and not column_types.are_numbers(values, markers):
+    if is_time and name not in value_format.parse_dates and not column_types.are_numbers(cells, markers):
         value_format = replace(value_format, parse_dates=(*value_format.parse_dates, name))
 
-    return column_types.read(name, values, table.origins, value_format, not temporal, "")
+    return column_types.read(name, cells, table.origins, value_format, categories=not is_time, categorical_option="")
 
 
-def _values(column: Column) -> Array:
+def _to_array(column: Column) -> Array:
     return to_string_array(column.strings) if column.numbers is None else column.numbers
-
-
-def _encode_target(column: Column, origins: RowOrigins, options: TableOptions) -> tuple[Array, tuple[str, ...]]:
-    """Encode the target as class indices with class names, or as numbers with no names."""
-    numbers = column.numbers
-    name = options.target
-    if numbers is None:
-        if options.threshold is not None or options.task == "real":
-            raise DataError(f"target '{name}' holds strings, but threshold= and task=real need numbers")
-
-        agreed_classes = options.codebook.get(name, Code()).categories
-        if agreed_classes:
-            classes = check_categories(column.strings, agreed_classes, name, origins, options.spelling)
-        else:
-            classes = column_types.sort_categories(DictionaryCells.encode(column.strings).distinct)
-
-        if (
-            not agreed_classes
-            and all(map(_is_number, classes))
-            and not all(float(text).is_integer() for text in classes)
-        ):
-            raise DataError(
-                f"target '{name}' holds non-integer numbers, which cannot be classes; set task=real or threshold="
-            )
-
-        if options.task != "classes":
-            column_types.require_categories(
-                name, classes, len(origins), "choose another target, or set task=classes", "task=classes"
-            )
-
-        labels = index_categories(column.strings, classes).astype(np.int64)
-        counts = dict(zip(classes, np.bincount(labels, minlength=len(classes)).tolist(), strict=True))
-        if not agreed_classes and options.task != "classes" and (typo := find_typo(counts)):
-            warnings.warn(
-                f"target '{name}' holds '{typo[0]}' ({origins[int(np.argmax(labels == classes.index(typo[0])))]}), which is"
-                f" read as a class but looks like a misspelling of '{typo[1]}'; correct it, or set task=classes to confirm it",
-                stacklevel=2,
-            )
-
-        return labels, classes
-
-    if not np.isfinite(numbers).all():
-        row = int(np.argmin(np.isfinite(numbers)))
-        raise DataError(f"target '{name}' is {numbers[row]} ({origins[row]}); correct it")
-
-    if options.threshold is not None:
-        return (numbers > options.threshold).astype(np.int64), name_threshold_classes(options.threshold)
-
-    distinct = np.unique(numbers)
-    all_integers = bool((distinct == np.floor(distinct)).all())
-    if (
-        options.task == "auto"
-        and not (options.event or options.exposure)
-        and all_integers
-        and len(distinct) <= MAX_INFERRED_CLASSES
-    ):
-        return np.searchsorted(distinct, numbers).astype(np.int64), tuple(
-            str(int(value)) for value in distinct.tolist()
-        )
-
-    return numbers.astype(np.float64), ()
-
-
-def name_threshold_classes(threshold: float) -> tuple[str, str]:
-    """Return the names of the two classes of a binarized target."""
-    return f"<= {threshold:g}", f"> {threshold:g}"
-
-
-def _is_number(text: str) -> bool:
-    try:
-        return bool(np.isfinite(float(text)))
-    except ValueError:
-        return False

@@ -24,14 +24,15 @@ def list_named_columns(options: TableOptions) -> dict[str, None]:
 def attach_evidence(table: RawTable, options: TableOptions) -> tuple[RawTable, TableOptions]:
     """Return the table with its columns spelled as in the options, and the options with the table's evidence."""
     table = match_columns(table, list_named_columns(options))
+
     declared = {name: code.categories for name, code in options.codebook.items() if code.categories}
     has_classes = options.task != "real" and options.threshold is None and not (options.event or options.exposure)
-    numeric = {*options.codebook.keys() - declared.keys() - set(options.encode), options.weight, options.exposure}
+    numeric_in_codebook = options.codebook.keys() - declared.keys() - set(options.encode)
     evidence = Evidence(
         table,
         table.layouts,
         target=options.target if has_classes else "",
-        numeric=numeric,
+        numeric={*numeric_in_codebook, options.weight, options.exposure},
         declared=declared,
         unread={*options.drop, *options.ids, *options.encode, *declared, options.party},
         recorded=options.spelling.evidence.recorded,
@@ -49,29 +50,34 @@ def record_detection(table: RawTable, columns: Mapping[str, Column]) -> dict[str
     for name in {name for layout in table.layouts for name in layout.units}:
         pairs = zip(table.files, table.layouts, strict=True)
         require_same_units(name, {file: layout.units[name] for file, layout in pairs if name in layout.units})
+
     record = build_record(table.files, table.layouts, {name: column.formats for name, column in columns.items()})
     return {"detected": record} if record else {}
 
 
 def recall_formats(options: TableOptions, recipe: Mapping[str, Any]) -> TableOptions:
     """Return the options for inference, in which the training formats only settle what a new file leaves ambiguous."""
-    spelling = options.spelling
+    value_format = options.spelling
     recorded = get_formats(recipe)
-    dates = (*spelling.parse_dates, *(name for name, column in recorded.items() if column.dates))
-    order = infer_order(spelling.date_format)
+    detected_dates = [name for name, column in recorded.items() if column.dates]
+    date_columns = (*value_format.parse_dates, *detected_dates)
+
+    order = infer_order(value_format.date_format)
     if order:
-        recorded |= {name: ColumnFormat(dates=order) for name in spelling.parse_dates}
+        recorded |= {name: ColumnFormat(dates=order) for name in value_format.parse_dates}
 
-    if spelling.decimal in DECIMAL_MARKS and spelling.thousands in ("", ".", ",", "'", " "):
-        if spelling.decimal == "," or spelling.thousands == ",":
-            for name in options.codebook.keys() - set(dates):
+    # Separators that detection can find by itself move from the options to the recorded formats.
+    decimal = value_format.decimal
+    thousands = value_format.thousands
+    if decimal in DECIMAL_MARKS and thousands in ("", ".", ",", "'", " "):
+        if "," in (decimal, thousands):
+            for name in options.codebook.keys() - set(date_columns):
                 column = recorded.get(name, ColumnFormat())
-                recorded[name] = replace(
-                    column, decimal=spelling.decimal, thousands=spelling.thousands or column.thousands
-                )
-        spelling = replace(spelling, decimal=".", thousands="")
+                recorded[name] = replace(column, decimal=decimal, thousands=thousands or column.thousands)
+        value_format = replace(value_format, decimal=".", thousands="")
 
-    return replace(options, spelling=replace(spelling, parse_dates=dates, evidence=Evidence(recorded=recorded)))
+    value_format = replace(value_format, parse_dates=date_columns, evidence=Evidence(recorded=recorded))
+    return replace(options, spelling=value_format)
 
 
 def require_recorded_units(table: RawTable, columns: Mapping[str, Column], options: TableOptions) -> None:

@@ -93,6 +93,7 @@ class TableOptions:
         if isinstance(self.spelling.na_values, Mapping):
             multi_valued.append(("na_values", self.spelling.na_values))
 
-        return [(option, column) for option, column in single_valued if column] + [
-            (option, column) for option, columns in multi_valued for column in columns
-        ]
+        pairs = [(option, column) for option, column in single_valued if column]
+        for option, columns in multi_valued:
+            pairs += [(option, column) for column in columns]
+        return pairs

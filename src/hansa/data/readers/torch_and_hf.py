@@ -6,7 +6,7 @@ Neither library is imported here: their objects are recognized by module name.
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from copy import deepcopy
 from dataclasses import replace
 from importlib.util import find_spec
@@ -24,24 +24,28 @@ from hansa.errors import DataError, nearest
 Array = npt.NDArray[Any]
 LABELS: Final = ("label", "labels", "target", "y")
 """The column names that are recognized as the target by default."""
-_FROZEN: Final = (
+_RANDOMNESS_HINT: Final = (
     ", and arrays would keep one draw for the whole run. Use a learner that reads the data lazily, such as Torch or TorchLoop, in"
     " a plan that needs no arrays, or move the transforms into the model's forward()"
 )
 _STRIDE: Final = 1_000_003
 """A prime step that spreads the examples that are read again over the whole dataset."""
 _MAX_PASSES: Final = 1000
+"""The number of times that a stream may be started again to read its examples again."""
 _PROBE_BATCH: Final = 8
+"""The number of examples with which a collate function is tested for randomness."""
 
 
 def has_torch() -> bool:
     """Return whether PyTorch is installed, without importing it."""
-    return sys.modules.get("torch") is not None or ("torch" not in sys.modules and find_spec("torch") is not None)
+    if "torch" in sys.modules:
+        return sys.modules["torch"] is not None  # None blocks the import
+    return find_spec("torch") is not None
 
 
 def is_in_memory(value: Any) -> bool:
     """Return whether ``value`` is an (x, y) ``TensorDataset``, or a loader of one that only batches and shuffles."""
-    if callable(getattr(value, "collate_fn", None)) and hasattr(value, "sampler"):
+    if _is_loader(value):
         is_plain = type(value.sampler).__name__ in ("SequentialSampler", "RandomSampler", "SubsetRandomSampler")
         return is_plain and _has_default_collate(value) and is_in_memory(value.dataset)
 
@@ -56,6 +60,10 @@ def _has_plain_tensors(value: Any) -> bool:
     return getattr(getter, "__qualname__", "") == "TensorDataset.__getitem__" and isinstance(value.tensors, tuple)
 
 
+def _is_loader(value: Any) -> bool:
+    return callable(getattr(value, "collate_fn", None)) and hasattr(value, "sampler")
+
+
 def _has_default_collate(loader: Any) -> bool:
     return str(getattr(loader.collate_fn, "__module__", "")).startswith("torch.")
 
@@ -66,7 +74,10 @@ def is_foreign(value: object) -> bool:
 
 
 def _has_samples(value: object) -> bool:
-    return is_foreign(value) or (isinstance(value, list) and bool(value) and isinstance(value[0], Mapping))
+    """Return whether a value is a PyTorch or Hugging Face dataset, or a list of examples that are dicts."""
+    if is_foreign(value):
+        return True
+    return isinstance(value, list) and bool(value) and isinstance(value[0], Mapping)
 
 
 def _is_torch(value: object) -> bool:
@@ -121,7 +132,8 @@ def load_foreign(value: Any, name: str, **options: Any) -> Dataset:
     """
     if is_hugging_face(value):
         splits = dict(value) if isinstance(value, Mapping) else {"train": value}
-        return from_splits(splits, name, **{"test": "test" if "test" in splits else "", **options})
+        options.setdefault("test", "test" if "test" in splits else "")
+        return from_splits(splits, name, **options)
     return arrays(*_read_torch(value, name), name=name, **options)
 
 
@@ -151,41 +163,62 @@ def from_splits(
         DataError: a split or column is unknown, or the feature columns are ambiguous.
     """
     parts: list[tuple[Array, Array]] = []
-    names: list[str] = []
+    class_names: list[str] = []
     columns: dict[str, Array] = {}
-    for split_name in [split, *([test] if test else [])]:
-        if split_name not in splits:
-            raise DataError(f"{name} has no split '{split_name}': {nearest(split_name, splits)}")
-        if not callable(getattr(splits[split_name], "__len__", None)):
-            raise DataError(f"{name}: the split '{split_name}' is a streaming dataset; load it without streaming=True")
-
-        table = splits[split_name].with_format("numpy")
-        if splits[split_name].format["type"] == "custom":  # with_format drops the transform
-            rows = _read_examples(splits[split_name], None, name)
-            plain = [{key: _to_numpy(value).tolist() for key, value in row.items()} for row in rows]
-            table = type(table).from_list(plain).with_format("numpy")
-
-        target = y or next((key for key in LABELS if key in table.column_names), LABELS[0])
+    split_names = [split, test] if test else [split]
+    for split_name in split_names:
+        table = _open_split(splits, split_name, name)
+        target = y or _find_label_key(table.column_names) or LABELS[0]
         inputs = tuple(x) or tuple(key for key in table.column_names if key not in (target, *extra_columns))
         for key in [*inputs, target, *extra_columns]:
             if key not in table.column_names:
                 raise DataError(f"{name} has no column '{key}': {nearest(key, table.column_names)}")
 
-        parts.append((_combine_columns(table, inputs, bool(x), name), np.asarray(_read_column(table, target))))
-        if not columns and not names:
-            names = list(getattr(table.features[target], "names", None) or [])
+        features = _combine_columns(table, inputs, explicit=bool(x), name=name)
+        targets = np.asarray(_read_column(table, target))
+        parts.append((features, targets))
+
+        if not columns and not class_names:
+            class_names = list(getattr(table.features[target], "names", None) or [])
             columns = {key: np.asarray(_read_column(table, key)) for key in extra_columns}
 
-    return arrays(*parts[0], test=parts[1] if test else None, classes=names, columns=columns, name=name, **options)
+    test_set = parts[1] if test else None
+    return arrays(*parts[0], test=test_set, classes=class_names, columns=columns, name=name, **options)
+
+
+def _open_split(splits: Mapping[str, Any], split_name: str, name: str) -> Any:
+    """Return one split in NumPy format, with its transform applied."""
+    if split_name not in splits:
+        raise DataError(f"{name} has no split '{split_name}': {nearest(split_name, splits)}")
+
+    split = splits[split_name]
+    if not callable(getattr(split, "__len__", None)):
+        raise DataError(f"{name}: the split '{split_name}' is a streaming dataset; load it without streaming=True")
+
+    table = split.with_format("numpy")
+    if split.format["type"] != "custom":
+        return table
+
+    # with_format drops the transform, so the table is rebuilt from the transformed examples.
+    examples = _read_examples(split, None, name)
+    rows = [{key: _to_numpy(value).tolist() for key, value in example.items()} for example in examples]
+    return type(table).from_list(rows).with_format("numpy")
+
+
+def _find_label_key(keys: Container[str]) -> str:
+    """Return the first of :data:`LABELS` among ``keys``, or an empty string."""
+    return next((key for key in LABELS if key in keys), "")
 
 
 def _read_column(table: Any, key: str) -> Any:
     """Return a column of a table in NumPy format, which by default would round float64 to float32."""
-    return (table.with_format("numpy", dtype=None) if "float64" in repr(table.features[key]) else table)[key][:]
+    if "float64" in repr(table.features[key]):
+        table = table.with_format("numpy", dtype=None)
+    return table[key][:]
 
 
 def _combine_columns(table: Any, inputs: Sequence[str], explicit: bool, name: str) -> Array:
-    """Combine the feature columns into one array."""
+    """Combine the feature columns into one array. ``explicit`` says that the user chose them."""
     stacked = [_stack_column(_read_column(table, key), key, name) for key in inputs]
     if len(stacked) == 1:
         return stacked[0]
@@ -222,9 +255,7 @@ def _read_torch(value: Any, name: str) -> tuple[Array, Array]:
     """Read the features and targets of a PyTorch dataset or loader, in dataset order."""
     collate = None
     rows = None
-    if callable(getattr(value, "collate_fn", None)) and hasattr(
-        value, "sampler"
-    ):  # a DataLoader; the learner controls batching and order
+    if _is_loader(value):  # the learner controls batching and order, so only the loader's examples matter
         rows = _get_sampled_rows(value.sampler, name)
         collate = None if _has_default_collate(value) else value.collate_fn
         value = value.dataset
@@ -240,7 +271,9 @@ def _read_torch(value: Any, name: str) -> tuple[Array, Array]:
         return _stack_examples(x, "x", name), _stack_examples(y, "y", name)
 
     pairs = [_split_example(item, name) for item in items]
-    return _stack_examples([x for x, _ in pairs], "x", name), _stack_examples([y for _, y in pairs], "y", name)
+    features = _stack_examples([x for x, _ in pairs], "x", name)
+    targets = _stack_examples([y for _, y in pairs], "y", name)
+    return features, targets
 
 
 def _get_sampled_rows(sampler: Any, name: str) -> list[int] | None:
@@ -256,7 +289,7 @@ def _get_sampled_rows(sampler: Any, name: str) -> list[int] | None:
 def _split_example(item: Any, name: str) -> tuple[Any, Any]:
     """Return features and target of one example."""
     if isinstance(item, Mapping):
-        target = next((key for key in LABELS if key in item), "")
+        target = _find_label_key(item)
         others = [key for key in item if key != target]
         if target and len(others) == 1:
             return item[others[0]], item[target]
@@ -307,8 +340,10 @@ def _read_examples(dataset: Any, rows: Sequence[int] | None, name: str) -> list[
 
     if not items:
         raise DataError(f"{name} has no examples")
-    if find_change(is_unchanged, hash_generators(dataset) != before) is not None:
-        raise DataError(f"{name}: an example changes between reads, as with random transforms{_FROZEN}")
+
+    drew = hash_generators(dataset) != before
+    if find_change(is_unchanged, drew) is not None:
+        raise DataError(f"{name}: an example changes between reads, as with random transforms{_RANDOMNESS_HINT}")
     return items
 
 
@@ -319,10 +354,15 @@ def _is_map_style(dataset: Any) -> bool:
 
 def _collate(collate: Callable[[list[Any]], Any], items: list[Any], name: str) -> Any:
     """Collate all examples into one batch, and reject a collate function that is random."""
+
+    def hash_probe_batch() -> bytes:
+        batch = deepcopy(items[:_PROBE_BATCH])  # the collate function may modify its examples
+        return hash_sample(collate(batch))
+
     before = hash_generators(collate)
-    first = hash_sample(collate(deepcopy(items[:_PROBE_BATCH])))
+    first_digest = hash_probe_batch()
     drew = hash_generators(collate) != before
-    if find_change(lambda _: hash_sample(collate(deepcopy(items[:_PROBE_BATCH]))) == first, drew) is not None:
-        raise DataError(f"{name}: a batch changes between reads, as with a random collate function{_FROZEN}")
+    if find_change(lambda _: hash_probe_batch() == first_digest, drew) is not None:
+        raise DataError(f"{name}: a batch changes between reads, as with a random collate function{_RANDOMNESS_HINT}")
 
     return collate(items)

@@ -39,8 +39,9 @@ def build_typed_table(table: RawTable, options: TableOptions, parsed: Mapping[st
             continue
 
         if name in parsed:
-            needed = cells if _exceeds_float64(parsed[name]) else ()
-            columns[name] = partial(_convert, parsed[name], needed)
+            # The cells are only kept alive for integers that the parsed floats may have rounded.
+            exact_cells = cells if _exceeds_float64(parsed[name]) else ()
+            columns[name] = partial(_convert, parsed[name], exact_cells)
         else:
             columns[name] = partial(_parse, name, cells, table.origins, options)
 
@@ -53,7 +54,7 @@ def build_typed_table(table: RawTable, options: TableOptions, parsed: Mapping[st
         for name, code in options.codebook.items()
         if code.categories and (is_ordinal or name == options.target)
     }
-    private = {options.party, options.weight, get_split_column(options.split_by)} - {"", options.target}
+    auxiliary = {options.party, options.weight, get_split_column(options.split_by)} - {"", options.target}
 
     return Table(
         columns,
@@ -63,7 +64,7 @@ def build_typed_table(table: RawTable, options: TableOptions, parsed: Mapping[st
         threshold=options.threshold,
         ordinal=ordinal,
         infers_ordinal=is_ordinal,
-        auxiliary=frozenset(private),
+        auxiliary=frozenset(auxiliary),
         ids=options.ids,
         outcomes=frozenset({options.event, options.exposure} - {""}),
     )
@@ -78,19 +79,24 @@ def _narrow(read: Callable[[], Column]) -> Column:
 
 
 def _parse(name: str, cells: Sequence[str], origins: RowOrigins, options: TableOptions) -> Column:
+    """Parse a column when a query first reads it."""
     try:
         column = _convert(_read(name, cells, origins, options), cells)
     except DataError:
         # Codes such as E11 and 250 are all categories. A stray word among numbers remains an error.
         markers = options.spelling.missing_markers(name) | NUMERIC_MISSING
         is_word = [text[0].isalpha() for text in cells if text not in markers]
-        if 2 * sum(is_word) <= len(is_word) or options.is_categorical(name) or name in options.spelling.parse_dates:
+        is_mostly_words = 2 * sum(is_word) > len(is_word)
+        has_declared_type = options.is_categorical(name) or name in options.spelling.parse_dates
+        if has_declared_type or not is_mostly_words:
             raise
         return _convert(_read(name, cells, origins, replace(options, encode=(name,))), cells)
 
-    if not options.is_categorical(name) and (pair := find_case_collision(column.categories)):
+    collision = None if options.is_categorical(name) else find_case_collision(column.categories)
+    if collision:
+        first, second = collision
         warnings.warn(
-            f"column '{name}' holds '{pair[0][:60]}' and '{pair[1][:60]}', which differ only in case but are two "
+            f"column '{name}' holds '{first[:60]}' and '{second[:60]}', which differ only in case but are two "
             f"categories; use one spelling, or set encode={name} to confirm it",
             stacklevel=2,
         )
@@ -121,10 +127,15 @@ def parse_formatted(table: RawTable, options: TableOptions) -> dict[str, column_
 
 
 def _exceeds_float64(column: column_types.Column) -> bool:
-    return column.numbers is not None and bool(np.fmax.reduce(np.abs(column.numbers), initial=0) >= 2**53)
+    """Return whether a column reaches 2^53, from where float64 cannot represent every integer."""
+    if column.numbers is None:
+        return False
+    largest = np.fmax.reduce(np.abs(column.numbers), initial=0)  # fmax ignores NaN
+    return bool(largest >= 2**53)
 
 
 def _convert(column: column_types.Column, cells: Sequence[str]) -> Column:
+    """Convert a parsed column to a query's column. Very large integers are read again from ``cells``, exactly."""
     valid = ~column.absent
     if column.numbers is None:
         encoded = DictionaryCells.encode(column.strings)

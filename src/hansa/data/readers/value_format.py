@@ -63,6 +63,7 @@ NUMERIC_MISSING: Final = BLANKS | {
 }
 """Strings that mean a missing value in a numeric column, but may be categories in a categorical one."""
 _YEAR_FIRST: Final = re.compile(r"^(\d{4})[-/.](\d{1,2})[-/.](\d{1,2})(?!\d)")
+_SECONDS_PER_DAY: Final = 86400
 
 
 @final
@@ -119,7 +120,8 @@ class ValueFormat:
     def missing_markers(self, column: str) -> frozenset[str]:
         """Return the strings that mean a missing value in a column."""
         custom = self.na_values.get(column, ()) if isinstance(self.na_values, Mapping) else self.na_values
-        return frozenset(str(text).strip() for text in custom) | (MISSING if self.keep_default_na else {""})
+        defaults = MISSING if self.keep_default_na else {""}
+        return frozenset(str(text).strip() for text in custom) | defaults
 
     def parse_number(self, text: str) -> float:
         """Parse a number; 12% is 0.12.
@@ -130,18 +132,29 @@ class ValueFormat:
         Raises:
             ValueError: the string is not a number in this format.
         """
-        thousands = " " if self.thousands.isspace() else self.thousands
-        if thousands and thousands in (text := re.sub(r"\s", " ", text)):
-            mark = re.escape(thousands)
-            point = re.escape(self.decimal)
-            if not re.fullmatch(rf"\D?\d{{1,3}}({mark}\d{{3}})+({point}\d*)?%?", text):
-                raise ValueError(text)
-            text = text.replace(thousands, "")
+        if self.thousands:
+            text = self._remove_thousands(text)
 
         text = text.translate(self._translation)
         if "_" in text:  # Python reads 1_000 as a number
             raise ValueError(text)
-        return float(text[:-1]) / 100 if text.endswith("%") else float(text)
+        if text.endswith("%"):
+            return float(text[:-1]) / 100
+        return float(text)
+
+    def _remove_thousands(self, text: str) -> str:
+        """Remove the thousands separators, or raise ``ValueError`` unless they separate groups of three digits."""
+        # All kinds of space are one separator.
+        thousands = " " if self.thousands.isspace() else self.thousands
+        text = re.sub(r"\s", " ", text)
+        if thousands not in text:
+            return text
+
+        mark = re.escape(thousands)
+        point = re.escape(self.decimal)
+        if not re.fullmatch(rf"\D?\d{{1,3}}({mark}\d{{3}})+({point}\d*)?%?", text):
+            raise ValueError(text)
+        return text.replace(thousands, "")
 
     def parse_date(self, text: str) -> float:
         """Parse a date as days since 1970-01-01, assuming UTC if it has no time zone.
@@ -155,9 +168,10 @@ class ValueFormat:
         if self.date_format:
             moment = datetime.strptime(text, self.date_format)
         else:
-            moment = datetime.fromisoformat(
-                _YEAR_FIRST.sub(lambda part: "{}-{:0>2}-{:0>2}".format(*part.groups()), text)
-            )
+            # ISO 8601 needs hyphens and two-digit fields, so 2024/1/5 becomes 2024-01-05.
+            iso_text = _YEAR_FIRST.sub(lambda date: "{}-{:0>2}-{:0>2}".format(*date.groups()), text)
+            moment = datetime.fromisoformat(iso_text)
 
-        moment = moment if moment.tzinfo else moment.replace(tzinfo=UTC)
-        return moment.timestamp() / 86400
+        if moment.tzinfo is None:
+            moment = moment.replace(tzinfo=UTC)
+        return moment.timestamp() / _SECONDS_PER_DAY

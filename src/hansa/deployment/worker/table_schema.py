@@ -15,7 +15,7 @@ from hansa.core.table import Table
 from hansa.data import Dataset
 from hansa.data.forms import read_for_query
 from hansa.data.lazy.deferred import DeferredDataset
-from hansa.data.readers.table import name_threshold_classes
+from hansa.data.readers.encoding.target import name_threshold_classes
 from hansa.data.sources import load_party
 from hansa.deployment.wire.catalogue import (
     MAX_CLASSES,

@@ -38,12 +38,13 @@ def convert_arrow_column(column: Any) -> Sequence[str]:
     if types.is_date(kind):
         return DateCells(column.to_numpy().astype("datetime64[D]"))
     if types.is_timestamp(kind):
-        return DateCells(np.array(column.to_numpy()), partial(_format_cells, column) if kind.tz else None)
-    if not (types.is_dictionary(kind) or _is_string(kind)):
-        raise TypeError(str(kind))
+        read_text = partial(_format_cells, column) if kind.tz else None
+        return DateCells(np.array(column.to_numpy()), read_text)
 
-    if not types.is_dictionary(kind):
+    if _is_string(kind):
         column = column.cast(pa.large_string()).dictionary_encode()
+    elif not types.is_dictionary(kind):
+        raise TypeError(str(kind))
 
     encoded = column.combine_chunks()
     dictionary = ["" if text is None else text for text in encoded.dictionary.to_pylist()]
@@ -64,7 +65,7 @@ def _convert_decimals(column: Any) -> NumberCells:
             integers = column.cast(pa.int64())
             return NumberCells(integers.fill_null(0).to_numpy(), column.is_null().to_numpy(), read_text)
         except pa.ArrowInvalid:
-            pass
+            pass  # a value exceeds int64
 
     # Arrow's direct cast from decimal to float64 is not correctly rounded.
     return NumberCells(column.cast(pa.string()).cast(pa.float64()).to_numpy(), None, read_text)

@@ -26,7 +26,8 @@ def iter_pandas_columns(frame: Any, index_levels: Collection[str] | None) -> Ite
 
     for number, level in enumerate(frame.index.names):
         name = f"__index_level_{number}__" if level is None else str(level)
-        if name not in names and (level is not None if index_levels is None else name in index_levels):
+        is_wanted = level is not None if index_levels is None else name in index_levels
+        if is_wanted and name not in names:
             yield name, frame.index.get_level_values(number).to_series()
 
 
@@ -44,34 +45,45 @@ def convert_pandas_column(column: Any) -> Sequence[str]:
         codes = column.cat.codes.to_numpy()
         return convert_objects(dtype.categories.tolist(), codes, ordered=bool(dtype.ordered))
 
-    if dtype.kind in "iubf":
+    if dtype.kind in "iubf":  # integers, booleans and floats
         return _convert_numbers(column)
 
-    if dtype.kind == "M":
+    if dtype.kind == "M":  # timestamps
         if getattr(dtype, "tz", None) is None:
             return DateCells(column.to_numpy(copy=True))
-        return DateCells(column.dt.tz_convert(None).to_numpy(copy=True), partial(_convert_objects, column.copy()))
+        utc_values = column.dt.tz_convert(None).to_numpy(copy=True)
+        return DateCells(utc_values, read_text=partial(_convert_objects, column.copy()))
 
-    if dtype.kind not in "OUT":
+    if dtype.kind not in "OUT":  # objects and strings
         raise TypeError(dtype.name)
     return _convert_objects(column)
 
 
 def _convert_numbers(column: Any) -> NumberCells:
     dtype = column.dtype
-    storage = np.dtype(getattr(dtype, "numpy_dtype", getattr(dtype, "subtype", dtype)))  # nullable, sparse or plain
-    storage = np.dtype(np.uint8) if storage.kind == "b" else storage
+    if hasattr(dtype, "numpy_dtype"):  # a nullable type
+        storage = np.dtype(dtype.numpy_dtype)
+    elif hasattr(dtype, "subtype"):  # a sparse type
+        storage = np.dtype(dtype.subtype)
+    else:
+        storage = np.dtype(dtype)
+
+    if storage.kind == "b":
+        storage = np.dtype(np.uint8)
+
     if isinstance(dtype, np.dtype):
         return NumberCells(np.array(column.to_numpy(), storage))
     if storage.kind == "f":
         return NumberCells(np.array(column.to_numpy(storage, na_value=np.nan)))
 
-    return NumberCells(np.array(column.to_numpy(storage, na_value=0)), np.array(column.isna(), bool))
+    integers = np.array(column.to_numpy(storage, na_value=0))
+    return NumberCells(integers, absent=np.array(column.isna(), bool))
 
 
 def _convert_objects(column: Any) -> Sequence[str]:
     try:
         codes, distinct = column.factorize()
-    except TypeError:  # a value is unhashable
-        raise TypeError(next(type(value).__name__ for value in column if type(value).__hash__ is None)) from None
+    except TypeError:
+        unhashable = next(value for value in column if type(value).__hash__ is None)
+        raise TypeError(type(unhashable).__name__) from None
     return convert_objects(distinct.tolist(), codes)

@@ -45,7 +45,7 @@ class TypedCells(Sequence[str]):
     def __getitem__(self, index: int | slice) -> str | Sequence[str]:
         if isinstance(index, slice):
             return self._to_text(index)
-        row = range(len(self))[index]
+        row = range(len(self))[index]  # resolves a negative index, and raises IndexError
         return self._to_text(slice(row, row + 1))[0]
 
 
@@ -53,7 +53,7 @@ class TypedCells(Sequence[str]):
 class NumberCells(TypedCells):
     """A numeric or boolean column.
 
-    >>> [*NumberCells(np.array([5.0, np.nan, 0.25]))]
+    >>> list(NumberCells(np.array([5.0, np.nan, 0.25])))
     ['5', '', '0.25']
 
     Args:
@@ -122,7 +122,7 @@ class DateCells(TypedCells):
     """A column of dates or timestamps.
 
     >>> cells = DateCells(np.array(["1970-01-02T12:00", "NaT"], "datetime64[s]"))
-    >>> cells.to_days().tolist(), [*cells]
+    >>> cells.to_days().tolist(), list(cells)
     ([1.5, nan], ['1970-01-02 12:00:00', ''])
 
     Args:
@@ -155,7 +155,8 @@ class DateCells(TypedCells):
             return self._text[rows]
 
         values = self.values[rows]
-        values = values if values.dtype == "datetime64[D]" else values.astype("datetime64[us]")
+        if values.dtype != "datetime64[D]":
+            values = values.astype("datetime64[us]")
         return ["" if value is None else str(value) for value in values.tolist()]
 
 
@@ -164,7 +165,7 @@ class DictionaryCells(TypedCells):
     """A dictionary-encoded string column. Build one with :meth:`of` or :meth:`encode`.
 
     >>> cells = DictionaryCells.of(["b", "unused", "a", "b"], np.array([2, 0, 3]))
-    >>> cells.distinct, cells.codes.tolist(), [*cells]
+    >>> cells.distinct, cells.codes.tolist(), list(cells)
     (['a', 'b'], [0, 1, 1], ['a', 'b', 'b'])
 
     Args:
@@ -185,23 +186,30 @@ class DictionaryCells(TypedCells):
     @staticmethod
     def of(dictionary: Sequence[str], codes: Array, order: tuple[str, ...] = ()) -> DictionaryCells:
         """Build a column from indices into a dictionary, which may hold duplicates and unused strings."""
-        first_rows = np.full(len(dictionary), len(codes))
-        np.minimum.at(first_rows, codes, np.arange(len(codes)))
-        used = np.argsort(first_rows)[: np.count_nonzero(first_rows < len(codes))]
-        index: dict[str, int] = {}
-        recode = np.zeros(len(dictionary), np.min_scalar_type(len(used)))
-        recode[used] = [index.setdefault(dictionary[code], len(index)) for code in used.tolist()]
-        _, first_entries = np.unique(recode[used], return_index=True)
+        # Find the entries that occur, in the order of their first rows. An unused entry sorts last.
+        num_rows = len(codes)
+        first_rows = np.full(len(dictionary), num_rows)
+        np.minimum.at(first_rows, codes, np.arange(num_rows))
+        num_used = np.count_nonzero(first_rows < num_rows)
+        used = np.argsort(first_rows)[:num_used]
 
-        return DictionaryCells(list(index), recode[codes], first_rows[used[first_entries]], order)
+        # Number the distinct strings in that order, so that duplicate entries share a new code.
+        code_by_text: dict[str, int] = {}
+        recode = np.zeros(len(dictionary), np.min_scalar_type(len(used)))
+        recode[used] = [code_by_text.setdefault(dictionary[code], len(code_by_text)) for code in used.tolist()]
+
+        _, first_entries = np.unique(recode[used], return_index=True)
+        return DictionaryCells(list(code_by_text), recode[codes], first_rows[used[first_entries]], order)
 
     @staticmethod
     def encode(strings: Sequence[str]) -> DictionaryCells:
         """Dictionary-encode any column."""
         if isinstance(strings, DictionaryCells):
             return strings
-        index = {text: code for code, text in enumerate(dict.fromkeys(strings))}
-        return DictionaryCells.of(list(index), np.fromiter(map(index.__getitem__, strings), np.int32, len(strings)))
+
+        code_by_text = {text: code for code, text in enumerate(dict.fromkeys(strings))}
+        codes = np.fromiter(map(code_by_text.__getitem__, strings), np.int32, len(strings))
+        return DictionaryCells.of(list(code_by_text), codes)
 
     def __len__(self) -> int:
         return len(self.codes)
@@ -233,8 +241,10 @@ def convert_objects(dictionary: Sequence[object], codes: Array, *, ordered: bool
         if not issubclass(kind, str | int | float | Decimal | date | np.integer | np.floating | np.bool_):
             raise TypeError(kind.__name__)
 
+    # The code -1 selects the last entry, so each dictionary gets its missing value appended.
     texts = list(map(format_cell, dictionary))
-    cells = DictionaryCells.of([*texts, ""], codes, tuple(dict.fromkeys(texts)) if ordered else ())
+    order = tuple(dict.fromkeys(texts)) if ordered else ()
+    cells = DictionaryCells.of([*texts, ""], codes, order)
     if not kinds or not all(issubclass(kind, date) for kind in kinds):
         return cells
 
@@ -243,9 +253,13 @@ def convert_objects(dictionary: Sequence[object], codes: Array, *, ordered: bool
 
 
 def _to_utc(moment: object) -> object:
-    if isinstance(moment, datetime) and (offset := moment.utcoffset()) is not None:
-        return moment.replace(tzinfo=None) - offset
-    return moment
+    if not isinstance(moment, datetime):
+        return moment
+
+    offset = moment.utcoffset()
+    if offset is None:
+        return moment
+    return moment.replace(tzinfo=None) - offset
 
 
 def match_cells(cells: Sequence[str], texts: frozenset[str]) -> Mask:
@@ -285,35 +299,53 @@ def concatenate_cells(parts: Sequence[Sequence[str]]) -> Sequence[str]:
     if len(parts) == 1:
         return parts[0]
 
-    read_text = partial(_ConcatenatedCells, parts)
-
     # A part without values has no type of its own.
-    typed = [part for part in parts if not (isinstance(part, DictionaryCells) and part.distinct == [""])]
-    if typed and all(isinstance(part, DateCells) for part in typed):
-        moments = [
-            part.values if isinstance(part, DateCells) else np.full(len(part), "NaT", "datetime64[us]")
-            for part in parts
-        ]
-        return DateCells(np.concatenate([part.astype("datetime64[us]") for part in moments]), read_text)
+    nonblank = [part for part in parts if not (isinstance(part, DictionaryCells) and part.distinct == [""])]
+    if nonblank and all(isinstance(part, DateCells) for part in nonblank):
+        return _concatenate_dates(parts)
 
     numbers = [part for part in parts if isinstance(part, NumberCells)]
     if len(numbers) == len(parts):
-        values = np.concatenate([part.values for part in numbers])
-        absent = np.concatenate([part.absent for part in numbers])
-        is_text = any(part.is_text for part in numbers)
-        if values.dtype.kind != "f":
-            return NumberCells(values, absent, read_text, is_text=is_text)
-        values[absent] = np.nan
-        return NumberCells(values, None, read_text, is_text=is_text)
+        return _concatenate_numbers(numbers)
 
-    encoded = [part for part in parts if isinstance(part, DictionaryCells)]
-    if len(encoded) == len(parts):
-        starts = np.cumsum([0, *(len(part.distinct) for part in encoded)])
-        codes = np.concatenate([part.codes + start for part, start in zip(encoded, starts, strict=False)])
-        order = encoded[0].order if len({part.order for part in encoded}) == 1 else ()
-        return DictionaryCells.of([text for part in encoded for text in part.distinct], codes, order)
+    dictionaries = [part for part in parts if isinstance(part, DictionaryCells)]
+    if len(dictionaries) == len(parts):
+        return _concatenate_dictionaries(dictionaries)
 
     return list(chain.from_iterable(parts))
+
+
+def _concatenate_dates(parts: Sequence[Sequence[str]]) -> DateCells:
+    """Concatenate columns that each hold dates or no values at all."""
+    moments = []
+    for part in parts:
+        if isinstance(part, DateCells):
+            moments.append(part.values.astype("datetime64[us]"))
+        else:
+            moments.append(np.full(len(part), "NaT", "datetime64[us]"))
+
+    return DateCells(np.concatenate(moments), partial(_ConcatenatedCells, parts))
+
+
+def _concatenate_numbers(parts: Sequence[NumberCells]) -> NumberCells:
+    values = np.concatenate([part.values for part in parts])
+    absent = np.concatenate([part.absent for part in parts])
+    read_text = partial(_ConcatenatedCells, parts)
+    is_text = any(part.is_text for part in parts)
+    if values.dtype.kind != "f":
+        return NumberCells(values, absent, read_text, is_text=is_text)
+
+    values[absent] = np.nan  # an integer part marked these only in its mask
+    return NumberCells(values, None, read_text, is_text=is_text)
+
+
+def _concatenate_dictionaries(parts: Sequence[DictionaryCells]) -> DictionaryCells:
+    dictionary = [text for part in parts for text in part.distinct]
+    starts = np.cumsum([0, *(len(part.distinct) for part in parts)])
+    codes = np.concatenate([part.codes + start for part, start in zip(parts, starts, strict=False)])
+
+    has_one_order = len({part.order for part in parts}) == 1
+    return DictionaryCells.of(dictionary, codes, parts[0].order if has_one_order else ())
 
 
 @final
@@ -332,9 +364,8 @@ class _ConcatenatedCells(TypedCells):
         if step != 1:
             return list(self)[rows]
 
-        return [
-            text
-            for part, (first, end) in zip(self._parts, pairwise(self._starts), strict=True)
-            if first < stop and start < end
-            for text in part[max(start - first, 0) : stop - first]
-        ]
+        texts: list[str] = []
+        for part, (part_start, part_stop) in zip(self._parts, pairwise(self._starts), strict=True):
+            if part_start < stop and start < part_stop:
+                texts += part[max(start - part_start, 0) : stop - part_start]
+        return texts

@@ -20,6 +20,7 @@ _ROUNDED_CODE: Final = re.compile(r"[1-9](?:[.,]([0-9]+))?E\+([1-9][0-9])")
 _MIN_TYPO_LETTERS: Final = 5
 _MAX_TYPO_LETTERS: Final = 30
 _TYPO_RATIO: Final = 10
+"""A name is only taken for a misspelling of one that is at least this many times as frequent."""
 
 
 def fold_spaces(text: str) -> str:
@@ -50,28 +51,49 @@ def is_verbatim_code(text: str) -> bool:
 def is_rounded_code(text: str) -> bool:
     """Return whether a cell is a long code that Excel has rounded to scientific notation, such as 4.00123E+11."""
     match = _ROUNDED_CODE.fullmatch(text)
-    return match is not None and int(match[2]) >= 11 and len(match[1] or "") < int(match[2])
+    if match is None:
+        return False
+
+    decimals = match[1] or ""
+    exponent = int(match[2])
+    return exponent >= 11 and len(decimals) < exponent
 
 
 def find_unparsed_value(texts: Collection[str]) -> str:
     """Return an example if most cells follow one pattern of digits, as 120/80 and 5'11" do; else an empty string."""
-    patterns = {text: re.sub(r"[^\W\d]+", "a", re.sub(r"\d+(?:[.,]\d+)*", "9", text)) for text in texts}
-    for pattern, count in Counter(patterns.values()).most_common(1):
-        if count > 0.8 * len(texts) and (re.match(r"\W*9\W", pattern) or "9:9" in pattern):
-            return next(text for text in texts if patterns[text] == pattern)
+    patterns = {text: _to_pattern(text) for text in texts}
+    if not patterns:
+        return ""
+
+    pattern, count = Counter(patterns.values()).most_common(1)[0]
+    looks_numeric = re.match(r"\W*9\W", pattern) or "9:9" in pattern
+    if count > 0.8 * len(texts) and looks_numeric:
+        return next(text for text in texts if patterns[text] == pattern)
     return ""
+
+
+def _to_pattern(text: str) -> str:
+    """Replace each number by 9 and each word by a, so that "120/80 mmHg" becomes "9/9 a"."""
+    text = re.sub(r"\d+(?:[.,]\d+)*", "9", text)
+    return re.sub(r"[^\W\d]+", "a", text)
 
 
 def find_numeric_collision(texts: Iterable[str]) -> tuple[str, str] | None:
     """Return two different cells that are equal as numbers, or None."""
-    first: dict[object, str] = {}
-    return next(((first[_key(text)], text) for text in texts if first.setdefault(_key(text), text) != text), None)
+    first_by_key: dict[object, str] = {}
+    for text in texts:
+        first = first_by_key.setdefault(_key(text), text)
+        if first != text:
+            return first, text
+    return None
 
 
 def label_cells(texts: Collection[str], canonicalize: Callable[[str], str]) -> dict[str, str]:
     """Map one file's distinct cells to categories. 1 and 1.0 are one, but 345.1 and 345.10 are two if both occur."""
-    keeps_zeros = find_numeric_collision(text for text in texts if "." in text and not is_zero_padded(text))
-    return {text: text if keeps_zeros else canonicalize(text) for text in texts}
+    decimals = (text for text in texts if "." in text and not is_zero_padded(text))
+    if find_numeric_collision(decimals):
+        return {text: text for text in texts}
+    return {text: canonicalize(text) for text in texts}
 
 
 def merge_stray_spellings(texts: Collection[str], placeholders: Collection[str]) -> dict[str, str]:
@@ -83,26 +105,40 @@ def merge_stray_spellings(texts: Collection[str], placeholders: Collection[str])
     {'Yes': 'yes', 'YES': 'yes', 'Y': 'yes', 'no': 'no'}
     """
     is_boolean = all(text in placeholders or parse_boolean(text) is not None for text in texts)
+
+    # The variants of a truth value are grouped under True or False, and any others under their common spelling.
     groups = defaultdict[object, list[str]](list)
     for text in texts:
-        key = fold(text) if fold(text) in ("yes", "no", "true", "false") else _strip_period(fold_spaces(text))
-        groups[parse_boolean(text) if is_boolean and text not in placeholders else key].append(text)
+        if is_boolean and text not in placeholders:
+            groups[parse_boolean(text)].append(text)
+        elif fold(text) in ("yes", "no", "true", "false"):
+            groups[fold(text)].append(text)
+        else:
+            groups[_strip_period(fold_spaces(text))].append(text)
 
     labels = {text: text for text in texts}
-    for group_key, group in groups.items():
-        label = group_key
-        if isinstance(group_key, bool):
-            words = {fold(text) for text in group}
-            label = next((word for word in (_TRUE if group_key else _FALSE) if word in words), "")
-            if len(label) < 2 and len(words) > 1:  # N and F need not both mean no
-                continue
-        if len(group) > 1:
-            labels |= dict.fromkeys(group, str(label))
+    for key, variants in groups.items():
+        if len(variants) < 2:
+            continue
+        label = _choose_boolean_label(key, variants) if isinstance(key, bool) else str(key)
+        if label is not None:
+            labels |= dict.fromkeys(variants, label)
 
-    if is_boolean and any(label != text for text, label in labels.items()):  # lower both, so that no sorts before yes
+    # A merged truth value is in lower case. The other one must follow, so that "no" still sorts before "yes".
+    if is_boolean and any(label != text for text, label in labels.items()):
         labels = {text: label if text in placeholders else label.casefold() for text, label in labels.items()}
 
     return labels
+
+
+def _choose_boolean_label(truth: bool, variants: Sequence[str]) -> str | None:
+    """Return the preferred word among the variants of a truth value, or None if they should stay apart."""
+    words = {fold(text) for text in variants}
+    preference = _TRUE if truth else _FALSE
+    label = next((word for word in preference if word in words), "")
+    if len(label) < 2 and len(words) > 1:  # N and F need not both mean no
+        return None
+    return label
 
 
 def align_vocabularies(vocabularies: Sequence[Collection[str]]) -> dict[str, str]:
@@ -119,9 +155,11 @@ def align_vocabularies(vocabularies: Sequence[Collection[str]]) -> dict[str, str
 
     is_boolean = all(parse_boolean(text) is not None for text in texts) and any(len(text) > 1 for text in texts)
     key: Callable[[str], object] = parse_boolean if is_boolean else _key
-    if not _has_one_width(texts) or any(len(set(map(key, words))) < len(words) for words in vocabularies):
+    is_told_apart = any(len(set(map(key, words))) < len(words) for words in vocabularies)
+    if is_told_apart or not _has_one_width(texts):
         return {text: text for text in texts}
 
+    # A zero-padded spelling is preferred, and then one that is neither in capitals nor all digits.
     preferred: dict[object, str] = {}
     for text in sorted(texts, key=lambda text: (not is_zero_padded(text), text.isupper() or text.isdigit())):
         preferred.setdefault(key(text), text)
@@ -133,7 +171,7 @@ def align_vocabularies(vocabularies: Sequence[Collection[str]]) -> dict[str, str
 class DeclaredCategories:
     """Matches cells to the categories of a codebook or a recipe. Each cell is matched independently of the others.
 
-    >>> [*map(DeclaredCategories(["no", "yes"]).match, ["YES", "False", "maybe"])]
+    >>> list(map(DeclaredCategories(["no", "yes"]).match, ["YES", "False", "maybe"]))
     ['yes', 'no', None]
     """
 
@@ -154,9 +192,11 @@ class DeclaredCategories:
         if text in self._exact:
             return text
 
-        candidates = self._by_key.get(_key(text), [])
+        # Among padded codes, a number only matches if it has lost its padding and the codes have one width.
         if self._has_padding and _DECIMAL.fullmatch(text) and (is_zero_padded(text) or not self._ignores_padding):
             return None
+
+        candidates = self._by_key.get(_key(text), [])
         if len(candidates) == 1:
             return candidates[0]
         return self._by_truth.get(parse_boolean(text))
@@ -170,6 +210,7 @@ def _has_one_width(texts: Iterable[str]) -> bool:
 
 
 def _key(text: str) -> object:
+    """Return the key under which cells are equal if they are the same number, or differ only in spelling."""
     if _DECIMAL.fullmatch(text):
         return Decimal(text.replace(",", "."))
     return _strip_period(fold(text))
@@ -187,13 +228,19 @@ def match_names(wanted: Iterable[str], names: Collection[str]) -> Mapping[str, s
     """
     wanted = dict.fromkeys(wanted)
     absent = [name for name in wanted if name not in names]
-    by_key = defaultdict[str, list[str]](list)
-    if absent:
-        for name in names:
-            by_key[fold(name)].append(name)
+    if not absent:
+        return {}
 
-    matches = ((by_key[fold(name)], name) for name in absent)
-    return {found[0]: name for found, name in matches if len(found) == 1 and found[0] not in wanted}
+    names_by_key = defaultdict[str, list[str]](list)
+    for name in names:
+        names_by_key[fold(name)].append(name)
+
+    renames = {}
+    for name in absent:
+        candidates = names_by_key[fold(name)]
+        if len(candidates) == 1 and candidates[0] not in wanted:
+            renames[candidates[0]] = name
+    return renames
 
 
 def find_typo(counts: Mapping[str, int]) -> tuple[str, str] | None:
@@ -204,6 +251,7 @@ def find_typo(counts: Mapping[str, int]) -> tuple[str, str] | None:
     >>> find_typo({"positive": 90, "postive": 2}), find_typo({"stage II": 90, "stage III": 2})
     (('postive', 'positive'), None)
     """
+    # Two such words become equal if at most one letter is deleted from each. Frequent names are indexed first.
     by_deletion: dict[tuple[tuple[str, ...], int, str], str] = {}
     for name in sorted(counts, key=counts.__getitem__, reverse=True):
         words = name.split()
@@ -213,9 +261,9 @@ def find_typo(counts: Mapping[str, int]) -> tuple[str, str] | None:
 
             # The first and last letters stay, because they tell "typical" from "atypical" and "typeA" from "typeB".
             variants = {word, *(word[:index] + word[index + 1 :] for index in range(1, len(word) - 1))}
-            others = (*words[:position], *words[position + 1 :])
+            other_words = (*words[:position], *words[position + 1 :])
             for variant in sorted(variants):
-                frequent = by_deletion.setdefault((others, position, variant), name)
+                frequent = by_deletion.setdefault((other_words, position, variant), name)
                 if counts[name] * _TYPO_RATIO <= counts[frequent]:
                     return name, frequent
 

@@ -68,13 +68,18 @@ class DateFields(NamedTuple):
 
     def get_year(self, order: str) -> str:
         """Return the year as written."""
-        return self.fields[0 if self.order or order == YEAR_FIRST else 2]
+        if self.order or order == YEAR_FIRST:
+            return self.fields[0]
+        return self.fields[2]
 
     def parse(self, order: str) -> float | None:
         """Return the days since 1970-01-01 under a field order, or None if there is no such date."""
-        year, month, day = self.fields
-        if not self.order and order != YEAR_FIRST:
-            year, month, day = (day, month, year) if order == DAY_FIRST else (day, year, month)
+        if self.order or order == YEAR_FIRST:
+            year, month, day = self.fields
+        elif order == DAY_FIRST:
+            day, month, year = self.fields
+        else:
+            month, day, year = self.fields
 
         if len(year) == 1 or len(day) > 2:
             return None
@@ -87,7 +92,8 @@ class DateFields(NamedTuple):
             century = 1900
 
         try:
-            return (datetime(century + int(year), int(month), int(day), tzinfo=UTC) + self.time).timestamp() / 86400
+            midnight = datetime(century + int(year), int(month), int(day), tzinfo=UTC)
+            return (midnight + self.time).timestamp() / 86400
         except (ValueError, OverflowError):
             return None
 
@@ -101,9 +107,11 @@ def split_date(text: str) -> DateFields | None:
     if not 6 <= len(text) <= 60:
         return None
 
-    text = _WEEKDAY.sub("", " ".join(text.casefold().split()))
+    text = " ".join(text.casefold().split())
+    text = _WEEKDAY.sub("", text)
+    text = _CTIME.sub(r"\1 \3 \2", text)  # moves the time of "jan 2 12:00:00 1970" to the end
+
     time = timedelta()
-    text = _CTIME.sub(r"\1 \3 \2", text)
     clock = _TIME_SUFFIX.search(text)
     if clock:
         hours = _to_hours(clock)
@@ -114,15 +122,19 @@ def split_date(text: str) -> DateFields | None:
 
     match = _NUMERIC.fullmatch(text)
     if match:
-        is_version = match[2] == "." and len(match[4]) == 2 and len(text) < 8
-        return None if is_version else DateFields((match[1], match[3], match[4]), time, "")
+        first, separator, second, third = match.groups()
+        is_version = separator == "." and len(third) == 2 and len(text) < 8  # such as 1.2.10
+        if is_version:
+            return None
+        return DateFields((first, second, third), time, order="")
 
     for pattern in _UNAMBIGUOUS:
         match = pattern.fullmatch(text)
         if match and (match["month"].isdigit() or match["month"] in _MONTHS):
             month = str(_MONTHS.get(match["month"], match["month"]))
             day = match.groupdict().get("day") or "1"
-            return DateFields((match["year"], month, day), time, YEAR_FIRST if match["month"].isdigit() else "named")
+            order = YEAR_FIRST if match["month"].isdigit() else "named"
+            return DateFields((match["year"], month, day), time, order)
 
     return None
 
@@ -142,10 +154,18 @@ def infer_order(date_format: str) -> str:
 def _to_hours(clock: re.Match[str]) -> float:
     hour = int(clock["hour"])
     if clock["half"]:
-        hour = hour % 12 + 12 * clock["half"].startswith("p")
-    return hour + int(clock["minute"]) / 60 + float((clock["second"] or "0").replace(",", ".")) / 3600
+        hour %= 12
+        if clock["half"].startswith("p"):
+            hour += 12
+
+    seconds = float((clock["second"] or "0").replace(",", "."))
+    return hour + int(clock["minute"]) / 60 + seconds / 3600
 
 
 def _parse_offset(offset: str | None) -> timedelta:
-    digits = (offset or "+00").replace(":", "")
-    return timedelta(hours=int(digits[:3]), minutes=int(digits[0] + (digits[3:] or "0")))
+    """Parse a UTC offset such as +02, -0330 or +05:30."""
+    text = (offset or "+00").replace(":", "")
+    sign = text[0]
+    hours = text[1:3]
+    minutes = text[3:] or "0"
+    return timedelta(hours=int(sign + hours), minutes=int(sign + minutes))

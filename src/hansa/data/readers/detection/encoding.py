@@ -43,17 +43,23 @@ def is_cp1252(raw: bytes) -> bool:
     (True, False)
     """
     for match in islice(_NON_ASCII_RUN.finditer(raw), _MAX_RUNS):
-        if len(match[0]) > 3 or not match[0].decode("utf-8", "ignore").isascii():
+        run = match[0]
+        holds_utf8 = not run.decode("utf-8", "ignore").isascii()
+        if len(run) > 3 or holds_utf8:
             return False
 
         before = raw[max(match.start() - 1, 0) : match.start()]
         after = raw[match.end() : match.end() + 1]
-        for character in match[0].decode("cp1252", "replace"):
-            if character.lower() in _WESTERN_LETTERS:
-                is_plausible = not (character.isupper() and before.islower())
-            else:
-                in_word = before.isalpha() and after.isalpha()
-                is_plausible = character in (_SYMBOLS_IN_WORDS if in_word else _WESTERN_SYMBOLS)
-            if not is_plausible:
-                return False
+        if not all(_is_plausible(character, before, after) for character in run.decode("cp1252", "replace")):
+            return False
+
     return True
+
+
+def _is_plausible(character: str, before: bytes, after: bytes) -> bool:
+    """Return whether Western text could hold a non-ASCII character between these two ASCII bytes."""
+    if character.lower() in _WESTERN_LETTERS:
+        return not (character.isupper() and before.islower())
+    if before.isalpha() and after.isalpha():
+        return character in _SYMBOLS_IN_WORDS
+    return character in _WESTERN_SYMBOLS

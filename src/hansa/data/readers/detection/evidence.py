@@ -67,33 +67,42 @@ class Evidence:
 
     def find_conventions(self, file: int) -> frozenset[str]:
         """Return the decimal marks and date orders that the first rows of a file's columns prove."""
-        if file not in self._conventions and self.table is not None:
-            rows = split_by_file(self.table.origins)[file]
-            layout = self.get_layout(file)
-            sample = slice(rows.start, min(rows.stop, rows.start + _SAMPLE_ROWS))
-            conventions = frozenset(
-                _prove_convention(_sample_cells(cells, sample), MIN_LEAD if layout.is_screened else 1)
-                for name, cells in self.table.columns.items()
-                # In a comma-separated file, a quoted 1,2 that is not read as a number is probably a list.
-                if name not in self.unread or layout.delimiter == ";"
-            )
+        if file in self._conventions or self.table is None:
+            return self._conventions.get(file, frozenset())
 
-            # A typed source prints its floats with a period in any locale.
-            self._conventions[file] = conventions if layout.delimiter else conventions - {"."}
-        return self._conventions.get(file, frozenset())
+        layout = self.get_layout(file)
+        sample = _select_sample(self.table, file)
+        min_cells = MIN_LEAD if layout.is_screened else 1
+
+        conventions = set()
+        for name, cells in self.table.columns.items():
+            # In a comma-separated file, a quoted 1,2 that is not read as a number is probably a list.
+            if name not in self.unread or layout.delimiter == ";":
+                conventions.add(_prove_convention(_sample_cells(cells, sample), min_cells))
+
+        if not layout.delimiter:  # a typed source prints its floats with a period in any locale
+            conventions.discard(".")
+
+        self._conventions[file] = frozenset(conventions)
+        return self._conventions[file]
 
     def may_have_decimal_commas(self, file: int) -> bool:
         """Return whether anything suggests that a file's periods could be thousands separators."""
         if file not in self._has_commas:
-            rows = split_by_file(self.table.origins)[file] if self.table else slice(0, 0)
-            sample = slice(rows.start, min(rows.stop, rows.start + _SAMPLE_ROWS))
-            columns = self.table.columns.values() if self.table else ()
             self._has_commas[file] = (
                 self.get_layout(file).delimiter == ";"
                 or any(column.decimal == "," for column in (self.recorded or {}).values())
-                or any("," in "".join(cells[sample]) for cells in columns if not isinstance(cells, NumberCells))
+                or self._has_comma_in_sample(file)
             )
         return self._has_commas[file]
+
+    def _has_comma_in_sample(self, file: int) -> bool:
+        if self.table is None:
+            return False
+
+        sample = _select_sample(self.table, file)
+        text_columns = (cells for cells in self.table.columns.values() if not isinstance(cells, NumberCells))
+        return any("," in "".join(cells[sample]) for cells in text_columns)
 
     def release_table(self) -> None:
         """Drop the reference to the cells, which would otherwise live as long as the dataset."""
@@ -108,16 +117,36 @@ def split_by_file(origins: RowOrigins) -> list[slice]:
     return [slice(start, end) for start, end in zip([0, *ends], ends, strict=False)]
 
 
+def _select_sample(table: RawTable, file: int) -> slice:
+    """Return the first rows of one file."""
+    rows = split_by_file(table.origins)[file]
+    return slice(rows.start, min(rows.stop, rows.start + _SAMPLE_ROWS))
+
+
 def _sample_cells(cells: Sequence[str], rows: slice) -> set[str]:
-    if isinstance(cells, NumberCells):  # avoid reading the text again if the values show decimal points
+    """Return distinct cells of ``rows`` that may prove a convention."""
+    if isinstance(cells, NumberCells):
+        # The text need not be read again if the values show decimal points that cannot be thousands separators.
         values = cells.values[rows].astype(np.float64)
         values = values[np.isfinite(values)]
-        values = values[
-            (values % 1 != 0) & ((np.abs(values) < 1) | (np.abs(values) >= 1000) | (values != values.round(3)))
-        ]
-        if len(values) >= MIN_LEAD or not cells.is_text:
-            return {f"{value:f}" for value in values[:100].tolist()}
+        cannot_be_grouped = (np.abs(values) < 1) | (np.abs(values) >= 1000) | (values != values.round(3))
+        decimals = values[(values % 1 != 0) & cannot_be_grouped]
+        if len(decimals) >= MIN_LEAD or not cells.is_text:
+            return {f"{value:f}" for value in decimals[:100].tolist()}
+
     return set(cells[rows])
+
+
+def _list_fitting_conventions(text: str) -> list[str]:
+    """Return the date orders or decimal marks under which a cell is valid."""
+    date = split_date(text)
+    if date:
+        return [order for order in (DAY_FIRST, MONTH_FIRST) if date.parse(order) is not None]
+
+    quantity = split_quantity(text)
+    if quantity and (not quantity.unit or is_known_unit(quantity.unit)):
+        return [mark for mark in DECIMAL_MARKS if quantity.parse(mark) is not None]
+    return []
 
 
 def _prove_convention(texts: Collection[str], min_cells: int) -> str:
@@ -127,18 +156,13 @@ def _prove_convention(texts: Collection[str], min_cells: int) -> str:
         if text.isdigit() or not any(map(str.isdigit, text)):
             continue
 
-        date = split_date(text)
-        if date:
-            valid = [order for order in (DAY_FIRST, MONTH_FIRST) if date.parse(order) is not None]
-        elif (quantity := split_quantity(text)) and (not quantity.unit or is_known_unit(quantity.unit)):
-            valid = [mark for mark in DECIMAL_MARKS if quantity.parse(mark) is not None]
-        else:
+        conventions = _list_fitting_conventions(text)
+        if not conventions:
             return ""
-
-        if not valid:
-            return ""
-
-        votes[valid[0]] += len(valid) == 1
+        if len(conventions) == 1:
+            votes[conventions[0]] += 1
 
     proven = [convention for convention, count in votes.items() if count]
-    return proven[0] if len(proven) == 1 and votes[proven[0]] >= min_cells else ""
+    if len(proven) == 1 and votes[proven[0]] >= min_cells:
+        return proven[0]
+    return ""

@@ -19,8 +19,8 @@ _EARLIEST_TIME: Final = 1e-30
 """Stands in for the time 0, which has no sign to mark censoring."""
 
 
-def parse_outcome_columns(table: RawTable, options: TableOptions) -> list[Column]:
-    """Return the ``event`` or ``exposure`` column, or nothing if the options name neither.
+def parse_outcome_column(table: RawTable, options: TableOptions) -> Column | None:
+    """Return the ``event`` or ``exposure`` column, or None if the options name neither.
 
     Raises:
         DataError: the options contradict each other.
@@ -30,10 +30,17 @@ def parse_outcome_columns(table: RawTable, options: TableOptions) -> list[Column
 
     name = options.event or options.exposure
     if not name:
-        return []
+        return None
     if (options.event and options.exposure) or options.threshold is not None or options.task == "classes":
         raise DataError("event=, exposure=, threshold= and task=classification exclude each other; keep one")
-    return [column_types.read(name, table.columns[name], table.origins, options.spelling, bool(options.event), "")]
+    return column_types.read(
+        name,
+        table.columns[name],
+        table.origins,
+        options.spelling,
+        categories=bool(options.event),
+        categorical_option="",
+    )
 
 
 def combine_outcome(

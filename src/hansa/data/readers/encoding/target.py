@@ -1,0 +1,119 @@
+"""Encoding of a table's target column, as class indices for classification or as numbers for regression."""
+
+from __future__ import annotations
+
+import warnings
+from typing import Final, NamedTuple
+
+import numpy as np
+
+from hansa.core.tensor import Array
+from hansa.data.codebook import Code
+from hansa.data.readers import column_types
+from hansa.data.readers.cells.typed import DictionaryCells
+from hansa.data.readers.column_types import Column, Floats
+from hansa.data.readers.detection.categories import find_typo
+from hansa.data.readers.encoding.columns import check_categories, index_categories
+from hansa.data.readers.row_origins import RowOrigins
+from hansa.data.readers.table_options import TableOptions
+from hansa.errors import DataError
+
+MAX_INFERRED_CLASSES: Final = 20
+"""With ``task=auto``, a target of at most this many distinct integers holds classes."""
+
+
+class EncodedTarget(NamedTuple):
+    """Class indices with the names of the classes, or float64 numbers with no names."""
+
+    y: Array
+    classes: tuple[str, ...] = ()
+
+
+def encode_target(column: Column, origins: RowOrigins, options: TableOptions) -> EncodedTarget:
+    """Encode a parsed target that has no missing values.
+
+    Raises:
+        DataError: the values do not fit the task, or are implausible as classes.
+    """
+    if column.numbers is None:
+        return _encode_strings(column, origins, options)
+    return _encode_numbers(column.numbers, origins, options)
+
+
+def name_threshold_classes(threshold: float) -> tuple[str, str]:
+    """Return the names of the two classes of a binarized target."""
+    return f"<= {threshold:g}", f"> {threshold:g}"
+
+
+def _encode_strings(column: Column, origins: RowOrigins, options: TableOptions) -> EncodedTarget:
+    name = options.target
+    if options.threshold is not None or options.task == "real":
+        raise DataError(f"target '{name}' holds strings, but threshold= and task=real need numbers")
+
+    declared_classes = options.codebook.get(name, Code()).categories
+    if declared_classes:
+        classes = check_categories(column.strings, declared_classes, name, origins, options.spelling)
+    else:
+        classes = column_types.sort_categories(DictionaryCells.encode(column.strings).distinct)
+        if all(map(_is_number, classes)) and not all(float(text).is_integer() for text in classes):
+            raise DataError(
+                f"target '{name}' holds non-integer numbers, which cannot be classes; set task=real or threshold="
+            )
+
+    # With task=classes the user has confirmed the classes, however implausible they look.
+    is_confirmed = options.task == "classes"
+    if not is_confirmed:
+        column_types.require_categories(
+            name,
+            classes,
+            rows=len(origins),
+            hint="choose another target, or set task=classes",
+            categorical_option="task=classes",
+        )
+
+    labels = index_categories(column.strings, classes).astype(np.int64)
+    if not declared_classes and not is_confirmed:
+        _warn_of_misspelled_class(name, labels, classes, origins)
+    return EncodedTarget(labels, classes)
+
+
+def _warn_of_misspelled_class(name: str, labels: Array, classes: tuple[str, ...], origins: RowOrigins) -> None:
+    counts = np.bincount(labels, minlength=len(classes)).tolist()
+    typo = find_typo(dict(zip(classes, counts, strict=True)))
+    if typo is None:
+        return
+
+    rare, frequent = typo
+    first_row = int(np.argmax(labels == classes.index(rare)))
+    warnings.warn(
+        f"target '{name}' holds '{rare}' ({origins[first_row]}), which is read as a class but looks like a"
+        f" misspelling of '{frequent}'; correct it, or set task=classes to confirm it",
+        stacklevel=2,
+    )
+
+
+def _encode_numbers(numbers: Floats, origins: RowOrigins, options: TableOptions) -> EncodedTarget:
+    if not np.isfinite(numbers).all():
+        row = int(np.argmin(np.isfinite(numbers)))
+        raise DataError(f"target '{options.target}' is {numbers[row]} ({origins[row]}); correct it")
+
+    if options.threshold is not None:
+        labels = (numbers > options.threshold).astype(np.int64)
+        return EncodedTarget(labels, name_threshold_classes(options.threshold))
+
+    distinct = np.unique(numbers)
+    may_be_classes = options.task == "auto" and not (options.event or options.exposure)
+    are_few_integers = len(distinct) <= MAX_INFERRED_CLASSES and (distinct == np.floor(distinct)).all()
+    if may_be_classes and are_few_integers:
+        labels = np.searchsorted(distinct, numbers).astype(np.int64)
+        classes = tuple(str(int(value)) for value in distinct.tolist())
+        return EncodedTarget(labels, classes)
+
+    return EncodedTarget(numbers.astype(np.float64))
+
+
+def _is_number(text: str) -> bool:
+    try:
+        return bool(np.isfinite(float(text)))
+    except ValueError:
+        return False
