@@ -15,10 +15,12 @@ from typing import Annotated, Any, Final, get_args, get_origin
 
 import msgspec
 
+from hansa.core.codes import Code
 from hansa.core.message import Message
 from hansa.core.patterns.progress import REPORTS
+from hansa.core.protocol import VERDICT_CODES
 from hansa.deployment.hub.authorization import ALL, OWN, PERMISSIONS
-from hansa.deployment.wire import api, packets
+from hansa.deployment.wire import api, events, packets, reasons
 
 PAGE: Final = Path(__file__).resolve().parent / "wire.md"
 BEGIN: Final = "<!-- made by docs/packets.py from here -->"
@@ -32,9 +34,18 @@ LISTS: Final[tuple[tuple[str, str, Sequence[type[Message]]], ...]] = (
     ("Requests", "What a caller asks; `fetch` goes to Fetch, `read-events` to Watch, the others to Call.",
      (*(kind for kind in api.REQUESTS if kind is not api.ReadEvents), api.ReadEvents, api.Fetch)),
     ("Answers", "The hub's answers to these requests.", api.ANSWERS),
-    ("Progress", "The report of a program to the observer; inside `hansa.control.report/1` and `hansa.api.event/1`.", REPORTS),
+    ("Progress", "The report of a program to the observer; inside `report` and `event`.", REPORTS),
 )  # fmt: skip
 """Every message class except the protocols' own, in the order of the page."""
+
+CODES: Final[tuple[tuple[str, Sequence[type[Code]]], ...]] = (
+    ("answer, Participant", reasons.ANSWER_CODES),
+    ("trouble", reasons.TROUBLE_CODES),
+    ("problem", reasons.PROBLEM_CODES),
+    ("Verdict", VERDICT_CODES),
+    ("event", events.EVENT_CODES),
+)
+"""Every code, with the messages whose ``detail`` holds it."""
 
 _RIGHTS: Final = (
     "Each row is a right at the hub, which denies all others. The caller's certificate holds its identity, and the hub's store the owner of the"
@@ -159,6 +170,17 @@ def index() -> str:
     return "\n".join(rows)
 
 
+def codes() -> str:
+    """Return the table of all codes."""
+    rows = ["| in | code | fields | |", "|---|---|---|---|"]
+    for place, kinds in CODES:
+        for kind in kinds:
+            hints = typing.get_type_hints(kind)
+            fields = ", ".join(f"`{name}` ({wire_type(hints[name])})" for name in kind.__struct_fields__)
+            rows.append(f"| {place} | `{kind.__struct_config__.tag}` | {fields} | {about(kind).removesuffix('.')} |")
+    return "\n".join(rows)
+
+
 def rights() -> str:
     """Return the table of the hub's permissions."""
     rows = ["| who | to | may | of |", "|---|---|---|---|"]
@@ -172,7 +194,8 @@ def with_table(text: str) -> str:
     """Return the page with its generated part brought up to date."""
     before, _, rest = text.partition(BEGIN)
     _, _, after = rest.partition(END)
-    return f"{before}{BEGIN}\n\n{index()}\n\n{table()}\n\n### Rights\n\n{_RIGHTS}\n\n{rights()}\n\n{END}{after}"
+    sections = (index(), table(), "### Table of codes", codes(), "### Rights", _RIGHTS, rights())
+    return f"{before}{BEGIN}\n\n" + "\n\n".join(sections) + f"\n\n{END}{after}"
 
 
 if __name__ == "__main__":

@@ -39,8 +39,9 @@ from __future__ import annotations
 import difflib
 import heapq
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import pairwise
+from typing import Self
 
 _URL_SECRETS = (
     # A password, unless it is the placeholder of a usage hint, or a port.
@@ -64,10 +65,23 @@ def hide_url_secrets(text: str) -> str:
 
 
 class HansaError(Exception):
-    """The base class of all Hansa errors. Credentials of URLs in the message are masked, since libraries quote them."""
+    """The base class of all Hansa errors. Credentials of URLs in the message are masked, since libraries quote them.
+
+    Attributes:
+        code: the :class:`~hansa.core.codes.Code` of an error that Hansa handles differently from others of its class.
+    """
+
+    code: object = None
 
     def __init__(self, *args: object) -> None:
         super().__init__(*(hide_url_secrets(arg) if isinstance(arg, str) else arg for arg in args))
+
+    @classmethod
+    def from_code(cls, code: object) -> Self:
+        """Return an error that has this code, and the code's sentence as its message."""
+        error = cls(str(code))
+        error.code = code
+        return error
 
 
 class ConfigError(HansaError):
@@ -147,15 +161,32 @@ class RunError(HansaError):
         party: the party concerned.
         round: the round concerned, if any.
         remedy: a hint on how to fix it.
+        missing: the parties that ``what`` names because their messages were missing. Each has the reason for which it
+            withdrew or was rejected, or "" if it was silent. A hub uses them to find the failure that came first.
     """
 
-    def __init__(self, what: str, *, party: str = "", round: int | None = None, remedy: str = "") -> None:
+    def __init__(
+        self,
+        what: str,
+        *,
+        party: str = "",
+        round: int | None = None,
+        remedy: str = "",
+        missing: Mapping[str, str] | None = None,
+    ) -> None:
         self.what = hide_url_secrets(what)
         self.party = party
         self.round = round
         self.remedy = remedy
+        self.missing = missing
         location = ", ".join(filter(None, [party, "" if round is None else f"round {round}"]))
         super().__init__(f"{location + ': ' if location else ''}{what}{'; ' + remedy if remedy else ''}")
+
+    def is_caused_by(self, error_class: type[BaseException]) -> bool:
+        """Return whether a missing party withdrew because its program raised an error of this class."""
+        if self.missing is None:  # then only the message can have the reasons
+            return error_class.__name__ in self.what
+        return error_class.__name__ in self.missing.values()
 
 
 class DeadlineExpired(RunError):

@@ -15,10 +15,12 @@ pytest.importorskip("grpc")
 
 import hansa as hs
 from hansa.artifacts.records import RoundRecord, RunEnd, RunInfo
+from hansa.core.codes import encode_code
 from hansa.core.message import encode
 from hansa.core.protocol import Progress
 from hansa.deployment import fetching
 from hansa.deployment.wire.api import Event
+from hansa.deployment.wire.events import Ended, EventCode, Inviting, NodeOffline, Started
 from hansa.deployment.wire.timeline import Timeline
 from hansa.export import model_card
 from hansa.monitoring.run_folder import RunFolder
@@ -178,15 +180,15 @@ def test_run_of_an_earlier_hub_claims_neither_data_nor_start(tmp_path: Path) -> 
 
 
 def test_round_times_exclude_approval_and_the_pause_before_a_resume() -> None:
-    steps: list[tuple[float, str | int]] = [
-        (0, "inviting parties"), (100, "runs with 2 parties"), (103, 1), (104, "stopped"),
-        (500, "inviting parties"), (900, "runs with 2 parties"), (901, "north is offline"), (902, 2),
+    steps: list[tuple[float, EventCode | int]] = [
+        (0, Inviting()), (100, Started(2)), (103, 1), (104, Ended("stopped")),
+        (500, Inviting()), (900, Started(2)), (901, NodeOffline("north", None)), (902, 2),
     ]  # fmt: skip
     timeline = Timeline()
     records = [
         timeline.add(
-            Event(0, time, "", "status", "", None, what)
-            if isinstance(what, str)
+            Event(0, time, "", "status", "", None, str(what), detail=encode_code(what))
+            if isinstance(what, EventCode)
             else Event(0, time, "", "round", "server", what, "", encode(Progress(what, {})))
         )
         for time, what in steps

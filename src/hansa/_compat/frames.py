@@ -20,7 +20,7 @@ from hansa.errors import MalformedMessage, MessageError
 Fields: TypeAlias = dict[str, Any]
 
 _CLASSES: Final = {
-    "hansa.api.event/1": "hansa.deployment.wire.api:Event",
+    "hansa.api.event/1": "hansa.deployment.wire.api:EventV1",
     "hansa.api.fetch/1": "hansa.deployment.wire.api:Fetch",
     "hansa.api.member-list/1": "hansa.deployment.wire.api:MemberList",
     "hansa.api.submit/1": "hansa.deployment.wire.api:Submit",

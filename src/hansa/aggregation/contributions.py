@@ -7,8 +7,7 @@ server, or after a stage that protects the updates.
 from __future__ import annotations
 
 import math
-import re
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from itertools import chain
 from typing import Any, Final, Literal, Protocol, TypeAlias
 
@@ -21,7 +20,7 @@ from hansa.core.patterns.phase import Arrived, at_least, gather
 from hansa.core.protocol import CollectRequest, Numbered, RoundContext
 from hansa.core.tensor import HALF_DTYPES, MAX_NORM, Rows, Tensor, all_finite, dtype_of
 from hansa.core.update import Bounded, Encoded, Randomized, Update
-from hansa.errors import MessageError, QuorumNotReached
+from hansa.errors import MessageError, NonFinite, QuorumNotReached
 
 Weights: TypeAlias = Literal["examples", "uniform"] | Mapping[str, float]
 """The clients' weights in an average: by example count, uniform, or explicit by name."""
@@ -32,8 +31,8 @@ MAX_WEIGHT: Final = 2.0**53
 """The maximum weight. It exceeds any real example count; a larger one would only overflow the sum."""
 _MAX_SCALAR: Final = 1e280
 """The maximum magnitude of a scalar. It exceeds any real metric; a larger one could overflow once weighted."""
-_DIVERGED: Final = re.compile(r"\b(nan|inf|NaN|NonFinite)\b")
-"""Matches the rejection reasons that indicate divergent training."""
+_MAX_LISTED: Final = 5
+"""A quorum error lists this many silent parties, and this many reasons for rejections."""
 _MAX_QUOTED_CHARS: Final = 200
 """The number of characters of client-supplied text that an error quotes."""
 
@@ -96,6 +95,10 @@ def _shrink_to_bound(delta: Tensor, bound: float, trained: int) -> Tensor:
     return shrunk
 
 
+class _DivergedUpdate(MessageError):
+    """The rejection of a contribution that holds NaN or infinity, which suggests that the training diverges."""
+
+
 class ContributionSink(Protocol):
     """A consumer of validated contributions."""
 
@@ -127,8 +130,10 @@ async def collect_contributions(
     codec = gathering.read
     validator = _UpdateValidator(gathering)
     required = () if gathering.occasion is None else gathering.occasion.scalars
+    diverged = False
 
     def take(sender: str, message: Contribution | Coded) -> str | None:
+        nonlocal diverged
         try:
             if codec is not None or isinstance(message, Coded):
                 message = _decode(message, gathering)
@@ -139,6 +144,7 @@ async def collect_contributions(
                 validator.check(message.delta)
             weight = get_weight(weights, sender, message.weight)
         except MessageError as error:
+            diverged = diverged or isinstance(error, _DivergedUpdate)
             return str(error)
 
         factor = 1.0 if gathering.factor is None else gathering.factor(message.round)
@@ -179,7 +185,7 @@ async def collect_contributions(
     )
     if len(arrived.parties) < max(gathering.quorum, 0 if gathering.fixed else 1):  # an empty mean is undefined
         waiting = {party: rounds[party] for party in arrived.silent}
-        raise make_quorum_error(me, gathering, list(arrived.parties), waiting, arrived.refused)
+        raise make_quorum_error(me, gathering, list(arrived.parties), waiting, arrived.refused, diverged=diverged)
     return arrived
 
 
@@ -221,12 +227,12 @@ def _check_scalars(message: Contribution, required: Sequence[str]) -> None:
         MessageError: one of them cannot be averaged.
     """
     if not 0 < message.weight <= MAX_WEIGHT:
-        raise MessageError(f"a weight of {message.weight}")
+        raise _reject_value(message.weight, f"a weight of {message.weight}")
 
     check_scalar_count(message.scalars)
     if not all(map(_MAX_SCALAR.__ge__, map(abs, message.scalars.values()))):
         name, value = next(item for item in message.scalars.items() if not abs(item[1]) <= _MAX_SCALAR)
-        raise MessageError(f"a value of {value} for '{name[:_MAX_QUOTED_CHARS]}'")
+        raise _reject_value(value, f"a value of {value} for '{name[:_MAX_QUOTED_CHARS]}'")
 
     for name in required:
         if name != "loss" and message.scalars.get(name, 0.0) < 0:
@@ -285,7 +291,7 @@ class _UpdateValidator:
         if norm <= self.max_norm:
             return
         if not math.isfinite(norm):
-            raise MessageError(_describe_invalid(delta))
+            raise _reject_update(delta)
         raise MessageError(f"an update of norm {norm:.6g}, above the bound {self.bound:g} of the plan")
 
     def are_valid_rows(self, messages: Sequence[Contribution]) -> bool:
@@ -318,7 +324,7 @@ class _UpdateValidator:
             raise MessageError("a model, but the server asked for an update")
         self._check_shape_and_dtype(model)
         if not all_finite(model.array):
-            raise MessageError(_describe_invalid(model))
+            raise _reject_update(model)
 
     def _check_shape_and_dtype(self, delta: Tensor) -> None:
         if delta.shape != (self.size,):
@@ -333,11 +339,20 @@ class _UpdateValidator:
         return 0.0 if self.bound is None else delta.norm(self.trained)
 
 
-def _describe_invalid(delta: Tensor) -> str:
-    """Describe an update that is not finite, or whose norm is too large to be summed."""
+def _reject_value(value: float, reason: str) -> MessageError:
+    """Return the error for a contribution with a number that is out of range."""
+    return MessageError(reason) if math.isfinite(value) else _DivergedUpdate(reason)
+
+
+def _reject_update(delta: Tensor) -> MessageError:
+    """Return the error for an update that is not finite, or whose norm is too large to be summed."""
     if not all_finite(delta.array):
-        return "an update with NaN or infinity"
-    return f"an update of norm {delta.norm():.3g}, which exceeds the limit of {MAX_NORM:g} and would overflow the mean"
+        return _DivergedUpdate("an update with NaN or infinity")
+
+    norm = delta.norm()
+    return _reject_value(
+        norm, f"an update of norm {norm:.3g}, which exceeds the limit of {MAX_NORM:g} and would overflow the mean"
+    )
 
 
 def make_quorum_error(
@@ -346,34 +361,48 @@ def make_quorum_error(
     contributors: list[str],
     waiting: Mapping[str, int],
     refused: Mapping[str, str],
+    *,
+    diverged: bool = False,
 ) -> QuorumNotReached:
-    """Build the error for a round that ended with fewer contributions than the quorum."""
-    silent = ", ".join(list(waiting)[:5]) + (", ..." if len(waiting) > 5 else "")
+    """Build the error for a round that ended with fewer contributions than the quorum.
+
+    ``diverged`` is whether a contribution was rejected for NaN or infinity.
+    """
+    # The error names only the first few parties of each kind, and `missing` has exactly those.
+    silent = list(waiting)[:_MAX_LISTED]
+    missing = dict.fromkeys(silent, "")
+    if len(waiting) > _MAX_LISTED:
+        silent.append("...")
+
     by_reason: dict[str, list[str]] = {}
     for party, reason in refused.items():
         by_reason.setdefault(reason, []).append(party)
 
-    rejections = "; ".join(f"{_abbreviate(parties)}: {reason}" for reason, parties in list(by_reason.items())[:5])
-    message = f"{len(contributors)} of {len(gathering.invited)} invited parties contributed, the quorum is {max(1, gathering.quorum)}"
-    message += f"; silent: {silent}" if waiting else ""
-    message += f"; refused: {rejections}" if refused else ""
+    rejections = []
+    for reason, parties in list(by_reason.items())[:_MAX_LISTED]:
+        listed = parties if len(parties) <= 4 else parties[:3]
+        more = f" and {len(parties) - len(listed)} more" if len(listed) < len(parties) else ""
+        rejections.append(f"{', '.join(listed)}{more}: {reason}")
+        missing |= dict.fromkeys(listed, reason)
+
+    quorum = max(1, gathering.quorum)
+    message = f"{len(contributors)} of {len(gathering.invited)} invited parties contributed, the quorum is {quorum}"
+    if silent:
+        message += f"; silent: {', '.join(silent)}"
+    if rejections:
+        message += f"; refused: {'; '.join(rejections)}"
+
+    remedies = []
+    if waiting or not refused:
+        remedies.append("raise the deadline, lower the quorum, or invite more parties")
+    # A party withdraws with the name of its error's class, and an edge server passes on its children's.
+    if diverged or any(NonFinite.__name__ in reason for reason in by_reason):
+        remedies.append("the training diverges: lower the learning rate, or clip the gradients")
 
     return QuorumNotReached(
         message,
         party=me.name,
         round=max(gathering.invited.values(), default=None),
-        remedy=_suggest_remedy(bool(waiting), by_reason),
+        remedy=", and ".join(remedies) or "the owners of these parties see the whole errors",
+        missing=missing,
     )
-
-
-def _abbreviate(parties: Sequence[str]) -> str:
-    more = f" and {len(parties) - 3} more" if len(parties) > 4 else ""
-    return ", ".join(parties[: 3 if more else 4]) + more
-
-
-def _suggest_remedy(silent: bool, reasons: Collection[str]) -> str:
-    """Suggest remedies for dropouts and for each recognized rejection reason."""
-    remedies = ["raise the deadline, lower the quorum, or invite more parties"] if silent or not reasons else []
-    if any(_DIVERGED.search(reason) for reason in reasons):
-        remedies.append("the training diverges: lower the learning rate, or clip the gradients")
-    return ", and ".join(remedies) or "the owners of these parties see the whole errors"

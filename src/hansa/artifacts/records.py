@@ -113,7 +113,7 @@ def build_round_record(progress: Progress, time: float, seconds: float, pace: Ro
         progress.note,
         time,
         seconds,
-        progress.verdicts,
+        {party: verdict.without_code() for party, verdict in progress.verdicts.items()},
         progress.invited,
         progress.credits,
         pace,

@@ -217,7 +217,7 @@ def audit_leak(
     try:
         observed = observe_first_round(plan, data, model)[:updates]
     except QuorumNotReached as error:
-        if model is None or MessageRefused.__name__ not in str(error):
+        if model is None or not error.is_caused_by(MessageRefused):
             raise
         return Leak(
             together=1,

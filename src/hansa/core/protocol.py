@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, Literal, TypeAl
 
 import msgspec
 
+from hansa.core.codes import Code, decode_code
 from hansa.core.examples import Examples
 from hansa.core.learner import Learner
 from hansa.core.message import Message
@@ -45,6 +46,19 @@ OWNER: Final = "owner"
 """The sender name of a party's local owner, whose requests reach the running program. Replies stay on that machine."""
 
 
+class Quarantined(Code, frozen=True, tag="quarantined"):
+    """The update was excluded because its party is in quarantine."""
+
+    since_round: int
+    strikes: float
+
+    def __str__(self) -> str:
+        return f"it is in quarantine since round {self.since_round:g}, with {self.strikes:.1f} strikes"
+
+
+VERDICT_CODES: Final[tuple[type[Code], ...]] = (Quarantined,)
+
+
 class Verdict(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A robust aggregator's assessment of one contribution.
 
@@ -52,11 +66,26 @@ class Verdict(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         score: the update's distance to the aggregate, divided by the round's median distance.
         used: whether the update influenced the aggregate.
         reason: why an earlier stage excluded the update; empty if none did.
+        detail: the code of ``reason``, if it has one; from protocol 3 on.
     """
 
     score: float
     used: bool = True
     reason: str = ""
+    detail: bytes | msgspec.UnsetType = msgspec.UNSET
+
+    @property
+    def code(self) -> Code | None:
+        """Why the update was excluded; None if the reason has no code, or an unknown one."""
+        if self.detail is msgspec.UNSET:
+            return None
+        return decode_code(self.detail, VERDICT_CODES)
+
+    def without_code(self) -> Verdict:
+        """Return the verdict as files, JSON output and older peers have it."""
+        if self.detail is msgspec.UNSET:
+            return self
+        return Verdict(self.score, self.used, self.reason)
 
 
 class Progress(Message, frozen=True):

@@ -44,9 +44,10 @@ from hansa.deployment.transport.dialer import Dialer
 from hansa.deployment.transport.reachability import diagnose_member
 from hansa.deployment.transport.settings import apply_node_network
 from hansa.deployment.wire import api, packets
+from hansa.deployment.wire.events import explain_late_join
 from hansa.deployment.wire.plan_summary import summary_of
 from hansa.deployment.wire.versions import FEATURES, Peer
-from hansa.deployment.wire.waiting import describe_wait, explain_late_join, find_waits, name_party
+from hansa.deployment.wire.waiting import describe_wait, find_waits, name_party
 from hansa.deployment.worker import binding
 from hansa.errors import ConfigError, HansaError, MissingExtra, StoreError, Unreachable, VersionMismatch, nearest
 

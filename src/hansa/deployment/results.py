@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from hansa.deployment import client
 from hansa.deployment.identity.credentials import Credentials
 from hansa.deployment.identity.names import HUB
+from hansa.deployment.wire.events import join_names
 from hansa.deployment.wire.results import ListResults, ResultList, RoleResult
-from hansa.deployment.wire.waiting import join_names
 from hansa.errors import MessageError
 
 

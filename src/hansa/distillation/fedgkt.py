@@ -223,6 +223,7 @@ async def _run_server(protocol: FedGKT, learner: Learner, me: Party) -> Params:
                 "too few parties sent features: " + "; ".join(f"{name}: {reason}" for name, reason in missing.items()),
                 party=me.name,
                 round=round,
+                missing={**dict.fromkeys(arrived.silent, ""), **arrived.refused},
             )
 
         accepted = {name: received[name] for name in parties if name in arrived.parties}

@@ -20,6 +20,7 @@ from hansa.deployment import client
 from hansa.deployment.catalogue import listing
 from hansa.deployment.wire import api, packets
 from hansa.deployment.wire.catalogue import NodeEntry
+from hansa.deployment.wire.reasons import TooFewParties
 from hansa.errors import ConfigError, nearest
 from hansa.plan import Plan
 from hansa.remote import job as jobs
@@ -224,7 +225,8 @@ class Federation:
         try:
             job = self.submit(plan, data, **options)
         except ConfigError as error:
-            if aggregation is None and "the plan needs" in str(error):
+            is_aggregation_minimum = isinstance(error.code, TooFewParties) and not error.code.setting
+            if aggregation is None and is_aggregation_minimum:
                 raise ConfigError(
                     f"{error}. Secure aggregation sets this minimum; aggregation=hs.mean() shows the hub each node's sums"
                 ) from None

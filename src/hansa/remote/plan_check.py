@@ -21,7 +21,7 @@ from hansa.data.readers.detection.categories import fold
 from hansa.deployment.identity.names import HUB
 from hansa.deployment.wire.api import RolePlacement, Submit
 from hansa.deployment.wire.catalogue import ColumnType, DatasetEntry, NodeEntry
-from hansa.deployment.wire.waiting import join_names
+from hansa.deployment.wire.events import join_names
 from hansa.errors import HansaError, nearest
 from hansa.plan import Plan
 

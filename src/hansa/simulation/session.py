@@ -531,14 +531,14 @@ def _attach_cause(error: HansaError, failures: Sequence[Failure]) -> HansaError:
     if not isinstance(error, QuorumNotReached):
         return error
 
-    cause = next((failure for failure in reversed(failures) if type(failure.error).__name__ in error.what), None)
+    cause = next((failure for failure in reversed(failures) if error.is_caused_by(type(failure.error))), None)
     if cause is None:
         return error
 
     text = " ".join(str(cause.error).split())[:MAX_ERROR_CHARS]
     hint = remedy(cause.error)
     detailed_error = QuorumNotReached(
-        f"{error.what}; {cause.party}: {text}", party=error.party, round=error.round, remedy=hint
+        f"{error.what}; {cause.party}: {text}", party=error.party, round=error.round, remedy=hint, missing=error.missing
     )
     detailed_error.__cause__ = cause.error
 

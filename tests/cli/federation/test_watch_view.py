@@ -11,9 +11,11 @@ pytest.importorskip("grpc")
 
 from hansa.cli.federation.watch_view import WatchView
 from hansa.cli.home import table, terminal
+from hansa.core.codes import encode_code
 from hansa.core.message import encode
 from hansa.core.protocol import Progress
 from hansa.deployment.wire.api import Event, Participant, RunView
+from hansa.deployment.wire.events import Answered, Ended, EventCode, Inviting, Queued, Started
 
 
 def render_rounds(created: float, times: list[float], capfd: pytest.CaptureFixture[str]) -> list[str]:
@@ -41,16 +43,20 @@ def test_resumed_run_has_no_negative_duration(capfd: pytest.CaptureFixture[str])
 REASON = "node.toml line 8: [policy] max_rounds = 3 does not allow 50 rounds"
 CAUSE = f"1 of 3 parties accepted and 3 are required: lund refused ({REASON})"
 EVENTS = [
-    ("status", "", "submitted by submitter ada; queued"),
-    ("status", "", "inviting parties"),
-    ("answer", "kiel", "kiel accepted"),
-    ("answer", "lund", f"lund refused: {REASON}"),
-    ("status", "lund", f"failed: lund: {CAUSE}"),
+    Queued("submitted", "submitter ada"),
+    Inviting(),
+    Answered("kiel", "accepted"),
+    Answered("lund", "refused", REASON),
+    Ended("failed", CAUSE, "lund"),
 ]
 
 
+def make_event(number: int, time: float, code: EventCode) -> Event:
+    return Event(number, time, "1234", code.kind, "", None, str(code), detail=encode_code(code))
+
+
 def render_failed_run(
-    events: list[tuple[str, str, str]], capfd: pytest.CaptureFixture[str], json: bool = False, cause: str = CAUSE
+    events: list[EventCode], capfd: pytest.CaptureFixture[str], json: bool = False, cause: str = CAUSE
 ) -> str:
     """Return the output for a failed run with these events."""
     participants = (
@@ -59,8 +65,8 @@ def render_failed_run(
     )
     view = RunView("1234", "hearts", "ada", "failed", cause, "lund", "", None, 2, 1.0, 1.0, 4.0, "", participants)
     display = WatchView(view, json=json)
-    for number, (kind, party, text) in enumerate(events):
-        display.event(Event(number, 2.0, "1234", kind, party, None, text))
+    for number, code in enumerate(events):
+        display.event(make_event(number, 2.0, code))
     display.end(view)
     output = capfd.readouterr()
     return output.out if json else output.err
@@ -81,23 +87,24 @@ def test_refusal_reason_is_printed_once(
 
 
 def test_reason_is_printed_at_end_without_answer_events(capfd: pytest.CaptureFixture[str]) -> None:
-    lines = render_failed_run([event for event in EVENTS if event[0] == "status"], capfd).splitlines()
+    lines = render_failed_run([event for event in EVENTS if event.kind == "status"], capfd).splitlines()
     assert lines[-1] == f"failed in 3.0 s; lund: {CAUSE}"
     assert render_failed_run([], capfd).splitlines()[-1] == f"failed in 3.0 s; lund: {CAUSE}"
 
 
 def test_resumed_run_shows_earlier_failure(capfd: pytest.CaptureFixture[str]) -> None:
-    resumed = [
-        ("status", "", "resumed by submitter ada; queued"),
-        ("status", "", "failed: server, round 3: it broke"),
-    ]
+    resumed = [Queued("resumed", "submitter ada"), Ended("failed", "it broke", "server", 3)]
     lines = render_failed_run(EVENTS + resumed, capfd, cause="it broke").splitlines()
-    assert lines[-3:] == [f"failed: lund: {CAUSE}", resumed[0][2], "failed in 3.0 s; server, round 3: it broke"]
+    assert lines[-3:] == [
+        f"failed: lund: {CAUSE}",
+        "resumed by submitter ada; queued",
+        "failed in 3.0 s; server, round 3: it broke",
+    ]
 
 
 def test_json_output_has_every_event_verbatim(capfd: pytest.CaptureFixture[str]) -> None:
     texts = [loads(line)["text"] for line in render_failed_run(EVENTS, capfd, json=True).splitlines()]
-    assert texts == [text for _, _, text in EVENTS]
+    assert texts == [str(code) for code in EVENTS]
 
 
 @pytest.mark.parametrize("width", [0, 30, 60, 100])
@@ -127,7 +134,7 @@ def test_dp_run_shows_epsilon_and_excludes_the_wait_for_approval(
 ) -> None:
     view = RunView("1234", "hearts", "ada", "completed", "", "", "", 1, 1, 0.0, 30.0, 33.0, "", ())
     display, quality = WatchView(view, json=False), {"test_loss": 0.5} if tested else {}
-    display.event(Event(1, 30.0, "1234", "status", "", None, "runs with 2 parties"))
+    display.event(make_event(1, 30.0, Started(2)))
     for round, metrics in enumerate([{}, {"epsilon": 0.4321, "epsilon_limit": 1.0}]):
         frame = encode(Progress(round, {**quality, **metrics}))
         display.event(Event(2 + round, 31.0 + round, "1234", "round", "server", round, "", frame))

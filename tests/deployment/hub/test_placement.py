@@ -42,7 +42,7 @@ def on_nodes(*nodes: str, data: str = "") -> RolePlacement:
 def test_all_nodes_are_invited_by_default() -> None:
     placed = place(HORIZONTAL, Submit(""), NODES)
     assert placed.hosts == {"server": "hub", "bank": "bank", "shop": "shop", "telecom": "telecom"}
-    assert placed.cast == {"server": "server", **dict.fromkeys(NODES, "client")}
+    assert placed.roles == {"server": "server", **dict.fromkeys(NODES, "client")}
     placed = place(HORIZONTAL, Submit("", parties=("shop", "bank"), server="bank"), NODES)
     assert placed.hosts == {"server": "bank", "shop": "shop", "bank": "bank"}
 
@@ -60,8 +60,8 @@ def test_unassigned_nodes_fill_the_multi_party_role() -> None:
     request = Submit("", data="loans", roles={"guest": on_nodes("bank"), "host": on_nodes(data="accounts")})
     placed = place(VERTICAL, request, NODES)
     assert placed.hosts == {"guest": "bank", "shop": "shop", "telecom": "telecom", "coordinator": "hub"}
-    assert placed.cast == {"guest": "guest", "shop": "host", "telecom": "host", "coordinator": "coordinator"}
-    plan = msgspec.structs.replace(VERTICAL, cast=placed.cast)
+    assert placed.roles == {"guest": "guest", "shop": "host", "telecom": "host", "coordinator": "coordinator"}
+    plan = msgspec.structs.replace(VERTICAL, cast=placed.roles)
     assert [resolve_dataset(machine, plan, request, placed.hosts) for machine in ("bank", "shop", "hub")] == [
         "loans", "accounts", "loans",
     ]  # fmt: skip
@@ -72,7 +72,7 @@ def test_node_binds_one_dataset_per_run() -> None:
         "", data="loans", roles={"guest": on_nodes("bank"), "host": on_nodes("bank", "shop", data="accounts")}
     )
     placed = place(VERTICAL, request, NODES)
-    plan = msgspec.structs.replace(VERTICAL, cast=placed.cast)
+    plan = msgspec.structs.replace(VERTICAL, cast=placed.roles)
     with pytest.raises(ConfigError, match="'bank' need the datasets accounts and loans"):
         resolve_dataset("bank", plan, request, placed.hosts)
 

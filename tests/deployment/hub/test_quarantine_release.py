@@ -8,10 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from hansa.aggregation.robust.preaggregation.quarantine import parse_quarantine_start
 from hansa.cli.federation.quarantine import list_quarantined, release
 from hansa.core.message import decode
-from hansa.core.protocol import Progress
+from hansa.core.protocol import Progress, Quarantined
 from hansa.deployment import client
 from hansa.deployment.identity import Credentials
 from hansa.deployment.wire import api
@@ -33,7 +32,7 @@ async def wait_for_verdict(
             report = None if event.progress is None else decode(event.progress, Progress)
             if report is not None and report.round > after:
                 for name, verdict in report.verdicts.items():
-                    if party in ("", name) and (parse_quarantine_start(verdict) is not None) == quarantined:
+                    if party in ("", name) and isinstance(verdict.code, Quarantined) == quarantined:
                         assert quarantined or not verdict.reason
                         return report.round, name
         await asyncio.sleep(0.2)

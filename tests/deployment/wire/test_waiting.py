@@ -2,14 +2,20 @@
 
 import pytest
 
+from hansa.core.codes import encode_code
 from hansa.deployment.wire.api import Participant, RunView
-from hansa.deployment.wire.waiting import LOADING, Wait, describe_wait, find_waits
+from hansa.deployment.wire.reasons import AwaitingApproval, Busy, LoadingData, OnStandby
+from hansa.deployment.wire.waiting import Wait, describe_wait, find_waits
 
-APPROVE, BUSY = "hansa approve 0123456789abcdef", "busy with another run; it will answer when that run ends"
+APPROVE = AwaitingApproval("0123456789abcdef")
+
+
+def make_participant(party, host, answer, code, connected):
+    return Participant(party, host, answer, str(code), connected, b"" if isinstance(code, str) else encode_code(code))
 
 
 def view(status, **nodes):
-    participants = tuple(Participant(name, name, *state) for name, state in nodes.items())
+    participants = tuple(make_participant(name, name, *state) for name, state in nodes.items())
     return RunView("0" * 16, "hearts", "ada", status, "", "", "", None, 5, 0.0, None, None, "", participants)
 
 
@@ -17,10 +23,11 @@ def view(status, **nodes):
     ("state", "text"),
     [
         (("pending", APPROVE, True), "approval by the owner of south"),
-        (("pending", BUSY, True), "south, which is busy with another run"),
-        (("pending", LOADING, True), "south, which is loading its data"),
+        (("pending", Busy(), True), "south, which is busy with another run"),
+        (("pending", LoadingData(), True), "south, which is loading its data"),
         (("", "", True), "south, which is checking the plan"),
         (("", "", False), "south, which is offline"),
+        (("accepted", OnStandby(), False), "south, which is offline"),
     ],
 )
 def test_a_joining_run_names_only_the_undecided_node(state, text):
@@ -37,7 +44,7 @@ def test_nodes_are_grouped_by_reason_with_approvals_first():
 def test_a_role_is_named_by_its_node():
     run = RunView(
         "0" * 16, "boost", "ada", "joining", "", "", "", None, 5, 0.0, None, None, "",
-        (Participant("guest", "ward", "pending", APPROVE, True),),
+        (make_participant("guest", "ward", "pending", APPROVE, True),),
     )  # fmt: skip
     assert describe_wait(run) == "waiting for approval by the owner of ward"
 

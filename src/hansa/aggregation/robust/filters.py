@@ -9,6 +9,7 @@ from typing import ClassVar, Final
 from hansa.aggregation.robust.mixing import M
 from hansa.aggregation.robust.round_context import Comparison
 from hansa.aggregation.robust.vectors import Vectors
+from hansa.core.codes import Code
 from hansa.core.pipeline import ClientStage, StageContext
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.protocol import StageState, Verdict
@@ -32,6 +33,10 @@ class Filter(ClientStage[M, Mixed]):
     @abstractmethod
     def flaws(self, vectors: Vectors, given: Comparison) -> Sequence[str]:
         """Return the reason for excluding each update, or an empty string to accept it."""
+
+    def find_exclusions(self, vectors: Vectors, given: Comparison) -> Sequence[Code | str]:
+        """Return what :meth:`flaws` does, but with a code in place of each reason that has one."""
+        return self.flaws(vectors, given)
 
     @abstractmethod
     def learn(self, given: Comparison, verdicts: Sequence[Verdict], aggregate: Array) -> StageState:

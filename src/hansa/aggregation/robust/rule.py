@@ -23,6 +23,7 @@ from hansa.aggregation.robust.mixing import Mixing
 from hansa.aggregation.robust.round_context import Comparison
 from hansa.aggregation.robust.vectors import Floats, Vectors
 from hansa.config.settings import coerce_fields
+from hansa.core.codes import Code, encode_code
 from hansa.core.message import Message
 from hansa.core.party import Party
 from hansa.core.pipeline import Adaptive, Projection, Stage, get_stage_state, prefix_stage_state
@@ -249,11 +250,14 @@ class Rule(Stage, Aggregation[U, Mean[Update]]):
             replace(context, memory=get_stage_state(context.memory, number)) for number in range(len(filters) + 1)
         ]
         flaws = zip(
-            *(stage.flaws(vectors, stage_context) for stage, stage_context in zip(filters, contexts, strict=False)),
+            *(
+                stage.find_exclusions(vectors, stage_context)
+                for stage, stage_context in zip(filters, contexts, strict=False)
+            ),
             strict=True,
         )
 
-        reasons = [next(filter(None, candidates), "") for candidates in flaws]
+        reasons: list[Code | str] = [next(filter(None, candidates), "") for candidates in flaws]
         if self._explain_shortfall(reasons.count(""), mixing, context.faulty):
             # Byzantine clients can make honest ones look like outliers, so all f of them may be among the survivors.
             # If too few survive for the rule to tolerate f, skip filtering in this round.
@@ -333,10 +337,16 @@ class Tolerant(Rule[U]):
 
 
 def _make_verdicts(
-    distances: Floats, used: npt.NDArray[np.bool_], median_distance: float, reasons: Sequence[str]
+    distances: Floats, used: npt.NDArray[np.bool_], median_distance: float, reasons: Sequence[Code | str]
 ) -> Sequence[Verdict]:
     scores = np.minimum(distances / (median_distance or 1.0), _MAX_SCORE)
-    return [Verdict(*fields) for fields in zip(scores.tolist(), used.tolist(), reasons, strict=True)]
+    verdicts = []
+    for score, is_used, reason in zip(scores.tolist(), used.tolist(), reasons, strict=True):
+        if isinstance(reason, Code):
+            verdicts.append(Verdict(score, is_used, str(reason), encode_code(reason)))
+        else:
+            verdicts.append(Verdict(score, is_used, reason))
+    return verdicts
 
 
 async def _receive_releases(me: Party, before: Sequence[Any]) -> list[str]:

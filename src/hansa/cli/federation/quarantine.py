@@ -7,14 +7,13 @@ from typing import TYPE_CHECKING, Annotated, NamedTuple
 
 import typer
 
-from hansa.aggregation.robust.preaggregation.quarantine import parse_quarantine_start
 from hansa.cli.federation.runs import Run
 from hansa.cli.groups import build_group
 from hansa.cli.home import Home, home_of, same_home, table
 from hansa.cli.output import Json, emit, show
 from hansa.core.escaping import unmistakable
 from hansa.core.patterns.progress import decode_progress
-from hansa.core.protocol import Progress
+from hansa.core.protocol import Progress, Quarantined, Verdict
 from hansa.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -104,25 +103,32 @@ def _format_table(quarantined: Mapping[str, Evidence]) -> str:
 def find_quarantined(rounds: Iterable[Progress]) -> dict[str, Evidence]:
     """Return the parties whose last verdict is quarantine, with the round since which, and the verdicts that led to it.
 
-    >>> from hansa.core.protocol import Verdict
-    >>> far, held = Verdict(8.0), Verdict(9.0, False, "it is in quarantine since round 2, with 3.0 strikes")
-    >>> find_quarantined([Progress(1, {}, verdicts={"eve": far}), Progress(2, {}, verdicts={"eve": far}), Progress(3, {}, verdicts={"eve": held})])
+    >>> from hansa.core.codes import encode_code
+    >>> far = Verdict(8.0)
+    >>> excluded = Verdict(9.0, False, "in quarantine", encode_code(Quarantined(since_round=2, strikes=3.0)))
+    >>> find_quarantined(Progress(n, {}, verdicts={"eve": verdict}) for n, verdict in enumerate([far, far, excluded], 1))
     {'eve': Evidence(since=2, verdicts=['round 1: outlier score 8.0', 'round 2: outlier score 8.0'])}
     """
-    history: dict[str, list[tuple[int, str]]] = {}
-    by_party: dict[str, int | None] = {}
+    history: dict[str, list[tuple[int, Verdict]]] = {}
     for progress in rounds:
         for party, verdict in progress.verdicts.items():
-            by_party[party] = parse_quarantine_start(verdict)
-            reason = f", excluded: {verdict.reason}" if verdict.reason else ""
-            history.setdefault(party, []).append((progress.round, f"outlier score {verdict.score:.1f}{reason}"))
+            history.setdefault(party, []).append((progress.round, verdict))
 
     quarantined = {}
-    for party, since in by_party.items():
-        if since is not None:
-            verdicts = [f"round {round}: {text}" for round, text in history[party] if round <= since]
-            quarantined[party] = Evidence(since, verdicts[-_MAX_VERDICTS:])
+    for party, verdicts in history.items():
+        _, last_verdict = verdicts[-1]
+        code = last_verdict.code
+        if isinstance(code, Quarantined):
+            lines = [_format_verdict(round, verdict) for round, verdict in verdicts if round <= code.since_round]
+            quarantined[party] = Evidence(code.since_round, lines[-_MAX_VERDICTS:])
     return quarantined
+
+
+def _format_verdict(round: int, verdict: Verdict) -> str:
+    line = f"round {round}: outlier score {verdict.score:.1f}"
+    if verdict.reason:
+        line += f", excluded: {verdict.reason}"
+    return line
 
 
 quarantine = build_group(

@@ -73,9 +73,8 @@ def _run_to_json(run: RunView) -> dict[str, object]:
     from hansa.deployment.wire.waiting import find_waits
 
     data: dict[str, object] = {name: getattr(run, name) for name in run.__struct_fields__}
-    participants = [
-        {name: getattr(participant, name) for name in participant.__struct_fields__} for participant in run.participants
-    ]
+    keys = ("party", "host", "answer", "reason", "connected")
+    participants = [{key: getattr(participant, key) for key in keys} for participant in run.participants]
     return {**data, "participants": participants, "waiting": [wait._asdict() for wait in find_waits(run)]}
 
 

@@ -10,7 +10,6 @@ import typer
 
 from hansa.artifacts.strict_json import dumps
 from hansa.cli.federation.runs import Run, fetch, show_next_steps
-from hansa.cli.federation.watch_view import WatchView, event_to_json, format_event
 from hansa.cli.home import Home, date, hint, home_of, same_home
 from hansa.cli.output import Json, emit, show
 from hansa.core.escaping import printable
@@ -88,6 +87,7 @@ def watch_until_end(
     Args:
         credentials, view, json, trackers: as in :func:`follow`.
     """
+    from hansa.cli.federation.watch_view import WatchView
     from hansa.deployment import client
     from hansa.remote.tracking import TrackerFeed, get_tracker_folder
 
@@ -126,6 +126,7 @@ def _emit_end_event(view: RunView) -> None:
 def logs(run: Run, home: Home = None, json: Json = False) -> None:
     """Print a run's event log."""
     home_dir = home_of(home, "hansa logs")
+    from hansa.cli.federation.watch_view import event_to_json, format_event
     from hansa.deployment import client
 
     credentials = client.credentials_at(home_dir)

@@ -1,9 +1,12 @@
-"""Render a federated run's event stream."""
+"""Render a federated run's event stream.
+
+The stream begins with the run's first event, so that of a resumed run includes its earlier attempts.
+"""
 
 from __future__ import annotations
 
 import sys
-from typing import TYPE_CHECKING, final
+from typing import final
 
 import msgspec
 from rich.console import Console
@@ -13,10 +16,11 @@ from hansa.artifacts.strict_json import dumps
 from hansa.core.escaping import printable
 from hansa.core.patterns.progress import decode_progress
 from hansa.core.protocol import Progress
+from hansa.deployment.wire import events
+from hansa.deployment.wire.api import Event, RunView
+from hansa.deployment.wire.reasons import format_aside
+from hansa.deployment.wire.waiting import describe_wait, name_party
 from hansa.monitoring.progress import Lines, Live
-
-if TYPE_CHECKING:
-    from hansa.deployment.wire.api import Event, RunView
 
 _MAX_LINE_CHARS = 4000
 _NO_QUALITY = (
@@ -27,37 +31,68 @@ _FINAL_STATUSES: dict[str, Status] = {"completed": "completed", "stopped": "stop
 
 
 @final
+class _Stopwatch:
+    """The times, on the hub's clock, from which the view measures a run and its current round.
+
+    Args:
+        created: when the run was submitted, or last resumed.
+    """
+
+    def __init__(self, created: float) -> None:
+        self.run_start = created
+        self.round_start = created
+
+    def observe(self, event: Event) -> None:
+        """Restart when an attempt starts, so that the waits for a slot and for approvals do not count."""
+        # Resuming resets a run's creation time, so the events of its earlier attempts are older than that.
+        has_timed_round = self.round_start != self.run_start
+        is_from_earlier_attempt = event.time < self.run_start and not has_timed_round
+
+        if is_from_earlier_attempt or isinstance(event.code, events.Started):
+            self.run_start = event.time
+            self.round_start = event.time
+
+    def end_round(self, time: float) -> tuple[float, float]:
+        """End the current round; return the seconds since the run's start, and those since the round's."""
+        elapsed = time - self.run_start
+        duration = time - self.round_start
+        self.round_start = time
+        return elapsed, duration
+
+
+@final
 class WatchView:
     """A view of a run's events: a progress bar on a terminal, plain lines otherwise, or JSON lines.
 
     Args:
         run: the run's status when the view starts.
         json: whether to print JSON lines.
+
+    Attributes:
+        metrics: the latest value of each metric so far.
     """
 
     def __init__(self, run: RunView, json: bool) -> None:
         self.metrics: dict[str, float] = {}
+        self._run = run
         self._json = json
         self._console = Console(file=sys.stderr, highlight=False)
-        self._tracker: Tracker = Lines(sys.stderr, epsilon=True)  # a bar would count the wait for approval
-        self._run = run
+        self._stopwatch = _Stopwatch(run.created)
+        self._shown_reasons: set[str] = set()
+
+        # The end of an attempt is held back. If it is the last event, `end` shows it together with the running time.
+        self._held_end: Event | None = None
+
+        # The view begins with plain lines even on a terminal, because a bar would count the wait for approval.
         self._info = RunInfo(name=run.name, plan="", digest=run.digest, rounds=run.rounds, parties=0, parameters=0)
-        self._start_time = self._last_round_time = run.created
-        self._end_status = ""
-        self._answers: list[str] = []
+        self._tracker: Tracker = Lines(sys.stderr, epsilon=True)
         if not json:
             self._tracker.begin(self._info)
 
     def event(self, event: Event) -> None:
         """Show an event."""
-        if event.time < self._last_round_time and self._last_round_time == self._start_time:
-            # Resuming resets a run's creation time, but the view also shows its earlier events.
-            self._start_time = self._last_round_time = event.time
-        if event.kind == "status" and event.text.startswith("runs with "):
-            self._start_time = self._last_round_time = event.time
-
         progress = None if event.progress is None else decode_progress(event.progress)
-        is_first_epsilon = progress is not None and "epsilon" in progress.metrics.keys() - self.metrics.keys()
+        had_epsilon = "epsilon" in self.metrics
         if progress is not None:
             self.metrics.update(progress.metrics)
 
@@ -65,31 +100,44 @@ class WatchView:
             print(dumps(event_to_json(event, progress)), flush=True)
             return
 
-        if self._end_status:  # an event after an end status means that the run was resumed
-            self.show_text(self._end_status)
-            self._end_status = ""
-
-        if is_first_epsilon and not any(name.startswith(("test_", "party_")) for name in self.metrics):
-            self.show_text(_NO_QUALITY)
+        self._stopwatch.observe(event)
+        if self._held_end is not None:  # another event follows it, so the run was resumed
+            self.show_text(self._held_end.text)
+            self._held_end = None
 
         if progress is not None:
-            if self._console.is_terminal and not isinstance(self._tracker, Live):
-                self._tracker = Live(self._console, epsilon=True)
-                self._tracker.begin(self._info)
-            elapsed = event.time - self._start_time
-            duration = event.time - self._last_round_time
-            self._last_round_time = event.time
-            record = build_round_record(progress, elapsed, duration)
-            self._tracker.round(record)
-        elif event.kind == "status" and event.text.partition(":")[0] in _FINAL_STATUSES:
-            self._end_status = event.text
+            if "epsilon" in self.metrics and not had_epsilon:
+                self._explain_missing_quality()
+            self._show_round(progress, event.time)
+        elif isinstance(event.code, events.Ended):
+            self._held_end = event
         else:
-            self.show_text(format_event(event))
-            if event.kind == "answer":
-                self._answers.append(event.text)
-            elif self._run.status == "queued" and event.text.endswith("; queued") and event.time >= self._run.created:
-                from hansa.deployment.wire.waiting import describe_wait
+            self._show_line(event)
 
+    def _explain_missing_quality(self) -> None:
+        """Explain why a run with a privacy budget shows no test metrics, if it has none."""
+        has_test_metrics = any(name.startswith(("test_", "party_")) for name in self.metrics)
+        if not has_test_metrics:
+            self.show_text(_NO_QUALITY)
+
+    def _show_round(self, progress: Progress, time: float) -> None:
+        if self._console.is_terminal and not isinstance(self._tracker, Live):
+            self._tracker = Live(self._console, epsilon=True)
+            self._tracker.begin(self._info)
+
+        elapsed, duration = self._stopwatch.end_round(time)
+        self._tracker.round(build_round_record(progress, elapsed, duration))
+
+    def _show_line(self, event: Event) -> None:
+        """Show an event that is neither a round nor an end."""
+        self.show_text(format_event(event))
+
+        code = event.code
+        if isinstance(code, events.Answered | events.Excluded):
+            self._shown_reasons.add(code.reason)
+        elif isinstance(code, events.Queued):
+            is_current_attempt = event.time >= self._run.created
+            if is_current_attempt and self._run.status == "queued":
                 self.show_text(describe_wait(self._run))
 
     def show_text(self, text: str) -> None:
@@ -102,27 +150,29 @@ class WatchView:
         if self._json:
             return
 
+        end_time = run.ended or self._stopwatch.round_start
         end = RunEnd(
-            _FINAL_STATUSES.get(run.status, "interrupted"),
-            self._format_cause(run),
-            (run.ended or self._last_round_time) - self._start_time,
-            {},
+            status=_FINAL_STATUSES.get(run.status, "interrupted"),
+            cause=self._omit_shown_reasons(self._find_cause(run), run),
+            seconds=end_time - self._stopwatch.run_start,
+            traffic={},
         )
         self._tracker.end(end)
         if isinstance(self._tracker, Live):  # the progress bar does not show the outcome
             Lines(sys.stderr).end(end)
 
-    def _format_cause(self, run: RunView) -> str:
-        from hansa.deployment.wire.waiting import name_party
+    def _find_cause(self, run: RunView) -> str:
+        """Return why the run ended. Its last event is the better source, because only that has the round."""
+        ended = None if self._held_end is None else self._held_end.code
+        if not isinstance(ended, events.Ended) or ended.status != run.status:
+            ended = events.Ended(run.status, run.cause, name_party(run, run.party))
+        return ended.explain()
 
-        status, _, cause = self._end_status.partition(": ")
-        if status != run.status:
-            cause = ": ".join(filter(None, [name_party(run, run.party) if run.cause else "", run.cause]))
-
+    def _omit_shown_reasons(self, cause: str, run: RunView) -> str:
+        """Remove from a cause the parties' reasons that the view has already shown with their answers."""
         for participant in run.participants:
-            if participant.reason and any(text.endswith(f": {participant.reason}") for text in self._answers):
-                cause = cause.replace(f" ({participant.reason})", "")
-
+            if participant.reason and participant.reason in self._shown_reasons:
+                cause = cause.replace(format_aside(participant.reason), "")
         return cause
 
     def leave(self) -> None:
@@ -145,12 +195,20 @@ def event_to_json(event: Event, progress: Progress | None) -> dict[str, object]:
     if progress is None:
         return data
 
-    verdicts = msgspec.to_builtins(progress.verdicts)
+    verdicts = {party: msgspec.to_builtins(verdict.without_code()) for party, verdict in progress.verdicts.items()}
     return {**data, "metrics": progress.metrics, "parties": progress.parties, "verdicts": verdicts}
 
 
 def format_event(event: Event) -> str:
     """Format an event as a human-readable line."""
-    location = ", ".join(filter(None, [event.party, "" if event.round is None else f"round {event.round}"]))
-    plain = event.kind in ("status", "answer") or not location
-    return printable(event.text if plain else f"{event.kind} at {location}: {event.text}", _MAX_LINE_CHARS)
+    location = []
+    if event.party:
+        location.append(event.party)
+    if event.round is not None:
+        location.append(f"round {event.round}")
+
+    # The sentence of a status or an answer names its party itself.
+    line = event.text
+    if location and event.kind not in ("status", "answer"):
+        line = f"{event.kind} at {', '.join(location)}: {event.text}"
+    return printable(line, _MAX_LINE_CHARS)

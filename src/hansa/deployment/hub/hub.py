@@ -54,7 +54,7 @@ from hansa.deployment.store import (
 )
 from hansa.deployment.transport.link import Link
 from hansa.deployment.transport.send_slots import SendSlots
-from hansa.deployment.wire import api, packets, versions
+from hansa.deployment.wire import api, packets, translation, versions
 from hansa.deployment.wire.catalogue import Catalogue
 from hansa.deployment.wire.packets import Cosignature, Farewell, Hello, ReadHead, Refused, Sending
 from hansa.errors import AuditError, ConfigError, IdentityError, LinkError, MessageError, MessageRefused, StoreError
@@ -613,7 +613,7 @@ class Hub:
         self.metrics.bytes.add("in", by=parcel.body.size)
         if not parcel.run:
             try:
-                message = decode(parcel.body.inline or b"", packets.TO_HUB, packets.MAX_PACKET)
+                message = translation.upgrade(decode(parcel.body.inline or b"", packets.TO_HUB, packets.MAX_PACKET))
                 if isinstance(message, ReadHead | Cosignature):
                     self.countersigning.receive(peer, message)
                 elif isinstance(message, Catalogue):

@@ -10,7 +10,8 @@ from msgspec.structs import replace
 from hansa.deployment.hub.authorization import Resource, may
 from hansa.deployment.hub.runs import Runs
 from hansa.deployment.wire import packets
-from hansa.deployment.wire.api import ListRuns, RunList, RunView
+from hansa.deployment.wire.api import ListRuns, Participant, RunList, RunView
+from hansa.deployment.wire.reasons import Busy, CalledUp, LoadingData, OnStandby
 
 MAX_PAGE_BYTES: Final = packets.MAX_PACKET - (64 << 10)
 """Maximum encoded size of the runs on one page, in bytes."""
@@ -64,6 +65,7 @@ def truncate_to_fit(view: RunView) -> RunView:
     if _encoded_size(view) <= MAX_PAGE_BYTES:
         return view
 
+    view = replace(view, participants=tuple(map(_drop_long_code, view.participants)))
     bare = [replace(seat, reason="") for seat in view.participants]
     truncated = replace(view, cause=packets.sentence(view.cause), participants=tuple(bare))
 
@@ -71,6 +73,13 @@ def truncate_to_fit(view: RunView) -> RunView:
     max_chars = max(0, (MAX_PAGE_BYTES - _encoded_size(truncated)) // (4 * max(1, len(bare))) - 1)
     seats = [replace(seat, reason=seat.reason[:max_chars]) for seat in view.participants]
     return replace(truncated, participants=tuple(seats))
+
+
+def _drop_long_code(participant: Participant) -> Participant:
+    """Drop a participant's code, unless it is one that tells what the run waits for. Those have no fields."""
+    if isinstance(participant.code, Busy | LoadingData | OnStandby | CalledUp):
+        return participant
+    return replace(participant, detail=b"")
 
 
 def _encoded_size(view: RunView) -> int:

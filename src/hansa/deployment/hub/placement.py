@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Final, final
 
 from msgspec.structs import replace
 
 from hansa.deployment.identity.names import HUB
 from hansa.deployment.wire.api import RolePlacement, Submit
+from hansa.deployment.wire.reasons import TooFewParties
 from hansa.deployment.wire.worker_messages import Described
 from hansa.errors import ConfigError, nearest
 
@@ -24,11 +25,11 @@ class Assignment:
 
     Args:
         hosts: the machine of each party.
-        cast: the role of each party.
+        roles: the role of each party.
     """
 
-    hosts: dict[str, str] = field(default_factory=dict)
-    cast: dict[str, str] = field(default_factory=dict)
+    hosts: dict[str, str]
+    roles: dict[str, str]
 
 
 def place(plan: Described, request: Submit, nodes: Collection[str]) -> Assignment:
@@ -46,109 +47,147 @@ def place(plan: Described, request: Submit, nodes: Collection[str]) -> Assignmen
         ConfigError: a role or node is unknown, a data-owning role has no node, two parties would have the same name, or
             two parties that must be separated would share a machine.
     """
+    _require_known_names(plan, request, nodes)
+
+    hosts: dict[str, str] = {}
+    roles: dict[str, str] = {}
+    for role, machines in _choose_machines(plan, request, nodes):
+        _require_valid_machines(plan, role, machines)
+        is_multi_party = plan.roles[role].many
+        for machine in machines:
+            party = machine if is_multi_party else role
+            if party in hosts or (is_multi_party and party in plan.roles):
+                raise ConfigError(f"duplicate party name {party!r}: exclude that node, or rename it")
+            hosts[party] = machine
+            roles[party] = role
+
+    assignment = Assignment(hosts, roles)
+    _require_inputs_at_hub(plan, assignment)
+    _require_separation(plan, assignment)
+    return assignment
+
+
+def _list_named_nodes(plan: Described, request: Submit) -> list[str]:
+    """Return the nodes that the request names for specific roles."""
+    placements = [request.roles[role] for role in plan.roles if role in request.roles]
+    return [node for placement in placements for node in placement.nodes]
+
+
+def _require_known_names(plan: Described, request: Submit, nodes: Collection[str]) -> None:
+    """Check that the plan has every role, and the federation every node, that the request names."""
     if not nodes:
         raise ConfigError("this federation has no nodes yet; invite one with: hansa invite NAME")
 
-    requested = {name: request.roles.get(name, RolePlacement()) for name in plan.roles}
-    unknown = [name for name in request.roles if name not in plan.roles]
-    if unknown:
-        raise ConfigError(f"the plan's protocol has no role {unknown[0]!r}; {nearest(unknown[0], plan.roles)}")
+    for role in request.roles:
+        if role not in plan.roles:
+            raise ConfigError(f"the plan's protocol has no role {role!r}; {nearest(role, plan.roles)}")
 
-    named = [name for item in requested.values() for name in item.nodes]
-    unknown_nodes = [name for name in (*named, *request.parties, request.server) if name not in nodes and name != HUB]
-    if unknown_nodes:
-        raise ConfigError(f"unknown node {unknown_nodes[0]!r}; see: hansa members")
+    for machine in (*_list_named_nodes(plan, request), *request.parties, request.server):
+        if machine not in nodes and machine != HUB:
+            raise ConfigError(f"unknown node {machine!r}; see: hansa members")
 
-    placed = Assignment()
-    unassigned = [name for name in dict.fromkeys(request.parties or nodes) if name not in named]
+
+def _choose_machines(plan: Described, request: Submit, nodes: Collection[str]) -> Iterator[tuple[str, list[str]]]:
+    """Yield each role with its machines: those that the request names for it, or else the role's default."""
+    named_nodes = set(_list_named_nodes(plan, request))
+    invited_nodes = dict.fromkeys(request.parties or nodes)
+    free_nodes = [node for node in invited_nodes if node not in named_nodes]
+
     for name, role in plan.roles.items():
-        machines = tuple(dict.fromkeys(requested[name].nodes))
-        if role.many:
-            machines = machines or tuple(unassigned)
-            unassigned = [node for node in unassigned if node not in machines]
-        elif not machines and not role.owns:
-            machines = (request.server,)
-
-        _require_usable(name, role.many, role.owns, machines)
-        for machine in machines:
-            party = machine if role.many else name
-            if party in placed.hosts or (role.many and party in plan.roles):
-                raise ConfigError(f"duplicate party name {party!r}: exclude that node, or rename it")
-            placed.hosts[party] = machine
-            placed.cast[party] = name
-
-    remote_starters = [
-        party for party, host in placed.hosts.items() if host != HUB and plan.roles[placed.cast[party]].starts
-    ]
-    if plan.files and remote_starters:
-        raise ConfigError(
-            f"[inputs] {next(iter(plan.files))}: model files are uploaded to the hub, but '{remote_starters[0]}' "
-            f"runs on {placed.hosts[remote_starters[0]]}; place it on the hub, or use an earlier run as the input"
-            + (". A plan with a code bundle always uploads its initial model" if plan.bundle else "")
-        )
-
-    colocated = replace(plan, cast=placed.cast).together(placed.hosts)
-    if colocated is not None:
-        item, peer = colocated
-        raise ConfigError(
-            f"'{item}' and '{peer}' must run on machines of different operators: name a node for one of them, as in"
-            f' [deployment.roles] {item} = {{ nodes = ["NAME"] }}'
-        )
-
-    return placed
+        placement = request.roles.get(name)
+        if placement is not None and placement.nodes:
+            machines = list(dict.fromkeys(placement.nodes))
+        elif role.many:
+            # The first multi-party role without named nodes takes all that are left.
+            machines = free_nodes
+            free_nodes = []
+        elif role.owns:
+            machines = []  # only the submitter can know which node has this role's data
+        else:
+            machines = [request.server]
+        yield name, machines
 
 
-def _require_usable(role: str, many: bool, owns: bool, machines: tuple[str, ...]) -> None:
+def _require_valid_machines(plan: Described, role: str, machines: Sequence[str]) -> None:
+    """Check that a role has as many machines as it takes, and that they can have the data that it needs."""
+    is_multi_party = plan.roles[role].many
+    owns_data = plan.roles[role].owns
+
+    if not machines and is_multi_party:
+        raise ConfigError(f"no node is left for the role '{role}': name some, or invite one with: hansa invite NAME")
     if not machines:
-        raise ConfigError(
-            f"no node is left for the role '{role}': name some, or invite one with: hansa invite NAME"
-            if many
-            else f"the role '{role}' owns data: name its node, as in [deployment.roles] {role} = {{ nodes = [\"NAME\"] }}"
-        )
-    if not many and len(machines) > 1:
+        raise ConfigError(f"the role '{role}' owns data: name its node, as in {_format_role_example(role)}")
+    if not is_multi_party and len(machines) > 1:
         raise ConfigError(f"the role '{role}' takes a single party, but {len(machines)} nodes are named for it")
-    if owns and HUB in machines:
+    if owns_data and HUB in machines:
         raise ConfigError(f"the hub owns no data; name nodes for the role '{role}'")
+
+
+def _require_inputs_at_hub(plan: Described, assignment: Assignment) -> None:
+    """Check that the self-starting parties can read the plan's model files, which only the hub has."""
+    if not plan.files:
+        return
+
+    for party, host in assignment.hosts.items():
+        is_self_starting = plan.roles[assignment.roles[party]].starts
+        if is_self_starting and host != HUB:
+            first_input = next(iter(plan.files))
+            message = (
+                f"[inputs] {first_input}: model files are uploaded to the hub, but '{party}' runs on {host}; "
+                "place it on the hub, or use an earlier run as the input"
+            )
+            if plan.bundle:
+                message += ". A plan with a code bundle always uploads its initial model"
+            raise ConfigError(message)
+
+
+def _require_separation(plan: Described, assignment: Assignment) -> None:
+    """Check that no two parties that must not collude share a machine."""
+    colocated = replace(plan, cast=assignment.roles).together(assignment.hosts)
+    if colocated is not None:
+        party, peer = colocated
+        raise ConfigError(
+            f"'{party}' and '{peer}' must run on machines of different operators: name a node for one of them, as in"
+            f" {_format_role_example(party)}"
+        )
+
+
+def _format_role_example(role: str) -> str:
+    return f'[deployment.roles] {role} = {{ nodes = ["NAME"] }}'
 
 
 def require_enough(plan: Described, request: Submit, parties: Sequence[str]) -> None:
     """Check that the plan can start both with all invited parties and with only ``min_parties`` of them.
 
+    Args:
+        plan: the submitted plan.
+        request: its field ``least`` is ``min_parties``, and ``seconds`` is the join window.
+        parties: the invited parties of the multi-party roles.
+
     Raises:
         ConfigError: there would be too few parties, or a number in the request is out of range.
     """
     terms = plan.summary.terms
-    absent = [name for name in terms.named or () if name not in parties]
-    if absent:
-        raise ConfigError(
-            f"the plan's sampling names {absent[0]!r}, which is not invited: add it to --parties, or remove it "
-            "from the plan"
-        )
-    if not 0 <= request.least <= len(parties):
-        raise ConfigError(f"min_parties must be between 0 and the {len(parties)} invited parties, not {request.least}")
+    for party in terms.named or ():
+        if party not in parties:
+            raise ConfigError(
+                f"the plan's sampling names {party!r}, which is not invited: add it to --parties, or remove it "
+                "from the plan"
+            )
+
+    n_invited = len(parties)
+    if not 0 <= request.least <= n_invited:
+        raise ConfigError(f"min_parties must be between 0 and the {n_invited} invited parties, not {request.least}")
     if not 0 <= request.seconds <= MAX_JOIN_WINDOW:
         raise ConfigError(f"the join window must be between 0 and {MAX_JOIN_WINDOW:g} seconds, not {request.seconds}")
 
-    n_invited = len(parties)
-    min_parties = request.least or len(parties)
-    n_single_owners = sum(role.owns and not role.many for role in plan.roles.values())  # such as a guest
-    if terms.needs <= min_parties + n_single_owners:
-        return
-
-    requirement = f"[protocol] {terms.setting} = {terms.needs}" if terms.setting else "the plan"
-    if terms.setting:
-        hint = f"set {terms.setting} to {min_parties} or less (--set protocol.{terms.setting}={min_parties}), or "
-    else:
-        hint = ""
-
-    if terms.needs > n_invited:
-        invited_text = f"{n_invited} {'is' if n_invited == 1 else 'are'} invited"
-        raise ConfigError(f"{requirement} needs {terms.needs} parties, and {invited_text}: {hint}invite more parties")
-
-    raise ConfigError(
-        f"{requirement} needs {terms.needs} parties, but with --min-parties {min_parties} the run could start "
-        f"with fewer: {hint}raise --min-parties to {terms.needs}"
-    )
+    # The plan counts all data owners. That includes those of single-party roles, such as a guest, who always take part.
+    min_parties = request.least or n_invited
+    single_owners = [role for role in plan.roles.values() if role.owns and not role.many]
+    if min_parties + len(single_owners) < terms.needs:
+        raise ConfigError.from_code(
+            TooFewParties(needed=terms.needs, invited=n_invited, min_parties=min_parties, setting=terms.setting)
+        )
 
 
 def resolve_dataset(machine: str, plan: Described, request: Submit, hosts: Mapping[str, str]) -> str:
@@ -157,16 +196,15 @@ def resolve_dataset(machine: str, plan: Described, request: Submit, hosts: Mappi
     Raises:
         ConfigError: the machine's roles require different datasets.
     """
-    roles = {plan.role_of(party) for party, host in hosts.items() if host == machine}
-    names = {
-        (request.roles[role].data if role in request.roles else "") or request.data
-        for role in roles
-        if plan.roles[role].owns
-    }
-    if len(names) > 1:
+    datasets = set()
+    for role in plan.roles_at(machine, hosts):
+        if plan.roles[role].owns:
+            placement = request.roles.get(role, RolePlacement())
+            datasets.add(placement.data or request.data)
+
+    if len(datasets) > 1:
         raise ConfigError(
-            f"the roles on '{machine}' need the datasets {' and '.join(sorted(names))}, but a node binds one "
+            f"the roles on '{machine}' need the datasets {' and '.join(sorted(datasets))}, but a node binds one "
             "dataset per run"
         )
-
-    return names.pop() if names else request.data
+    return datasets.pop() if datasets else request.data

@@ -15,7 +15,14 @@ from msgspec.structs import asdict, replace
 
 from hansa.core.message import encode
 from hansa.deployment.hub.lifecycle.causes import explain_missing
-from hansa.deployment.hub.lifecycle.slots import CALLED_UP, ON_STANDBY, find_busy, find_held, is_held, needs_person
+from hansa.deployment.hub.lifecycle.slots import (
+    find_busy,
+    find_held,
+    is_called_up,
+    is_held,
+    is_on_standby,
+    needs_person,
+)
 from hansa.deployment.hub.placement import resolve_dataset
 from hansa.deployment.hub.rosters import MachineRoster, RosterBuilder
 from hansa.deployment.hub.run_events import Ending, RunEvents, request_of, shape_of
@@ -24,11 +31,10 @@ from hansa.deployment.machine.policy import submitter_name
 from hansa.deployment.machine.settings import HubLimits
 from hansa.deployment.process.address import Address
 from hansa.deployment.store import Journal, MemberTable, Record, Seat
-from hansa.deployment.wire import versions
+from hansa.deployment.wire import events, versions
 from hansa.deployment.wire.api import Submit
 from hansa.deployment.wire.data_shape import DataShape
 from hansa.deployment.wire.packets import (
-    BUSY,
     MAX_PACKET,
     Answer,
     End,
@@ -38,8 +44,8 @@ from hansa.deployment.wire.packets import (
     Standby,
     Start,
 )
+from hansa.deployment.wire.reasons import CalledUp, OnStandby, is_occupied
 from hansa.deployment.wire.request_checks import MAX_NAME_LENGTH
-from hansa.deployment.wire.waiting import explain_late_join, join_names
 from hansa.deployment.wire.worker_messages import Described
 from hansa.errors import ConfigError, DataError, MessageRefused
 
@@ -49,7 +55,6 @@ REFUSAL_GRACE: Final = 3.0
 """Seconds that a run which can no longer start waits for connected nodes to answer, so its cause lists all refusals."""
 MAX_ANSWERS: Final = 100
 """Maximum answers per machine and attempt. A node may report "busy" or "pending" before it decides."""
-_VERDICT_TEXT: Final = {"accepted": "takes part", "refused": "refused", "pending": "asks its owner for approval"}
 
 
 @final
@@ -170,7 +175,7 @@ class Joining:
             self._table.set(record.run, described=encode(plan))
 
         self._journal.rewind(record.run)
-        self._run_events.record(record.run, "status", "inviting parties")
+        self._run_events.record(record.run, events.Inviting())
         hosts = {seat.party: seat.host for seat in seats}
         machines = dict.fromkeys(hosts.values())
         offer = Offer(
@@ -236,7 +241,7 @@ class Joining:
         reason = "" if peer is None else versions.explain_outdated(record.described, peer, node, "the hub")
         if reason and self._connected(node):
             self._table.set_answer(record.run, node, "refused", reason)
-            self._run_events.record(record.run, "answer", f"{node} {_VERDICT_TEXT['refused']}: {reason}", party=node)
+            self._run_events.record(record.run, events.Answered(node, "refused", reason), party=node)
             return False
 
         if reason:
@@ -247,8 +252,7 @@ class Joining:
     def _announce_wait(self, record: Record, offline: list[str]) -> None:
         """Record an event listing the offline machines that the run is waiting for."""
         if offline:
-            description = f"{join_names(offline)}, which {'is' if len(offline) == 1 else 'are'} offline"
-            self._run_events.record(record.run, "status", f"waiting up to {self._window(record):g} s for {description}")
+            self._run_events.record(record.run, events.AwaitingOffline(tuple(offline), self._window(record)))
 
     def recover(self, record: Record) -> None:
         """Resume a run's join window after a hub restart."""
@@ -289,13 +293,19 @@ class Joining:
         except ConfigError:
             address = ""  # a machine without a usable address cannot be dialled
 
-        reason = "" if answer.verdict == "accepted" else answer.reason
-        self._table.set_answer(record.run, node, answer.verdict, reason, address, answer.shape)
-        text = f"{node} {_VERDICT_TEXT[answer.verdict]}" + (f": {answer.reason}" if answer.reason else "")
-        if answer.verdict == "pending" and answer.reason.startswith(BUSY):
-            text = f"{node} is {answer.reason}"
-        if not seat.answer == answer.verdict == "accepted":  # a renewed acceptance is no news
-            self._run_events.record(record.run, "answer", text, party=node)
+        if answer.verdict == "accepted":
+            self._table.set_answer(record.run, node, "accepted", "", address, answer.shape)
+        else:
+            self._table.set_answer(
+                record.run, node, answer.verdict, answer.reason, address, answer.shape, code=answer.code
+            )
+
+        is_renewed_acceptance = seat.answer == answer.verdict == "accepted"
+        if not is_renewed_acceptance:
+            occupied = answer.verdict == "pending" and is_occupied(answer.code)
+            self._run_events.record(
+                record.run, events.Answered(node, answer.verdict, answer.reason, occupied), party=node
+            )
 
         self._decide_if_ready(record.run)
         self._on_wait()
@@ -303,7 +313,7 @@ class Joining:
     def node_lost_state(self, record: Record, node: str, cause: str) -> None:
         """Treat a node that has lost its offer, or cannot accept it, as having refused."""
         self._table.set_answer(record.run, node, "refused", cause)
-        self._run_events.record(record.run, "answer", f"{node} {_VERDICT_TEXT['refused']}: {cause}", party=node)
+        self._run_events.record(record.run, events.Answered(node, "refused", cause), party=node)
         self._decide_if_ready(record.run)
 
     def reconsider(self, node: str = "") -> None:
@@ -343,7 +353,7 @@ class Joining:
             self._set_standby(record, find_held(seats), True)
             return
 
-        on_standby = {seat.host for seat in seats if seat.answer == "accepted" and seat.reason == ON_STANDBY}
+        on_standby = {seat.host for seat in seats if is_on_standby(seat)}
         self._set_standby(record, set(filter(self._connected, on_standby)), False)
         if not find_busy(seats):
             return
@@ -359,9 +369,10 @@ class Joining:
                 wanted |= busy
 
     def _set_standby(self, record: Record, nodes: Collection[str], waiting: bool) -> None:
+        code = OnStandby() if waiting else CalledUp()
         for node in nodes:
             if node in self._peers and self._peers[node].protocol >= 2:  # a node of 0.2.0 keeps its reservations
-                self._table.set_reason(record.run, node, ON_STANDBY if waiting else CALLED_UP)
+                self._table.set_reason(record.run, node, str(code), code=code)
                 self._answers.pop((record.run, node), None)
                 self._run_events.send(node, Standby(record.run, record.attempt, waiting))
 
@@ -429,12 +440,12 @@ class Joining:
         elif remaining > 0:
             self._run_events.schedule(run, remaining, self._decide)
         else:
-            missing = [s for s in seats if not is_held(s) and not (s.reason == ON_STANDBY and self._connected(s.host))]
+            missing = [s for s in seats if not is_held(s) and not (is_on_standby(s) and self._connected(s.host))]
             self._end(run, explain_missing(record, seats, missing))
 
     def _list_called_up(self, run: str) -> list[Seat]:
         """Return the seats whose nodes are about to renew their acceptance."""
-        return [seat for seat in self._table.seats(run) if seat.reason == CALLED_UP and self._connected(seat.host)]
+        return [seat for seat in self._table.seats(run) if is_called_up(seat) and self._connected(seat.host)]
 
     def _give_up(self, run: str) -> None:
         """Fail a run that can no longer start, without waiting for the remaining answers."""
@@ -473,7 +484,7 @@ class Joining:
             reason = errors.get(seat.shape)
             if reason:
                 self._table.set_answer(record.run, seat.host, "refused", reason)
-                self._run_events.record(record.run, "answer", f"{seat.host} is excluded: {reason}", party=seat.party)
+                self._run_events.record(record.run, events.Excluded(seat.host, reason), party=seat.party)
 
     def _find_earlier_shape(self, record: Record) -> DataShape | None:
         """Return the data shape of the run whose model this one starts from, if it is known."""
@@ -517,10 +528,9 @@ class Joining:
 
         parties = sum(plan.roles[plan.role_of(seat.party)].owns for seat in seats)
         self._table.set(run, status="running", started=self._run_events.clock())
-        self._run_events.record(run, "status", f"runs with {parties} parties")
+        self._run_events.record(run, events.Started(parties))
         if late:
-            names = join_names([seat.host for seat in late])
-            self._run_events.record(run, "status", f"started without {names}; {explain_late_join(run)}")
+            self._run_events.record(run, events.StartedWithout(run, tuple(seat.host for seat in late)))
 
         hosts = {seat.party: seat.host for seat in seats}
         addresses = {seat.host: seat.address for seat in seats if seat.address}
@@ -553,7 +563,7 @@ class Joining:
         self._begin(self._run_events.get(run))
 
     def _exclude(self, record: Record, machine: str) -> None:
-        cause = f"the run started without this party; {explain_late_join(record.run)}"
+        cause = f"the run started without this party; {events.explain_late_join(record.run)}"
         self._run_events.send(machine, End(record.run, record.attempt, "left out", cause))
 
     def _window(self, record: Record) -> float:

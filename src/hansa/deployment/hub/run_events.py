@@ -8,11 +8,13 @@ from dataclasses import dataclass
 from typing import final
 
 from hansa.core.message import decode
+from hansa.core.protocol import Progress
 from hansa.deployment.process.logs import Log
 from hansa.deployment.store import BundleTable, Database, Mailbox, Record, RunTable, Seat
 from hansa.deployment.wire import packets
-from hansa.deployment.wire.api import Submit
+from hansa.deployment.wire.api import Event, Submit
 from hansa.deployment.wire.data_shape import DataShape
+from hansa.deployment.wire.events import EventCode
 from hansa.deployment.wire.packets import Absences, End, Offer, Standby, Start
 from hansa.deployment.wire.worker_messages import Described
 
@@ -69,22 +71,21 @@ class RunEvents:
         """Return an ``asyncio.Event`` that is set on the run's next event. Waiters then read it from the table."""
         return self._wakeups.setdefault(run, asyncio.Event())
 
-    def record(
-        self,
-        run: str,
-        kind: str,
-        text: str,
-        party: str = "",
-        round: int | None = None,
-        progress: bytes | None = None,
-        pace: bytes | None = None,
-    ) -> None:
+    def record(self, run: str, code: EventCode, *, party: str = "", round: int | None = None) -> None:
         """Record an event of a run, and wake its readers."""
-        self.table.add_event(self.clock(), run, kind, text, party, round, progress, pace)
-        news = self._wakeups.pop(run, None)
+        self._publish(self.table.add_event(self.clock(), run, code.kind, str(code), party, round, code=code))
+
+    def record_round(self, run: str, party: str, progress: Progress, frame: bytes, pace: bytes | None) -> None:
+        """Record a party's report on a round, given decoded and as its ``frame``, and wake the run's readers."""
+        self._publish(
+            self.table.add_event(self.clock(), run, "round", progress.note, party, progress.round, frame, pace)
+        )
+
+    def _publish(self, event: Event) -> None:
+        news = self._wakeups.pop(event.run, None)
         if news is not None:
             self._db.after_commit(news.set)
-        self.log.info(kind, run=run, party=party or None, round=round, text=text or None)
+        self.log.info(event.kind, run=event.run, party=event.party or None, round=event.round, text=event.text or None)
 
     def send(self, machine: str, message: Offer | Start | End | Standby | Absences) -> None:
         """Send a control message to a node."""

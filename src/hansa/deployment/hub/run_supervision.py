@@ -29,6 +29,7 @@ from hansa.deployment.machine.settings import HubSettings
 from hansa.deployment.machine.supervisor import RunSpec, Supervisor
 from hansa.deployment.process.metrics import Metrics
 from hansa.deployment.store import ACTIVE, LEFT, Mailbox, Record, Seat
+from hansa.deployment.wire import events
 from hansa.deployment.wire.packets import MAX_PROGRESS, Finished, Report, Trouble
 from hansa.deployment.wire.versions import Peer
 from hansa.deployment.wire.worker_messages import Body, Failed
@@ -338,7 +339,7 @@ class Running:
             return
 
         if record:
-            self._run_events.record(run, "trouble", f"{failure.cause}; the run continues without it", party=party)
+            self._run_events.record(run, events.PartyDropped(failure.cause), party=party)
 
         self.absentees.announce(run)
         self._await_any_node(run)
@@ -369,7 +370,8 @@ class Running:
         if any(seat.host == node for seat in self._seats.get(run, {}).values()):
             with contextlib.suppress(MessageRefused):
                 self._count(self._run_events.get(run), node, len(reason))
-                self._table.add_event(self._run_events.clock(), run, "refused", reason, node)
+                rejected = events.MessageRejected(reason)
+                self._table.add_event(self._run_events.clock(), run, rejected.kind, str(rejected), node, code=rejected)
 
     def _count(self, record: Record, party: str, size: int) -> None:
         """Charge a message to a party's quota.
@@ -429,7 +431,7 @@ class Running:
         frame = encode(Release(party))
         assert self.supervisor is not None
         self.supervisor.deliver(run, OWNER, hub_parties[0], Body(Release.tag, len(frame), frame))
-        self._run_events.record(run, "note", f"{who} released {party} from quarantine", party)
+        self._run_events.record(run, events.Released(party, by=who), party=party)
 
     def count_answer(self, run: str, party: str, tag: str) -> None:
         """Count a party's message to the hub's own programs."""
@@ -478,7 +480,17 @@ class Running:
         if record is not None and record.status in ACTIVE:
             # Attribute the failure to the program's party, so that a crashed server worker is named as the cause.
             self._apply_trouble(
-                Trouble(spec.run, spec.attempt, party, failed.kind, failed.what, failed.round, failed.remedy, fatal)
+                Trouble(
+                    run=spec.run,
+                    attempt=spec.attempt,
+                    party=party,
+                    kind=failed.kind,
+                    cause=failed.what,
+                    round=failed.round,
+                    remedy=failed.remedy,
+                    fatal=fatal,
+                    detail=failed.detail,
+                )
             )
 
     # State transitions.
@@ -509,9 +521,7 @@ class Running:
         first = record.round is None or progress.round > record.round  # several peers may report the same round
         clock = self._clocks.get(run) if self.seat_of(run, party) == HUB else None
         pace = None if clock is None else msgspec.json.encode(clock.end(self._run_events.clock()))
-        self._run_events.record(
-            run, "round", progress.note, party=party, round=progress.round, progress=frame, pace=pace
-        )
+        self._run_events.record_round(run, party, progress, frame, pace)
         if first:
             parties = [name for name, seat in self._seats.get(run, {}).items() if seat.host != HUB]
             self._rounds.write(record, parties, progress, party)
@@ -528,8 +538,8 @@ class Running:
             self.supervisor.spans.round(run, record.attempt, progress.round, round_start, now)
 
     def _apply_trouble(self, trouble: Trouble) -> None:
-        text = f"{trouble.kind}: {trouble.cause}" + (f"; {trouble.remedy}" if trouble.remedy else "")
-        self._run_events.record(trouble.run, "trouble", text, party=trouble.party, round=trouble.round)
+        raised = events.ProgramRaised(trouble.kind, trouble.cause, trouble.remedy)
+        self._run_events.record(trouble.run, raised, party=trouble.party, round=trouble.round)
         run = trouble.run
         party = trouble.party
         plan = self._run_events.get(trouble.run).described
@@ -571,7 +581,7 @@ class Running:
         if any(seat.finished == 1 for seat in starting) and set(unfinished) <= set(self.absentees.get_offline(run)):
             for party in unfinished:
                 self._table.set_finished(run, party, 2)
-                self._run_events.record(run, "trouble", f"{party} is offline, and has no final model", party=party)
+                self._run_events.record(run, events.NoFinalModel(party), party=party)
             self._end(run, Ending("completed"))
 
     def _time_out(self, run: str) -> None:

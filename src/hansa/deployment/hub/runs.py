@@ -23,6 +23,7 @@ from typing import final
 
 from msgspec.structs import replace
 
+from hansa.core.codes import encode_code
 from hansa.core.message import encode
 from hansa.deployment.hub.lifecycle.slots import awaits_approval
 from hansa.deployment.hub.model_upload import ModelUpload
@@ -36,8 +37,8 @@ from hansa.deployment.machine.settings import HubSettings
 from hansa.deployment.machine.supervisor import Workers
 from hansa.deployment.process.logs import Log
 from hansa.deployment.process.metrics import Metrics
-from hansa.deployment.store import ACTIVE, TERMINAL, Database, Journal, Mailbox, MemberTable, Record
-from hansa.deployment.wire import packets, versions
+from hansa.deployment.store import ACTIVE, TERMINAL, Database, Journal, Mailbox, MemberTable, Record, Seat
+from hansa.deployment.wire import events, packets, versions
 from hansa.deployment.wire.api import Participant, RunView, Submit
 from hansa.deployment.wire.packets import Answer, End, Finished, Report, Trouble
 from hansa.deployment.wire.waiting import describe_wait, find_waits, name_party
@@ -152,7 +153,9 @@ class Runs:
             if member is not None and member.revoked is not None:
                 raise NotAuthorized(f"{owner[0]} '{owner[1]}' was revoked while its plan was read")
             recorded = {} if files is None else files.read_lineage(uploads)
-            return self._add(owner, plan, request, f"submitted by {owner[0]} {owner[1]}", uploads, recorded, bundle)
+            return self._add(
+                owner, plan, request, events.Queued("submitted", by=" ".join(owner)), uploads, recorded, bundle
+            )
         finally:
             if files is not None:
                 files.release(uploads)
@@ -167,7 +170,7 @@ class Runs:
         """
         nodes = [member.name for member in self._members.all() if member.kind == "node" and member.revoked is None]
         placed = place(plan, request, nodes)
-        plan = replace(plan, cast=placed.cast, inputs=self._inputs(owner, plan))
+        plan = replace(plan, cast=placed.roles, inputs=self._inputs(owner, plan))
         hosts = placed.hosts
         parents = filter(None, map(self.table.get, plan.earlier.values()))
         earlier = {parent.run: (parent.described, request_of(parent).data) for parent in parents}
@@ -186,7 +189,7 @@ class Runs:
         owner: tuple[str, str],
         plan: Described,
         request: Submit,
-        event: str,
+        event: events.Queued,
         uploads: Mapping[str, Body],
         recorded: Mapping[str, str],
         bundle: bytes,
@@ -207,7 +210,7 @@ class Runs:
             for input_name, file in uploads.items():
                 self._journal.give(run, input_name, file)
 
-        self.run_events.record(run, "status", f"{event}; queued")
+        self.run_events.record(run, event)
         self._begin_next()
         return run
 
@@ -263,7 +266,7 @@ class Runs:
         if record.anew:
             files = {name: self._journal.given(run, name) for name in record.described.files}
             uploads = {name: file[1] for name, file in files.items() if file is not None}
-            event = f"restarted from run {run} by {who}"
+            event = events.Queued("restarted", by=who, earlier_run=run)
             new_run = self._add(
                 record.owner,
                 record.described,
@@ -288,7 +291,7 @@ class Runs:
             attempt=record.attempt + 1,
             created=self.run_events.clock(),
         )
-        self.run_events.record(run, "status", f"resumed by {who}; queued")
+        self.run_events.record(run, events.Queued("resumed", by=who))
         self._begin_next()
 
         return run
@@ -317,16 +320,7 @@ class Runs:
     def view(self, record: Record) -> RunView:
         """Return the API view of a run. The caller checks authorization."""
         plan = record.described
-        seats = tuple(
-            Participant(
-                party=seat.party,
-                host=seat.host,
-                answer=seat.answer,
-                reason="" if record.ended and seat.answer == "accepted" else seat.reason,
-                connected=seat.host == HUB or self._connected(seat.host),
-            )
-            for seat in self.table.seats(record.run)
-        )
+        seats = tuple(self._view_seat(record, seat) for seat in self.table.seats(record.run))
 
         return RunView(
             run=record.run,
@@ -344,6 +338,12 @@ class Runs:
             digest=plan.summary.digest,
             participants=seats,
         )
+
+    def _view_seat(self, record: Record, seat: Seat) -> Participant:
+        connected = seat.host == HUB or self._connected(seat.host)
+        if record.ended and seat.answer == "accepted":  # whether it was on standby no longer matters
+            return Participant(seat.party, seat.host, seat.answer, "", connected)
+        return Participant(seat.party, seat.host, seat.answer, seat.reason, connected, encode_code(seat.code))
 
     def _require_capacity(self, owner: tuple[str, str]) -> None:
         """Check that an owner may queue another run.
@@ -396,7 +396,7 @@ class Runs:
         text = describe_wait(view)
         if reasons - {"offline"} and "checking" not in reasons and text != self._announced_waits.get(record.run):
             self._announced_waits[record.run] = text
-            self.run_events.record(record.run, "status", text)
+            self.run_events.record(record.run, events.Waiting(tuple(sorted(reasons)), text))
 
     def node_connected(self, node: str) -> None:
         """Continue the runs that were waiting for a node."""
@@ -546,14 +546,14 @@ class Runs:
             remedy=ending.remedy,
             ended=self.run_events.clock(),
         )
-        party = name_party(self.view(record), ending.party)
-        location = ", ".join(filter(None, [party, "" if ending.round is None else f"round {ending.round}"]))
-        detail = f": {location + ': ' if location else ''}{ending.cause}" if ending.cause else ""
-        statement = self.run_events.get(run).described.statement if ending.status == "completed" else None
-        for line in () if statement is None else statement.summarize():
-            self.run_events.record(run, "status", line)
 
-        self.run_events.record(run, "status", ending.status + detail, ending.party)
+        statement = self.run_events.get(run).described.statement
+        if ending.status == "completed" and statement is not None:
+            for line in statement.summarize():
+                self.run_events.record(run, events.Guarantee(line))
+
+        ended = events.Ended(ending.status, ending.cause, name_party(self.view(record), ending.party), ending.round)
+        self.run_events.record(run, ended, party=ending.party)
         if ending.status == "failed":
             self._metrics.failures.add(ending.kind)
         if final:

@@ -15,6 +15,7 @@ import grpc
 import grpc.aio
 
 from hansa.config.bundles.format import FILE as BUNDLE_FILE
+from hansa.core.codes import Code, encode_code
 from hansa.core.message import Message, decode, encode
 from hansa.crypto.attestation import bound_data
 from hansa.deployment.hub import membership
@@ -36,7 +37,7 @@ from hansa.deployment.transport import rpc
 from hansa.deployment.transport.handshake import lanes_received, read_hello, welcome
 from hansa.deployment.transport.idle_connections import IdleConnections
 from hansa.deployment.transport.tunnel import FILES_PER_TUNNEL, serve_tunnel
-from hansa.deployment.wire import api, packets, versions
+from hansa.deployment.wire import api, packets, translation, versions
 from hansa.deployment.wire.catalogue import ListNodes
 from hansa.deployment.wire.results import ListResults
 from hansa.deployment.wire.summaries import SummarizeRuns
@@ -105,12 +106,13 @@ class Service:
         except HansaError as error:
             self._record_refusal(who, context, error)
             kind, _, what = rpc.error_text(error).partition(": ")
-            answer = api.Problem(kind, what)
+            code = error.code if isinstance(error.code, Code) else None
+            answer = api.ProblemWithCode(kind, what, encode_code(code))
         except Exception as error:
             self._hub.log.failed("internal error in RPC", error, peer=None if who is None else who.identity.name)
-            answer = api.Problem("LinkError", _INTERNAL_ERROR)
+            answer = api.ProblemWithCode("LinkError", _INTERNAL_ERROR)
 
-        return encode(answer)
+        return encode(translation.downgrade(answer, _read_protocol(context)))
 
     async def submit(self, _: object, context: Context) -> bytes:
         """Handle the submission of a plan whose input model files follow in chunks."""
@@ -156,6 +158,7 @@ class Service:
             record = self._run(who, request.run, "watch")
 
             logs = may(who.identity.kind, who.identity.name, "see", _object("logs", record))
+            protocol = _read_protocol(context)
             after = request.after
             while True:
                 news = self._hub.runs.run_events.news(request.run)
@@ -163,7 +166,7 @@ class Service:
                     for event in events:
                         after = event.number
                         if logs or event.kind in ("status", "round"):
-                            yield encode(event)
+                            yield encode(translation.downgrade(event, protocol))
 
                 current = self._hub.runs.table.get(request.run)
                 if not request.follow or current is None or current.status in TERMINAL:
@@ -536,6 +539,15 @@ def _naming_first_release(frame: bytes) -> Iterator[None]:
         if versions.is_first_release_request(frame):
             raise versions.reject_first_release("the client", "the hub") from None
         raise
+
+
+def _read_protocol(context: Context) -> int:
+    """Return the newest protocol version that a caller states; the oldest version if it states none."""
+    for key, value in context.invocation_metadata() or ():
+        if key == rpc.PROTOCOL:
+            with contextlib.suppress(ValueError):
+                return int(value)
+    return packets.OLDEST
 
 
 def _name_console(caller: Certificate, who: Actor) -> str | None:

@@ -21,7 +21,7 @@ from hansa.deployment.node.sealed_channel import SealedChannel
 from hansa.deployment.process.logs import Log
 from hansa.deployment.process.metrics import Metrics
 from hansa.deployment.store import Mailbox, NodeRunTable
-from hansa.deployment.wire import packets
+from hansa.deployment.wire import packets, translation
 from hansa.deployment.wire.packets import (
     MAX_PROGRESS,
     Answer,
@@ -113,8 +113,9 @@ class NodeEgress:
         self._recovered_entries: dict[tuple[str, str], list[bytes]] | None = None
 
     def send_to_hub(self, message: Answer | Report | Trouble | Finished | ReadHead | Cosignature) -> None:
-        """Send a control message to the hub."""
-        self._mailbox.put(HUB, "", "", "", packets.control(message))
+        """Send a control message to the hub, in the form that the hub's release decodes."""
+        outgoing = translation.downgrade(message, self._runs.hub_protocol())
+        self._mailbox.put(HUB, "", "", "", packets.control(outgoing))
 
     def send(self, spec: RunSpec, sender: str, receiver: str, body: Body) -> None:
         """Send a message to a party on another machine, sealed unless that is the hub."""
@@ -207,9 +208,9 @@ class NodeEgress:
         """
         described = self._runs.described(spec.run)
         if described is not None and described.dp_unit and party == self._name and failed.kind not in _DATA_FREE_ERRORS:
-            failed = replace(failed, what="details are withheld under DP; see the node's log", remedy="")
+            failed = replace(failed, what="details are withheld under DP; see the node's log", remedy="", detail=b"")
         elif failed.private:
-            failed = replace(failed, what=f"see the log of {self._name}: the message may quote its data")
+            failed = replace(failed, what=f"see the log of {self._name}: the message may quote its data", detail=b"")
 
         cause = packets.sentence(failed.what)
         remedy = packets.sentence(failed.remedy)
@@ -224,4 +225,16 @@ class NodeEgress:
                 remedy=remedy,
             )
 
-        self.send_to_hub(Trouble(spec.run, spec.attempt, party, failed.kind[:64], cause, failed.round, remedy, fatal))
+        self.send_to_hub(
+            Trouble(
+                run=spec.run,
+                attempt=spec.attempt,
+                party=party,
+                kind=failed.kind[:64],
+                cause=cause,
+                round=failed.round,
+                remedy=remedy,
+                fatal=fatal,
+                detail=failed.detail,
+            )
+        )

@@ -465,6 +465,7 @@ class Node:
         self._hub = versions.Peer(welcome.software, welcome.protocol)
         if self._hub.ambiguous:
             await hub.reject_first_release()
+        self.runs.set_hub_protocol(welcome.protocol)
         if self.link.greet(welcome.epoch):
             self._on_hub_restored()
 

@@ -16,6 +16,7 @@ from typing import Any, Final, final
 
 from msgspec.structs import replace
 
+from hansa.core.codes import Code
 from hansa.core.examples import require_independent_rows
 from hansa.deployment.audit_log.writer import AuditLog
 from hansa.deployment.bundles import admission
@@ -40,8 +41,8 @@ from hansa.deployment.process.address import Address
 from hansa.deployment.process.logs import Log
 from hansa.deployment.store import NodeRunTable
 from hansa.deployment.wire import packets, versions
-from hansa.deployment.wire.packets import BUSY, Answer, Offer, OfferWithLineage, Standby
-from hansa.deployment.wire.waiting import LOADING
+from hansa.deployment.wire.packets import Answer, Offer, OfferWithLineage, Standby
+from hansa.deployment.wire.reasons import AwaitingApproval, Busy, DatasetNotBound, LoadingData, OnStandby
 from hansa.deployment.wire.worker_messages import Described, Measured
 from hansa.deployment.worker import signatures
 from hansa.deployment.worker.binding import DECLARED_ONLY, PLAN, SCREEN
@@ -50,8 +51,6 @@ from hansa.privacy.statement import Statement
 
 READING_NOTICE: Final = 20.0
 """Seconds after which a node tells the hub that it is still loading its data; below the hub's default join window."""
-_ON_STANDBY: Final = "on standby"
-"""The reason of an approved run that takes no slot until the hub calls this node up."""
 
 
 @final
@@ -287,7 +286,10 @@ class Offers:
         if self._runs.attempt(run) != message.attempt or state != ("accepted" if message.waiting else "approved"):
             return
 
-        self._runs.set_state(run, "approved", _ON_STANDBY if message.waiting else "")
+        if message.waiting:
+            self._set_state(run, "approved", OnStandby())
+        else:
+            self._runs.set_state(run, "approved")
         self.consider_next()
 
     def consider_next(self) -> None:
@@ -296,7 +298,7 @@ class Offers:
             self._runs.all(("examined", "accepted", "started"))
         )
         for run in self._runs.all(("approved", "offered")):
-            if run.reason == _ON_STANDBY:
+            if isinstance(run.code, OnStandby):
                 continue
             if free_slots > 0 and run.state == "approved":
                 self._answer(self._runs.offer(run.run), "accepted", "")
@@ -305,15 +307,17 @@ class Offers:
                 free_slots -= 1
                 self._runs.set_state(run.run, "examined")
                 self._spawn(self._consider(run.run))
-            elif not run.reason:
+            elif not isinstance(run.code, Busy):
                 # Without an answer the hub would count this node as absent, or its owner as undecided.
-                reason = f"{BUSY} with another run; it will answer when that run ends"
-                self._runs.set_state(run.run, run.state, reason)
-                self._egress.send_to_hub(Answer(run.run, self._runs.attempt(run.run), "pending", reason))
+                self._set_state(run.run, run.state, Busy())
+                self._egress.send_to_hub(_make_pending_answer(self._runs.offer(run.run), Busy()))
+
+    def _set_state(self, run: str, state: str, reason: Code | str) -> None:
+        self._runs.set_state(run, state, str(reason), code=reason if isinstance(reason, Code) else None)
 
     async def _consider(self, run: str) -> None:
         offer = self._runs.offer(run)
-        reason = ""
+        reason: Code | str = ""
         if self.settle_settings is not None:
             await self.settle_settings()
 
@@ -325,7 +329,7 @@ class Offers:
             self._log.warning("data cannot be used", run=run, data=offer.data, reason=str(error))
             reason = f"its dataset {offer.data!r} cannot be used; see the node's log"
         except HansaError as error:
-            reason = str(error)
+            reason = _to_reason(error)
 
         if self._is_current(offer) and _select_terms(settings, offer) != _select_terms(self._settings(), offer):
             self._runs.set_state(run, "offered")  # reloaded meanwhile
@@ -345,13 +349,13 @@ class Offers:
 
         shape = None if reason else self._runs.shape(run)  # an acceptance sends it to the hub
         self._audit.append(
-            "judged", run=run, plan=offer.digest, refused=bool(reason), reason=reason, shape=shape and str(shape)
+            "judged", run=run, plan=offer.digest, refused=bool(reason), reason=str(reason), shape=shape and str(shape)
         )
 
         if reason:
             self._answer(offer, "refused", reason)
         elif manual:
-            self._answer(offer, "pending", f"hansa approve {run}")
+            self._answer(offer, "pending", AwaitingApproval(run))
         else:
             self._answer(offer, "accepted", "")
 
@@ -388,7 +392,7 @@ class Offers:
         require_listed_peers(settings.policy, offer, described, self._name, self._sealed_channel.read_fingerprints)
         owns = any(described.roles[role].owns for role in described.roles_at(self._name, offer.hosts))
         if owns and offer.data not in settings.data:
-            raise ConfigError(f"no dataset named {offer.data!r} is bound in node.toml")
+            raise ConfigError.from_code(DatasetNotBound(offer.data))
 
         safeguards = described.summary.safeguards
         if owns and safeguards:
@@ -440,7 +444,7 @@ class Offers:
         """
         limit = self._settings().limits.data_load_timeout
         task = asyncio.ensure_future(self._workers.measure(table))
-        notice: Answer | None = Answer(offer.run, offer.attempt, "pending", LOADING)
+        notice: Answer | None = _make_pending_answer(offer, LoadingData())
         try:
             async with asyncio.timeout(limit):
                 while not (await asyncio.wait([task], timeout=READING_NOTICE))[0]:
@@ -471,7 +475,7 @@ class Offers:
         """Return whether the offer is still current; the hub may have ended the attempt and offered a new one."""
         return self._runs.attempt(offer.run) == offer.attempt and self._runs.state(offer.run) == "examined"
 
-    def _answer(self, offer: Offer, verdict: str, reason: str) -> None:
+    def _answer(self, offer: Offer, verdict: str, reason: Code | str) -> None:
         described = self._runs.described(offer.run)
         if verdict == "accepted" and described is not None and versions.began_under_old_rules(described):
             verdict = "refused"
@@ -481,16 +485,17 @@ class Offers:
             try:
                 self._budgets.reserve(offer, described.summary)
             except PolicyRefused as error:  # another run was accepted meanwhile
-                verdict, reason = "refused", str(error)
+                verdict = "refused"
+                reason = _to_reason(error)
 
         if verdict == "accepted":
             admission.record_baseline(self._runs.bundles, offer, self._clock())
 
-        self._runs.set_state(offer.run, verdict, reason)
+        self._set_state(offer.run, verdict, reason)
         if verdict == "pending":
             self.on_pending(offer.run)
 
-        self._log.info("answered", run=offer.run, verdict=verdict, reason=reason or None)
+        self._log.info("answered", run=offer.run, verdict=verdict, reason=str(reason) or None)
         address = self._address()
         advertised = "" if address is None else str(address)
         shape = self._runs.shape(offer.run) if verdict == "accepted" else None
@@ -499,11 +504,21 @@ class Offers:
                 run=offer.run,
                 attempt=offer.attempt,
                 verdict=verdict,
-                reason=packets.sentence(reason),
+                reason=packets.sentence(str(reason)),
                 address=advertised,
                 shape=shape,
+                detail=packets.detail(reason) if isinstance(reason, Code) else b"",
             )
         )
+
+
+def _to_reason(error: HansaError) -> Code | str:
+    """Return the code of an error for which a run is refused, or its message if it has no code."""
+    return error.code if isinstance(error.code, Code) else str(error)
+
+
+def _make_pending_answer(offer: Offer, code: Code) -> Answer:
+    return Answer(offer.run, offer.attempt, "pending", str(code), detail=packets.detail(code))
 
 
 def _select_terms(settings: NodeSettings, offer: Offer) -> tuple[object, ...]:

@@ -34,6 +34,7 @@ from hansa.deployment.process.listeners import local_socket, short_path
 from hansa.deployment.process.logs import Log
 from hansa.deployment.wire.api import Done, Problem, RecordBackup
 from hansa.deployment.wire.packets import SOFTWARE
+from hansa.deployment.wire.translation import is_unknown_request
 from hansa.deployment.wire.worker_messages import Body
 from hansa.errors import (
     ConfigError,
@@ -266,9 +267,13 @@ async def listening(home: Path, node: Node, log: Log) -> AsyncIterator[None]:
 
 
 async def _answer(node: Node, frame: bytes) -> Message:
-    answer: Message = Done()
     try:
         request = decode(frame, _REQUESTS, MAX_FRAME_BYTES)
+    except MessageError as error:  # presumably a command of another release sent it
+        return Problem("VersionMismatch", str(error))
+
+    answer: Message = Done()
+    try:
         if isinstance(request, ListAsked):
             return _list_offers(node, request.details)
 
@@ -400,7 +405,7 @@ def ask(home: Path, request: Message, answer: type[M]) -> M:
         raise Unreachable(f"the node in {home} is not responding: {error}") from None
 
     if isinstance(response, Problem):
-        if response.what.startswith((f"{request.tag}: ", f"a message tagged {request.tag!r}")):
+        if is_unknown_request(response, request):
             raise _version_mismatch(home, response.what)
         raise (ConfigError if response.kind == "ConfigError" else StoreError)(response.what)
 

@@ -23,6 +23,7 @@ from hansa.deployment.store.tables.mailbox import Mailbox
 from hansa.deployment.store.tables.members import MemberTable
 from hansa.deployment.store.tables.node_runs import UNDER_WAY
 from hansa.deployment.store.tables.runs import ACTIVE, Record, RunTable
+from hansa.deployment.wire.events import Ended
 from hansa.errors import StoreError
 
 _CLEARED_TABLES: Final = (
@@ -153,7 +154,8 @@ def reset_after_restore(database: Database, spool: Spool, taken: float, now: flo
         remedy = f"restart it with: hansa resume {record.run}"
         table.set(record.run, status="failed", cause=cause, party="", remedy=remedy, ended=now)
         table.set(record.run, tag="", size=0, inline=None, blob="")
-        table.add_event(now, record.run, "status", f"failed: {cause}")
+        ended = Ended("failed", cause)
+        table.add_event(now, record.run, ended.kind, str(ended), code=ended)
 
     # Stopped and failed runs may also have been resumed since the backup, with a different outcome.
     database.write("UPDATE runs SET anew = 1 WHERE status != 'completed'")

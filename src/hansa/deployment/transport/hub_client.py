@@ -24,7 +24,7 @@ from hansa.deployment.transport import rpc
 from hansa.deployment.transport.leader_discovery import find_leader
 from hansa.deployment.transport.reachability import diagnose_connection, diagnose_member, shown_certificate
 from hansa.deployment.transport.settings import apply_node_network, read_node_network
-from hansa.deployment.wire import api, packets, versions
+from hansa.deployment.wire import api, packets, translation, versions
 from hansa.errors import (
     ConfigError,
     HansaError,
@@ -58,9 +58,12 @@ class Caller:
         self, channel: grpc.aio.Channel, address: str, member: str = "", *, user: OidcUser | None = None
     ) -> None:
         self._channel = channel
-        self._metadata = ((rpc.MEMBER, member.encode()),) if member else None
+        metadata: list[tuple[str, str | bytes]] = [(rpc.PROTOCOL, str(packets.PROTOCOL))]
         if user is not None:
-            self._metadata = ((rpc.USER, msgspec.json.encode(user)),)
+            metadata.append((rpc.USER, msgspec.json.encode(user)))
+        elif member:
+            metadata.append((rpc.MEMBER, member.encode()))
+        self._metadata = tuple(metadata)
         self.address = address
 
     async def ask(self, request: Message, answer: type[M], seconds: float = REQUEST_TIMEOUT) -> M:
@@ -76,9 +79,11 @@ class Caller:
         except grpc.aio.AioRpcError as error:
             raise rpc.from_grpc(error, self.address) from None
 
-        response = decode(frame, (answer, api.Problem), packets.MAX_PACKET)
-        if isinstance(response, api.Problem):
-            raise rpc.parse_error(f"{response.kind}: {response.what}")
+        response = _decode_answer(frame, answer, api.ProblemWithCode)
+        if isinstance(response, api.ProblemWithCode):
+            rejection = rpc.parse_error(f"{response.kind}: {response.what}")
+            rejection.code = response.code
+            raise rejection
 
         assert isinstance(response, answer)
         return response
@@ -150,7 +155,9 @@ class Caller:
         frames = aiter(call)
         try:
             while (frame := await self._next(frames)) is not None:
-                yield decode(frame, api.Event, packets.MAX_PACKET)
+                event = _decode_answer(frame, api.Event)
+                assert isinstance(event, api.Event)
+                yield event
         finally:
             call.cancel()
 
@@ -192,6 +199,12 @@ class Caller:
                 return await anext(frames, None)
         except grpc.aio.AioRpcError as error:
             raise rpc.from_grpc(error, self.address) from None
+
+
+def _decode_answer(frame: bytes, *kinds: type[Message]) -> Message:
+    """Decode an answer of one of today's ``kinds``, or of the kind that an older hub sends in its place."""
+    former_kinds = [translation.FORMER_ANSWERS[kind] for kind in kinds if kind in translation.FORMER_ANSWERS]
+    return translation.upgrade(decode(frame, (*kinds, *former_kinds), packets.MAX_PACKET))
 
 
 FILES: Final = frozenset(

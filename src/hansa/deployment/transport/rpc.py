@@ -38,6 +38,8 @@ CALL, SUBMIT, WATCH, FETCH, LINK = (f"/{SERVICE}/{name}" for name in ("Call", "S
 
 MEMBER: Final = "hansa-member-bin"
 """Metadata key for the certificate of the member on whose behalf a console calls. A name could be reused after revocation."""
+PROTOCOL: Final = "hansa-protocol"
+"""Metadata key for the newest protocol version that the caller speaks. Callers up to protocol 2 do not send it."""
 USER: Final = "hansa-user-bin"
 """Metadata key for the single sign-on user on whose behalf a console calls, as JSON."""
 

@@ -6,9 +6,12 @@ from typing import Annotated, Final
 
 import msgspec
 
+from hansa.core.codes import Code, decode_code
 from hansa.core.message import Message
 from hansa.deployment.wire.catalogue import ListNodes, NodeList
+from hansa.deployment.wire.events import EVENT_CODES, EventCode
 from hansa.deployment.wire.packets import Count, Name, RunName
+from hansa.deployment.wire.reasons import ANSWER_CODES, PROBLEM_CODES
 from hansa.deployment.wire.results import ListResults, ResultList
 from hansa.deployment.wire.summaries import RunSummaries, SummarizeRuns
 
@@ -94,8 +97,8 @@ class ListRuns(Message, frozen=True):
     begins: Name = ""
 
 
-class Participant(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A party invited to a run.
+class ParticipantV1(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A party invited to a run, up to protocol 2.
 
     Args:
         party, host: the party's name, and the machine that runs it.
@@ -111,8 +114,23 @@ class Participant(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     connected: bool
 
 
-class RunView(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A run's status, as shown to an authorized caller.
+class Participant(ParticipantV1, frozen=True):
+    """A party invited to a run.
+
+    Args:
+        detail: the code of ``reason``; empty if it has none.
+    """
+
+    detail: bytes = b""
+
+    @property
+    def code(self) -> Code | None:
+        """Why its node waits or refuses; None if the reason has no code, or an unknown one."""
+        return decode_code(self.detail, ANSWER_CODES)
+
+
+class RunViewV1(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A run's status, as shown to an authorized caller, up to protocol 2.
 
     Args:
         run, name: the run ID and its display name.
@@ -138,11 +156,17 @@ class RunView(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     started: float | None
     ended: float | None
     digest: str
+    participants: tuple[ParticipantV1, ...]
+
+
+class RunView(RunViewV1, frozen=True):
+    """A run's status, as shown to an authorized caller."""
+
     participants: tuple[Participant, ...]
 
 
-class RunList(Message, frozen=True):
-    """One page of the runs visible to the caller.
+class RunListV1(Message, frozen=True):
+    """One page of the runs visible to the caller, up to protocol 2.
 
     Args:
         runs: newest first; fewer than requested if more would not fit in a packet.
@@ -152,8 +176,16 @@ class RunList(Message, frozen=True):
     tag = "hansa.api.run-list/1"
     discloses = "the names, submitters and statuses of runs"
 
-    runs: tuple[RunView, ...]
+    runs: tuple[RunViewV1, ...]
     more: Count = 0
+
+
+class RunList(RunListV1, frozen=True):
+    """One page of the runs visible to the caller, from protocol 3 on."""
+
+    tag = "hansa.api.run-list/2"
+
+    runs: tuple[RunView, ...]
 
 
 class StopRun(Message, frozen=True):
@@ -236,8 +268,8 @@ class ReadEvents(Message, frozen=True):
     follow: bool = False
 
 
-class Event(Message, frozen=True):
-    """An event in a run.
+class EventV1(Message, frozen=True):
+    """An event in a run, up to protocol 2.
 
     Args:
         number: a sequence number that increases across all of the hub's events.
@@ -262,6 +294,23 @@ class Event(Message, frozen=True):
     text: str
     progress: bytes | None = None
     pace: bytes | None = None
+
+
+class Event(EventV1, frozen=True):
+    """An event in a run, from protocol 3 on.
+
+    Args:
+        detail: the code of ``text``; empty for a round, and for some events that an older release stored.
+    """
+
+    tag = "hansa.api.event/2"
+
+    detail: bytes = b""
+
+    @property
+    def code(self) -> EventCode | None:
+        """What happened; None if the event has no code, or an unknown one."""
+        return decode_code(self.detail, EVENT_CODES)
 
 
 class Fetch(Message, frozen=True):
@@ -554,6 +603,23 @@ class Problem(Message, frozen=True):
     what: str
 
 
+class ProblemWithCode(Problem, frozen=True):
+    """Error response to a rejected request, from protocol 3 on.
+
+    Args:
+        detail: the code of ``what``; empty if it has none.
+    """
+
+    tag = "hansa.api.problem/2"
+
+    detail: bytes = b""
+
+    @property
+    def code(self) -> Code | None:
+        """Why the request was rejected; None if the error has no code, or an unknown one."""
+        return decode_code(self.detail, PROBLEM_CODES)
+
+
 REQUESTS: Final[tuple[type[Message], ...]] = (
     Submit,
     ListRuns,
@@ -591,8 +657,10 @@ DELEGABLE: Final = (
 """Requests that an operator's console may make on a member's behalf. It may also watch runs and fetch their files."""
 ANSWERS: Final[tuple[type[Message], ...]] = (
     Submitted,
+    RunListV1,
     RunList,
     Done,
+    EventV1,
     Event,
     FilePart,
     Invited,
@@ -601,6 +669,7 @@ ANSWERS: Final[tuple[type[Message], ...]] = (
     Greeting,
     Evidence,
     Problem,
+    ProblemWithCode,
     NodeList,
     CredentialList,
     ResultList,

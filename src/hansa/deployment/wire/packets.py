@@ -13,15 +13,17 @@ from typing import Annotated, Final
 
 import msgspec
 
+from hansa.core.codes import Code, decode_code, encode_code
 from hansa.core.message import Message, encode
 from hansa.deployment.wire.catalogue import Catalogue
 from hansa.deployment.wire.data_shape import DataShape
+from hansa.deployment.wire.reasons import ANSWER_CODES
 from hansa.deployment.wire.worker_messages import Body
 from hansa.errors import MalformedMessage
 
 SOFTWARE: Final = version("hansa")
 """The software version, for display. Compatibility depends on :data:`PROTOCOL`."""
-PROTOCOL: Final = 2
+PROTOCOL: Final = 3
 """The newest supported protocol version; ``docs/wire.md`` lists the versions."""
 OLDEST: Final = 1
 """The oldest supported protocol version."""
@@ -33,8 +35,6 @@ MAX_PACKET: Final = 4 << 20
 MAX_BATCH: Final = 16
 """Maximum number of acknowledgements, and of parcels, in a :class:`Batch`."""
 
-BUSY: Final = "busy"
-"""Prefix of a pending answer's reason when the node is waiting for other runs, not for its owner's approval."""
 MAX_PROGRESS: Final = 1 << 20
 """Maximum size, in bytes, of a program's progress report for one round."""
 LARGEST: Final = 1 << 33
@@ -60,6 +60,10 @@ Tag = Annotated[str, msgspec.Meta(max_length=255)]
 """A message tag."""
 Sentence = Annotated[str, msgspec.Meta(max_length=4000)]
 """A human-readable message; :func:`sentence` truncates any string to fit."""
+MAX_DETAIL: Final = 1 << 14
+"""Maximum size, in bytes, of the code in a node's control message."""
+Detail = Annotated[bytes, msgspec.Meta(max_length=MAX_DETAIL)]
+"""A :class:`~hansa.core.codes.Code` as JSON, or empty; see :func:`detail`."""
 MAX_LANES: Final = 4096
 """Maximum number of lanes in a handshake packet. For an omitted lane, the peer retransmits all queued messages."""
 
@@ -339,8 +343,8 @@ class OfferWithBundle(OfferWithLineage, frozen=True):
     bundle: bytes = b""
 
 
-class Answer(Message, frozen=True):
-    """A node's response to an :class:`Offer`.
+class AnswerV1(Message, frozen=True):
+    """A node's response to an :class:`Offer`, up to protocol 2.
 
     Args:
         run, attempt: as in the offer.
@@ -362,6 +366,23 @@ class Answer(Message, frozen=True):
     reason: Sentence = ""
     address: Tag = ""
     shape: DataShape | None = None
+
+
+class Answer(AnswerV1, frozen=True):
+    """A node's response to an :class:`Offer`, from protocol 3 on.
+
+    Args:
+        detail: the code of ``reason``; empty if it has none.
+    """
+
+    tag = "hansa.control.answer/2"
+
+    detail: Detail = b""
+
+    @property
+    def code(self) -> Code | None:
+        """Why the node waits or refuses; None if the reason has no code, or an unknown one."""
+        return decode_code(self.detail, ANSWER_CODES)
 
 
 class Start(Message, frozen=True):
@@ -459,8 +480,8 @@ class Report(Message, frozen=True):
     progress: bytes
 
 
-class Trouble(Message, frozen=True):
-    """Notification that a party's program or worker failed.
+class TroubleV1(Message, frozen=True):
+    """Notification that a party's program or worker failed, up to protocol 2.
 
     Args:
         run, attempt, party: identify the program.
@@ -482,6 +503,18 @@ class Trouble(Message, frozen=True):
     round: Count | None = None
     remedy: Sentence = ""
     fatal: bool = False
+
+
+class Trouble(TroubleV1, frozen=True):
+    """Notification that a party's program or worker failed, from protocol 3 on.
+
+    Args:
+        detail: the code of ``cause``; empty if it has none.
+    """
+
+    tag = "hansa.control.trouble/2"
+
+    detail: Detail = b""
 
 
 class Finished(Message, frozen=True):
@@ -576,7 +609,17 @@ class Committed(Message, frozen=True):
     head: Sentence
 
 
-TO_HUB: Final[tuple[type[Message], ...]] = (Answer, Report, Trouble, Finished, ReadHead, Cosignature, Catalogue)
+TO_HUB: Final[tuple[type[Message], ...]] = (
+    AnswerV1,
+    Answer,
+    Report,
+    TroubleV1,
+    Trouble,
+    Finished,
+    ReadHead,
+    Cosignature,
+    Catalogue,
+)
 OFFERS: Final[tuple[type[Message], ...]] = (Offer, OfferWithLineage, OfferWithBundle)
 TO_NODE: Final[tuple[type[Message], ...]] = (*OFFERS, Start, End, Standby, Absences, Recall, LogHead)
 IN_RUN: Final[tuple[type[Message], ...]] = (Committed,)
@@ -595,3 +638,9 @@ def sentence(text: str) -> str:
     'no such plan'
     """
     return text if len(text) <= 4000 else text[:3990] + "..."
+
+
+def detail(code: Code | None) -> bytes:
+    """Encode a code as a :data:`Detail`. One that does not fit is omitted, because the peer would reject the message."""
+    encoded = encode_code(code)
+    return encoded if len(encoded) <= MAX_DETAIL else b""

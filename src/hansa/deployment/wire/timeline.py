@@ -5,25 +5,23 @@ Time in the queue, the wait for approvals and the pause before a resume belong t
 
 from __future__ import annotations
 
-from typing import Final, final
+from typing import final
 
 from hansa.artifacts.records import RoundRecord, build_round_record
 from hansa.artifacts.round_timing import decode_timing
 from hansa.core.patterns.progress import PooledProgress, decode_progress
 from hansa.deployment.wire.api import Event
-
-# Status events have no type, and stored ones keep their text.
-_INVITING: Final = "inviting parties"
-_STARTING: Final = "runs with "
+from hansa.deployment.wire.events import Inviting, Started
 
 
 @final
 class Timeline:
     """Follows a run's events in order.
 
+    >>> from hansa.core.codes import encode_code
     >>> timeline = Timeline()
-    >>> for time, text in ((0.0, "inviting parties"), (3600.0, "runs with 3 parties")):
-    ...     timeline.add(Event(1, time, "", "status", "", None, text))
+    >>> for time, code in ((0.0, Inviting()), (3600.0, Started(parties=3))):
+    ...     timeline.add(Event(1, time, "", "status", "", None, str(code), detail=encode_code(code)))
     >>> timeline.began, timeline.measure_seconds(3602.0)
     (3600.0, 2.0)
 
@@ -40,10 +38,11 @@ class Timeline:
 
     def add(self, event: Event) -> RoundRecord | None:
         """Take the next event, and return its record if it reports a round."""
-        if event.kind == "status" and event.text.startswith(_STARTING):
+        code = event.code
+        if isinstance(code, Started):
             self.began = self.began or event.time
             self._since = event.time
-        elif event.kind == "status" and event.text == _INVITING:
+        elif isinstance(code, Inviting):
             self._since = None
 
         if event.progress is None:

@@ -12,6 +12,7 @@ from typing import Final, final
 
 import msgspec
 
+from hansa._compat.sentences import rejects_tag
 from hansa.core.message import Frame, Message, fields_of, tag_in
 from hansa.deployment.wire import api
 from hansa.deployment.wire.packets import OLDEST, PROTOCOL, SOFTWARE, LogHead, Refused
@@ -112,7 +113,7 @@ NODE_PROBE: Final = LogHead((1 << 63) - 1, "", [], "")
 
 def rejects_node_probe(refused: Refused) -> bool:
     """Return whether a node's refusal shows that it runs 0.1.0."""
-    return not refused.run and _unknown_tag(LogHead.tag) in refused.reason
+    return not refused.run and rejects_tag(refused.reason, LogHead.tag)
 
 
 def make_hub_probe() -> Message:
@@ -122,7 +123,7 @@ def make_hub_probe() -> Message:
 
 def rejects_hub_probe(error: HansaError) -> bool:
     """Return whether a hub's answer to :func:`make_hub_probe` shows that it runs 0.1.0."""
-    return _unknown_tag(api.Attest.tag) in str(error)
+    return rejects_tag(str(error), api.Attest.tag)
 
 
 def make_hub_notice() -> Message:
@@ -138,10 +139,6 @@ def is_first_release_request(frame: Frame) -> bool:
     """
     fields = _FIRST_RELEASE_FIELDS.get(tag_in(frame))
     return fields is not None and fields == set(fields_of(frame))
-
-
-def _unknown_tag(tag: str) -> str:
-    return f"a message tagged {tag!r} is not accepted here"
 
 
 def _make_message(tag: str, field: str) -> Message:

@@ -2,16 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import Final, Literal, NamedTuple
 
 from hansa.deployment.wire.api import Participant, RunView
-from hansa.deployment.wire.packets import BUSY
-
-LOADING: Final = f"{BUSY} loading its data"
-"""The reason of a node's pending answer while it loads its dataset."""
-MAX_LISTED: Final = 8
-"""Maximum number of names in a list; the rest are counted."""
+from hansa.deployment.wire.events import join_names
+from hansa.deployment.wire.reasons import Busy, CalledUp, LoadingData, OnStandby
 
 Reason = Literal["approval", "offline", "busy", "loading", "checking", "queued"]
 
@@ -64,36 +59,25 @@ def name_party(view: RunView, party: str) -> str:
     return party if host in (party, "hub") else f"{host} ({party})"
 
 
-def explain_late_join(run: str) -> str:
-    """Return how to add a party to a run that has started without it."""
-    return f"to add a late party, the submitter runs: hansa stop {run[:6]}, then: hansa resume {run[:6]}"
-
-
-def join_names(names: Sequence[str]) -> str:
-    """Join names for a sentence, listing at most :data:`MAX_LISTED`.
-
-    >>> join_names(["north", "south", "east"])
-    'north, south and east'
-    """
-    listed = [*names[:MAX_LISTED], f"{len(names) - MAX_LISTED} more"] if len(names) > MAX_LISTED else list(names)
-    return " and ".join(filter(None, [", ".join(listed[:-1]), *listed[-1:]]))
-
-
 def _find_reason(status: str, participant: Participant) -> Reason | None:
+    """Return why a run with this status waits for a participant, or None if it does not."""
     if status == "running":
-        if participant.answer == "accepted" and not participant.connected:
-            return "offline"
-        return None
-
+        is_offline = participant.answer == "accepted" and not participant.connected
+        return "offline" if is_offline else None
     if status != "joining" or participant.answer == "refused":
         return None
-    if participant.answer == "accepted":  # with a reason, it is on standby and must answer again
-        return "offline" if participant.reason and not participant.connected else None
+
+    code = participant.code
+    if participant.answer == "accepted":
+        must_answer_again = isinstance(code, OnStandby | CalledUp)
+        return "offline" if must_answer_again and not participant.connected else None
+
     if not participant.connected:
         return "offline"  # also with a pending approval: the owner can approve only on a running node
     if participant.answer != "pending":
         return "checking"
-    if participant.reason == LOADING:
+    if isinstance(code, LoadingData):
         return "loading"
-
-    return "busy" if participant.reason.startswith(BUSY) else "approval"
+    if isinstance(code, Busy):
+        return "busy"
+    return "approval"

@@ -445,6 +445,7 @@ class _Server:
                 f"{len(parties)} parties are left to grow trees, the quorum is {quorum}; missing: {missing}",
                 party=self.me.name,
                 round=state.round + 1,
+                missing={**dict.fromkeys(arrived.silent, ""), **arrived.refused},
             )
 
         state = replaced(state, sums=task.round, parties=parties)

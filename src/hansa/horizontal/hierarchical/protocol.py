@@ -290,16 +290,22 @@ class Hierarchical(Protocol):
             else:
                 root_algorithm = algorithm
 
-            return await serve(
-                protocol=central,
-                algorithm=root_algorithm,
-                learner=learner,
-                aggregation=mean(),
-                me=me,
-                clients=tree.below[SERVER],
-                noisy=noisy,
-                notes=notes,
-            )
+            try:
+                return await serve(
+                    protocol=central,
+                    algorithm=root_algorithm,
+                    learner=learner,
+                    aggregation=mean(),
+                    me=me,
+                    clients=tree.below[SERVER],
+                    noisy=noisy,
+                    notes=notes,
+                )
+            except QuorumNotReached as error:
+                if any(edge in tree.below for edge in tree.below[SERVER]):
+                    # An inner edge withdraws with its own error's text, so only the message names all missing edges.
+                    error.missing = None
+                raise
 
         async def edge(me: Party) -> None:
             await _run_edge(self, learner, aggregation, me)

@@ -46,6 +46,7 @@ async def expect(
             f"no {kind.__name__} from {', '.join(sorted(parties))} within {seconds:g} s",
             party=me.name,
             remedy="every party is required: check that these are running, or raise the deadline",
+            missing=dict.fromkeys(sorted(parties), ""),
         ) from None
 
     if isinstance(message, Withdraw):
@@ -53,6 +54,7 @@ async def expect(
             f"{sender} withdrew ({message.reason[:100]}), and every party is required",
             party=me.name,
             remedy="ask that party's owner, who can see the full error",
+            missing={sender: message.reason},
         )
 
     return sender, message

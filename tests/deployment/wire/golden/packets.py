@@ -31,6 +31,7 @@ VIEW = {
     "run": RUN, "name": "hearts", "owner": "ada", "status": "running", "cause": "", "party": "", "remedy": "", "round": 2,
     "rounds": None, "created": 1.75e9, "started": 1.75e9 + 0.5, "ended": None, "digest": "ab" * 32, "participants": [PARTY],
 }  # fmt: skip
+DETAIL = b'{"code":"busy"}'
 MEMBER = {
     "name": "hospital-a", "kind": "node", "state": "connected", "fingerprint": "ab" * 32, "since": 1.75e9,
     "expires": 1.75e9 + 604800.0, "seen": None, "software": "0.1.0", "waiting": 3,
@@ -94,9 +95,14 @@ PLACES: dict[str, list[tuple[str, Fields]]] = {
     "to-hub": [
         ("hansa.control.answer/1", {"run": RUN, "attempt": 1, "verdict": "refused", "reason": "node.toml:9: no", "address": "",
                                     "shape": None}),
+        ("hansa.control.answer/2", {"run": RUN, "attempt": 1, "verdict": "pending", "reason": "busy", "address": "",
+                                    "shape": None, "detail": DETAIL}),
         ("hansa.control.report/1", {"run": RUN, "party": "server", "progress": b"HNSA"}),
         ("hansa.control.trouble/1", {"run": RUN, "attempt": 1, "party": "hospital-a", "kind": "DataError", "cause": "no rows",
                                      "round": 3, "remedy": "", "fatal": True}),
+        ("hansa.control.trouble/2", {"run": RUN, "attempt": 1, "party": "server", "kind": "QuorumNotReached", "cause": "too few",
+                                     "round": 3, "remedy": "", "fatal": True,
+                                     "detail": b'{"code":"parties-missing","missing":["hospital-a"],"failed":[]}'}),
         ("hansa.control.finished/1", {"run": RUN, "attempt": 2, "party": "server"}),
         ("hansa.control.read-head/1", {"old": 5}),
         ("hansa.control.cosignature/1", {"line": "\u2014 hospital-a jWbPPw=="}),
@@ -132,6 +138,7 @@ PLACES: dict[str, list[tuple[str, Fields]]] = {
     "answer": [
         ("hansa.api.submitted/1", {"run": RUN}),
         ("hansa.api.run-list/1", {"runs": [VIEW], "more": 7}),
+        ("hansa.api.run-list/2", {"runs": [VIEW | {"participants": [PARTY | {"detail": DETAIL}]}], "more": 7}),
         ("hansa.api.result-list/1", {"roles": [{"role": "guest", "hosts": ["bank"], "data": "loans", "holds": "model part",
                                                 "fetchable": False}]}),
         ("hansa.api.run-summaries/1", {"runs": [{"run": RUN, "settings": b"{}", "datasets": ["hearts"],
@@ -140,6 +147,9 @@ PLACES: dict[str, list[tuple[str, Fields]]] = {
         ("hansa.api.done/1", {}),
         ("hansa.api.event/1", {"number": 9, "time": 1.75e9, "run": RUN, "kind": "round", "party": "server", "round": 2,
                                "text": "", "progress": b"HNSA", "pace": b"{}"}),
+        ("hansa.api.event/2", {"number": 9, "time": 1.75e9, "run": RUN, "kind": "status", "party": "", "round": None,
+                               "text": "runs with 3 parties", "progress": None, "pace": None,
+                               "detail": b'{"code":"started","parties":3}'}),
         ("hansa.api.file-part/1", {"name": "plan.toml", "data": b"name", "last": True}),
         ("hansa.api.invited/1", {"token": "hansa1-AA", "expires": 1.75e9}),
         ("hansa.api.member-list/1", {"members": [MEMBER]}),
@@ -150,6 +160,7 @@ PLACES: dict[str, list[tuple[str, Fields]]] = {
                                   "name": "ada", "kind": "submitter"}),
         ("hansa.api.evidence/1", {"platform": "test-issuer", "report": b"signed", "certificates": [b"0"], "collateral": "", "gpu": b"\x11\xe0", "gpu_certificates": [b"0"]}),
         ("hansa.api.problem/1", {"kind": "NotAuthorized", "what": "there is no such run"}),
+        ("hansa.api.problem/2", {"kind": "NotAuthorized", "what": "there is no such run", "detail": b""}),
         ("hansa.api.node-list/1", {"nodes": [{"name": "hospital-a", "connected": True, "datasets": [DATASET], "complete": True,
                                               "published": 1.75e9}], "more": False}),
     ],
@@ -233,7 +244,7 @@ def bad() -> list[Fields]:
             body, names = pack(fields), list(fields)
             add(f"{tag}: cut", place, frame(tag, body)[:-1])
             add(f"{tag}: longer", place, frame(tag, body) + bytes(16))
-            add(f"{tag}: another version", place, frame(tag[:-1] + "2", body), "UnknownMessage")
+            add(f"{tag}: another version", place, frame(tag[:-1] + "9", body), "UnknownMessage")
             add(f"{tag}: one field more", place, frame(tag, pack({**fields, "zz": 0})))
             add(f"{tag}: an array", place, frame(tag, pack(list(fields.values()))))
             add(f"{tag}: bytes after it", place, frame(tag, body + b"\xc0"))
@@ -320,7 +331,7 @@ def pieces() -> list[Fields]:
 def versions() -> list[Fields]:
     hello = PLACES["link"][0]
     ranges = ((1, 1, "ok"), (2, 1, "ok"), (9, 0, "ok"), (0, 0, "VersionMismatch"), (2, 2, "ok"),
-              (3, 3, "VersionMismatch"), (1, 3, "VersionMismatch"), (1 << 40, 3, "VersionMismatch"))  # fmt: skip
+              (3, 3, "ok"), (4, 4, "VersionMismatch"), (1, 4, "VersionMismatch"), (1 << 40, 4, "VersionMismatch"))  # fmt: skip
     return [
         {"name": f"{oldest} to {newest}", "expect": expect,
          "hex": frame(hello[0], pack({**hello[1], "protocol": newest, "oldest": oldest})).hex()}

@@ -10,7 +10,6 @@ Quarantine starts when the count reaches the ``strikes`` setting and ends when i
 from __future__ import annotations
 
 import math
-import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import ClassVar, Final, NamedTuple, final
@@ -25,7 +24,7 @@ from hansa.config.aliases import accepts_former_spellings, accepts_spellings_of
 from hansa.config.settings import coerce_fields
 from hansa.core.message import Message
 from hansa.core.pipeline import ClientStage
-from hansa.core.protocol import Release, StageState, Verdict
+from hansa.core.protocol import Quarantined, Release, StageState, Verdict
 from hansa.core.tensor import Array, Tensor
 from hansa.core.update import Mixed
 from hansa.errors import ConfigError, nearest
@@ -80,18 +79,18 @@ class Quarantine(Filter[M]):
 
     def flaws(self, vectors: Vectors, given: Comparison) -> Sequence[str]:
         """Return why each update is excluded; empty if it is accepted."""
+        return [str(exclusion) for exclusion in self.find_exclusions(vectors, given)]
+
+    def find_exclusions(self, vectors: Vectors, given: Comparison) -> Sequence[Quarantined | str]:
+        """Exclude the quarantined parties, but no more than the rule tolerates: those with the highest average scores."""
         quarantined = {
             party: record for party, record in _load_records(given).items() if record.since and party in given.parties
         }
         max_excluded = given.faulty or (len(given.parties) - 1) // 2
         worst = sorted(quarantined, key=lambda party: -quarantined[party].score)[:max_excluded]
 
-        return [
-            f"it is in quarantine since round {quarantined[party].since:g}, with {quarantined[party].strikes:.1f} strikes"
-            if party in worst
-            else ""
-            for party in given.parties
-        ]
+        exclusions = {party: Quarantined(int(quarantined[party].since), quarantined[party].strikes) for party in worst}
+        return [exclusions.get(party, "") for party in given.parties]
 
     def learn(self, given: Comparison, verdicts: Sequence[Verdict], aggregate: Array) -> StageState:
         """Return the aggregator's state for the next round."""
@@ -120,12 +119,6 @@ def _load_records(context: Comparison) -> dict[str, _StrikeRecord]:
         for party, tensor in context.memory.items()
         if party not in context.released
     }
-
-
-def parse_quarantine_start(verdict: Verdict) -> int | None:
-    """Return the round in which the party's quarantine began, or None if the verdict does not report one."""
-    match = re.match(r"it is in quarantine since round (\d+)", verdict.reason)
-    return None if match is None else int(match[1])
 
 
 @accepts_spellings_of(Quarantine)

@@ -64,6 +64,7 @@ class FLTrust(Rule[U]):
             raise QuorumNotReached(
                 f"fltrust: the trusted party {self.trusted} did not contribute",
                 remedy="include it in every round's cohort",
+                missing={self.trusted: ""},
             )
 
         root = given.parties.index(self.trusted)

@@ -16,6 +16,7 @@ from hansa.deployment.hub.run_events import RunEvents
 from hansa.deployment.identity.names import HUB
 from hansa.deployment.machine.supervisor import Supervisor
 from hansa.deployment.store import Seat
+from hansa.deployment.wire import events
 from hansa.deployment.wire.packets import Absences
 from hansa.deployment.wire.versions import Peer
 
@@ -82,7 +83,7 @@ class Absentees:
 
         for run in self._list_runs(node):
             if node in self._reported:
-                self._run_events.record(run, "status", f"{node} reconnected", party=node)
+                self._run_events.record(run, events.NodeReconnected(node), party=node)
             self.announce(run, also_to=node)
 
         self._reported.discard(node)
@@ -133,8 +134,7 @@ class Absentees:
         for run in self._list_runs(node):
             self.announce(run)
             if any(seat.host == node and seat.party in self.get_offline(run) for seat in self._list_seats(run)):
-                text = f"rounds that reach their quorum continue without {node} until it reconnects"
-                self._run_events.record(run, "status", text, party=node)
+                self._run_events.record(run, events.NodeSkipped(node), party=node)
                 self.on_offline(run)
 
     def _report(self, node: str) -> None:
@@ -145,8 +145,7 @@ class Absentees:
         self._reported.add(node)
         for run in self._list_runs(node):
             wait = self._run_events.get(run).described.summary.terms.wait
-            until = "" if wait is None else f"; a round that needs it times out after at most {wait:g} s"
-            self._run_events.record(run, "status", f"{node} is offline{until}", party=node)
+            self._run_events.record(run, events.NodeOffline(node, wait), party=node)
 
     def _list_runs(self, node: str) -> list[str]:
         """Return the runs in which a node hosts a party that has neither finished nor left."""

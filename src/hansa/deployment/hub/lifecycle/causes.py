@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Collection, Sequence
 from typing import Final
 
+from hansa.deployment.hub.placement import resolve_dataset
 from hansa.deployment.hub.run_events import Ending, failed, request_of
 from hansa.deployment.process.metrics import ERRORS
 from hansa.deployment.store import Record, Seat
-from hansa.deployment.wire.packets import BUSY, Trouble
-from hansa.deployment.wire.waiting import MAX_LISTED
+from hansa.deployment.wire.events import MAX_LISTED
+from hansa.deployment.wire.packets import Trouble
+from hansa.deployment.wire.reasons import DatasetNotBound, PolicyViolation, format_aside, is_occupied
 from hansa.deployment.wire.worker_messages import Described
 
 SECONDARY_ERRORS: Final = ("QuorumNotReached", "DeadlineExpired")
@@ -84,35 +85,47 @@ def explain_missing(record: Record, seats: Sequence[Seat], missing: Sequence[Sea
             "--min-parties"
         )
 
-    names = dict.fromkeys([*(role.data for role in request.roles.values() if role.data), request.data])
-    for name in names:
-        if any(seat.answer == "refused" and _rejects_dataset(seat.reason, name) for seat in missing):
-            option = "--data NAME" if name == request.data else "data in [deployment.roles]"
-            remedy = (
-                f"the run asked for the dataset {name!r}; if the nodes call theirs otherwise, name it with {option}"
-            )
-            break
-    else:
-        if all(seat.answer != "refused" for seat in missing):
-            remedy = f"once they are ready, ask them again with: hansa resume {record.run}; or {remedy}"
+    dataset = _find_rejected_dataset(record, seats, missing)
+    if dataset is not None:
+        option = "--data NAME" if dataset == request.data else "data in [deployment.roles]"
+        remedy = f"the run asked for the dataset {dataset!r}; if the nodes call theirs otherwise, name it with {option}"
+    elif all(seat.answer != "refused" for seat in missing):
+        remedy = f"once they are ready, ask them again with: hansa resume {record.run}; or {remedy}"
 
     return failed("joining", cause, missing[0].party if len(missing) == 1 else "", remedy)
 
 
-def _rejects_dataset(reason: str, name: str) -> bool:
-    """Return whether a refusal says that the node does not bind a dataset, or that its policy does not list it."""
-    return name[:20] in reason and bool(
-        re.search(r"\] data (allows|does not allow)|^no data(set named| called)", reason)
-    )
+def _find_rejected_dataset(record: Record, seats: Sequence[Seat], missing: Sequence[Seat]) -> str | None:
+    """Return the name of a dataset that one of the ``missing`` nodes does not offer, or None if all refused otherwise."""
+    request = request_of(record)
+    hosts = {seat.party: seat.host for seat in seats}
+    rejected = {
+        resolve_dataset(seat.host, record.described, request, hosts) for seat in missing if _rejects_dataset(seat)
+    }
+
+    requested = [role.data for role in request.roles.values() if role.data] + [request.data]
+    return next((name for name in requested if name in rejected), None)
+
+
+def _rejects_dataset(seat: Seat) -> bool:
+    """Return whether a node refused because it does not bind the dataset, or because its policy does not list it."""
+    if seat.answer != "refused":
+        return False
+    if isinstance(seat.code, PolicyViolation):
+        return seat.code.setting == "data"
+    return isinstance(seat.code, DatasetNotBound)
 
 
 def _describe_answer(seat: Seat) -> str:
     name = seat.host if seat.party == seat.host else f"{seat.host} ({seat.party})"
     if seat.answer == "accepted":
         return f"{name} accepted, but then stopped answering"
-    if seat.answer == "pending" and seat.reason.startswith(BUSY):
+    if seat.answer == "pending" and is_occupied(seat.code):
         return f"{name} is {seat.reason}"
     if seat.answer == "pending":
         return f"the owner of {name} has not approved it in time"
 
-    return f"{name} {'refused' if seat.answer else 'did not answer'}" + (f" ({seat.reason})" if seat.reason else "")
+    description = f"{name} refused" if seat.answer else f"{name} did not answer"
+    if seat.reason:
+        description += format_aside(seat.reason)
+    return description

@@ -2,18 +2,26 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Collection, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Final, final
 
 from hansa.deployment.hub.lifecycle.causes import SECONDARY_ERRORS, to_ending
 from hansa.deployment.hub.run_events import Ending, RunEvents, failed
 from hansa.deployment.store import Record
 from hansa.deployment.wire.packets import Trouble
+from hansa.deployment.wire.translation import find_missing_parties
 
 ROOT_CAUSE_GRACE: Final = 3.0
 """Seconds to wait for the error of a party that withdrew. It travels on another lane, so it can arrive second."""
+
+
+@dataclass(frozen=True)
+class _SecondaryFailure:
+    """The failure of a program that lacked the messages of the ``missing`` parties, which may have failed before it."""
+
+    trouble: Trouble
+    missing: frozenset[str]
 
 
 @final
@@ -30,12 +38,14 @@ class Failures:
         self._end = end
         self._permanent: dict[str, dict[str, Ending]] = {}
         self._in_round: dict[str, dict[str, Ending]] = {}
-        self._unexplained: dict[str, Trouble] = {}
+        self._unexplained: dict[str, _SecondaryFailure] = {}
 
     def note(self, run: str, failure: Ending, *, permanent: bool) -> None:
         """Remember the failure of a party that the run may do without, for good or for the current round."""
-        (self._permanent if permanent else self._in_round).setdefault(run, {}).setdefault(failure.party, failure)
-        if run in self._unexplained and _is_named(failure.party, self._unexplained[run]):
+        failures = self._permanent if permanent else self._in_round
+        failures.setdefault(run, {}).setdefault(failure.party, failure)
+
+        if run in self._unexplained and failure.party in self._unexplained[run].missing:
             self._end_unexplained(run)
 
     def end_round(self, run: str) -> None:
@@ -47,15 +57,24 @@ class Failures:
         run = trouble.run
         if trouble.kind not in SECONDARY_ERRORS:
             self._end(run, to_ending(trouble))
-        elif run in self._unexplained:
-            if _is_named(trouble.party, self._unexplained[run]):  # it withdrew because of a third party
-                del self._unexplained[run]
-                self.fail(trouble, parties)
-        elif self._find_root(trouble) is None and any(_has_withdrawn(party, trouble) for party in parties):
-            self._unexplained[run] = trouble
+            return
+
+        if run in self._unexplained:
+            if trouble.party not in self._unexplained[run].missing:
+                return
+            # The awaited party withdrew because of a third one, so its error is nearer to the root cause.
+            del self._unexplained[run]
+
+        code = find_missing_parties(trouble, parties)
+        other_parties = set(parties) - {trouble.party}
+        failure = _SecondaryFailure(trouble, frozenset(other_parties.intersection(code.missing)))
+
+        expects_root = not other_parties.isdisjoint(code.failed)
+        if expects_root and self._find_root(failure) is None:
+            self._unexplained[run] = failure
             self._run_events.schedule(run, ROOT_CAUSE_GRACE, self._end_unexplained)
         else:
-            self._end(run, self._trace(trouble))
+            self._end(run, self._trace(failure))
 
     def is_failing(self, run: str) -> bool:
         """Return whether a run is about to fail, and is only waiting for the root cause."""
@@ -75,12 +94,16 @@ class Failures:
     def _end_unexplained(self, run: str) -> None:
         self._end(run, self._trace(self._unexplained[run]))
 
-    def _find_root(self, trouble: Trouble) -> Ending | None:
-        earlier = {**self._in_round.get(trouble.run, {}), **self._permanent.get(trouble.run, {})}
-        return next((failure for party, failure in earlier.items() if _is_named(party, trouble)), None)
+    def _find_root(self, failure: _SecondaryFailure) -> Ending | None:
+        """Return the earlier failure of a party that the failed program lacked, if there was one."""
+        run = failure.trouble.run
+        earlier = {**self._in_round.get(run, {}), **self._permanent.get(run, {})}
+        return next((ending for party, ending in earlier.items() if party in failure.missing), None)
 
-    def _trace(self, trouble: Trouble) -> Ending:
-        root = self._find_root(trouble)
+    def _trace(self, failure: _SecondaryFailure) -> Ending:
+        """Return the end of the run, which names the root cause first if that is known."""
+        trouble = failure.trouble
+        root = self._find_root(failure)
         if root is None:
             return to_ending(trouble)
 
@@ -90,14 +113,3 @@ class Failures:
             remedy=root.remedy or trouble.remedy,
             round=trouble.round if root.round is None else root.round,
         )
-
-
-def _is_named(party: str, trouble: Trouble, followed_by: str = "") -> bool:
-    # Errors reach the hub as text, also from nodes of earlier releases.
-    pattern = rf"(?<![\w.-]){re.escape(party)}(?![\w.-]){followed_by}"
-    return party != trouble.party and party in trouble.cause and bool(re.search(pattern, trouble.cause))
-
-
-def _has_withdrawn(party: str, trouble: Trouble) -> bool:
-    """Return whether an error says that a party's program raised, as "lab withdrew (DataError)" or "lab: DataError"."""
-    return _is_named(party, trouble, r"( withdrew \(|: )[A-Z]\w+")

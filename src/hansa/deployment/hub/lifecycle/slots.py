@@ -12,27 +12,30 @@ other runs, both by a :class:`~hansa.deployment.wire.packets.Standby` message:
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Final
 
 from hansa.deployment.identity.names import HUB
 from hansa.deployment.store import Seat
-from hansa.deployment.wire.packets import BUSY
-from hansa.deployment.wire.waiting import LOADING
+from hansa.deployment.wire.reasons import Busy, CalledUp, OnStandby, is_occupied
 
-ON_STANDBY: Final = "on standby"
-"""The ``reason`` of an accepted seat whose node has released its reservations."""
-CALLED_UP: Final = "called up"
-"""The ``reason`` of an accepted seat whose node was asked to reserve again, and has not answered yet."""
+
+def is_on_standby(seat: Seat) -> bool:
+    """Return whether the seat's node has accepted, but has released its reservations."""
+    return seat.answer == "accepted" and isinstance(seat.code, OnStandby)
+
+
+def is_called_up(seat: Seat) -> bool:
+    """Return whether the seat's node was asked to renew its reservations, and has not answered yet."""
+    return seat.answer == "accepted" and isinstance(seat.code, CalledUp)
 
 
 def is_held(seat: Seat) -> bool:
     """Return whether the seat's machine has accepted, and reserves a slot for the run."""
-    return seat.answer == "accepted" and not seat.reason
+    return seat.answer == "accepted" and not is_on_standby(seat) and not is_called_up(seat)
 
 
 def awaits_approval(seat: Seat) -> bool:
     """Return whether the seat's node has asked its owner."""
-    return seat.answer == "pending" and not seat.reason.startswith(BUSY)
+    return seat.answer == "pending" and not is_occupied(seat.code)
 
 
 def needs_person(seat: Seat, connected: Callable[[str], bool]) -> bool:
@@ -44,8 +47,7 @@ def needs_person(seat: Seat, connected: Callable[[str], bool]) -> bool:
 
 def find_busy(seats: Sequence[Seat]) -> set[str]:
     """Return the nodes at which a run is waiting for a free slot."""
-    pending = (seat for seat in seats if seat.answer == "pending")
-    return {seat.host for seat in pending if seat.reason.startswith(BUSY) and seat.reason != LOADING}
+    return {seat.host for seat in seats if seat.answer == "pending" and isinstance(seat.code, Busy)}
 
 
 def find_held(seats: Sequence[Seat]) -> set[str]:

@@ -15,7 +15,8 @@ from hansa.deployment.machine.policy import floors
 from hansa.deployment.machine.policy.rules import Required, is_listed
 from hansa.deployment.machine.policy.table import ANY, HUB, Policy, abbreviate
 from hansa.deployment.wire.plan_summary import Answered, PlanSummary, StageSummary, summary_of
-from hansa.errors import PolicyRefused
+from hansa.deployment.wire.reasons import PolicyViolation
+from hansa.errors import PolicyRefused, hide_url_secrets
 from hansa.plan import Plan
 from hansa.privacy.renyi_filter import RELATIONS, Expense, compose_deltas, find_relation, lifetime, list_charges
 
@@ -383,4 +384,5 @@ def _require_listed(
 
 
 def _refuse(policy: Policy, setting: str, reason: str) -> NoReturn:
-    raise PolicyRefused(f"{policy.lines.place(f'policy.{setting}')}: [policy] {setting} {reason}")
+    location = policy.lines.place(f"policy.{setting}")
+    raise PolicyRefused.from_code(PolicyViolation(location, setting, hide_url_secrets(reason)))

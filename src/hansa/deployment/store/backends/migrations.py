@@ -128,6 +128,13 @@ MIGRATIONS: Final[Sequence[str]] = (
     CREATE TABLE notifications (
         id TEXT PRIMARY KEY, body BLOB, created REAL NOT NULL, attempts INTEGER NOT NULL, due REAL NOT NULL);
     """,
+    # The codes of hansa.core.codes. NULL marks a row of an older release, which has only its sentence.
+    """
+    ALTER TABLE events ADD COLUMN detail BLOB;
+    ALTER TABLE seats ADD COLUMN detail BLOB;
+    ALTER TABLE node_runs ADD COLUMN detail BLOB;
+    CREATE TABLE hub_protocol (version INTEGER NOT NULL);
+    """,
 )
 """``MIGRATIONS[i]`` upgrades the schema from version i to version i + 1."""
 

@@ -4,16 +4,19 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final, final
 
 import msgspec
 
+from hansa.core.codes import Code, decode_code, encode_code
 from hansa.core.message import decode, encode
 from hansa.deployment.store.database import Database
 from hansa.deployment.store.tables.bundles import BundleTable
+from hansa.deployment.wire import translation
 from hansa.deployment.wire.data_shape import DataShape
-from hansa.deployment.wire.packets import MAX_PACKET, OFFERS, Offer, Start
+from hansa.deployment.wire.packets import MAX_PACKET, OFFERS, OLDEST, Offer, Start
+from hansa.deployment.wire.reasons import ANSWER_CODES
 from hansa.deployment.wire.worker_messages import Body, Described
 
 UNDER_WAY: Final = ("offered", "examined", "pending", "approved", "accepted", "started")
@@ -31,13 +34,15 @@ _NEXT: Final = "next"
 class NodeRun:
     """A run at its node.
 
-    Its state is "offered", "examined", "pending", "approved", "accepted", "refused", "started" or "ended".
+    Its state is "offered", "examined", "pending", "approved", "accepted", "refused", "started" or "ended". ``code``
+    is the code of ``reason``, if it has one.
     """
 
     run: str
     state: str
     reason: str
     since: float
+    code: Code | None = field(default=None, kw_only=True)
 
 
 @final
@@ -62,7 +67,8 @@ class NodeRunTable:
 
         self._db.write(
             "INSERT INTO node_runs (run, state, offer, since) VALUES (?, 'offered', ?, ?) ON CONFLICT (run) DO UPDATE SET"
-            " state = 'offered', reason = '', offer = excluded.offer, described = NULL, shape = NULL, start = NULL,"
+            " state = 'offered', reason = '', detail = NULL,"
+            " offer = excluded.offer, described = NULL, shape = NULL, start = NULL,"
             " began = NULL, ended = NULL, since = excluded.since",
             offer.run,
             encode(offer),
@@ -112,9 +118,29 @@ class NodeRunTable:
         rows = self._db.read("SELECT began FROM node_runs WHERE run = ?", run)
         return None if not rows or rows[0][0] is None else float(rows[0][0])
 
-    def set_state(self, run: str, state: str, reason: str = "") -> None:
-        """Set the state of a run."""
-        self._db.write("UPDATE node_runs SET state = ?, reason = ? WHERE run = ?", state, reason, run)
+    def set_state(self, run: str, state: str, reason: str = "", *, code: Code | None = None) -> None:
+        """Set the state of a run; ``code`` is that of the reason."""
+        self._db.write(
+            "UPDATE node_runs SET state = ?, reason = ?, detail = ? WHERE run = ?",
+            state,
+            reason,
+            encode_code(code),
+            run,
+        )
+
+    def hub_protocol(self) -> int:
+        """Return the protocol version of the last connection to the hub, or the oldest version if there was none.
+
+        It is stored because a node that restarts queues messages for the hub before it has connected again.
+        """
+        rows = self._db.read("SELECT version FROM hub_protocol")
+        return int(rows[0][0]) if rows else OLDEST
+
+    def set_hub_protocol(self, version: int) -> None:
+        """Store the protocol version that the hub and this node have negotiated."""
+        if version != self.hub_protocol():
+            self._db.write("DELETE FROM hub_protocol")
+            self._db.write("INSERT INTO hub_protocol VALUES (?)", version)
 
     def state(self, run: str) -> str:
         """Return the state of a run; empty for an unknown one."""
@@ -152,10 +178,11 @@ class NodeRunTable:
         """Return the runs in one of ``states``, the oldest first."""
         placeholders = ", ".join("?" for _ in states)
         rows = self._db.read(
-            f"SELECT run, state, reason, since FROM node_runs WHERE state IN ({placeholders}) ORDER BY since, run",  # noqa: S608
+            f"SELECT run, state, reason, since, detail FROM node_runs WHERE state IN ({placeholders})"  # noqa: S608
+            " ORDER BY since, run",
             *states,
         )
-        return [NodeRun(*row) for row in rows]
+        return [_decode_run(*row) for row in rows]
 
     def list_approved(self, data: str) -> Iterator[str]:
         """Yield the runs on ``data`` that this node approved or started, the latest first."""
@@ -248,3 +275,9 @@ def _is_covered_by(offer: Offer, approved: Offer) -> bool:
         and offer.hosts.items() <= approved.hosts.items()
         and len(offer.hosts) + sum(offer.others.values()) <= len(approved.hosts) + sum(approved.others.values())
     )
+
+
+def _decode_run(run: str, state: str, reason: str, since: float, detail: bytes | None) -> NodeRun:
+    if detail is None:  # an older release stored the state
+        detail = translation.upgrade_node_reason(state, reason)
+    return NodeRun(run, state, reason, since, code=decode_code(detail, ANSWER_CODES))

@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Any, Final, final
 
 import msgspec
 
+from hansa.core.codes import Code, decode_code, encode_code
 from hansa.core.message import decode, encode
 from hansa.deployment.store.database import Database
 from hansa.deployment.store.tables.mailbox import Mailbox
-from hansa.deployment.wire.api import Event
+from hansa.deployment.wire import translation
+from hansa.deployment.wire.api import Event, EventV1
 from hansa.deployment.wire.data_shape import DataShape
+from hansa.deployment.wire.reasons import ANSWER_CODES
 from hansa.deployment.wire.worker_messages import Body, Described
 
 ACTIVE: Final = ("joining", "running")
@@ -75,7 +78,7 @@ class Seat:
 
     ``address`` is where other nodes can dial the machine, or empty. ``shape`` is its self-reported data shape.
     ``finished`` is 1 if a self-starting program has ended, 2 if it failed permanently, and :data:`LEFT` if the party has
-    left the run.
+    left the run. ``code`` is the code of ``reason``, if it has one.
     """
 
     party: str
@@ -85,6 +88,7 @@ class Seat:
     address: str
     shape: DataShape | None
     finished: int
+    code: Code | None = field(default=None, kw_only=True)
 
 
 @final
@@ -192,7 +196,7 @@ class RunTable:
         return list(seats.values())
 
     def _read_seats(self, condition: str, *values: str) -> dict[str, Seat]:
-        columns = "party, host, answer, reason, address, shape, finished"
+        columns = "party, host, answer, reason, address, shape, finished, detail"
         rows = self._db.read(f"SELECT {columns} FROM seats WHERE {condition} ORDER BY rowid", *values)  # noqa: S608 - constant SQL
         return {row[0]: _decode_seat(*row) for row in rows}
 
@@ -205,15 +209,25 @@ class RunTable:
             self._seats[run].update(self._read_seats(condition, run, key))
 
     def set_answer(
-        self, run: str, host: str, answer: str, reason: str, address: str = "", shape: DataShape | None = None
+        self,
+        run: str,
+        host: str,
+        answer: str,
+        reason: str,
+        address: str = "",
+        shape: DataShape | None = None,
+        *,
+        code: Code | None = None,
     ) -> None:
-        """Store a machine's answer for all its parties."""
+        """Store a machine's answer for all its parties; ``code`` is that of the reason."""
         shape_json = None if shape is None else msgspec.json.encode(shape)
-        self._update_seats(run, "host", host, answer=answer, reason=reason, address=address, shape=shape_json)
+        self._update_seats(
+            run, "host", host, answer=answer, reason=reason, address=address, shape=shape_json, detail=encode_code(code)
+        )
 
-    def set_reason(self, run: str, host: str, reason: str) -> None:
+    def set_reason(self, run: str, host: str, reason: str, *, code: Code | None = None) -> None:
         """Replace the reason of a machine's answer, keeping its address and data shape."""
-        self._update_seats(run, "host", host, reason=reason)
+        self._update_seats(run, "host", host, reason=reason, detail=encode_code(code))
 
     def set_finished(self, run: str, party: str, how: int) -> None:
         """Record that a self-starting party ended (1) or failed (2), or that a party left (:data:`LEFT`)."""
@@ -243,7 +257,7 @@ class RunTable:
 
     def clear_answers(self, run: str) -> None:
         """Remove all answers, so that the parties can be asked again."""
-        self._db.write("UPDATE seats SET answer = '', reason = '', finished = 0 WHERE run = ?", run)
+        self._db.write("UPDATE seats SET answer = '', reason = '', detail = NULL, finished = 0 WHERE run = ?", run)
         self._seats.pop(run, None)
 
     def add_event(
@@ -256,10 +270,14 @@ class RunTable:
         round: int | None = None,
         progress: bytes | None = None,
         pace: bytes | None = None,
+        *,
+        code: Code | None = None,
     ) -> Event:
-        """Add an event to a run and return it."""
+        """Add an event to a run and return it; ``code`` is that of the text."""
+        detail = encode_code(code)
         number = self._db.write(
-            "INSERT INTO events (time, run, kind, party, round, text, data, pace) VALUES (?, ?, ?, ?, ?, ?, ?, ?)",
+            "INSERT INTO events (time, run, kind, party, round, text, data, pace, detail)"
+            " VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)",
             now,
             run,
             kind,
@@ -268,14 +286,16 @@ class RunTable:
             text,
             progress,
             pace,
+            detail,
         )
-        return Event(number, now, run, kind, party, round, text, progress, pace)
+        return Event(number, now, run, kind, party, round, text, progress, pace, detail)
 
     def events(self, run: str, after: int = 0, limit: int = 1000, kind: str = "") -> list[Event]:
         """Return one page of a run's events numbered above ``after``, oldest first, capped at :data:`MAX_PAGE_BYTES` bytes."""
         clause = "FROM events WHERE run = ? AND number > ? AND (? = '' OR kind = ?)"
         sizes = self._db.read(
-            f"SELECT number, LENGTH(text) + COALESCE(LENGTH(data), 0) {clause} ORDER BY number LIMIT ?",
+            f"SELECT number, LENGTH(text) + COALESCE(LENGTH(data), 0) + COALESCE(LENGTH(detail), 0) {clause}"
+            " ORDER BY number LIMIT ?",
             run,
             after,
             kind,
@@ -291,14 +311,15 @@ class RunTable:
             last = number
 
         rows = self._db.read(
-            f"SELECT number, time, run, kind, party, round, text, data, pace {clause} AND number <= ? ORDER BY number",
+            f"SELECT number, time, run, kind, party, round, text, data, pace, detail {clause}"
+            " AND number <= ? ORDER BY number",
             run,
             after,
             kind,
             kind,
             last,
         )
-        return [Event(*row) for row in rows]
+        return [_decode_event(row) for row in rows]
 
     def sent_since(self, run: str, since: float) -> dict[str, tuple[int, int]]:
         """Return each party's message count and bytes since ``since``, computed from the run's events."""
@@ -338,10 +359,27 @@ def _decode_description(frame: bytes) -> Described:
 
 
 def _decode_seat(
-    party: str, host: str, answer: str, reason: str, address: str, shape: bytes | None, finished: int
+    party: str,
+    host: str,
+    answer: str,
+    reason: str,
+    address: str,
+    shape: bytes | None,
+    finished: int,
+    detail: bytes | None,
 ) -> Seat:
+    if detail is None:  # an older release stored the answer
+        detail = translation.upgrade_reason(answer, reason)
+
     decoded = None if shape is None else msgspec.json.decode(shape, type=DataShape)
-    return Seat(party, host, answer, reason, address, decoded, finished)
+    return Seat(party, host, answer, reason, address, decoded, finished, code=decode_code(detail, ANSWER_CODES))
+
+
+def _decode_event(row: Sequence[Any]) -> Event:
+    *fields, detail = row
+    if detail is None:  # an older release stored the event
+        return translation.upgrade_event(EventV1(*fields))
+    return Event(*row)
 
 
 def _decode_record(run: str, name: str, kind: str, owner: str, *rest: Any) -> Record:

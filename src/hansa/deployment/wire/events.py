@@ -1,0 +1,307 @@
+"""The codes of a run's events, each with its sentence. A round's event has no code; it carries the progress report.
+
+:mod:`hansa.core.codes` explains how codes are sent and stored.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import ClassVar, Final, final
+
+from hansa.core.codes import Code
+
+MAX_LISTED: Final = 8
+"""Maximum number of names in a list; the rest are counted."""
+
+
+def join_names(names: Sequence[str]) -> str:
+    """Join names for a sentence, listing at most :data:`MAX_LISTED`.
+
+    >>> join_names(["north", "south", "east"])
+    'north, south and east'
+    """
+    listed = list(names[:MAX_LISTED])
+    if len(names) > MAX_LISTED:
+        listed.append(f"{len(names) - MAX_LISTED} more")
+
+    if len(listed) < 2:
+        return "".join(listed)
+    return f"{', '.join(listed[:-1])} and {listed[-1]}"
+
+
+def explain_late_join(run: str) -> str:
+    """Return how to add a party to a run that has started without it."""
+    return f"to add a late party, the submitter runs: hansa stop {run[:6]}, then: hansa resume {run[:6]}"
+
+
+class EventCode(Code, frozen=True):
+    """The base class of the codes of events. ``kind`` is the event's category, which decides who may read it."""
+
+    kind: ClassVar[str] = "status"
+
+
+# Before a run starts.
+
+
+@final
+class Queued(EventCode, frozen=True, tag="queued"):
+    """The run entered the queue. `action` is "submitted", "resumed", or "restarted" from the run `earlier_run`."""
+
+    action: str
+    by: str
+    earlier_run: str = ""
+
+    def __str__(self) -> str:
+        origin = f" from run {self.earlier_run}" if self.earlier_run else ""
+        return f"{self.action}{origin} by {self.by}; queued"
+
+
+@final
+class Inviting(EventCode, frozen=True, tag="inviting"):
+    """An attempt began, and the hub is sending its offers."""
+
+    def __str__(self) -> str:
+        return "inviting parties"
+
+
+@final
+class AwaitingOffline(EventCode, frozen=True, tag="awaiting-offline"):
+    """These invited nodes are offline, and have `seconds` to connect."""
+
+    nodes: tuple[str, ...]
+    seconds: float
+
+    def __str__(self) -> str:
+        verb = "is" if len(self.nodes) == 1 else "are"
+        return f"waiting up to {self.seconds:g} s for {join_names(self.nodes)}, which {verb} offline"
+
+
+@final
+class Waiting(EventCode, frozen=True, tag="waiting"):
+    """The run waits for nodes, for these `reasons`. It has no list of them, which would repeat with every answer."""
+
+    reasons: tuple[str, ...]
+    summary: str
+
+    def __str__(self) -> str:
+        return self.summary
+
+
+@final
+class Answered(EventCode, frozen=True, tag="answered"):
+    """A node answered the offer. It is `occupied` if it is busy with another run, or is loading its data."""
+
+    kind: ClassVar[str] = "answer"
+
+    node: str
+    verdict: str
+    reason: str = ""
+    occupied: bool = False
+
+    def __str__(self) -> str:
+        if self.occupied:
+            return f"{self.node} is {self.reason}"
+
+        actions = {"accepted": "takes part", "refused": "refused", "pending": "asks its owner for approval"}
+        sentence = f"{self.node} {actions.get(self.verdict, self.verdict)}"
+        if self.reason:
+            sentence += f": {self.reason}"
+        return sentence
+
+
+@final
+class Excluded(EventCode, frozen=True, tag="excluded"):
+    """The hub excluded a node that had accepted, because its data does not match that of the others."""
+
+    kind: ClassVar[str] = "answer"
+
+    node: str
+    reason: str
+
+    def __str__(self) -> str:
+        return f"{self.node} is excluded: {self.reason}"
+
+
+@final
+class Started(EventCode, frozen=True, tag="started"):
+    """The attempt started with this number of data owners."""
+
+    parties: int
+
+    def __str__(self) -> str:
+        return f"runs with {self.parties} parties"
+
+
+@final
+class StartedWithout(EventCode, frozen=True, tag="started-without"):
+    """The attempt started without these nodes, which had not refused."""
+
+    run: str
+    nodes: tuple[str, ...]
+
+    def __str__(self) -> str:
+        return f"started without {join_names(self.nodes)}; {explain_late_join(self.run)}"
+
+
+# While it runs.
+
+
+@final
+class NodeOffline(EventCode, frozen=True, tag="node-offline"):
+    """A node is offline. A round waits at most `timeout` seconds for it, if the plan has a timeout."""
+
+    node: str
+    timeout: float | None
+
+    def __str__(self) -> str:
+        if self.timeout is None:
+            return f"{self.node} is offline"
+        return f"{self.node} is offline; a round that needs it times out after at most {self.timeout:g} s"
+
+
+@final
+class NodeSkipped(EventCode, frozen=True, tag="node-skipped"):
+    """Rounds no longer wait for a node that is offline."""
+
+    node: str
+
+    def __str__(self) -> str:
+        return f"rounds that reach their quorum continue without {self.node} until it reconnects"
+
+
+@final
+class NodeReconnected(EventCode, frozen=True, tag="node-reconnected"):
+    """A node that was reported as offline has reconnected."""
+
+    node: str
+
+    def __str__(self) -> str:
+        return f"{self.node} reconnected"
+
+
+@final
+class ProgramRaised(EventCode, frozen=True, tag="program-raised"):
+    """A party's program or worker failed with an error of the class `error`."""
+
+    kind: ClassVar[str] = "trouble"
+
+    error: str
+    cause: str
+    remedy: str
+
+    def __str__(self) -> str:
+        sentence = f"{self.error}: {self.cause}"
+        if self.remedy:
+            sentence += f"; {self.remedy}"
+        return sentence
+
+
+@final
+class PartyDropped(EventCode, frozen=True, tag="party-dropped"):
+    """The attempt continues without the event's party."""
+
+    kind: ClassVar[str] = "trouble"
+
+    cause: str
+
+    def __str__(self) -> str:
+        return f"{self.cause}; the run continues without it"
+
+
+@final
+class NoFinalModel(EventCode, frozen=True, tag="no-final-model"):
+    """A decentralized run completes without a peer that is offline."""
+
+    kind: ClassVar[str] = "trouble"
+
+    party: str
+
+    def __str__(self) -> str:
+        return f"{self.party} is offline, and has no final model"
+
+
+@final
+class MessageRejected(EventCode, frozen=True, tag="message-rejected"):
+    """A node rejected one of the run's messages."""
+
+    kind: ClassVar[str] = "refused"
+
+    reason: str
+
+    def __str__(self) -> str:
+        return self.reason
+
+
+@final
+class Released(EventCode, frozen=True, tag="released"):
+    """An operator released a party from quarantine."""
+
+    kind: ClassVar[str] = "note"
+
+    party: str
+    by: str
+
+    def __str__(self) -> str:
+        return f"{self.by} released {self.party} from quarantine"
+
+
+# At its end.
+
+
+@final
+class Guarantee(EventCode, frozen=True, tag="guarantee"):
+    """One privacy guarantee of a run that has completed, as its privacy statement words it."""
+
+    summary: str
+
+    def __str__(self) -> str:
+        return self.summary
+
+
+@final
+class Ended(EventCode, frozen=True, tag="ended"):
+    """The attempt ended as "completed", "failed" or "stopped". `party` and `round` locate the `cause`, if they are known."""
+
+    status: str
+    cause: str = ""
+    party: str = ""
+    round: int | None = None
+
+    def explain(self) -> str:
+        """Return the cause with its location; empty if there is no cause."""
+        location = []
+        if self.party:
+            location.append(self.party)
+        if self.round is not None:
+            location.append(f"round {self.round}")
+
+        if self.cause and location:
+            return f"{', '.join(location)}: {self.cause}"
+        return self.cause
+
+    def __str__(self) -> str:
+        if not self.cause:
+            return self.status
+        return f"{self.status}: {self.explain()}"
+
+
+EVENT_CODES: Final[tuple[type[EventCode], ...]] = (
+    Queued,
+    Inviting,
+    AwaitingOffline,
+    Waiting,
+    Answered,
+    Excluded,
+    Started,
+    StartedWithout,
+    NodeOffline,
+    NodeSkipped,
+    NodeReconnected,
+    ProgramRaised,
+    PartyDropped,
+    NoFinalModel,
+    MessageRejected,
+    Released,
+    Guarantee,
+    Ended,
+)

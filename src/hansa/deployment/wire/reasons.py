@@ -1,0 +1,160 @@
+"""The codes of a node's answer to an offer, of a rejected request, and of a program's failure.
+
+:mod:`hansa.core.codes` explains how codes are sent and stored. A reason on which nothing depends, such as the words of
+an owner who refuses a run, has only its sentence.
+"""
+
+from __future__ import annotations
+
+from typing import Final, final
+
+from hansa.core.codes import Code
+
+
+def format_aside(reason: str) -> str:
+    """Return a party's reason as the cause of a failed run quotes it. ``hansa watch`` omits those that it has shown."""
+    return f" ({reason})"
+
+
+# Why a node has not decided on an offer yet.
+
+
+@final
+class Busy(Code, frozen=True, tag="busy"):
+    """All of the node's run slots are taken."""
+
+    def __str__(self) -> str:
+        return "busy with another run; it will answer when that run ends"
+
+
+@final
+class LoadingData(Code, frozen=True, tag="loading-data"):
+    """The node is still loading the dataset."""
+
+    def __str__(self) -> str:
+        return "busy loading its data"
+
+
+@final
+class AwaitingApproval(Code, frozen=True, tag="awaiting-approval"):
+    """The node has asked its owner."""
+
+    run: str
+
+    def __str__(self) -> str:
+        return f"hansa approve {self.run}"
+
+
+# Why a node that has accepted a run reserves no slot for it.
+
+
+@final
+class OnStandby(Code, frozen=True, tag="on-standby"):
+    """The node has released its reservations while the run waits for another party."""
+
+    def __str__(self) -> str:
+        return "on standby"
+
+
+@final
+class CalledUp(Code, frozen=True, tag="called-up"):
+    """The node was asked to renew its reservations, and has not answered yet."""
+
+    def __str__(self) -> str:
+        return "called up"
+
+
+# Why a node refuses an offer.
+
+
+@final
+class PolicyViolation(Code, frozen=True, tag="policy-violation"):
+    """The node's `[policy]` forbids the run by `setting`, which is set at `location` in `node.toml`."""
+
+    location: str
+    setting: str
+    explanation: str
+
+    def __str__(self) -> str:
+        return f"{self.location}: [policy] {self.setting} {self.explanation}"
+
+
+@final
+class DatasetNotBound(Code, frozen=True, tag="dataset-not-bound"):
+    """The node has no dataset of the requested name."""
+
+    dataset: str
+
+    def __str__(self) -> str:
+        return f"no dataset named {self.dataset!r} is bound in node.toml"
+
+
+ANSWER_CODES: Final[tuple[type[Code], ...]] = (
+    Busy,
+    LoadingData,
+    AwaitingApproval,
+    OnStandby,
+    CalledUp,
+    PolicyViolation,
+    DatasetNotBound,
+)
+
+
+def is_occupied(code: Code | None) -> bool:
+    """Return whether a node with this pending answer will decide by itself, once it has finished other work.
+
+    Any other pending node, also one whose code is unknown, may take as long as a person does.
+    """
+    return isinstance(code, Busy | LoadingData)
+
+
+# Why the hub rejects a request.
+
+
+@final
+class TooFewParties(Code, frozen=True, tag="too-few-parties"):
+    """The run could start with fewer parties than are `needed`; `setting` is empty if no protocol setting is the cause."""
+
+    needed: int
+    invited: int
+    min_parties: int
+    setting: str
+
+    def __str__(self) -> str:
+        if self.setting:
+            requirement = f"[protocol] {self.setting} = {self.needed}"
+            option = f"--set protocol.{self.setting}={self.min_parties}"
+            alternative = f"set {self.setting} to {self.min_parties} or less ({option}), or "
+        else:
+            requirement = "the plan"
+            alternative = ""
+
+        if self.needed > self.invited:
+            verb = "is" if self.invited == 1 else "are"
+            shortfall = f"and {self.invited} {verb} invited"
+            remedy = "invite more parties"
+        else:
+            shortfall = f"but with --min-parties {self.min_parties} the run could start with fewer"
+            remedy = f"raise --min-parties to {self.needed}"
+
+        return f"{requirement} needs {self.needed} parties, {shortfall}: {alternative}{remedy}"
+
+
+PROBLEM_CODES: Final[tuple[type[Code], ...]] = (TooFewParties,)
+
+
+# Why a program failed.
+
+
+@final
+class PartiesMissing(Code, frozen=True, tag="parties-missing"):
+    """The program lacked the messages of the `missing` parties; those in `failed` said that their programs had raised.
+
+    It has no sentence of its own, because each protocol words this error itself.
+    """
+
+    missing: tuple[str, ...]
+    failed: tuple[str, ...]
+
+
+TROUBLE_CODES: Final[tuple[type[Code], ...]] = (PartiesMissing,)
