@@ -233,6 +233,24 @@ def test_uninvited_senders_and_other_rounds_are_ignored() -> None:
     assert list(result.contributors) == [f"client-{k}" for k in range(3)] and not result.refused
 
 
+@pytest.mark.parametrize(
+    ("bad", "diverges"),
+    [
+        (contribution([1, 1, math.nan, 1]), True),
+        (contribution(weight=math.inf), True),
+        (contribution(loss=math.nan), True),
+        (Withdraw(1, NonFinite.__name__), True),
+        (contribution(weight=1e300), False),
+        (Withdraw(1, "DataError"), False),
+    ],
+)
+def test_missed_quorum_names_its_parties_and_recognizes_divergence(bad: Answer, diverges: bool) -> None:
+    with pytest.raises(QuorumNotReached) as caught:
+        collect({0: [contribution()], 1: [bad], 2: [contribution()]}, quorum=3)
+    assert list(caught.value.missing or ()) == ["client-1"]
+    assert ("lower the learning rate" in caught.value.remedy) == diverges
+
+
 def test_client_text_is_truncated() -> None:
     result = collect({0: [Withdraw(1, "x" * 1_000_000)], 1: [contribution()], 2: [contribution()]})
     assert len(result.refused["client-0"]) <= 200
