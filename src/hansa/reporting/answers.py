@@ -16,7 +16,7 @@ import msgspec
 from hansa.artifacts import result_table
 from hansa.artifacts.saved_run import SavedRun
 from hansa.reporting import facts, svg_charts
-from hansa.reporting.html import figures, paragraph, table
+from hansa.reporting.html import figures, join_blocks, paragraph, table
 from hansa.reporting.svg_charts import Series, text
 from hansa.reporting.svg_plots import draw_columns, draw_heatmap, draw_intervals, draw_probabilities
 
@@ -27,6 +27,8 @@ MAX_ROWS: Final = 200
 _MAX_PLOTS: Final = 12
 _INTERCEPT: Final = "(intercept)"
 _MAX_INLINE_CSV: Final = 1 << 20
+"""The maximum length of a CSV file that a static page embeds."""
+_MAX_LISTED_ITEMS: Final = 12
 
 QUESTIONS: Final[Mapping[str, str]] = {
     "statistics": "What are the count, mean and standard deviation of {columns}?",
@@ -68,19 +70,25 @@ class Answer(msgspec.Struct, frozen=True):
 
     def get_column(self, name: str) -> list[float]:
         """Return a column, with NaN where it is suppressed or missing."""
-        values = self.values[self.names.index(name)] if name in self.names else [None] * len(self.rows)
+        if name not in self.names:
+            return [math.nan] * len(self.rows)
+
+        values = self.values[self.names.index(name)]
         return [math.nan if value is None else value for value in values]
 
     def get_matrix(self, names: Sequence[str] | None = None) -> list[tuple[float, ...]]:
         """Return the values of the named columns, or of all, by row."""
-        columns = list(map(self.get_column, self.names if names is None else names))
+        selected = self.names if names is None else names
+        columns = [self.get_column(name) for name in selected]
         return [tuple(column[row] for column in columns) for row in range(len(self.rows))]
 
 
 def get_query(run: SavedRun) -> tuple[str, Mapping[str, Any]]:
     """Return the standard name and the settings of an analysis's query."""
-    query = facts.get_table(facts.get_table(facts.read_settings(run), "protocol"), "query")
-    return facts.look_up("queries", query.get("name"))[0], {key: query[key] for key in query if key != "name"}
+    protocol = facts.get_table(facts.read_settings(run), "protocol")
+    query = facts.get_table(protocol, "query")
+    settings = {key: value for key, value in query.items() if key != "name"}
+    return facts.look_up("queries", query.get("name")).name, settings
 
 
 def describe_question(name: str, settings: Mapping[str, Any]) -> str:
@@ -102,8 +110,14 @@ def format_setting(value: object) -> str:
         return "; ".join(f"{key}: {format_setting(item)}" for key, item in value.items())
 
     if isinstance(value, list | tuple):
-        items = [*map(format_setting, value[:12]), *([f"{len(value) - 12} more"] * (len(value) > 12))]
-        return " and ".join(filter(None, (", ".join(items[:-1]), *items[-1:])))
+        items = [format_setting(item) for item in value[:_MAX_LISTED_ITEMS]]
+        if len(value) > _MAX_LISTED_ITEMS:
+            items.append(f"{len(value) - _MAX_LISTED_ITEMS} more")
+
+        # "a, b and c"; a list of one item has nothing before the "and".
+        halves = [", ".join(items[:-1]), *items[-1:]]
+        return " and ".join(half for half in halves if half)
+
     return f"{value:.12g}" if isinstance(value, float) else str(value)
 
 
@@ -120,21 +134,33 @@ def render_answer(run: SavedRun, at: str) -> str:
         answer = msgspec.json.decode(result_table.get_answer(run.status, "json"), type=Answer)
     except (msgspec.MsgspecError, UnicodeError):
         printed = result_table.get_answer(run.status, "text")
-        return question + (f"<pre>{text(printed)}</pre>" if printed else paragraph(_explain_absence(run)))
+        if printed:
+            return f"{question}<pre>{text(printed)}</pre>"
+        return question + paragraph(_explain_absence(run))
 
-    plots = PLOTS.get(name, _plot_columns)(answer, settings)[:_MAX_PLOTS] if answer.rows else []
+    plots = []
+    if answer.rows:
+        plot_answer = PLOTS.get(name, _plot_columns)
+        plots = plot_answer(answer, settings)[:_MAX_PLOTS]
+
     notes = [(key.replace("_", " "), _format_cell(value), "") for key, value in answer.notes.items()]
-    csv = result_table.get_answer(run.status, "csv")
-    url = at + CSV if at else f"data:text/csv;charset=utf-8,{quote(csv, errors='replace')}"
-    link = f'<p class="above screen"><a href="{text(url)}" download="{CSV}">Download as CSV</a></p>'
+    remarks = "".join(paragraph(remark, "faint") for remark in answer.remarks)
+    charts = f'<div class="charts">{join_blocks(plots)}</div>'
+    numbers = f"<div>{_render_table(answer)}{_render_download(run, at)}</div>"
+    return f'{question}{figures(notes)}{remarks}<div class="answer">{charts}{numbers}</div>'
 
-    return (
-        question
-        + figures(notes)
-        + "".join(paragraph(remark, "faint") for remark in answer.remarks)
-        + f'<div class="answer"><div class="charts">{"".join(f"<div>{plot}</div>" for plot in plots)}</div>'
-        + f"<div>{_render_table(answer)}{link * bool(at or len(csv) <= _MAX_INLINE_CSV)}</div></div>"
-    )
+
+def _render_download(run: SavedRun, at: str) -> str:
+    """Render the link to the answer's CSV file; empty if a static page would have to embed too large a file."""
+    csv = result_table.get_answer(run.status, "csv")
+    if at:
+        url = at + CSV
+    elif len(csv) <= _MAX_INLINE_CSV:
+        url = f"data:text/csv;charset=utf-8,{quote(csv, errors='replace')}"
+    else:
+        return ""
+
+    return f'<p class="above screen"><a href="{text(url)}" download="{CSV}">Download as CSV</a></p>'
 
 
 def _explain_absence(run: SavedRun) -> str:
@@ -147,18 +173,20 @@ def _explain_absence(run: SavedRun) -> str:
 
 
 def _render_table(answer: Answer) -> str:
-    columns = [
-        [
-            label or _format_cell(value)
-            for value, label in zip(values, answer.texts.get(name, [""] * len(values)), strict=True)
-        ]
-        for name, values in zip(answer.names, answer.values, strict=True)
-    ]
+    columns = []
+    for name, values in zip(answer.names, answer.values, strict=True):
+        # A cell's own text, such as a date, takes the place of its number.
+        labels = answer.texts.get(name, [""] * len(values))
+        columns.append([label or _format_cell(value) for value, label in zip(values, labels, strict=True)])
     rows = list(zip(answer.rows, *columns, strict=True))
-    notes = ["A dash marks a value that is suppressed as a small cell, or undefined."] * any("–" in row for row in rows)
-    notes += [f"The first {MAX_ROWS} of {len(rows):,} rows; the CSV file has all."] * (len(rows) > MAX_ROWS)
-    head = ["", *(name.replace("_", " ") for name in answer.names)]
 
+    notes = []
+    if any("–" in row for row in rows):
+        notes.append("A dash marks a value that is suppressed as a small cell, or undefined.")
+    if len(rows) > MAX_ROWS:
+        notes.append(f"The first {MAX_ROWS} of {len(rows):,} rows; the CSV file has all.")
+
+    head = ["", *(name.replace("_", " ") for name in answer.names)]
     return table(head, rows[:MAX_ROWS]) + paragraph(" ".join(notes), "faint")
 
 
@@ -175,8 +203,9 @@ def _plot_columns(answer: Answer, _: Mapping[str, Any]) -> list[str]:
 
 def _draw_bars(title: str, labels: Sequence[str], values: Sequence[float]) -> str:
     known = [(label, value) for label, value in zip(labels, values, strict=True) if not math.isnan(value)]
-    first = f", first {svg_charts.MAX_BARS}" * (len(known) > svg_charts.MAX_BARS)
-    return svg_charts.bars(title + first, dict(known[: svg_charts.MAX_BARS]), format_value=_format_cell)
+    if len(known) > svg_charts.MAX_BARS:
+        title += f", first {svg_charts.MAX_BARS}"
+    return svg_charts.bars(title, dict(known[: svg_charts.MAX_BARS]), format_value=_format_cell)
 
 
 def _plot_histogram(answer: Answer, settings: Mapping[str, Any]) -> list[str]:
@@ -193,27 +222,27 @@ def _plot_statistics(answer: Answer, _: Mapping[str, Any]) -> list[str]:
             for row, counts in zip(answer.rows, answer.get_matrix(bins), strict=True)
         ]
 
-    return [
-        draw_intervals(f"{row}: mean ± standard deviation", {row: (mean - std, mean, mean + std)}, _get_unit(answer, i))
-        for i, (row, (mean, std)) in enumerate(zip(answer.rows, answer.get_matrix(["mean", "deviation"]), strict=True))
-    ]
+    plots = []
+    for index, (mean, std) in enumerate(answer.get_matrix(["mean", "deviation"])):
+        row = answer.rows[index]
+        interval = (mean - std, mean, mean + std)
+        plots.append(draw_intervals(f"{row}: mean ± standard deviation", {row: interval}, _get_unit(answer, index)))
+    return plots
 
 
 def _get_unit(answer: Answer, row: int) -> str:
+    """Return the axis label of a row that holds dates, whose text has a hyphen that is no minus sign; else nothing."""
     if any("-" in texts[row][1:] for texts in answer.texts.values()):
         return "days since 1970"
     return ""
 
 
 def _plot_quantiles(answer: Answer, _: Mapping[str, Any]) -> list[str]:
-    return [
-        draw_intervals(
-            f"Quantiles of {row}",
-            {name: (math.nan, value, math.nan) for name, value in zip(answer.names, values, strict=True)},
-            _get_unit(answer, index) or row,
-        )
-        for index, (row, values) in enumerate(zip(answer.rows, answer.get_matrix(), strict=True))
-    ]
+    plots = []
+    for index, (row, quantiles) in enumerate(zip(answer.rows, answer.get_matrix(), strict=True)):
+        dots = {name: (math.nan, value, math.nan) for name, value in zip(answer.names, quantiles, strict=True)}
+        plots.append(draw_intervals(f"Quantiles of {row}", dots, _get_unit(answer, index) or row))
+    return plots
 
 
 def _plot_correlation(answer: Answer, _: Mapping[str, Any]) -> list[str]:
@@ -242,11 +271,10 @@ def _plot_quality(answer: Answer, settings: Mapping[str, Any]) -> list[str]:
 
 def _plot_comparison(answer: Answer, settings: Mapping[str, Any]) -> list[str]:
     groups = zip(answer.rows, answer.get_matrix(["count", "mean", "deviation"]), strict=True)
-    rows = {
-        row: (mean - error, mean, mean + error)
-        for row, (n, mean, std) in groups
-        for error in [std / math.sqrt(n) if n > 0 else math.nan]
-    }
+    rows = {}
+    for row, (n, mean, std) in groups:
+        error = std / math.sqrt(n) if n > 0 else math.nan
+        rows[row] = (mean - error, mean, mean + error)
     return [draw_intervals("Group means ± standard error", rows, str(settings.get("column", "")))]
 
 
@@ -275,12 +303,15 @@ def _plot_survival(answer: Answer, settings: Mapping[str, Any]) -> list[str]:
     series = []
     bands = []
     for group in groups[: svg_charts.STYLES]:
-        curve, low, high = (_make_steps(times, answer.get_column(group + name)) for name in ("survival", "low", "high"))
+        curve = _make_steps(times, answer.get_column(f"{group}survival"))
+        low = _make_steps(times, answer.get_column(f"{group}low"))
+        high = _make_steps(times, answer.get_column(f"{group}high"))
         series.append(Series(group.strip(" :_") or "all rows", curve))
         bands.append([*low, *reversed(high)])
 
     title = "Kaplan-Meier estimate with 95% confidence band"
-    return [draw_probabilities(title, series, (str(settings.get("time", "time")), "survival probability"), bands)]
+    axes = (str(settings.get("time", "time")), "survival probability")
+    return [draw_probabilities(title, series, axes, bands)]
 
 
 def _make_steps(times: Sequence[float], values: Sequence[float]) -> list[tuple[float, float]]:
@@ -292,7 +323,8 @@ def _make_steps(times: Sequence[float], values: Sequence[float]) -> list[tuple[f
     points = [(min(0.0, times[0]), 1.0)]
     for time, value in zip(times, values, strict=True):
         if not math.isnan(value):
-            points += [(time, points[-1][1]), (time, value)]
+            _, previous_value = points[-1]
+            points += [(time, previous_value), (time, value)]
     return points
 
 

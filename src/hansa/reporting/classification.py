@@ -31,16 +31,7 @@ def draw_classification(run: SavedRun) -> list[str]:
     if result is None:
         return []
 
-    signature = read_signature(run)
-    k = len(result.confusion)
-    known = [] if signature is None else [str(name) for name in signature.classes]
-    classes = known if len(known) == k else [f"class {label}" for label in range(k)]
-    where = "the central test set" if result.source == "central" else "the parties' test sets, pooled"
-    if result.source == "central" and facts.get_kind(run).layout == "vertical":
-        where = "the guest's test rows"
-
-    model = "final model" if result.round in (None, facts.count_rounds(run)) else f"model of round {result.round}"
-    total = number(sum(map(sum, result.confusion)))
+    classes = _name_classes(run, len(result.confusion))
     matrix = draw_heatmap(
         title="Confusion matrix",
         rows=classes,
@@ -49,9 +40,32 @@ def draw_classification(run: SavedRun) -> list[str]:
         format_value=number,
         axes=("true", "predicted"),
     )
-    caption = f"The {model} on {total} examples of {where}."
+    caption = f"{_describe_evaluation(run, result)} {_describe_rates(result, classes)}"
 
-    return [_draw_roc(result, classes), matrix + paragraph(f"{caption} {_describe_rates(result, classes)}", "faint")]
+    return [_draw_roc(result, classes), matrix + paragraph(caption, "faint")]
+
+
+def _name_classes(run: SavedRun, n_classes: int) -> list[str]:
+    """Return the class names of the model's signature, or numbered names if it has none that fit."""
+    signature = read_signature(run)
+    if signature is not None and len(signature.classes) == n_classes:
+        return [str(name) for name in signature.classes]
+    return [f"class {label}" for label in range(n_classes)]
+
+
+def _describe_evaluation(run: SavedRun, result: Classification) -> str:
+    """Return which model was evaluated, and on which examples."""
+    if result.source != "central":
+        where = "the parties' test sets, pooled"
+    elif facts.get_kind(run).layout == "vertical":
+        where = "the guest's test rows"
+    else:
+        where = "the central test set"
+
+    is_final = result.round in (None, facts.count_rounds(run))
+    model = "final model" if is_final else f"model of round {result.round}"
+    n_examples = sum(sum(row) for row in result.confusion)
+    return f"The {model} on {number(n_examples)} examples of {where}."
 
 
 def _draw_roc(result: Classification, classes: Sequence[str]) -> str:
@@ -64,7 +78,10 @@ def _draw_roc(result: Classification, classes: Sequence[str]) -> str:
         for curve in result.curves
         if curve in worst
     ]
-    notes = [f"The {len(worst)} classes with the lowest AUC are shown."] * (len(worst) < len(result.curves))
+
+    notes = []
+    if len(worst) < len(result.curves):
+        notes.append(f"The {len(worst)} classes with the lowest AUC are shown.")
     error = max(curve.error for curve in result.curves)
     if error:
         notes.append(f"The scores are binned, which changes an AUC by at most {error:.2g}.")
@@ -74,7 +91,8 @@ def _draw_roc(result: Classification, classes: Sequence[str]) -> str:
 
 
 def _describe_rates(result: Classification, classes: Sequence[str]) -> str:
-    if len(classes) != 2 or not all(map(sum, result.confusion)):
+    """Return a binary classifier's sensitivity and specificity, if both classes have test examples."""
+    if len(classes) != 2 or any(sum(row) == 0 for row in result.confusion):
         return ""
     (tn, fp), (fn, tp) = result.confusion
     return f"For {classes[1]}: sensitivity {tp / (tp + fn):.1%}, specificity {tn / (tn + fp):.1%}."
@@ -85,7 +103,8 @@ def explain_absence(run: SavedRun) -> str:
     metrics = run.metrics
     kind = facts.get_kind(run)
     statement = run.statement
-    if select_result(run) is not None or not _CLASSIFIER_METRICS & set(map(strip_split, metrics)):
+    is_classifier = any(strip_split(name) in _CLASSIFIER_METRICS for name in metrics)
+    if select_result(run) is not None or not is_classifier:
         return ""
 
     central = any(name.startswith("test_") for name in metrics)
@@ -105,7 +124,9 @@ def explain_absence(run: SavedRun) -> str:
     else:
         reason = (
             'the parties report only their metrics. Add "pooled_roc_auc" to the learner\'s metrics to have them send'
-            " score histograms" + ", or give the server a test set" * (kind.layout == "horizontal")
+            " score histograms"
         )
+        if kind.layout == "horizontal":
+            reason += ", or give the server a test set"
 
     return f"There is no ROC curve or confusion matrix: {reason}."

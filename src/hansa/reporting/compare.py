@@ -143,29 +143,49 @@ class Comparison:
         metrics = {name: self.spread([row.final.get(name) for row in self.rows]) for name in self._metrics()}
         credits = {party: self.spread(values) for party, values in self._credits().items()}
 
-        return {
+        experiments = []
+        for runs in self.experiments():
+            folders = [row.folder for row in runs]
+            experiments.append({"runs": folders, "final": _spreads_to_json(_final_spreads(runs))})
+
+        target = None
+        if self.target is not None:
+            metric, value = self.target
+            target = {"metric": metric, "value": value}
+
+        data = {
             "runs": [asdict(row) for row in self.rows],
-            "spread": {
-                kind: {name: asdict(spread) for name, spread in spreads.items() if spread is not None}
-                for kind, spreads in (("final", metrics), ("credits", credits))
-            },
-            "experiments": [
-                {
-                    "runs": [row.folder for row in runs],
-                    "final": {name: asdict(spread) for name, spread in _final_spreads(runs).items()},
-                }
-                for runs in self.experiments()
-            ],
-            "target": None if self.target is None else {"metric": self.target[0], "value": self.target[1]},
+            "spread": {"final": _spreads_to_json(metrics), "credits": _spreads_to_json(credits)},
+            "experiments": experiments,
+            "target": target,
             "settings": {key: [_to_json(value) for value in values] for key, values in self.settings.items()},
-            **({"privacy": list(self.privacy)} if self.privacy else {}),
         }
+        if self.privacy:
+            data["privacy"] = list(self.privacy)
+        return data
 
     def lines(self) -> list[list[str]]:
         """Return the table's rows: a label and one cell per run. Empty rows and single-cell headings separate sections."""
+        heading = ["", *_headings(self.rows)]
+        if self.repeats:
+            heading.append("mean ± std")
+
+        lines = [heading, *self._cost_lines()]
+        if self.target is not None:
+            lines += self._target_lines(*self.target)
+        for metric in self._metrics():
+            lines += self._metric_lines(metric)
+        lines += self._credit_lines()
+        lines += self._setting_lines()
+
+        if self.privacy:
+            lines.append([])
+            lines += [[sentence] for sentence in self.privacy]
+        return lines
+
+    def _cost_lines(self) -> list[list[str]]:
         rows = self.rows
-        lines: list[list[str]] = [
-            ["", *_headings(rows), *(["mean ± std"] if self.repeats else [])],
+        lines = [
             ["status", *(row.status for row in rows)],
             ["rounds", *(f"{row.rounds:,}" for row in rows)],
             ["wall-clock seconds", *(f"{row.seconds:,.1f}" for row in rows)],
@@ -173,33 +193,29 @@ class Comparison:
         if any(row.time for row in rows):
             lines.append(["virtual seconds", *(f"{row.time:,.1f}" for row in rows)])
 
-        lines += [
-            ["messages", *(_format_count(row.messages) for row in rows)],
-            ["bytes", *(_format_count(row.bytes) for row in rows)],
-        ]
-        if self.target is not None:
-            lines += self._target_lines(*self.target)
+        lines.append(["messages", *(_format_count(row.messages) for row in rows)])
+        lines.append(["bytes", *(_format_count(row.bytes) for row in rows)])
+        return lines
 
-        for metric in self._metrics():
-            spread = (
-                self._spread_cell([row.final.get(metric) for row in rows])
-                if saved_run.is_quality_metric(metric)
-                else []
-            )
-            lines.append([metric, *(_format_metric(row.final, metric) for row in rows), *spread])
-            if any(metric in row.best and row.best[metric] != row.final.get(metric) for row in rows):
-                lines.append(["  best", *(_format_metric(row.best, metric) for row in rows)])
+    def _metric_lines(self, metric: str) -> list[list[str]]:
+        """Return the line of a metric's final values, and one of its best values if any run was better earlier."""
+        final_line = [metric, *(_format_metric(row.final, metric) for row in self.rows)]
+        if saved_run.is_quality_metric(metric):
+            final_line += self._spread_cell([row.final.get(metric) for row in self.rows])
 
-        lines += self._credit_lines()
-        if self.settings:
-            lines.append([])
-            lines.append(["settings that differ"])
-            shown = self.display_settings or self.settings
-            lines += [[f"  {key}", *("-" if v is None else str(v) for v in values)] for key, values in shown.items()]
-        elif len(rows) > 1:
-            lines += [[], ["the plans have identical settings"]]
+        if any(metric in row.best and row.best[metric] != row.final.get(metric) for row in self.rows):
+            return [final_line, ["  best", *(_format_metric(row.best, metric) for row in self.rows)]]
+        return [final_line]
 
-        return [*lines, [], *([text] for text in self.privacy)] if self.privacy else lines
+    def _setting_lines(self) -> list[list[str]]:
+        if not self.settings:
+            return [[], ["the plans have identical settings"]] if len(self.rows) > 1 else []
+
+        lines = [[], ["settings that differ"]]
+        for key, values in (self.display_settings or self.settings).items():
+            cells = ["-" if value is None else str(value) for value in values]
+            lines.append([f"  {key}", *cells])
+        return lines
 
     def text(self) -> str:
         """Render a plain-text table with one column per run, followed by one with a column per experiment."""
@@ -216,24 +232,27 @@ class Comparison:
         spreads = [_final_spreads(runs) for runs in experiments]
         names = _headings([runs[0] for runs in experiments])
         heads = [f"{name} x {len(runs)}" for name, runs in zip(names, experiments, strict=True)]
-        below = [
-            [f"  {m}", *(str(by_metric.get(m, "-")) for by_metric in spreads)]
-            for m in filter(saved_run.is_quality_metric, self._metrics())
-        ]
 
-        return [["mean ± std", *heads], *below]
+        lines = [["mean ± std", *heads]]
+        for metric in self._metrics():
+            if saved_run.is_quality_metric(metric):
+                cells = [str(by_metric.get(metric, "-")) for by_metric in spreads]
+                lines.append([f"  {metric}", *cells])
+        return lines
 
     def _metrics(self) -> list[str]:
         return list(dict.fromkeys(metric for row in self.rows for metric in row.final))
 
     def _credits(self) -> dict[str, list[float | None]]:
         """Return each party's credit per run, by descending total. A party that a run never sampled gets 0."""
-        values: dict[str, list[float | None]] = {
-            party: [row.credits.get(party, 0.0) if row.credits else None for row in self.rows]
-            for row in self.rows
-            for party in row.credits
-        }
-        return dict(sorted(values.items(), key=lambda item: (-sum(value or 0.0 for value in item[1]), item[0])))
+        parties = dict.fromkeys(party for row in self.rows for party in row.credits)
+        values: dict[str, list[float | None]] = {}
+        for party in parties:
+            values[party] = [row.credits.get(party, 0.0) if row.credits else None for row in self.rows]
+
+        totals = {party: sum(value or 0.0 for value in values[party]) for party in parties}
+        ranked = sorted(parties, key=lambda party: (-totals[party], party))
+        return {party: values[party] for party in ranked}
 
     def _credit_lines(self) -> list[list[str]]:
         by_party = self._credits()
@@ -242,12 +261,12 @@ class Comparison:
 
         lines = [[], ["party credits"]]
         for party, values in list(by_party.items())[:MAX_CREDITS]:
-            lines.append(
-                [f"  {party}", *("-" if v is None else f"{v:,.4f}" for v in values), *self._spread_cell(values)]
-            )
+            cells = ["-" if value is None else f"{value:,.4f}" for value in values]
+            lines.append([f"  {party}", *cells, *self._spread_cell(values)])
 
-        more = len(by_party) - MAX_CREDITS
-        return lines + ([[f"  and {more:,} more"]] if more > 0 else [])
+        if len(by_party) > MAX_CREDITS:
+            lines.append([f"  and {len(by_party) - MAX_CREDITS:,} more"])
+        return lines
 
     def _spread_cell(self, values: Sequence[float | None]) -> list[str]:
         """Return the mean ± standard deviation cell, if applicable."""
@@ -257,11 +276,13 @@ class Comparison:
     def _target_lines(self, metric: str, value: float) -> list[list[str]]:
         sign = "<=" if smaller_is_better(metric) else ">="
         reached = [row.reached for row in self.rows]
-        lines = [[f"rounds to {metric} {sign} {value:g}", *("-" if r is None else f"{r.round:,}" for r in reached)]]
-        lines.append(["  wall-clock seconds", *("-" if r is None else f"{r.seconds:,.1f}" for r in reached)])
-        if any(row.time for row in self.rows):
-            lines.append(["  virtual seconds", *("-" if r is None else f"{r.time:,.1f}" for r in reached)])
+        rounds = ["-" if point is None else f"{point.round:,}" for point in reached]
+        seconds = ["-" if point is None else f"{point.seconds:,.1f}" for point in reached]
+        lines = [[f"rounds to {metric} {sign} {value:g}", *rounds], ["  wall-clock seconds", *seconds]]
 
+        if any(row.time for row in self.rows):
+            virtual_seconds = ["-" if point is None else f"{point.time:,.1f}" for point in reached]
+            lines.append(["  virtual seconds", *virtual_seconds])
         return lines
 
 
@@ -290,37 +311,56 @@ def compare_runs(
         ConfigError: no run has the target's metric.
     """
     if target is not None:
-        available = {metric for run in runs for record in run.records for metric in record.metrics}
-        if finite(target[1]) is None:
-            raise ConfigError(f"the target of {target[0]} must be a finite number, not {target[1]}")
-        if target[0] not in available:
-            hint = nearest(target[0], available) if available else "they have no recorded rounds"
-            raise ConfigError(f"none of these runs has the metric {target[0]!r}; {hint}")
+        _check_target(runs, *target)
 
-    canonical, standard = (_differences([_settings(run, spell) for run in runs]) for spell in (dict, to_standard))
+    canonical = _differences([_settings(run, dict) for run in runs])
+    standard = _differences([_settings(run, to_standard) for run in runs])
+
     rows = tuple(summarize_run(run, target) for run in runs)
-    rows = tuple(replace(row, name=name) for row, name in zip(rows, names, strict=True)) if names else rows
+    if names:
+        rows = tuple(replace(row, name=name) for row, name in zip(rows, names, strict=True))
 
     # A plan that omits a setting ran with its default, which says more than a dash.
-    effective = [flat(to_standard(facts.read_settings(run))) for run in runs]
-    standard = {
-        key: tuple(own.get(key) if value is None else value for value, own in zip(values, effective, strict=True))
-        for key, values in standard.items()
-    }
-    return Comparison(rows, target, canonical, display_settings=standard, privacy=_describe_privacy(runs, rows))
+    with_defaults = [flat(to_standard(facts.read_settings(run))) for run in runs]
+    displayed = {}
+    for key, values in standard.items():
+        displayed[key] = tuple(
+            defaults.get(key) if value is None else value for value, defaults in zip(values, with_defaults, strict=True)
+        )
+
+    return Comparison(rows, target, canonical, display_settings=displayed, privacy=_describe_privacy(runs, rows))
+
+
+def _check_target(runs: Sequence[SavedRun], metric: str, value: float) -> None:
+    if finite(value) is None:
+        raise ConfigError(f"the target of {metric} must be a finite number, not {value}")
+
+    available = {name for run in runs for record in run.records for name in record.metrics}
+    if metric not in available:
+        hint = nearest(metric, available) if available else "they have no recorded rounds"
+        raise ConfigError(f"none of these runs has the metric {metric!r}; {hint}")
 
 
 def _describe_privacy(runs: Sequence[SavedRun], rows: Sequence[Row]) -> tuple[str, ...]:
     """Describe each run's DP guarantee, and their composition: a choice among the runs depends on all of them."""
-    named = [
-        (name, run) for name, run in zip(_headings(rows), runs, strict=True) if facts.has_started(run) is not False
-    ]
-    lines = [f"{name}: {line}" for name, run in named if run.statement for line in run.statement.summarize()]
-    lineages = [list_lineage(run, name) for name, run in named] if lines else []
-    first = next((lineage[-1] for lineage in lineages if lineage[-1].claims), None)
-    if first is not None and len({lineage[-1].key for lineage in lineages}) > 1:
-        others = deduplicate(item for lineage in lineages for item in lineage if item.key != first.key)
-        lines += [f"all runs together: {compose(c, others, first.fingerprints)}" for c in first.claims or ()]
+    named = zip(_headings(rows), runs, strict=True)
+    started = [(name, run) for name, run in named if facts.has_started(run) is not False]
+
+    lines = []
+    for name, run in started:
+        if run.statement:
+            lines += [f"{name}: {line}" for line in run.statement.summarize()]
+    if not lines:
+        return ()
+
+    # A lineage ends in the run itself. The claims of the first run that has any are composed with everything else.
+    lineages = [list_lineage(run, name) for name, run in started]
+    own_entries = [lineage[-1] for lineage in lineages]
+    first = next((entry for entry in own_entries if entry.claims), None)
+    if first is not None and len({entry.key for entry in own_entries}) > 1:
+        others = deduplicate(entry for lineage in lineages for entry in lineage if entry.key != first.key)
+        for claim in first.claims or ():
+            lines.append(f"all runs together: {compose(claim, others, first.fingerprints)}")
 
     return tuple(printable(line, 4000) for line in lines)
 
@@ -331,6 +371,10 @@ def _mean_and_std(values: Sequence[float | None]) -> MeanStd | None:
     if len(present) == len(values) > 1:
         return MeanStd(fmean(present), stdev(present))
     return None
+
+
+def _spreads_to_json(spreads: Mapping[str, MeanStd | None]) -> dict[str, dict[str, float]]:
+    return {name: asdict(spread) for name, spread in spreads.items() if spread is not None}
 
 
 def _final_spreads(runs: Sequence[Row]) -> dict[str, MeanStd]:
@@ -346,7 +390,8 @@ def summarize_run(run: SavedRun, target: tuple[str, float] | None) -> Row:
     best: dict[str, float] = {}
     for record in records:
         for metric, raw in record.metrics.items():
-            value = final[metric] = finite(raw)
+            value = finite(raw)
+            final[metric] = value
             if value is not None and saved_run.is_quality_metric(metric):
                 better = min if smaller_is_better(metric) else max
                 best[metric] = better(best.get(metric, value), value)
@@ -388,9 +433,14 @@ def _settings(run: SavedRun, spell: Callable[[Mapping[str, Any]], Mapping[str, A
         raise ConfigError(f"{run.folder / 'plan.toml'} is not TOML: {error}; the run folder is damaged") from None
 
     # The worker count affects only wall-clock time, and deployed runs have no simulation settings.
-    simulation = {key: value for key, value in run.table("settings").items() if key != "workers" and run.virtual}
-    datasets = {} if run.virtual else {"deployment.data": ", ".join(facts.list_datasets(run)) or None}
-    return {**flat(spell(facts.drop_unused_data(run, plan))), **flat(simulation, "simulation."), **datasets}
+    if run.virtual:
+        simulation = {key: value for key, value in run.table("settings").items() if key != "workers"}
+        runtime_settings = flat(simulation, "simulation.")
+    else:
+        runtime_settings = {"deployment.data": ", ".join(facts.list_datasets(run)) or None}
+
+    plan_settings = flat(spell(facts.drop_unused_data(run, plan)))
+    return plan_settings | runtime_settings
 
 
 def flat(table: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
@@ -460,22 +510,29 @@ def _format_metric(values: Mapping[str, float | None], metric: str) -> str:
 
 
 def _align_columns(lines: Sequence[Sequence[str]]) -> str:
-    # A name may hold line breaks, and a row of the table has one line.
-    cells = [
-        [printable(line[0]), *(shorten(printable(" ".join(cell.split())), MAX_COLUMN_WIDTH) for cell in line[1:])]
-        if line
-        else []
-        for line in lines
-    ]
-    columns = max(len(line) for line in cells)
-    widths = [
-        max((len(line[column]) for line in cells if len(line) > max(column, 1)), default=0) for column in range(columns)
-    ]
+    """Format a table with its labels aligned left and its other cells aligned right."""
+    rows = [_clean_cells(line) for line in lines]
 
-    return "\n".join(
-        "  ".join(
-            cell.ljust(widths[column]) if column == 0 else cell.rjust(widths[column])
-            for column, cell in enumerate(line)
-        ).rstrip()
-        for line in cells
-    )
+    # A heading has a single cell, which does not widen the first column.
+    widths = [0] * max(len(row) for row in rows)
+    for row in rows:
+        if len(row) > 1:
+            for column, cell in enumerate(row):
+                widths[column] = max(widths[column], len(cell))
+
+    formatted = []
+    for row in rows:
+        label = [cell.ljust(widths[0]) for cell in row[:1]]
+        values = [cell.rjust(width) for cell, width in zip(row[1:], widths[1:], strict=False)]
+        formatted.append("  ".join(label + values).rstrip())
+    return "\n".join(formatted)
+
+
+def _clean_cells(line: Sequence[str]) -> list[str]:
+    """Make a line's cells printable and short. A name may hold line breaks, but a row of the table has one line."""
+    if not line:
+        return []
+
+    label, *cells = line
+    one_line_cells = [printable(" ".join(cell.split())) for cell in cells]
+    return [printable(label), *(shorten(cell, MAX_COLUMN_WIDTH) for cell in one_line_cells)]

@@ -18,7 +18,7 @@ from hansa.learners.metric_distribution import smaller_is_better
 from hansa.reporting import facts, svg_charts
 from hansa.reporting.compare import flat
 from hansa.reporting.headline import format_metric, get_baselines, strip_split
-from hansa.reporting.html import collapsible, count, key_value_table, paragraph, size, table
+from hansa.reporting.html import collapsible, count, join_blocks, key_value_table, paragraph, size, table
 from hansa.reporting.participation import render_participation
 from hansa.reporting.robust_verdicts import summarize_verdicts
 from hansa.reporting.round_times import render_timing
@@ -79,7 +79,10 @@ def render_party_charts(run: SavedRun, only: str = "", skip: str = "") -> list[s
         return []
 
     names = dict.fromkeys(metric for values in last.parties.values() for metric in values if metric != "examples")
-    selected = [name for name in names if (name == strip_split(only) if only else name != strip_split(skip))]
+    if only:
+        selected = [name for name in names if name == strip_split(only)]
+    else:
+        selected = [name for name in names if name != strip_split(skip)]
     return [_party_chart(last, metric) for metric in selected]
 
 
@@ -90,7 +93,9 @@ def _party_chart(last: RoundRecord, metric: str) -> str:
 
     # The worst first; a value that is not finite counts as worse than any number.
     ordered = sorted(values, key=lambda party: _badness(values[party], minimize), reverse=True)
-    worst = ordered[: max(1, len(ordered) // 10)] if is_quality_metric else []
+    worst_decile = max(1, len(ordered) // 10)
+    worst = ordered[:worst_decile] if is_quality_metric else []
+
     name = metric.replace("_", " ")
     if len(values) <= svg_charts.MAX_BARS:
         bars = {party: values[party] for party in ordered}
@@ -113,13 +118,17 @@ def metrics(run: SavedRun) -> str:
     rows = []
     for metric in saved_run.names(run.records):
         points = saved_run.series(run.records, metric)
-        finite = [(record, value) for record, value in points if value is not None]
-        best = ("", "")
-        if finite and saved_run.is_quality_metric(metric):
+        finite_points = [(record, value) for record, value in points if value is not None]
+
+        best_cells = ["", ""]
+        if finite_points and saved_run.is_quality_metric(metric):
             pick = min if smaller_is_better(metric) else max
-            record, value = pick(finite, key=lambda point: point[1])
-            best = (number(value), str(record.round))
-        rows.append([metric.replace("_", " "), _number(points[0][1]), _number(points[-1][1]), *best])
+            best_record, best_value = pick(finite_points, key=lambda point: point[1])
+            best_cells = [number(best_value), str(best_record.round)]
+
+        _, first = points[0]
+        _, last = points[-1]
+        rows.append([metric.replace("_", " "), _number(first), _number(last), *best_cells])
 
     return table(["metric", "first", "last", "best", "best round"], rows)
 
@@ -130,6 +139,8 @@ def _number(value: float | None) -> str:
 
 def _render_verdicts(run: SavedRun) -> str:
     summaries = summarize_verdicts(run.records)
+    if not summaries:
+        return ""
     rows = [
         [
             summary.party,
@@ -143,14 +154,13 @@ def _render_verdicts(run: SavedRun) -> str:
     ]
     caption = "A score is the distance of an update to the aggregate, as a multiple of the round's median distance."
     html = table(["party", "rounds", "excluded", "median score", "maximum score", "last exclusion reason"], rows)
-    if summaries:
-        return paragraph(caption, "faint") + html + _truncation_note(len(summaries), len(rows), "metrics.jsonl")
-
-    return ""
+    return paragraph(caption, "faint") + html + _truncation_note(len(summaries), len(rows), "metrics.jsonl")
 
 
 def _render_credits(run: SavedRun) -> str:
     totals = total_credits(run.records)
+    if not totals:
+        return ""
     rows = [
         [total.party, f"{total.rounds:,}", number(total.value), number(total.error) if total.error else "none"]
         for total in totals[:MAX_ROWS]
@@ -160,10 +170,7 @@ def _render_credits(run: SavedRun) -> str:
         "only the sampling of party permutations; compare runs with other seeds for the remaining variance."
     )
     html = table(["party", "rounds", "credit", "standard error"], rows)
-    if totals:
-        return paragraph(caption, "faint") + html + _truncation_note(len(totals), len(rows), "metrics.jsonl")
-
-    return ""
+    return paragraph(caption, "faint") + html + _truncation_note(len(totals), len(rows), "metrics.jsonl")
 
 
 def _render_baselines(run: SavedRun) -> str:
@@ -172,12 +179,17 @@ def _render_baselines(run: SavedRun) -> str:
         return ""
 
     metrics = list(dict.fromkeys(metric for values in baselines.values() for metric in values))
-    final = {metric: points[-1][1] for metric in metrics if (points := saved_run.series(run.records, f"test_{metric}"))}
+    final = {}
+    for metric in metrics:
+        points = saved_run.series(run.records, f"test_{metric}")
+        if points:
+            _, final[metric] = points[-1]
+
     compared: dict[str, Mapping[str, Any]] = {"this run": final, **baselines}
-    lines = [
-        [name, *(_number(finite(values[metric])) if metric in values else "–" for metric in metrics)]
-        for name, values in sorted(compared.items(), key=lambda pair: pair[0] != "this run")
-    ]
+    lines = []
+    for name, values in compared.items():
+        cells = [_number(finite(values[metric])) if metric in values else "–" for metric in metrics]
+        lines.append([name, *cells])
 
     return paragraph("Baselines, evaluated on the same test set:", "above") + table(["training", *metrics], lines)
 
@@ -191,12 +203,9 @@ def curves(run: SavedRun) -> str:
 
     charts = [_render_curve(run, stem, metrics, virtual=False) for stem, metrics in groups.items()]
     if run.virtual and len({record.time for record in records}) > 1:
-        goals = {
-            stem: group
-            for stem, group in groups.items()
-            if any(saved_run.is_quality_metric(metric) for metric in group.values())
-        }
-        charts += [_render_curve(run, stem, metrics, virtual=True) for stem, metrics in goals.items()]
+        for stem, metrics in groups.items():
+            if any(saved_run.is_quality_metric(metric) for metric in metrics.values()):
+                charts.append(_render_curve(run, stem, metrics, virtual=True))
 
     return f'<div class="charts">{"".join(charts)}</div>'
 
@@ -208,10 +217,16 @@ def curve_groups(run: SavedRun) -> dict[str, dict[str, str]]:
     vertical = facts.get_kind(run).layout == "vertical"
     for metric in saved_run.names(records):
         stem, line = _chart_and_line(metric)
-        line = _VERTICAL_LINES.get(line, line) if vertical else line
+        if vertical:
+            line = _VERTICAL_LINES.get(line, line)
+
         values = [value for _, value in saved_run.series(records, metric)]
+        if not line or len(values) <= 1:
+            continue
+
         # Skip constant counters, unless they are a limit drawn in an existing chart.
-        if line and len(values) > 1 and (saved_run.is_quality_metric(metric) or len(set(values)) > 1 or stem in groups):
+        varies = len(set(values)) > 1
+        if saved_run.is_quality_metric(metric) or varies or stem in groups:
             groups.setdefault(stem, {})[line] = metric
 
     return groups
@@ -236,13 +251,23 @@ def _render_curve(run: SavedRun, stem: str, metrics: Mapping[str, str], virtual:
         Series(line, [(at(record), value) for record, value in saved_run.series(run.records, metric)])
         for line, metric in metrics.items()
     ]
+
+    remark = ""
     missing = sum(value is None for curve in series for _, value in curve.points)
-    verb = "is" if missing == 1 else "are"
-    remark = f"{count(missing, 'value')} {verb} not finite; the line has gaps there." if missing else ""
-    ends = [at(record) for record in (run.records[0], run.records[-1])]
-    series += [Series(name, [(end, value) for end in ends]) for name, value in baseline_levels(run, metrics).items()]
-    title = f"{stem.replace('_', ' ')} over {'virtual time' if virtual else 'rounds'}"
-    chart = svg_charts.lines(title, series, "seconds of virtual time" if virtual else "round", whole=not virtual)
+    if missing:
+        verb = "is" if missing == 1 else "are"
+        remark = f"{count(missing, 'value')} {verb} not finite; the line has gaps there."
+
+    start = at(run.records[0])
+    end = at(run.records[-1])
+    for name, level in baseline_levels(run, metrics).items():
+        series.append(Series(name, [(start, level), (end, level)]))
+
+    name = stem.replace("_", " ")
+    if virtual:
+        chart = svg_charts.lines(f"{name} over virtual time", series, "seconds of virtual time")
+    else:
+        chart = svg_charts.lines(f"{name} over rounds", series, "round", whole=True)
 
     return f"<div>{chart}{paragraph(remark, 'faint')}</div>"
 
@@ -256,16 +281,18 @@ def _chart_and_line(metric: str) -> tuple[str, str]:
     if metric in _PRIVACY_LINES:
         return "epsilon", _PRIVACY_LINES[metric]
 
+    if metric == "party_count":
+        return "party count", ""
+
+    if metric.startswith("party_"):
+        stem = metric.removeprefix("party_")
+        for suffix, line in _STATISTIC_LINES:
+            if stem.endswith(suffix):
+                return stem.removesuffix(suffix), line
+
     for prefix, line in _SPLIT_LINES:
         if metric.startswith(prefix):
-            stem = metric.removeprefix(prefix)
-            if prefix == "party_":
-                if stem == "count":
-                    return "party count", ""
-                for suffix, part in _STATISTIC_LINES:
-                    if stem.endswith(suffix):
-                        return stem.removesuffix(suffix), part
-            return stem, line
+            return metric.removeprefix(prefix), line
 
     return metric, metric
 
@@ -285,7 +312,9 @@ def _render_traffic(traffic: Mapping[str, Mapping[str, int]]) -> str:
         ]
         for kind, counts in sorted(traffic.items(), key=lambda item: -item[1]["bytes"])
     ]
-    total = ["total", f"{sum(c['messages'] for c in traffic.values()):,}", size(total_bytes), "", ""]
+
+    total_messages = sum(counts["messages"] for counts in traffic.values())
+    total = ["total", f"{total_messages:,}", size(total_bytes), "", ""]
     return table(["message", "count", "bytes", "mean size", "fraction"], rows, foot=total)
 
 
@@ -331,35 +360,39 @@ def _defaults(run: SavedRun) -> list[tuple[str, Any]]:
     except ConfigError:
         explicit = {}
 
-    return [
-        (name, "none" if value is None else value)
-        for name, value in flat(to_standard(facts.drop_unused_data(run, statement.settings))).items()
-        if name not in explicit
-    ]
+    effective = flat(to_standard(facts.drop_unused_data(run, statement.settings)))
+    return [(name, "none" if value is None else value) for name, value in effective.items() if name not in explicit]
 
 
 def _render_party_metrics(run: SavedRun) -> str:
-    charts = "".join(
-        f"<div>{chart}</div>" for chart in render_party_charts(run, skip=saved_run.select_primary_metric(run.records))
-    )
-    return f'<div class="charts">{charts}</div>' if charts else ""
+    # The primary metric's chart is in the section on the participants.
+    charts = render_party_charts(run, skip=saved_run.select_primary_metric(run.records))
+    return f'<div class="charts">{join_blocks(charts)}</div>' if charts else ""
 
 
 def _render_plan(run: SavedRun) -> str:
     digest = run.status.get("digest")
     plan = f"<pre>{text(run.plan)}</pre>" if run.plan.strip() else ""
-    unused = "data" in facts.get_table(run.table("statement"), "settings") and not facts.reads_plan_data(run)
-    plan = paragraph("The run did not read this plan's [data] table." * unused) + plan
-    return plan + paragraph(f"Digest: {digest}" if digest else "", "faint")
+
+    has_data_table = "data" in facts.get_table(run.table("statement"), "settings")
+    if has_data_table and not facts.reads_plan_data(run):
+        plan = paragraph("The run did not read this plan's [data] table.") + plan
+    if digest:
+        plan += paragraph(f"Digest: {digest}", "faint")
+    return plan
 
 
 def _render_environment(run: SavedRun) -> str:
     rows = key_value_table(flat(run.environment).items())
-    return rows and paragraph("" if run.virtual else "This is the hub's; the nodes' may differ.", "faint") + rows
+    if rows and not run.virtual:
+        return paragraph("This is the hub's; the nodes' may differ.", "faint") + rows
+    return rows
 
 
 def _threats(run: SavedRun) -> str:
-    return "".join(map(paragraph, () if run.statement is None else run.statement.threats))
+    if run.statement is None:
+        return ""
+    return "".join(paragraph(threat) for threat in run.statement.threats)
 
 
 def _any(table: Callable[[RoundRecord], object]) -> Callable[[SavedRun], bool]:

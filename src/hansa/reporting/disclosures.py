@@ -45,14 +45,16 @@ def render_disclosures(run: SavedRun) -> str:
         verb = ""
 
     cards = _render_cards(run, sent, "received") + _render_cards(run, possible, verb)
-    effects = "".join(f"<li>{text(effect)}</li>" for _, effect in statement.protections)
+    if cards:
+        html = paragraph(f"{lead} Each is described by what its receiver learns.") + f'<div class="cards">{cards}</div>'
+    else:
+        html = paragraph(lead)
 
-    return (
-        paragraph(f"{lead} Each is described by what its receiver learns." if cards else lead)
-        + (f'<div class="cards">{cards}</div>' if cards else "")
-        + (f'<h3>Aggregation pipeline</h3><ul class="effects">{effects}</ul>' if effects else "")
-        + _render_guarantee(statement, "Guarantee" if started else "Planned guarantee")
-    )
+    effects = "".join(f"<li>{text(effect)}</li>" for _, effect in statement.protections)
+    if effects:
+        html += f'<h3>Aggregation pipeline</h3><ul class="effects">{effects}</ul>'
+
+    return html + _render_guarantee(statement, "Guarantee" if started else "Planned guarantee")
 
 
 def _was_sent(run: SavedRun, disclosure: Disclosure) -> bool | None:
@@ -72,11 +74,14 @@ def _was_sent(run: SavedRun, disclosure: Disclosure) -> bool | None:
 
 
 def _list_machines(run: SavedRun, role: str) -> list[str]:
+    """Return the machines of a role's parties, without those of parties that a started run left out."""
+    parties = [party for party, party_role in facts.get_placement(run, "roles").items() if party_role == role]
+    if facts.has_started(run):
+        absence_reasons = run.table("members")
+        parties = [party for party in parties if not absence_reasons.get(party)]
+
     hosts = facts.get_placement(run, "hosts")
-    members = run.table("members")
-    parties = [party for party, own in facts.get_placement(run, "roles").items() if own == role]
-    started = facts.has_started(run)
-    return list(dict.fromkeys(hosts.get(party, party) for party in parties if not (started and members.get(party))))
+    return list(dict.fromkeys(hosts.get(party, party) for party in parties))
 
 
 def _name_role(run: SavedRun, role: str) -> str:
@@ -106,9 +111,14 @@ def _render_cards(run: SavedRun, disclosures: Sequence[Disclosure], verb: str) -
 
 
 def _render_item(run: SavedRun, disclosure: Disclosure, shared: bool) -> str:
+    """Render one disclosure; ``shared`` is whether other roles receive its message class too, and share its counts."""
+    volume = ""
     sent = run.traffic.get(disclosure.message)
-    bytes_sent = size(sent["bytes"]).replace(" ", "\N{NO-BREAK SPACE}") if sent else ""
-    volume = f": {count(sent['messages'], 'message')}, {bytes_sent}{' to all roles' * shared}" if sent else ""
+    if sent:
+        bytes_sent = size(sent["bytes"]).replace(" ", "\N{NO-BREAK SPACE}")
+        volume = f": {count(sent['messages'], 'message')}, {bytes_sent}"
+        if shared:
+            volume += " to all roles"
     machines = _list_machines(run, disclosure.senders)
     senders = f"{disclosure.senders} ({machines[0]})" if len(machines) == 1 else disclosure.senders
 

@@ -21,6 +21,14 @@ STATUS_CLASSES: Final = {"completed": "good", "failed": "bad", "damaged": "bad"}
 """The CSS class of a status; any other is "open"."""
 
 
+class Component(NamedTuple):
+    """A plan's component, by its standard name. The family and the summary are empty unless it is built in."""
+
+    name: str
+    family: str
+    summary: str
+
+
 class Kind(NamedTuple):
     """A kind of run: its heading, how its data is partitioned, and what it produces."""
 
@@ -75,14 +83,15 @@ def drop_unused_data(run: SavedRun, settings: Mapping[str, Any]) -> Mapping[str,
     return {key: value for key, value in settings.items() if key != "data"}
 
 
-def look_up(group: str, name: object) -> tuple[str, str, str]:
-    """Return a component's standard name, family and summary; the last two are empty unless it is built in.
+def look_up(group: str, name: object) -> Component:
+    """Look up a component of a registry group in the catalog, by either spelling of its name.
 
     >>> look_up("protocols", "align")[:2]
     ('psi', 'Vertical alignment and feature selection')
     """
     standard = registry.standard_name(group, name) if isinstance(name, str) else ""
-    return standard, *_describe_group(group).get(standard, ("", ""))
+    family, summary = _describe_group(group).get(standard, ("", ""))
+    return Component(standard, family, summary)
 
 
 def get_kind(run: SavedRun) -> Kind:
@@ -141,7 +150,8 @@ def list_datasets(run: SavedRun) -> dict[str, list[str]]:
 
     data = get_table(read_settings(run), "data")
     for role, sources in get_table(data, "roles").items():
-        for party, source in (sources if isinstance(sources, Mapping) else {role: sources}).items():
+        sources_by_party = sources if isinstance(sources, Mapping) else {role: sources}
+        for party, source in sources_by_party.items():
             holders.setdefault(str(source), []).append(str(party))
 
     if data.get("source"):
@@ -152,13 +162,16 @@ def list_datasets(run: SavedRun) -> dict[str, list[str]]:
 
 def describe_data(run: SavedRun) -> str:
     """Describe the data of a run in one phrase."""
-    named = "; ".join(f"{name} at {', '.join(at)}" if at else name for name, at in list_datasets(run).items())
-    if not run.virtual:
-        if named:
-            return f"{named} (as requested from the nodes)"
-        return "the nodes' own; the hub did not record its name"
+    phrases = []
+    for name, holders in list_datasets(run).items():
+        phrases.append(f"{name} at {', '.join(holders)}" if holders else name)
+    named = "; ".join(phrases)
 
-    return named or ("passed in Python" if run.plan else "")
+    if run.virtual:
+        return named or ("passed in Python" if run.plan else "")
+    if named:
+        return f"{named} (as requested from the nodes)"
+    return "the nodes' own; the hub did not record its name"
 
 
 def list_contributors(run: SavedRun, recent: int | None = None) -> list[str] | None:
@@ -168,11 +181,14 @@ def list_contributors(run: SavedRun, recent: int | None = None) -> list[str] | N
         run: the run.
         recent: the number of latest rounds to scan; None for all.
     """
-    rounds = [record for record in run.records[-(recent or 0) :] if record.round]
+    records = run.records[-recent:] if recent else run.records
+    rounds = [record for record in records if record.round]  # Round 0 only evaluates.
     contributors: dict[str, None] = {}
     for record in rounds:
         if not record.invited:
             return None
+
+        # An invited party has a reason only if its update is missing from the aggregate.
         contributors.update((party, None) for party, reason in record.invited.items() if not reason)
         if len(contributors) == run.number("parties"):
             break
@@ -183,5 +199,8 @@ def list_contributors(run: SavedRun, recent: int | None = None) -> list[str] | N
 def list_compression_stages(run: SavedRun) -> list[str]:
     """Return the names of the plan's stages that compress an update."""
     stages = read_settings(run).get("aggregation")
-    names = [stage.get("name") for stage in stages if isinstance(stage, Mapping)] if isinstance(stages, list) else []
-    return [standard for standard, family, _ in (look_up("stages", name) for name in names) if family == "Compression"]
+    if not isinstance(stages, list):
+        return []
+
+    components = [look_up("stages", stage.get("name")) for stage in stages if isinstance(stage, Mapping)]
+    return [component.name for component in components if component.family == "Compression"]

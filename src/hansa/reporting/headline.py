@@ -32,7 +32,10 @@ def strip_split(metric: str) -> str:
     >>> strip_split("test_accuracy"), strip_split("contributors")
     ('accuracy', 'contributors')
     """
-    return next((metric.removeprefix(prefix) for prefix in _SPLIT_LABELS if metric.startswith(prefix)), metric)
+    for prefix in _SPLIT_LABELS:
+        if metric.startswith(prefix):
+            return metric.removeprefix(prefix)
+    return metric
 
 
 def describe_split(metric: str, vertical: bool = False) -> str:
@@ -82,14 +85,18 @@ def get_baselines(metric: str, baselines: Mapping[str, Any], all_parties: bool =
         baselines: as in :class:`~hansa.artifacts.records.RunEnd`.
         all_parties: whether ``party_*`` metrics cover all parties, and hence the same examples as the central test set.
     """
-    if not metric.startswith("test_") and not (all_parties and metric.startswith("party_")):
+    is_comparable = metric.startswith("test_") or (all_parties and metric.startswith("party_"))
+    if not is_comparable:
         return {}
-    return {
-        label: value
-        for name, label in _BASELINES.items()
-        if isinstance(values := baselines.get(name), Mapping)
-        and (value := finite(values.get(strip_split(metric)))) is not None
-    }
+
+    by_label = {}
+    for name, label in _BASELINES.items():
+        baseline_metrics = baselines.get(name)
+        if isinstance(baseline_metrics, Mapping):
+            value = finite(baseline_metrics.get(strip_split(metric)))
+            if value is not None:
+                by_label[label] = value
+    return by_label
 
 
 def get_party_baselines(metric: str, metrics: Mapping[str, float]) -> dict[str, float]:
@@ -100,11 +107,13 @@ def get_party_baselines(metric: str, metrics: Mapping[str, float]) -> dict[str, 
     """
     if not metric.startswith("party_"):
         return {}
-    return {
-        label: value
-        for model, label in _PARTY_BASELINES.items()
-        if (value := finite(metrics.get(f"party_{model}_{strip_split(metric)}"))) is not None
-    }
+
+    by_label = {}
+    for model, label in _PARTY_BASELINES.items():
+        value = finite(metrics.get(f"party_{model}_{strip_split(metric)}"))
+        if value is not None:
+            by_label[label] = value
+    return by_label
 
 
 def render_result_chart(
@@ -122,11 +131,11 @@ def render_result_chart(
     name = describe_metric(stem)
     name = name[:1].upper() + name[1:]
     direction = ", lower is better" if smaller_is_better(metric) else ""
+    split = describe_split(metric, vertical)
+
     final = next((value for _, value in reversed(points) if value is not None), None)
     if final is None or not baselines:
-        return svg_charts.lines(
-            f"{name} by round{direction}", [Series(describe_split(metric, vertical), points)], "round", whole=True
-        )
+        return svg_charts.lines(f"{name} by round{direction}", [Series(split, points)], "round", whole=True)
 
     values = {FEDERATED: final, **baselines}
     bars: dict[str, float] = {
@@ -136,11 +145,11 @@ def render_result_chart(
     }
 
     return svg_charts.contrast(
-        f"{name} {describe_split(metric, vertical)}{direction}",
+        f"{name} {split}{direction}",
         bars,
-        FEDERATED,
-        lambda value: format_metric(stem, value),
-        1.0 if is_fraction(stem) or stem == "roc_auc" else 0.0,
+        highlight=FEDERATED,
+        format_value=lambda value: format_metric(stem, value),
+        full=1.0 if is_fraction(stem) or stem == "roc_auc" else 0.0,
     )
 
 
@@ -167,15 +176,17 @@ def describe_result(result: float, initial: float | None, baselines: Mapping[str
         (GLOBAL_MODEL, "the global model"),
         (CENTRALIZED, "centralized training"),
     )
-    clauses = [
-        (_describe_difference(result, baselines[label], minimize), description)
-        for label, description in labels
-        if label in baselines
-    ]
-    if len(clauses) == 2 and clauses[0][0] == clauses[1][0]:  # "better than one, and than the other"
-        clauses[1] = clauses[1][0].split()[-1], clauses[1][1]
+    compared = [(baselines[label], description) for label, description in labels if label in baselines]
+    if not compared:
+        return ""
 
-    return f"That is {', and '.join(map(' '.join, clauses))}." if clauses else ""
+    verdicts = [_describe_difference(result, baseline, minimize) for baseline, _ in compared]
+    if len(verdicts) == 2 and verdicts[0] == verdicts[1]:
+        # A repeated verdict keeps only its last word: "better than one, and than the other".
+        verdicts[1] = verdicts[1].split()[-1]
+
+    clauses = [f"{verdict} {description}" for verdict, (_, description) in zip(verdicts, compared, strict=True)]
+    return f"That is {', and '.join(clauses)}."
 
 
 def _describe_difference(value: float, baseline: float, minimize: bool) -> str:

@@ -121,12 +121,17 @@ def paragraph(content: str, kind: str = "") -> str:
     return f"<p{attribute}>{text(content)}</p>" if content else ""
 
 
+def join_blocks(blocks: Iterable[str]) -> str:
+    """Wrap each piece of HTML in a ``<div>``, which makes it one cell of a grid."""
+    return "".join(f"<div>{block}</div>" for block in blocks)
+
+
 def figures(rows: Iterable[tuple[str, str, str]]) -> str:
     """Render a grid of (name, value, note) tiles."""
-    boxes = "".join(
-        f"<div><dt>{text(name)}</dt><dd>{text(value)}{f'<small>{text(note)}</small>' if note else ''}</dd></div>"
-        for name, value, note in rows
-    )
+    boxes = ""
+    for name, value, note in rows:
+        small_note = f"<small>{text(note)}</small>" if note else ""
+        boxes += f"<div><dt>{text(name)}</dt><dd>{text(value)}{small_note}</dd></div>"
     return f'<dl class="figures">{boxes}</dl>' if boxes else ""
 
 
@@ -141,13 +146,15 @@ def table(head: Sequence[str], rows: Sequence[Sequence[str]], foot: Sequence[str
         return ""
 
     names = "".join(f'<th scope="col">{text(cell)}</th>' if cell else "<td></td>" for cell in head)
-    top = f"<thead><tr>{names}</tr></thead>" if any(head) else ""
-    end = f"<tfoot>{_row(foot)}</tfoot>" if foot else ""
-    return f'<div class="wide" tabindex="0"><table class="{kind}">{top}<tbody>{"".join(map(_row, rows))}</tbody>{end}</table></div>'
+    thead = f"<thead><tr>{names}</tr></thead>" if any(head) else ""
+    tbody = f"<tbody>{''.join(map(_row, rows))}</tbody>"
+    tfoot = f"<tfoot>{_row(foot)}</tfoot>" if foot else ""
+    return f'<div class="wide" tabindex="0"><table class="{kind}">{thead}{tbody}{tfoot}</table></div>'
 
 
 def _row(cells: Sequence[str]) -> str:
-    return f'<tr><th scope="row">{text(cells[0])}</th>{"".join(f"<td>{text(cell)}</td>" for cell in cells[1:])}</tr>'
+    values = "".join(f"<td>{text(cell)}</td>" for cell in cells[1:])
+    return f'<tr><th scope="row">{text(cells[0])}</th>{values}</tr>'
 
 
 def progress(done: float, planned: float | None, label: str) -> str:
@@ -163,7 +170,9 @@ def count(number: float, singular: str, plural: str = "") -> str:
     >>> count(1, "round"), count(1200, "party", "parties")
     ('1 round', '1,200 parties')
     """
-    return f"{number:,.0f} {singular if number == 1 else plural or singular + 's'}"
+    plural = plural or f"{singular}s"
+    noun = singular if number == 1 else plural
+    return f"{number:,.0f} {noun}"
 
 
 def size(number: float) -> str:
@@ -172,9 +181,9 @@ def size(number: float) -> str:
     >>> size(0), size(2720), size(4.2e6)
     ('0 B', '2.7 kB', '4.2 MB')
     """
-    for unit, large in (("TB", 1e12), ("GB", 1e9), ("MB", 1e6), ("kB", 1e3)):
-        if number >= large:
-            return f"{number / large:.1f} {unit}"
+    for unit, unit_bytes in (("TB", 1e12), ("GB", 1e9), ("MB", 1e6), ("kB", 1e3)):
+        if number >= unit_bytes:
+            return f"{number / unit_bytes:.1f} {unit}"
     return f"{number:.0f} B"
 
 

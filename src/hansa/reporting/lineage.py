@@ -43,20 +43,24 @@ def read_signature(run: SavedRun) -> Signature | None:
 
 def describe_signature(signature: Signature) -> dict[str, str]:
     """Return a model's inputs, outputs and preprocessing as labelled plain text."""
+    columns: Sequence[object] = []
+    if not has_index_names(signature.features):
+        columns = signature.recipe.get("columns") or signature.features
 
-    def join(names: Sequence[object]) -> str:
-        more = f" and {len(names) - _MAX_NAMES} more" * (len(names) > _MAX_NAMES)
-        return ", ".join(map(str, names[:_MAX_NAMES])) + more
+    rows = {"Columns": _join_names(columns), "Classes": _join_names(signature.classes)}
+    if not columns:
+        rows["Shape of one example"] = " x ".join(map(str, signature.shape))
+    if signature.withheld or "parties" in signature.recipe:
+        rows["Preprocessing"] = "not in the model file; each party must supply it"
 
-    columns = [] if has_index_names(signature.features) else signature.recipe.get("columns") or signature.features
-    is_local = signature.withheld or "parties" in signature.recipe
-    rows = {
-        "Columns": join(columns),
-        "Classes": join(signature.classes),
-        "Shape of one example": "" if columns else " x ".join(map(str, signature.shape)),
-        "Preprocessing": "not in the model file; each party must supply it" if is_local else "",
-    }
     return {label: value for label, value in rows.items() if value}
+
+
+def _join_names(names: Sequence[object]) -> str:
+    joined = ", ".join(map(str, names[:_MAX_NAMES]))
+    if len(names) > _MAX_NAMES:
+        joined += f" and {len(names) - _MAX_NAMES} more"
+    return joined
 
 
 def render_models(run: SavedRun, at: str = "") -> str:
@@ -66,37 +70,66 @@ def render_models(run: SavedRun, at: str = "") -> str:
         run: the run.
         at: the run folder's URL, with a trailing slash; empty for a page stored in that folder.
     """
-    files = "".join(
-        f'<li><a href="{text(at + name)}" download>{name}</a>, {about}{f", {size(run.models[name])}" if run.models[name] else ""}</li>'
-        for name, about in _FILES.items()
-        if name in run.models
-    )
-    parameters = run.number("parameters")
-    digest = run.status.get("digest")
-    signature = read_signature(run) if files else None
-    statement = run.statement
-    kind = facts.get_kind(run)
-    lineage = {
-        **{name: text(value) for name, value in (describe_signature(signature) if signature else {}).items()},
-        "Initialized from" if facts.has_started(run) else "Planned inputs": ", ".join(
-            _describe_input(name, str(where), at) for name, where in run.table("inputs").items()
-        ),
-        "Derived from": text("; ".join(item.describe() for item in statement.ancestors)) if statement and files else "",
-        "Parameters": text(f"{parameters:,.0f}") if parameters and files else "",
-        "Trained for": text(count(max((record.round for record in run.records), default=0), "round")) if files else "",
-        "Plan": text(digest) if digest and files else "",
-    }
-    listed = "".join(f"<dt>{name}</dt><dd>{value}</dd>" for name, value in lineage.items() if value)
-    where = ""
-    if not files and kind.output == "model" and facts.get_status(run) == "completed":
-        where = _WHERE[kind.layout] if kind.layout == "vertical" or not run.virtual else ""
+    links = _render_links(run, at)
+    html = f"<ul>{links}</ul>" if links else paragraph(_explain_absence(run))
 
-    return (f"<ul>{files}</ul>" if files else paragraph(where)) + (f'<dl class="asked">{listed}</dl>' if listed else "")
+    lineage = _describe_lineage(run, at, has_model=bool(links))
+    listed = "".join(f"<dt>{name}</dt><dd>{value}</dd>" for name, value in lineage.items() if value)
+    if listed:
+        html += f'<dl class="asked">{listed}</dl>'
+    return html
+
+
+def _render_links(run: SavedRun, at: str) -> str:
+    links = ""
+    for name, description in _FILES.items():
+        if name in run.models:
+            file_size = f", {size(run.models[name])}" if run.models[name] else ""
+            links += f'<li><a href="{text(at + name)}" download>{name}</a>, {description}{file_size}</li>'
+    return links
+
+
+def _explain_absence(run: SavedRun) -> str:
+    """Return where the model of a completed training is, given that the folder has none."""
+    kind = facts.get_kind(run)
+    if kind.output != "model" or facts.get_status(run) != "completed":
+        return ""
+    if kind.layout == "vertical" or not run.virtual:
+        return _WHERE[kind.layout]
+    return ""
+
+
+def _describe_lineage(run: SavedRun, at: str, has_model: bool) -> dict[str, str]:
+    """Return the HTML of each fact by its label. A run without a model file has only its inputs."""
+    inputs_label = "Initialized from" if facts.has_started(run) else "Planned inputs"
+    inputs = ", ".join(_describe_input(name, str(where), at) for name, where in run.table("inputs").items())
+    if not has_model:
+        return {inputs_label: inputs}
+
+    lineage = {}
+    signature = read_signature(run)
+    if signature:
+        lineage = {label: text(value) for label, value in describe_signature(signature).items()}
+
+    lineage[inputs_label] = inputs
+    if run.statement:
+        lineage["Derived from"] = text("; ".join(ancestor.describe() for ancestor in run.statement.ancestors))
+
+    parameters = run.number("parameters")
+    if parameters:
+        lineage["Parameters"] = f"{parameters:,.0f}"
+    lineage["Trained for"] = count(facts.count_rounds(run), "round")
+    lineage["Plan"] = text(run.status.get("digest") or "")
+    return lineage
 
 
 def _describe_input(name: str, where: str, at: str) -> str:
     """Describe a run input: an earlier run, linked when shown in the console, or a model file's digest."""
     if where.startswith(SCHEME):
         return f"the {text(name)} of a file, SHA-256 {text(where.removeprefix(SCHEME))}"
-    shown = text(where) if not at else f'<a href="/runs/{quote(where, safe="", errors="replace")}">{text(where)}</a>'
+
+    shown = text(where)
+    if at:
+        url = "/runs/" + quote(where, safe="", errors="replace")
+        shown = f'<a href="{url}">{shown}</a>'
     return f"the {text(name)} of {shown}"

@@ -10,6 +10,7 @@ from hansa.reporting import svg_charts
 from hansa.reporting.headline import format_metric, is_fraction
 from hansa.reporting.html import paragraph, table
 
+# A metric is named party_{group}{model}{metric}_{statistic}. These tables label its group and its model.
 _GROUPS: Final = {"": "", "unseen_": " (unseen)"}
 _MODELS: Final = {
     "": "this run's model",
@@ -28,25 +29,21 @@ def render_model_comparison(metrics: Mapping[str, float]) -> str:
     ''
     """
     models = {f"{group}{model}": name + where for model, name in _MODELS.items() for group, where in _GROUPS.items()}
-    candidates = [
-        name.removeprefix(f"party_{model}").removesuffix("_worst_decile")
-        for model in models
-        for name in metrics
-        if model and name.startswith(f"party_{model}") and name.endswith("_worst_decile")
-    ]
-    if not candidates:
+    metric = _select_metric(metrics, models)
+    if metric is None:
         return ""
-
-    metric = min(candidates, key=lambda name: (name == "loss", len(name)))  # 'accuracy' and not 'tuned_accuracy'
     rows = []
     ranges = dict[str, tuple[float, float]]()
     for model, name in models.items():
         if f"party_{model}{metric}_mean" not in metrics:
             continue
-        mean, worst = (metrics[f"party_{model}{metric}{end}"] for end in ("_mean", "_worst_decile"))
-        ranges[name] = worst, mean
+        mean = metrics[f"party_{model}{metric}_mean"]
+        worst = metrics[f"party_{model}{metric}_worst_decile"]
+        ranges[name] = (worst, mean)
+
         improved = metrics.get(f"party_{model}helped")
-        percentage = "" if improved is None or model.endswith("common_") else f"{improved:.0%}"
+        is_global_model = model.endswith("common_")
+        percentage = "" if improved is None or is_global_model else f"{improved:.0%}"
         rows.append([name, format_metric(metric, mean), format_metric(metric, worst), percentage])
 
     if any(name.endswith(_GROUPS["unseen_"]) for name in ranges):
@@ -57,7 +54,11 @@ def render_model_comparison(metrics: Mapping[str, float]) -> str:
     label = metric.replace("_", " ")
     title = f"{label[:1].upper()}{label[1:]}: worst decile to mean over parties"
     chart = svg_charts.ranges(
-        title, ranges, _MODELS[""], partial(format_metric, metric), 1.0 if is_fraction(metric) else 0.0
+        title,
+        ranges,
+        highlight=_MODELS[""],
+        format_value=partial(format_metric, metric),
+        full=1.0 if is_fraction(metric) else 0.0,
     )
     head = ["Model", f"{label}, mean over parties", "worst decile", "parties improved over global model"]
 
@@ -66,3 +67,16 @@ def render_model_comparison(metrics: Mapping[str, float]) -> str:
         + f'<div class="hero">{chart}</div>'
         + table(head, rows)
     )
+
+
+def _select_metric(metrics: Mapping[str, float], models: Mapping[str, str]) -> str | None:
+    """Return the metric by which to compare, other than the loss if possible; None if no other model was evaluated."""
+    candidates = []
+    for model in models:
+        for name in metrics:
+            if model and name.startswith(f"party_{model}") and name.endswith("_worst_decile"):
+                candidates.append(name.removeprefix(f"party_{model}").removesuffix("_worst_decile"))
+
+    # One model's prefix can be the start of another's, so the shortest rest is the metric: "accuracy", and not
+    # "tuned_accuracy".
+    return min(candidates, key=lambda name: (name == "loss", len(name)), default=None)

@@ -20,30 +20,45 @@ _MAX_OUTLIERS: Final = 8
 
 def render_participants(run: SavedRun, recent: int | None) -> str:
     """Render the section; ``recent`` limits the rounds that are scanned, and None scans all."""
+    # Each invited party has its reason for not taking part, which is empty if it does.
     members = {str(name): str(reason or "") for name, reason in run.table("members").items()}
+
     contributors = facts.list_contributors(run, recent)
-    if recent is not None and len(run.records) > recent and len(contributors or ()) != run.number("parties"):
-        contributors = None  # the others may have contributed earlier
+    skips_rounds = recent is not None and len(run.records) > recent
+    if skips_rounds and len(contributors or ()) != run.number("parties"):
+        contributors = None  # The others may have contributed earlier.
 
     parts = [paragraph(_summarize(run, contributors))]
     failures = run.table("failures")
     if failures:
         parts.append(paragraph(f"{count(len(failures), 'party', 'parties')} raised an error; see Party errors below."))
 
-    parts += _render_verdicts(run, recent)
+    parts += [_render_outliers(run, recent), _render_exclusions(run)]
     chart = _render_quality(run)
     if facts.get_placement(run, "hosts"):
         return "".join([*parts, _render_placement(run, members, contributors), chart])
 
-    present = [name for name, reason in members.items() if not reason] if contributors is None else contributors
-    total = (run.number("parties") or 0) if contributors is None else len(contributors)
-    more = [f"and {total - MAX_NAMES:,.0f} more"] if total > MAX_NAMES else []
-    parts.append(chart or _render_names(present[:MAX_NAMES] + more))
+    parts.append(chart or _render_present(run, members, contributors))
     absent = [f"{name}: {reason}" for name, reason in members.items() if reason]
     if absent:
         parts += [paragraph("Invited, but not participating:", "above"), _render_names(absent[:MAX_NAMES])]
 
     return "".join(parts)
+
+
+def _render_present(run: SavedRun, members: dict[str, str], contributors: list[str] | None) -> str:
+    """List the parties that contributed or, if the rounds do not record them, those that joined."""
+    if contributors is None:
+        present = [name for name, reason in members.items() if not reason]
+        total = run.number("parties") or 0
+    else:
+        present = contributors
+        total = len(contributors)
+
+    names = present[:MAX_NAMES]
+    if total > MAX_NAMES:
+        names.append(f"and {total - MAX_NAMES:,.0f} more")
+    return _render_names(names)
 
 
 def _summarize(run: SavedRun, contributors: list[str] | None) -> str:
@@ -69,20 +84,23 @@ def _summarize(run: SavedRun, contributors: list[str] | None) -> str:
     if contributors is not None or answered is not None:
         number = len(contributors) if contributors is not None else answered or 0
         subject = parties if number >= joined else f"{number:,.0f} of {parties}"
-        return (
-            f"{subject} {'answered' if kind.output == 'answer' else 'contributed updates'}{'' if ended else ' so far'}."
-        )
+        verb = "answered" if kind.output == "answer" else "contributed updates"
+        return f"{subject} {verb}." if ended else f"{subject} {verb} so far."
 
     if kind.layout == "horizontal" and kind.output == "model" and facts.count_rounds(run):
         return f"{parties} joined the run. Its rounds do not record which of them were sampled."
-    return f"{parties} {'took part' if facts.get_status(run) == 'completed' else 'joined the run'}."
+    if facts.get_status(run) == "completed":
+        return f"{parties} took part."
+    return f"{parties} joined the run."
 
 
 def _render_placement(run: SavedRun, members: dict[str, str], contributors: list[str] | None) -> str:
     """Render each party's machine, role, dataset and state in a networked run."""
-    hosts, roles, datasets = (facts.get_placement(run, key) for key in ("hosts", "roles", "datasets"))
-    started = facts.has_started(run)
+    hosts = facts.get_placement(run, "hosts")
+    roles = facts.get_placement(run, "roles")
+    datasets = facts.get_placement(run, "datasets")
     status = facts.get_status(run)
+    is_under_way = facts.has_started(run) and status != "waiting"
 
     def describe_state(party: str) -> str:
         if party not in members:
@@ -92,9 +110,9 @@ def _render_placement(run: SavedRun, members: dict[str, str], contributors: list
 
         reason = members[party]
         if reason:
-            return f"left out; {reason}" if started and status != "waiting" else reason
+            return f"left out; {reason}" if is_under_way else reason
         if contributors is None or status == "waiting":
-            return "joined" if started and status != "waiting" else "accepted"
+            return "joined" if is_under_way else "accepted"
         if party in contributors:
             return "contributed updates"
 
@@ -108,35 +126,42 @@ def _render_placement(run: SavedRun, members: dict[str, str], contributors: list
     return table(["machine", "role", "data", "state"], rows, kind="words placement") + more
 
 
-def _render_verdicts(run: SavedRun, recent: int | None) -> list[str]:
+def _render_outliers(run: SavedRun, recent: int | None) -> str:
+    """Name the parties whose updates were usually far from the aggregate."""
     judged = run.records if recent is None else run.records[-recent:]
-    parts = []
     outliers = [
         f"{entry.party} ({entry.median_score:,.0f}x)"
         for entry in summarize_verdicts(judged)
         if entry.median_score >= OUTLIER_SCORE
     ]
-    if outliers:
-        others = f" and {len(outliers) - _MAX_OUTLIERS:,} more" if len(outliers) > _MAX_OUTLIERS else ""
-        period = f" in the last {recent} rounds" if len(judged) < len(run.records) else ""
-        parts.append(
-            paragraph(
-                f"Outlying updates{period}, by distance to the aggregate relative to the median: "
-                f"{', '.join(outliers[:_MAX_OUTLIERS])}{others}. Check with these parties."
-            )
-        )
+    if not outliers:
+        return ""
 
+    listed = ", ".join(outliers[:_MAX_OUTLIERS])
+    if len(outliers) > _MAX_OUTLIERS:
+        listed += f" and {len(outliers) - _MAX_OUTLIERS:,} more"
+
+    period = f" in the last {recent} rounds" if len(judged) < len(run.records) else ""
+    return paragraph(
+        f"Outlying updates{period}, by distance to the aggregate relative to the median: "
+        f"{listed}. Check with these parties."
+    )
+
+
+def _render_exclusions(run: SavedRun) -> str:
+    """List the parties that a stage excluded from the last round with verdicts."""
     last = next((record for record in reversed(run.records) if record.verdicts), None)
-    if last is not None and (
-        excluded := [f"{party}: {entry.reason}" for party, entry in last.verdicts.items() if entry.reason]
-    ):
-        more = [f"and {len(excluded) - _MAX_OUTLIERS:,} more"] if len(excluded) > _MAX_OUTLIERS else []
-        parts += [
-            paragraph(f"Excluded from round {last.round}:", "above"),
-            _render_names(excluded[:_MAX_OUTLIERS] + more),
-        ]
+    if last is None:
+        return ""
 
-    return parts
+    excluded = [f"{party}: {verdict.reason}" for party, verdict in last.verdicts.items() if verdict.reason]
+    if not excluded:
+        return ""
+
+    names = excluded[:_MAX_OUTLIERS]
+    if len(excluded) > _MAX_OUTLIERS:
+        names.append(f"and {len(excluded) - _MAX_OUTLIERS:,} more")
+    return paragraph(f"Excluded from round {last.round}:", "above") + _render_names(names)
 
 
 def _render_quality(run: SavedRun) -> str:
@@ -156,6 +181,7 @@ def _render_quality(run: SavedRun) -> str:
 
 
 def _render_names(names: list[str]) -> str:
-    if names:
-        return f'<ul class="names">{"".join(f"<li>{text(name)}</li>" for name in names)}</ul>'
-    return ""
+    if not names:
+        return ""
+    items = "".join(f"<li>{text(name)}</li>" for name in names)
+    return f'<ul class="names">{items}</ul>'

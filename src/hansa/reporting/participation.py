@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Sequence
 from typing import Final
 
@@ -28,26 +28,40 @@ def render_participation(records: Sequence[RoundRecord]) -> str:
     if not with_cohort:
         return ""
 
-    invited: dict[str, None] = {}
-    reasons: dict[str, Counter[str]] = {}
+    # A record gives each invited party's reason for dropping out, which is empty if it contributed.
+    reasons: dict[str, Counter[str]] = defaultdict(Counter)
     for record in with_cohort:
-        invited.update(dict.fromkeys(record.invited))
-        for party, reason in [item for item in record.invited.items() if item[1]]:
-            reasons.setdefault(party, Counter())[reason] += 1
+        for party, reason in record.invited.items():
+            party_reasons = reasons[party]
+            if reason:
+                party_reasons[reason] += 1
+    missed = Counter({party: party_reasons.total() for party, party_reasons in reasons.items()})
 
-    missed = Counter({party: reasons[party].total() if party in reasons else 0 for party in invited})
-    last = with_cohort[-MAX_ROUNDS:]
-    rows = {
-        party: [None if party not in record.invited else not record.invited[party] for record in last]
-        for party, _ in missed.most_common(MAX_PARTIES)
-    }
-    more = f"(most dropouts, of {len(missed):,} parties)" if len(missed) > MAX_PARTIES else ""
+    shown_rounds = with_cohort[-MAX_ROUNDS:]
+    rows = {}
+    for party, _ in missed.most_common(MAX_PARTIES):
+        rows[party] = [_has_contributed(record, party) for record in shown_rounds]
+
+    title = "Participation by round"
+    if len(missed) > MAX_PARTIES:
+        title += f"(most dropouts, of {len(missed):,} parties)"
+    chart = svg_charts.matrix(title, rows, [record.round for record in shown_rounds], "round")
+
+    explanations = [(party, _summarize(reasons[party])) for party, times in missed.most_common(_MAX_REASONS) if times]
     caption = "Square: update aggregated. Cross: sampled, but no update aggregated. Blank: not sampled."
-    explanations = [
-        (party, "; ".join(f"{reason}, {count(times, 'time')}" for reason, times in reasons[party].most_common(3)))
-        for party, times in missed.most_common(_MAX_REASONS)
-        if times
-    ]
-    chart = svg_charts.matrix(f"Participation by round{more}", rows, [record.round for record in last], "round")
+    return (
+        paragraph(caption, "faint")
+        + f'<div class="hero">{chart}</div>'
+        + key_value_table(explanations, ("party", "dropout reason"))
+    )
 
-    return f'{paragraph(caption, "faint")}<div class="hero">{chart}</div>{key_value_table(explanations, ("party", "dropout reason"))}'
+
+def _has_contributed(record: RoundRecord, party: str) -> bool | None:
+    """Return whether a party's update is in a round's aggregate; None if the party was not sampled."""
+    if party not in record.invited:
+        return None
+    return not record.invited[party]
+
+
+def _summarize(reasons: Counter[str]) -> str:
+    return "; ".join(f"{reason}, {count(times, 'time')}" for reason, times in reasons.most_common(3))

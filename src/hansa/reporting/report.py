@@ -11,7 +11,7 @@ import math
 from collections.abc import Mapping
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from hansa.artifacts import result_table, saved_run
 from hansa.artifacts.records import mean_message_sizes
@@ -33,7 +33,18 @@ from hansa.reporting.headline import (
     render_result_chart,
     strip_split,
 )
-from hansa.reporting.html import count, duration, figures, page, paragraph, progress, section, short_duration, size
+from hansa.reporting.html import (
+    count,
+    duration,
+    figures,
+    join_blocks,
+    page,
+    paragraph,
+    progress,
+    section,
+    short_duration,
+    size,
+)
 from hansa.reporting.lineage import render_models
 from hansa.reporting.model_comparison import render_model_comparison
 from hansa.reporting.participants import render_participants
@@ -72,15 +83,18 @@ def result_picture(folder: Path) -> str:
         ConfigError: it is not a run folder, a file is corrupt, or the run has no quality metric.
     """
     run = saved_run.read_run(folder)
-    metric, points, others = _get_primary_metric(run)
+    metric, points, baselines = _get_primary_metric(run)
     if not metric:
         raise ConfigError(f"{folder} has nothing to plot: {_NO_METRIC}")
-    return svg_charts.standalone(render_result_chart(metric, points, others, facts.get_kind(run).layout == "vertical"))
+
+    vertical = facts.get_kind(run).layout == "vertical"
+    return svg_charts.standalone(render_result_chart(metric, points, baselines, vertical))
 
 
 def render_report(run: SavedRun) -> str:
     """Render the report of a loaded run."""
-    return page(f"{run.name}: run report", (wrap_section(name, html) for name, html in render_sections(run).items()))
+    sections = [wrap_section(name, html) for name, html in render_sections(run).items()]
+    return page(f"{run.name}: run report", sections)
 
 
 def wrap_section(name: str, html: str) -> str:
@@ -95,7 +109,8 @@ def render_sections(run: SavedRun, at: str = "") -> dict[str, str]:
         run: the run.
         at: the URL prefix of its files and detail sections; empty for a static page stored in the run folder.
     """
-    folded = "".join(render_details(run, at and f"{at}details/"))
+    details_url = f"{at}details/" if at else ""
+    folded = "".join(render_details(run, details_url))
     about = paragraph("Click a section to expand it. Only expanded sections are printed.", "faint screen")
 
     return {
@@ -111,24 +126,8 @@ def render_sections(run: SavedRun, at: str = "") -> dict[str, str]:
 
 
 def _render_header(run: SavedRun, live: bool) -> str:
+    """Render the run's name and status; ``live`` is whether the console shows it, and keeps it up to date."""
     status = facts.get_status(run)
-    done = facts.count_rounds(run)
-    cause = str(run.status.get("cause") or "")
-    waiting = str(run.table("deployment").get("waiting") or "")
-    in_progress = live and status == "running"
-    if status in {"running", "unknown"} and run.virtual and not cause and not in_progress:
-        cause = _NO_END_RECORDED
-
-    if status in ("queued", "waiting"):
-        line = waiting or status
-        cause = ""
-    else:
-        line = _describe_progress(run, status, done)
-        cause = cause or waiting
-
-    remedy = run.status.get("remedy")
-    began = finite(run.status.get("began"))
-
     if run.virtual:
         origin = "simulated"
     elif facts.has_started(run):
@@ -136,15 +135,38 @@ def _render_header(run: SavedRun, live: bool) -> str:
     else:
         origin = "submitted"
 
-    is_snapshot = not (live or run.virtual or status in facts.ENDED)
-    return (
-        f'<p class="faint">{facts.get_kind(run).title}, {origin}{text(_format_date(began))}</p>\n<h1>{text(run.name)}</h1>\n'
-        f'<p class="status {facts.STATUS_CLASSES.get(status, "open")}" data-status="{text(status)}">{text(line)}'
-        + (f": <span>{text(cause)}</span></p>" if cause else ".</p>")
-        + (_render_progress(run, done, _get_planned_rounds(run)) if in_progress else "")
-        + paragraph(f"Hint: {remedy}" if remedy else "")
-        + paragraph("This report shows the run as it was when it was fetched." * is_snapshot, "faint")
-    )
+    date = _format_date(finite(run.status.get("began")))
+    html = f'<p class="faint">{facts.get_kind(run).title}, {origin}{text(date)}</p>\n<h1>{text(run.name)}</h1>\n'
+
+    in_progress = live and status == "running"
+    html += _render_status(run, status, in_progress)
+    if in_progress:
+        html += _render_progress(run, facts.count_rounds(run), _get_planned_rounds(run))
+
+    remedy = run.status.get("remedy")
+    if remedy:
+        html += paragraph(f"Hint: {remedy}")
+    if not (live or run.virtual or status in facts.ENDED):
+        html += paragraph("This report shows the run as it was when it was fetched.", "faint")
+    return html
+
+
+def _render_status(run: SavedRun, status: str, in_progress: bool) -> str:
+    """Render how far the run has come, and why it ended or what it waits for."""
+    waiting = str(run.table("deployment").get("waiting") or "")
+    if status in ("queued", "waiting"):
+        line = waiting or status
+        cause = ""
+    else:
+        line = _describe_progress(run, status, facts.count_rounds(run))
+        cause = str(run.status.get("cause") or "")
+        if not cause and run.virtual and status in ("running", "unknown") and not in_progress:
+            cause = _NO_END_RECORDED
+        cause = cause or waiting
+
+    css_class = facts.STATUS_CLASSES.get(status, "open")
+    ending = f": <span>{text(cause)}</span>" if cause else "."
+    return f'<p class="status {css_class}" data-status="{text(status)}">{text(line)}{ending}</p>'
 
 
 def _get_planned_rounds(run: SavedRun) -> float | None:
@@ -155,8 +177,9 @@ def _get_planned_rounds(run: SavedRun) -> float | None:
 def _describe_progress(run: SavedRun, status: str, done: int) -> str:
     planned = _get_planned_rounds(run)
     if done:
-        is_all = planned is None or planned == done
-        return f"{status} after {count(done, 'round') if is_all else f'{done:,} of at most ' + count(planned or 0, 'round')}"
+        if planned is None or planned == done:
+            return f"{status} after {count(done, 'round')}"
+        return f"{status} after {done:,} of at most {count(planned, 'round')}"
 
     if facts.has_started(run) is False:
         return f"{status} before it started"
@@ -169,20 +192,22 @@ def _describe_progress(run: SavedRun, status: str, done: int) -> str:
 
 def _render_progress(run: SavedRun, done: int, planned: float | None) -> str:
     """Render the progress bar and estimated remaining time of a run in progress."""
-    last = [record.seconds for record in run.records[-_ETA_WINDOW:] if record.round and record.seconds > 0]
-    seconds_per_round = sum(last) / len(last) if last else 0.0
-    estimate = f"A round takes {short_duration(seconds_per_round)}" if last else ""
-    if planned and done < planned:
-        estimate += (
-            f", so the remaining {count(planned - done, 'round')} may take {duration(seconds_per_round * (planned - done))}"
-            if last
-            else ""
-        )
+    sentences = []
+    recent = [record.seconds for record in run.records[-_ETA_WINDOW:] if record.round and record.seconds > 0]
+    if recent:
+        seconds_per_round = sum(recent) / len(recent)
+        estimate = f"A round takes {short_duration(seconds_per_round)}"
+        if planned and done < planned:
+            remaining = planned - done
+            estimate += (
+                f", so the remaining {count(remaining, 'round')} may take {duration(seconds_per_round * remaining)}"
+            )
+        sentences.append(f"{estimate}.")
 
-    hint = " If progress stalls, the process was killed and the run can be resumed." if run.virtual else ""
-    return progress(done, planned, "rounds done") + paragraph(
-        f"{estimate}.{hint}" if estimate else hint.strip(), "faint"
-    )
+    if run.virtual:
+        sentences.append("If progress stalls, the process was killed and the run can be resumed.")
+
+    return progress(done, planned, "rounds done") + paragraph(" ".join(sentences), "faint")
 
 
 def _format_date(began: float | None) -> str:
@@ -200,15 +225,16 @@ def _format_date(began: float | None) -> str:
 def _get_primary_metric(run: SavedRun) -> tuple[str, list[tuple[int, float | None]], Mapping[str, float]]:
     """Return the primary metric, its values by round and its baseline values."""
     metric = saved_run.select_primary_metric(run.records)
-    points = [(record.round, value) for record, value in saved_run.series(run.records, metric)] if metric else []
-    everyone = {run.number("parties")} == {value for _, value in saved_run.series(run.records, "party_count")[-1:]}
-    has_value = bool(points) and points[-1][1] is not None
-    baselines = (
-        get_baselines(metric, run.table("baselines"), everyone) | get_party_baselines(metric, run.metrics)
-        if has_value
-        else {}
-    )
+    if not metric:
+        return "", [], {}
 
+    points = [(record.round, value) for record, value in saved_run.series(run.records, metric)]
+    if not points or points[-1][1] is None:
+        return metric, points, {}
+
+    party_counts = [value for _, value in saved_run.series(run.records, "party_count")]
+    all_parties = party_counts[-1:] == [run.number("parties")]
+    baselines = get_baselines(metric, run.table("baselines"), all_parties) | get_party_baselines(metric, run.metrics)
     return metric, points, baselines
 
 
@@ -225,40 +251,54 @@ def _render_result(run: SavedRun, at: str) -> str:
     if not metric:
         return counters or paragraph(_explain_no_result(run))
 
-    last_round, final = points[-1]
-    name = describe_metric(strip_split(metric))
-    vertical = kind.layout == "vertical"
-    if final is None:
-        lead = paragraph(f"The model has diverged: its {name} is not finite.", "lead")
-    else:
-        subject = "The federation reaches" if status == "completed" else "So far, the federation reaches"
-        if (status in facts.ENDED and status != "completed") or last_round < facts.count_rounds(run):
-            subject = f"After round {last_round:,}, the model had" if last_round else "Before training, the model had"
-        elif not last_round and kind.output == "model":
-            subject = "Before training, the model has"
-        elif kind.output != "model":
-            subject = "The evaluation gives"
-
-        value = f"<strong>{text(format_metric(strip_split(metric), final))}</strong>"
-        first = points[0][1] if points[0][0] == 0 else None
-        article = "an" if name[:1] in "aeiou" else "a"
-        split = describe_split(metric, vertical)
-        lead = f'<p class="lead">{subject} {article} {text(name)} of {value} {text(split)}.</p>'
-        lead += paragraph(describe_result(final, first, baselines, smaller_is_better(metric)))
-
     # The console draws the learning curves itself.
-    charts = (
-        [render_result_chart(metric, points, baselines, vertical)] if baselines or (len(points) > 1 and not at) else []
-    )
+    charts = []
+    if baselines or (len(points) > 1 and not at):
+        charts.append(render_result_chart(metric, points, baselines, vertical=kind.layout == "vertical"))
     charts += classification.draw_classification(run)
-    wants_baseline = not baselines and run.virtual and kind.output == "model" and status == "completed"
-    caveats = (
-        classification.explain_absence(run),
-        "There is no local-only baseline. Set baselines = true in [simulation] to add one." * wants_baseline,
-    )
-    grid = f'<div class="charts">{"".join(f"<div>{chart}</div>" for chart in charts)}</div>' if charts else ""
+    grid = f'<div class="charts">{join_blocks(charts)}</div>' if charts else ""
 
-    return lead + counters + grid + "".join(paragraph(caveat, "faint") for caveat in caveats)
+    caveats = paragraph(classification.explain_absence(run), "faint")
+    if not baselines and run.virtual and kind.output == "model" and status == "completed":
+        caveats += paragraph(
+            "There is no local-only baseline. Set baselines = true in [simulation] to add one.", "faint"
+        )
+
+    return _render_lead(run, metric, points, baselines) + counters + grid + caveats
+
+
+def _render_lead(
+    run: SavedRun, metric: str, points: list[tuple[int, float | None]], baselines: Mapping[str, float]
+) -> str:
+    """State the last value of the primary metric, and how it compares with the baselines."""
+    stem = strip_split(metric)
+    name = describe_metric(stem)
+    last_round, final = points[-1]
+    if final is None:
+        return paragraph(f"The model has diverged: its {name} is not finite.", "lead")
+
+    subject = _choose_subject(run, last_round)
+    article = "an" if name[:1] in "aeiou" else "a"
+    value = f"<strong>{text(format_metric(stem, final))}</strong>"
+    split = describe_split(metric, vertical=facts.get_kind(run).layout == "vertical")
+    lead = f'<p class="lead">{subject} {article} {text(name)} of {value} {text(split)}.</p>'
+
+    first_round, first = points[0]
+    initial = first if first_round == 0 else None
+    return lead + paragraph(describe_result(final, initial, baselines, smaller_is_better(metric)))
+
+
+def _choose_subject(run: SavedRun, last_round: int) -> str:
+    """Return the start of the lead sentence, which says whether the value of ``last_round`` is the run's result."""
+    status = facts.get_status(run)
+    ended_early = status in facts.ENDED and status != "completed"
+    if ended_early or last_round < facts.count_rounds(run):
+        return f"After round {last_round:,}, the model had" if last_round else "Before training, the model had"
+    if facts.get_kind(run).output != "model":
+        return "The evaluation gives"
+    if not last_round:
+        return "Before training, the model has"
+    return "The federation reaches" if status == "completed" else "So far, the federation reaches"
 
 
 def _explain_no_result(run: SavedRun) -> str:
@@ -272,94 +312,123 @@ def _explain_no_result(run: SavedRun) -> str:
     if not ended:
         return "No evaluation metric has been reported yet."
 
-    hidden = statement is not None and statement.dp and not run.virtual and facts.get_status(run) == "completed"
-    hint = " Under differential privacy the parties report none; to measure the model, give the server a test set."
-    return f"The run reported no evaluation metric.{hint if hidden else ''}"
+    explanation = "The run reported no evaluation metric."
+    has_dp = statement is not None and statement.dp
+    if has_dp and not run.virtual and facts.get_status(run) == "completed":
+        explanation += (
+            " Under differential privacy the parties report none; to measure the model, give the server a test set."
+        )
+    return explanation
 
 
 def _render_configuration(run: SavedRun) -> str:
-    statement = run.statement
     plan = facts.read_settings(run)
     protocol = get_table(plan, "protocol")
-    learner = get_table(plan, "learner")
-    method, model = (
-        (protocol.get("name"), learner.get("name")) if statement is None else (statement.method, statement.model)
-    )
-    parameters = run.number("parameters")
     query, query_settings = answers.get_query(run)
-    cohort = finite(protocol.get("cohort"))
-    rounds = finite(protocol.get("rounds"))
-    if cohort and facts.has_started(run):
-        cohort = min(cohort, run.number("parties") or cohort)
+    method = protocol.get("name") if run.statement is None else run.statement.method
 
-    sampling = protocol.get("sampling")
-    on_average = " on average" * ((sampling.get("name") if isinstance(sampling, Mapping) else sampling) == "poisson")
-    rows: dict[str, list[object]] = {
-        "Method": [not query and method],
-        "Model": [
-            model,
-            str(learner.get("model") or learner.get("estimator") or "").rpartition(":")[2],
-            facts.get_kind(run).layout != "vertical"
-            and facts.get_kind(run).output != "answer"
-            and parameters
-            and count(parameters, "parameter"),
-        ],
-        "Query": [facts.look_up("queries", query)[2] or query],
-        **{
-            key.replace("_", " ").capitalize(): [answers.format_setting(value)]
-            for key, value in query_settings.items()
-            if value is not None
-        },
-        "Minimum cell size": [query and protocol.get("least_rows", protocol.get("min_rows"))],
-        "Data": [facts.describe_data(run)],
-        "Rounds": [
-            rounds and f"up to {rounds:,.0f}",
-            cohort and f"{count(cohort, 'party', 'parties')} per round{on_average}",
-            query_settings.get("rounds") and f"up to {query_settings['rounds']}",
-        ],
-        "Submitted by": [run.table("settings").get("owner")],
-        "Run ID": [run.table("settings").get("run")],
+    # Empty values are not shown.
+    rows: dict[str, object] = {
+        "Method": "" if query else method,
+        "Model": _describe_model(run, get_table(plan, "learner")),
+        "Query": facts.look_up("queries", query).summary or query,
     }
-    items = [(name, ", ".join(str(value_part) for value_part in values if value_part)) for name, values in rows.items()]
-    listed = "".join(f"<dt>{text(name)}</dt><dd>{text(value)}</dd>" for name, value in items if value)
+    for key, value in query_settings.items():
+        if value is not None:
+            rows[key.replace("_", " ").capitalize()] = answers.format_setting(value)
 
+    rows["Minimum cell size"] = protocol.get("least_rows", protocol.get("min_rows")) if query else ""
+    rows["Data"] = facts.describe_data(run)
+    rows["Rounds"] = _describe_rounds(run, protocol, query_settings)
+    rows["Submitted by"] = run.table("settings").get("owner")
+    rows["Run ID"] = run.table("settings").get("run")
+
+    listed = "".join(f"<dt>{text(name)}</dt><dd>{text(value)}</dd>" for name, value in rows.items() if value)
     return f'<dl class="asked">{listed}</dl>' if listed else ""
+
+
+def _describe_model(run: SavedRun, learner: Mapping[str, Any]) -> str:
+    """Return the learner, the user's model or estimator, and its size, as far as they are known."""
+    learner_name = learner.get("name") if run.statement is None else run.statement.model
+    import_path = str(learner.get("model") or learner.get("estimator") or "")
+    parts = [learner_name, import_path.rpartition(":")[2]]
+
+    kind = facts.get_kind(run)
+    parameters = run.number("parameters")
+    if parameters and kind.layout != "vertical" and kind.output != "answer":
+        parts.append(count(parameters, "parameter"))
+
+    return ", ".join(str(part) for part in parts if part)
+
+
+def _describe_rounds(run: SavedRun, protocol: Mapping[str, Any], query_settings: Mapping[str, Any]) -> str:
+    """Return the maximum number of rounds and the size of a cohort."""
+    parts = []
+    rounds = finite(protocol.get("rounds"))
+    if rounds:
+        parts.append(f"up to {rounds:,.0f}")
+
+    cohort = finite(protocol.get("cohort"))
+    if cohort:
+        if facts.has_started(run):
+            cohort = min(cohort, run.number("parties") or cohort)
+
+        sampling = protocol.get("sampling")
+        sampling_name = sampling.get("name") if isinstance(sampling, Mapping) else sampling
+        on_average = " on average" if sampling_name == "poisson" else ""
+        parts.append(f"{count(cohort, 'party', 'parties')} per round{on_average}")
+
+    if query_settings.get("rounds"):
+        parts.append(f"up to {query_settings['rounds']}")
+    return ", ".join(parts)
 
 
 def _render_cost(run: SavedRun) -> str:
     if facts.has_started(run) is False:
         return ""
 
-    virtual = max((record.time for record in run.records), default=0.0) if run.virtual else 0.0
     rounds = facts.count_rounds(run)
     rows = _time_figures(run, rounds)
     if rounds:
         rows.append(("rounds", f"{rounds:,}", ""))
+    rows += _privacy_figures(run)
 
-    epsilons = saved_run.series(run.records, "epsilon")
-    if epsilons:
-        limit = saved_run.series(run.records, "epsilon_limit")[-1:]
-        budget = "".join(f"of a budget of {value:g} per party" for _, value in limit if value is not None)
-        if run.statement is not None and run.statement.ancestors:
-            budget = f"for this run alone, without its ancestors; {budget}".removesuffix("; ")
-        scope = "" if run.statement is None else run.statement.budget_scope
-        spent = epsilons[-1][1]
-        note = ", ".join(filter(None, (budget, scope)))
-        rows.append(("privacy", f"epsilon {math.inf if spent is None else spent:.3g}", note))
-
-    if virtual > 0:
-        rows.append(("virtual time", duration(virtual), "on the simulated clock"))
-
+    virtual_seconds = max((record.time for record in run.records), default=0.0)
+    if run.virtual and virtual_seconds > 0:
+        rows.append(("virtual time", duration(virtual_seconds), "on the simulated clock"))
     rows += _traffic_figures(run)
-    audit_hint = "" if run.virtual or not rows else "Each party's audit log lists the messages it sent: hansa audit."
-    return figures(rows) + paragraph(audit_hint, "faint")
+
+    html = figures(rows)
+    if rows and not run.virtual:
+        html += paragraph("Each party's audit log lists the messages it sent: hansa audit.", "faint")
+    return html
+
+
+def _privacy_figures(run: SavedRun) -> list[tuple[str, str, str]]:
+    """Return the epsilon spent, with its budget and what it covers; nothing for a run without DP."""
+    epsilons = [value for _, value in saved_run.series(run.records, "epsilon")]
+    if not epsilons:
+        return []
+    spent = math.inf if epsilons[-1] is None else epsilons[-1]
+
+    remarks = []
+    if run.statement is not None and run.statement.ancestors:
+        remarks.append("for this run alone, without its ancestors")
+    limits = [value for _, value in saved_run.series(run.records, "epsilon_limit")]
+    if limits and limits[-1] is not None:
+        remarks.append(f"of a budget of {limits[-1]:g} per party")
+
+    scope = "" if run.statement is None else run.statement.budget_scope
+    note = ", ".join(part for part in ("; ".join(remarks), scope) if part)
+    return [("privacy", f"epsilon {spent:.3g}", note)]
 
 
 def _traffic_figures(run: SavedRun) -> list[tuple[str, str, str]]:
     if not run.traffic:
         return []
 
-    messages, sent = (sum(counts[key] for counts in run.traffic.values()) for key in ("messages", "bytes"))
+    messages = sum(counts["messages"] for counts in run.traffic.values())
+    sent = sum(counts["bytes"] for counts in run.traffic.values())
     rows = [("data sent" if run.virtual else "data through the hub", size(sent), count(messages, "message"))]
     n_parties = run.number("parties")
     if n_parties and (run.virtual or facts.get_kind(run).layout == "horizontal"):
@@ -385,9 +454,12 @@ def _time_figures(run: SavedRun, rounds: int) -> list[tuple[str, str, str]]:
     if not in_rounds:
         return [("time", duration(total), "wall-clock total")] if total else []
 
-    trained = sum(record.seconds for record in run.records if record.round)  # round 0 only evaluates
-    note = f"{short_duration(trained / rounds)} per round" if rounds else ""
+    if total >= 1.2 * in_rounds:
+        note = f"in rounds; {duration(total)} in total"
+    elif rounds:
+        training_seconds = sum(record.seconds for record in run.records if record.round)  # Round 0 only evaluates.
+        note = f"{short_duration(training_seconds / rounds)} per round"
+    else:
+        note = ""
 
-    return [
-        ("time", duration(in_rounds), note if total < 1.2 * in_rounds else f"in rounds; {duration(total)} in total")
-    ]
+    return [("time", duration(in_rounds), note)]

@@ -9,11 +9,11 @@ from __future__ import annotations
 import html
 import math
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 from operator import itemgetter
-from typing import Final, final
+from typing import Final, NamedTuple, final
 
 WIDTH: Final = 440
 """Width of the viewBox; the rendered chart scales to its container."""
@@ -75,6 +75,17 @@ _BACKGROUND_STYLE: Final = """svg { color: #18212b; } .ground { fill: #f4f6f8; }
 """
 
 
+class Interval(NamedTuple):
+    """The range of an axis."""
+
+    low: float
+    high: float
+
+    def locate(self, value: float) -> float:
+        """Return where a value lies, from 0 at the low end to 1 at the high end."""
+        return (value - self.low) / (self.high - self.low)
+
+
 @final
 @dataclass(frozen=True)
 class Series:
@@ -100,14 +111,20 @@ class Frame:
     top: float
     right: float
     bottom: float
-    x: tuple[float, float]
-    y: tuple[float, float]
+    x: Interval
+    y: Interval
+
+    def scale_x(self, x: float) -> float:
+        """Return the horizontal position of a value."""
+        return self.left + self.x.locate(x) * (self.right - self.left)
+
+    def scale_y(self, y: float) -> float:
+        """Return the vertical position of a value. SVG's y-axis points down."""
+        return self.bottom - self.y.locate(y) * (self.bottom - self.top)
 
     def at(self, x: float, y: float) -> tuple[float, float]:
         """Return the position of a data point."""
-        across = (x - self.x[0]) / (self.x[1] - self.x[0])
-        up = (y - self.y[0]) / (self.y[1] - self.y[0])
-        return self.left + across * (self.right - self.left), self.bottom - up * (self.bottom - self.top)
+        return self.scale_x(x), self.scale_y(y)
 
 
 def lines(title: str, series: Sequence[Series], x_label: str, whole: bool = False) -> str:
@@ -124,29 +141,43 @@ def lines(title: str, series: Sequence[Series], x_label: str, whole: bool = Fals
     True
     """
     segments = [split_segments(curve.points) for curve in series]
-    xs, ys = ([point[index] for pieces in segments for piece in pieces for point in piece] for index in (0, 1))
-    if not xs:
+    points = [point for pieces in segments for piece in pieces for point in piece]
+    if not points:
         return wrap_svg(title, 60, ['<text x="0" y="44" class="minor">no finite values to plot</text>'])
 
-    legend, top = draw_legend(series)
-    x_ticks = ticks(min(xs), max(xs), 6, whole) if max(xs) > min(xs) else xs[:1]
+    xs = [x for x, _ in points]
+    if max(xs) > min(xs):
+        x_ticks = ticks(min(xs), max(xs), 6, whole)
+        x_range = Interval(min(xs), max(xs))
+    else:
+        x_ticks = [xs[0]]
+        margin = max(1.0, abs(xs[0]))
+        x_range = Interval(xs[0] - margin, xs[0] + margin)
+
+    ys = [y for _, y in points]
     y_ticks = ticks(min(ys), max(ys), 5, whole=all(float(y).is_integer() for y in ys))
     names = [number(value, y_ticks) for value in y_ticks]
-    left = 12 + estimate_width(max(names, key=len))
-    x_range = (min(xs), max(xs)) if max(xs) > min(xs) else (xs[0] - max(1.0, abs(xs[0])), xs[0] + max(1.0, abs(xs[0])))
-    frame = Frame(
-        left=left, top=top + 10, right=WIDTH - 12, bottom=top + HEIGHT - 60, x=x_range, y=(y_ticks[0], y_ticks[-1])
-    )
-    parts = [legend, *draw_y_axis(frame, y_ticks, names), *draw_x_axis(frame, x_ticks, x_label)]
-    for style, pieces in zip(list_styles(series), segments, strict=True):
-        parts += draw_line(frame, pieces, style)
 
-    ends = [
-        f"{curve.name}: from {number(pieces[0][0][1])} to {number(pieces[-1][-1][1])}"
-        for curve, pieces in zip(series, segments, strict=True)
-        if pieces
-    ]
-    return wrap_svg(title, int(frame.bottom + 40), parts, "; ".join(ends))
+    legend, top = draw_legend(series)
+    frame = Frame(
+        left=12 + estimate_width(max(names, key=len)),
+        top=top + 10,
+        right=WIDTH - 12,
+        bottom=top + HEIGHT - 60,
+        x=x_range,
+        y=Interval(y_ticks[0], y_ticks[-1]),
+    )
+
+    parts = [legend, *draw_y_axis(frame, y_ticks, names), *draw_x_axis(frame, x_ticks, x_label)]
+    alt_text = []
+    for curve, style, pieces in zip(series, list_styles(series), segments, strict=True):
+        parts += draw_line(frame, pieces, style)
+        if pieces:
+            _, first = pieces[0][0]
+            _, last = pieces[-1][-1]
+            alt_text.append(f"{curve.name}: from {number(first)} to {number(last)}")
+
+    return wrap_svg(title, int(frame.bottom + 40), parts, "; ".join(alt_text))
 
 
 def bars(
@@ -166,41 +197,63 @@ def bars(
     finite = [value for value in values.values() if is_plottable(value)]
     low = min([0.0, *finite])
     high = max([0.0, *finite])
-    high = high if high > low else low + 1
-    fractions = any(not float(value).is_integer() for value in finite) and 1e-3 <= max(high, -low) < 1e4
-    label = min(150.0, 10 + max((estimate_width(shorten(name, 24)) for name in values), default=0.0))
-    step = 17
-    room = 52
+    if high == low:
+        high = low + 1
 
-    frame = Frame(left=label, top=24, right=WIDTH - room, bottom=24 + step * len(values), x=(low, high), y=(0, 1))
+    # If any value has decimals, all get the same number of them.
+    shows_decimals = any(not float(value).is_integer() for value in finite) and 1e-3 <= max(high, -low) < 1e4
+
+    def label_value(value: float) -> str:
+        if not is_plottable(value):
+            return number(value)
+        if format_value is not None:
+            return format_value(value)
+        return f"{value:,.4f}" if shows_decimals else number(value)
+
+    row_height = 17
+    value_label_width = 52
+    frame = Frame(
+        left=_measure_row_names(values),
+        top=24,
+        right=WIDTH - value_label_width,
+        bottom=24 + row_height * len(values),
+        x=Interval(low, high),
+        y=Interval(0, 1),
+    )
+
     parts = []
     alt_text = []
     for row, (name, value) in enumerate(values.items()):
-        middle = 24 + row * step + step / 2
-        value_label = f"{value:,.4f}" if is_plottable(value) and fractions else number(value)
-        if format_value is not None and is_plottable(value):
-            value_label = format_value(value)
+        middle = frame.top + row * row_height + row_height / 2
+        parts.append(_draw_row_name(name, frame.left, middle))
 
-        parts.append(
-            f'<text x="{label - 6:.1f}" y="{middle + 4:.1f}" text-anchor="end">'
-            f"<title>{text(name)}</title>{text(shorten(name, 24))}</text>"
-        )
-        end = frame.right
+        end = frame.scale_x(0)
         if is_plottable(value):
-            start, end = sorted((frame.at(0, 0)[0], frame.at(value, 0)[0]))
+            start, end = sorted((frame.scale_x(0), frame.scale_x(value)))
             kind = "marked" if name in marked else "bar"
-            parts.append(
-                f'<rect class="{kind}" x="{start:.1f}" y="{middle - 6:.1f}" width="{max(end - start, 0.5):.1f}" height="12"/>'
-            )
-        else:
-            end = frame.at(0, 0)[0]
+            width = max(end - start, 0.5)
+            parts.append(f'<rect class="{kind}" x="{start:.1f}" y="{middle - 6:.1f}" width="{width:.1f}" height="12"/>')
 
+        value_label = label_value(value)
         parts.append(f'<text class="minor" x="{end + 4:.1f}" y="{middle + 4:.1f}">{value_label}</text>')
         if row < _MAX_ALT_ROWS:
             alt_text.append(f"{name}: {value_label}")
 
-    more = [f"and {len(values) - _MAX_ALT_ROWS} more"] if len(values) > _MAX_ALT_ROWS else []
-    return wrap_svg(title, 30 + step * len(values), parts, "; ".join(alt_text + more))
+    if len(values) > _MAX_ALT_ROWS:
+        alt_text.append(f"and {len(values) - _MAX_ALT_ROWS} more")
+    return wrap_svg(title, 30 + row_height * len(values), parts, "; ".join(alt_text))
+
+
+def _measure_row_names(names: Iterable[str]) -> float:
+    """Return the width of the column of row names."""
+    widest = max((estimate_width(shorten(name, 24)) for name in names), default=0.0)
+    return min(150.0, 10 + widest)
+
+
+def _draw_row_name(name: str, left: float, middle: float) -> str:
+    """Draw a row's name to the left of the plot area, shortened, with the whole name as its tooltip."""
+    position = f'x="{left - 6:.1f}" y="{middle + 4:.1f}"'
+    return f'<text {position} text-anchor="end"><title>{text(name)}</title>{text(shorten(name, 24))}</text>'
 
 
 def matrix(title: str, rows: Mapping[str, Sequence[bool | None]], columns: Sequence[int], x_label: str) -> str:
@@ -215,7 +268,7 @@ def matrix(title: str, rows: Mapping[str, Sequence[bool | None]], columns: Seque
     >>> matrix("took part", {"north": [True, None]}, [1, 2], "round").count('class="bar"')
     1
     """
-    left = min(150.0, 10 + max((estimate_width(shorten(name, 24)) for name in rows), default=0.0))
+    left = _measure_row_names(rows)
     step = 15
     cell_width = (WIDTH - 12 - left) / max(1, len(columns))
 
@@ -224,10 +277,7 @@ def matrix(title: str, rows: Mapping[str, Sequence[bool | None]], columns: Seque
     alt_text = []
     for row, (name, cells) in enumerate(rows.items()):
         middle = 30 + row * step
-        parts.append(
-            f'<text x="{left - 6:.1f}" y="{middle + 4:.1f}" text-anchor="end"><title>{text(name)}</title>'
-            f"{text(shorten(name, 24))}</text>"
-        )
+        parts.append(_draw_row_name(name, left, middle))
 
         for column, cell in enumerate(cells):
             x = left + cell_width * (column + 0.5) - size / 2
@@ -240,16 +290,16 @@ def matrix(title: str, rows: Mapping[str, Sequence[bool | None]], columns: Seque
                 )
 
         if row < _MAX_ALT_ROWS:
-            alt_text.append(
-                f"{name}: {sum(cell is True for cell in cells)} of {sum(cell is not None for cell in cells)}"
-            )
+            n_squares = sum(cell is True for cell in cells)
+            n_marks = sum(cell is not None for cell in cells)
+            alt_text.append(f"{name}: {n_squares} of {n_marks}")
 
+    # The axis names its first and its last column.
     bottom = 36 + step * len(rows)
-    ends = [(0, "start"), (len(columns) - 1, "end")] if len(columns) > 1 else [(0, "start")]
-    for column, anchor in ends:
-        x = left if anchor == "start" else WIDTH - 12
-        label = f"{x_label} {columns[column]:,}" if anchor == "start" else f"{columns[column]:,}"
-        parts.append(f'<text class="minor" x="{x:.1f}" y="{bottom}" text-anchor="{anchor}">{text(label)}</text>')
+    first_label = text(f"{x_label} {columns[0]:,}")
+    parts.append(f'<text class="minor" x="{left:.1f}" y="{bottom}" text-anchor="start">{first_label}</text>')
+    if len(columns) > 1:
+        parts.append(f'<text class="minor" x="{WIDTH - 12:.1f}" y="{bottom}" text-anchor="end">{columns[-1]:,}</text>')
 
     return wrap_svg(title, bottom + 8, parts, "; ".join(alt_text))
 
@@ -272,8 +322,10 @@ def contrast(
     finite = [value for value in values.values() if is_plottable(value)]
     low = min([0.0, *finite])
     high = max([0.0, full, *finite])
+    if high == low:
+        high = low + 1
 
-    frame = Frame(left=0, top=0, right=WIDTH, bottom=0, x=(low, high if high > low else low + 1), y=(0, 1))
+    frame = Frame(left=0, top=0, right=WIDTH, bottom=0, x=Interval(low, high), y=Interval(0, 1))
     parts = []
     alt_text = []
     for row, (name, value) in enumerate(values.items()):
@@ -289,7 +341,7 @@ def contrast(
         )
 
         if is_plottable(value):
-            start, end = sorted((frame.at(0, 0)[0], frame.at(value, 0)[0]))
+            start, end = sorted((frame.scale_x(0), frame.scale_x(value)))
             kind = "bar" if highlighted else "other"
             parts.append(
                 f'<rect class="{kind}" x="{start:.1f}" y="{y + 8}" width="{max(end - start, 2):.1f}" height="14" rx="3"/>'
@@ -320,22 +372,23 @@ def ranges(
     finite = {name: ends for name, ends in values.items() if all(map(is_plottable, ends))}
     high = max([0.0, full, *(end for ends in finite.values() for end in ends)])
 
-    frame = Frame(left=0, top=0, right=WIDTH, bottom=0, x=(0.0, high or 1.0), y=(0, 1))
+    frame = Frame(left=0, top=0, right=WIDTH, bottom=0, x=Interval(0.0, high or 1.0), y=Interval(0, 1))
     parts = []
     alt_text = []
     for row, (name, (far, marked)) in enumerate(finite.items()):
         y = 34 + 32 * row
         kind = "bar" if name == highlight else "other"
-        weight = " strong" if name == highlight else ""
-        start, end = (frame.at(value, 0)[0] for value in sorted((far, marked)))
+        weight = "strong" if name == highlight else ""
+        start = frame.scale_x(min(far, marked))
+        end = frame.scale_x(max(far, marked))
         label = f"{format_value(far)} to {format_value(marked)}"
         alt_text.append(f"{name}: {label}")
         parts.append(
-            f'<text class="{weight.strip()}" x="0" y="{y}">{text(shorten(name, 54))}</text>'
-            f'<text class="{weight.strip()}" x="{WIDTH}" y="{y}" text-anchor="end">{text(label)}</text>'
+            f'<text class="{weight}" x="0" y="{y}">{text(shorten(name, 54))}</text>'
+            f'<text class="{weight}" x="{WIDTH}" y="{y}" text-anchor="end">{text(label)}</text>'
             f'<rect class="track" x="0" y="{y + 7}" width="{WIDTH}" height="6" rx="3"/>'
             f'<rect class="{kind}" x="{start:.1f}" y="{y + 7}" width="{end - start:.1f}" height="6" rx="3"/>'
-            f'<circle class="{kind}" cx="{frame.at(marked, 0)[0]:.1f}" cy="{y + 10}" r="5"/>'
+            f'<circle class="{kind}" cx="{frame.scale_x(marked):.1f}" cy="{y + 10}" r="5"/>'
         )
 
     return wrap_svg(title, 24 + 32 * len(finite), parts, "; ".join(alt_text))
@@ -368,7 +421,8 @@ def histogram(title: str, values: Sequence[float], marked: Sequence[float], x_la
         counts = [0] * bins
         for value in samples:
             if is_plottable(value):
-                counts[max(0, min(bins - 1, int((value - low) / width)))] += 1
+                index = int((value - low) / width)
+                counts[max(0, min(bins - 1, index))] += 1
         return counts
 
     all_counts = bin_counts(finite)
@@ -380,8 +434,8 @@ def histogram(title: str, values: Sequence[float], marked: Sequence[float], x_la
         top=30,
         right=WIDTH - 12,
         bottom=HEIGHT - 40,
-        x=(low, high),
-        y=(0, y_ticks[-1]),
+        x=Interval(low, high),
+        y=Interval(0, y_ticks[-1]),
     )
     x_ticks = [tick for tick in ticks(low, high, 6) if low <= tick <= high]
 
@@ -409,24 +463,30 @@ def standalone(*charts: str) -> str:
     2
     """
     gap = 28
-    heights = [int(chart.partition('viewBox="')[2].split('"')[0].split()[3]) for chart in charts]
+    heights = [_read_height(chart) for chart in charts]
     width = gap + (WIDTH + gap) * len(charts)
     height = max(heights) + 2 * gap
-    placed = [
-        chart.replace(
-            "<svg ",
-            f'<svg x="{gap + (WIDTH + gap) * index}" y="{(height - chart_height) // 2}" width="{WIDTH}" height="{chart_height}" '
-            f'style="width: {WIDTH}px; height: {chart_height}px" ',
-            1,
-        )
-        for index, (chart, chart_height) in enumerate(zip(charts, heights, strict=True))
-    ]
+
+    placed = []
+    for index, (chart, chart_height) in enumerate(zip(charts, heights, strict=True)):
+        x = gap + (WIDTH + gap) * index
+        y = (height - chart_height) // 2
+        box = f'x="{x}" y="{y}" width="{WIDTH}" height="{chart_height}"'
+        style = f'style="width: {WIDTH}px; height: {chart_height}px"'
+        placed.append(chart.replace("<svg ", f"<svg {box} {style} ", 1))
 
     return (
         f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {width} {height}" width="{width}" height="{height}">\n'
         f"<style>{STYLE}{_BACKGROUND_STYLE}</style>\n"
         f'<rect class="ground" width="{width}" height="{height}" rx="8"/>\n' + "\n".join(placed) + "\n</svg>\n"
     )
+
+
+def _read_height(chart: str) -> int:
+    """Return the height of a chart, the last of the four numbers in its ``viewBox``."""
+    _, _, rest = chart.partition('viewBox="')
+    view_box, _, _ = rest.partition('"')
+    return int(view_box.split()[3])
 
 
 def ticks(low: float, high: float, about: int, whole: bool = False) -> list[float]:
@@ -515,8 +575,9 @@ def estimate_width(value: str) -> float:
 def wrap_svg(title: str, height: int, parts: Sequence[str], alt_text: str = "") -> str:
     """Wrap elements in an ``<svg>``; ``alt_text`` describes the chart for screen readers."""
     head = f'<text class="title" x="0" y="13">{text(shorten(title, 60))}</text>'
+    label = f"{title}. {alt_text}" if alt_text else title
     return (
-        f'<svg class="chart" role="img" aria-label="{text(f"{title}. {alt_text}" if alt_text else title)}" viewBox="0 0 {WIDTH} {height}" '
+        f'<svg class="chart" role="img" aria-label="{text(label)}" viewBox="0 0 {WIDTH} {height}" '
         f'xmlns="http://www.w3.org/2000/svg">{head}{"".join(parts)}</svg>'
     )
 
@@ -551,7 +612,7 @@ def draw_y_axis(frame: Frame, values: Sequence[float], names: Sequence[str]) -> 
     """Draw a labelled horizontal grid line at each value."""
     parts = []
     for value, name in zip(values, names, strict=True):
-        y = frame.at(frame.x[0], value)[1]
+        y = frame.scale_y(value)
         parts.append(
             f'<line class="grid" x1="{frame.left:.1f}" x2="{frame.right:.1f}" y1="{y:.1f}" y2="{y:.1f}"/>'
             f'<text x="{frame.left - 6:.1f}" y="{y + 4:.1f}" text-anchor="end">{name}</text>'
@@ -566,9 +627,9 @@ def draw_x_axis(frame: Frame, values: Sequence[float], label: str) -> list[str]:
         f'<line class="axis" x1="{frame.left:.1f}" x2="{frame.right:.1f}" y1="{frame.bottom:.1f}" y2="{frame.bottom:.1f}"/>'
     ]
     for value in values:
-        if not frame.x[0] <= value <= frame.x[1]:
+        if not frame.x.low <= value <= frame.x.high:
             continue
-        x = frame.at(value, frame.y[0])[0]
+        x = frame.scale_x(value)
         parts.append(
             f'<line class="axis" x1="{x:.1f}" x2="{x:.1f}" y1="{frame.bottom:.1f}" y2="{frame.bottom + 4:.1f}"/>'
             f'<text x="{x:.1f}" y="{frame.bottom + 16:.1f}" text-anchor="middle">{number(value, values)}</text>'
@@ -587,9 +648,8 @@ def draw_line(frame: Frame, pieces: Sequence[Sequence[tuple[float, float]]], col
     for piece in pieces:
         coordinates = [frame.at(x, y) for x, y in piece]
         if len(coordinates) == 1:
-            parts.append(
-                f'<circle class="p{colour}" cx="{coordinates[0][0]:.1f}" cy="{coordinates[0][1]:.1f}" r="3.5"/>'
-            )
+            x, y = coordinates[0]
+            parts.append(f'<circle class="p{colour}" cx="{x:.1f}" cy="{y:.1f}" r="3.5"/>')
         else:
             path = " ".join(f"{x:.1f},{y:.1f}" for x, y in coordinates)
             parts.append(f'<polyline class="s{colour}" points="{path}"/>')

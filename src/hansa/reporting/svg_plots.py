@@ -13,6 +13,7 @@ from hansa.reporting.svg_charts import (
     HEIGHT,
     WIDTH,
     Frame,
+    Interval,
     Series,
     draw_legend,
     draw_line,
@@ -49,17 +50,26 @@ def draw_columns(title: str, labels: Sequence[str], values: Sequence[float], x_l
     names = [number(value, y_ticks) for value in y_ticks]
     left = 12 + estimate_width(max(names, key=len))
     frame = Frame(
-        left=left, top=32, right=WIDTH - 12, bottom=HEIGHT - 40, x=(0, len(values)), y=(y_ticks[0], y_ticks[-1])
+        left=left,
+        top=32,
+        right=WIDTH - 12,
+        bottom=HEIGHT - 40,
+        x=Interval(0, len(values)),
+        y=Interval(y_ticks[0], y_ticks[-1]),
     )
     step = (frame.right - left) / len(values)
 
-    zero = frame.at(0, 0)[1]
-    every = math.ceil((4 + max(estimate_width(shorten(label, 18)) for label in labels)) / step)
+    zero = frame.scale_y(0)
+
+    # Only so many columns get a label that labels do not overlap.
+    label_width = max(estimate_width(shorten(label, 18)) for label in labels)
+    every = math.ceil((4 + label_width) / step)
+
     parts = [*draw_y_axis(frame, y_ticks, names), *draw_x_axis(frame, (), x_label)]
     for index, (label, value) in enumerate(zip(labels, values, strict=True)):
         middle = left + step * (index + 0.5)
         if is_plottable(value):
-            top, bottom = sorted((frame.at(0, value)[1], zero))
+            top, bottom = sorted((frame.scale_y(value), zero))
             parts.append(
                 f'<rect class="bar" x="{middle - 0.47 * step:.1f}" y="{top:.1f}" width="{0.94 * step:.2f}"'
                 f' height="{bottom - top:.1f}"><title>{text(label)}: {number(value)}</title></rect>'
@@ -70,8 +80,8 @@ def draw_columns(title: str, labels: Sequence[str], values: Sequence[float], x_l
         if index % every == 0:
             parts.append(_draw_text(middle, frame.bottom + 15, shorten(label, 18), "middle"))
 
-    described = "; ".join(f"{label}: {_format(value)}" for label, value in list(zip(labels, values, strict=True))[:10])
-    return wrap_svg(title, HEIGHT, parts, described)
+    described = [f"{label}: {_format(value)}" for label, value in zip(labels, values, strict=True)]
+    return wrap_svg(title, HEIGHT, parts, "; ".join(described[:10]))
 
 
 def draw_intervals(
@@ -99,48 +109,68 @@ def draw_intervals(
     if not values:
         return wrap_svg(title, 60, [_NOTHING])
 
-    values += [] if reference is None else [reference]
+    if reference is not None:
+        values.append(reference)
+
     x_ticks = ticks(min(values), max(values), 4)
-    left = 24 + max(estimate_width(shorten(name, 22)) for name in rows)
     frame = Frame(
-        left=left, top=24, right=WIDTH - 24, bottom=28 + 22 * len(rows), x=(x_ticks[0], x_ticks[-1]), y=(0, 1)
+        left=24 + max(estimate_width(shorten(name, 22)) for name in rows),
+        top=24,
+        right=WIDTH - 24,
+        bottom=28 + 22 * len(rows),
+        x=Interval(x_ticks[0], x_ticks[-1]),
+        y=Interval(0, 1),
     )
-    parts = draw_x_axis(frame, () if log else x_ticks, x_label)
-    described = []
+
     if log:
-        for tick, label in _list_log_ticks(*frame.x):
-            parts.append(_draw_text(frame.at(tick, 0)[0], frame.bottom + 16, label, "middle"))
+        parts = draw_x_axis(frame, (), x_label)
+        for tick, label in _list_log_ticks(frame.x.low, frame.x.high):
+            parts.append(_draw_text(frame.scale_x(tick), frame.bottom + 16, label, "middle"))
+    else:
+        parts = draw_x_axis(frame, x_ticks, x_label)
 
     if reference is not None:
-        x = frame.at(reference, 0)[0]
+        x = frame.scale_x(reference)
         parts.append(
             f'<line class="axis" stroke-dasharray="3 3" x1="{x:.1f}" x2="{x:.1f}" y1="24" y2="{frame.bottom}"/>'
         )
 
-    for index, (name, row) in enumerate(rows.items()):
-        y = 37 + 22 * index
-        parts.append(_draw_text(left - 14, y + 4, shorten(name, 22), "end"))
-        low, middle, high = (frame.at(min(max(value, frame.x[0]), frame.x[1]), 0)[0] for value in row)
-        if is_plottable(row[0]) and is_plottable(row[2]):
-            parts.append(f'<line class="whisker" x1="{low:.1f}" x2="{high:.1f}" y1="{y}" y2="{y}"/>')
+    def place(value: float) -> float:
+        """Return a value's position, at the nearest edge if it lies outside the axis."""
+        return frame.scale_x(min(max(value, frame.x.low), frame.x.high))
 
-        if is_plottable(row[1]):
-            first, estimate, last = (_format(math.exp(min(value, 700.0)) if log else value) for value in row)
-            described.append(f"{name}: {estimate} ({first} to {last})")
-            parts.append(
-                f'<circle class="bar" cx="{middle:.1f}" cy="{y}" r="4"><title>{text(described[-1])}</title></circle>'
-            )
+    def show(value: float) -> str:
+        if log:
+            value = math.exp(min(value, 700.0))  # A larger exponent would overflow.
+        return _format(value)
+
+    described = []
+    for index, (name, (low, estimate, high)) in enumerate(rows.items()):
+        y = 37 + 22 * index
+        parts.append(_draw_text(frame.left - 14, y + 4, shorten(name, 22), "end"))
+        if is_plottable(low) and is_plottable(high):
+            parts.append(f'<line class="whisker" x1="{place(low):.1f}" x2="{place(high):.1f}" y1="{y}" y2="{y}"/>')
+
+        if is_plottable(estimate):
+            description = f"{name}: {show(estimate)} ({show(low)} to {show(high)})"
+            described.append(description)
+            tooltip = f"<title>{text(description)}</title>"
+            parts.append(f'<circle class="bar" cx="{place(estimate):.1f}" cy="{y}" r="4">{tooltip}</circle>')
 
     return wrap_svg(title, int(frame.bottom + 40), parts, "; ".join(described[:10]))
 
 
 def _list_log_ticks(low: float, high: float) -> list[tuple[float, str]]:
     """Return round ratios between exp(low) and exp(high), as (logarithm, label), spaced so that labels do not overlap."""
-    decades = range(math.floor(low / math.log(10)), math.ceil(high / math.log(10)) + 1)
-    ratios = [factor * 10.0**decade for decade in decades for factor in (1, 2, 5)]
-    ratios = ratios if high - low > 2 else ticks(math.exp(low), math.exp(high), 5)
+    if high - low > 2:
+        decades = range(math.floor(low / math.log(10)), math.ceil(high / math.log(10)) + 1)
+        ratios = [factor * 10.0**decade for decade in decades for factor in (1, 2, 5)]
+    else:
+        ratios = [ratio for ratio in ticks(math.exp(low), math.exp(high), 5) if ratio > 0]
+
+    # Where two labels would overlap, the one nearer to the ratio 1 is kept.
     kept: list[tuple[float, str]] = []
-    for ratio in sorted((ratio for ratio in ratios if ratio > 0), key=lambda ratio: abs(math.log(ratio))):
+    for ratio in sorted(ratios, key=lambda ratio: abs(math.log(ratio))):
         position = math.log(ratio)
         if low <= position <= high and all(abs(position - other) > (high - low) / 8 for other, _ in kept):
             kept.append((position, f"{ratio:.3g}"))
@@ -175,42 +205,62 @@ def draw_heatmap(
     if not rows or not columns:
         return wrap_svg(title, 60, [_NOTHING])
 
-    full = full or max((abs(value) for row in cells for value in row if is_plottable(value)), default=0.0) or 1.0
-    left = 10 + 18 * bool(axes[0]) + max(estimate_width(shorten(name, 18)) for name in rows)
+    if not full:
+        magnitudes = [abs(value) for row in cells for value in row if is_plottable(value)]
+        full = max(magnitudes, default=0.0) or 1.0
+
+    # The grid of cells starts at (left, top). Column labels that are wider than a cell stand upright.
+    row_axis, column_axis = axes
+    row_axis_width = 18 if row_axis else 0
+    left = 10 + row_axis_width + max(estimate_width(shorten(name, 18)) for name in rows)
     width = (WIDTH - 12 - left) / len(columns)
     height = max(12.0, min(width, 220 / len(rows), 90.0))
-    label_width = max(estimate_width(shorten(n, 18)) for n in columns)
+
+    label_width = max(estimate_width(shorten(name, 18)) for name in columns)
     rotated = label_width > width
-    top = 28 + 16 * bool(axes[1]) + (label_width + 4 if rotated else 16)
-    parts = [_draw_text((left + WIDTH - 12) / 2, 36, axes[1], "middle", 'class="minor"')]
-    middle = top + height * len(rows) / 2
-    parts.append(_draw_text(10, middle, axes[0], "middle", f'class="minor" transform="rotate(-90 10 {middle:.1f})"'))
+    column_axis_height = 16 if column_axis else 0
+    label_height = label_width + 4 if rotated else 16
+    top = 28 + column_axis_height + label_height
 
+    parts = [
+        _draw_text((left + WIDTH - 12) / 2, 36, column_axis, "middle", 'class="minor"'),
+        _draw_y_label(row_axis, top + height * len(rows) / 2),
+    ]
     for column, name in enumerate(columns):
-        x = left + width * (column + 0.5) + 4 * rotated
-        turn = f'transform="rotate(-90 {x:.1f} {top - 5:.1f})"' * rotated
-        parts.append(_draw_text(x, top - 5, shorten(name, 18), "start" if rotated else "middle", turn))
+        x = left + width * (column + 0.5)
+        if rotated:
+            rotation = f'transform="rotate(-90 {x + 4:.1f} {top - 5:.1f})"'
+            parts.append(_draw_text(x + 4, top - 5, shorten(name, 18), "start", rotation))
+        else:
+            parts.append(_draw_text(x, top - 5, shorten(name, 18), "middle"))
 
+    font = 'class="large"' if len(columns) <= 4 else ""
     described = []
-    for row, (name, values) in enumerate(zip(rows, cells, strict=False)):
+    for row, (row_name, values) in enumerate(zip(rows, cells, strict=False)):
         y = top + height * row
-        parts.append(_draw_text(left - 6, y + height / 2 + 4, shorten(name, 18), "end"))
+        parts.append(_draw_text(left - 6, y + height / 2 + 4, shorten(row_name, 18), "end"))
 
-        for column, (other, value) in enumerate(zip(columns, values, strict=False)):
+        for column, (column_name, value) in enumerate(zip(columns, values, strict=False)):
+            label = format_value(value) if is_plottable(value) else "–"
+            row_title = f"{row_axis} {row_name}".strip()
+            column_title = f"{column_axis} {column_name}".strip()
+            description = f"{row_title}, {column_title}: {label}"
+            described.append(description)
+
             x = left + width * column
-            known = is_plottable(value)
-            label = format_value(value) if known else "–"
-            shade = 0.05 + 0.5 * min(1.0, abs(value) / full) if known else 0.0
-            described.append(f"{f'{axes[0]} {name}'.strip()}, {f'{axes[1]} {other}'.strip()}: {label}")
-            parts.append(
-                f'<rect class="{"marked" if value < 0 else "bar"}" fill-opacity="{shade:.2f}" x="{x + 0.5:.1f}" y="{y + 0.5:.1f}"'
-                f' width="{width - 1:.1f}" height="{height - 1:.1f}"><title>{text(described[-1])}</title></rect>'
-            )
+            box = f'x="{x + 0.5:.1f}" y="{y + 0.5:.1f}" width="{width - 1:.1f}" height="{height - 1:.1f}"'
+            parts.append(f"<rect {_shade(value, full)} {box}><title>{text(description)}</title></rect>")
             if estimate_width(label) < width:
-                size = 'class="large"' * (len(columns) <= 4)
-                parts.append(_draw_text(x + width / 2, y + height / 2 + 4, label, "middle", size))
+                parts.append(_draw_text(x + width / 2, y + height / 2 + 4, label, "middle", font))
 
     return wrap_svg(title, int(top + height * len(rows) + 8), parts, "; ".join(described[:16]))
+
+
+def _shade(value: float, full: float) -> str:
+    """Return the attributes that colour a cell by its value's sign, and darken it by its magnitude."""
+    kind = "marked" if value < 0 else "bar"
+    opacity = 0.05 + 0.5 * min(1.0, abs(value) / full) if is_plottable(value) else 0.0
+    return f'class="{kind}" fill-opacity="{opacity:.2f}"'
 
 
 def draw_probabilities(
@@ -238,15 +288,20 @@ def draw_probabilities(
     y_ticks = ticks(0.0, 1.0, 5)
     legend, top = draw_legend(series)
     frame = Frame(
-        left=48, top=top + 10, right=WIDTH - 16, bottom=top + HEIGHT - 20, x=(x_ticks[0], x_ticks[-1]), y=(0.0, 1.0)
+        left=48,
+        top=top + 10,
+        right=WIDTH - 16,
+        bottom=top + HEIGHT - 20,
+        x=Interval(x_ticks[0], x_ticks[-1]),
+        y=Interval(0.0, 1.0),
     )
-    middle = (frame.top + frame.bottom) / 2
 
+    x_label, y_label = axes
     parts = [
         legend,
         *draw_y_axis(frame, y_ticks, [number(tick, y_ticks) for tick in y_ticks]),
-        *draw_x_axis(frame, x_ticks, axes[0]),
-        _draw_text(10, middle, axes[1], "middle", f'class="minor" transform="rotate(-90 10 {middle:.1f})"'),
+        *draw_x_axis(frame, x_ticks, x_label),
+        _draw_y_label(y_label, (frame.top + frame.bottom) / 2),
     ]
     if diagonal:
         parts.append(
@@ -254,13 +309,18 @@ def draw_probabilities(
         )
 
     for style, band in zip(list_styles(series), bands, strict=False):
-        outline = " ".join("{:.1f},{:.1f}".format(*frame.at(x, y)) for x, y in band if is_plottable(x) and 0 <= y <= 1)
+        corners = [frame.at(x, y) for x, y in band if is_plottable(x) and 0 <= y <= 1]
+        outline = " ".join(f"{x:.1f},{y:.1f}" for x, y in corners)
         parts.append(f'<polygon class="p{style}" fill-opacity="0.15" points="{outline}"/>')
 
     for style, pieces in zip(list_styles(series), segments, strict=True):
         parts += draw_line(frame, pieces, style)
 
     return wrap_svg(title, int(frame.bottom + 40), parts, "; ".join(curve.name for curve in series))
+
+
+def _draw_y_label(label: str, middle: float) -> str:
+    return _draw_text(10, middle, label, "middle", f'class="minor" transform="rotate(-90 10 {middle:.1f})"')
 
 
 def _draw_text(x: float, y: float, content: str, anchor: str, attributes: str = "") -> str:
