@@ -1,4 +1,9 @@
-"""Detection of the rows below a header that are not data: a row of units, repeated headers, comments, totals and notes."""
+"""Detection of the rows below a header that are not data: a row of units, repeated headers, comments, totals and notes.
+
+Dropping a row of data would silently change results, so a label such as "Total" is never enough. A row must also break
+the table's pattern: it has text in a numeric column, gaps in full columns or too few fields, or holds the sums of the
+rows above.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +12,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from itertools import islice, pairwise
 from math import isclose
-from typing import Final
+from typing import Final, NamedTuple
 
 import numpy as np
 
@@ -31,6 +36,20 @@ _NOTE: Final = re.compile(
 )
 
 
+class _Columns(NamedTuple):
+    """A table's columns, with what the heuristics know of them.
+
+    Args:
+        cells: the cells of each column.
+        samples: the first cells of each column, never including the last row.
+        numeric: the indices of the columns whose samples start with numbers or dates.
+    """
+
+    cells: Sequence[Sequence[str]]
+    samples: Sequence[Sequence[str]]
+    numeric: Sequence[int]
+
+
 def drop_extra_rows(table: RawTable, short_lines: Collection[int] = ()) -> RawTable:
     """Return one file's table without the rows that are not data; its layout lists their lines.
 
@@ -44,7 +63,8 @@ def drop_extra_rows(table: RawTable, short_lines: Collection[int] = ()) -> RawTa
         for name, cells in table.columns.items()
     }
     lines = table.origins.number
-    extra, units = _find_extra_rows(columns, set(np.searchsorted(lines, list(short_lines)).tolist()))
+    short_rows = set(np.searchsorted(lines, list(short_lines)).tolist())
+    extra, units = _find_extra_rows(columns, short_rows)
     if not extra or len(extra) == len(lines):
         return table
 
@@ -66,53 +86,67 @@ def _find_extra_rows(
     """Return the indices of the rows that are not data, and the units that a row of units gives to columns."""
     names = list(columns)
     cells = list(columns.values())
-    size = len(cells[0])
-    if size < 2 or len(names) < 2:
+    last_row = len(cells[0]) - 1
+    if last_row < 1 or len(names) < 2:
         return [], {}
 
-    heads = [column[: min(_SAMPLE_ROWS, size - 1)] for column in cells]
-    numeric = [index for index, head in enumerate(heads) if _is_numeric(head)]
+    samples = [column[: min(_SAMPLE_ROWS, last_row)] for column in cells]
+    numeric = [index for index, sample in enumerate(samples) if _is_numeric(sample)]
+    table = _Columns(cells, samples, numeric)
+
+    # Comments and repeated headers can be anywhere.
     extra = {row for row in short_rows if cells[0][row].startswith("#")}
     extra |= _find_repeated_headers(names, cells, numeric)
-    units = {names[index]: canonicalize_unit(heads[index][0].strip("[]()")) for index in numeric}
-    has_units = any(map(is_known_unit, units.values())) and not any(_is_value(heads[index][0]) for index in numeric)
-    if has_units or not any(head[0].strip("-=–[]()") for head in heads):  # dashes stand for no unit, or rule a line
+
+    # The first row may state units. Dashes there stand for no unit, or rule a line.
+    first_row = [sample[0] for sample in samples]
+    units = _read_units(names, first_row, numeric)
+    if units or not any(text.strip("-=–[]()") for text in first_row):
         extra.add(0)
 
     # Subtotal is also a kind of gastrectomy, so such rows are summaries only above a total.
-    if any(_TOTAL.fullmatch(fold(column[size - 1])) for column in cells[:2]):
-        subtotals = _find_subtotals(cells) - {size - 1}
-        extra |= (
-            subtotals
-            if _is_footer(
-                row=size - 1, cells=cells, heads=heads, numeric=numeric, is_short=False, extra=extra | subtotals
-            )
-            else set()
-        )
+    if any(_TOTAL.fullmatch(fold(column[last_row])) for column in cells[:2]):
+        subtotals = _find_subtotals(cells) - {last_row}
+        if _is_footer(table, last_row, extra | subtotals, is_short=False):
+            extra |= subtotals
 
-    for row in range(size - 1, max(size - 1 - _MAX_FOOTER_ROWS, 0), -1):
-        if row not in extra and not _is_footer(row, cells, heads, numeric, row in short_rows, extra):
+    # Remove footers from the bottom up, until a row is data.
+    for row in range(last_row, max(last_row - _MAX_FOOTER_ROWS, 0), -1):
+        if row not in extra and not _is_footer(table, row, extra, is_short=row in short_rows):
             break
         extra.add(row)
 
-    return sorted(extra), {name: unit for name, unit in units.items() if has_units and is_known_unit(unit)}
+    return sorted(extra), units
+
+
+def _read_units(names: Sequence[str], first_row: Sequence[str], numeric: Sequence[int]) -> dict[str, str]:
+    """Return the known units that the first row gives to numeric columns; none if it has a value in such a column."""
+    if any(_is_value(first_row[index]) for index in numeric):
+        return {}
+
+    units = {names[index]: canonicalize_unit(first_row[index].strip("[]()")) for index in numeric}
+    return {name: unit for name, unit in units.items() if is_known_unit(unit)}
 
 
 def _is_value(text: str) -> bool:
+    """Return whether a cell is a number, a quantity or a date."""
     return text.replace(".", "", 1).isdigit() or split_quantity(text) is not None or split_date(text) is not None
 
 
-def _is_numeric(head: Sequence[str]) -> bool:
-    sample = [text for text in head if text][:5]
-    return 2 * sum(map(_is_value, sample)) > len(sample)
+def _is_numeric(sample: Sequence[str]) -> bool:
+    """Return whether most of a column's first five non-empty cells are values."""
+    texts = [text for text in sample if text][:5]
+    values = [text for text in texts if _is_value(text)]
+    return 2 * len(values) > len(texts)
 
 
 def _find_repeated_headers(names: Sequence[str], cells: Sequence[Sequence[str]], numeric: Sequence[int]) -> set[int]:
     """Find the headers that page breaks and concatenated files leave."""
-    probe = numeric[-1] if numeric else len(names) - 1
-    if any(isinstance(column, NumberCells) for column in cells):
+    if any(isinstance(column, NumberCells) for column in cells):  # a header would have made it a text column
         return set()
 
+    # Search one column for its own name, and then compare the other columns only in those rows.
+    probe = numeric[-1] if numeric else len(names) - 1
     spellings = frozenset((names[probe], names[probe].upper(), names[probe].lower()))
     candidates: list[int] = np.flatnonzero(match_cells(cells[probe], spellings)).tolist()
     for name, column in zip(names, cells, strict=True):
@@ -124,7 +158,9 @@ def _find_repeated_headers(names: Sequence[str], cells: Sequence[Sequence[str]],
 def _find_subtotals(cells: Sequence[Sequence[str]]) -> set[int]:
     """Find the rows that a spreadsheet inserts after each group: "Subtotal", or the label above and "Total"."""
     rows: set[int] = set()
-    for column in (cells[index] for index in range(2) if not isinstance(cells[index], NumberCells)):
+    for column in cells[:2]:
+        if isinstance(column, NumberCells):
+            continue
         for row, (above, text) in enumerate(pairwise(column), 1):
             if text.casefold() in ("subtotal", "sub-total", "zwischensumme", f"{above.casefold()} total"):
                 rows.add(row)
@@ -132,59 +168,76 @@ def _find_subtotals(cells: Sequence[Sequence[str]]) -> set[int]:
     return rows
 
 
-def _is_footer(
-    row: int,
-    cells: Sequence[Sequence[str]],
-    heads: Sequence[Sequence[str]],
-    numeric: Sequence[int],
-    is_short: bool,
-    extra: Collection[int],
-) -> bool:
-    """Return whether the last remaining row is a note or a summary."""
-    texts = [column[row] for column in cells]
-    first = next((index for index, text in enumerate(texts) if text and not _is_value(text)), 0)
-    label = fold(texts[first])
-    filled = sum(map(bool, texts))
-    has_gaps = any(not text and all(head[:row]) for text, head in zip(texts, heads, strict=True))
-    is_misplaced = first in numeric and not _is_value(texts[first])
-    is_leading = not any(texts[:first]) and label != "*"  # a lone asterisk is a missing value
-    is_word = bool(_SUMMARY.fullmatch(label))
-    is_total = bool(_TOTAL.fullmatch(label))
-    if (is_word or is_total) and is_misplaced:
-        return True
+def _is_footer(table: _Columns, row: int, extra: Collection[int], *, is_short: bool) -> bool:
+    """Return whether the last remaining row is a note or a summary.
 
-    # A label that also occurs above is a category, as in total hip replacement.
-    if (is_word or is_total) and texts[first] not in islice(cells[first], row):
-        is_evident = is_word and is_leading and (has_gaps or "grand" in label or (is_total and row >= _MIN_DATA_ROWS))
-        if is_evident or _holds_sums(row, cells, numeric, extra, True):
+    Args:
+        table: the table's columns.
+        row: the row's index.
+        extra: the rows that are known not to be data.
+        is_short: whether the row's line had the wrong number of fields.
+    """
+    texts = [column[row] for column in table.cells]
+    filled = [index for index, text in enumerate(texts) if text]
+
+    # The label is the first cell that is not a value, or else the first cell.
+    label_column = next((index for index in filled if not _is_value(texts[index])), 0)
+    label_text = texts[label_column]
+    label = fold(label_text)
+
+    # The signs that a row is not data: a gap in a column that is full above, and text in a numeric column.
+    has_gaps = any(not text and all(sample[:row]) for text, sample in zip(texts, table.samples, strict=True))
+    is_misplaced = label_column in table.numeric and not _is_value(label_text)
+    is_leading = not any(texts[:label_column]) and label != "*"  # a lone asterisk is a missing value
+
+    # A summary with a label, such as "Mean" or "Total".
+    is_summary_word = bool(_SUMMARY.fullmatch(label))
+    is_total = bool(_TOTAL.fullmatch(label))
+    if is_summary_word or is_total:
+        if is_misplaced:
             return True
 
-    if is_leading and _NOTE.match(label) and (is_short or (has_gaps and (filled == 1 or is_misplaced))):
-        return True
+        # A label that also occurs above is a category, as in total hip replacement.
+        if label_text not in islice(table.cells[label_column], row):
+            stands_out = has_gaps or "grand" in label or (is_total and row >= _MIN_DATA_ROWS)
+            if is_summary_word and is_leading and stands_out:
+                return True
+            if _holds_sums(table, row, extra, is_labelled=True):
+                return True
 
-    if filled == 1 and label and not _is_value(texts[first]):
-        is_prose = len(label.split()) > max(len(text.split()) for text in heads[first][:row]) + 1
-        return (is_short or has_gaps) and (is_prose or (is_misplaced and len(label) > 7))
+    # A note that starts like one, such as "Source: ...".
+    if is_leading and _NOTE.match(label):
+        stands_alone = len(filled) == 1 or is_misplaced
+        if is_short or (has_gaps and stands_alone):
+            return True
 
-    is_unlabelled = has_gaps and all(index in numeric for index, text in enumerate(texts) if text)
-    return is_unlabelled and row > 4 and _holds_sums(row, cells, numeric, extra, False)
+    # Any other lone text is a note if it has clearly more words than the cells above, or is long and misplaced.
+    if len(filled) == 1 and label and not _is_value(label_text):
+        max_words_above = max(len(text.split()) for text in table.samples[label_column][:row])
+        is_prose = len(label.split()) > max_words_above + 1
+        reads_like_note = is_prose or (is_misplaced and len(label) > 7)
+        return (is_short or has_gaps) and reads_like_note
+
+    # A row of sums without a label.
+    has_only_numbers = all(index in table.numeric for index in filled)
+    return has_gaps and has_only_numbers and row > 4 and _holds_sums(table, row, extra, is_labelled=False)
 
 
-def _holds_sums(
-    row: int, cells: Sequence[Sequence[str]], numeric: Sequence[int], extra: Collection[int], is_labelled: bool
-) -> bool:
+def _holds_sums(table: _Columns, row: int, extra: Collection[int], *, is_labelled: bool) -> bool:
     """Return whether a row holds the sums of the rows above: in every cell or, with a label, a sum or mean in any."""
-    matches = (
-        any(_is_sum(cells[index], row, extra, mark, is_labelled) for mark in DECIMAL_MARKS)
-        for index in numeric
-        if cells[index][row]
-    )
+
+    def matches(column: Sequence[str]) -> bool:
+        return any(_is_sum(column, row, extra, mark, or_mean=is_labelled) for mark in DECIMAL_MARKS)
+
+    columns = [table.cells[index] for index in table.numeric if table.cells[index][row]]
     if is_labelled:
-        return any(matches)
-    return any(cells[index][row] for index in numeric) and all(matches)
+        return any(matches(column) for column in columns)
+    return bool(columns) and all(matches(column) for column in columns)
 
 
-def _is_sum(column: Sequence[str], row: int, extra: Collection[int], mark: str, or_mean: bool) -> bool:
+def _is_sum(column: Sequence[str], row: int, extra: Collection[int], mark: str, *, or_mean: bool) -> bool:
+    """Return whether a cell is the sum (or the mean) of the non-zero values above it, under a decimal mark."""
+
     def parse(text: str) -> float | None:
         quantity = split_quantity(text)
         return quantity.parse(mark) if quantity else None
@@ -193,7 +246,11 @@ def _is_sum(column: Sequence[str], row: int, extra: Collection[int], mark: str, 
     if not total:
         return False
 
-    values = [value for index, text in enumerate(islice(column, row)) if index not in extra and (value := parse(text))]
+    above = (parse(text) for index, text in enumerate(islice(column, row)) if index not in extra)
+    values = [value for value in above if value]
     if len(values) < 2:
         return False
-    return isclose(sum(values), total, rel_tol=1e-3) or (or_mean and isclose(sum(values) / row, total, rel_tol=1e-3))
+
+    if isclose(sum(values), total, rel_tol=1e-3):
+        return True
+    return or_mean and isclose(sum(values) / row, total, rel_tol=1e-3)

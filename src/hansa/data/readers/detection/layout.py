@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from itertools import islice
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from hansa.data.readers.detection.categories import fold
 from hansa.errors import DataError
@@ -20,9 +20,30 @@ _SNIFF_LINES: Final = 300
 """The number of lines sampled to detect the delimiter and the header."""
 _SNIFF_CHARS: Final = 1 << 20
 _MAX_FOOTER_ROWS: Final = 10
-_NAME: Final = re.compile(r"[^\W\d_]")
+_LETTER: Final = re.compile(r"[^\W\d_]")
 _ABSENT: Final = frozenset(("na", "n/a", "#n/a", "<na>", "nan", "nat", "null", "none", "missing", "unknown", "inf"))
 _STARTS_LIKE_NUMBER: Final = re.compile(r"[-+(−$€£¥ ]*[.,]?\d")
+_SEPARATOR_LINE: Final = re.compile(r'"?sep=(.)"?\s*')
+"""A first line that names the delimiter, which Excel writes and obeys."""
+
+
+class _Score(NamedTuple):
+    """How well a delimiter fits a file. Scores are compared field by field, and the higher one wins."""
+
+    is_plausible: bool = False
+    most_rows_match: bool = False
+    splits_every_row: bool = False
+    negated_header_index: int = 0
+    percent_matching: int = 0
+    width: int = 0
+
+
+class _Fit(NamedTuple):
+    """A candidate delimiter, and the number of lines above the table under it."""
+
+    delimiter: str
+    lines_above: int
+    score: _Score
 
 
 def detect_layout(
@@ -36,41 +57,69 @@ def detect_layout(
         delimiter, skiprows, header: the source's options. With ``header`` or ``skiprows``, no further line is skipped.
         wanted: the columns that the options name, by which the header is recognized.
     """
-    first: list[str] = []
-    size = 0
-    for line in islice(lines, skiprows, skiprows + _SNIFF_LINES):
-        first.append(line)
-        size += len(line)
-        if size > _SNIFF_CHARS and len(first) > 10:
-            break
-
+    sample = _read_sample(lines, skiprows)
     is_start_fixed = bool(header or skiprows)
-    if first and (sep_line := re.fullmatch(r'"?sep=(.)"?\s*', first[0])):  # Excel writes and obeys this line
-        delimiter = delimiter or sep_line[1]
-        first = first[1:]
-        skiprows = skiprows + 1
+
+    separator_line = _SEPARATOR_LINE.fullmatch(sample[0]) if sample else None
+    if separator_line:
+        delimiter = delimiter or separator_line[1]
+        sample = sample[1:]
+        skiprows += 1
 
     separator = DELIMITERS.get(delimiter, delimiter)
     if len(separator) > 1:
         raise DataError(f"{path}: delimiter must be one character, or tab or space, not {delimiter!r}")
 
-    is_tsv = {".tsv", ".tab"} & {suffix.lower() for suffix in path.suffixes}
-    fits = []
-    keys = set(map(fold, wanted))
-    for candidate in separator or ("\t" if is_tsv else _CANDIDATE_DELIMITERS):
-        starts, rows = _split_sample(first, candidate)
+    if separator:
+        candidates = separator
+    elif any(suffix.lower() in (".tsv", ".tab") for suffix in path.suffixes):
+        candidates = "\t"
+    else:
+        candidates = _CANDIDATE_DELIMITERS
+
+    folded_names = {fold(name) for name in wanted}
+    fits = [_try_delimiter(sample, candidate, folded_names, is_start_fixed) for candidate in candidates]
+    best = max(fits, key=lambda fit: fit.score)
+    return best.delimiter, skiprows + best.lines_above
+
+
+def _read_sample(lines: Iterable[str], skiprows: int) -> list[str]:
+    """Return the first lines after ``skiprows``; fewer if they are long."""
+    sample: list[str] = []
+    characters = 0
+    for line in islice(lines, skiprows, skiprows + _SNIFF_LINES):
+        sample.append(line)
+        characters += len(line)
+        if characters > _SNIFF_CHARS and len(sample) > 10:
+            break
+
+    return sample
+
+
+def _try_delimiter(sample: Sequence[str], delimiter: str, folded_names: set[str], is_start_fixed: bool) -> _Fit:
+    """Split the sample at a delimiter, find its header, and score the result."""
+    starts, rows = _split_sample(sample, delimiter)
+
+    header = 0
+    if not is_start_fixed:
+        blank_characters = delimiter + " \r\n"
         after_blank = {
-            index for index, start in enumerate(starts) if start and not first[start - 1].strip(candidate + " \r\n")
+            index for index, start in enumerate(starts) if start and not sample[start - 1].strip(blank_characters)
         }
-        index = 0 if is_start_fixed else find_header(rows, after_blank)
-        if keys and not is_start_fixed:
-            indices = (index, *range(len(rows) - 1)) if rows else ()
-            index = next((i for i in indices if len(rows[i]) > 1 and keys <= set(map(fold, rows[i]))), index)
+        header = find_header(rows, after_blank)
+        if folded_names and rows:
+            header = _find_row_with_names(rows, folded_names, preferred=header)
 
-        fits.append((_score(rows, index), candidate, starts[index] if index else 0))
+    lines_above = starts[header] if header else 0
+    return _Fit(delimiter, lines_above, _score(rows, header))
 
-    _, separator, lines_above = max(fits, key=lambda fit: fit[0])
-    return separator, skiprows + lines_above
+
+def _find_row_with_names(rows: Sequence[Sequence[str]], folded_names: set[str], preferred: int) -> int:
+    """Return the first row that holds all the names, unless the ``preferred`` one holds them or no row does."""
+    for index in (preferred, *range(len(rows) - 1)):
+        if len(rows[index]) > 1 and folded_names <= {fold(cell) for cell in rows[index]}:
+            return index
+    return preferred
 
 
 def iter_rows(lines: Iterable[str], delimiter: str, skipped: int) -> Iterator[tuple[int, list[str]]]:
@@ -96,38 +145,61 @@ def find_header(rows: Sequence[Sequence[str]], after_blank: Collection[int] = ()
     if len(rows) < 2:
         return 0
 
+    # The second half of the sample is data. It shows which columns have values, and which of them are mostly numbers.
     width = _find_width(rows)
     body = [row for row in rows[len(rows) // 2 :] if len(row) == width]
-
     filled = [column for column in range(width) if any(row[column] for row in body)]
     numeric = [column for column in filled if 2 * sum(_is_number(row[column]) for row in body) >= len(body)]
+
+    # In a table of three or more columns, the first may be an index without a name.
+    must_be_named = [column for column in filled if column > 0 or width < 3]
+
     header: int | None = None
     for index, row in enumerate(rows[:-1]):
-        cells = ["", *row] if len(row) == width - 1 > 1 else row  # R writes no header for its row names
-        fits = len(cells) >= width and not any(cells[width:])
+        lacks_index_name = width > 2 and len(row) == width - 1  # R writes no header for its row names
+        cells = ["", *row] if lacks_index_name else row
 
-        is_complete = fits and all(cells[column] for column in filled if column or width < 3)
+        fits = len(cells) >= width and not any(cells[width:])
+        is_complete = fits and all(cells[column] for column in must_be_named)
         is_text = fits and not any(_is_number(cells[column]) for column in numeric)
-        is_sparse = sum(map(bool, row)) <= max(1, len(filled) // 2)
+        has_text_for_numbers = bool(numeric) and is_text
+        is_sparse = _count_filled(row) <= max(1, len(filled) // 2)
+        may_be_data = fits and not is_sparse
+
         if header is None:
-            if is_complete and (is_text or not index or all(sum(map(bool, above)) < 2 for above in rows[:index])):
+            # A header may hold numbers, such as years, only if nothing but titles precedes it.
+            if is_complete and (is_text or all(_count_filled(above) < 2 for above in rows[:index])):
                 header = index
-            elif fits and not is_sparse and not row[0].startswith("#") and not (numeric and is_text):
+            elif may_be_data and not row[0].startswith("#") and not has_text_for_numbers:
                 break
-        elif is_complete and is_text and numeric and (index in after_blank or _is_note(rows[header], width, numeric)):
-            names = [cells[column] for column in numeric]
-            header = index if all(_NAME.search(name) and fold(name) not in _ABSENT for name in names) else header
-        elif fits and not is_sparse and not _is_note(row, width, ()):
+        elif is_complete and has_text_for_numbers and (index in after_blank or _is_note(rows[header], width, numeric)):
+            # The earlier candidate was a note, unless this row is data with missing values.
+            if all(_is_column_name(cells[column]) for column in numeric):
+                header = index
+        elif may_be_data and not _is_note(row, width, ()):
             break
 
     return header or 0
 
 
+def _count_filled(row: Sequence[str]) -> int:
+    return sum(1 for cell in row if cell)
+
+
+def _is_column_name(cell: str) -> bool:
+    return bool(_LETTER.search(cell)) and fold(cell) not in _ABSENT
+
+
 def _is_note(row: Sequence[str], width: int, numeric: Sequence[int]) -> bool:
     """Return whether a row that has about the table's width may be a comment, a title or a key and its value."""
-    if (row[0].startswith("#") and row[0] != "#") or row[0].endswith(":"):
+    is_comment = row[0].startswith("#") and row[0] != "#"
+    if is_comment or row[0].endswith(":"):
         return True
-    return bool(numeric) and (len(row) < width or (width == 2 and _is_number(row[1])))
+    if not numeric:
+        return False
+
+    is_title = len(row) < width
+    return is_title or (width == 2 and _is_number(row[1]))
 
 
 def _is_number(cell: str) -> bool:
@@ -139,11 +211,13 @@ def _find_width(rows: Sequence[Sequence[str]]) -> int:
     widths = Counter(len(row) for row in rows[1:] if len(row) > 1 and not row[0].startswith("# "))
     if not widths or (len(rows[0]) == 1 and widths.total() < 2):
         return 1
+
+    # A tie goes to the width of the first row, and then to the larger one.
     return max(widths, key=lambda width: (widths[width], width == len(rows[0]), width))
 
 
 def _split_sample(lines: Sequence[str], delimiter: str) -> tuple[list[int], list[list[str]]]:
-    """Return the non-blank rows of a sample, and the number of lines above each. Stray quotes are tolerated."""
+    """Return the number of lines above each non-blank row of a sample, and those rows. Stray quotes are tolerated."""
     if delimiter == " ":
         lines = [line.strip().replace("\t", " ") for line in lines]
 
@@ -164,17 +238,28 @@ def _split_sample(lines: Sequence[str], delimiter: str) -> tuple[list[int], list
     return starts, rows
 
 
-def _score(rows: Sequence[Sequence[str]], header: int) -> tuple[int, ...]:
+def _score(rows: Sequence[Sequence[str]], header: int) -> _Score:
     """Rank a delimiter by whether it splits the header, how many rows match the header, and how little it skips."""
     if not rows or len(rows[header]) < 2:
-        return (0, 0, 0, 0, 0, 0)
+        return _Score()
 
-    width = len(rows[header])
-    body = [len(row) for row in rows[header + 1 :] if len(row) > 1 or not row[0].startswith("#")]
+    # Ignore comments, and the footer: the last rows, if their width differs from that of the first.
+    row_widths = [len(row) for row in rows[header + 1 :] if len(row) > 1 or not row[0].startswith("#")]
     for _ in range(_MAX_FOOTER_ROWS):
-        if len(body) > 1 and body[-1] != body[0]:
-            body.pop()
+        if len(row_widths) > 1 and row_widths[-1] != row_widths[0]:
+            row_widths.pop()
 
-    share = max(body.count(width), body.count(width + 1)) / len(body) if body else 1.0
-    is_named = not header or not all(map(_is_number, rows[header][1:]))
-    return share > 0 and is_named, share > 0.8, 1 not in body, -header, round(share * 100), width
+    # Rows may have one more field than the header, as with R's row names.
+    width = len(rows[header])
+    matching_rows = max(row_widths.count(width), row_widths.count(width + 1))
+    fraction_matching = matching_rows / len(row_widths) if row_widths else 1.0
+    has_names = header == 0 or not all(_is_number(cell) for cell in rows[header][1:])
+
+    return _Score(
+        is_plausible=fraction_matching > 0 and has_names,
+        most_rows_match=fraction_matching > 0.8,
+        splits_every_row=1 not in row_widths,
+        negated_header_index=-header,
+        percent_matching=round(fraction_matching * 100),
+        width=width,
+    )

@@ -8,11 +8,15 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
+from typing import TypeAlias
 
 from hansa.data.readers.detection.dates import DAY_FIRST, MONTH_FIRST, DateFields, split_date
 from hansa.data.readers.detection.evidence import MIN_LEAD
 from hansa.data.readers.detection.numbers import Quantity, is_known_unit, split_quantity
 from hansa.errors import DataError
+
+_Group: TypeAlias = dict[str, Quantity | DateFields | None]
+"""Cells of one kind, each with its parts, or with None if the options already parse it."""
 
 
 def read_by_majority(
@@ -37,50 +41,72 @@ def read_by_majority(
     Raises:
         DataError: too few rows decide between two readings.
     """
-    kinds = defaultdict[str | None, dict[str, Quantity | DateFields | None]](dict)  # by unit; None for dates
-    for text in counts:
-        quantity = None if is_date else split_quantity(text)
-        if quantity and any(quantity.parse(mark) is not None for mark in marks):
-            if quantity.unit in ("", "%") or (units and is_known_unit(quantity.unit)):
-                kinds[quantity.unit][text] = quantity
-        elif text in plain:
-            kinds[None if is_date else "%" * text.endswith("%")][text] = None
-        elif date := split_date(text):
-            kinds[None][text] = date
-
-    if not kinds:
+    groups = _group_cells(counts, plain, marks, is_date=is_date, units=units)
+    if not groups:
         return {}
 
-    kind = max(sorted(kinds, key=str), key=lambda kind: _count(kinds[kind], counts))
-    readings = [
-        {
-            text: value
-            for text, part in kinds[kind].items()
-            if (value := plain[text] if part is None else part.parse(convention)) is not None
-        }
-        for convention in ((DAY_FIRST, MONTH_FIRST) if kind is None else marks or ".")
-    ]
-    winner, *others = sorted(readings, key=lambda reading: -_count(reading, counts))
-    loser = others[0] if others else winner
-    ambiguous = {text for text, value in winner.items() if loser.get(text, value) != value}
-    lead = _count(winner, counts) - _count(loser, counts)
+    # Sorting first breaks a tie independently of the order of the rows.
+    unit = max(sorted(groups, key=str), key=lambda unit: _count_rows(groups[unit], counts))
+    group = groups[unit]
+    holds_dates = unit is None
+
+    conventions: Sequence[str] = (DAY_FIRST, MONTH_FIRST) if holds_dates else (marks or ["."])
+    readings = [_read_group(group, plain, convention) for convention in conventions]
+    winner, *others = sorted(readings, key=lambda reading: -_count_rows(reading, counts))
+    runner_up = others[0] if others else winner
+
+    ambiguous = {text for text, value in winner.items() if runner_up.get(text, value) != value}
+    lead = _count_rows(winner, counts) - _count_rows(runner_up, counts)
     if not ambiguous or lead >= MIN_LEAD:
         return winner
 
-    if kind is None:
-        settled = {text: value for text, value in winner.items() if loser.get(text) == value}
+    # No reading has won. If at most one row depends on the choice, only that row is invalid.
+    if holds_dates:
+        settled = {text: value for text, value in winner.items() if runner_up.get(text) == value}
     else:  # a period is a decimal point by default
         settled = {text: value for text, value in readings[0].items() if "," not in text}
 
-    if lead <= 1 and _count(kinds[kind].keys() - settled.keys(), counts) <= 1:
+    unsettled_rows = _count_rows(group.keys() - settled.keys(), counts)
+    if lead <= 1 and unsettled_rows <= 1:
         return settled
 
-    option = f"parse_dates={name} and date_format=" if kind is None else "decimal= and thousands="
+    option = f"parse_dates={name} and date_format=" if holds_dates else "decimal= and thousands="
     raise DataError(
         f"column '{name}' holds '{min(ambiguous)[:60]}', which has two readings, and under DP too few rows decide "
         f"between them; set {option}"
     )
 
 
-def _count(texts: Collection[str], counts: Mapping[str, int]) -> int:
+def _group_cells(
+    texts: Collection[str], plain: Mapping[str, float], marks: Sequence[str], *, is_date: bool, units: bool
+) -> dict[str | None, _Group]:
+    """Group the cells that are numbers by their unit, and those that are dates under the key None."""
+    groups: dict[str | None, _Group] = defaultdict(dict)
+    for text in texts:
+        quantity = None if is_date else split_quantity(text)
+        if quantity and any(quantity.parse(mark) is not None for mark in marks):
+            if quantity.unit in ("", "%") or (units and is_known_unit(quantity.unit)):
+                groups[quantity.unit][text] = quantity
+        elif text in plain and is_date:
+            groups[None][text] = None
+        elif text in plain:
+            unit = "%" if text.endswith("%") else ""
+            groups[unit][text] = None
+        elif date := split_date(text):
+            groups[None][text] = date
+
+    return groups
+
+
+def _read_group(group: _Group, plain: Mapping[str, float], convention: str) -> dict[str, float]:
+    """Return the values of the cells that are valid under a decimal mark or date order."""
+    values = {}
+    for text, parts in group.items():
+        value = plain[text] if parts is None else parts.parse(convention)
+        if value is not None:
+            values[text] = value
+    return values
+
+
+def _count_rows(texts: Collection[str], counts: Mapping[str, int]) -> int:
     return sum(counts[text] for text in texts)

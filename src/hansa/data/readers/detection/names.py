@@ -21,26 +21,28 @@ def match_columns(table: RawTable, wanted: Collection[str]) -> RawTable:
 
     is_capitals = all(name == name.upper() for name in table.columns if not INDEX_COLUMN.fullmatch(name))
     if is_capitals and all(name.islower() for name in renamed.values()):
-        lowered = {name: name.lower() for name in table.columns if name not in wanted and name.isupper()}
-        renamed = lowered | renamed if len(set(map(fold, table.columns))) == len(table.columns) else renamed
+        are_distinct = len({fold(name) for name in table.columns}) == len(table.columns)
+        if are_distinct:
+            lowered = {name: name.lower() for name in table.columns if name not in wanted and name.isupper()}
+            renamed = lowered | renamed
 
-    layouts = [
-        replace(
-            layout,
-            units={renamed.get(name, name): unit for name, unit in layout.units.items()},
-            renamed={**layout.renamed, **renamed},
-        )
-        for layout in table.layouts
-    ]
-    return replace(
-        table, columns={renamed.get(name, name): cells for name, cells in table.columns.items()}, layouts=layouts
-    )
+    columns = {renamed.get(name, name): cells for name, cells in table.columns.items()}
+    layouts = []
+    for layout in table.layouts:
+        units = {renamed.get(name, name): unit for name, unit in layout.units.items()}
+        layouts.append(replace(layout, units=units, renamed={**layout.renamed, **renamed}))
+
+    return replace(table, columns=columns, layouts=layouts)
 
 
 def align_columns(tables: Sequence[RawTable], wanted: Collection[str]) -> list[RawTable]:
     """Spell the columns of all tables alike: as ``wanted`` does, and otherwise as the first header not in capitals."""
-    reference = min(
-        tables, key=lambda table: all(name == name.upper() for name in table.layouts[0].renamed or table.columns)
-    )
+    reference = min(tables, key=_has_header_in_capitals)
     names = dict.fromkeys([*wanted, *match_columns(reference, wanted).columns])
     return [match_columns(table, names) for table in tables]
+
+
+def _has_header_in_capitals(table: RawTable) -> bool:
+    """Return whether a file's header is in capitals. If columns were renamed already, their original names decide."""
+    names = table.layouts[0].renamed or table.columns
+    return all(name == name.upper() for name in names)

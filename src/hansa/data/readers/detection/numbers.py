@@ -20,27 +20,43 @@ _UNIT_SPELLINGS: Final = (
     "h hr hrs hour hours, day days d, week weeks wk wks, month months mo mos, year years y yr yrs, "
     "$ USD US$, € EUR euro euros, £ GBP, ₹ INR Rs Rs., CHF Fr., kr kr., zł PLN, Kč CZK, R$ BRL, 円, 元, %"
 )
-_UNITS: Final = {
-    **{code.casefold(): code for code in _CURRENCY_CODES.split()},
-    **{
-        spelling.casefold() if len(spelling) > 1 else spelling: group.split()[0]  # 4G is not 4 grams
-        for group in _UNIT_SPELLINGS.split(", ")
-        for spelling in group.split()
-    },
-}
+"""Groups of spellings, separated by commas. The first spelling of a group is the canonical one."""
+
+
+def _index_units() -> dict[str, str]:
+    """Map each spelling to its canonical unit. Case is ignored except in single letters: 4G is not 4 grams."""
+    units = {code.casefold(): code for code in _CURRENCY_CODES.split()}
+    for group in _UNIT_SPELLINGS.split(", "):
+        spellings = group.split()
+        for spelling in spellings:
+            key = spelling.casefold() if len(spelling) > 1 else spelling
+            units[key] = spellings[0]
+    return units
+
+
+def _compile_digits(decimal: str, thousands: str, other_grouping: str = "") -> re.Pattern[str]:
+    """Return the pattern of an unsigned number. Apostrophes or spaces may also group digits, but only one kind."""
+    grouped = rf"[1-9]\d{{0,2}}(?P<group>[{thousands}' ])\d{{3}}(?:(?P=group)\d{{3}})*"
+    return re.compile(
+        rf"(?P<integer>\d*|{grouped}{other_grouping})(?:[{decimal}](?P<fraction>\d+))?(?P<exponent>[eE][-+]?\d+)?"
+    )
+
+
+_UNITS: Final = _index_units()
 _KNOWN_UNITS: Final = frozenset((*_UNITS.values(), *_CURRENCY_SIGNS))
 _RATIO_UNIT: Final = re.compile(r"([mμunpkc]?(g|m|mol|l|eq|u|iu)|cells|beats)?/([mμudkc]?(l|g|m[23]?|mol)|h|s|min|day)")
 _QUANTITY: Final = re.compile(
+    # A sign and a currency, as in -$5.
     rf"(?P<outer>[-+]?) ?(?P<prefix>[A-Z]{{0,2}}[{_CURRENCY_SIGNS}]|{_CURRENCY_CODES.replace(' ', '|')}|Rs\.?|Fr\.|kr\.?)? ?"
+    # The digits, or a dash for zero, with a sign or parentheses next to them, as in $-5, $(5) and 5.00-.
     r"(?P<inner>[-+(]?)(?P<digits>(?:\d+(?:[.,' ]\d+)*|[.,]\d+)(?:[eE][-+]?\d+)?|-)(?P<close>[-)]?) ?"
+    # A unit, such as kg, % or ml/min/1.73 m2.
     rf"(?P<suffix>(?:[^\W\d_]|[%‰°/\"{_CURRENCY_SIGNS}])(?:[^\W\d_]|/1\.73 ?|[./ ]){{0,19}}(?:(?<=m)\^?[23])?)?"
 )
+_INDIAN_GROUPING: Final = r"|[1-9]\d?(?:,\d\d)+,\d{3}"  # as in 12,34,567
 _DIGITS: Final = {
-    mark: re.compile(
-        rf"(?P<integer>\d*|[1-9]\d{{0,2}}(?P<group>[{other}' ])\d{{3}}(?:(?P=group)\d{{3}})*{indian})"
-        rf"(?:[{mark}](?P<fraction>\d+))?(?P<exponent>[eE][-+]?\d+)?"
-    )
-    for mark, other, indian in ((".", ",", r"|[1-9]\d?(?:,\d\d)+,\d{3}"), (",", ".", ""))
+    ".": _compile_digits(decimal=".", thousands=",", other_grouping=_INDIAN_GROUPING),
+    ",": _compile_digits(decimal=",", thousands="."),
 }
 _PERIOD_GROUPED: Final = re.compile(r"[-+]?[1-9]\d{0,2}\.\d{3}%?")
 _PUNCTUATION: Final = str.maketrans({"\N{MINUS SIGN}": "-", "\N{EN DASH}": "-", "’": "'", "\u200b": None})
@@ -59,8 +75,10 @@ class Quantity(NamedTuple):
         if not match:
             return None
 
-        integer = re.sub(r"\D", "", match["integer"])
-        number = self.sign * float(f"{integer or 0}.{match['fraction'] or 0}{match['exponent'] or ''}")
+        integer = re.sub(r"\D", "", match["integer"]) or "0"
+        fraction = match["fraction"] or "0"
+        exponent = match["exponent"] or ""
+        number = self.sign * float(f"{integer}.{fraction}{exponent}")
         return number / 100 if self.unit == "%" else number
 
 
@@ -74,20 +92,31 @@ def split_quantity(text: str) -> Quantity | None:
         text = normalize("NFKC", text).translate(_PUNCTUATION)
 
     is_enclosed = text.startswith("(") and text.endswith(")")
-    match = _QUANTITY.fullmatch(" ".join((text[1:-1] if is_enclosed else text).split()))
+    if is_enclosed:
+        text = text[1:-1]
+
+    match = _QUANTITY.fullmatch(" ".join(text.split()))
     if not match:
         return None
 
     outer, prefix, inner, digits, close, suffix = match.groups("")
     unit = canonicalize_unit(prefix) + canonicalize_unit(suffix)
-    if (inner == "(") != (close == ")") or is_enclosed + bool(outer) + bool(inner) + (close == "-") > 1:
+
+    # Parentheses must be balanced, and the sign may be written in only one way.
+    if (inner == "(") != (close == ")"):
         return None
+    sign_notations = [is_enclosed, outer != "", inner != "", close == "-"]
+    if sign_notations.count(True) > 1:
+        return None
+
     if digits == "-":  # the accounting format's zero
         return Quantity(1, "0", unit) if is_currency(unit) else None
     if close == "-" and digits.isdigit():  # a grade such as 2-; ERP exports with a trailing minus have decimals
         return None
 
-    return Quantity(-1 if is_enclosed or close or "-" in outer + inner else 1, digits, unit)
+    is_negative = is_enclosed or close != "" or "-" in (outer, inner)
+    sign = -1 if is_negative else 1
+    return Quantity(sign, digits, unit)
 
 
 def canonicalize_unit(unit: str) -> str:
@@ -95,7 +124,11 @@ def canonicalize_unit(unit: str) -> str:
     unit = normalize("NFKC", unit)
     if len(unit) < 2:
         return _UNITS.get(unit, unit)
-    return _UNITS.get(unit.casefold(), unit.casefold() if "/" in unit else unit)
+
+    folded = unit.casefold()
+    if folded in _UNITS:
+        return _UNITS[folded]
+    return folded if "/" in unit else unit
 
 
 def is_known_unit(unit: str) -> bool:
@@ -111,14 +144,26 @@ def is_currency(unit: str) -> bool:
 def find_unit_conflict(units: Iterable[str]) -> tuple[str, str] | None:
     """Return two incompatible units of one column in different tables. A bare number fits any unit but a scaling one."""
     distinct = sorted(set(units))
-    if not any(unit[-1:] in SCALING_UNITS and (unit == "%" or not is_known_unit(unit)) for unit in distinct):
+    if not any(_is_scaling(unit) for unit in distinct):
         distinct = [unit for unit in distinct if unit]
-    return (distinct[0], distinct[1]) if len(distinct) > 1 else None
+
+    if len(distinct) > 1:
+        return distinct[0], distinct[1]
+    return None
+
+
+def _is_scaling(unit: str) -> bool:
+    """Return whether a suffix scales its number, as k and $M do, and kB and MB do not."""
+    return unit[-1:] in SCALING_UNITS and (unit == "%" or not is_known_unit(unit))
 
 
 def find_thousands_mark(quantities: Iterable[Quantity], decimal: str) -> str:
     """Return the first thousands separator among quantities that are valid under ``decimal``; empty for none."""
-    return next((mark for quantity in quantities for mark in ".,' " if mark != decimal and mark in quantity.digits), "")
+    for quantity in quantities:
+        for mark in ".,' ":
+            if mark != decimal and mark in quantity.digits:
+                return mark
+    return ""
 
 
 def find_period_grouped(texts: Iterable[str]) -> str:

@@ -16,31 +16,44 @@ def align_spellings(parties: Mapping[str, Any]) -> dict[str, Any]:
     if not tables:
         return dict(parties)
 
+    # The reference is the first table whose header is not in capitals.
     reference = min(tables.values(), key=lambda dataset: "".join(dataset.codes).isupper())
-    classes = align_vocabularies([dataset.classes for dataset in tables.values()])
+    common_labels = align_vocabularies([dataset.classes for dataset in tables.values()])
+
     for name, dataset in tables.items():
-        respelled = _respell(dataset, reference) if _differs_in_spelling(dataset, reference) else dataset
-        labels = tuple(classes[label] for label in dataset.classes)
-        tables[name] = respelled if labels == dataset.classes else replace(respelled, classes=labels)
+        aligned = dataset
+        if _differs_in_spelling(dataset, reference):
+            aligned = _respell(dataset, reference)
+
+        classes = tuple(common_labels[label] for label in dataset.classes)
+        if classes != dataset.classes:
+            aligned = replace(aligned, classes=classes)
+        tables[name] = aligned
 
     return {**parties, **tables}
 
 
 def _differs_in_spelling(dataset: Dataset, reference: Dataset) -> bool:
+    """Return whether a table is encoded like the reference, but spells its columns or categories differently."""
     if dataset.features == reference.features and dataset.codes == reference.codes:
         return False
-    if (
-        list(map(fold, dataset.codes)) != list(map(fold, reference.codes))
-        or dataset.x.shape[1:] != reference.x.shape[1:]
-    ):
+    if [fold(column) for column in dataset.codes] != [fold(column) for column in reference.codes]:
+        return False
+    if dataset.x.shape[1:] != reference.x.shape[1:]:
         return False
 
-    for (column, code), (other, other_code) in zip(dataset.codes.items(), reference.codes.items(), strict=True):
+    for column, reference_column in zip(dataset.codes, reference.codes, strict=True):
         categories = dataset.mappings.get(column, ())
-        other_categories = reference.mappings.get(other, ())
-        # A categorical code is a JSON list of the encoding's options and then the categories.
-        options, other_options = (text.partition(", [")[0] if categories else text for text in (code, other_code))
-        if options != other_options or not _are_same_categories(categories, other_categories):
+        encoding = dataset.codes[column]
+        reference_encoding = reference.codes[reference_column]
+        if categories:
+            # A categorical code is a JSON list of the encoding's options and then the categories. Compare the options.
+            encoding = encoding.partition(", [")[0]
+            reference_encoding = reference_encoding.partition(", [")[0]
+
+        if encoding != reference_encoding:
+            return False
+        if not _are_same_categories(categories, reference.mappings.get(reference_column, ())):
             return False
 
     return True
@@ -52,23 +65,20 @@ def _are_same_categories(first: Sequence[str], second: Sequence[str]) -> bool:
 
 
 def _respell(dataset: Dataset, reference: Dataset) -> Dataset:
+    """Return a table with the reference's spelling of its columns and categories, in its recipe too."""
     names = dict(zip(dataset.codes, reference.codes, strict=True))
+
     recipe = dict(dataset.recipe)
     if "reading" in recipe and "reading" in reference.recipe:
-        reading = {**recipe["reading"]}
-        codebook = {}
-        for column, code in reading.get("codebook", {}).items():
-            categories = reference.mappings.get(names[column])
-            codebook[names[column]] = {**code, "categories": list(categories)} if categories else code
-        if "encode" in reading:
-            reading["encode"] = [names.get(column, column) for column in reading["encode"]]
-        recipe |= {"columns": list(names.values()), "reading": {**reading, "codebook": codebook}}
+        recipe["columns"] = list(names.values())
+        recipe["reading"] = _respell_reading(recipe["reading"], names, reference)
 
     if "detected" in recipe:
-        recipe["detected"] = {
-            file: {**entry, "columns": {names.get(name, name): spec for name, spec in entry.get("columns", {}).items()}}
-            for file, entry in recipe["detected"].items()
-        }
+        detected = {}
+        for file, entry in recipe["detected"].items():
+            formats = {names.get(column, column): spec for column, spec in entry.get("columns", {}).items()}
+            detected[file] = {**entry, "columns": formats}
+        recipe["detected"] = detected
 
     inferred = tuple((names[column], start, end) for column, start, end in dataset.inferred_categories)
     return replace(
@@ -79,3 +89,16 @@ def _respell(dataset: Dataset, reference: Dataset) -> Dataset:
         recipe=recipe,
         inferred_categories=inferred,
     )
+
+
+def _respell_reading(reading: Mapping[str, Any], names: Mapping[str, str], reference: Dataset) -> dict[str, Any]:
+    """Return a recipe's reader options with new column ``names``, and with the reference's categories."""
+    codebook = {}
+    for column, code in reading.get("codebook", {}).items():
+        categories = reference.mappings.get(names[column])
+        codebook[names[column]] = {**code, "categories": list(categories)} if categories else code
+
+    respelled = {**reading, "codebook": codebook}
+    if "encode" in reading:
+        respelled["encode"] = [names.get(column, column) for column in reading["encode"]]
+    return respelled

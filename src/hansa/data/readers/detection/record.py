@@ -17,7 +17,8 @@ from hansa.data.readers.detection.values import UNAMBIGUOUS
 from hansa.data.readers.raw_table import FileLayout
 from hansa.errors import DataError
 
-_MAX_DESCRIBED: Final = 10
+_MAX_DESCRIBED_FILES: Final = 10
+_MAX_LISTED_ITEMS: Final = 5
 
 
 def build_record(
@@ -27,12 +28,17 @@ def build_record(
     record: dict[str, Any] = {}
     for index, file in enumerate(files):
         layout = layouts[index]
-        columns = {
-            name: _omit_empty(asdict(by_file[index % len(by_file)])) for name, by_file in formats.items() if by_file
-        }
-        columns |= {name: {"unit": unit, **columns.get(name, {})} for name, unit in layout.units.items()}
+
+        columns = {}
+        for name, by_file in formats.items():
+            if by_file:
+                column_format = by_file[0] if len(by_file) == 1 else by_file[index]
+                columns[name] = _omit_empty(asdict(column_format))
+        for name, unit in layout.units.items():
+            columns[name] = {"unit": unit, **columns.get(name, {})}
+
         entry = {
-            "delimiter": layout.delimiter.strip(","),
+            "delimiter": layout.delimiter.strip(","),  # the comma is the default, and is not recorded
             "encoding": layout.encoding,
             "lines_above": layout.lines_above,
             "skipped_lines": list(layout.skipped_lines),
@@ -48,12 +54,17 @@ def get_formats(recipe: Mapping[str, Any]) -> dict[str, ColumnFormat]:
     """Return each column's recorded format. A separator or date order on which the files disagree is left unknown."""
     formats: dict[str, ColumnFormat] = {}
     for name, entries in _group_by_column(recipe.get("detected", {}).values()).items():
-        values = {
-            key: {entry.get(key, "") for entry in entries} - {""} for key in ("decimal", "thousands", "unit", "dates")
-        }
-        order = _get_only(values["dates"] - {UNAMBIGUOUS}) or (UNAMBIGUOUS if values["dates"] else "")
-        decimal, thousands, unit = (_get_only(values[key]) for key in ("decimal", "thousands", "unit"))
-        formats[name] = ColumnFormat(decimal, thousands, unit, order)
+        date_orders = _collect(entries, "dates")
+        date_order = _get_only(date_orders - {UNAMBIGUOUS})
+        if date_orders and not date_order:
+            date_order = UNAMBIGUOUS
+
+        formats[name] = ColumnFormat(
+            decimal=_get_only(_collect(entries, "decimal")),
+            thousands=_get_only(_collect(entries, "thousands")),
+            unit=_get_only(_collect(entries, "unit")),
+            dates=date_order,
+        )
 
     return formats
 
@@ -69,11 +80,15 @@ def require_same_units(name: str, units: Mapping[str, str]) -> None:
     Raises:
         DataError: two units differ.
     """
+
+    def describe(unit: str) -> str:
+        table = next(table for table in units if units[table] == unit)
+        return f"is in {unit} in {table}" if unit else f"has no unit in {table}"
+
     conflict = find_unit_conflict(units.values())
     if conflict:
-        places = {unit: table for table, unit in reversed(list(units.items()))}
-        first, second = (f"{f'is in {unit}' if unit else 'has no unit'} in {places[unit]}" for unit in conflict)
-        raise DataError(f"column '{name}' {first}, but {second}; convert it to one unit")
+        first, second = conflict
+        raise DataError(f"column '{name}' {describe(first)}, but {describe(second)}; convert it to one unit")
 
 
 def merge_recipes(recipes: Mapping[str, Mapping[str, Any]]) -> Mapping[str, Any]:
@@ -84,13 +99,21 @@ def merge_recipes(recipes: Mapping[str, Mapping[str, Any]]) -> Mapping[str, Any]
     """
     units = {party: get_units(recipe) for party, recipe in recipes.items()}
     for name in {name for columns in units.values() for name in columns}:
-        require_same_units(name, {f"party '{party}'": units[party][name] for party in units if name in units[party]})
+        by_party = {f"party '{party}'": columns[name] for party, columns in units.items() if name in columns}
+        require_same_units(name, by_party)
 
-    first, *others = list(recipes.values()) or [{}]
+    if not recipes:
+        return {}
+    first, *others = recipes.values()
     if any(_omit_spelling(recipe) != _omit_spelling(first) for recipe in others):
         return {}
 
-    record = {party: entry for party, recipe in recipes.items() for entry in recipe.get("detected", {}).values()}
+    # The merged record is keyed by party instead of by file.
+    record = {}
+    for party, recipe in recipes.items():
+        for entry in recipe.get("detected", {}).values():
+            record[party] = entry
+
     return {**first, "detected": record} if record else first
 
 
@@ -100,30 +123,35 @@ def describe_record(recipe: Mapping[str, Any]) -> list[str]:
     >>> describe_record({"detected": {"north": {"delimiter": ";", "columns": {"dose": {"decimal": ",", "unit": "mg"}}}}})
     ["north: delimiter ';'; decimal ',', unit 'mg' in dose"]
     """
-    lines = []
-    for file, entry in recipe.get("detected", {}).items():
-        parts = [f"{key} {entry[key]!r}" for key in ("delimiter", "encoding") if key in entry]
-        if "lines_above" in entry:
-            parts.append(f"table starts at line {entry['lines_above'] + 1}")
-        if "skipped_lines" in entry:
-            parts.append(f"no data in line {_abbreviate([*map(str, entry['skipped_lines'])])}")
-        if "renamed" in entry:
-            parts.append(_abbreviate([f"{old} read as {new}" for old, new in entry["renamed"].items()]))
-
-        by_format = defaultdict[str, list[str]](list)
-        for name, column in entry.get("columns", {}).items():
-            settings = (f"{value} dates" if key == "dates" else f"{key} {value!r}" for key, value in column.items())
-            by_format[", ".join(settings).removeprefix(f"{UNAMBIGUOUS} ")].append(name)
-
-        parts += [f"{description} in {_abbreviate(names)}" for description, names in by_format.items()]
-        lines.append(f"{file}: {'; '.join(parts)}")
-
-    if len(lines) <= _MAX_DESCRIBED:
+    lines = [f"{file}: {_describe_file(entry)}" for file, entry in recipe.get("detected", {}).items()]
+    if len(lines) <= _MAX_DESCRIBED_FILES:
         return lines
-    return [*lines[:_MAX_DESCRIBED], f"{len(lines) - _MAX_DESCRIBED} more files"]
+    return [*lines[:_MAX_DESCRIBED_FILES], f"{len(lines) - _MAX_DESCRIBED_FILES} more files"]
+
+
+def _describe_file(entry: Mapping[str, Any]) -> str:
+    """Describe a file's layout, and then each format with the columns that have it."""
+    parts = [f"{key} {entry[key]!r}" for key in ("delimiter", "encoding") if key in entry]
+    if "lines_above" in entry:
+        parts.append(f"table starts at line {entry['lines_above'] + 1}")
+    if "skipped_lines" in entry:
+        line_numbers = [str(number) for number in entry["skipped_lines"]]
+        parts.append(f"no data in line {_abbreviate(line_numbers)}")
+    if "renamed" in entry:
+        parts.append(_abbreviate([f"{old} read as {new}" for old, new in entry["renamed"].items()]))
+
+    by_format: dict[str, list[str]] = defaultdict(list)
+    for name, column in entry.get("columns", {}).items():
+        settings = (f"{value} dates" if key == "dates" else f"{key} {value!r}" for key, value in column.items())
+        description = ", ".join(settings).removeprefix(f"{UNAMBIGUOUS} ")
+        by_format[description].append(name)
+    parts += [f"{description} in {_abbreviate(names)}" for description, names in by_format.items()]
+
+    return "; ".join(parts)
 
 
 def _omit_spelling(recipe: Mapping[str, Any]) -> dict[str, Any]:
+    """Return what parties must agree on: a recipe without layouts and formats, but with its missing-value markers."""
     reading = dict(recipe.get("reading", {}))
     na_options = {key: value for key, value in reading.pop("spelling", {}).items() if "na" in key.split("_")}
     others = {key: value for key, value in recipe.items() if key not in ("detected", "layout", "reading")}
@@ -131,19 +159,29 @@ def _omit_spelling(recipe: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _group_by_column(entries: Iterable[Mapping[str, Any]]) -> dict[str, list[Mapping[str, str]]]:
-    columns = defaultdict[str, list[Mapping[str, str]]](list)
+    """Return each column's formats in the entries of several files."""
+    columns: dict[str, list[Mapping[str, str]]] = defaultdict(list)
     for entry in entries:
         for name, column in entry.get("columns", {}).items():
             columns[name].append(column)
     return columns
 
 
-def _get_only(values: set[Any]) -> str:
+def _collect(formats: Iterable[Mapping[str, str]], key: str) -> set[str]:
+    """Return the distinct non-empty values of one field."""
+    return {column_format.get(key, "") for column_format in formats} - {""}
+
+
+def _get_only(values: set[str]) -> str:
+    """Return the single element of a set, or an empty string if it has none or several."""
     return next(iter(values)) if len(values) == 1 else ""
 
 
 def _abbreviate(items: Sequence[str]) -> str:
-    return ", ".join(items[:5]) + (f" and {len(items) - 5} more" if len(items) > 5 else "")
+    text = ", ".join(items[:_MAX_LISTED_ITEMS])
+    if len(items) > _MAX_LISTED_ITEMS:
+        text += f" and {len(items) - _MAX_LISTED_ITEMS} more"
+    return text
 
 
 def _omit_empty(mapping: Mapping[str, Any]) -> dict[str, Any]:

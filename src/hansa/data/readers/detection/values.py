@@ -23,6 +23,8 @@ from hansa.errors import DataError
 UNAMBIGUOUS: Final = "unambiguous"
 TIME_OF_DAY: Final = "hh:mm"
 _MIN_MEASUREMENTS: Final = 6
+_STRPTIME_PIVOT: Final = 69
+"""Two-digit years below this one are 20xx for ``%y``."""
 _DIRECTIVES: Final = {DAY_FIRST: "dmy", MONTH_FIRST: "mdy", YEAR_FIRST: "ymd"}
 
 
@@ -73,12 +75,11 @@ def detect_numbers(cells: Cells, marks: Sequence[str]) -> Reading | None:
         DataError: the units or separators are inconsistent, or two readings remain.
     """
     quantities = {text: quantity for text in cells.texts if (quantity := numbers.split_quantity(text))}
-    is_expected = cells.has_many or cells.name in cells.evidence.numeric
+    expects_numbers = cells.has_many or cells.name in cells.evidence.numeric
     if len(quantities) < len(cells.texts):
         _reject_stray_cell(cells, quantities)
-        return _detect_other_numbers(cells) if is_expected else None
-
-    if not is_expected and _are_labels(cells, quantities):
+        return _detect_other_numbers(cells) if expects_numbers else None
+    if not expects_numbers and _are_labels(cells, quantities):
         return None
 
     unit = _require_one_unit(cells, quantities)
@@ -87,27 +88,39 @@ def detect_numbers(cells: Cells, marks: Sequence[str]) -> Reading | None:
 
     readings = _list_readings(quantities, marks)
     if not readings:
-        if not unit and all(dates.split_date(text) for text in cells.texts):
+        if not unit and all(dates.split_date(text) for text in cells.texts):  # such as 31.12.2024
             return None
-
-        best = max(marks, key=lambda mark: sum(quantity.parse(mark) is not None for quantity in quantities.values()))
-        odd = next(text for text, quantity in quantities.items() if quantity.parse(best) is None)
-        if unit and not is_expected:
+        if unit and not expects_numbers:
             return None
-
-        if len(marks) == 1:
-            fixed = f"it does not fit the option decimal={best}"
-        else:
-            fixed = "its numbers use inconsistent separators"
-
-        raise cells.reject(odd, f"{fixed}; use one format")
+        raise _explain_separators(cells, quantities, marks)
 
     example = _find_disagreement(readings)
-    decimal = _choose_decimal(cells, example, readings, quantities[example]) if example else next(iter(readings))
+    if example:
+        decimal = _choose_decimal(cells, example, readings, quantities[example])
+    else:
+        decimal = next(iter(readings))
     thousands = numbers.find_thousands_mark(quantities.values(), decimal)
-    is_known = (bool(example) or len(readings) == 1) and (decimal == "," or bool(thousands))
 
-    return Reading(readings[decimal], ColumnFormat(decimal if is_known else "", thousands, unit))
+    # The decimal mark is recorded only if it made a difference, and the numbers are not plain ones such as 1.5.
+    is_decided = bool(example) or len(readings) == 1
+    is_plain = decimal != "," and not thousands
+    recorded_decimal = decimal if is_decided and not is_plain else ""
+    return Reading(readings[decimal], ColumnFormat(decimal=recorded_decimal, thousands=thousands, unit=unit))
+
+
+def _explain_separators(cells: Cells, quantities: Mapping[str, Quantity], marks: Sequence[str]) -> DataError:
+    """Return the error for a column that no decimal mark fits. It quotes a cell that contradicts the best one."""
+
+    def count_valid(mark: str) -> int:
+        return sum(quantity.parse(mark) is not None for quantity in quantities.values())
+
+    best = max(marks, key=count_valid)
+    odd = next(text for text, quantity in quantities.items() if quantity.parse(best) is None)
+    if len(marks) == 1:
+        problem = f"it does not fit the option decimal={best}"
+    else:
+        problem = "its numbers use inconsistent separators"
+    return cells.reject(odd, f"{problem}; use one format")
 
 
 def detect_dates(cells: Cells, is_required: bool) -> Reading | None:
@@ -122,33 +135,55 @@ def detect_dates(cells: Cells, is_required: bool) -> Reading | None:
             return None
         odd = next(text for text in cells.texts if text not in fields)
         serial = " (a serial number's epoch depends on the program, so export dates as text)" if odd.isdigit() else ""
+        remedy = "" if is_required else cells.remedy
         raise DataError(
             f"column '{cells.name}': {cells.locate(odd)} is not a date{serial}; correct it, or set na_values= if it "
-            f"means a missing value, or date_format=, such as %d/%m/%Y{'' if is_required else cells.remedy}"
+            f"means a missing value, or date_format=, such as %d/%m/%Y{remedy}"
         )
 
     readings = _list_readings(fields, (DAY_FIRST, MONTH_FIRST))
     if not readings or _suggests_year_first(fields.values()):
         readings |= _list_readings(fields, (YEAR_FIRST,))
-
     if not readings:
-        best = max(_DIRECTIVES, key=lambda order: sum(date.parse(order) is not None for date in fields.values()))
-        odd = next(text for text, date in fields.items() if date.parse(best) is None)
-        raise cells.reject(odd, f"it is not a valid {'' if fields[odd].order else best + ' '}date; correct it")
+        raise _explain_invalid_date(cells, fields)
 
     example = _find_disagreement(readings)
-    order = _choose_order(cells, example, readings, fields[example]) if example else next(iter(readings))
-    years = ((text, date.get_year(order)) for text, date in fields.items())
+    if example:
+        order = _choose_order(cells, example, readings, fields[example])
+    else:
+        order = next(iter(readings))
 
-    odd = next((text for text, year in years if len(year) == 2 and dates.CENTURY_PIVOT <= int(year) < 69), "")
-    if odd:
+    doubtful = _find_doubtful_year(fields, order)
+    if doubtful:
         warnings.warn(
-            f"column '{cells.name}' has two-digit years; {cells.locate(odd)} is read as {_format_days(readings[order][odd])}, "
+            f"column '{cells.name}' has two-digit years; {cells.locate(doubtful)} is read as {_format_days(readings[order][doubtful])}, "
             "as in Excel. Write four-digit years, or set date_format= with %y for years up to 2068",
             stacklevel=2,
         )
 
-    return Reading(readings[order], ColumnFormat(dates=order if example or len(readings) == 1 else UNAMBIGUOUS))
+    is_decided = bool(example) or len(readings) == 1
+    return Reading(readings[order], ColumnFormat(dates=order if is_decided else UNAMBIGUOUS))
+
+
+def _explain_invalid_date(cells: Cells, fields: Mapping[str, DateFields]) -> DataError:
+    """Return the error for a column that no date order fits. It quotes a cell that contradicts the best one."""
+
+    def count_valid(order: str) -> int:
+        return sum(date.parse(order) is not None for date in fields.values())
+
+    best = max(_DIRECTIVES, key=count_valid)
+    odd = next(text for text, date in fields.items() if date.parse(best) is None)
+    expected = "date" if fields[odd].order else f"{best} date"
+    return cells.reject(odd, f"it is not a valid {expected}; correct it")
+
+
+def _find_doubtful_year(fields: Mapping[str, DateFields], order: str) -> str:
+    """Return a cell whose two-digit year Excel and ``strptime`` place in different centuries, or an empty string."""
+    for text, date in fields.items():
+        year = date.get_year(order)
+        if len(year) == 2 and dates.CENTURY_PIVOT <= int(year) < _STRPTIME_PIVOT:
+            return text
+    return ""
 
 
 def _list_readings(
@@ -170,30 +205,49 @@ def _list_readings(
 
 
 def _find_disagreement(readings: Mapping[str, Mapping[str, float]]) -> str:
+    """Return a cell to which two readings give different values, or an empty string."""
     first, *others = readings.values()
-    return next((text for other in others for text, value in first.items() if other[text] != value), "")
+    for other in others:
+        for text, value in first.items():
+            if other[text] != value:
+                return text
+    return ""
 
 
 def _choose_decimal(cells: Cells, example: str, readings: Mapping[str, Mapping[str, float]], quantity: Quantity) -> str:
+    """Choose the decimal mark of a column whose cell ``example``, such as 1.234 or 1,234, has two readings.
+
+    Raises:
+        DataError: nothing decides it, and the default, a decimal point, does not apply or is likely to be wrong.
+    """
     layout = cells.evidence.get_layout(cells.file)
-    proven = cells.evidence.find_conventions(cells.file) & readings.keys()
+    proven = cells.evidence.find_conventions(cells.file) & readings.keys()  # by the file's other columns
     has_period = "." in quantity.digits
     is_doubtful = layout.is_screened or (has_period and not layout.delimiter)  # a typed source's 1.234 may be a float
+
     if has_period and is_doubtful and "," not in proven:
         return "."
     if len(proven) == 1 and not is_doubtful:
         return next(iter(proven))
-    if not proven and (recalled := _recall_decimal(cells, layout.delimiter)):
-        return recalled
+    if not proven:
+        recalled = _recall_decimal(cells, layout.delimiter)
+        if recalled:
+            return recalled
 
-    mark, other = (".", ",") if has_period else (",", ".")
+    with_point = f"{readings['.'][example]:.15g}"
+    with_comma = f"{readings[','][example]:.15g}"
+    if not has_period:
+        raise cells.reject(
+            example, f"it is ambiguous, either {with_point} (set thousands=,) or {with_comma} (set decimal=,)"
+        )
+
+    # A period is a decimal point by default, unless the file looks European.
     choices = (
-        f"it is ambiguous, either {readings[other][example]:.15g} (set thousands={mark}{' and decimal=,' if has_period else ''}) or "
-        f"{readings[mark][example]:.15g} (set decimal={mark}{' and thousands=,' if has_period else ''})"
+        f"it is ambiguous, either {with_comma} (set thousands=. and decimal=,) or "
+        f"{with_point} (set decimal=. and thousands=,)"
     )
-    if not has_period or "," in proven or (quantity.unit == "€" and layout.delimiter == ";"):
+    if "," in proven or (quantity.unit == "€" and layout.delimiter == ";"):
         raise cells.reject(example, choices)
-
     if layout.delimiter == ";":
         warnings.warn(
             f"column '{cells.name}' holds {cells.locate(example)}, read as a fraction: {choices}", stacklevel=2
@@ -209,15 +263,28 @@ def _recall_decimal(cells: Cells, delimiter: str) -> str:
     if cells.recorded.thousands and cells.recorded.decimal:
         return cells.recorded.decimal
 
-    marks = {cells.recorded.decimal} - {""} or {column.decimal for column in cells.evidence.recorded.values()} - {""}
+    # Without a mark of its own, the column takes the one on which the other columns agreed.
+    if cells.recorded.decimal:
+        marks = {cells.recorded.decimal}
+    else:
+        marks = {column.decimal for column in cells.evidence.recorded.values() if column.decimal}
     if len(marks) > 1:
         return ""
+
     if marks == {","}:
-        return "," if delimiter != "," or not find_period_grouped(cells.texts) else "."
-    return "." if delimiter != ";" or find_period_grouped(cells.texts) else ""
+        looks_like_decimal_points = delimiter == "," and find_period_grouped(cells.texts)
+        return "." if looks_like_decimal_points else ","
+
+    may_be_decimal_commas = delimiter == ";" and not find_period_grouped(cells.texts)
+    return "" if may_be_decimal_commas else "."
 
 
 def _choose_order(cells: Cells, example: str, readings: Mapping[str, Mapping[str, float]], date: DateFields) -> str:
+    """Choose the date order of a column whose cell ``example``, such as 01/02/2024, has several readings.
+
+    Raises:
+        DataError: neither the file's other columns nor the training data decide it.
+    """
     proven = cells.evidence.find_conventions(cells.file) & readings.keys()
     if len(proven) == 1 and YEAR_FIRST not in readings and not cells.evidence.get_layout(cells.file).is_screened:
         return next(iter(proven))
@@ -225,19 +292,19 @@ def _choose_order(cells: Cells, example: str, readings: Mapping[str, Mapping[str
         return cells.recorded.dates
 
     separator = next(mark for mark in example if mark in "-/.")
-    year = "Y" if len(date.fields[2]) == 4 else "y"
-    choices = [
-        f"{_format_days(values[example])} ({order}: set date_format="
-        + separator.join(f"%{letter}" for letter in _DIRECTIVES[order].replace("y", year))
-        + ")"
-        for order, values in readings.items()
-    ]
+    year_directive = "Y" if len(date.fields[2]) == 4 else "y"
+    choices = []
+    for order, values in readings.items():
+        directives = _DIRECTIVES[order].replace("y", year_directive)
+        date_format = separator.join(f"%{letter}" for letter in directives)
+        choices.append(f"{_format_days(values[example])} ({order}: set date_format={date_format})")
     raise cells.reject(example, f"it is ambiguous, either {' or '.join(choices)}")
 
 
 def _suggests_year_first(fields: Collection[DateFields]) -> bool:
     """Return whether, as in 24/01/31, the last field varies like a day and the first like a year."""
-    firsts, lasts = ({date.fields[index] for date in fields if not date.order} for index in (0, 2))
+    firsts = {date.fields[0] for date in fields if not date.order}
+    lasts = {date.fields[2] for date in fields if not date.order}
     return len(lasts) > 2 * len(firsts) + 2
 
 
@@ -252,7 +319,8 @@ def _are_labels(cells: Cells, quantities: Mapping[str, Quantity]) -> bool:
     if not units:
         return all(text.startswith("(") and text[1:-1].isdigit() for text in quantities)
     is_duration = len(units) > 1 and units <= numbers.TIME_UNITS  # terms such as 6 months and 1 year
-    return is_duration or cells.name == cells.evidence.target or not all(map(numbers.is_known_unit, units))
+    has_unknown_unit = not all(numbers.is_known_unit(unit) for unit in units)
+    return is_duration or cells.name == cells.evidence.target or has_unknown_unit
 
 
 def _require_one_unit(cells: Cells, quantities: Mapping[str, Quantity]) -> str | None:
@@ -263,9 +331,10 @@ def _require_one_unit(cells: Cells, quantities: Mapping[str, Quantity]) -> str |
 
     if len(units) < 2:
         return next(iter(units), "")
-    if not any(map(numbers.is_known_unit, units)) and not all(
-        unit[-1:] in numbers.SCALING_UNITS for unit in units if unit
-    ):
+
+    has_known_unit = any(numbers.is_known_unit(unit) for unit in units)
+    are_all_scaling = all(unit[-1:] in numbers.SCALING_UNITS for unit in units if unit)
+    if not has_known_unit and not are_all_scaling:
         return None
 
     (common, _), (rare, _) = units.most_common(2)
@@ -283,10 +352,13 @@ def _require_one_unit(cells: Cells, quantities: Mapping[str, Quantity]) -> str |
 def _reject_stray_cell(cells: Cells, quantities: Mapping[str, Quantity]) -> None:
     """Reject a column of many measurements with a few other cells, which would otherwise become categories."""
     units = [quantity.unit for quantity in quantities.values() if numbers.is_known_unit(quantity.unit)]
-    is_scale = not cells.has_many and (
-        len(units) < _MIN_MEASUREMENTS or set(units) <= numbers.TIME_UNITS
-    )  # "10+ years"
-    if not is_scale and len(units) > len(cells.texts) / 2 and not cells.evidence.get_layout(cells.file).is_screened:
+
+    # A few measurements, or durations beside a label such as "10+ years", are the levels of an ordinal scale.
+    if not cells.has_many and (len(units) < _MIN_MEASUREMENTS or set(units) <= numbers.TIME_UNITS):
+        return
+
+    are_most_measurements = len(units) > len(cells.texts) / 2
+    if are_most_measurements and not cells.evidence.get_layout(cells.file).is_screened:
         odd = next(text for text in cells.texts if text not in quantities)
         raise cells.reject(odd, f"other values are numbers with a unit; correct it, or set na_values={odd[:60]}")
 

@@ -17,6 +17,8 @@ from hansa.errors import DataError
 _ROWS_PER_TILE: Final = 1 << 12
 _COLUMNS_PER_TILE: Final = 64
 """Columns are transposed in tiles that fit in the CPU cache; writing whole columns would miss it at every cell."""
+_MAX_CELLS_PER_TILE: Final = 1 << 22
+_MIN_ROWS_PER_TILE: Final = 64
 _FLOAT32_MAX: Final = float(np.finfo(np.float32).max)
 
 
@@ -36,16 +38,21 @@ def build_matrix(blocks: Sequence[EncodedColumn], dtype: npt.DTypeLike) -> Array
         for first in range(0, len(blocks), _COLUMNS_PER_TILE):
             last = min(first + _COLUMNS_PER_TILE, len(blocks))
             _write_columns(blocks[first:last], x[:, starts[first] : starts[last]])
+
         for block, start in zip(blocks, starts, strict=False):
             if block.fills is not None:
-                x[block.fills[0], start] = _scale(block, block.fills[1])
+                rows, fills = block.fills
+                x[rows, start] = _scale(block, fills)
 
     return x
 
 
 def _write_columns(blocks: Sequence[EncodedColumn], out: Array) -> None:
-    height = min(len(out), _ROWS_PER_TILE, max(64, (1 << 22) // max(out.shape[1], 1)))
+    """Write the blocks' features to ``out``, one tile of rows at a time, through a buffer with one row per feature."""
+    rows_that_fit = _MAX_CELLS_PER_TILE // max(out.shape[1], 1)
+    height = min(len(out), _ROWS_PER_TILE, max(_MIN_ROWS_PER_TILE, rows_that_fit))
     buffer = np.empty((out.shape[1], height + 16), out.dtype)  # the padding avoids cache-set conflicts
+
     for start in range(0, len(out), max(height, 1)):
         rows = slice(start, start + height)
         feature = 0
@@ -79,8 +86,10 @@ def require_finite(
     if not x.size:
         return
 
-    low, high = (np.fmin, np.fmax) if allow_nan else (np.minimum, np.maximum)
-    if max(-low.reduce(x, axis=None), high.reduce(x, axis=None)) <= _FLOAT32_MAX:
+    # In the usual case, two passes over the matrix show that all is well. fmin and fmax ignore NaN.
+    minimum = np.fmin if allow_nan else np.minimum
+    maximum = np.fmax if allow_nan else np.maximum
+    if max(-minimum.reduce(x, axis=None), maximum.reduce(x, axis=None)) <= _FLOAT32_MAX:
         return
 
     start = 0
@@ -88,11 +97,14 @@ def require_finite(
         if not block.categories:
             exact = build_matrix([block], np.float64)[:, 0]
             invalid = np.isinf(exact) if standardized else np.abs(exact) > _FLOAT32_MAX
-            rows = np.flatnonzero(invalid if allow_nan else invalid | np.isnan(exact))
-            if len(rows):
-                value = exact[rows[0]]
+            if not allow_nan:
+                invalid |= np.isnan(exact)
+
+            if invalid.any():
+                row = int(invalid.argmax())
+                value = exact[row]
                 hint = ", or set standardize=, because it exceeds the range of float32" if np.isfinite(value) else ""
-                raise DataError(f"feature '{block.column}' is {value} ({origins[rows[0]]}); correct or drop it{hint}")
+                raise DataError(f"feature '{block.column}' is {value} ({origins[row]}); correct or drop it{hint}")
 
             if x.dtype == np.float32:
                 x[:, start] = np.clip(exact, -_FLOAT32_MAX, _FLOAT32_MAX)

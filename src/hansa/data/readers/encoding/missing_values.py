@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
+from hansa.core.tensor import Array
 from hansa.data.readers.column_types import Column, Floats
 from hansa.data.readers.encoding.provenance import Provenance, Rows
 from hansa.data.readers.table_options import TableOptions
@@ -30,43 +31,56 @@ def select_rows(
     Raises:
         DataError: values are missing, or a party would lose all its rows.
     """
-    required = [
-        *([] if options.missing in ("mean", "keep") else feature_columns),
-        *required,
-        Column(options.party, provenance.owner_missing),
-    ]
-    empty = next(
-        (column.name for column in feature_columns if column.absent.all() and column.name not in options.codebook), None
-    )
-    if empty is not None:
-        raise DataError(f"column '{empty}' has no values; exclude it with drop={empty}")
+    for column in feature_columns:
+        if column.absent.all() and column.name not in options.codebook:
+            raise DataError(f"column '{column.name}' has no values; exclude it with drop={column.name}")
 
-    incomplete = [column for column in required if column.absent.any()]
+    must_be_complete = [*required, Column(options.party, provenance.owner_missing)]
+    if options.missing not in ("mean", "keep"):
+        must_be_complete = [*feature_columns, *must_be_complete]
+
+    incomplete = [column for column in must_be_complete if column.absent.any()]
     if not incomplete:
         return np.arange(len(provenance.origins))
-
     if options.missing != "drop":
-        count = sum(int(column.absent.sum()) for column in incomplete)
-        first = f"column '{incomplete[0].name}', {provenance.origins[int(np.argmax(incomplete[0].absent))]}"
-        alternatives = " or missing=mean; for trees, missing=keep" if options.missing == "refuse" else ""
-        raise DataError(f"{count} missing values, the first in {first}; {hint or f'choose missing=drop{alternatives}'}")
+        raise _explain_missing_values(incomplete, provenance, options, hint)
 
     keep = ~np.any([column.absent for column in incomplete], axis=0)
+    _require_remaining_rows(keep, incomplete, provenance)
+    return np.flatnonzero(keep)
+
+
+def _explain_missing_values(
+    incomplete: Sequence[Column], provenance: Provenance, options: TableOptions, hint: str
+) -> DataError:
+    """Return the error that counts the missing values, and locates the first."""
+    count = sum(int(column.absent.sum()) for column in incomplete)
+    first = incomplete[0]
+    location = provenance.origins[int(np.argmax(first.absent))]
+
+    if not hint:
+        hint = "choose missing=drop"
+        if options.missing == "refuse":
+            hint += " or missing=mean; for trees, missing=keep"
+
+    return DataError(f"{count} missing values, the first in column '{first.name}', {location}; {hint}")
+
+
+def _require_remaining_rows(keep: Array, incomplete: Sequence[Column], provenance: Provenance) -> None:
+    """Check that the mask ``keep`` leaves the table, and each party, some rows outside the central test set."""
     if not (keep & ~provenance.is_test).any():
         raise DataError("every row has a missing value; exclude the incomplete columns with drop=")
 
     owned = ~provenance.is_test & ~provenance.owner_missing
     emptied = np.setdiff1d(provenance.owner[owned], provenance.owner[owned & keep])
-    emptied_parties = sorted(provenance.parties[owner] for owner in emptied.tolist())
-    if emptied_parties:
-        party_rows = owned & (provenance.owners == emptied_parties[0])
+    if len(emptied):
+        party = min(provenance.parties[owner] for owner in emptied.tolist())
+        party_rows = owned & (provenance.owners == party)
         worst = max(incomplete, key=lambda column: int(column.absent[party_rows].sum())).name
         raise DataError(
-            f"missing=drop removes every row of party '{emptied_parties[0]}', where '{worst}' is missing most often; "
+            f"missing=drop removes every row of party '{party}', where '{worst}' is missing most often; "
             f"exclude that column with drop={worst}, or choose missing=mean"
         )
-
-    return np.flatnonzero(keep)
 
 
 def compute_fills(column: Column, numbers: Floats, provenance: Provenance) -> Floats:
@@ -74,12 +88,15 @@ def compute_fills(column: Column, numbers: Floats, provenance: Provenance) -> Fl
 
     The means match what each party computes from its own table. Central test rows get the mean of all other rows.
     """
-    present = ~column.absent & ~provenance.is_test
+    # The party of each missing cell, and whether it is a test row.
     owner = provenance.owner[column.absent]
     is_test = provenance.is_test[column.absent]
+
+    present = ~column.absent & ~provenance.is_test
     present_owner = provenance.owner[present]
     values = numbers[present]
     counts = np.bincount(present_owner, minlength=len(provenance.parties))
+
     without_mean = owner[~is_test & (counts[owner] == 0)]
     if len(without_mean):
         raise DataError(
@@ -87,7 +104,8 @@ def compute_fills(column: Column, numbers: Floats, provenance: Provenance) -> Fl
             f"exclude it with drop={column.name}, or set its fill in a codebook="
         )
 
-    means = np.bincount(present_owner, values, len(counts)) / np.maximum(counts, 1)
+    sums = np.bincount(present_owner, weights=values, minlength=len(counts))
+    means = sums / np.maximum(counts, 1)
     if is_test.any():
         return np.where(is_test, values.mean(), means[owner])
     return means[owner]

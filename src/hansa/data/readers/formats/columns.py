@@ -81,11 +81,12 @@ def build_table(
 
 
 def _convert_column(pa: Any, values: Any, name: str, where: str, options: TableOptions) -> Any:
+    """Convert a column to an Arrow array of one type. Values of mixed types become text."""
     if isinstance(values, np.ndarray) and values.dtype.kind in "iuf":
         return pa.array(values, from_pandas=True)
 
     values = [None if isinstance(value, float | Decimal) and value != value else value for value in values]  # noqa: PLR0124
-    kinds = set(map(type, values)) - {type(None)}
+    kinds = _collect_types(values)
     if kinds & {list, dict, bytes, memoryview}:
         raise DataError(
             f"{where}: column '{name}' holds nested or binary values (expected a number, string or date); "
@@ -95,11 +96,11 @@ def _convert_column(pa: Any, values: Any, name: str, where: str, options: TableO
     if str in kinds and len(kinds) > 1:  # a marker such as NA must not turn the numbers beside it into text
         markers = options.spelling.missing_markers(name)
         values = [None if isinstance(value, str) and value.strip() in markers else value for value in values]
-        kinds = set(map(type, values)) - {type(None)}
+        kinds = _collect_types(values)
 
     if Decimal in kinds:
         values = [_convert_decimal(value) if isinstance(value, Decimal) else value for value in values]
-        kinds = set(map(type, values)) - {type(None)}
+        kinds = _collect_types(values)
 
     if kinds == {dt.date, dt.datetime}:  # Arrow would take the type of the first value and truncate the others
         values = [dt.datetime.combine(value, dt.time()) if type(value) is dt.date else value for value in values]
@@ -112,6 +113,11 @@ def _convert_column(pa: Any, values: Any, name: str, where: str, options: TableO
             pass  # integers beyond int64, or beyond 2**53 next to floats, stay exact as text
 
     return pa.array([None if value is None else format_cell(value) for value in values], pa.string())
+
+
+def _collect_types(values: Sequence[Any]) -> set[type]:
+    """Return the types of the values that are not missing."""
+    return set(map(type, values)) - {type(None)}
 
 
 def _convert_decimal(value: Decimal) -> int | float:

@@ -6,6 +6,7 @@ import csv
 import io
 import re
 from collections.abc import Iterable
+from itertools import chain
 from typing import Final
 
 _FORMULA: Final = re.compile(r"'*[ \n]*[=+\-@\t\r]")
@@ -23,12 +24,14 @@ def format_csv(header: Iterable[object], rows: Iterable[Iterable[object]], newli
     bob,-2
     """
     out = io.StringIO(newline="")
-    writer = csv.writer(out)  # its CRLF terminator makes it quote cells with either character
-    for part in ([header], rows):
-        for row in part:
-            writer.writerow(map(_escape_cell, row))
-            out.seek(out.tell() - 2)
-            out.write(newline)
+
+    # With its default terminator, CRLF, the writer quotes cells that hold either character. So it keeps that
+    # terminator, and each one is overwritten with ``newline``.
+    writer = csv.writer(out)
+    for row in chain([header], rows):
+        writer.writerow(map(_escape_cell, row))
+        out.seek(out.tell() - len("\r\n"))
+        out.write(newline)
 
     return out.getvalue()[: out.tell()]
 
@@ -49,4 +52,6 @@ def unescape_cell(text: str) -> str:
     >>> unescape_cell("'=1+1"), unescape_cell("'t Zand")
     ('=1+1', "'t Zand")
     """
-    return text[1:] if text.startswith("'") and _escape_cell(text[1:]) == text else text
+    if text.startswith("'") and _escape_cell(text[1:]) == text:
+        return text[1:]
+    return text

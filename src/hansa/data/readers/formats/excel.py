@@ -7,7 +7,7 @@ import zlib
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 
@@ -22,7 +22,13 @@ from hansa.data.readers.table_options import TableOptions
 from hansa.errors import DataError, nearest
 
 _HEADER_SEARCH_ROWS: Final = 50
-Row = tuple[int, list[Any]]
+
+
+class _Row(NamedTuple):
+    """A worksheet's row: its number, counted from 1, and its values, with None for an empty cell."""
+
+    number: int
+    cells: list[Any]
 
 
 def read_excel(
@@ -48,32 +54,39 @@ def read_excel(
 
     where = f"{path}, sheet '{worksheet.name}'"
     start = 0 if header or skipped else _find_header(rows, options)
-    body = rows[start if header else start + 1 :]
+    body = rows[start:] if header else rows[start + 1 :]
     if not body:
         raise DataError(f"{where} has no rows")
 
-    columns = list(zip(*(cells for _, cells in body), strict=True))
+    columns = list(zip(*(row.cells for row in body), strict=True))
     if header:
         names = list(parse_list(header))
         columns = [cells for cells in columns if _count_cells(cells)]
         if len(names) != len(columns):
             raise DataError(f"{where} has {len(columns)} columns, but header= names {len(names)}")
     else:
-        used = [index for index, name in enumerate(rows[start][1]) if name is not None or _count_cells(columns[index])]
-        unnamed = [index for index in used[1:] if rows[start][1][index] is None]
-        if unnamed:
+        used = _find_used_columns(rows[start], columns, where)
+        names = _format_cells([rows[start].cells[index] for index in used])
+        columns = [columns[index] for index in used]
+
+    origins = RowOrigins.of(f"{path.name}, row", [row.number for row in body])
+    layout = FileLayout(lines_above=rows[start].number - 1)
+    text_columns = {name: _format_cells(cells) for name, cells in zip(names, columns, strict=True)}
+    text = RawTable(text_columns, origins, (path.stem,), layouts=[layout])
+    return _build(names, columns, text, where, options)
+
+
+def _find_used_columns(header: _Row, columns: Sequence[Sequence[Any]], where: str) -> list[int]:
+    """Return the indices of the columns that have a name or values. Only the first may lack a name, as an index does."""
+    used = [index for index, name in enumerate(header.cells) if name is not None or _count_cells(columns[index])]
+    for index in used[1:]:
+        if header.cells[index] is None:
             raise DataError(
-                f"{where}: column {unnamed[0] + 1} has values but no name in row {rows[start][0]}; name it, or skip the "
+                f"{where}: column {index + 1} has values but no name in row {header.number}; name it, or skip the "
                 "rows above the header with skiprows="
             )
 
-        names = _format_cells([rows[start][1][index] for index in used])
-        columns = [columns[index] for index in used]
-
-    origins = RowOrigins.of(f"{path.name}, row", [number for number, _ in body])
-    layout = FileLayout(lines_above=rows[start][0] - 1)
-    text = dict(zip(names, map(_format_cells, columns), strict=True))
-    return _build(names, columns, RawTable(text, origins, (path.stem,), layouts=[layout]), where, options)
+    return used
 
 
 def has_sheet(path: Path, sheet: str | int) -> bool:
@@ -86,7 +99,8 @@ def has_sheet(path: Path, sheet: str | int) -> bool:
     except (calamine.CalamineError, OSError, EOFError, zlib.error, zipfile.BadZipFile):
         return False
 
-    return str(sheet) in (*names, *map(str, range(len(names))))
+    indices = [str(index) for index in range(len(names))]
+    return str(sheet) in names or str(sheet) in indices
 
 
 def _select_sheet(workbook: Any, calamine: Any, sheet: str | int, options: TableOptions, path: Path) -> Any:
@@ -107,35 +121,39 @@ def _select_sheet(workbook: Any, calamine: Any, sheet: str | int, options: Table
     sheets = [entry for entry in sheets if entry.height]
     if not sheets:
         raise DataError(f"{path} has no rows")
+    if len(sheets) == 1:
+        return sheets[0]
 
     wanted = _list_wanted(options)
-    matching = [
-        entry
-        for entry in sheets
-        if any(wanted <= _fold_cells(row) for row in entry.to_python(nrows=_HEADER_SEARCH_ROWS))
-        and (len(sheets) == 1 or _has_header(entry, wanted))
-    ]
-    if len(sheets) > 1 and len(matching) != 1:
-        raise DataError(
-            f"{path} has several sheets; choose one with sheet=: {', '.join(entry.name for entry in sheets)}"
-        )
+    matching = []
+    for entry in sheets:
+        mentions_columns = any(wanted <= _fold_cells(row) for row in entry.to_python(nrows=_HEADER_SEARCH_ROWS))
+        if mentions_columns and _has_header(entry, wanted):
+            matching.append(entry)
 
-    return (matching or sheets)[0]
+    if len(matching) == 1:
+        return matching[0]
+    raise DataError(f"{path} has several sheets; choose one with sheet=: {', '.join(entry.name for entry in sheets)}")
 
 
 def _has_header(worksheet: Any, wanted: set[str]) -> bool:
     """Return whether the wanted names are in the header, unlike in a data dictionary, which lists them in its rows."""
-    rows = _read_rows(worksheet, 0, _HEADER_SEARCH_ROWS)
-    return bool(rows) and wanted <= _fold_cells(rows[_find_first_full_row(rows)][1])
+    rows = _read_rows(worksheet, skipped=0, limit=_HEADER_SEARCH_ROWS)
+    if not rows:
+        return False
+
+    header = rows[_find_first_full_row(rows)]
+    return wanted <= _fold_cells(header.cells)
 
 
-def _read_rows(worksheet: Any, skipped: int, limit: int | None = None) -> list[Row]:
-    """Return the non-empty rows with their numbers, and None for empty cells."""
-    rows = (
-        (number, [None if isinstance(cell, str) and not cell.strip() else cell for cell in cells])
-        for number, cells in enumerate(worksheet.to_python(skip_empty_area=False, nrows=limit), 1)
-    )
-    return [(number, cells) for number, cells in rows if number > skipped and _count_cells(cells)]
+def _read_rows(worksheet: Any, skipped: int, limit: int | None = None) -> list[_Row]:
+    """Return the non-empty rows after the first ``skipped``. A cell with only white space counts as empty."""
+    rows = []
+    for number, values in enumerate(worksheet.to_python(skip_empty_area=False, nrows=limit), 1):
+        cells = [None if isinstance(value, str) and not value.strip() else value for value in values]
+        if number > skipped and _count_cells(cells):
+            rows.append(_Row(number, cells))
+    return rows
 
 
 def _build(
@@ -146,25 +164,27 @@ def _build(
     rows = np.searchsorted(text.origins.number, kept.origins.number).tolist()
     values = [[cells[row] for row in rows] for cells in columns]
 
-    return replace(
-        build_table(names, columns=values, origins=kept.origins, where=where, stem=text.files[0], options=options),
-        layouts=kept.layouts,
-    )
+    table = build_table(names, columns=values, origins=kept.origins, where=where, stem=text.files[0], options=options)
+    return replace(table, layouts=kept.layouts)
 
 
-def _find_header(rows: Sequence[Row], options: TableOptions) -> int:
+def _find_header(rows: Sequence[_Row], options: TableOptions) -> int:
     """Return the index of the header: the first full row, or a later one if only that holds the named columns."""
     first = _find_first_full_row(rows)
     wanted = _list_wanted(options)
-    candidates = range(first, min(len(rows), _HEADER_SEARCH_ROWS))
-    return next((index for index in candidates if wanted <= _fold_cells(rows[index][1])), first)
+    for index in range(first, min(len(rows), _HEADER_SEARCH_ROWS)):
+        if wanted <= _fold_cells(rows[index].cells):
+            return index
+    return first
 
 
-def _find_first_full_row(rows: Sequence[Row]) -> int:
+def _find_first_full_row(rows: Sequence[_Row]) -> int:
     """Return the index of the first row that names every column; titles and notes do not."""
-    sample = [_format_cells(cells) for _, cells in rows[: 4 * _HEADER_SEARCH_ROWS]]
-    used = [column for column in zip(*sample, strict=True) if any(column[len(sample) // 2 :])]
-    return find_header(list(zip(*used, strict=True)))
+    sample = [_format_cells(row.cells) for row in rows[: 4 * _HEADER_SEARCH_ROWS]]
+
+    # Ignore the columns that are empty in the second half of the sample, which is data.
+    used_columns = [column for column in zip(*sample, strict=True) if any(column[len(sample) // 2 :])]
+    return find_header(list(zip(*used_columns, strict=True)))
 
 
 def _format_cells(cells: Sequence[Any]) -> list[str]:

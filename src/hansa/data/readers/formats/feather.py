@@ -16,7 +16,8 @@ from hansa.errors import DataError
 
 def read_feather(path: Path, options: TableOptions) -> RawTable:
     """Read one file in the Feather format (version 1 or 2) or the Arrow IPC streaming format."""
-    pa, feather = (import_library(name, f"reading {path}", "parquet") for name in ("pyarrow", "pyarrow.feather"))
+    pa = import_library("pyarrow", f"reading {path}", "parquet")
+    feather = import_library("pyarrow.feather", f"reading {path}", "parquet")
     try:
         with pa.OSFile(str(path)) as file:
             magic = file.read(4)
@@ -30,17 +31,23 @@ def read_feather(path: Path, options: TableOptions) -> RawTable:
     except (pa.ArrowException, OSError, ValueError) as error:
         raise DataError(f"{path} cannot be read as Feather or Arrow IPC: {error}") from error
 
-    return replace(
-        read_frame(table, options.drop, path.name, {column for _, column in options.named_columns}), files=(path.stem,)
-    )
+    requested = {column for _, column in options.named_columns}
+    return replace(read_frame(table, options.drop, path.name, requested), files=(path.stem,))
 
 
 def _read_batches(pa: Any, file: Any, path: Path, *, is_stream: bool) -> Any:
-    reader = pa.ipc.open_stream(file) if is_stream else pa.ipc.open_file(file)
+    """Read an IPC file or stream batch by batch, so that the size limit stops a decompression bomb early."""
+    if is_stream:
+        reader = pa.ipc.open_stream(file)
+        unread_batches = reader
+    else:
+        reader = pa.ipc.open_file(file)
+        unread_batches = (reader.get_batch(index) for index in range(reader.num_record_batches))
+
     batches = []
     size = 0
     limit = limits.get_max_decompressed_bytes(path.stat().st_size, is_text=False)
-    for batch in reader if is_stream else map(reader.get_batch, range(reader.num_record_batches)):
+    for batch in unread_batches:
         size += batch.nbytes
         limits.check_decompressed_size(path, size, limit)
         batches.append(batch)

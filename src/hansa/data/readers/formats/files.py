@@ -39,9 +39,9 @@ def _read_csv(path: Path, options: TableOptions, layout: CsvDialect | None = Non
         if any(cell.startswith("'") for cell in columns[name]):
             columns[name] = list(map(unescape_cell, columns[name]))
 
-    if len(columns) == len(table.columns):
-        return replace(table, columns=columns)
-    return table
+    if len(columns) < len(table.columns):  # two names differ only by the guard, so it is not Hansa's
+        return table
+    return replace(table, columns=columns)
 
 
 _READERS: Final[Mapping[str, Callable[..., RawTable]]] = {
@@ -57,7 +57,12 @@ _READERS: Final[Mapping[str, Callable[..., RawTable]]] = {
 
 def detect_scheme(path: Path, declared: str) -> str:
     """Return a file's format: by its content, or else CSV if its suffix says so, or else the declared scheme."""
-    return sniff_scheme(path) or ("csv" if find_scheme(path.name) == "csv" and declared != "libsvm" else declared)
+    sniffed = sniff_scheme(path)
+    if sniffed:
+        return sniffed
+    if find_scheme(path.name) == "csv" and declared != "libsvm":
+        return "csv"
+    return declared
 
 
 def adapt_options(
@@ -72,10 +77,13 @@ def adapt_options(
     if scheme in schemes:
         return scheme, reader_options
 
-    actual = schemes[0]
+    # Options that have their default values do not count as set.
     settings = asdict(reader_options["layout"]) if scheme == "csv" else reader_options
     settings = {key: value for key, value in settings.items() if value not in ("", 0, (), "auto")}
-    accepted = inspect.signature(read_libsvm if actual == "libsvm" else _READERS[actual]).parameters
+
+    actual = schemes[0]
+    reader = read_libsvm if actual == "libsvm" else _READERS[actual]
+    accepted = inspect.signature(reader).parameters
     unknown = [key for key in settings if key not in accepted]
     if unknown:
         raise DataError(
@@ -89,18 +97,23 @@ def read_files(
     paths: Sequence[Path], options: TableOptions, scheme: str, reader_options: Mapping[str, Any]
 ) -> list[RawTable]:
     """Read one table per file. ``reader_options`` apply to the files that have the format ``scheme``."""
-    schemes = [detect_scheme(path, scheme) for path in paths]
-    sparse_paths = [path for path, found in zip(paths, schemes, strict=True) if found == "libsvm"]
-    sparse = iter(
-        read_libsvm(sparse_paths, options, **reader_options if scheme == "libsvm" else {}) if sparse_paths else ()
-    )
+    formats = [detect_scheme(path, scheme) for path in paths]
 
-    return [
-        next(sparse)
-        if found == "libsvm"
-        else _READERS[found](path, options, **reader_options if found == scheme else {})
-        for path, found in zip(paths, schemes, strict=True)
-    ]
+    def get_options(file_format: str) -> Mapping[str, Any]:
+        return reader_options if file_format == scheme else {}
+
+    # LIBSVM files are read together, so that they get the same columns.
+    tables: dict[int, RawTable] = {}
+    libsvm_paths = {index: path for index, path in enumerate(paths) if formats[index] == "libsvm"}
+    if libsvm_paths:
+        libsvm_tables = read_libsvm(list(libsvm_paths.values()), options, **get_options("libsvm"))
+        tables.update(zip(libsvm_paths, libsvm_tables, strict=True))
+
+    for index, file_format in enumerate(formats):
+        if file_format != "libsvm":
+            tables[index] = _READERS[file_format](paths[index], options, **get_options(file_format))
+
+    return [tables[index] for index in range(len(paths))]
 
 
 def read_new_rows(path: Path, options: TableOptions, formats: Mapping[str, Mapping[str, Any]]) -> RawTable:
@@ -108,9 +121,9 @@ def read_new_rows(path: Path, options: TableOptions, formats: Mapping[str, Mappi
     scheme = detect_scheme(path, find_scheme(path.name) or "csv")
 
     # Dropped columns are copied to the output, and the target may be absent.
-    options = replace(
-        options, drop=(), target=options.target if scheme == "libsvm" else "", party="", weight="", split_by="random"
-    )
+    target = options.target if scheme == "libsvm" else ""
+    options = replace(options, drop=(), target=target, party="", weight="", split_by="random")
+
     reader_options: dict[str, Any] = {"sort": False} if scheme == "sql" else dict(formats.get(scheme, {}))
     if "sheet" in reader_options and not has_sheet(path, reader_options["sheet"]):
         del reader_options["sheet"]
@@ -121,7 +134,10 @@ def read_new_rows(path: Path, options: TableOptions, formats: Mapping[str, Mappi
         with suppress(DataError):
             table = _read_csv(path, options)
             has_columns = options.codebook.keys() <= match_columns(table, options.codebook).columns.keys()
-            if options.codebook and has_columns and not (table.layouts[0].encoding == "cp1252" and layout.encoding):
+
+            # cp1252 is only a guess, so an encoding that training declared takes precedence.
+            guessed_encoding = table.layouts[0].encoding == "cp1252"
+            if options.codebook and has_columns and not (guessed_encoding and layout.encoding):
                 return table
 
     return read_files([path], options, scheme, reader_options)[0]
@@ -139,9 +155,8 @@ def require_file(path: str) -> Path:
     if not folder.is_dir():
         raise DataError(f"the file {path} does not exist, nor does the folder {folder}")
 
-    raise DataError(
-        f"the file {path} does not exist: {nearest(candidate.name, [entry.name for entry in folder.iterdir()][:1000])}"
-    )
+    neighbours = [entry.name for entry in folder.iterdir()][:1000]
+    raise DataError(f"the file {path} does not exist: {nearest(candidate.name, neighbours)}")
 
 
 def expand_glob(pattern: str) -> list[Path]:

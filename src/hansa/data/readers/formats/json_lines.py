@@ -29,16 +29,18 @@ def read_json_lines(path: Path, options: TableOptions, *, encoding: str = "") ->
 
     columns: dict[str, list[Any]] = {}
     numbers: list[int] = []
-    layouts = Counter[tuple[str, ...]]()
+    key_orders: Counter[tuple[str, ...]] = Counter()
     for number, record in _parse_records(text, path, is_array=is_array):
         if not isinstance(record, dict):
             raise DataError(f'{path}, {unit} {number}: expected a JSON object such as {{"age": 40}}')
 
         cells = dict(_flatten(record, "", options.drop))
-        layouts[tuple(cells)] += 1
+        key_orders[tuple(cells)] += 1
         for name, value in cells.items():
             column = columns.setdefault(name, [])
-            column += [*[None] * (len(numbers) - len(column)), value]
+            if len(column) < len(numbers):  # earlier rows lack this key
+                column += [None] * (len(numbers) - len(column))
+            column.append(value)
 
         numbers.append(number)
         if len(numbers) % 1024 == 0:
@@ -47,17 +49,14 @@ def read_json_lines(path: Path, options: TableOptions, *, encoding: str = "") ->
     check_dense_size(path, len(numbers), len(columns))
     if is_screening() and numbers:
         # With differential privacy, one row's keys must not add a column or change the order.
-        names = [*layouts.most_common(1)[0][0], *(column for _, column in options.named_columns)]
+        usual_keys, _ = key_orders.most_common(1)[0]
+        names = [*usual_keys, *(column for _, column in options.named_columns)]
         ignored = sorted(columns.keys() - names)
         if ignored:
             _log.warning("%s: ignored the keys that the usual row lacks: %s; list them in the codebook", path, ignored)
         columns = {name: columns[name] for name in names if name in columns}
 
-    parents = {name[:end] for name in columns for end, character in enumerate(name) if character == "."}
-    for name, column in list(columns.items()):
-        column += [None] * (len(numbers) - len(column))
-        if name in parents and column.count(None) == len(column):
-            del columns[name]  # a null in place of a nested object
+    _complete_columns(columns, len(numbers))
 
     origins = RowOrigins.of(f"{path.name}, {unit}", numbers)
     return build_table(
@@ -70,9 +69,22 @@ def read_json_lines(path: Path, options: TableOptions, *, encoding: str = "") ->
     )
 
 
+def _complete_columns(columns: dict[str, list[Any]], rows: int) -> None:
+    """Pad each column to ``rows`` cells, and delete those that only hold nulls in place of a nested object."""
+    parents = {name[:end] for name in columns for end, character in enumerate(name) if character == "."}
+    for name, column in list(columns.items()):
+        column += [None] * (rows - len(column))
+        if name in parents and column.count(None) == len(column):
+            del columns[name]
+
+
 def _parse_records(text: str, path: Path, *, is_array: bool) -> Iterator[tuple[int, Any]]:
+    """Yield each record with its number in an array, or else with its line."""
     try:
-        yield from enumerate(json.loads(text), 1) if is_array else _iter_records(text)
+        if is_array:
+            yield from enumerate(json.loads(text), 1)
+        else:
+            yield from _iter_records(text)
     except json.JSONDecodeError as error:
         cause = explain_syntax_error(text, error.lineno)
         raise DataError(
@@ -87,17 +99,18 @@ def _iter_records(text: str) -> Iterator[tuple[int, Any]]:
     text = text.replace("\r\n", "\n").replace("\r", "\n").removesuffix("\x1a")
     decoder = json.JSONDecoder()
 
-    end = 0
+    position = 0
+    previous_start = 0
     line = 1
-    counted = 0
     while True:
-        while end < len(text) and text[end] in " \t\n\ufeff":
-            end += 1
-        if end == len(text):
+        while position < len(text) and text[position] in " \t\n\ufeff":
+            position += 1
+        if position == len(text):
             return
-        line = line + text.count("\n", counted, end)
-        counted = end
-        record, end = decoder.raw_decode(text, end)
+
+        line += text.count("\n", previous_start, position)
+        previous_start = position
+        record, position = decoder.raw_decode(text, position)
         yield line, record
 
 

@@ -25,7 +25,12 @@ LABEL: Final = "label"
 
 @dataclass(frozen=True, slots=True)
 class _Entries:
-    """The rows of a file, with the features in coordinate format."""
+    """The rows of a file, with the features in coordinate format.
+
+    Args:
+        lines, labels, queries: the line number, label and ``qid`` of each row.
+        rows, indices, values: the row, feature index and value of each entry.
+    """
 
     lines: array[int]
     labels: array[float]
@@ -45,12 +50,22 @@ def read_libsvm(
     if is_screening() and not (width or declared):
         raise DataError(f"{paths[0]}: with differential privacy, one row must not set the width; set n_features=")
 
-    seen = [] if is_screening() else [end(file.indices) for file in files if file.indices for end in (min, max)]
-    is_zero_based = 0 in [*declared, *seen] if zero_based == "auto" else parse_flag("zero_based", zero_based)
-    first = 0 if is_zero_based else 1
-    width = width or max([*declared, *seen], default=0) + 1 - first
+    # With differential privacy, only the codebook may say which indices occur.
+    known_indices = list(declared)
+    if not is_screening():
+        for file in files:
+            if file.indices:
+                known_indices += [min(file.indices), max(file.indices)]
 
-    return [_densify(path, file, range(first, first + width), options) for path, file in zip(paths, files, strict=True)]
+    if zero_based == "auto":
+        is_zero_based = 0 in known_indices
+    else:
+        is_zero_based = parse_flag("zero_based", zero_based)
+    first = 0 if is_zero_based else 1
+    width = width or max(known_indices, default=0) + 1 - first
+
+    indices = range(first, first + width)
+    return [_densify(path, file, indices, options) for path, file in zip(paths, files, strict=True)]
 
 
 def _parse(path: Path) -> _Entries:
@@ -82,6 +97,7 @@ def _parse(path: Path) -> _Entries:
 
 
 def _densify(path: Path, entries: _Entries, indices: range, options: TableOptions) -> RawTable:
+    """Build a file's table, with a column for the label and for each of the ``indices``."""
     check_dense_size(path, len(entries.lines), len(indices))
     rows = np.array(entries.rows, np.intp)
     columns = np.array(entries.indices, np.intp) - indices.start
@@ -97,7 +113,10 @@ def _densify(path: Path, entries: _Entries, indices: range, options: TableOption
     dense[columns[inside], rows[inside]] = np.array(entries.values)[inside]
     labels = np.array(entries.labels)
     labels[rows[~inside]] = np.nan  # row screening then skips the row
-    table = {options.target or LABEL: labels, **{f"f{index}": dense[index - indices.start] for index in indices}}
+
+    table = {options.target or LABEL: labels}
+    for index, values in zip(indices, dense, strict=True):
+        table[f"f{index}"] = values
     if any(column == "qid" for _, column in options.named_columns):
         table["qid"] = np.array(entries.queries, object)
 

@@ -36,7 +36,8 @@ def read_statistics_file(
         columns, metadata = _read(pyreadstat, path, scheme, encoding)
         labels = dict(metadata.variable_value_labels)
         if catalog:
-            formats = pyreadstat.read_sas7bcat(catalog, encoding=encoding or None, output_format="dict")[1].value_labels
+            _, catalog_metadata = pyreadstat.read_sas7bcat(catalog, encoding=encoding or None, output_format="dict")
+            formats = catalog_metadata.value_labels
             labels = {name: formats.get(key, {}) for name, key in metadata.variable_to_label.items()}
     except DataError:
         raise
@@ -49,7 +50,8 @@ def read_statistics_file(
         _apply_labels(name, list(cells), labels[name], use_labels, options) if labels.get(name) else cells
         for name, cells in columns.items()
     ]
-    origins = RowOrigins.of(f"{path.name}, row", range(1, len(values[0]) + 1 if values else 0))
+    rows = len(values[0]) if values else 0
+    origins = RowOrigins.of(f"{path.name}, row", range(1, rows + 1))
 
     return build_table(
         names=list(columns), columns=values, origins=origins, where=str(path), stem=path.stem, options=options
@@ -57,6 +59,7 @@ def read_statistics_file(
 
 
 def _read(pyreadstat: Any, path: Path, scheme: str, encoding: str) -> tuple[dict[str, Any], Any]:
+    """Return a file's columns and metadata. Its first bytes tell a portable or transport file from a native one."""
     with path.open("rb") as file:
         head = file.read(16)
 
@@ -68,8 +71,10 @@ def _read(pyreadstat: Any, path: Path, scheme: str, encoding: str) -> tuple[dict
     else:
         read = pyreadstat.read_sav if scheme == "spss" else pyreadstat.read_dta
 
-    declared = read(str(path), encoding=encoding or None, output_format="dict", metadataonly=True)[1]
-    limits.check_decompressed_size(path, 8 * max(declared.number_rows or 0, 0) * declared.number_columns)
+    # Check the declared size before any memory is allocated for it.
+    _, declared = read(str(path), encoding=encoding or None, output_format="dict", metadataonly=True)
+    declared_rows = max(declared.number_rows or 0, 0)
+    limits.check_decompressed_size(path, 8 * declared_rows * declared.number_columns)
     return read(str(path), encoding=encoding or None, output_format="dict")
 
 
@@ -79,17 +84,19 @@ def _apply_labels(
     """Replace a column's codes by their value labels if it is categorical."""
     markers = options.spelling.missing_markers(name)
     codes = {cell: format_cell(cell) for cell in set(cells) if cell is not None and cell == cell}  # noqa: PLR0124
-
     present = {cell: text for cell, text in codes.items() if text not in markers and labels.get(cell) not in markers}
+
     if name in (options.weight, options.exposure, *options.ids):
         use_labels = False
     elif name in options.codebook:
-        use_labels = not {label.strip() for label in labels.values()}.isdisjoint(options.codebook[name].categories)
+        label_texts = {label.strip() for label in labels.values()}
+        use_labels = not label_texts.isdisjoint(options.codebook[name].categories)
     elif name == options.target and (options.threshold is not None or options.task == "real"):
         use_labels = False
     elif use_labels is None:
         # With differential privacy, one unlabelled value must not change the encoding of the other rows.
         use_labels = len(labels) > 1 if is_screening() else present.keys() <= labels.keys()
 
+    # A cell without a replacement becomes missing.
     replacements = {cell: labels.get(cell, text) if use_labels else cell for cell, text in present.items()}
     return [replacements.get(cell) for cell in cells]

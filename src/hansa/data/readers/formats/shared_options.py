@@ -105,9 +105,9 @@ def takes_table_options(source: Function) -> Function:
     Option validation and ``hansa list`` read the signature.
     """
     signature = inspect.signature(source)
-    location, *own, _ = signature.parameters.values()
+    location, *format_specific, _ = signature.parameters.values()
     shared = inspect.signature(parse_table_options).parameters.values()
-    vars(source)["__signature__"] = signature.replace(parameters=[location, *shared, *own])
+    vars(source)["__signature__"] = signature.replace(parameters=[location, *shared, *format_specific])
     source.__annotations__ = {**parse_table_options.__annotations__, **source.__annotations__}
 
     return source

@@ -47,7 +47,7 @@ def sniff_scheme(path: Path) -> str:
             return scheme
 
     try:
-        if head.startswith(b"PK\x03\x04"):
+        if head.startswith(b"PK\x03\x04"):  # a zip archive: either a workbook, or one compressed table
             with zipfile.ZipFile(path) as archive:
                 members = [name for name in archive.namelist() if not name.endswith("/") and "__MACOSX" not in name]
                 if _WORKBOOK_MEMBERS.intersection(members):
@@ -55,6 +55,7 @@ def sniff_scheme(path: Path) -> str:
                 if len(members) == 1:
                     with archive.open(members[0]) as member:
                         head = member.read(_HEAD_BYTES)
+
         for magic, module in _DECOMPRESSORS:
             if head.startswith(magic):
                 with module.open(path) as file:
@@ -70,7 +71,8 @@ def _sniff_text(text: str) -> str:
     if _JSON.match(text):
         return "jsonl"
 
-    lines = [line for raw in text.splitlines()[:50] if (line := raw.partition("#")[0].strip())]
+    uncommented = [line.partition("#")[0].strip() for line in text.splitlines()[:50]]
+    lines = [line for line in uncommented if line]
     if len(text) >= _HEAD_BYTES // 2 and lines:
         lines[-1] = lines[-1].rpartition(" ")[0] or "0"  # the last entry may be truncated
 

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import closing
 from decimal import Decimal
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from urllib.parse import unquote
 
 from hansa.config.source_strings import is_connection_string, redact
@@ -19,10 +19,16 @@ from hansa.data.readers.row_origins import RowOrigins
 from hansa.data.readers.table_options import TableOptions
 from hansa.errors import ConfigError, DataError
 
-Result = tuple[list[str], list[Sequence[Any]]]
 _CONNECT_TIMEOUT_SECONDS: Final = 30
 _POSTGRESQL_URL: Final = re.compile(r"postgres(?:ql)?(?:\+\w+)?://")
 _LITERAL_OR_COMMENT: Final = re.compile(r"""'[^']*'|"[^"]*"|--[^\n]*|/\*.*?\*/""", re.DOTALL)
+
+
+class _Result(NamedTuple):
+    """A query's column names and rows."""
+
+    names: list[str]
+    rows: list[Sequence[Any]]
 
 
 def resolve_connection(location: str) -> str:
@@ -48,7 +54,8 @@ def resolve_connection(location: str) -> str:
 
 def build_query(query: str, query_file: str, table: str) -> str:
     """Return the statement that one of the three options gives; empty if none is set."""
-    if sum(map(bool, (query, query_file, table))) > 1:
+    given = [option for option in (query, query_file, table) if option]
+    if len(given) > 1:
         raise DataError("set only one of query=, query_file= and table=")
     if table:
         return _select_all(*table.split("."))
@@ -62,7 +69,7 @@ def read_query(location: str, settings: Mapping[str, str], options: TableOptions
     if is_altered or settings.keys() - {"query", "query_file", "table"}:
         raise DataError("to predict from SQL, write sql:FILE, sql:env:NAME or sql:file:PATH with table= or query_file=")
 
-    statement = build_query(*(settings.get(key, "") for key in ("query", "query_file", "table")))
+    statement = build_query(settings.get("query", ""), settings.get("query_file", ""), settings.get("table", ""))
     connection = resolve_connection(location)
     if is_connection_string(connection):
         return read_postgresql(connection, statement, f"sql:{redact(location)}", options, sort=False)
@@ -89,7 +96,7 @@ def read_sqlite(path: Path, options: TableOptions, *, query: str = "", sort: boo
         reason = "only a SELECT statement is allowed" if "authoriz" in str(error) else error
         raise DataError(f"{path}: the SQLite query failed: {reason}") from None
 
-    return _build(result, query, path.name, path.stem, options, sort)
+    return _build(result, query, options, name=path.name, stem=path.stem, sort=sort)
 
 
 def read_postgresql(
@@ -111,20 +118,29 @@ def read_postgresql(
     if parameters is None or any("@" in str(parameters.get(key, ""))[1:] for key in ("host", "port", "dbname")):
         raise DataError(f"{name}: invalid connection string; percent-encode special characters in the password")
 
+    parameters = {"connect_timeout": _CONNECT_TIMEOUT_SECONDS, **parameters}
     try:
-        with closing(psycopg.connect(**{"connect_timeout": _CONNECT_TIMEOUT_SECONDS, **parameters})) as connection:
+        with closing(psycopg.connect(**parameters)) as connection:
             connection.read_only = True
             connection.execute("SET TIME ZONE 'UTC'")
             # A prepared statement is a single one, so it cannot commit and continue outside the transaction.
             result = _fetch(connection.execute(query, prepare=True))
     except psycopg.Error as error:
-        reason = redact((str(error).splitlines() or [type(error).__name__])[0])
-        for password in filter(None, {text := str(parameters.get("password", "")), unquote(text)}):
-            reason = reason.replace(password, "***")
+        reason = _describe_error(error, password=str(parameters.get("password", "")))
     else:
-        return _build(result, query, name, "query", options, sort)
+        return _build(result, query, options, name=name, stem="query", sort=sort)
 
     raise DataError(f"{name}: the PostgreSQL query failed: {reason}")  # outside the handler, so that it has no context
+
+
+def _describe_error(error: Exception, password: str) -> str:
+    """Return the first line of a database error, without the password."""
+    lines = str(error).splitlines()
+    reason = redact(lines[0] if lines else type(error).__name__)
+    if password:
+        for spelling in {password, unquote(password)}:
+            reason = reason.replace(spelling, "***")
+    return reason
 
 
 def _read_file(path: str) -> str:
@@ -135,16 +151,17 @@ def _read_file(path: str) -> str:
 
 
 def _select_all(*name: str) -> str:
-    return "SELECT * FROM " + ".".join('"' + part.replace('"', '""') + '"' for part in name)  # noqa: S608
+    quoted_parts = ['"' + part.replace('"', '""') + '"' for part in name]
+    return "SELECT * FROM " + ".".join(quoted_parts)  # noqa: S608
 
 
-def _fetch(cursor: Any) -> Result:
-    if cursor.description:
-        return ([column[0] for column in cursor.description], cursor.fetchall())
-    return ([], [])
+def _fetch(cursor: Any) -> _Result:
+    if not cursor.description:
+        return _Result(names=[], rows=[])
+    return _Result(names=[column[0] for column in cursor.description], rows=cursor.fetchall())
 
 
-def _build(result: Result, query: str, name: str, stem: str, options: TableOptions, sort: bool) -> RawTable:
+def _build(result: _Result, query: str, options: TableOptions, *, name: str, stem: str, sort: bool) -> RawTable:
     names, rows = result
     if sort and not _is_ordered(query):
         # Without ORDER BY a database may return any order, and a seeded split would differ between runs.
@@ -162,13 +179,18 @@ def _is_ordered(query: str) -> bool:
     (True, False)
     """
     text = _LITERAL_OR_COMMENT.sub(" ", query)
-    count = 1
-    while count:
-        text, count = re.subn(r"\([^()]*\)", " ", text)
+
+    # Remove everything in parentheses, from the innermost outwards.
+    removed = 1
+    while removed:
+        text, removed = re.subn(r"\([^()]*\)", " ", text)
     return bool(re.search(r"\border\s+by\b", text, re.IGNORECASE))
 
 
 def _get_sort_key(value: object) -> tuple[int, Any]:
+    """Order values of any type: missing ones first, then numbers, then the rest as text."""
     if value is None or value != value:  # noqa: PLR0124
         return 0, 0
-    return (1, value) if isinstance(value, int | float | Decimal) else (2, str(value))
+    if isinstance(value, int | float | Decimal):
+        return 1, value
+    return 2, str(value)

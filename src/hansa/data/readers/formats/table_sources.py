@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 from hansa.config import schema
@@ -51,7 +52,9 @@ def csv(
         skiprows: the number of lines to skip before the table; 0 detects the header.
         test: a file with the same columns to use as the central test set.
     """
-    dialect = CsvDialect(parse_list(header), delimiter, encoding, parse_count("skiprows", skiprows))
+    dialect = CsvDialect(
+        header=parse_list(header), delimiter=delimiter, encoding=encoding, skiprows=parse_count("skiprows", skiprows)
+    )
     dataset = _load_files("csv", rest, test, parse_table_options(**options), {"layout": dialect})
     return replace(dataset, recipe={**dataset.recipe, "layout": schema.write(dialect)})
 
@@ -72,19 +75,13 @@ def parquet(rest: Any, *, test: Any = "", **options: Any) -> Dataset:
         return _load_files("parquet", rest, test, table_options, {})
 
     frames = rest if isinstance(rest, Mapping) else {type(rest).__name__: rest}
-    invalid = next((name for name, frame in frames.items() if not is_frame(frame)), None)
-    if invalid is not None or not frames:
-        raise DataError(
-            "a mapping must hold a data frame for each party"
-            + ("" if invalid is None else f", but '{invalid}' is of type {type(frames[invalid]).__name__}")
-            + "; for arrays, use hs.data.from_parties({name: (x, y)})"
-        )
+    _require_frames(frames)
 
     requested = {column for _, column in table_options.named_columns}
     if is_frame(test):
         test_tables = [read_frame(test, table_options.drop, "test", requested)]
     else:
-        test_tables = read_files([require_file(test)] if test else [], table_options, "parquet", {})
+        test_tables = read_files(_find_test_file(test), table_options, "parquet", {})
 
     tables = [read_frame(frame, table_options.drop, str(name), requested) for name, frame in frames.items()]
     return _build(tables, test_tables, table_options, "the data frame")
@@ -222,8 +219,25 @@ def sql(
         return _load_files("sql", connection, test, table_options, {"query": statement})
 
     rows = screen_table(read_postgresql(connection, statement, name, table_options), table_options)
-    test_tables = read_files([require_file(test)] if test else [], table_options, "sql", {"query": statement})
+    test_tables = read_files(_find_test_file(test), table_options, "sql", {"query": statement})
     return _build([rows], test_tables, table_options, name)
+
+
+def _require_frames(frames: Mapping[Any, Any]) -> None:
+    """Check that a mapping is not empty, and holds only data frames."""
+    invalid = next((name for name, frame in frames.items() if not is_frame(frame)), None)
+    if frames and invalid is None:
+        return
+
+    problem = "a mapping must hold a data frame for each party"
+    if invalid is not None:
+        problem += f", but '{invalid}' is of type {type(frames[invalid]).__name__}"
+    raise DataError(problem + "; for arrays, use hs.data.from_parties({name: (x, y)})")
+
+
+def _find_test_file(test: str) -> list[Path]:
+    """Return the file that the option ``test`` names, as a list that is empty if the option is not set."""
+    return [require_file(test)] if test else []
 
 
 def _load_files(
@@ -233,18 +247,24 @@ def _load_files(
     name = f"{scheme}:{pattern}"
     paths = expand_glob(pattern)
     scheme, reader_options = adapt_options(paths, scheme, reader_options)
-    options = replace(options, target=options.target or LABEL) if scheme == "libsvm" else options
-    tables = read_files([*paths, *([require_file(test)] if test else [])], options, scheme, reader_options)
-    tables, test_tables = [screen_table(table, options) for table in tables[: len(paths)]], tables[len(paths) :]
+    if scheme == "libsvm":
+        options = replace(options, target=options.target or LABEL)
+
+    all_tables = read_files(paths + _find_test_file(test), options, scheme, reader_options)
+    tables = [screen_table(table, options) for table in all_tables[: len(paths)]]
+    test_tables = all_tables[len(paths) :]
+    del all_tables  # screening may have replaced the tables by smaller ones
     if len({table.files[0] for table in tables}) < len(tables):
         raise DataError(f"{name}: two files have the same name, but file names are used as party names; rename one")
 
     dataset = _build(tables, test_tables, options, name)
 
     # New rows are read with the same options, except for those that name local paths or tables.
-    kept = {key: value for key, value in reader_options.items() if value and key not in ("layout", "query", "catalog")}
-    if kept:
-        return replace(dataset, recipe={**dataset.recipe, "formats": {scheme: kept}})
+    stored_options = {
+        key: value for key, value in reader_options.items() if value and key not in ("layout", "query", "catalog")
+    }
+    if stored_options:
+        return replace(dataset, recipe={**dataset.recipe, "formats": {scheme: stored_options}})
     return dataset
 
 

@@ -52,6 +52,7 @@ def _iter_chunks(file: IO[bytes]) -> Iterator[bytes]:
 
 
 def _measure_xlsx(chunks: Iterator[bytes]) -> tuple[int, int]:
+    """Return the last row and column of the cells in an xlsx worksheet's XML."""
     height = 0
     width = 0
     for chunk in chunks:
@@ -65,11 +66,19 @@ def _measure_xlsx(chunks: Iterator[bytes]) -> tuple[int, int]:
 
 
 def _index_column(letters: bytes) -> int:
-    return sum((letter - ord("A") + 1) * 26**place for place, letter in enumerate(reversed(letters)))
+    """Return a column's number: 1 for A, and 27 for AA."""
+    number = 0
+    for letter in letters:
+        number = 26 * number + (letter - ord("A") + 1)
+    return number
 
 
 def _measure_ods(chunks: Iterator[bytes]) -> tuple[int, int]:
-    height = width = row = column = 0
+    """Return the last row and column that hold a value in any sheet of an OpenDocument workbook."""
+    height = 0
+    width = 0
+    row = 0
+    column = 0
     for chunk in chunks:
         for tag, attributes in _ODS_TAG.findall(chunk):
             repeat = _ODS_REPEAT.search(attributes)
@@ -77,7 +86,7 @@ def _measure_ods(chunks: Iterator[bytes]) -> tuple[int, int]:
             if tag == b"table":
                 row = 0
             elif tag == b"table-row":
-                row = row + count
+                row += count
                 column = 0
             else:
                 column += count

@@ -12,7 +12,6 @@ import csv
 import io
 import re
 from collections.abc import Collection, Sequence
-from functools import cache, partial
 from importlib.util import find_spec
 from typing import Any, Final, NamedTuple, Protocol, final
 
@@ -25,6 +24,7 @@ from hansa.data.readers.value_format import MISSING
 _MAX_PLAIN: Final = 1e15
 _HASH_MULTIPLIER: Final = 0x9E3779B97F4A7C15
 _MAX_SLOW_SHARE: Final = 0.05
+"""The fraction of long or unusual numbers in a block from which PyArrow is faster than NumPy."""
 _LEADING_ZERO: Final = re.compile(r"\n0[^.\n]")
 _NAN_FOR_MISSING: Final = dict.fromkeys(MISSING, "nan")
 
@@ -76,47 +76,68 @@ class Tokenizer:
             IrregularCsv: a row has another width, or the quoting is invalid.
         """
         octets = np.frombuffer(data, np.uint8)
-        ends = np.flatnonzero(octets == ord("\n"))
-        if b"\r" in data and np.count_nonzero(octets == ord("\r")) != np.count_nonzero(octets[ends - 1] == ord("\r")):
+        line_ends = np.flatnonzero(octets == ord("\n"))
+        lines = len(line_ends)
+        if b"\r" in data and _has_lone_carriage_return(octets, line_ends):
             raise IrregularCsv
 
         if isinstance(self._previous, _NumpyBlock) and self._previous.slow_share >= _MAX_SLOW_SHARE:
             self._uses_arrow = find_spec("pyarrow") is not None
 
         quotes = np.flatnonzero(octets == ord('"')) if b'"' in data else np.zeros(0, np.intp)
-        block: Block | None = None
-        if _has_regular_quotes(octets, quotes, self._delimiter):
-            split = cache(partial(self._split, data, quotes, len(ends)))
-            # A line above the field limit needs the length of each field, which PyArrow does not check.
-            if self._uses_arrow and (numeric or textual) and np.diff(ends, prepend=-1).max() <= csv.field_size_limit():
-                table = _read_arrow(data, self._delimiter, self._width, numeric, textual)
-                needs_text = _may_have_leading_zero(octets, self._delimiter)
-                if table is not None and table.num_rows == len(ends) and not (needs_text and split() is None):
-                    block = _ArrowBlock(table, split() if needs_text else None)
-            block = block or split()
+        block: Block | None
+        if not _has_regular_quotes(octets, quotes, self._delimiter):
+            block = None
+        elif self._uses_arrow and (numeric or textual) and _fits_field_limit(line_ends):
+            block = self._split_with_arrow(data, quotes, lines, numeric, textual)
+        else:
+            block = self._split(data, quotes, lines)
 
         self._previous = block
         if block is None:
-            return self._parse(data, len(ends))
-        return Tokenized(block, np.arange(len(ends)) + 1, len(ends))
+            return self._parse(data, lines)
+        return Tokenized(block, row_lines=np.arange(lines) + 1, lines=lines)
+
+    def _split_with_arrow(
+        self, data: bytes, quotes: Array, lines: int, numeric: Collection[int], textual: Collection[int]
+    ) -> Block | None:
+        """Convert the fields with PyArrow, or else locate them with NumPy; return None unless each line is one row."""
+        table = _read_arrow(data, self._delimiter, self._width, numeric, textual)
+        if table is None or table.num_rows != lines:
+            return self._split(data, quotes, lines)
+        if not _may_have_leading_zero(np.frombuffer(data, np.uint8), self._delimiter):
+            return _ArrowBlock(table, text=None)
+
+        # PyArrow reads 007 as 7, so the text must show which columns are plain.
+        text = self._split(data, quotes, lines)
+        return None if text is None else _ArrowBlock(table, text)
 
     def _split(self, data: bytes, quotes: Array, lines: int) -> _NumpyBlock | None:
         """Locate the fields with NumPy; return None unless each line is one row."""
         octets = np.frombuffer(data, np.uint8)
         ends = np.flatnonzero((octets == ord(self._delimiter)) | (octets == ord("\n")))
         if len(ends) > lines * self._width and len(quotes):
-            ends = ends[np.searchsorted(quotes, ends) % 2 == 0]
+            is_outside_quotes = np.searchsorted(quotes, ends) % 2 == 0
+            ends = ends[is_outside_quotes]
 
+        # Each line must have the same number of fields, and each quote must be closed in the field that opens it.
         line_ends = ends[self._width - 1 :: self._width]
         if len(ends) != lines * self._width or (octets[line_ends] != ord("\n")).any():
             return None
         if len(quotes) and (np.searchsorted(ends, quotes[::2]) != np.searchsorted(ends, quotes[1::2])).any():
             return None
 
-        bounds = np.empty((self._width + 1, lines), np.intp)  # each field lies between two consecutive bounds
-        bounds[0, 0], bounds[0, 1:], bounds[1:] = -1, line_ends[:-1], ends.reshape(lines, -1).T
-        bounds[-1] -= octets[line_ends - 1] == ord("\r")
-        if (bounds[-1] - bounds[0]).max() > csv.field_size_limit() < np.diff(bounds, axis=0).max():
+        # Field i of a line lies strictly between bounds[i] and bounds[i + 1]. The last one ends before a CR.
+        bounds = np.empty((self._width + 1, lines), np.intp)
+        bounds[0, 0] = -1
+        bounds[0, 1:] = line_ends[:-1]
+        bounds[1:] = ends.reshape(lines, -1).T
+        ends_with_crlf = octets[line_ends - 1] == ord("\r")
+        bounds[-1] -= ends_with_crlf
+
+        # Only a long line can have a long field, and lines are faster to measure.
+        limit = csv.field_size_limit()
+        if (bounds[-1] - bounds[0]).max() > limit and np.diff(bounds, axis=0).max() > limit:
             return None
 
         bounds += PADDING
@@ -125,8 +146,8 @@ class Tokenizer:
     def _parse(self, data: bytes, lines: int) -> Tokenized:
         """Tokenize with :mod:`csv`, which handles blank lines and line breaks within quotes."""
         reader = csv.reader(io.StringIO(data.decode(), newline=""), delimiter=self._delimiter, strict=True)
-        fields = list[str]()
-        row_lines = list[int]()
+        fields: list[str] = []
+        row_lines: list[int] = []
         try:
             for row in reader:
                 if len(row) == self._width:
@@ -140,22 +161,43 @@ class Tokenizer:
         return Tokenized(_PythonBlock(fields, self._width), np.array(row_lines, np.int64), lines)
 
 
+def _has_lone_carriage_return(octets: Array, line_ends: Array) -> bool:
+    """Return whether there is a CR that no LF follows."""
+    return np.count_nonzero(octets == ord("\r")) != np.count_nonzero(octets[line_ends - 1] == ord("\r"))
+
+
+def _fits_field_limit(line_ends: Array) -> bool:
+    """Return whether no line exceeds the size limit of a field in :mod:`csv`, which PyArrow does not check."""
+    return bool(np.diff(line_ends, prepend=-1).max() <= csv.field_size_limit())
+
+
 def _has_regular_quotes(octets: Array, quotes: Array, delimiter: str) -> bool:
     """Return whether quotes only enclose whole fields, or are doubled within them."""
-    allowed = np.zeros(256, bool)
-    allowed[[*f'{delimiter}"\r\n'.encode()]] = True
+    if len(quotes) % 2:
+        return False
+
+    may_touch_quote = np.zeros(256, bool)
+    may_touch_quote[list(f'{delimiter}"\r\n'.encode())] = True
+
     # Before a quote at position 0, the index -1 reads the block's final line feed.
-    return len(quotes) % 2 == 0 and allowed[octets[quotes[::2] - 1]].all() and allowed[octets[quotes[1::2] + 1]].all()
+    before_opening = octets[quotes[::2] - 1]
+    after_closing = octets[quotes[1::2] + 1]
+    return bool(may_touch_quote[before_opening].all() and may_touch_quote[after_closing].all())
 
 
 def _is_plain(numbers: Array, missing: int) -> bool:
+    """Return whether all numbers but the ``missing`` ones are finite and small enough to be plain."""
     return bool(np.count_nonzero(np.abs(numbers) < _MAX_PLAIN) == len(numbers) - missing)
 
 
 def _has_leading_zero(octets: Array, starts: Array, lengths: Array, first: Array) -> bool:
     """Return whether a field starts with a 0 that no point follows; ``first`` holds each field's first byte."""
     candidates = (first == ord("0")) & (lengths > 1)
-    return bool(candidates.any() and (candidates & (octets.take(starts + 1, mode="clip") != ord("."))).any())
+    if not candidates.any():
+        return False
+
+    second = octets.take(starts + 1, mode="clip")
+    return bool((candidates & (second != ord("."))).any())
 
 
 def _parse_plain(cells: list[str]) -> Array | None:
@@ -165,8 +207,9 @@ def _parse_plain(cells: list[str]) -> Array | None:
     if "_" in text or not text.isascii() or _LEADING_ZERO.search(text):
         return None
 
+    texts = map(_NAN_FOR_MISSING.get, cells, cells)  # each cell is its own default
     try:
-        numbers = np.fromiter(map(float, map(_NAN_FOR_MISSING.get, cells, cells)), np.float64, len(cells))
+        numbers = np.fromiter(map(float, texts), np.float64, len(cells))
     except ValueError:
         return None
 
@@ -175,12 +218,15 @@ def _parse_plain(cells: list[str]) -> Array | None:
 
 
 def _encode(cells: list[str]) -> tuple[list[str], Array]:
+    """Return the distinct cells, and each cell's index into them."""
     index = {text: code for code, text in enumerate(dict.fromkeys(cells))}
     return list(index), np.fromiter(map(index.__getitem__, cells), np.int32, len(cells))
 
 
 @final
 class _PythonBlock:
+    """A block whose fields are strings, row by row."""
+
     def __init__(self, fields: list[str], width: int) -> None:
         self._fields = fields
         self._width = width
@@ -215,9 +261,10 @@ class _NumpyBlock:
 
     def _decode(self, starts: Array, ends: Array) -> list[str]:
         """Gather fields into one string, because splitting it is several times faster than slicing each field."""
-        lengths = ends - starts + 1
+        lengths = ends - starts + 1  # each field takes the byte after it along, which becomes a NUL separator
         stops = np.cumsum(lengths)
-        gathered = self._octets.take(np.repeat(ends + 1 - stops, lengths) + np.arange(stops[-1]))
+        source_offsets = np.repeat(ends + 1 - stops, lengths)
+        gathered = self._octets.take(source_offsets + np.arange(stops[-1]))
         gathered[stops - 1] = 0
         return gathered[:-1].tobytes().decode().replace('""', '"').split("\0")
 
@@ -234,7 +281,7 @@ class _NumpyBlock:
             return None
 
         numbers, parsed = parse_decimals(self._data, ends, lengths, first == ord("-"))
-        if not parsed.all():
+        if not parsed.all():  # the rest is empty, or is left to float
             numbers[~parsed] = np.nan
             rows = np.flatnonzero(~parsed & (ends > starts))
             if len(rows):
@@ -243,34 +290,53 @@ class _NumpyBlock:
                     return None
                 numbers[rows] = others
 
-        self.slow_share += np.count_nonzero((~parsed & (lengths > 0)) | (lengths > 16)) / self._bounds[1:].size
+        is_slow = (~parsed & (lengths > 0)) | (lengths > 16)
+        self.slow_share += np.count_nonzero(is_slow) / self._bounds[1:].size
         return numbers
 
     def read_strings(self, column: int) -> tuple[Sequence[str], Array]:
         starts, ends, _ = self._locate(column)
         lengths = ends - starts
-        if lengths.max() <= PADDING:  # group by a hash of the bytes, and decode one field per group
-            words = load_words(self._data, ends, lengths, max(int(lengths.max()), 1)).T
-            hashes = lengths.astype(np.uint64)
-            for word in words:
-                hashes = (hashes ^ hashes >> 29) * _HASH_MULTIPLIER + word
-
-            ordered = np.sort(hashes)
-            distinct = ordered[np.append(True, ordered[1:] != ordered[:-1])]
-            codes = np.searchsorted(distinct, hashes)
-            samples = np.empty(len(distinct), np.intp)
-            samples[codes] = np.arange(len(codes))
-            if all((part[samples][codes] == part).all() for part in (lengths, *words)):
+        if lengths.max() <= PADDING:
+            groups = self._group_equal_fields(ends, lengths)
+            if groups is not None:
+                samples, codes = groups
                 return self._decode(starts[samples], ends[samples]), codes
 
         return _encode(self._decode(starts, ends))
 
+    def _group_equal_fields(self, ends: Array, lengths: Array) -> tuple[Array, Array] | None:
+        """Group short fields by a hash of their bytes, so that only one of each group needs decoding.
+
+        Returns:
+            One row of each group and each row's group, or None if different fields have the same hash.
+        """
+        words = load_words(self._data, ends, lengths, max(int(lengths.max()), 1)).T
+        hashes = lengths.astype(np.uint64)
+        for word in words:
+            hashes = (hashes ^ (hashes >> 29)) * _HASH_MULTIPLIER + word
+
+        ordered = np.sort(hashes)
+        distinct = ordered[np.append(True, ordered[1:] != ordered[:-1])]
+        codes = np.searchsorted(distinct, hashes)
+        samples = np.empty(len(distinct), np.intp)
+        samples[codes] = np.arange(len(codes))
+
+        if all((part[samples][codes] == part).all() for part in (lengths, *words)):
+            return samples, codes
+        return None
+
 
 def _may_have_leading_zero(octets: Array, delimiter: str) -> bool:
     """Return whether a 0 and another digit follow a delimiter, a quote or white space."""
+    if octets[0] == ord("0"):
+        return True
+
     before = octets[:-2]
-    is_start = ((before <= ord('"')) | (before == ord(delimiter))) & (octets[1:-1] == ord("0"))
-    return bool(octets[0] == ord("0") or (is_start & (octets[2:] - ord("0") < 10)).any())
+    starts_field = (before <= ord('"')) | (before == ord(delimiter))
+    is_zero = octets[1:-1] == ord("0")
+    precedes_digit = octets[2:] - ord("0") < 10  # smaller bytes wrap around
+    return bool((starts_field & is_zero & precedes_digit).any())
 
 
 def _read_arrow(data: bytes, delimiter: str, width: int, numeric: Collection[int], textual: Collection[int]) -> Any:

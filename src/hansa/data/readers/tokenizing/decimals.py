@@ -11,7 +11,7 @@ References:
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, NamedTuple
 
 import numpy as np
 
@@ -19,13 +19,37 @@ from hansa.core.tensor import Array
 
 PADDING: Final = 32
 """The number of bytes that must precede the first field."""
+_MAX_LENGTH: Final = 23
+"""The longest number that is parsed, without its sign: its 10^f is at most 10^22, the last that float64 holds exactly."""
+_POWERS: Final = np.array([float(10**exponent) for exponent in range(_MAX_LENGTH)])
 _EACH_BYTE: Final = 0x0101010101010101
-_MASKS: Final = [
-    np.frombuffer(b"".join((b"\xff" * length).rjust(size, b"\0") for length in range(size + 1)), f"V{size}")
-    for size in range(8, PADDING + 1, 8)
-]
+"""A byte times this constant is a word with that byte in each position."""
+
+
+def _build_masks(size: int) -> Array:
+    """Return, for each field length up to ``size``, the ``size`` bytes that mask a right-aligned field."""
+    masks = [(b"\xff" * length).rjust(size, b"\0") for length in range(size + 1)]
+    return np.frombuffer(b"".join(masks), f"V{size}")
+
+
+_MASKS: Final = [_build_masks(size) for size in range(8, PADDING + 1, 8)]
 """For each number of words and each field length, the mask of the field's bytes."""
-_POWERS: Final = np.array([float(10**exponent) for exponent in range(23)])
+
+
+class _ParsedWords(NamedTuple):
+    """The result of parsing words of eight characters.
+
+    Args:
+        digits: the value, with a point read as the digit 0.
+        points: the number of points.
+        fraction: the number of digits after the point.
+        is_valid: whether all characters are digits or points.
+    """
+
+    digits: Array
+    points: Array
+    fraction: Array
+    is_valid: Array
 
 
 def parse_decimals(data: bytes, ends: Array, lengths: Array, negative: Array) -> tuple[Array, Array]:
@@ -43,62 +67,76 @@ def parse_decimals(data: bytes, ends: Array, lengths: Array, negative: Array) ->
         lengths = lengths - negative
 
     longest = int(lengths.max())
-    words = load_words(data, ends, lengths, min(max(longest, 1), 23))
-    digits, points, fraction, parsed = _parse_word(words.reshape(-1))
+    words = load_words(data, ends, lengths, min(max(longest, 1), _MAX_LENGTH))
+    parts = _parse_words(words.reshape(-1))
+
     if longest > 8:
-        digits, points, parsed = _merge_words(
-            *(part.reshape(words.shape).T for part in (digits, points, fraction, parsed))
-        )
-        parsed &= (lengths <= 23) & (digits < 1e15)
-    elif points.any():
-        is_uniform = ((fraction == fraction.max()) | ~parsed).all()
-        scale = _POWERS.take(fraction.max() if is_uniform else fraction)
-        digits = _remove_point(digits, points, scale) / scale
+        by_word = _ParsedWords(*(part.reshape(words.shape).T for part in parts))
+        values, points, parsed = _merge_words(by_word)
+        parsed &= (lengths <= _MAX_LENGTH) & (values < 1e15)
+    else:
+        values, points, fraction, parsed = parts
+        if points.any():
+            # If all numbers have as many decimals, one scale serves them all.
+            is_uniform = ((fraction == fraction.max()) | ~parsed).all()
+            scale = _POWERS.take(fraction.max() if is_uniform else fraction)
+            values = _remove_point(values, points, scale) / scale
 
     parsed &= (points <= 1) & (lengths > points)
     if has_signs:
-        digits *= 1.0 - 2.0 * negative
+        values *= 1.0 - 2.0 * negative
 
-    return digits, parsed
+    return values, parsed
 
 
 def _remove_point(digits: Array, points: Array, scale: Array) -> Array:
     """Remove the digit 0 that stands for a point, and so makes the integer part ten times too large."""
-    return digits - np.floor(digits / (10 * scale)) * scale * (9 * points)
+    integer_part = np.floor(digits / (10 * scale))
+    return digits - integer_part * scale * (9 * points)
 
 
-def _merge_words(digits: Array, points: Array, fraction: Array, parsed: Array) -> tuple[Array, Array, Array]:
-    """Combine results of :func:`_parse_word` of shape (words, n) into values, numbers of points and validity."""
-    size = digits.shape[1]
-    mantissa = np.zeros(size, np.uint64)
+def _merge_words(words: _ParsedWords) -> tuple[Array, Array, Array]:
+    """Combine parsed words of shape (words, n) into n values, their numbers of points, and their validity."""
+    count = words.digits.shape[1]
 
-    estimate = np.zeros(size)
-    is_valid = np.ones(size, bool)
-    total_points, exponent = np.zeros((2, size), np.uint8)
-    for word in range(len(digits)):
-        value = digits[word]
-        word_points = np.ascontiguousarray(points[word])
+    # The mantissa m is accumulated twice: exactly modulo 2^64, and rounded as a float.
+    mantissa = np.zeros(count, np.uint64)
+    estimate = np.zeros(count)
+    exponent = np.zeros(count, np.uint8)
+    total_points = np.zeros(count, np.uint8)
+    is_valid = np.ones(count, bool)
+    for word in range(len(words.digits)):
+        value = words.digits[word]
+        word_points = np.ascontiguousarray(words.points[word])
         shift: Array | np.float64 = np.float64(1e8)
-        exponent += 8 * total_points
+        exponent += 8 * total_points  # after the point, a word adds eight decimals
 
         if word_points.any():
-            value = _remove_point(value, word_points, _POWERS.take(fraction[word]))
-            shift = 1e8 - 9e7 * (word_points > 0)
-            exponent = exponent + fraction[word]
+            value = _remove_point(value, word_points, _POWERS.take(words.fraction[word]))
+            shift = 1e8 - 9e7 * (word_points > 0)  # a word with a point has seven digits
+            exponent = exponent + words.fraction[word]
 
         mantissa = mantissa * shift.astype(np.int64).view(np.uint64) + value.astype(np.int64).view(np.uint64)
         estimate = estimate * shift + value
         total_points += word_points
-        is_valid &= parsed[word]
+        is_valid &= words.is_valid[word]
 
     scale = _POWERS.take(exponent, mode="clip")
-    if estimate.max() < 1e15:
+    if estimate.max() < 1e15:  # Clinger's fast path
         return estimate / scale, total_points, is_valid
 
     is_valid &= (estimate >= 0) & (estimate < 1e19)
-    estimate *= is_valid
+    estimate *= is_valid  # an invalid estimate would overflow the conversion to an integer
+    values, is_certain = _divide_exactly(mantissa, estimate, scale)
+    return values, total_points, is_valid & is_certain
+
+
+def _divide_exactly(mantissa: Array, estimate: Array, scale: Array) -> tuple[Array, Array]:
+    """Return ``mantissa / scale`` and whether it is certainly rounded correctly; ``estimate`` is the mantissa as a float."""
     rest = (mantissa - estimate.astype(np.uint64)).view(np.int64)
     quotient = estimate / scale
+
+    # Dekker's product: quotient * scale is exactly product + error.
     product = quotient * scale
     q_high, q_low = _split(quotient)
     s_high, s_low = _split(scale)
@@ -107,7 +145,7 @@ def _merge_words(digits: Array, points: Array, fraction: Array, parsed: Array) -
 
     # The correction has a relative error below 1e-15, so only a value next to a rounding boundary is left to float.
     values = quotient + correction * (1 + 1e-12)
-    return values, total_points, is_valid & (values == quotient + correction * (1 - 1e-12))
+    return values, values == quotient + correction * (1 - 1e-12)
 
 
 def _split(values: Array) -> tuple[Array, Array]:
@@ -121,34 +159,36 @@ def load_words(data: bytes, ends: Array, lengths: Array, longest: int) -> Array:
     """Return each field's last ``longest`` bytes, XOR the digit 0, right-aligned in words; shape (n, words)."""
     masks = _MASKS[(longest - 1) // 8]
     size = masks.itemsize
-    words = np.ndarray((len(data) - size + 1,), masks.dtype, data, strides=(1,))[ends - size].view("<u8")
-    words ^= ord("0") * _EACH_BYTE
+
+    # A view in which item i is the ``size`` bytes from position i on.
+    windows = np.ndarray((len(data) - size + 1,), masks.dtype, data, strides=(1,))
+    words = windows[ends - size].view("<u8")
+    words ^= ord("0") * _EACH_BYTE  # the characters 0 to 9 become the bytes 0 to 9
     words &= masks.take(lengths, mode="clip").view("<u8")
 
     return words.reshape(len(ends), -1)
 
 
-def _parse_word(words: Array) -> tuple[Array, Array, Array, Array]:
-    """Parse the result of :func:`load_words` [2].
-
-    Returns:
-        The value with a point as the digit 0, the number of points, the number of digits after the point, and whether
-        all bytes are digits or points.
-    """
-    others = (((words + 0x76 * _EACH_BYTE) | words) >> 7) & _EACH_BYTE  # 1 in each byte that is above 9
-    if others.any():
-        words ^= others * (ord(".") ^ ord("0"))
-        parsed = words & (others * 0xFF) == 0
-        points = np.bitwise_count(others)
-        fraction = np.bitwise_count(0 - (others << 8)) >> 3
+def _parse_words(words: Array) -> _ParsedWords:
+    """Parse the result of :func:`load_words`, which is overwritten [2]. A word's first character is its lowest byte."""
+    # Adding 0x76 sets the top bit of a byte above 9. So this has a 1 in each byte that is not a digit.
+    non_digits = (((words + 0x76 * _EACH_BYTE) | words) >> 7) & _EACH_BYTE
+    if non_digits.any():
+        words ^= non_digits * (ord(".") ^ ord("0"))  # a point becomes 0, and no other character does
+        is_valid = (words & (non_digits * 0xFF)) == 0
+        points = np.bitwise_count(non_digits)
+        fraction = np.bitwise_count(0 - (non_digits << 8)) >> 3  # the negation sets all bits above the point's byte
     else:
-        parsed = np.ones(len(words), bool)
-        points, fraction = np.zeros((2, len(words)), np.uint8)
+        is_valid = np.ones(len(words), bool)
+        points = np.zeros(len(words), np.uint8)
+        fraction = np.zeros(len(words), np.uint8)
 
-    for bits, mask in ((8, 0x00FF00FF00FF00FF), (16, 0x0000FFFF0000FFFF), (32, 0)):  # merge pairs of adjacent groups
-        words *= 10 ** (bits // 8) << bits | 1
+    # Each step merges adjacent groups of 1, 2 and 4 digits into 10^digits * left + right, and masks out the rest.
+    for bits, mask in ((8, 0x00FF00FF00FF00FF), (16, 0x0000FFFF0000FFFF), (32, None)):
+        digits_per_group = bits // 8
+        words *= (10**digits_per_group << bits) | 1
         words >>= bits
-        if mask:
+        if mask is not None:
             words &= mask
 
-    return words.view("<i8").astype(np.float64), points, fraction, parsed
+    return _ParsedWords(words.view("<i8").astype(np.float64), points, fraction, is_valid)

@@ -48,11 +48,12 @@ def _iter_chunks(path: Path, file: BufferedReader, only_compressed: bool = False
     try:
         with ExitStack() as stack:
             stream = _open_stream(path, file, stack)
-            size = 0
-            if stream is file and only_compressed:
+            is_compressed = stream is not file
+            if only_compressed and not is_compressed:
                 return
 
-            limit = 0 if stream is file else limits.get_max_decompressed_bytes(path.stat().st_size, is_text=True)
+            size = 0
+            limit = limits.get_max_decompressed_bytes(path.stat().st_size, is_text=True) if is_compressed else 0
             while chunk := stream.read(_CHUNK_BYTES):
                 size += len(chunk)
                 if limit:
@@ -65,6 +66,7 @@ def _iter_chunks(path: Path, file: BufferedReader, only_compressed: bool = False
 
 
 def _open_stream(path: Path, file: BufferedReader, stack: ExitStack) -> Any:
+    """Return a stream of the file's decompressed content, which ``stack`` closes; the file itself if it is plain."""
     start = file.peek(8)
     for magic, description in _OTHER_FORMATS:
         if start.startswith(magic):
@@ -100,22 +102,28 @@ def iter_line_chunks(path: Path) -> Generator[bytes, None, None]:
     """Like :func:`iter_decompressed`, but also check the limits on a line's length and on its number of fields."""
     max_length = limits.get_max_line_length()
     max_columns = limits.get_max_columns()
-    line = bytearray()
+    step = max(min(max_length, max_columns), 1 << 10)  # a line within one step needs no check
+
+    line = bytearray()  # the line that the previous piece left unfinished
     for chunk in iter_decompressed(path):
-        step = max(min(max_length, max_columns), 1 << 10)  # a line within one step needs no check
         for start in range(0, len(chunk), step):
             piece = chunk[start : start + step]
-            end = max(piece.rfind(b"\n"), piece.rfind(b"\r"))
-            line += piece if end < 0 else piece[: min(at for at in (piece.find(b"\n"), piece.find(b"\r")) if at >= 0)]
+            last_break = max(piece.rfind(b"\n"), piece.rfind(b"\r"))
+            if last_break < 0:
+                line += piece
+            else:
+                first_break = min(at for at in (piece.find(b"\n"), piece.find(b"\r")) if at >= 0)
+                line += piece[:first_break]
+
             if len(line) > max_length:
                 raise DataError(
                     f"{path} has a line of more than {max_length:,} bytes, which is the limit; check that it is a CSV "
                     "file, or raise the environment variable HANSA_MAX_LINE_LENGTH"
                 )
 
-            if end >= 0:
+            if last_break >= 0:
                 _check_fields(path, line, max_columns)
-                line = bytearray(piece[end + 1 :])
+                line = bytearray(piece[last_break + 1 :])
 
         yield chunk
 

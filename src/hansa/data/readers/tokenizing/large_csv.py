@@ -63,20 +63,22 @@ def read_body(body: CsvBody) -> tuple[list[Sequence[str]], Array]:
 
     source = _TextSource(body)
 
+    # Every column starts as numbers, and stays so until a block shows that it is not plain.
     # A bytearray grows in place, whereas concatenating blocks at the end would double the peak memory.
     numbers = {column: bytearray() for column in range(body.width)}
-    strings = dict[int, _StringBuilder]()
+    strings: dict[int, _StringBuilder] = {}
     line_numbers = bytearray()
     line = body.skipped
     for block, row_lines, lines in _tokenize(body, numbers, strings):
+        is_first_block = line == body.skipped
         for column in list(numbers):
             values = block.read_numbers(column)
             if values is not None:
                 numbers[column] += values.data
-                continue
-            del numbers[column]
-            if line == body.skipped:  # otherwise the column's earlier text takes a second pass
-                strings[column] = _StringBuilder()
+            else:
+                del numbers[column]
+                if is_first_block:
+                    strings[column] = _StringBuilder()
 
         for column, builder in strings.items():
             builder.extend(*block.read_strings(column))
@@ -84,8 +86,10 @@ def read_body(body: CsvBody) -> tuple[list[Sequence[str]], Array]:
         line_numbers += (row_lines + line).astype(np.uint32).data
         line += lines
 
+    # A column that turned out to be text after the first block has lost its earlier cells, and takes a second pass.
     columns = {column: builder.finish() for column, builder in strings.items()}
     columns |= _read_strings(body, set(range(body.width)) - numbers.keys() - strings.keys())
+
     source.unread = set(numbers)
     for column, buffer in numbers.items():
         columns[column] = NumberCells(np.frombuffer(buffer), None, partial(source.read, column), is_text=True)
@@ -95,6 +99,7 @@ def read_body(body: CsvBody) -> tuple[list[Sequence[str]], Array]:
 
 def find_blank_rows(columns: Sequence[Sequence[str]]) -> Array:
     """Return the indices of the rows whose cells are all empty."""
+    # A numeric column's text must be read from the file again, so all cheaper tests come first.
     blank = np.ones(len(columns[0]), bool)
     for cells in columns:
         if isinstance(cells, NumberCells) and blank.any():
@@ -108,6 +113,7 @@ def find_blank_rows(columns: Sequence[Sequence[str]]) -> Array:
 
 
 def _read_strings(body: CsvBody, columns: Collection[int]) -> dict[int, Sequence[str]]:
+    """Read some columns as text, in a pass of their own over the file."""
     builders = {column: _StringBuilder() for column in columns}
     if builders:
         for tokenized in _tokenize(body, (), builders):
@@ -139,25 +145,30 @@ def _iter_blocks(body: CsvBody, size: int) -> Iterator[bytes]:
     """Yield the lines after ``body.skipped`` in blocks of about ``size`` bytes that end outside quotes."""
     pending = bytearray()
     skipped = 0
-    wanted = size
+    search_size = size
     with closing(iter_line_chunks(body.path)) as chunks:
         for chunk in chunks:
             if not pending and not skipped:
                 chunk = chunk.removeprefix(codecs.BOM_UTF8)
 
             pending += chunk
-            while skipped < body.skipped and (end := pending.find(b"\n") + 1):
+            while skipped < body.skipped:
+                end = pending.find(b"\n") + 1
+                if not end:
+                    break
                 if b"\r" in pending[:end].removesuffix(b"\r\n"):
                     raise IrregularCsv
                 del pending[:end]
                 skipped += 1
 
-            while skipped == body.skipped and len(pending) >= wanted:
-                end = find_block_end(pending, wanted)
+            while skipped == body.skipped and len(pending) >= search_size:
+                end = find_block_end(pending, search_size)
                 if end:
                     yield bytes(memoryview(pending)[:end])
                     del pending[:end]
-                wanted = size if end else 2 * wanted
+                    search_size = size
+                else:  # a single row is longer
+                    search_size *= 2
 
     if skipped < body.skipped:
         raise IrregularCsv
@@ -169,18 +180,22 @@ def _iter_blocks(body: CsvBody, size: int) -> Iterator[bytes]:
 
 def find_block_end(data: bytearray, size: int) -> int:
     """Return the end of one of the last lines within ``size`` bytes, after an even number of quotes if possible."""
-    end = last = data.rfind(b"\n", 0, size) + 1
+    last_line_end = data.rfind(b"\n", 0, size) + 1
+
+    # Go back line by line while the end lies within quotes.
+    end = last_line_end
     quotes = data.count(b'"', 0, end) if b'"' in data else 0
     for _ in range(100):
         if quotes % 2 == 0:
             return end
+
         start = data.rfind(b"\n", 0, end - 1) + 1
-        quotes = quotes - data.count(b'"', start, end)
+        quotes -= data.count(b'"', start, end)
         end = start
         if not end and size > _MAX_BLOCK_BYTES:
             break
 
-    return last  # a quote within an unquoted field, such as an inch mark, is never closed
+    return last_line_end  # a quote within an unquoted field, such as an inch mark, is never closed
 
 
 @final
@@ -193,6 +208,7 @@ class _StringBuilder:
         self._plain: StringColumn | None = None
 
     def extend(self, distinct: Sequence[str], codes: Array) -> None:
+        """Append a block's cells, given as its distinct strings and each row's index into them."""
         stripped = list(map(str.strip, distinct))
         if self._plain is not None:
             self._plain.extend(map(stripped.__getitem__, codes.tolist()))
@@ -202,7 +218,8 @@ class _StringBuilder:
         self._codes.append(np.array(recode, np.min_scalar_type(len(self._index)))[codes])
 
         if len(self._index) > _MAX_DICTIONARY:
-            self._plain, dictionary = StringColumn(), list(self._index)
+            self._plain = StringColumn()
+            dictionary = list(self._index)
             for part in self._codes:
                 self._plain.extend(map(dictionary.__getitem__, part.tolist()))
             self._index = {}
@@ -235,6 +252,7 @@ class _TextSource:
         with suppress(OSError, DataError, IrregularCsv):
             if column in self.unread and self._get_version(self._body.path) == self._version:
                 self._passes += 1  # the third pass reads all remaining columns, so that time stays linear
-                self._texts |= _read_strings(self._body, [column] if self._passes < 3 else self.unread)
+                columns = [column] if self._passes < 3 else self.unread
+                self._texts |= _read_strings(self._body, columns)
                 self.unread -= self._texts.keys()
         return self._texts.get(column)
