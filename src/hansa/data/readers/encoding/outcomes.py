@@ -59,15 +59,21 @@ def combine_outcome(
 
     if options.event:
         times = np.maximum(target.numbers, _EARLIEST_TIME)
-        return replace(target, numbers=np.where(_read_events(outcome, options), times, -times)), weights
+        signed_times = np.where(_read_events(outcome, options), times, -times)
+        return replace(target, numbers=signed_times), weights
 
     exposure = outcome.numbers
     if exposure is None or not (np.isfinite(exposure) & (exposure > 0)).all():
         raise DataError(f"column '{options.exposure}' for exposure must hold positive numbers; remove the other rows")
-    return replace(target, numbers=target.numbers / exposure), exposure if weights is None else exposure * weights
+
+    rates = replace(target, numbers=target.numbers / exposure)
+    if weights is None:
+        return rates, exposure
+    return rates, exposure * weights
 
 
 def _read_events(column: Column, options: TableOptions) -> Array:
+    """Return whether each row is an event, by ``event_value`` or else by the usual spellings of true and false."""
     cells = list(column.strings)
     labels = {text: _normalize(text) for text in set(cells)}
     events = {_normalize(text) for text in options.event_value}
