@@ -9,9 +9,12 @@ from hansa.errors import ConfigError
 
 
 def _find_array_need(plan: Any) -> str:
+    """Return the part of a plan that cannot work without arrays, for an error message; empty if there is none."""
     if "learner" not in plan.protocol.uses:
         return f"the protocol {type(plan.protocol).__name__}"
-    return "example-level differential privacy" if plan.hides_rows else ""
+    if plan.hides_rows:
+        return "example-level differential privacy"
+    return ""
 
 
 def reads_lazily(plan: Any, in_memory: bool = False) -> bool:
@@ -25,17 +28,19 @@ def reads_lazily(plan: Any, in_memory: bool = False) -> bool:
     if _find_array_need(plan) or not getattr(plan.learner, "reads_local_data", False):
         return False
 
-    parts = plan.learner, plan.protocol, getattr(plan.protocol, "evaluation", None)
-    if any(getattr(part, "reads_rows", "") for part in parts):
+    components = (plan.learner, plan.protocol, getattr(plan.protocol, "evaluation", None))
+    if any(getattr(component, "reads_rows", "") for component in components):
         return False
 
-    # A protocol of another package may read rows without declaring it.
-    kinds = [kind for kind in type(plan.protocol).__mro__ if not kind.__module__.startswith("hansa.")]
-    if any("roles" in vars(kind) or "algorithm" in vars(kind) for kind in kinds):
-        return any("reads_rows" in vars(kind) for kind in kinds)
+    # A protocol of another package may read rows without declaring it, so it gets lazy data only if it sets the flag.
+    external_classes = [cls for cls in type(plan.protocol).__mro__ if not cls.__module__.startswith("hansa.")]
+    if any("roles" in vars(cls) or "algorithm" in vars(cls) for cls in external_classes):
+        return any("reads_rows" in vars(cls) for cls in external_classes)
 
-    engine = getattr(plan.learner, "engine", None)  # only a managed learner has engines
-    return engine is None or (engine in ("auto", "sequential") and not in_memory)
+    engine = getattr(plan.learner, "engine", None)
+    if engine is None:  # only a managed learner has engines
+        return True
+    return engine in ("auto", "sequential") and not in_memory
 
 
 def check_plan_data(plan: Any, example: Examples) -> None:

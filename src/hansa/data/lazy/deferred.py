@@ -32,7 +32,13 @@ _MAX_TABLE_CELLS: Final = 1 << 24
 
 @final
 class DeferredDataset(Dataset):
-    """A :class:`Dataset` whose fields are read on first access. Create one with :func:`defer`."""
+    """A :class:`Dataset` whose fields are read on first access. Create one with :func:`defer`.
+
+    Attributes:
+        read: returns the data as arrays, which it reads once.
+        open: returns the lazy form, or None if the data has none.
+        in_memory: whether the examples are tensors in memory already.
+    """
 
     __slots__ = ("in_memory", "open", "read")
     read: Callable[[], Dataset]
@@ -45,35 +51,45 @@ class DeferredDataset(Dataset):
     def __getattr__(self, name: str) -> Any:
         if name not in _FIELDS:
             raise AttributeError(name)
+
+        # Such data never has a party column or ids, so asking for them need not read it.
         if name == "party":
             return ""
-        return None if name == "ids" else getattr(self.read(), name)
+        if name == "ids":
+            return None
+        return getattr(self.read(), name)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _identity, (self.read(),)
+        return _identity, (self.read(),)  # pickles as plain arrays
 
     def __repr__(self) -> str:
         return f"<Dataset {self.name}: read on demand>"
 
     def __len__(self) -> int:
         lazy = self.open()
-        return len(lazy) if lazy is not None and lazy.train.has_size else len(self.read())
+        if lazy is not None and lazy.train.has_size:
+            return len(lazy)
+        return len(self.read())
 
     def partition(
         self, how: Partitioner, *, parties: int | None = None, seed: int = 0, test: float = 0.2
     ) -> FederatedData:
         """As :meth:`Dataset.partition`; by index, unless the partitioner reads features or the data is a stream."""
         check_test_fraction(test)
-        lazy = self.open() if isinstance(how, _INDEX_PARTITIONERS) else None
-        if lazy is None or not _is_indexed(lazy):
+
+        def partition_arrays() -> FederatedData:
             return self.read().partition(how, parties=parties, seed=seed, test=test)
 
-        data = DeferredParties(
-            lambda: self.read().partition(how, parties=parties, seed=seed, test=test),
-            lazy.partition(how, parties=parties, seed=seed, test=test),
-            self.in_memory,
-        )
-        if len(lazy.train.shape) == 1 and len(lazy) * lazy.train.shape[0] <= _MAX_TABLE_CELLS:
+        lazy = self.open() if isinstance(how, _INDEX_PARTITIONERS) else None
+        if lazy is None or not _is_indexed(lazy):
+            return partition_arrays()
+
+        lazy_parties = lazy.partition(how, parties=parties, seed=seed, test=test)
+        data = DeferredParties(partition_arrays, lazy_parties, self.in_memory)
+
+        shape = lazy.train.shape
+        is_small_table = len(shape) == 1 and len(lazy) * shape[0] <= _MAX_TABLE_CELLS
+        if is_small_table:
             data.lazy.read_table = data.as_arrays
 
         return data
@@ -133,9 +149,10 @@ class DeferredParties(FederatedData):
 
     @cached_property
     def sizes(self) -> npt.NDArray[np.int64]:
-        trains = (self.lazy.shard(party).train for party in range(len(self)))
-        is_counted = all(isinstance(train, LocalData) and train.has_size for train in trains)
-        return (self.lazy if is_counted else self.arrays).sizes
+        training_sets = (self.lazy.shard(party).train for party in range(len(self)))
+        if all(isinstance(train, LocalData) and train.has_size for train in training_sets):
+            return self.lazy.sizes
+        return self.arrays.sizes
 
     @property
     def central_test(self) -> Examples:
@@ -153,10 +170,11 @@ def is_lazy(value: object) -> bool:
 
 
 def _list_parts(value: Any) -> list[Any]:
+    """Return the training data in ``value``, followed by the test data if it has any."""
     if is_hugging_face(value) and isinstance(value, Mapping):
-        if "train" in value:
-            return [value[split] for split in ("train", "test") if split in value]
-        return [None]
+        if "train" not in value:
+            return [None]  # which is no source, so the value is not lazy
+        return [value[split] for split in ("train", "test") if split in value]
 
     if isinstance(value, tuple | list) and len(value) == 2 and all(map(_is_source, value)):
         return list(value)
@@ -164,6 +182,7 @@ def _list_parts(value: Any) -> list[Any]:
 
 
 def _is_source(value: Any) -> bool:
+    """Return whether a value is a dataset, loader or stream of examples, rather than an array or a table."""
     if is_foreign(value):
         return True
     if isinstance(value, list):  # samples such as a tokenizer's; other lists may be arrays
@@ -176,11 +195,13 @@ def _is_source(value: Any) -> bool:
 
 
 def _is_tensor_pair(value: Any) -> bool:
+    """Return whether a value is a dataset, but not a loader, of (x, y) tensors in memory."""
     return is_in_memory(value) and not hasattr(value, "batch_sampler")
 
 
 def defer(value: object, name: str, read: Callable[[], Dataset]) -> DeferredDataset:
     """Wrap a value that satisfies :func:`is_lazy`; ``read`` reads it into arrays."""
+    # The class is frozen, and its own __new__ returns a plain Dataset.
     dataset = object.__new__(DeferredDataset)
     attributes = {
         "name": name,
@@ -202,16 +223,16 @@ def holds_tensors(value: object) -> bool:
 
 
 def _is_numeric_table(value: Any) -> bool:
-    if not is_hugging_face(value) or getattr(value, "format", {"type": "custom"})["type"] == "custom":
+    """Return whether a value is a Hugging Face dataset of scalar numbers that has a label and no transform."""
+    if not is_hugging_face(value) or not hasattr(value, "format") or value.format["type"] == "custom":
         return False
 
-    dtypes = [
-        str(getattr(feature, "dtype", "")) for feature in value.features.values() if not hasattr(feature, "shape")
-    ]
-    is_numeric = len(dtypes) == len(value.features) and all(
-        d.startswith(("int", "uint", "float", "bool")) for d in dtypes
-    )
-    return is_numeric and any(key in value.features for key in LABELS)
+    for feature in value.features.values():
+        dtype = str(getattr(feature, "dtype", ""))
+        if hasattr(feature, "shape") or not dtype.startswith(("int", "uint", "float", "bool")):
+            return False
+
+    return any(key in value.features for key in LABELS)
 
 
 def open_lazily(value: object, name: str) -> LocalDataset | None:
@@ -233,11 +254,11 @@ def open_lazily(value: object, name: str) -> LocalDataset | None:
     if adapted[0].has_string_labels:
         return None
 
-    train, *test = (
-        LocalData(partial(_identity, part.source), shape=part.shape, has_dicts=part.has_dicts) for part in adapted
-    )
+    sets = [LocalData(partial(_identity, part.source), shape=part.shape, has_dicts=part.has_dicts) for part in adapted]
+    train = sets[0]
+    test = sets[1] if len(sets) > 1 else None
     if not len(train):
         raise DataError(f"{name} has no examples")
 
-    kind = type(getattr(parts[0], "dataset", parts[0])).__qualname__
-    return LocalDataset(train, test[0] if test else None, name, identity=f"{kind}/{len(train)}/{train.shape}")
+    class_name = type(getattr(parts[0], "dataset", parts[0])).__qualname__
+    return LocalDataset(train, test, name, identity=f"{class_name}/{len(train)}/{train.shape}")

@@ -75,42 +75,47 @@ def read_folder(
     name = f"folder:{rest}"
     strict = corrupt == "refuse"
     _require_choice("corrupt", corrupt, ("skip", "refuse"))
-    if transform is not None and (normalize != "none" or mean or std or augment or size != 224):
+    has_preprocessing_options = normalize != "none" or mean or std or augment or size != 224
+    if transform is not None and has_preprocessing_options:
         raise DataError(f"{name}: transform replaces size, normalize, mean, std and augment; remove those")
 
-    depth = parse_count("channels", channels)
-    _require_choice("channels", str(depth), ("1", "3"))
-    plain = images.Preprocessing(_parse_size(size), *_parse_moments(normalize, mean, std, depth))
-    for step in (steps := parse_list(augment)):
-        _require_choice("augment", step, _AUGMENTATIONS)
+    num_channels = parse_count("channels", channels)
+    _require_choice("channels", str(num_channels), ("1", "3"))
+    image_size = _parse_size(size)
+    means, stds = _parse_moments(normalize, mean, std, num_channels)
+    augmentations = parse_list(augment)
+    for augmentation in augmentations:
+        _require_choice("augment", augmentation, _AUGMENTATIONS)
 
-    own = [import_function("transform", f) if isinstance(f, str) else f for f in (transform, test_transform)]
-    for_training = own[0] or replace(plain, augment=steps)
-    for_testing = own[1] or own[0] or plain
+    user_transform = _resolve_transform(transform)
+    user_test_transform = _resolve_transform(test_transform)
+    preprocessing = images.Preprocessing(image_size, means, stds)
+    for_training = user_transform or replace(preprocessing, augment=augmentations)
+    for_testing = user_test_transform or user_transform or preprocessing
+
     sets = [_list_images(folder, images.is_readable, strict) for folder in _find_sets(Path(rest), test)]
+    train_files = sets[0]
+    test_files = sets[1] if len(sets) > 1 else None
     declared = parse_list(classes) or get_categories(codebook, "label")
     inferred = _list_classes(sets, bool(declared), name)
 
-    def open_images(files: Files, names: tuple[str, ...], convert: Callable[[Any], Any]) -> LocalData:
-        unknown = [label for label, paths in files.items() if paths and label and label not in names]
-        if unknown:
-            raise DataError(
-                f"{name} has the class '{unknown[0]}', which is not in classes; {nearest(unknown[0], names)}"
-            )
+    # The shape is only stated for labelled images, and is unknown after a user's transform.
+    shape = (num_channels, *image_size) if user_transform is None and inferred else ()
 
-        dataset = images.ImageFolder(files, names, depth, convert, strict)
-        shape = (depth, *plain.size) if own[0] is None and inferred else ()
+    def open_images(files: Files, class_names: tuple[str, ...], convert: Callable[[Any], Any]) -> LocalData:
+        _require_known_classes(files, class_names, name)
+        dataset = images.ImageFolder(files, class_names, num_channels, convert, strict)
         return LocalData(lambda: dataset, size=len(dataset), shape=shape)
 
-    def with_classes(names: tuple[str, ...]) -> LocalDataset:
+    def with_classes(class_names: tuple[str, ...]) -> LocalDataset:
         return LocalDataset(
-            open_images(sets[0], names, for_training),
-            open_images(sets[1], names, for_testing) if len(sets) > 1 else None,
-            name,
-            names,
+            train=open_images(train_files, class_names, for_training),
+            test=None if test_files is None else open_images(test_files, class_names, for_testing),
+            name=name,
+            classes=class_names,
             with_classes=with_classes,
-            unaugmented=open_images(sets[0], names, for_testing),
-            identity=_hash_names(sets[0]),
+            unaugmented=open_images(train_files, class_names, for_testing),
+            identity=_hash_names(train_files),
         )
 
     dataset = with_classes(declared or inferred)
@@ -119,14 +124,26 @@ def read_folder(
     return replace(dataset, inferred_classes="distinct")
 
 
+def _resolve_transform(transform: Transform) -> Callable[[Any], Any] | None:
+    return import_function("transform", transform) if isinstance(transform, str) else transform
+
+
+def _require_known_classes(files: Files, classes: Sequence[str], name: str) -> None:
+    for label, paths in files.items():
+        if paths and label and label not in classes:
+            raise DataError(f"{name} has the class '{label}', which is not in classes; {nearest(label, classes)}")
+
+
 def _list_classes(sets: Sequence[Files], is_declared: bool, name: str) -> tuple[str, ...]:
     """Return the sorted class subfolders of the training and test sets."""
-    if len({"" in files for files in sets}) > 1:
+    are_unlabelled = ["" in files for files in sets]
+    if any(are_unlabelled) and not all(are_unlabelled):
         raise DataError(f"{name}: only one of the training and test folders has class subfolders")
 
     classes = tuple(sorted({label for files in sets for label in files} - {""}))
-    if not is_declared and (pair := conversion.find_case_collision(classes)):
-        raise conversion.case_collision_error(pair, name)
+    collision = None if is_declared else conversion.find_case_collision(classes)
+    if collision:
+        raise conversion.case_collision_error(collision, name)
     return classes
 
 
@@ -136,7 +153,8 @@ def _require_choice(option: str, value: str, choices: Sequence[str]) -> None:
 
 
 def _parse_size(size: str | int | Sequence[int]) -> tuple[int, int]:
-    sides = parse_shape("size", str(size).replace("x", ",") if isinstance(size, str | int) else size)
+    shape = str(size).replace("x", ",") if isinstance(size, str | int) else size
+    sides = parse_shape("size", shape)
     if len(sides) not in (1, 2) or min(sides) < 1:
         raise DataError(f"option 'size' must be a positive side, or height and width, not {size!r}")
     return sides[0], sides[-1]
@@ -145,13 +163,15 @@ def _parse_size(size: str | int | Sequence[int]) -> tuple[int, int]:
 def _parse_moments(normalize: str, mean: Any, std: Any, channels: int) -> tuple[tuple[float, ...], tuple[float, ...]]:
     _require_choice("normalize", normalize, tuple(_NORMALIZATIONS))
     try:
-        means, stds = (tuple(map(float, parse_list(values))) for values in (mean, std))
+        means = tuple(map(float, parse_list(mean)))
+        stds = tuple(map(float, parse_list(std)))
     except ValueError:
         raise DataError(f"options 'mean' and 'std' must be numbers, not {mean!r} and {std!r}") from None
 
-    means = means or _NORMALIZATIONS[normalize][0]
-    stds = stds or _NORMALIZATIONS[normalize][1]
-    if {len(means), len(stds)} - {1, channels} or min(stds) <= 0:
+    default_means, default_stds = _NORMALIZATIONS[normalize]
+    means = means or default_means
+    stds = stds or default_stds
+    if len(means) not in (1, channels) or len(stds) not in (1, channels) or min(stds) <= 0:
         raise DataError(f"channels={channels} needs one mean and one positive std per channel; set mean= and std=")
     return means, stds
 
@@ -169,14 +189,21 @@ def _list_subfolders(folder: Path) -> list[Path]:
 def _find_sets(root: Path, test: str) -> list[Path]:
     """Return the folder of the training images, followed by that of the test images if there is one."""
     subfolders = {path.name.lower(): path for path in _list_subfolders(root)}
-    train = next((subfolders[name] for name in _TRAIN if name in subfolders), None)
+    train = _find_first(subfolders, _TRAIN)
 
-    # Among vehicles, "train" is a class.
-    if train is None or not (set(subfolders) <= {*_TRAIN, *_TEST} or _list_subfolders(train)):
-        return [root, Path(test)] if test else [root]
+    # Among vehicles, "train" is a class: it holds images directly, and has other classes beside it.
+    if train is not None and (set(subfolders) <= {*_TRAIN, *_TEST} or _list_subfolders(train)):
+        default_test = _find_first(subfolders, _TEST)
+    else:
+        train = root
+        default_test = None
 
-    held_out = Path(test) if test else next((subfolders[name] for name in _TEST if name in subfolders), None)
+    held_out = Path(test) if test else default_test
     return [train] if held_out is None else [train, held_out]
+
+
+def _find_first(subfolders: Mapping[str, Path], names: Sequence[str]) -> Path | None:
+    return next((subfolders[name] for name in names if name in subfolders), None)
 
 
 def _iter_files(folder: Path, recursive: bool) -> Iterator[str]:
@@ -188,10 +215,11 @@ def _iter_files(folder: Path, recursive: bool) -> Iterator[str]:
 
 def _list_images(folder: Path, is_readable: Callable[[str], bool], strict: bool) -> Files:
     files: Files = {}
-    for subfolder in _list_subfolders(folder):  # macOS stores accents decomposed
-        files.setdefault(normalize_unicode("NFC", subfolder.name), []).extend(_iter_files(subfolder, True))
+    for subfolder in _list_subfolders(folder):
+        label = normalize_unicode("NFC", subfolder.name)  # macOS stores accents decomposed
+        files.setdefault(label, []).extend(_iter_files(subfolder, recursive=True))
 
-    loose = list(_iter_files(folder, False))
+    loose = list(_iter_files(folder, recursive=False))
     if not any(files.values()):
         files = {"": loose}
     elif loose:

@@ -41,7 +41,8 @@ def decode(path: str, channels: int) -> Image.Image:
         image = ImageOps.exif_transpose(stored)
 
     if image.mode.startswith("I") or image.mode == "F":  # PIL's conversion would clip these at 255
-        pixels = np.asarray(image, np.float32) * (255 if image.mode == "F" else 1 / 257)
+        to_8_bits = 255 if image.mode == "F" else 1 / 257  # from floats in [0, 1], or from 16-bit integers
+        pixels = np.asarray(image, np.float32) * to_8_bits
         image = Image.fromarray(pixels.round().clip(0, 255).astype(np.uint8))
     elif image.mode == "P":
         image = image.convert("RGBA")
@@ -67,22 +68,31 @@ class Preprocessing:
 
     def __call__(self, image: Image.Image) -> torch.Tensor:
         height, width = self.size
-        scale = min(image.width / width, image.height / height)
-        left = 0.5
-        top = 0.5
-        if "crop" in self.augment:
-            area, left, top = torch.rand(3).tolist()
-            scale *= (_MIN_CROP_AREA + (1 - _MIN_CROP_AREA) * area) ** 0.5
-
-        left = left * max(0, image.width - scale * width)
-        top = top * max(0, image.height - scale * height)
-        box = left, top, min(image.width, left + scale * width), min(image.height, top + scale * height)
-        pixels = np.atleast_3d(np.array(image.resize((width, height), Image.Resampling.BILINEAR, box)))
+        resized = image.resize((width, height), Image.Resampling.BILINEAR, self._choose_crop(image))
+        pixels = np.atleast_3d(np.array(resized))
         x = torch.from_numpy(pixels).permute(2, 0, 1).contiguous() / 255
         if "flip" in self.augment and torch.rand(()) < 0.5:
             x = x.flip(2)
 
-        return (x - torch.tensor(self.mean)[:, None, None]) / torch.tensor(self.std)[:, None, None]
+        mean = torch.tensor(self.mean)[:, None, None]
+        std = torch.tensor(self.std)[:, None, None]
+        return (x - mean) / std
+
+    def _choose_crop(self, image: Image.Image) -> tuple[float, float, float, float]:
+        """Return a box (left, top, right, bottom) with the output's aspect ratio: the largest central one, or a random one."""
+        height, width = self.size
+        scale = min(image.width / width, image.height / height)
+        relative_left = 0.5
+        relative_top = 0.5
+        if "crop" in self.augment:
+            area, relative_left, relative_top = torch.rand(3).tolist()
+            scale *= (_MIN_CROP_AREA + (1 - _MIN_CROP_AREA) * area) ** 0.5
+
+        left = relative_left * max(0, image.width - scale * width)
+        top = relative_top * max(0, image.height - scale * height)
+        right = min(image.width, left + scale * width)
+        bottom = min(image.height, top + scale * height)
+        return left, top, right, bottom
 
 
 @final
@@ -107,8 +117,12 @@ class ImageFolder(Dataset[Any]):
         self._transform = transform
         self._strict = strict
         self._paths = [path for paths in files.values() for path in paths]
-        labels = {name: index for index, name in enumerate(classes)}
-        self.targets = [labels[name] for name, paths in files.items() if name for _ in paths]
+
+        label_by_name = {name: index for index, name in enumerate(classes)}
+        self.targets: list[int] = []
+        for name, paths in files.items():
+            if name and paths:
+                self.targets += [label_by_name[name]] * len(paths)
 
     def __len__(self) -> int:
         return len(self._paths)

@@ -56,7 +56,9 @@ class LocalDataset:
         return len(self.train)
 
     def __repr__(self) -> str:
-        return f"<LocalDataset {self.name}{f': {len(self.classes)} classes' if self.classes else ''}>"
+        if self.classes:
+            return f"<LocalDataset {self.name}: {len(self.classes)} classes>"
+        return f"<LocalDataset {self.name}>"
 
     def partition(
         self, how: Partitioner, *, parties: int | None = None, seed: int = 0, test: float = 0.2
@@ -69,14 +71,14 @@ class LocalDataset:
             DataError: the data has no index, or the partitioner needs features or labels that it lacks.
         """
         index = self._make_index(how).partition(how, parties=parties, seed=seed, test=test)
-        shards = (index.shard(party) for party in range(len(index)))
-        datasets = {
-            name: self.select(shard.train.rows, shard.test.rows)  # type: ignore[arg-type]
-            for name, shard in zip(index.names, shards, strict=True)
-        }
-        has_test = self.test is not None and len(self.test)
+        datasets = {}
+        for party, name in enumerate(index.names):
+            shard = index.shard(party)
+            datasets[name] = self.select(shard.train.rows, shard.test.rows)  # type: ignore[arg-type]
 
-        return LocalParties(datasets, self.test if has_test else self._select_test(index.central_test.rows))  # type: ignore[arg-type]
+        if self.test is not None and len(self.test):
+            return LocalParties(datasets, central=self.test)
+        return LocalParties(datasets, central=self._select_test(index.central_test.rows))  # type: ignore[arg-type]
 
     def _make_index(self, how: Partitioner) -> Dataset:
         """Return a dataset without features that has a row for each example, with its label if ``how`` reads labels."""
@@ -95,18 +97,24 @@ class LocalDataset:
 
         size = len(views.list_rows(source))
         x = np.zeros((size, 0), np.float32)
-        if isinstance(how, IID | QuantitySkew) or not len(labels := samples.read_labels(source)):
+        if isinstance(how, IID | QuantitySkew):  # these need no labels, and reading them may take long
             return Dataset(x, x, name=self.name)
 
-        y, classes = conversion.encode_labels(conversion.convert_targets(labels, self.name), self.classes, self.name)
+        labels = samples.read_labels(source)
+        if not len(labels):
+            return Dataset(x, x, name=self.name)
+
+        targets = conversion.convert_targets(labels, self.name)
+        y, classes = conversion.encode_labels(targets, self.classes, self.name)
         return Dataset(x, y, classes=classes, name=self.name)
 
     def select(self, train: Rows, test: Rows) -> LocalDataset:
         """Return the dataset with the examples at these positions as its training and test sets."""
-        return replace(self, train=_select(self.train, train, True), test=self._select_test(test))
+        return replace(self, train=_select(self.train, train, train=True), test=self._select_test(test))
 
     def _select_test(self, positions: Rows) -> LocalData:
-        return _select(self.train if self.unaugmented is None else self.unaugmented, positions, False)
+        data = self.train if self.unaugmented is None else self.unaugmented
+        return _select(data, positions, train=False)
 
 
 def _select(data: LocalData, positions: Rows, train: bool) -> LocalData:
@@ -119,20 +127,22 @@ def _select(data: LocalData, positions: Rows, train: bool) -> LocalData:
 
 def pool_local(parts: Sequence[Examples], train: bool) -> LocalData:
     """Return the union of several parties' lazy data."""
-    filled = [part for part in parts if isinstance(part, LocalData) and len(part)]
-    if len(filled) < 2:
-        if filled:
-            return filled[0].derive(lambda source: source, len(filled[0]))
+    nonempty = [part for part in parts if isinstance(part, LocalData) and len(part)]
+    if not nonempty:
         return LocalData.empty()
+    if len(nonempty) == 1:
+        return nonempty[0].derive(lambda source: source, len(nonempty[0]))
 
     from hansa.data.lazy import views
 
     def load() -> Any:
-        opened = [(part, part.open()) for part in filled]
-        sources = [views.Reopened(part.open) if isinstance(source, Iterator) else source for part, source in opened]
+        sources = []
+        for part in nonempty:
+            source = part.open()
+            sources.append(views.Reopened(part.open) if isinstance(source, Iterator) else source)
         return views.pool(sources, train)
 
-    return LocalData(load, size=sum(map(len, filled)), shape=filled[0].shape, has_dicts=filled[0].has_dicts)
+    return LocalData(load, size=sum(map(len, nonempty)), shape=nonempty[0].shape, has_dicts=nonempty[0].has_dicts)
 
 
 @final
@@ -193,27 +203,44 @@ def federate(parties: Mapping[str, LocalDataset], seed: int, test: float, apart:
     """
     parties = _merge_classes(parties)
     key = Key.root(seed).child("partition").child("order")
-    names = list(parties)
 
-    unsplit = [name for name in names if parties[name].test is None] if test else []
-    split = {name: _split_stream(parties[name], test) for name in unsplit}
-    indexed = [name for name in unsplit if split[name] is None]
+    # A stream is split by the position of its items, and indexed data by a random permutation.
+    datasets = dict(parties)
+    indexed = []
+    for name, data in parties.items():
+        if test and data.test is None:
+            split = _split_stream(data, test)
+            if split is None:
+                indexed.append(name)
+            else:
+                datasets[name] = split
+
     if indexed:
-        sizes = np.array([_count_rows(parties[name], name in indexed) for name in names])
-        offsets = np.concatenate([[0], np.cumsum(sizes)])
-        rows = shuffle_within_parties(Assignment(np.arange(offsets[-1]), offsets), key)
-        for name, start, size, held_out in zip(names, offsets, sizes, count_test_rows(sizes, test), strict=False):
-            if name in indexed:
-                order = key.child(name).permutation(size) if apart else rows[start : start + size] - start
-                split[name] = parties[name].select(order[: size - held_out], order[size - held_out :])
+        datasets |= _split_indexed(parties, indexed, test, key, apart)
 
-    datasets = {**parties, **{name: data for name, data in split.items() if data is not None}}
-    tests = [data.test for data in datasets.values() if data.test is not None]
-    central = pool_local(tests, train=False) if all(part.has_loader for part in tests) else None
+    test_sets = [data.test for data in datasets.values() if data.test is not None]
+    central = pool_local(test_sets, train=False) if all(part.has_loader for part in test_sets) else None
+    split_apart = partial(federate, parties, seed, test, apart=True) if indexed and not apart else None
+    return LocalParties(datasets, central, split_apart)
 
-    return LocalParties(
-        datasets, central, None if apart or not indexed else partial(federate, parties, seed, test, True)
-    )
+
+def _split_indexed(
+    parties: Mapping[str, LocalDataset], indexed: Sequence[str], test: float, key: Key, apart: bool
+) -> dict[str, LocalDataset]:
+    """Split the parties named in ``indexed``. All parties' rows are shuffled together, as they would be as arrays."""
+    sizes = np.array([_count_rows(data, name in indexed) for name, data in parties.items()])
+    offsets = np.concatenate([[0], np.cumsum(sizes)])
+    rows = shuffle_within_parties(Assignment(np.arange(offsets[-1]), offsets), key)
+
+    datasets = {}
+    for name, start, size, test_size in zip(parties, offsets, sizes, count_test_rows(sizes, test), strict=False):
+        if name not in indexed:
+            continue
+        order = key.child(name).permutation(size) if apart else rows[start : start + size] - start
+        train_size = size - test_size
+        datasets[name] = parties[name].select(order[:train_size], order[train_size:])
+
+    return datasets
 
 
 def _count_rows(data: LocalDataset, indexed: bool) -> int:
@@ -234,7 +261,8 @@ def _split_stream(data: LocalDataset, test: float) -> LocalDataset | None:
 
     with preserve_generators():
         items = getattr(source, "dataset", source)
-        first, second = (list(map(hash_sample, islice(items, _STREAM_PREFIX))) for _ in range(2))
+        first = list(map(hash_sample, islice(items, _STREAM_PREFIX)))
+        second = list(map(hash_sample, islice(items, _STREAM_PREFIX)))
 
     if first != second:
         warnings.warn(
@@ -244,26 +272,28 @@ def _split_stream(data: LocalDataset, test: float) -> LocalDataset | None:
         )
         return data
 
-    sides = (data.train.derive(partial(views.split_stream, fraction=test, train=train)) for train in (True, False))
-    train, held_out = sides
-    has_test = views.is_held_out(np.arange(len(first)), test).any() or len(first) == _STREAM_PREFIX
+    train = data.train.derive(partial(views.split_stream, fraction=test, train=True))
+    held_out = data.train.derive(partial(views.split_stream, fraction=test, train=False))
+
+    # A stream that ended within the prefix may be too short to have a test item.
+    has_test = len(first) == _STREAM_PREFIX or views.is_held_out(np.arange(len(first)), test).any()
     return replace(data, train=train, test=held_out) if has_test else data
 
 
 def _merge_classes(parties: Mapping[str, LocalDataset]) -> Mapping[str, LocalDataset]:
     """Return the parties with their labels numbered by the sorted union of their classes."""
-    lists = {data.classes for data in parties.values()}
-    if len(lists) == 1:
+    class_lists = {data.classes for data in parties.values()}
+    if len(class_lists) == 1:
         return parties
 
     declared = [name for name, data in parties.items() if data.with_classes is None or not data.inferred_classes]
     if declared:
         raise DataError(f"the classes of party '{declared[0]}' differ from another party's; give all the same classes=")
 
-    union = tuple(sorted({name for classes in lists for name in classes}))
-    pair = conversion.find_case_collision(union)
-    if pair:
-        raise conversion.case_collision_error(pair, "from_parties")
+    union = tuple(sorted({name for classes in class_lists for name in classes}))
+    collision = conversion.find_case_collision(union)
+    if collision:
+        raise conversion.case_collision_error(collision, "from_parties")
 
     return {
         name: replace(data.with_classes(union), inferred_classes=data.inferred_classes)

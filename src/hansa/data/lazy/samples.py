@@ -27,13 +27,14 @@ def has_label(item: Any) -> bool:
 
 def dict_to_pair(item: Mapping[str, Any]) -> tuple[Any, Any]:
     """Return the (features, target) of a sample or batch that has a label; several scalar columns are stacked."""
-    target = next(key for key in LABELS if key in item)
-    columns = [value for key, value in item.items() if key != target]
+    label_key = next(key for key in LABELS if key in item)
+    columns = [value for key, value in item.items() if key != label_key]
     x = columns[0] if len(columns) == 1 else torch.stack([_to_tensor(column).float() for column in columns], -1)
-    return _convert_pair(x, item[target], _to_tensor(item[target]).ndim > 0)
+    return _convert_pair(x, item[label_key], batched=_to_tensor(item[label_key]).ndim > 0)
 
 
 def _is_numeric(value: Any) -> bool:
+    """Return whether a value is a number, tensor, numeric array, PIL image or nested list of numbers."""
     if isinstance(value, torch.Tensor | int | float) or type(value).__module__.startswith("PIL."):
         return True
     if isinstance(value, list):
@@ -48,10 +49,11 @@ def _to_tensor(value: Any) -> torch.Tensor:
 
 
 def _convert_pair(x: Any, y: Any, batched: bool) -> tuple[Any, Any]:
+    """Convert a sample or a batch to tensors with the dtypes that it would have as arrays."""
     x = _to_tensor(x)
-    y = _to_tensor(y)
+    if x.requires_grad:
+        x = x.detach()
 
-    x = x.detach() if x.requires_grad else x
     if x.dtype == torch.uint8:
         x = x / 255
     elif x.dtype in (torch.float64, torch.float16, torch.bool):
@@ -59,7 +61,13 @@ def _convert_pair(x: Any, y: Any, batched: bool) -> tuple[Any, Any]:
     elif not (x.is_floating_point() or x.is_complex()):
         x = x.long()
 
-    return x[..., None] if x.ndim == batched else x, y.float() if y.is_floating_point() else y.long()
+    batch_axes = 1 if batched else 0
+    if x.ndim == batch_axes:  # a scalar feature becomes a vector of length 1
+        x = x[..., None]
+
+    y = _to_tensor(y)
+    y = y.float() if y.is_floating_point() else y.long()
+    return x, y
 
 
 def _is_pair(item: Any) -> bool:
@@ -67,9 +75,12 @@ def _is_pair(item: Any) -> bool:
 
 
 def _is_pair_dict(item: Any, is_table: bool) -> bool:
+    """Return whether a dict holds a label and one numeric field or, in a table, any number of scalar ones."""
     if not has_label(item) or not all(map(_is_numeric, item.values())):
         return False
-    return len(item) == 2 or (is_table and all(np.ndim(v) == 0 for key, v in item.items() if key not in LABELS))
+    if len(item) == 2:
+        return True
+    return is_table and all(np.ndim(value) == 0 for key, value in item.items() if key not in LABELS)
 
 
 def _convert_sample(item: Any) -> Any:
@@ -77,7 +88,9 @@ def _convert_sample(item: Any) -> Any:
         pair = _convert_pair(*item, batched=False)  # type: ignore[misc]
         return getattr(item, "_make", tuple)(pair)  # a named tuple keeps its names
 
-    if not _is_pair_dict(item, False) or all(torch.is_tensor(v) or np.isscalar(v) for v in item.values()):
+    if not _is_pair_dict(item, is_table=False):
+        return item
+    if all(torch.is_tensor(value) or np.isscalar(value) for value in item.values()):
         return item
     return {key: value if np.isscalar(value) else _to_tensor(value) for key, value in item.items()}
 
@@ -134,11 +147,13 @@ class _ConvertedBatches(_Converted):
 
 def map_samples(dataset: Any, convert: Callable[[Any], Any]) -> Dataset[Any]:
     """Return a dataset that applies ``convert`` to each sample, and has the other attributes of ``dataset``."""
-    return (_ConvertedMap if is_indexed(dataset) else _ConvertedStream)(dataset, convert)
+    if is_indexed(dataset):
+        return _ConvertedMap(dataset, convert)
+    return _ConvertedStream(dataset, convert)
 
 
 def map_batches(batches: Iterable[Any], convert: Callable[[Any], Any]) -> Iterable[Any]:
-    """Return the same for an iterable of batches."""
+    """Return an iterable that applies ``convert`` to each batch, and has the other attributes of ``batches``."""
     return _ConvertedBatches(batches, convert)
 
 
@@ -152,10 +167,14 @@ class _ConvertingCollate:
         if self.__wrapped__ is default_collate:
             return default_collate([_convert_sample(sample) for sample in samples])
 
-        batch = self.__wrapped__(samples)
-        if _is_pair(batch):
-            return getattr(batch, "_make", tuple)(_convert_pair(*batch, batched=True))  # type: ignore[misc]
+        return _convert_batch(self.__wrapped__(samples))
+
+
+def _convert_batch(batch: Any) -> Any:
+    if not _is_pair(batch):
         return batch
+    pair = _convert_pair(*batch, batched=True)  # type: ignore[misc]
+    return getattr(batch, "_make", tuple)(pair)  # a named tuple keeps its names
 
 
 @final
@@ -187,35 +206,62 @@ def adapt(source: Any) -> Adapted:
     if is_table:
         source = map_samples(source, _convert_row)
 
-    collates = is_loader and source.collate_fn is not default_collate
+    # Only a user's own collate function knows what its samples mean, so the first batch is inspected in that case.
+    has_own_collate = is_loader and source.collate_fn is not default_collate
     with preserve_generators():
-        item = _read_first(source, indexed, collates)
+        item = _read_first_batch(source) if has_own_collate else _read_first_sample(source, indexed)
 
-    converted = _ConvertingCollate(lambda batch: batch)(item) if collates else _convert_sample(item)
-    pair = dict_to_pair(converted) if _is_pair_dict(converted, is_table) else converted
-    shape = tuple(pair[0].shape[collates:]) if _is_pair(pair) else ()
+    converted = _convert_batch(item) if has_own_collate else _convert_sample(item)
+    has_dicts = _is_pair_dict(converted, is_table)
+    pair = dict_to_pair(converted) if has_dicts else converted
 
-    if is_loader and not _is_equivalent(item, converted):
-        source = replace_loader(source, collate_fn=_ConvertingCollate(source.collate_fn))
-    elif not is_loader and not (isinstance(source, Dataset) and _is_equivalent(item, converted)):
+    shape: tuple[int, ...] = ()
+    if _is_pair(pair):
+        batch_axes = 1 if has_own_collate else 0
+        shape = tuple(pair[0].shape[batch_axes:])
+
+    if is_loader:
+        if not _is_equivalent(item, converted):
+            source = replace_loader(source, collate_fn=_ConvertingCollate(source.collate_fn))
+    elif not isinstance(source, Dataset) or not _is_equivalent(item, converted):
         source = map_samples(source, _convert_sample)
 
-    return Adapted(source, shape, not collates and _has_string_label(item), pair is not converted)
+    has_string_labels = not has_own_collate and _has_string_label(item)
+    return Adapted(source, shape, has_string_labels=has_string_labels, has_dicts=has_dicts)
 
 
-def _read_first(source: Any, indexed: bool, collates: bool) -> Any:
-    """Return the first sample, or the first batch if the loader has its own collate function; None if there is none."""
-    if collates:
-        in_process = {"num_workers": 0, "persistent_workers": False, "prefetch_factor": None, "timeout": 0}
-        return next(iter(replace_loader(source, **in_process, pin_memory=False, generator=None)), None)
+def _read_first_batch(loader: DataLoader[Any]) -> Any:
+    """Return a loader's first batch without starting its workers; None if there is none."""
+    in_process = replace_loader(
+        loader,
+        num_workers=0,
+        persistent_workers=False,
+        prefetch_factor=None,
+        timeout=0,
+        pin_memory=False,
+        generator=None,
+    )
+    return next(iter(in_process), None)
+
+
+def _read_first_sample(source: Any, indexed: bool) -> Any:
+    """Return the first sample of a dataset, or of a loader's dataset; None if there is none."""
     dataset = source.dataset if isinstance(source, DataLoader) else source
-    return next((dataset[int(row)] for row in list_rows(source)[:1]) if indexed else iter(dataset), None)
+    if not indexed:
+        return next(iter(dataset), None)
+
+    rows = list_rows(source)
+    return dataset[int(rows[0])] if len(rows) else None
 
 
 def _is_equivalent(item: Any, converted: Any) -> bool:
     """Return whether collating ``item`` would give the same batch as collating ``converted``."""
-    if item is converted or not _is_pair(item):
-        return item is converted
+    if item is converted:
+        return True
+    if not _is_pair(item):
+        return False
+
+    # The default collate function turns Python integers into int64 by itself.
     return all(
         new is old or (type(old) is int and new.ndim == 0 and new.dtype == torch.int64)
         for old, new in zip(item, converted, strict=True)
@@ -223,6 +269,7 @@ def _is_equivalent(item: Any, converted: Any) -> bool:
 
 
 def _has_string_label(item: Any) -> bool:
+    """Return whether a sample's label is a string, and all its other fields are numeric."""
     if not isinstance(item, Mapping | tuple | list) or not isinstance(_get_label(item), str):
         return False
     values = item.values() if isinstance(item, Mapping) else item
@@ -269,6 +316,7 @@ def read_labels(source: Any) -> np.ndarray[Any, Any]:
 
 
 def _find_labels(dataset: Any) -> np.ndarray[Any, Any] | None:
+    """Return the labels that a dataset stores apart from its samples, or None."""
     if isinstance(dataset, _Converted):
         return _find_labels(dataset.wrapped)
 
@@ -277,14 +325,15 @@ def _find_labels(dataset: Any) -> np.ndarray[Any, Any] | None:
         return None if labels is None else labels[np.asarray(dataset.indices)]
 
     if isinstance(dataset, ConcatDataset):
-        parts = [labels for part in dataset.datasets if (labels := _find_labels(part)) is not None]
+        parts = [labels for labels in map(_find_labels, dataset.datasets) if labels is not None]
         return np.concatenate(parts) if len(parts) == len(dataset.datasets) else None
 
     if is_hugging_face(dataset):
         columns = (dataset.with_format(None)[key][:] for key in LABELS if key in dataset.column_names)
+    elif getattr(dataset, "target_transform", None):  # the stored labels are not those of the samples
+        return None
     else:
-        names = () if getattr(dataset, "target_transform", None) else ("targets", "labels")
-        columns = (getattr(dataset, name, None) for name in names)
+        columns = (getattr(dataset, name, None) for name in ("targets", "labels"))
 
     for column in columns:
         is_column = isinstance(column, list | np.ndarray | torch.Tensor) and len(column) == len(dataset) > 0

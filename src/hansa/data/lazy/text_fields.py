@@ -46,15 +46,25 @@ class Fields:
             return _read_string(record, self.text)
 
         if self.prompt:
-            context = (record[key] for key in _CONTEXT if key not in (self.prompt, self.response) and record.get(key))
-            prompt = "\n\n".join([_read_string(record, self.prompt), *map(str, context)])
-            answer = {"role": "assistant", "content": _read_string(record, self.response)}
-            system = [{"role": "system", "content": str(record["system"])}] if record.get("system") else []
-            return [*system, {"role": "user", "content": prompt}, answer]
+            return self._read_instruction(record)
 
         turns = _read_turns(record.get(self.messages))
         if not any(turn["role"] == "assistant" for turn in turns):
             raise DataError(f"'{self.messages}' has no message with the role assistant")
+        return turns
+
+    def _read_instruction(self, record: Mapping[str, Any]) -> Turns:
+        """Return a prompt and its response as a conversation, with the record's context and system prompt."""
+        paragraphs = [_read_string(record, self.prompt)]
+        for key in _CONTEXT:
+            if key not in (self.prompt, self.response) and record.get(key):
+                paragraphs.append(str(record[key]))
+
+        turns = []
+        if record.get("system"):
+            turns.append({"role": "system", "content": str(record["system"])})
+        turns.append({"role": "user", "content": "\n\n".join(paragraphs)})
+        turns.append({"role": "assistant", "content": _read_string(record, self.response)})
         return turns
 
     def read_label(self, record: Mapping[str, Any]) -> str:
@@ -80,6 +90,7 @@ def _read_string(record: Mapping[str, Any], key: str) -> str:
 
 
 def _read_turns(value: Any) -> Turns:
+    """Read messages with the keys ``role`` and ``content``, or ``from`` and ``value``; they may be a JSON string."""
     try:
         messages = json.loads(value) if isinstance(value, str) else value
         pairs = [(turn.get("role", turn.get("from")), turn.get("content", turn.get("value"))) for turn in messages]
@@ -91,29 +102,41 @@ def _read_turns(value: Any) -> Turns:
     return [{"role": _ROLES.get(role.lower(), role.lower()), "content": content} for role, content in pairs]
 
 
-def find_fields(keys: Sequence[str], given: Fields, task: str, name: str) -> Fields:
+def find_fields(keys: Sequence[str], chosen: Fields, task: str, name: str) -> Fields:
     """Complete the user's choice of fields from the keys of the first records.
 
     Raises:
         DataError: a chosen field does not exist, or none holds a text.
     """
-    by_lowercase = {key.strip().lower(): key for key in keys}
-    matched_keys = {}
-    for field, defaults in _DEFAULTS.items():
-        chosen = getattr(given, field)
-        if chosen and chosen not in keys:
-            raise DataError(f"{name} has no field '{chosen}': {nearest(chosen, keys)}")
-        matched_keys[field] = chosen or next((by_lowercase[key] for key in defaults if key in by_lowercase), "")
+    matched = _match_fields(keys, chosen, name)
 
-    is_supervised = task in ("classification", "regression") or bool(given.label)
-    if not (given.text or is_supervised):
-        if matched_keys["messages"] and not given.prompt:
-            return Fields(messages=matched_keys["messages"])
-        if matched_keys["prompt"] and matched_keys["response"]:
-            return Fields(prompt=matched_keys["prompt"], response=matched_keys["response"])
+    is_supervised = task in ("classification", "regression") or bool(chosen.label)
+    if not (chosen.text or is_supervised):
+        if matched.messages and not chosen.prompt:
+            return Fields(messages=matched.messages)
+        if matched.prompt and matched.response:
+            return Fields(prompt=matched.prompt, response=matched.response)
 
-    text = matched_keys["text"] or (keys[0] if len(keys) == 1 and not matched_keys["label"] else "")
-    if not text or (is_supervised and not matched_keys["label"]):
+    text = matched.text
+    if not text and len(keys) == 1 and not matched.label:
+        text = keys[0]
+
+    if not text or (is_supervised and not matched.label):
         options = "label=" if text else "text=, with prompt= and response=, or with messages="
         raise DataError(f"{name} has the fields {', '.join(keys)[:200]}; choose among them with {options}")
-    return Fields(text=text, label="" if task == "causal_lm" else matched_keys["label"])
+    return Fields(text=text, label="" if task == "causal_lm" else matched.label)
+
+
+def _match_fields(keys: Sequence[str], chosen: Fields, name: str) -> Fields:
+    """Return each field's key: the user's choice, or else the first of its usual names that occurs."""
+    by_lowercase = {key.strip().lower(): key for key in keys}
+    matched = {}
+    for field, usual_names in _DEFAULTS.items():
+        choice = getattr(chosen, field)
+        if choice and choice not in keys:
+            raise DataError(f"{name} has no field '{choice}': {nearest(choice, keys)}")
+
+        candidates = (by_lowercase[key] for key in usual_names if key in by_lowercase)
+        matched[field] = choice or next(candidates, "")
+
+    return Fields(**matched)

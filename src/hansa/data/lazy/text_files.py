@@ -19,6 +19,7 @@ Record = dict[str, Any]
 FORMATS: Final = {".txt": "txt", ".jsonl": "jsonl", ".ndjson": "jsonl", ".json": "json", ".csv": "csv", ".tsv": "csv"}
 _COMPRESSED: Final = (".gz", ".bz2", ".xz", ".zip")
 _CHUNK: Final = 1 << 20
+_DOS_END_OF_FILE: Final = "\x1a"
 
 
 def detect_format(path: Path) -> str:
@@ -32,7 +33,8 @@ def _is_plain_utf8(path: Path) -> bool:
     decoder = codecs.getincrementaldecoder("utf-8")()
     with path.open("rb") as file:
         while chunk := file.read(_CHUNK):
-            chunk += file.read(1) if chunk.endswith(b"\r") else b""
+            if chunk.endswith(b"\r"):  # keeps a CRLF within one chunk
+                chunk += file.read(1)
             try:
                 decoder.decode(chunk)
             except UnicodeDecodeError:
@@ -55,14 +57,14 @@ class _Lines:
             self._content = read_decoded(path, encoding).replace("\r\n", "\n").replace("\r", "\n").encode()
 
         self._offsets = array("q")
-        self.lines = array("q")
+        self.line_numbers = array("q")
 
         with self._open() as file:
             offset = 0
             for number, line in enumerate(file, 1):
-                if line.decode("utf-8-sig").strip("\x1a").strip():
+                if line.decode("utf-8-sig").strip(_DOS_END_OF_FILE).strip():
                     self._offsets.append(offset)
-                    self.lines.append(number)
+                    self.line_numbers.append(number)
                 offset += len(line)
 
     def _open(self) -> IO[bytes]:
@@ -74,7 +76,7 @@ class _Lines:
     def read(self, index: int) -> str:
         with self._open() as file:  # a shared handle's position would be wrong in a DataLoader's workers
             file.seek(self._offsets[index])
-            return file.readline().decode("utf-8-sig").strip("\x1a").strip()
+            return file.readline().decode("utf-8-sig").strip(_DOS_END_OF_FILE).strip()
 
     def __getitem__(self, index: int) -> Any:
         line = self.read(index)
@@ -114,8 +116,9 @@ class Records:
         """Return where a record is, for an error message."""
         file, position = self._locate(index)
         records = self._files[file]
-        place = f"line {records.lines[position]}" if isinstance(records, _Lines) else f"record {position + 1}"
-        return f"{self._paths[file]}, {place}"
+        if isinstance(records, _Lines):
+            return f"{self._paths[file]}, line {records.line_numbers[position]}"
+        return f"{self._paths[file]}, record {position + 1}"
 
     def __iter__(self) -> Iterator[Record]:
         """Yield the records, and raise ``DataError`` for one that is no JSON object."""
@@ -141,8 +144,11 @@ def _open_file(path: Path, file_format: str, dialect: CsvDialect) -> _Lines | li
         columns = read_csv(path, dialect).columns
         return [dict(zip(columns, row, strict=True)) for row in zip(*columns.values(), strict=True)]
 
-    lines = _Lines(path, file_format != "txt", dialect.encoding)
-    if file_format == "txt" or not len(lines) or not lines.read(0).startswith("["):
+    # Whatever the extension says, JSON is one array if it starts with a bracket, and otherwise an object per line.
+    is_json = file_format != "txt"
+    lines = _Lines(path, is_json, dialect.encoding)
+    is_json_array = is_json and len(lines) > 0 and lines.read(0).startswith("[")
+    if not is_json_array:
         return lines
 
     try:

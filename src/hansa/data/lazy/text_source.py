@@ -8,7 +8,7 @@ from dataclasses import replace
 from hashlib import sha256
 from itertools import islice
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from unicodedata import normalize
 
 from hansa.core.examples import LocalData
@@ -22,6 +22,15 @@ from hansa.data.readers.csv import CsvDialect
 from hansa.errors import DataError, MissingExtra, nearest
 
 _SCHEMA_RECORDS: Final = 1000
+"""The number of records from whose keys the fields are chosen."""
+
+
+class _Split(NamedTuple):
+    """Validated training or test records, with their labels and a digest of their texts."""
+
+    records: Records
+    labels: list[str]
+    digest: str
 
 
 def read_text(
@@ -74,33 +83,49 @@ def read_text(
         raise MissingExtra(f"source {name}", "lora") from error
 
     _check_options(name, tokenizer != "", length, task, format)
-    dialect = CsvDialect((), delimiter, encoding, parse_count("skiprows", skiprows))
-    sets = [_open_records(pattern, format, dialect) for pattern in (rest, *([test] if test else []))]
+    dialect = CsvDialect(delimiter=delimiter, encoding=encoding, skiprows=parse_count("skiprows", skiprows))
+    train_records = _open_records(rest, format, dialect)
+    test_records = _open_records(test, format, dialect) if test else None
 
-    # Not the first record alone: one that lacks a field would silently change the task.
-    keys = dict.fromkeys(key for record in islice(sets[0], _SCHEMA_RECORDS) for key in record)
-    fields = find_fields(list(keys), Fields(text, label, prompt, response, messages), task, name)
-    (identity, *_), labels = zip(*(_validate(records, fields) for records in sets), strict=True)
+    # Many records are sampled, because a first one that lacks a field would silently change the task.
+    keys = dict.fromkeys(key for record in islice(train_records, _SCHEMA_RECORDS) for key in record)
+    chosen_fields = Fields(text=text, label=label, prompt=prompt, response=response, messages=messages)
+    fields = find_fields(list(keys), chosen_fields, task, name)
+    train_split = _validate(train_records, fields)
+    test_split = None if test_records is None else _validate(test_records, fields)
+
     encoder = tokens.load_tokenizer(tokenizer) if isinstance(tokenizer, str) else tokenizer
     length = min(length, encoder.model_max_length)
-    declared = parse_list(classes) or get_categories(codebook, fields.label) or get_categories(codebook, "label")
-    has_classes = bool(fields.label) and task != "regression"
-    found = _infer_classes([value for part in labels for value in part], name) if has_classes and not declared else ()
 
-    def open_records(records: Records, values: Sequence[str], names: tuple[str, ...]) -> LocalData:
-        targets = _encode_labels(values, names if has_classes else None, records) if fields.label else None
-        dataset = tokens.TextDataset(records, fields, encoder, length, targets)
+    has_classes = bool(fields.label) and task != "regression"
+    declared = parse_list(classes) or get_categories(codebook, fields.label) or get_categories(codebook, "label")
+    inferred: tuple[str, ...] = ()
+    if has_classes and not declared:
+        test_labels = [] if test_split is None else test_split.labels
+        inferred = _infer_classes(train_split.labels + test_labels, name)
+
+    def open_split(split: _Split, class_names: tuple[str, ...]) -> LocalData:
+        targets: Sequence[float] | None = None
+        if has_classes:
+            targets = _encode_classes(split, class_names)
+        elif fields.label:
+            targets = _parse_numbers(split)
+
+        dataset = tokens.TextDataset(split.records, fields, encoder, length, targets)
         return LocalData(lambda: dataset, size=len(dataset))
 
-    def with_classes(names: tuple[str, ...]) -> LocalDataset:
-        train, *held_out = (open_records(*pair, names) for pair in zip(sets, labels, strict=True))
-        names = names if has_classes else ()
+    def with_classes(class_names: tuple[str, ...]) -> LocalDataset:
         return LocalDataset(
-            train, held_out[0] if test else None, name, names, with_classes=with_classes, identity=identity
+            train=open_split(train_split, class_names),
+            test=None if test_split is None else open_split(test_split, class_names),
+            name=name,
+            classes=class_names if has_classes else (),
+            with_classes=with_classes,
+            identity=train_split.digest,
         )
 
-    dataset = with_classes(declared or found)
-    return replace(dataset, inferred_classes="distinct") if found else dataset
+    dataset = with_classes(declared or inferred)
+    return replace(dataset, inferred_classes="distinct") if inferred else dataset
 
 
 def _check_options(name: str, has_tokenizer: bool, max_length: int, task: str, file_format: str) -> None:
@@ -118,8 +143,10 @@ def _open_records(pattern: str, file_format: str, dialect: CsvDialect) -> Record
     location = Path(pattern)
     if location.is_dir():
         paths = [path for path in location.iterdir() if not path.name.startswith(".") and detect_format(path)]
+    elif location.exists():
+        paths = [location]
     else:
-        paths = [location] if location.exists() else list(map(Path, glob.glob(pattern)))
+        paths = list(map(Path, glob.glob(pattern)))
 
     files = sorted(path for path in paths if path.is_file())
     if not files:
@@ -131,18 +158,19 @@ def _open_records(pattern: str, file_format: str, dialect: CsvDialect) -> Record
     return records
 
 
-def _validate(records: Records, fields: Fields) -> tuple[str, list[str]]:
-    """Check every record before the run, without tokenizing it; return a digest of the texts, and the labels."""
+def _validate(records: Records, fields: Fields) -> _Split:
+    """Check every record before the run, without tokenizing it."""
     digest = sha256()
     labels = []
     for index, record in enumerate(records):
         try:
             digest.update(str(fields.read_input(record)).encode())
-            labels += [fields.read_label(record)] if fields.label else []
+            if fields.label:
+                labels.append(fields.read_label(record))
         except (DataError, UnicodeEncodeError) as error:
             raise DataError(f"{records.describe(index)}: {error}") from None
 
-    return digest.hexdigest(), labels
+    return _Split(records, labels, digest.hexdigest())
 
 
 def _infer_classes(labels: Sequence[str], name: str) -> tuple[str, ...]:
@@ -150,33 +178,42 @@ def _infer_classes(labels: Sequence[str], name: str) -> tuple[str, ...]:
     names = tuple(sorted(set(labels)))
     if all(label.isdecimal() for label in names):
         return ()
-    if all(label.removeprefix("-").replace(".", "", 1).isdecimal() for label in names) and "." in "".join(names):
+
+    are_numbers = all(label.removeprefix("-").replace(".", "", 1).isdecimal() for label in names)
+    if are_numbers and any("." in label for label in names):
         raise DataError(f"{name}: the labels are real numbers; set task=regression, or list them in classes=")
 
-    pair = conversion.find_case_collision(names)
-    if pair:
-        raise conversion.case_collision_error(pair, name)
+    collision = conversion.find_case_collision(names)
+    if collision:
+        raise conversion.case_collision_error(collision, name)
     return names
 
 
-def _encode_labels(labels: Sequence[str], classes: tuple[str, ...] | None, records: Records) -> list[float]:
-    """Return class indices, or numbers if ``classes`` is None."""
-    indices = {normalize("NFKC", name): index for index, name in enumerate(classes or ())}
-    are_indices = not any(name.isdecimal() for name in indices)
-    targets: list[float] = []
-    for index, label in enumerate(labels):
-        if classes is None:
-            try:
-                targets.append(float(label))
-            except ValueError:
-                raise DataError(f"{records.describe(index)}: the label '{label}' is not a number") from None
-        elif label in indices:
-            targets.append(indices[label])
-        elif are_indices and label.isdecimal() and (not classes or int(label) < len(classes)):
+def _encode_classes(split: _Split, classes: tuple[str, ...]) -> list[int]:
+    """Return each record's class index. A label may be that index itself, unless a class is named by a number."""
+    index_by_name = {normalize("NFKC", name): index for index, name in enumerate(classes)}
+    accepts_indices = not any(name.isdecimal() for name in index_by_name)
+
+    targets = []
+    for position, label in enumerate(split.labels):
+        if label in index_by_name:
+            targets.append(index_by_name[label])
+        elif accepts_indices and label.isdecimal() and (not classes or int(label) < len(classes)):
             targets.append(int(label))
         else:
-            raise DataError(
-                f"{records.describe(index)}: the label '{label}' is not in classes; {nearest(label, classes)}"
-            )
+            location = split.records.describe(position)
+            raise DataError(f"{location}: the label '{label}' is not in classes; {nearest(label, classes)}")
+
+    return targets
+
+
+def _parse_numbers(split: _Split) -> list[float]:
+    """Return each record's regression target."""
+    targets = []
+    for position, label in enumerate(split.labels):
+        try:
+            targets.append(float(label))
+        except ValueError:
+            raise DataError(f"{split.records.describe(position)}: the label '{label}' is not a number") from None
 
     return targets

@@ -84,46 +84,74 @@ class TextDataset(Dataset[dict[str, Any]]):
             labels = self.targets[index]
         else:
             ids, labels = self._encode_text(text) if isinstance(text, str) else self._encode_chat(text)
+
             # A window without a label would have a loss of NaN, so a long prompt loses its start.
-            first = next((position for position, label in enumerate(labels) if label != IGNORED), 0)
-            start = max(0, min(len(ids) - self._max_length, first - self._max_length // 2))
-            ids, labels = (values[start : start + self._max_length] for values in (ids, labels))
+            first_labelled = next((position for position, label in enumerate(labels) if label != IGNORED), 0)
+            start = max(0, min(len(ids) - self._max_length, first_labelled - self._max_length // 2))
+            window = slice(start, start + self._max_length)
+            ids = ids[window]
+            labels = labels[window]
 
         return {"input_ids": ids, "attention_mask": [1] * len(ids), "labels": labels}
 
     def _encode_text(self, text: str) -> tuple[list[int], list[int]]:
         ids = self.tokenizer(text, verbose=False)["input_ids"]
         eos = self.tokenizer.eos_token_id
-        ids = ids if eos is None or ids[-1:] == [eos] else [*ids, eos]
+        if eos is not None and ids[-1:] != [eos]:
+            ids = [*ids, eos]
         return ids, list(ids)
 
     def _encode_chat(self, turns: Turns) -> tuple[list[int], list[int]]:
         """Tokenize a conversation as a whole, and label only the assistant's tokens."""
         text = self._render(turns)
-        spans = []
-        for index, turn in enumerate(turns):
-            if turn["role"] == "assistant":
-                before = self._render(turns[:index], True)
-                after = self._render(turns[: index + 1])
-                if text.startswith(after) and after.startswith(before):
-                    spans.append((len(before), len(after)))
-                elif (start := text.rfind(content := turn["content"].strip())) >= 0:  # a template that rewrites history
-                    spans.append((start, len(text) if index == len(turns) - 1 else start + len(content)))
+        spans = self._find_assistant_spans(turns, text)
 
         has_template = bool(self.tokenizer.chat_template)
         encoded = self.tokenizer(text, add_special_tokens=not has_template, return_offsets_mapping=True, verbose=False)
-        labels = [
-            token if any(start < last and first < end for start, end in spans) else IGNORED
-            for token, (first, last) in zip(encoded["input_ids"], encoded["offset_mapping"], strict=True)
-        ]
+        labels = []
+        for token, (token_start, token_end) in zip(encoded["input_ids"], encoded["offset_mapping"], strict=True):
+            is_assistant = any(start < token_end and token_start < end for start, end in spans)
+            labels.append(token if is_assistant else IGNORED)
+
         return encoded["input_ids"], labels
 
-    def _render(self, turns: Turns, prompts: bool = False) -> str:
-        if not self.tokenizer.chat_template:
-            eos = self.tokenizer.eos_token or ""
-            lines = (f"{t['role']}: {t['content']}{eos if t['role'] == 'assistant' else chr(10)}" for t in turns)
-            return "".join(lines) + ("assistant:" if prompts else "")
+    def _find_assistant_spans(self, turns: Turns, text: str) -> list[tuple[int, int]]:
+        """Return the start and end of each of the assistant's turns in the rendered conversation ``text``."""
+        spans = []
+        for index, turn in enumerate(turns):
+            if turn["role"] != "assistant":
+                continue
 
-        if not turns:
-            return ""
-        return str(self.tokenizer.apply_chat_template(turns, tokenize=False, add_generation_prompt=prompts))
+            before = self._render(turns[:index], add_generation_prompt=True)
+            after = self._render(turns[: index + 1])
+            if text.startswith(after) and after.startswith(before):
+                spans.append((len(before), len(after)))
+                continue
+
+            # The template renders a turn differently once others follow it, so the turn is found by its content.
+            content = turn["content"].strip()
+            start = text.rfind(content)
+            if start >= 0:
+                is_last = index == len(turns) - 1
+                end = len(text) if is_last else start + len(content)
+                spans.append((start, end))
+
+        return spans
+
+    def _render(self, turns: Turns, add_generation_prompt: bool = False) -> str:
+        """Render a conversation with the tokenizer's chat template, or else as lines of "role: content"."""
+        if self.tokenizer.chat_template:
+            if not turns:
+                return ""
+            return str(
+                self.tokenizer.apply_chat_template(turns, tokenize=False, add_generation_prompt=add_generation_prompt)
+            )
+
+        eos = self.tokenizer.eos_token or ""
+        text = ""
+        for turn in turns:
+            terminator = eos if turn["role"] == "assistant" else "\n"
+            text += f"{turn['role']}: {turn['content']}{terminator}"
+        if add_generation_prompt:
+            text += "assistant:"
+        return text

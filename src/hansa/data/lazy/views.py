@@ -38,13 +38,14 @@ class Selection(Subset[Any]):
             raise AttributeError(name)
 
         value = getattr(self.dataset, name)
-        if name in ("targets", "labels", "samples") and hasattr(value, "__len__") and len(value) == len(self.dataset):  # type: ignore[arg-type]
-            is_array = isinstance(value, np.ndarray | torch.Tensor)
-            if is_array:
-                return value[list(self.indices)]
-            return [value[row] for row in self.indices]
-
-        return value
+        is_per_example = (
+            name in ("targets", "labels", "samples") and hasattr(value, "__len__") and len(value) == len(self.dataset)  # type: ignore[arg-type]
+        )
+        if not is_per_example:
+            return value
+        if isinstance(value, np.ndarray | torch.Tensor):
+            return value[list(self.indices)]
+        return [value[row] for row in self.indices]
 
 
 def is_indexed(source: Any) -> bool:
@@ -100,9 +101,14 @@ def select(source: Any, positions: Rows, train: bool) -> Any:
 
 
 def _resample(loader: DataLoader[Any], dataset: Dataset[Any], sampler: Any, train: bool) -> DataLoader[Any]:
+    """Return a copy of a loader with another dataset and sampler, and the same batch size."""
     batches: Any = loader.batch_sampler
-    drop_last = train and batches is not None and batches.drop_last and len(sampler) >= batches.batch_size
-    batch_sampler = None if batches is None else BatchSampler(sampler, batches.batch_size, drop_last)
+    if batches is None:
+        return replace_loader(loader, dataset=dataset, sampler=sampler, batch_sampler=None, drop_last=False)
+
+    # Dropping the last batch must not drop test examples, nor leave a small party without any batch.
+    drop_last = train and batches.drop_last and len(sampler) >= batches.batch_size
+    batch_sampler = BatchSampler(sampler, batches.batch_size, drop_last)
     return replace_loader(loader, dataset=dataset, sampler=sampler, batch_sampler=batch_sampler, drop_last=drop_last)
 
 
@@ -137,15 +143,17 @@ class _FilteredIndices:
         return self._filter(self._sampler)
 
     def __len__(self) -> int:
+        # Counting runs the sampler, whose draws must not advance the global generator.
         with torch.random.fork_rng(devices=[]):
             return sum(1 for _ in self)
 
 
 class _FilteredBatches(_FilteredIndices):
-    """The same for a batch sampler. Its batches shrink, and empty ones are skipped."""
+    """The batches of a user's batch sampler, restricted to ``rows``. They shrink, and empty ones are skipped."""
 
     def __iter__(self) -> Iterator[Any]:
-        return (batch for indices in self._sampler if (batch := list(self._filter(indices))))
+        batches = (list(self._filter(indices)) for indices in self._sampler)
+        return (batch for batch in batches if batch)
 
 
 def is_held_out(position: Any, fraction: float) -> Any:
@@ -170,14 +178,16 @@ class _StreamSplit:
 
 
 class _DatasetSplit(_StreamSplit, IterableDataset[Any]):
-    """The same for a stream of examples rather than of batches."""
+    """The training or the test items of a stream of examples, rather than of batches."""
 
 
 def split_stream(source: Any, fraction: float, train: bool) -> Any:
     """Return one side of the split of an ``IterableDataset``, of a loader of one, or of an iterable of batches."""
     if isinstance(source, DataLoader):
         return replace_loader(source, dataset=_DatasetSplit(source.dataset, fraction, train))  # type: ignore[arg-type]
-    return (_DatasetSplit if isinstance(source, Dataset) else _StreamSplit)(source, fraction, train)
+    if isinstance(source, Dataset):
+        return _DatasetSplit(source, fraction, train)  # type: ignore[arg-type]
+    return _StreamSplit(source, fraction, train)
 
 
 class Reopened:
@@ -196,24 +206,30 @@ def pool(sources: Sequence[Any], train: bool) -> Any:
     if len(sources) == 1:
         return first
 
-    if all(map(is_indexed, sources)) and len({_describe_batching(source) for source in sources}) == 1:
-        if not isinstance(first, DataLoader):
-            union: Any = ConcatDataset(sources)
-            vars(union).update({"collate_fn": first.collate_fn} if hasattr(first, "collate_fn") else {})
-            return union
-        if all(_get_sampler(source) is not None for source in sources):
-            union = ConcatDataset([Subset(source.dataset, list_rows(source).tolist()) for source in sources])
-            return _resample(first, union, (RandomSampler if train else SequentialSampler)(union), train)
+    can_share_batches = all(map(is_indexed, sources)) and len(set(map(_describe_batching, sources))) == 1
+    if can_share_batches and not isinstance(first, DataLoader):
+        union: Any = ConcatDataset(sources)
+        if hasattr(first, "collate_fn"):
+            union.collate_fn = first.collate_fn
+        return union
 
-    return _Interleaved([_to_batches(source, train) for source in sources], train)
+    if can_share_batches and all(_get_sampler(source) is not None for source in sources):
+        union = ConcatDataset([Subset(source.dataset, list_rows(source).tolist()) for source in sources])
+        sampler = RandomSampler(union) if train else SequentialSampler(union)
+        return _resample(first, union, sampler, train)
+
+    return _Interleaved([_to_batches(source, train) for source in sources], shuffle=train)
 
 
 def _describe_batching(source: Any) -> tuple[bool, object]:
     """Return a value that two sources share only if one's collate function also suits the other's examples."""
-    collate = getattr(source, "collate_fn", None)
+    collate: Any = getattr(source, "collate_fn", None)
     collate = getattr(collate, "__wrapped__", collate)
+
+    # Functions with the same code and no closure behave alike, even if they are distinct objects.
     is_plain_function = hasattr(collate, "__code__") and not getattr(collate, "__closure__", None)
-    return isinstance(source, DataLoader), getattr(collate, "__code__") if is_plain_function else id(collate)  # noqa: B009
+    collate_identity = collate.__code__ if is_plain_function else id(collate)
+    return isinstance(source, DataLoader), collate_identity
 
 
 def _to_batches(source: Any, train: bool) -> Iterable[Any]:
@@ -229,9 +245,10 @@ class _Interleaved:
     def __init__(self, loaders: Sequence[Iterable[Any]], shuffle: bool) -> None:
         self._loaders = loaders
         self._shuffle = shuffle
+
         # Loops divide by len(batches.dataset), and count_examples reads it.
-        sizes = [count_examples(loader) for loader in loaders]
-        self.dataset = None if None in sizes else range(sum(filter(None, sizes)))
+        sizes = [size for size in map(count_examples, loaders) if size is not None]
+        self.dataset = range(sum(sizes)) if len(sizes) == len(loaders) else None
 
     def __len__(self) -> int:
         return sum(len(loader) for loader in self._loaders)  # type: ignore[arg-type, misc]
