@@ -30,7 +30,7 @@ TrustCode = Annotated[
 
 
 def choose_model(
-    command: str, run: Path, party: str, data: str, best: bool, home: Path | None, trust_code: bool
+    command: str, run: Path, *, party: str, data: str, best: bool, home: Path | None, trust_code: bool
 ) -> ModelArtifact:
     """Return the model that the options name, from a run folder or a model file, and print its notice."""
     if run.is_file():
@@ -41,7 +41,8 @@ def choose_model(
     saved = read_run(run, trust_code=trust_code)
     artifact = saved.artifact(party=party, best=best)
     if data:
-        artifact = artifact.with_data(*_load_node_dataset(home_of(home, f"{command} --data"), data, saved))
+        dataset, node_party = _load_node_dataset(home_of(home, f"{command} --data"), data, saved)
+        artifact = artifact.with_data(dataset, node_party)
     if artifact.notice:
         hint(f"hansa: {artifact.notice}")
 
@@ -57,5 +58,6 @@ def _load_node_dataset(home: Path, name: str, run: SavedRun) -> tuple[FederatedD
     if name not in datasets:
         raise ConfigError(f"{home / 'node.toml'} has no dataset {name!r}; {nearest(name, datasets)}")
 
-    data, party = population(read(datasets[name].plain(tables_of(run.plan).get("codebook", {}))))
+    codebook = tables_of(run.plan).get("codebook", {})
+    data, party = population(read(datasets[name].plain(codebook)))
     return convert_form(data, choose_form(run.parse_plan())), party

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 
 _DEFAULT_WIDTH: Final = 100
 _MIN_TEXT_WIDTH: Final = 30
+_HEADERS: Final = ("kind", "messages", "bytes")
 
 Run = Annotated[str, typer.Option("--run", metavar="RUN", help="Only this run: its name, or a prefix of its ID.")]
 Receiver = Annotated[str, typer.Option(metavar="NAME", help="Only messages to this party or machine.")]
@@ -42,20 +43,25 @@ def summarize(
     path = require_log(home_of(home, "hansa audit"))
     from hansa.deployment.audit_log.activity import Filter
 
-    wanted = Filter(run, receiver, kind, since, until)
+    record_filter = Filter(run, receiver, kind, since, until)
     index = _index_log(path)
-    transfers = index.sum_transfers(wanted)
+    transfers = index.sum_transfers(record_filter)
     if json:
         emit([_to_json(transfer, index.get_label(transfer.run)) for transfer in transfers])
         return
 
-    blocks = [
-        _format_run(run_id, label, own)
-        for run_id, label in index.runs.items()
-        if (own := [transfer for transfer in transfers if transfer.run == run_id])
-    ]
-    empty = "no messages match" if wanted != Filter() else "this log records no sent messages; see: hansa audit records"
-    show("\n\n".join(blocks) or empty)
+    blocks = []
+    for run_id, label in index.runs.items():
+        run_transfers = [transfer for transfer in transfers if transfer.run == run_id]
+        if run_transfers:
+            blocks.append(_format_run(run_id, label, run_transfers))
+
+    if blocks:
+        show("\n\n".join(blocks))
+    elif record_filter != Filter():
+        show("no messages match")
+    else:
+        show("this log records no sent messages; see: hansa audit records")
 
 
 def list_records(
@@ -74,9 +80,9 @@ def list_records(
     from hansa.deployment.audit_log.activity import Filter
     from hansa.deployment.audit_log.sentences import describe_record
 
-    wanted = Filter(run, receiver, kind, since, until)
+    record_filter = Filter(run, receiver, kind, since, until)
     index = _index_log(path)
-    positions = set(index.select(wanted).tolist())
+    positions = set(index.select(record_filter).tolist())
     records = (record for position, record in enumerate(reader.records(path)) if position in positions)
     if json:
         emit(msgspec.to_builtins(list(records)))
@@ -84,7 +90,8 @@ def list_records(
 
     for record in records:
         run_id = str(record.fields.get("run", ""))
-        prefix = f"{record.n:>6}  {record.time[:19].replace('T', ' ')}  {run_id[:8]:<8}  "
+        timestamp = record.time[:19].replace("T", " ")
+        prefix = f"{record.n:>6}  {timestamp}  {run_id[:8]:<8}  "
         show(_wrap(printable(prefix), describe_record(record.kind, record.fields, index.get_label(run_id))))
 
     if not positions:
@@ -111,30 +118,51 @@ def _to_json(transfer: Transfer, label: RunLabel) -> dict[str, object]:
 
 
 def _format_run(run: str, label: RunLabel, transfers: Sequence[Transfer]) -> str:
-    from hansa.deployment.audit_log.activity import name_kind
-
-    title = (run, label.name and f"'{label.name}'", label.submitter and f"by {label.submitter},", label.time[:10])
-    lines = [_wrap("", printable(" ".join(filter(None, title)), 400))]
-    rows = [(name_kind(each.tag), f"{each.messages:,}", f"{each.bytes:,}") for each in transfers]
-    head = ("kind", "messages", "bytes")
-    widths = [max(len(row[column]) for row in [head, *rows]) for column in range(3)]
+    """Return a run's title and one table per receiver, with the largest transfer first."""
+    # All tables of a run share their column widths.
+    all_rows = [_HEADERS, *map(_format_cells, transfers)]
+    kind_width, count_width, size_width = (max(map(len, column)) for column in zip(*all_rows, strict=True))
 
     def format_row(cells: Sequence[str], text: str) -> str:
-        kind, messages, size = cells
-        prefix = f"    {kind:<{widths[0]}}  {messages:>{widths[1]}}  {size:>{widths[2]}}  "
+        kind, count, size = cells
+        prefix = f"    {kind:<{kind_width}}  {count:>{count_width}}  {size:>{size_width}}  "
         return _wrap(printable(prefix), printable(text, len(text)))
 
-    for receiver in dict.fromkeys(each.receiver for each in transfers):
-        lines += [printable(f"  to {label.name_receiver(receiver)}"), format_row(head, "what it learns")]
-        own = [(row, each) for row, each in zip(rows, transfers, strict=True) if each.receiver == receiver]
-        lines += [format_row(row, each.discloses) for row, each in sorted(own, key=lambda pair: -pair[1].bytes)]
+    lines = [_wrap("", printable(_format_title(run, label), 400))]
+    for receiver in dict.fromkeys(transfer.receiver for transfer in transfers):
+        lines.append(printable(f"  to {label.name_receiver(receiver)}"))
+        lines.append(format_row(_HEADERS, "what it learns"))
+
+        received = [transfer for transfer in transfers if transfer.receiver == receiver]
+        for transfer in sorted(received, key=lambda transfer: -transfer.bytes):
+            lines.append(format_row(_format_cells(transfer), transfer.discloses))
 
     return "\n".join(lines)
+
+
+def _format_title(run: str, label: RunLabel) -> str:
+    parts = [run]
+    if label.name:
+        parts.append(f"'{label.name}'")
+    if label.submitter:
+        parts.append(f"by {label.submitter},")
+    parts.append(label.time[:10])
+    return " ".join(part for part in parts if part)
+
+
+def _format_cells(transfer: Transfer) -> tuple[str, str, str]:
+    from hansa.deployment.audit_log.activity import name_kind
+
+    return name_kind(transfer.tag), f"{transfer.messages:,}", f"{transfer.bytes:,}"
 
 
 def _wrap(prefix: str, text: str) -> str:
     """Wrap text to the terminal's width as a column after ``prefix``, or below it if too little room is left."""
     width = max(terminal() or _DEFAULT_WIDTH, _MIN_TEXT_WIDTH)
     if width - len(prefix) >= _MIN_TEXT_WIDTH:
-        return textwrap.fill(text, width, initial_indent=prefix, subsequent_indent=" " * len(prefix)) or prefix.rstrip()
-    return f"{prefix.rstrip()}\n{textwrap.fill(text, width, initial_indent=' ' * 6, subsequent_indent=' ' * 6)}"
+        wrapped = textwrap.fill(text, width, initial_indent=prefix, subsequent_indent=" " * len(prefix))
+        return wrapped or prefix.rstrip()
+
+    indent = " " * 6
+    wrapped = textwrap.fill(text, width, initial_indent=indent, subsequent_indent=indent)
+    return f"{prefix.rstrip()}\n{wrapped}"

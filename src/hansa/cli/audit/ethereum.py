@@ -39,16 +39,20 @@ def _require_extra() -> None:
 
 def _print_timestamps(timestamps: Sequence[Anchored], json: bool) -> None:
     if json:
-        emit(
-            [
-                {"records": stamp.size, "transaction": stamp.transaction, "time": stamp.time, "blocks": stamp.blocks}
-                for stamp in timestamps
-            ]
-        )
+        rows = [
+            {"records": stamp.size, "transaction": stamp.transaction, "time": stamp.time, "blocks": stamp.blocks}
+            for stamp in timestamps
+        ]
+        emit(rows)
         return
+
     for stamp in timestamps:
-        mined = f"mined at {date(stamp.time)} UTC with {stamp.blocks - 1:,} later blocks, according to the endpoint"
-        status = mined if stamp.time else "no block yet; run this again in a minute"
-        if stamp.blocks < 0:
-            status = "not found, though its nonce is spent: replaced, or older than the node's index; keep the file"
-        show(f"{stamp.size:,} records: {status}; transaction {stamp.transaction}")
+        show(f"{stamp.size:,} records: {_describe_status(stamp)}; transaction {stamp.transaction}")
+
+
+def _describe_status(stamp: Anchored) -> str:
+    if stamp.blocks < 0:
+        return "not found, though its nonce is spent: replaced, or older than the node's index; keep the file"
+    if not stamp.time:
+        return "no block yet; run this again in a minute"
+    return f"mined at {date(stamp.time)} UTC with {stamp.blocks - 1:,} later blocks, according to the endpoint"

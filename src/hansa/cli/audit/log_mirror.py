@@ -45,8 +45,10 @@ def verify(location: str, key: str, head: str, home: Path, json: bool) -> None:
     count = len(mirror.entries())
     if json:
         emit({"records": count, "head": f"{count}:{mirror.head.root.hex()}"})
+    elif head:
+        show(f"{count:,} records, mirror intact, consistent with the given head")
     else:
-        show(f"{count:,} records, mirror intact{', consistent with the given head' if head else ''}")
+        show(f"{count:,} records, mirror intact")
 
 
 def watch(location: str, key: str, head_file: Path, home: Path, json: bool) -> None:
@@ -79,11 +81,16 @@ def watch(location: str, key: str, head_file: Path, home: Path, json: bool) -> N
 def prove(location: str, key: str, record_or_run: str, home: Path, json: bool) -> None:
     """Print the inclusion proof of a record, or the records of a run that commit to this node's messages."""
     mirror, _ = open_mirror(location, key, home)
-    if record_or_run.isdecimal() and len(record_or_run) < 16:  # a full run ID has 16 hex digits
-        proof = mirror.prove(int(record_or_run) - 1)
-        emit({"proof": proof}) if json else show(proof.rstrip("\n"))
-    else:
+    is_record_number = record_or_run.isdecimal() and len(record_or_run) < 16  # A full run ID has 16 hex digits.
+    if not is_record_number:
         _prove_contributions(mirror, record_or_run, home, json)
+        return
+
+    proof = mirror.prove(int(record_or_run) - 1)
+    if json:
+        emit({"proof": proof})
+    else:
+        show(proof.rstrip("\n"))
 
 
 def _prove_contributions(mirror: TiledLog, run: str, home: Path, json: bool) -> None:
@@ -98,7 +105,8 @@ def _prove_contributions(mirror: TiledLog, run: str, home: Path, json: bool) -> 
 
     key = Credentials.load(home, 0.0, even_expired=True).sealing.sign
     records = mirror.entries()
-    inclusions = list(find_commitments(records, resolve_run_prefix(records, run), home / LOG_FILE, key))
+    run_id = resolve_run_prefix(records, run)
+    inclusions = list(find_commitments(records, run_id, home / LOG_FILE, key))
     if not inclusions:
         raise ConfigError(f"the log has no round of run {run!r} that this node contributed to; see: hansa audit")
 
@@ -106,15 +114,10 @@ def _prove_contributions(mirror: TiledLog, run: str, home: Path, json: bool) -> 
         emit([to_builtins(inclusion) for inclusion in inclusions])
         return
 
-    rows = [
-        (
-            str(inclusion.round),
-            str(inclusion.record),
-            inclusion.party,
-            f"up to {inclusion.covers} of {inclusion.sent}" if inclusion.covers else "nothing new",
-        )
-        for inclusion in inclusions
-    ]
+    rows = []
+    for inclusion in inclusions:
+        covered = f"up to {inclusion.covers} of {inclusion.sent}" if inclusion.covers else "nothing new"
+        rows.append((str(inclusion.round), str(inclusion.record), inclusion.party, covered))
     show(table(rows, ("round", "record", "party", "messages covered")))
 
 
@@ -132,9 +135,11 @@ def _resolve_key(key: str, home: Path) -> tuple[str, Ed25519PublicKey]:
 
     if has_identity(home):
         credentials = Credentials.load(home, 0.0, even_expired=True)
-        pinned = credentials.pins().get(HUB)
-        if pinned is not None or credentials.identity.kind == "hub":
-            return "", Ed25519PublicKey.from_public_bytes((pinned or credentials.sealing.public).sign)
+        hub_keys = credentials.pins().get(HUB)
+        if hub_keys is None and credentials.identity.kind == "hub":
+            hub_keys = credentials.sealing.public
+        if hub_keys is not None:
+            return "", Ed25519PublicKey.from_public_bytes(hub_keys.sign)
 
     raise ConfigError(
         "the log's public key is unknown; pass the key that hansa audit export printed, or a file with it: --key KEY"

@@ -39,8 +39,8 @@ def read_inline_or_file(value: str) -> str:
     try:
         return decode_text(Path(value).read_bytes())
     except (OSError, ValueError, ConfigError) as error:
-        if (
-            value and not value.isdecimal() and not set(value) & set(":+\n")
-        ):  # every key and every head has one of these
+        # Every key and every head contains one of these characters, so a value without them was meant as a file.
+        has_separator = any(character in value for character in ":+\n")
+        if value and not value.isdecimal() and not has_separator:
             raise ConfigError(f"{value} cannot be read: {getattr(error, 'strerror', error)}") from None
         return value

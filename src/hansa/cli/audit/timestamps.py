@@ -34,22 +34,32 @@ def anchor(
 
     Run it again later to complete pending timestamps and see their blocks.
     """
-    home = home_of(home, "hansa audit", *([Need("ethereum")] if ethereum else []))
+    needs = [Need("ethereum")] if ethereum else []
+    home = home_of(home, "hansa audit", *needs)
     if not log and not ethereum:
         reject_key_without_mirror("anchor", key)
 
     from hansa.deployment.audit_log import opentimestamps, reader
 
-    note = open_mirror(log, key, home)[0].note if log else reader.signed_note(require_log(home))
+    if log:
+        mirror, _ = open_mirror(log, key, home)
+        signed_head = mirror.note
+    else:
+        signed_head = reader.signed_note(require_log(home))
+
     if ethereum:
-        anchor_on_chain(note, Path(folder), ethereum, home / "ethereum.key", json)
+        anchor_on_chain(signed_head, Path(folder), ethereum, home / "ethereum.key", json)
         return
 
-    timestamps = opentimestamps.anchor(note, Path(folder))
+    timestamps = opentimestamps.anchor(signed_head, Path(folder))
     if json:
         emit([{"records": size, "block": block} for size, block in timestamps])
         return
 
     for size, block in timestamps:
-        status = f"Bitcoin block {block:,}, according to the calendar; verify with: ots verify {folder}/{size}.head.ots"
-        show(f"{size:,} records: {status if block else 'no block yet; run this again tomorrow'}")
+        if block:
+            proof = f"{folder}/{size}.head.ots"
+            status = f"Bitcoin block {block:,}, according to the calendar; verify with: ots verify {proof}"
+        else:
+            status = "no block yet; run this again tomorrow"
+        show(f"{size:,} records: {status}")

@@ -92,7 +92,8 @@ def graceful_shutdown() -> Iterator[None]:
     try:
         yield
     except KeyboardInterrupt:
-        raise SystemExit(128 + next(iter(received_signals), signal.SIGINT)) from None
+        first_signal = received_signals[0] if received_signals else signal.SIGINT
+        raise SystemExit(128 + first_signal) from None  # the shell's exit code for a signal
     finally:
         for signum, disposition in previous_handlers.items():
             signal.signal(signum, disposition)

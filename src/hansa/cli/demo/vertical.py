@@ -17,6 +17,7 @@ from hansa.cli.demo.processes import append, graceful_shutdown, start, wait_for_
 from hansa.cli.federation.watch import watch_until_end
 from hansa.cli.output import show
 from hansa.core.rng import Key
+from hansa.core.tensor import Array
 from hansa.data import load
 from hansa.data.readers.formats.csv_output import format_csv, unescape_cell
 from hansa.errors import RunError
@@ -34,9 +35,10 @@ if TYPE_CHECKING:
 
 CLINIC_FEATURES: Final = ("age", "sex", "bmi", "bp")
 """The clinic's features, including body mass index and blood pressure. The laboratory holds the blood measurements."""
-N_UNMATCHED = 40
-N_NEW = 6
-"""The number of each party's patients outside the intersection, and the number of new patients for inference."""
+N_UNMATCHED: Final = 40
+"""The number of each party's patients outside the intersection."""
+N_NEW: Final = 6
+"""The number of new patients for inference."""
 _NODE_TOML: Final = """\
 [data.patients]
 source = "csv:{home}-patients.csv"
@@ -82,12 +84,14 @@ class _VerticalDemo:
         baseline_r2 = _write_tables(self.work_dir)
         with contextlib.ExitStack() as children:
             researcher = self._start_federation(children)
+
             protocol = VerticalRegression(family="linear", epochs=6, optimizer=SGD(0.3), scheme="okamoto-uchiyama")
             _, metrics = self._run_plan(researcher, Plan(protocol, name="diabetes", seed=7), "patients")
             self._print(
                 f"\n  R2 on held-out patients of the intersection: {metrics['test_r2']:.2f} with both parties' features,"
                 f" {baseline_r2:.2f} with the clinic's alone\n"
             )
+
             inference_plan = Plan(JointPrediction(), name="newcomers", inputs={"model": "run:diabetes"})
             view, _ = self._run_plan(researcher, inference_plan, "newcomers")
             predictions = self._fetch_predictions(view)
@@ -101,17 +105,23 @@ class _VerticalDemo:
                 "alone": baseline_r2,
                 "predictions": predictions,
                 "left": outbound,
+                "seconds": seconds,
+                "folder": str(self.folder),
             }
-            print(dumps({**end_event, "seconds": seconds, "folder": str(self.folder)}), flush=True)
-            return
+            print(dumps(end_event), flush=True)
+        else:
+            self._print_results(predictions, outbound, seconds)
 
+    def _print_results(
+        self, predictions: Mapping[str, float], outbound: Mapping[str, Mapping[str, int]], seconds: float
+    ) -> None:
         show("\n  predicted progression of new patients (25 to 346), revealed only to the clinic")
-        for name, progress in predictions.items():
-            show(f"    {name}  {progress:3.0f}")
+        for patient, progression in predictions.items():
+            show(f"    {patient}  {progression:3.0f}")
 
         show("\n  data sent by each party, from its verified audit log")
-        for name, flows in outbound.items():
-            show(f"    {name}")
+        for party, flows in outbound.items():
+            show(f"    {party}")
             for disclosure, size in flows.items():
                 show(f"      {size / 1e3:>8,.1f} kB: {disclosure}")
 
@@ -130,13 +140,13 @@ class _VerticalDemo:
         nodes = []
         for name, target in (("clinic", ', target = "progression"'), ("laboratory", "")):
             home = self.work_dir / name
-            client.join(home, client.ask(operator, api.Invite(name), api.Invited).token)
+            token = client.ask(operator, api.Invite(name), api.Invited).token
+            client.join(home, token)
             append(home / daemon.NODE_FILE, _NODE_TOML.format(home=home, target=target))
             nodes.append(start(children, home, "node", "--home", str(home)))
 
-        researcher = client.join(
-            self.work_dir / "researcher", client.ask(operator, api.Invite("researcher", "submitter"), api.Invited).token
-        )
+        token = client.ask(operator, api.Invite("researcher", "submitter"), api.Invited).token
+        researcher = client.join(self.work_dir / "researcher", token)
         for node in nodes:
             wait_for_line(node, "is connected")
 
@@ -165,9 +175,11 @@ class _VerticalDemo:
         self.folder.parent.mkdir(parents=True, exist_ok=True)
         tables = local_models.tables(home, view.run)
         fetch(credentials_at(home), view.run, self.folder, tables=tables)
-        names, predictions = (_read_column(self.folder / "result-guest.csv", name) for name in ("id", "prediction"))
 
-        return {name: float(progress) for name, progress in zip(names, predictions, strict=True)}
+        result_file = self.folder / "result-guest.csv"
+        patients = _read_column(result_file, "id")
+        predictions = _read_column(result_file, "prediction")
+        return {patient: float(value) for patient, value in zip(patients, predictions, strict=True)}
 
     def _summarize_outbound(self) -> dict[str, dict[str, int]]:
         """Verify each party's audit log, and return the bytes it sent, grouped by what they disclose."""
@@ -175,10 +187,13 @@ class _VerticalDemo:
 
         outbound: dict[str, dict[str, int]] = {}
         for name in ("clinic", "laboratory"):
-            audit.verify(self.work_dir / name / "audit.log")
-            flows = outbound[name] = {}
-            for flow in audit.summary(self.work_dir / name / "audit.log"):
+            log = self.work_dir / name / "audit.log"
+            audit.verify(log)
+
+            flows: dict[str, int] = {}
+            for flow in audit.summary(log):
                 flows[flow.discloses] = flows.get(flow.discloses, 0) + flow.bytes
+            outbound[name] = flows
 
         return outbound
 
@@ -190,30 +205,41 @@ class _VerticalDemo:
 def _write_tables(work_dir: Path) -> float:
     """Write both parties' tables, and return the test R^2 of a baseline that uses only the clinic's features."""
     data = load("sklearn:diabetes")
-    names = np.array([f"P{number:05}" for number in Key.root(0).child("patients").generator().permutation(len(data.x))])
+    numbers = Key.root(0).child("patients").generator().permutation(len(data.x))
+    ids = np.array([f"P{number:05}" for number in numbers])
 
-    existing = range(len(names) - N_NEW)
-    new = range(len(names) - N_NEW, len(names))
+    existing = range(len(ids) - N_NEW)
+    new = range(len(ids) - N_NEW, len(ids))
     is_clinical = np.isin(data.features, CLINIC_FEATURES)
+
+    # Each party lacks some of the other's patients, so that the intersection is not trivial.
     for party, columns, patients in (
         ("clinic", is_clinical, existing[N_UNMATCHED:]),
         ("laboratory", ~is_clinical, existing[:-N_UNMATCHED]),
     ):
         header = ["patient", *np.array(data.features)[columns]]
         x = data.x[:, columns]
-        _write_csv(work_dir / f"{party}-newcomers.csv", header, ([names[i], *x[i]] for i in new))
-        target = ["progression"] if party == "clinic" else []
-        rows = ([names[i], *x[i], *([data.y[i]] if target else [])] for i in patients)
-        _write_csv(work_dir / f"{party}-patients.csv", [*header, *target], rows)
+        _write_csv(work_dir / f"{party}-newcomers.csv", header, [[ids[i], *x[i]] for i in new])
 
-    # Baseline: least squares on the clinic's features, with the same train/test split as the joint model.
+        if party == "clinic":
+            header.append("progression")
+            rows = [[ids[i], *x[i], data.y[i]] for i in patients]
+        else:
+            rows = [[ids[i], *x[i]] for i in patients]
+        _write_csv(work_dir / f"{party}-patients.csv", header, rows)
+
+    # The protocol orders the intersection by hashed ID, so this order gives the baseline the same train/test split.
     intersection = np.arange(N_UNMATCHED, len(existing) - N_UNMATCHED)
-    intersection = intersection[argsort_bytes(hash_ids(names[intersection], ("text",)))]
-    n_train = count_train_rows(len(intersection), 0.2)
-    x = np.column_stack([data.x[intersection][:, is_clinical], np.ones(len(intersection))])
-    weights = np.linalg.lstsq(x[:n_train], data.y[intersection[:n_train]], rcond=None)[0]
+    intersection = intersection[argsort_bytes(hash_ids(ids[intersection], ("text",)))]
+    return _score_least_squares(data.x[intersection][:, is_clinical], data.y[intersection])
 
-    return r2(data.y[intersection[n_train:]], x[n_train:] @ weights)
+
+def _score_least_squares(features: Array, y: Array) -> float:
+    """Fit least squares with an intercept to the first rows, and return the R^2 on the last fifth."""
+    n_train = count_train_rows(len(y), 0.2)
+    x = np.column_stack([features, np.ones(len(y))])
+    weights = np.linalg.lstsq(x[:n_train], y[:n_train], rcond=None)[0]
+    return r2(y[n_train:], x[n_train:] @ weights)
 
 
 def _write_csv(path: Path, columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:

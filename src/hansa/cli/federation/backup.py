@@ -38,11 +38,14 @@ def backup(
         emit({"file": str(file), "bytes": result.size, **_manifest_to_json(result.manifest), "results": result.results})
         return
 
-    keys = "the private keys of the hub, the operator and the federation's CA"
-    keys = keys if result.manifest.kind == "hub" else "its private keys"
+    manifest = result.manifest
+    if manifest.kind == "hub":
+        keys = "the private keys of the hub, the operator and the federation's CA"
+    else:
+        keys = "its private keys"
     show(
-        f"wrote {file}, {result.size:,} bytes: {_describe(result.manifest)}, {len(result.manifest.files)} files; it contains {keys}: "
-        f"protect it like the home itself"
+        f"wrote {file}, {result.size:,} bytes: {_describe(manifest)}, {len(manifest.files)} files; "
+        f"it contains {keys}: protect it like the home itself"
     )
 
 
@@ -59,23 +62,27 @@ def restore(
     from hansa.deployment.machine import restore as restoration
 
     restored = restoration.restore(file, home_dir, time.time())
-    recovered = restored.left
     if json:
-        emit(
-            {
-                "home": str(home_dir),
-                **_manifest_to_json(restored.manifest),
-                "failed": [] if recovered is None else [record.run for record in recovered.failed],
-                "lost": [] if recovered is None else recovered.lost,
-                "invitations": 0 if recovered is None else recovered.invitations,
-            }
-        )
+        emit({"home": str(home_dir), **_manifest_to_json(restored.manifest), **_losses_to_json(restored)})
         return
 
     show(f"restored {_describe(restored.manifest)} into {home_dir}")
     _print_recovered_runs(restored)
+    _print_next_steps(restored, same_home(home))
 
-    home_option = same_home(home)
+
+def _losses_to_json(restored: Restored) -> dict[str, object]:
+    """Return the runs and the number of invitations that did not survive the restore."""
+    recovered = restored.left
+    if recovered is None:
+        return {"failed": [], "lost": [], "invitations": 0}
+
+    failed = [record.run for record in recovered.failed]
+    return {"failed": failed, "lost": recovered.lost, "invitations": recovered.invitations}
+
+
+def _print_next_steps(restored: Restored, home_option: str) -> None:
+    recovered = restored.left
     if restored.manifest.kind == "hub":
         if recovered is not None and recovered.invitations:
             show(f"open invitations invalidated: {recovered.invitations}; issue new ones")

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from dataclasses import asdict
 from pathlib import Path
-from typing import Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
 from hansa.config.bundles.format import Bundle
 from hansa.errors import ConfigError
+
+if TYPE_CHECKING:
+    from hansa.deployment.bundles.review import Review
 
 SaveCode = Annotated[
     Path | None, typer.Option(metavar="DIR", help="Write the code bundle of RUN into this new folder, read-only.")
@@ -39,24 +42,33 @@ def review_code(home: Path, run: str, save: Path | None, *, quiet: bool = False)
         except OSError as error:
             raise ConfigError(f"--save-code: {save} cannot be created: {error.strerror}") from None
 
-    if quiet:
-        return {"code": asdict(review)}
+    if not quiet:
+        _print_summary(review)
+        _print_changes(review)
+        if save:
+            typer.echo(f"\nsaved the code in {save}")
+        else:
+            typer.echo(f"\nto read every file: hansa pending {run[:6]} --save-code DIR")
+    return {"code": asdict(review)}
 
+
+def _print_summary(review: Review) -> None:
+    """Print the facts about the bundle, and one line for each file."""
     typer.echo("\n" + "\n".join(f"{label:<22} {text}" for label, text in review.facts))
     for file in review.files:
         typer.echo(f"  {file.size:>7,} bytes  {file.path}: {file.summary}")
         if file.warning:
             typer.secho(f"{'':17}Warning: {file.warning}", fg="yellow")
 
-    for file in review.files:
-        if file.status != "unchanged":
-            typer.secho(f"\n=== {file.path} ({file.status})", bold=True)
-            # The gutter precedes every line, so that no file's content can imitate a heading.
-            for line in file.lines:
-                text = line.text if line.mark == "@" else f"{line.number:>5} {line.mark} {line.text}"
-                typer.secho(text, fg=_COLOURS.get(line.mark))
 
-    typer.echo(
-        f"\nsaved the code in {save}" if save else f"\nto read every file: hansa pending {run[:6]} --save-code DIR"
-    )
-    return {"code": asdict(review)}
+def _print_changes(review: Review) -> None:
+    """Print the diff of each file that has changed."""
+    for file in review.files:
+        if file.status == "unchanged":
+            continue
+
+        typer.secho(f"\n=== {file.path} ({file.status})", bold=True)
+        # The gutter precedes every line, so that no file's content can imitate a heading.
+        for line in file.lines:
+            text = line.text if line.mark == "@" else f"{line.number:>5} {line.mark} {line.text}"
+            typer.secho(text, fg=_COLOURS.get(line.mark))

@@ -28,14 +28,14 @@ def list_data(
     nodes = client.list_nodes(client.credentials_at(home_dir))
     datasets = listing.group_by_name(nodes)
     if name and name not in datasets:
-        known = nearest(name, datasets) if datasets else "none is published"
-        raise ConfigError(f"no node publishes a dataset {name!r} that you may use; {known}")
+        suggestion = nearest(name, datasets) if datasets else "none is published"
+        raise ConfigError(f"no node publishes a dataset {name!r} that you may use; {suggestion}")
 
     if name:
+        # Keep only the nodes that publish this dataset, and omit their other datasets.
+        by_node = datasets[name]
         nodes = [
-            msgspec.structs.replace(node, datasets=(datasets[name][node.name],))
-            for node in nodes
-            if node.name in datasets[name]
+            msgspec.structs.replace(node, datasets=(by_node[node.name],)) for node in nodes if node.name in by_node
         ]
 
     if json:
@@ -52,6 +52,7 @@ def list_data(
     elif not name and len(datasets) > 1:
         hint(f"show a dataset's columns: hansa data NAME{same_home(home)}")
     else:
-        heads, rows = listing.compare_columns(datasets[name or min(datasets)])
+        only_name = name or min(datasets)
+        heads, rows = listing.compare_columns(datasets[only_name])
         if rows:
             show(f"\n{table(rows, heads)}")

@@ -48,13 +48,19 @@ def invite(
     records: list[dict[str, Any]] = []
     for name, member_kind in members.items():
         invited = client.ask(credentials, api.Invite(name, member_kind, expires_in), api.Invited)
-        file = files.get(name)
-        if file:
-            write_private(file, f"{invited.token}\n".encode())
-        token = {"file": str(file)} if file else {"token": invited.token}
-        records.append({"name": name, "kind": member_kind, **token, "expires": invited.expires})
+        record: dict[str, Any] = {"name": name, "kind": member_kind}
+        if name in files:
+            write_private(files[name], f"{invited.token}\n".encode())
+            record["file"] = str(files[name])
+            line = f"wrote {files[name]}"
+        else:
+            record["token"] = invited.token
+            line = invited.token
+
+        record["expires"] = invited.expires
+        records.append(record)
         if not json:
-            show(f"wrote {file}" if file else invited.token)
+            show(line)
 
     valid = f"valid until {date(records[0]['expires'])} UTC"
     if json:
@@ -79,11 +85,9 @@ def _parse_members(names: list[str], default_kind: str) -> dict[str, str]:
             name = entry
 
         if len(names) > 1:
-            party_name(name)
-
+            party_name(name)  # It raises for an invalid name.
         if name in members:
             raise ConfigError(f"{name!r} is named twice; each member needs a name of its own")
-
         members[name] = kind
 
     return members
@@ -91,8 +95,11 @@ def _parse_members(names: list[str], default_kind: str) -> dict[str, str]:
 
 def _choose_files(names: list[str], out: Path | None) -> dict[str, Path]:
     """Return the file for each member's token; none if a single token is printed."""
-    if len(names) == 1 and not (out and out.is_dir()):
-        return {} if out is None else {names[0]: out}
+    if len(names) == 1:
+        if out is None:
+            return {}
+        if not out.is_dir():
+            return {names[0]: out}
 
     folder = out or Path()
     try:

@@ -52,7 +52,8 @@ def hub(
     from hansa.deployment import daemon
 
     settings = daemon.hub_settings(home_dir, listen, address, tunnel=tunnel)
-    if daemon.found_federation(home_dir, federation, operator, settings) and not json:
+    is_new = daemon.found_federation(home_dir, federation, operator, settings)
+    if is_new and not json:
         show(f"created the federation '{federation}' in {home_dir}; its settings are in {home_dir / daemon.HUB_FILE}")
 
     def on_start(started: Started) -> None:
@@ -61,9 +62,7 @@ def hub(
             return
 
         show(f"the hub of '{started.federation}' listens at {started.address}")
-        if started.health:
-            show(f"health at http://{started.health}/readyz, metrics at http://{started.health}/metrics")
-
+        _show_health_urls(started)
         show(f"invite a party: hansa invite NAME{same_home(home)}")
 
     _exit(daemon.run_hub(home_dir, settings, on_start, federation, ready_file))
@@ -98,12 +97,16 @@ def node(
             return
 
         show(f"node '{started.name}' of '{started.federation}' is connected to the hub at {started.address}")
-        if started.health:
-            show(f"health at http://{started.health}/readyz, metrics at http://{started.health}/metrics")
+        _show_health_urls(started)
         if any(policy.approval == "manual" for policy in settings.policy.variants):
             show(f"runs require your approval: hansa pending{same_home(home)}")
 
     _exit(daemon.run_node(home_dir, settings, on_start, ready_file))
+
+
+def _show_health_urls(started: Started) -> None:
+    if started.health:
+        show(f"health at http://{started.health}/readyz, metrics at http://{started.health}/metrics")
 
 
 def _join_as_node(home: Path, file: Path, quiet: bool) -> None:
@@ -113,15 +116,18 @@ def _join_as_node(home: Path, file: Path, quiet: bool) -> None:
     from hansa.deployment.identity.enrolment import joined
     from hansa.deployment.identity.invitation import read_invitation
 
-    if str(file) != STDIN and has_identity(home) and not file.exists():
+    from_stdin = str(file) == STDIN
+    if not from_stdin and has_identity(home) and not file.exists():
         return
 
-    text = _read_token(STDIN) if str(file) == STDIN else read_text(file)
+    text = _read_token(STDIN) if from_stdin else read_text(file)
     invitation = read_invitation(text)
     if invitation.kind != "node":
         raise ConfigError(f"this invitation is for the {invitation.kind} '{invitation.name}'; use it with: hansa join")
 
-    credentials = None if joined(home, invitation, time.time()) else client.join(home, text)
+    credentials = None
+    if not joined(home, invitation, time.time()):
+        credentials = client.join(home, text)
     settings_file = daemon.write_node_file(home)
     if credentials is not None and not quiet:
         assert credentials.certificate.sealing is not None
@@ -151,7 +157,6 @@ def join(
 
     text = _read_token(token)
     invitation = read_invitation(text)
-
     if text == token:
         hint(
             "warning: a token on the command line is visible to other users and stays in the shell history; "
@@ -237,19 +242,14 @@ def members(home: Home = None, json: Json = False) -> None:
 
     rows = []
     for member in roster:
+        version = member.software
         # A hub of 0.2.0 passes on what its nodes announce, and both of these releases announce 0.1.0.
-        version = "0.1.0 or 0.2.0" if (member.state, member.software) == ("connected", "0.1.0") else member.software
-        rows.append(
-            (
-                member.name,
-                member.kind,
-                member.state,
-                version,
-                date(member.expires),
-                date(member.seen),
-                member.fingerprint,
-            )
-        )
+        if member.state == "connected" and version == "0.1.0":
+            version = "0.1.0 or 0.2.0"
+
+        expires = date(member.expires)
+        last_seen = date(member.seen)
+        rows.append((member.name, member.kind, member.state, version, expires, last_seen, member.fingerprint))
 
     show(table(rows, ("name", "kind", "state", "version", "certificate expires", "last seen", "fingerprint")))
 
@@ -271,13 +271,14 @@ def revoke(
     if not name:
         raise ConfigError("name the member to revoke; see: hansa members")
 
-    stopped = membership.revoke_at(home_dir, name, time.time())
-    if not stopped:
+    # A stopped hub cannot be asked, so the revocation is then written to its home directly.
+    hub_is_stopped = membership.revoke_at(home_dir, name, time.time())
+    if not hub_is_stopped:
         client.ask(client.credentials_at(home_dir), api.Revoke(name), api.Done)
 
     if json:
         emit({"revoked": name})
-    elif stopped:
+    elif hub_is_stopped:
         show(f"'{name}' is revoked; the hub is not running and will reject the member once it starts")
     else:
         show(f"'{name}' is revoked; any open connection was closed")

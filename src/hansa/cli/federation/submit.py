@@ -61,9 +61,8 @@ def submit(
         raise ConfigError("--tracker needs --watch; or track the run later: hansa watch RUN --tracker NAME")
 
     tracking.check_names(tracker or [])
-    source = plan_source.read_source(file, override_code(overrides, code), hint).place(
-        data=data, parties=parties, min_parties=min_parties, server=server, join_timeout=timeout
-    )
+    source = plan_source.read_source(file, override_code(overrides, code), hint)
+    source = source.place(data=data, parties=parties, min_parties=min_parties, server=server, join_timeout=timeout)
     credentials = client.credentials_at(home_dir)
     if check:
         for warning in submission.check_source(credentials, source):

@@ -104,10 +104,12 @@ def list_components(kind: str) -> list[Component]:
     described = catalog.describe(kind)
     positions = {name: position for position, name in enumerate(described)}
 
-    return [
-        Component(kind, name, location, *described.get(name, (THIRD_PARTY, "")), positions.get(name, len(positions)))
-        for name, location in registry.names(kind).items()
-    ]
+    components = []
+    for name, location in registry.names(kind).items():
+        family, summary = described.get(name, (THIRD_PARTY, ""))
+        position = positions.get(name, len(positions))  # Third-party entries come last.
+        components.append(Component(kind, name, location, family=family, catalog_summary=summary, position=position))
+    return components
 
 
 def first_sentence(docstring: str) -> str:
@@ -123,7 +125,9 @@ def first_sentence(docstring: str) -> str:
 
 def _module_docstring(entry: Any) -> str:
     module = inspect.getmodule(entry)
-    return "" if module is None else module.__doc__ or ""
+    if module is None:
+        return ""
+    return module.__doc__ or ""
 
 
 def _describe_settings(entry: Any) -> tuple[dict[str, Any], ...]:
@@ -154,15 +158,17 @@ def _expand(value: Any, *, standard: bool) -> Any:
     is_default = name is not None and list(schema.write(value)) == ["name"]
     if name is not None and standard:
         name = registry.standard_name("protocols", registry.standard_name("stages", name))
-
     if is_default:
         return name
 
     renames = renames_of(type(value))
-    key, spell = (renames.standard, renames.standard_value) if standard else (renames.former, renames.former_value)
-    table = {
-        key(field.name): _expand(spell(field.name, getattr(value, field.name)), standard=standard)
-        for field in fields(value)
-        if field.init
-    }
-    return ({"name": name} if name else {}) | {key: inner for key, inner in table.items() if inner is not None}
+    spell_key = renames.standard if standard else renames.former
+    spell_value = renames.standard_value if standard else renames.former_value
+    nested = {}
+    for field in fields(value):
+        if field.init:
+            default = spell_value(field.name, getattr(value, field.name))
+            nested[spell_key(field.name)] = _expand(default, standard=standard)
+
+    table = {"name": name} if name else {}
+    return table | {key: default for key, default in nested.items() if default is not None}

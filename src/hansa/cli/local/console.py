@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from functools import partial
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -13,6 +13,9 @@ from hansa.cli.home import home_of
 from hansa.cli.output import show
 from hansa.config.extras import Need
 from hansa.errors import ConfigError
+
+if TYPE_CHECKING:
+    from hansa.console import Certificate
 
 
 def console(
@@ -50,9 +53,6 @@ def console(
     from hansa.console import Certificate, Folders, Server
     from hansa.deployment.process.address import Address
 
-    def show_link(link: str) -> None:
-        show(f"open {link}")
-
     tls = None
     if certificate is not None and key is not None and address:
         tls = Certificate(certificate, key, address)
@@ -60,13 +60,19 @@ def console(
         raise ConfigError("--certificate, --key and --address must be given together")
 
     if home is None:
-        Server(Folders(folder), Address.of(listen), show_link, certificate=tls).run()
-        return
+        Server(Folders(folder), Address.of(listen), _show_link, certificate=tls).run()
+    else:
+        _serve_federation(home, listen, tls)
 
+
+def _serve_federation(home: Path, listen: str, tls: Certificate | None) -> None:
+    """Serve the runs of a federation as the member in ``home``. Other members can log in to an operator's console."""
+    from hansa.console import Server
     from hansa.console.hub_runs import HubRuns
     from hansa.console.member import Member
     from hansa.console.oidc.logins import load_oidc_logins
     from hansa.deployment.client import credentials_at
+    from hansa.deployment.process.address import Address
 
     load_credentials = partial(credentials_at, home)
     logins = None
@@ -77,7 +83,11 @@ def console(
 
     member = Member(home, load_credentials)
     oidc = load_oidc_logins(home, load_credentials)
-    Server(HubRuns(load_credentials), Address.of(listen), show_link, member, tls, logins, oidc=oidc).run()
+    Server(HubRuns(load_credentials), Address.of(listen), _show_link, member, tls, logins, oidc=oidc).run()
+
+
+def _show_link(link: str) -> None:
+    show(f"open {link}")
 
 
 def _print_login_link(url: str, home: Path) -> None:
@@ -86,4 +96,5 @@ def _print_login_link(url: str, home: Path) -> None:
     from hansa.deployment.identity.login_tokens import create_login_token, split_origin
 
     origin = "://".join(split_origin(url))
-    show(f"open {origin}/login#{create_login_token(credentials_at(home), origin, time.time())}")
+    token = create_login_token(credentials_at(home), origin, time.time())
+    _show_link(f"{origin}/login#{token}")

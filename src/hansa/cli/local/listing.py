@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from difflib import get_close_matches
 from itertools import groupby
 from operator import attrgetter, itemgetter
@@ -21,6 +21,7 @@ from hansa.errors import ConfigError, nearest
 _DEFAULT_WIDTH: Final = 100
 """The line width when the output is not a terminal."""
 _MAX_SETTING_WIDTH: Final = 36
+_MIN_WIDTH: Final = 60
 
 
 def list_entries(
@@ -51,42 +52,63 @@ def list_entries(
     if query:
         show(_format_families(kinds[query], ""))
     else:
-        show("\n\n".join(f"{kind}\n{_format_families(components, '  ')}" for kind, components in kinds.items()))
+        sections = [f"{kind}\n{_format_families(components, '  ')}" for kind, components in kinds.items()]
+        show("\n\n".join(sections))
 
     hint("\nto see the settings of one: hansa list NAME")
 
 
 def _look_up(query: str, json: bool) -> None:
     """Print the settings of the components that a query names, or else the components whose documentation mentions it."""
-    kind, _, name = query.partition(" ")
-    kinds, name = ([kind], name) if kind in registry.GROUPS else (registry.GROUPS, query)
-    components = [component for kind in kinds for component in list_components(kind)]
-    matches = [
-        component
-        for component in components
-        if _normalize(name) in (_normalize(component.name), _normalize(component.canonical_name))
-    ]
-    if matches:
-        emit([match.to_json() for match in matches]) if json else show("\n\n".join(map(_format_settings, matches)))
+    first_word, _, rest = query.partition(" ")
+    if first_word in registry.GROUPS:
+        kinds = [first_word]
+        name = rest
+    else:
+        kinds = list(registry.GROUPS)
+        name = query
+
+    components = _list_all(kinds)
+    named = [component for component in components if _has_name(component, name)]
+    if named:
+        if json:
+            emit([component.to_json() for component in named])
+        else:
+            show("\n\n".join(map(_format_settings, named)))
         return
 
+    matches = []
     is_mistyped_kind = len(kinds) > 1 and get_close_matches(name.lower(), registry.GROUPS, cutoff=0.75)
     if not is_mistyped_kind:
+        matches = _search(name, components)
         # A phrase such as "metrics of a round" may begin with a kind by accident.
-        everything = (component for kind in registry.GROUPS for component in list_components(kind))
-        matches = _search(name, components) or (_search(query, list(everything)) if name != query else [])
+        if not matches and name != query:
+            matches = _search(query, _list_all(registry.GROUPS))
 
     if not matches:
         suggestion = nearest(name, [*registry.GROUPS, *(component.name for component in components)])
-        suggestion = suggestion if suggestion.startswith("did") else f"kinds: {', '.join(registry.GROUPS)}"
+        if not suggestion.startswith("did"):
+            suggestion = f"kinds: {', '.join(registry.GROUPS)}"
         raise ConfigError(f"no kind or component matches {query!r}; {suggestion}; see: hansa list {kinds[0]}")
 
     if json:
         emit([match.to_json() for match in matches])
-        return
+    else:
+        _print_mentions(name, matches)
 
+
+def _list_all(kinds: Iterable[str]) -> list[Component]:
+    return [component for kind in kinds for component in list_components(kind)]
+
+
+def _has_name(component: Component, name: str) -> bool:
+    """Return whether a name is one of the component's spellings, ignoring case and punctuation."""
+    return _normalize(name) in (_normalize(component.name), _normalize(component.canonical_name))
+
+
+def _print_mentions(term: str, matches: Sequence[Component]) -> None:
     width = max(len(match.name) for match in matches)
-    show(f"no component is named {name!r}; these mention it:")
+    show(f"no component is named {term!r}; these mention it:")
     show("\n".join(f"  {match.name:<{width}}  {match.summary} ({match.kind}){_origin(match)}" for match in matches))
     hint(f"\nto see the settings of one: hansa list {matches[0].name}")
 
@@ -106,14 +128,18 @@ def _search(term: str, components: Sequence[Component]) -> list[Component]:
     if not letters:
         return []
 
-    pattern = re.compile(rf"(?<![a-z0-9]){'[^a-z0-9]*'.join(letters)}s?(?![a-z0-9])")
+    # The term matches whole words, in the singular or the plural, with any punctuation between its letters.
+    spaced_letters = "[^a-z0-9]*".join(letters)
+    pattern = re.compile(rf"(?<![a-z0-9]){spaced_letters}s?(?![a-z0-9])")
+
     ranked = []
     for component in components:
         details = component.details
         heading = f"{component.name} {component.canonical_name} {component.family} {component.summary}"
-        texts = heading, details.docstring, details.module_docstring
-        ranks = [rank for rank, text in enumerate(texts) if pattern.search(text.lower())]
-        ranked += [(ranks[0], component)] if ranks else []
+        for rank, text in enumerate((heading, details.docstring, details.module_docstring)):
+            if pattern.search(text.lower()):
+                ranked.append((rank, component))
+                break
 
     return [component for _, component in sorted(ranked, key=itemgetter(0))]
 
@@ -136,12 +162,15 @@ def _format_settings(component: Component) -> str:
 
     rows = [(_format_setting(setting), setting["about"]) for setting in component.details.settings]
     width = min(max((len(setting) for setting, _ in rows), default=0), _MAX_SETTING_WIDTH)
-    lines += [""] if rows else []
+    if rows:
+        lines.append("")
 
     for setting, about in rows:
         first, *rest = _wrap(about, width + 4) or [""]
-        fits = len(setting) <= width
-        lines += [f"  {setting:<{width}}  {first.lstrip()}", *rest] if fits else [f"  {setting}", first, *rest]
+        if len(setting) <= width:
+            lines += [f"  {setting:<{width}}  {first.lstrip()}", *rest]
+        else:
+            lines += [f"  {setting}", first, *rest]
 
     return "\n".join(line.rstrip() for line in lines)
 
@@ -154,11 +183,13 @@ def _format_setting(setting: dict[str, Any]) -> str:
     default = setting["standard_default"]
     if setting["required"]:
         return str(name)
-    return f"{name} = {'off' if default is None else inline(default)}"
+    if default is None:
+        return f"{name} = off"
+    return f"{name} = {inline(default)}"
 
 
 def _wrap(text: str, indent: int) -> list[str]:
-    width = max(terminal() or _DEFAULT_WIDTH, 60)
+    width = max(terminal() or _DEFAULT_WIDTH, _MIN_WIDTH)
     return wrap(text, width, initial_indent=" " * indent, subsequent_indent=" " * indent)
 
 

@@ -29,7 +29,6 @@ def partition(
         data = write(load_data(plan, Path(scratch, "x.npy")), out)
         gc.collect()  # Windows cannot remove the scratch file while it is mapped
 
-    show(
-        f"{out} holds {len(data):,} parties with {int(data.sizes.sum()):,} training rows. In the plan, replace the [data] table with:"
-    )
+    rows = int(data.sizes.sum())
+    show(f"{out} holds {len(data):,} parties with {rows:,} training rows. In the plan, replace the [data] table with:")
     show(f'\n[data]\nsource = "partition:{data.folder.as_posix()}"')

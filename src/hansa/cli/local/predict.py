@@ -10,6 +10,7 @@ from typing import Annotated
 import numpy as np
 import typer
 
+from hansa.artifacts.model_artifact import ModelArtifact
 from hansa.cli.home import Home, hint, home_of
 from hansa.cli.model_choice import Best, Data, Party, TrustCode, choose_model
 from hansa.cli.needs import NET, model_needs
@@ -59,44 +60,48 @@ def predict(
     For a vertical model that a federation trained, omit TABLE and give --data: the parties then predict jointly the rows
     that the guest's node binds under that name, and only that node can fetch the predictions.
     """
-    if table is None and data and not (ids or out or probabilities or party or best):
+    has_table_options = bool(out or probabilities or party or best)
+    if table is None and data and not ids and not has_table_options:
         _predict_jointly(str(run), data, home, json)
-        return
+    elif table is None and ids and not data and not has_table_options:
+        _query_service(str(run), ids, home_of(home, "hansa predict"), json)
+    elif table is not None and not ids:
+        needs = [*model_needs(run), *source_needs(table.name)]
+        if data:
+            require_posix("hansa predict --data")
+            needs.append(NET)
+        require("hansa predict", needs)
 
-    if (table is None) == (ids is None) or (ids and (out or probabilities or party or data or best)):
+        artifact = choose_model(
+            "hansa predict", run, party=party, data=data, best=best, home=home, trust_code=trust_code
+        )
+        _predict_table(artifact, table, probabilities=probabilities, out=out, json=json)
+    else:
         raise ConfigError(
             "hansa predict needs either a TABLE or --id, or --data alone for a vertical model; --out and --probabilities "
             "apply only to a TABLE, as do --party and --best"
         )
 
-    if table is None:
-        _query_service(str(run), ids or [], home_of(home, "hansa predict"), json)
-        return
 
-    if data:
-        require_posix("hansa predict --data")
-
-    needs = [*model_needs(run), *source_needs(table.name), *([NET] if data else [])]
-    require("hansa predict", needs)
-    artifact = choose_model("hansa predict", run, party, data, best, home, trust_code)
+def _predict_table(artifact: ModelArtifact, table: Path, *, probabilities: bool, out: Path | None, json: bool) -> None:
+    """Print or write a table with the model's predictions in added columns."""
     result = artifact.infer(table, with_probabilities=probabilities)
-    added = {
-        "prediction": result.values,
-        **{f"probability_{name}": entry for name, entry in result.probabilities.items()},
-    }
+    added_columns = {"prediction": result.values}
+    for label, column in result.probabilities.items():
+        added_columns[f"probability_{label}"] = column
+
     if json:
-        emit(added if probabilities else result.values)
+        emit(added_columns if probabilities else result.values)
         return
 
-    text = format_csv(
-        [*result.table.columns, *added], zip(*result.table.columns.values(), *added.values(), strict=True)
-    )
+    header = [*result.table.columns, *added_columns]
+    rows = zip(*result.table.columns.values(), *added_columns.values(), strict=True)
+    text = format_csv(header, rows)
     if out is None:
         sys.stdout.write(text)
-        return
-
-    write(out, text)
-    show(f"wrote {out}: {len(result.values):,} rows")
+    else:
+        write(out, text)
+        show(f"wrote {out}: {len(result.values):,} rows")
 
 
 def _predict_jointly(run: str, data: str, home: Path | None, json: bool) -> None:
@@ -119,14 +124,15 @@ def _query_service(run: str, ids: list[str], home: Path, json: bool) -> None:
     from hansa.deployment.node.predictions import predict as query_service
 
     answer = query_service(home, run, ids)
-    result = answer.values.array.tolist() or [math.nan] * len(ids)
+    values = answer.values.array.tolist() or [math.nan] * len(ids)  # NaN marks an ID without a prediction.
+    predictions = [None if np.isnan(value).any() else value for value in values]
     if json:
-        plain = [None if np.isnan(entry).any() else entry for entry in result]
-        emit({"predictions": dict(zip(ids, plain, strict=True)), "problem": answer.problem})
+        emit({"predictions": dict(zip(ids, predictions, strict=True)), "problem": answer.problem})
     else:
-        for entry, value in zip(ids, result, strict=True):
-            if not np.isnan(value).any():
-                show(f"{unmistakable(entry)}: {value if isinstance(value, list) else f'{value:.6g}'}")
+        for row_id, prediction in zip(ids, predictions, strict=True):
+            if prediction is not None:
+                text = str(prediction) if isinstance(prediction, list) else f"{prediction:.6g}"
+                show(f"{unmistakable(row_id)}: {text}")
         if answer.problem:
             hint(f"hansa: {answer.problem}")
 

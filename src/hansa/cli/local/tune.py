@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -44,11 +45,8 @@ def tune(
     """Run a hyperparameter search over a plan's settings."""
     require_for_plan(file, Need("search"))
     folder = out or numbered(Path("runs", f"{file.stem}-search-*"))
-    overrides: dict[str, Any] = {
-        name: value
-        for name, value in (("trials", trials), ("metric", metric), ("parallel", parallel))
-        if value is not None
-    }
+    options = {"trials": trials, "metric": metric, "parallel": parallel}
+    overrides: dict[str, Any] = {name: value for name, value in options.items() if value is not None}
 
     def print_trial(trial: Trial) -> None:
         value = "" if trial.value is None else number(trial.value)
@@ -57,8 +55,10 @@ def tune(
     try:
         result = search(file, folder, overrides, None if json else print_trial)
     except KeyboardInterrupt:
-        options = [part for name, value in overrides.items() for part in (f"--{name}", str(value))]
-        hint(f"resume with: {join_command(['hansa', 'tune', str(file), '--out', str(folder), *options])}")
+        resume_command = ["hansa", "tune", str(file), "--out", str(folder)]
+        for name, value in overrides.items():
+            resume_command += [f"--{name}", str(value)]
+        hint(f"resume with: {join_command(resume_command)}")
         raise typer.Exit(130) from None
 
     if json:
@@ -80,15 +80,7 @@ def tune(
     if json:
         return
 
-    completed = [trial for trial in result.trials if trial.state == "complete"]
-    best = result.best.value or 0.0
-
-    # The best first, as the search judged them.
-    completed.sort(key=lambda trial: abs((trial.value or 0.0) - best))
-    rows = [
-        (str(trial.number), number(trial.value or 0.0), _format_settings(trial)) for trial in completed[:_TOP_TRIALS]
-    ]
-    show(table(rows, ("trial", "value", "settings")))
+    show(_format_top_trials(result.trials, result.best))
     if result.privacy:
         show(f"the search spent {result.privacy}")
 
@@ -96,6 +88,19 @@ def tune(
         f"best plan: {folder / 'best.toml'}\nplot of all trials: {folder / 'search.svg'}\n"
         f"browse the trials: hansa console {folder}"
     )
+
+
+def _format_top_trials(trials: Sequence[Trial], best: Trial) -> str:
+    """Return a table of the best completed trials."""
+    # The distance from the best value ranks the trials whether the search minimizes or maximizes.
+    best_value = best.value or 0.0
+    completed = [trial for trial in trials if trial.state == "complete"]
+    completed.sort(key=lambda trial: abs((trial.value or 0.0) - best_value))
+
+    rows = [
+        (str(trial.number), number(trial.value or 0.0), _format_settings(trial)) for trial in completed[:_TOP_TRIALS]
+    ]
+    return table(rows, ("trial", "value", "settings"))
 
 
 def _format_settings(trial: Trial) -> str:

@@ -10,8 +10,7 @@ from pathlib import Path
 from tempfile import TemporaryFile
 from typing import BinaryIO, Final, TypeVar
 
-from hansa.cli.model.secret_files import read_text, write_secret
-from hansa.cli.model.watermark import resolve_model_file
+from hansa.cli.model.files import read_text, resolve_model_file, write_secret
 from hansa.cli.output import emit, show
 from hansa.crypto import decrypt, encrypt
 from hansa.crypto.primitives.streaming_aead import format_identity, format_recipient
@@ -22,28 +21,36 @@ T = TypeVar("T")
 
 MANIFEST_SUFFIX: Final = ".manifest"
 """Appended to the encrypted file's name."""
+_SECRET_BYTES: Final = 32
 
 
 def write_key_pair(key: Path, json: bool, *, age: Path | None = None) -> None:
     """Write a new key pair, and print its address. With ``age``, keep an existing one, and write its age identity."""
-    is_new = age is None or not key.exists()
-    pair = KeyPair(secrets.token_bytes(32)) if is_new else read_key_pair(key)
-    if is_new:
+    written = []
+    if age is not None and key.exists():
+        pair = read_key_pair(key)
+    else:
+        pair = KeyPair(secrets.token_bytes(_SECRET_BYTES))
         write_secret(key, pair.secret.hex())
+        written.append(str(key))
+
+    result = {"key": str(key), "address": str(pair.address)}
     if age is not None:
         write_secret(age, f"# public key: {format_recipient(pair.address.seal)}\n{format_identity(pair.opening)}\n")
+        written.append(str(age))
+        result["age"] = str(age)
 
     if json:
-        emit({"key": str(key), "address": str(pair.address), **({"age": str(age)} if age else {})})
+        emit(result)
     else:
-        written = " and ".join(str(file) for file in (key if is_new else None, age) if file)
-        show(f"wrote {written}: keep it secret. Share its public address with senders:\n{pair.address}")
+        show(f"wrote {' and '.join(written)}: keep it secret. Share its public address with senders:\n{pair.address}")
 
 
 def encrypt_model(model: Path, key: Path, recipients: Sequence[str], out: Path, json: bool) -> None:
     """Encrypt a model for its recipients, and write a signed manifest next to it."""
     sender = read_key_pair(key)
     source = resolve_model_file(model)
+    # A Hansa address may begin with "age1" by chance, but it ends with base64 padding.
     age_recipients = [text for text in recipients if text.startswith("age1") and not text.rstrip().endswith("=")]
     addresses = [PublicKeys.parse(text) for text in recipients if text not in age_recipients]
     manifest = out.with_name(out.name + MANIFEST_SUFFIX)
@@ -80,7 +87,10 @@ def decrypt_model(file: Path, key: Path, sender: str, out: Path, json: bool) -> 
         return name
 
     name = _create(out, write_plaintext, mode=0o600)
-    show(f"wrote {out} (original name: {name})") if not json else emit({"file": str(out), "name": name})
+    if json:
+        emit({"file": str(out), "name": name})
+    else:
+        show(f"wrote {out} (original name: {name})")
 
 
 def _create(target: Path, fill: Callable[[BinaryIO], T], mode: int = 0o666) -> T:
@@ -105,6 +115,6 @@ def read_key_pair(path: Path) -> KeyPair:
     except ValueError:
         secret = b""
 
-    if len(secret) != 32:
+    if len(secret) != _SECRET_BYTES:
         raise ConfigError(f"{path} is not a private key; 'hansa model key' writes one")
     return KeyPair(secret)

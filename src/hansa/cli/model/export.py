@@ -57,12 +57,11 @@ def export(
     trust_code: TrustCode = False,
 ) -> None:
     """Export a run's model (ONNX, peft, ...) or its model card."""
-    dims = shape.split(",") if shape else []
-    if not all(dim.isascii() and dim.isdecimal() and int(dim) for dim in dims):
-        raise ConfigError(f"invalid --shape {shape!r}: expected positive integers such as 784 or 1,28,28")
-
-    if home is not None or data:
-        require_posix(f"hansa export {'--data' if home is None else '--home'}")
+    dims = _parse_shape(shape)
+    if home is not None:
+        require_posix("hansa export --home")
+    elif data:
+        require_posix("hansa export --data")
 
     if format not in ("", "peft", "transformers"):
         raise ConfigError(f"invalid --format {format!r}: expected peft or transformers")
@@ -71,33 +70,47 @@ def export(
             "--format writes a folder, to which --key, --home, --shape, --license and --data do not apply"
         )
 
-    require(
-        "hansa export",
-        [Need("lora", ("torch", "transformers"))]
-        if format
-        else export_needs(run, file.suffix, key is not None, home is not None or bool(data)),
-    )
+    if format:
+        require("hansa export", [Need("lora", ("torch", "transformers"))])
+    else:
+        uses_home = home is not None or bool(data)
+        require("hansa export", export_needs(run, file.suffix, key=key is not None, home=uses_home))
+
     signs = key is not None or home is not None
-    signature = None
+    chooses_model = bool(party or data or best)
     if run.is_file() and (signs or format):
         raise ConfigError(f"--key, --home and --format need a run folder, but {run} is a file")
-    if file.suffix == ".md" and not format and (party or data or best):
+    if file.suffix == ".md" and not format and chooses_model:
         raise ConfigError("a model card describes the whole run, so --party, --data and --best do not apply")
 
     if format:
         read_run(run).save_pretrained(file, merge=format == "transformers", party=party, best=best)
     else:
         check_extension(file)
-        is_copy = file.suffix in (".md", ".safetensors") and not (party or data or best or run.is_file())
-        model = read_run(run) if is_copy else choose_model("hansa export", run, party, data, best, home, trust_code)
-        exporting.export(model, file, tuple(map(int, dims)), license)
+        # A model card and a copy of the run's final weights need no loaded model.
+        if file.suffix in (".md", ".safetensors") and not chooses_model and not run.is_file():
+            exporting.export(read_run(run), file, dims, license)
+        else:
+            model = choose_model(
+                "hansa export", run, party=party, data=data, best=best, home=home, trust_code=trust_code
+            )
+            exporting.export(model, file, dims, license)
 
+    written = {"file": str(file)}
     if signs:
         from hansa.cli.model import signing
 
-        signature = signing.sign(read_run(run), file, key, home)
+        written["signature"] = str(signing.sign(read_run(run), file, key, home))
 
     if json:
-        emit({"file": str(file), **({} if signature is None else {"signature": str(signature)})})
+        emit(written)
     else:
-        show(f"wrote {file}" + ("" if signature is None else f" and {signature}"))
+        show(f"wrote {' and '.join(written.values())}")
+
+
+def _parse_shape(text: str) -> tuple[int, ...]:
+    """Parse ``--shape``; an empty string gives an empty shape."""
+    dims = text.split(",") if text else []
+    if not all(dim.isascii() and dim.isdecimal() and int(dim) > 0 for dim in dims):
+        raise ConfigError(f"invalid --shape {text!r}: expected positive integers such as 784 or 1,28,28")
+    return tuple(map(int, dims))

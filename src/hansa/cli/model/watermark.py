@@ -16,7 +16,7 @@ import typer
 
 from hansa.artifacts import model_file
 from hansa.artifacts.saved_run import read_run
-from hansa.cli.model.secret_files import read_text, write_secret
+from hansa.cli.model.files import read_text, resolve_model_file, write_secret
 from hansa.cli.output import emit, show
 from hansa.core.file_format import FileFormat
 from hansa.core.learner import SupportsPredict
@@ -201,11 +201,6 @@ def _read_predictions(suspect: Path) -> Array | None:
     words = suspect.read_bytes().split()
     are_labels = bool(words) and all(word.isdigit() and len(word) <= _MAX_LABEL_DIGITS for word in words)
     return np.array([int(word) for word in words]) if are_labels else None
-
-
-def resolve_model_file(model: Path) -> Path:
-    """Return the model file in a run folder, or the path itself if it is no folder."""
-    return model / model_file.FILE if model.is_dir() else model
 
 
 def _read_key(path: Path) -> WatermarkKey:

@@ -1,16 +1,22 @@
-"""Key files: readable only by their owner, and never overwritten."""
+"""The model files and key files that ``hansa model`` and ``hansa watermark`` read and write."""
 
 from __future__ import annotations
 
 import os
 from pathlib import Path
 
+from hansa.artifacts import model_file
 from hansa.config.text_files import decode_text
 from hansa.errors import ConfigError
 
 
+def resolve_model_file(model: Path) -> Path:
+    """Return the model file in a run folder, or the path itself if it is no folder."""
+    return model / model_file.FILE if model.is_dir() else model
+
+
 def write_secret(path: Path, text: str) -> None:
-    """Create a file with mode 0600.
+    """Create a key file that only its owner can read.
 
     Raises:
         ConfigError: the file exists, or cannot be written.
