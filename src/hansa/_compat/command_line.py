@@ -49,6 +49,7 @@ RENAMED_FLAGS: Final[Mapping[str, Mapping[str, str]]] = {
     "analyze": {"--plot": "--picture"},
     "report": {"--plot": "--picture"},
     "invite": {"--expires-in": "--within"},
+    "simulate": {"--backend": "--on"},
     "submit": {"--min-parties": "--least", "--timeout": "--within"},
 }
 """For each command, the former spelling of a flag."""

@@ -24,7 +24,7 @@ from hansa.artifacts.records import MAX_MEMBERS, RoundRecord
 from hansa.artifacts.run_files import read_json_object, read_text
 from hansa.artifacts.strict_json import finite
 from hansa.config.bundles.folder import read_bundle
-from hansa.config.toml import Lines, tables_of
+from hansa.config.toml import Lines, respell_text, tables_of
 from hansa.core.learner import Learner, SupportsNativeModel, has_local_statistics
 from hansa.core.params import Params
 from hansa.data.signature.signature import UNKNOWN, Signature, parse_signature
@@ -42,7 +42,7 @@ class SavedRun:
 
     Args:
         folder: the run folder.
-        plan: the plan's TOML; empty if the file is missing.
+        plan: the plan's TOML in the canonical spelling, whichever one ``plan.toml`` has; empty if the file is missing.
         status: the content of ``status.json``; empty if the file is missing.
         records: one record per round, in order. Non-finite metrics are read as NaN.
         traffic: message and byte counts by message type.
@@ -498,7 +498,7 @@ class IncrementalReader:
 
         return SavedRun(
             folder=folder,
-            plan=read_text(folder / "plan.toml"),
+            plan=respell_text(read_text(folder / "plan.toml"), "canonical"),
             status=status,
             records=[*self._records, *trailing],
             traffic=traffic,

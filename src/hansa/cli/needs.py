@@ -41,10 +41,10 @@ def require_for_plan(file: Path, *needs: Need) -> None:
     require(str(file), [*plan_needs(read_tables(file)), *needs])
 
 
-def simulation_needs(table: Mapping[str, Any], on: str, trackers: Sequence[str], console: bool) -> Iterator[Need]:
+def simulation_needs(table: Mapping[str, Any], backend: str, trackers: Sequence[str], console: bool) -> Iterator[Need]:
     """Yield the extras that ``hansa simulate`` requires for a plan and its options."""
     yield from plan_needs(table)
-    if str(on or subtable(to_standard(table), "simulation").get("backend")).partition(":")[0] == "ray":
+    if str(backend or subtable(to_standard(table), "simulation").get("backend")).partition(":")[0] == "ray":
         yield Need("ray")
 
     yield from (Need(name) for name in trackers if name in MODULES)

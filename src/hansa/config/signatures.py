@@ -44,7 +44,7 @@ class _Signature(inspect.Signature):
 
     renames = NONE
 
-    def replace(self, **changes: Any) -> Self:  # type: ignore[override]
+    def replace(self, **changes: Any) -> Self:
         result = super().replace(**changes)
         result.renames = self.renames
         return result

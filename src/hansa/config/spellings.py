@@ -15,9 +15,12 @@ import difflib
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import cache
-from typing import Any, Final, final
+from typing import Any, Final, Literal, TypeAlias, final
 
 from hansa.errors import nearest
+
+Spelling: TypeAlias = Literal["canonical", "standard"]
+"""The spelling of a plan's text: the canonical one for digests and other machines, or the standard one for people."""
 
 
 @final

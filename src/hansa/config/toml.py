@@ -10,8 +10,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, final
 
-from hansa.config.respell import match_spelling
-from hansa.config.spellings import renames_in
+from hansa.config.respell import match_spelling, to_canonical, to_standard
+from hansa.config.spellings import Spelling, renames_in
 from hansa.config.text_files import STRING_OR_COMMENT, explain_syntax_error, read_text, reject_escaped_paths
 from hansa.errors import ConfigError
 
@@ -193,6 +193,27 @@ def to_toml(table: Mapping[str, Any]) -> str:
             blocks += [f"[[{key}]]\n" + "".join(f"{k} = {inline(v)}\n" for k, v in item.items()) for item in value]
 
     return "\n".join(block for block in blocks if block)
+
+
+def respell_text(text: str, spelling: Spelling) -> str:
+    """Return a plan's TOML in the standard or the canonical spelling; comments are lost if anything changes.
+
+    Text that is not valid TOML, or that cannot be written back faithfully, is returned as it is.
+
+    >>> respell_text('aggregation = [{ name = "clip", bound = 1.0 }]', "standard").splitlines()
+    ['[[aggregation]]', 'name = "clip"', 'clip_norm = 1.0']
+    """
+    try:
+        tables = tables_of(text)
+        respelled = to_standard(tables) if spelling == "standard" else to_canonical(tables)
+        if respelled == tables:
+            return text
+
+        # The text may be a stranger's, and an owner approves what is shown, so check that it means the same.
+        written = to_toml(respelled)
+        return written if tables_of(written) == respelled else text
+    except (ConfigError, AttributeError, TypeError):  # to_toml expects a plan's types, and no dates
+        return text
 
 
 def _is_scalar(value: Any) -> bool:

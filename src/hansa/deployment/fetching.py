@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from hansa.artifacts import result_table, saved_run
+from hansa.config.toml import respell_text
 from hansa.core.message import Message
 from hansa.core.params import Params
 from hansa.core.tensor import Array
@@ -59,6 +60,9 @@ def fetch(
                 return await hub.fetch(run, staging, model)
 
         names = [path.name for path in run_blocking(download())]
+        if "plan.toml" in names:
+            _respell_plan(staging / "plan.toml")
+
         if not any(name.endswith(".safetensors") for name in names):
             names += [path.name for path in local_models.write(local_params, staging, unshared=unshared)]
             if local_params and "status.json" in names:
@@ -84,3 +88,9 @@ def _remove_folder(folder: Path) -> None:
         for path in folder.iterdir():
             path.unlink()
         folder.rmdir()
+
+
+def _respell_plan(file: Path) -> None:
+    """Rewrite a fetched plan for its reader; a hub sends the canonical spelling, which every release reads."""
+    canonical = file.read_text(encoding="utf-8", errors="surrogateescape")
+    file.write_text(respell_text(canonical, "standard"), encoding="utf-8", errors="surrogateescape", newline="")

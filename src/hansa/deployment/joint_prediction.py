@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from hansa import plan as plans
 from hansa.artifacts.run_files import read_text
+from hansa.config.respell import to_canonical
 from hansa.config.toml import tables_of
 from hansa.deployment import fetching
 from hansa.deployment.identity.credentials import Credentials
@@ -63,7 +64,7 @@ def build_request(credentials: Credentials, training: api.RunView, data: str) ->
     name = f"{training.name[:100]}-prediction"
     with TemporaryDirectory(prefix="hansa-") as scratch:
         fetching.fetch(credentials, training.run, Path(scratch, "run"), model=False)
-        trained = tables_of(read_text(Path(scratch, "run", "plan.toml")))
+        trained = to_canonical(tables_of(read_text(Path(scratch, "run", "plan.toml"))))
 
     return api.Submit(plans.to_toml(_derive_plan(trained, name, training.run)), name, data, roles=roles)
 

@@ -14,7 +14,7 @@ from typing import Any, Final, final
 from urllib.parse import quote, unquote
 
 from hansa.artifacts.records import RoundRecord, RunEnd, RunInfo
-from hansa.config.toml import tables_of
+from hansa.config.toml import respell_text, tables_of
 from hansa.errors import ConfigError, LinkError, MissingExtra
 from hansa.reporting.compare import flat
 
@@ -113,7 +113,7 @@ class MLflow:
             self._client.log_batch(self._run, params=params[start : start + _BATCH])
 
         self._client.log_batch(self._run, tags=tags)
-        self._client.log_text(self._run, info.plan, "plan.toml")
+        self._client.log_text(self._run, respell_text(info.plan, "standard"), "plan.toml")
 
     def _reopen(self, run_id: str) -> bool:
         """Continue the MLflow run of a networked run; return False if there is none."""

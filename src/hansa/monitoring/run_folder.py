@@ -41,6 +41,8 @@ from hansa.artifacts.round_timing import RoundTiming
 from hansa.artifacts.saved_run import read_tail
 from hansa.artifacts.strict_json import dumps
 from hansa.config.bundles.format import FILE as BUNDLE_FILE
+from hansa.config.spellings import Spelling
+from hansa.config.toml import respell_text
 from hansa.core.learner import Learner
 from hansa.core.params import Params
 from hansa.core.platforms import fsync, replace_file
@@ -66,13 +68,17 @@ class RunFolder:
         path: the folder; created if missing.
         resume: whether to resume the run in the folder.
         replace: whether to overwrite the run in the folder. Only that run's files are deleted, when the new run starts.
+        spelling: the spelling of ``plan.toml``; ``"canonical"`` for a folder that an older release may have to read.
 
     Raises:
         ConfigError: the folder already holds a run and neither flag is set, or it cannot be created.
     """
 
-    def __init__(self, path: Path, resume: bool = False, replace: bool = False) -> None:
+    def __init__(
+        self, path: Path, resume: bool = False, replace: bool = False, *, spelling: Spelling = "standard"
+    ) -> None:
         self.path = path
+        self._spelling = spelling
         self._resumes = resume
         if not resume and not replace and holds_run(path):
             raise ConfigError(
@@ -107,7 +113,7 @@ class RunFolder:
                 old.unlink(missing_ok=True)
 
         self._lineage = "" if info.statement is None else info.statement.dump_lineage(info.name)
-        self._replace("plan.toml", info.plan.encode())
+        self._replace("plan.toml", respell_text(info.plan, self._spelling).encode())
         if info.bundle:
             self._replace(BUNDLE_FILE, info.bundle)
 

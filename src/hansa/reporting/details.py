@@ -12,7 +12,7 @@ from hansa.artifacts.records import RoundRecord
 from hansa.artifacts.saved_run import SavedRun
 from hansa.artifacts.strict_json import finite
 from hansa.config.respell import to_standard
-from hansa.config.toml import tables_of
+from hansa.config.toml import respell_text, tables_of
 from hansa.errors import ConfigError
 from hansa.learners.metric_distribution import smaller_is_better
 from hansa.reporting import facts, svg_charts
@@ -372,7 +372,7 @@ def _render_party_metrics(run: SavedRun) -> str:
 
 def _render_plan(run: SavedRun) -> str:
     digest = run.status.get("digest")
-    plan = f"<pre>{text(run.plan)}</pre>" if run.plan.strip() else ""
+    plan = f"<pre>{text(respell_text(run.plan, 'standard'))}</pre>" if run.plan.strip() else ""
 
     has_data_table = "data" in facts.get_table(run.table("statement"), "settings")
     if has_data_table and not facts.reads_plan_data(run):

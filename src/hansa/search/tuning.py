@@ -28,6 +28,7 @@ from hansa import plan as plans
 from hansa.artifacts.ancestors import trace_run, trace_trials
 from hansa.artifacts.strict_json import dumps
 from hansa.config import schema
+from hansa.config.respell import to_standard
 from hansa.config.toml import read_toml_text, tables_of
 from hansa.core.file_format import FileFormat
 from hansa.core.platforms import replace_file
@@ -133,7 +134,7 @@ def tune(
 
     (folder / PLOT).write_text(plot_search(trials, search.metric, read(search.space)), encoding="utf-8")
     best = _select_best(trials, search.metric)
-    text = plans.to_toml(with_settings(data, best.settings)) if best is not None else ""
+    text = plans.to_toml(to_standard(with_settings(data, best.settings))) if best is not None else ""
     if text:
         (folder / BEST).write_text(text, encoding="utf-8")
 

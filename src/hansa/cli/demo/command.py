@@ -55,7 +55,7 @@ submitters = ["researcher"]
 data = ["digits"]
 protocols = ["fedavg"]
 learners = ["mlp"]
-servers = ["hub"]
+aggregators = ["hub"]
 min_parties = 2
 """
 

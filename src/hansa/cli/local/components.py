@@ -157,7 +157,7 @@ def _expand(value: Any, *, standard: bool) -> Any:
     name = schema.type_name(type(value))
     is_default = name is not None and list(schema.write(value)) == ["name"]
     if name is not None and standard:
-        name = registry.standard_name("protocols", registry.standard_name("stages", name))
+        name = schema.display_name(type(value))
     if is_default:
         return name
 

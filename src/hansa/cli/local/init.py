@@ -36,7 +36,7 @@ optimizer = {{ name = "sgd", learning_rate = 0.2 }}
 
 [[aggregation]]                   # pipeline stages, applied in order: hansa list stages
 name = "clip"
-bound = 10.0
+clip_norm = 10.0
 
 [[aggregation]]
 name = "mean"
@@ -57,7 +57,7 @@ PRIVATE_TEMPLATE = """\
 # A plan with client-level differential privacy. Run it with: hansa simulate {name}
 name = "private-digits"
 seed = 7                          # seeds public randomness; DP noise is secret, and fresh in every deployed run
-published_constructions_only = true             # avoids Hansa's own, unreviewed constructions; they would need a little less noise
+published_constructions_only = true  # avoids Hansa's own, unreviewed constructions; they would need a little less noise
 
 [protocol]
 name = "fedavg"                   # hansa list protocols; its settings: hansa list fedavg

@@ -48,8 +48,9 @@ def simulate(
     workers: Annotated[
         int | None, typer.Option(metavar="N", help="The number of worker processes; 0 for one per core.")
     ] = None,
-    on: Annotated[
-        str, typer.Option(metavar="BACKEND", help="Run the workers on Ray: ray, or ray:ADDRESS for a cluster.")
+    backend: Annotated[
+        str,
+        typer.Option("--backend", metavar="BACKEND", help="Run the workers on Ray: ray, or ray:ADDRESS for a cluster."),
     ] = "",
     overrides: Overrides = None,
     tracker: Annotated[
@@ -73,12 +74,12 @@ def simulate(
             f" instead of --out to continue it"
         )
 
-    plan, settings = _load_plan(file, overrides, on, tracker or [], with_console)
+    plan, settings = _load_plan(file, overrides, backend, tracker or [], with_console)
     if seed is not None:
         plan = plan.with_seed(seed)
 
     settings = replace(
-        settings, workers=settings.workers if workers is None else workers, backend=on or settings.backend
+        settings, workers=settings.workers if workers is None else workers, backend=backend or settings.backend
     )
     data = load_role_data(plan)
     if isinstance(data, FederatedData):
@@ -161,11 +162,11 @@ def analyze(
 
 
 def _load_plan(
-    file: Path, overrides: list[str], on: str = "", trackers: Sequence[str] = (), console: bool = False
+    file: Path, overrides: list[str], backend: str = "", trackers: Sequence[str] = (), console: bool = False
 ) -> tuple[Plan, Simulation]:
     """Load a plan, after checking the extras that it and the command's options need."""
     text, table, source = read_plan(file, overrides)
-    require(source, simulation_needs(table, on, trackers, console))
+    require(source, simulation_needs(table, backend, trackers, console))
     plan, others = planning.parse(text, TABLES, source, file.parent)
     if plan.bundle is not None:
         hint("\n".join(describe_bundle(plan.bundle)))

@@ -239,7 +239,7 @@ def _find_invalid_cells(name: str, cells: Sequence[str], options: TableOptions, 
     elif is_mostly_words:
         valid = _select_valid_categories(name, words, counts, declared, options, screen)
     else:
-        valid = {text for text, number in numbers.items() if abs((number - code.mean) / code.deviation) <= _FLOAT32_MAX}
+        valid = {text for text, number in numbers.items() if abs((number - code.mean) / code.std) <= _FLOAT32_MAX}
         if has_classes and screen.drops_unique and not skips_features():  # a query reads numbers as they are
             valid = _drop_unique_classes(valid, counts, options, screen)
         if accepts_missing:

@@ -112,7 +112,7 @@ def write_run(
 
     shutil.rmtree(folder, ignore_errors=True)
     folder.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    files = RunFolder(folder)
+    files = RunFolder(folder, spelling="canonical")  # the caller may run an older release
     result = _load_result(record, spool)
     params = result.params
     if result.answer:

@@ -310,7 +310,7 @@ def _map_dp(start: Start, tables: Tables) -> None:
 
     noise_multiplier = float(wrapper.get("noise_multiplier"))
     clip_norm = float(wrapper.get("clipping_norm"))
-    clip: dict[str, Any] = {"name": "clip", "bound": clip_norm}
+    clip: dict[str, Any] = {"name": "clip", "clip_norm": clip_norm}
     if "Adaptive" in wrapper.base:
         clip = {"name": "adaptive_clip", "initial_bound": clip_norm}
         clip |= {"quantile": wrapper.get("target_clipped_quantile"), "learning_rate": wrapper.get("clip_norm_lr")}
@@ -338,7 +338,7 @@ def _map_dp(start: Start, tables: Tables) -> None:
 def _map_secagg(max_weight: float, tables: Tables) -> None:
     if tables.stages == [{"name": "mean"}]:
         secure_sum = {"name": "secure_sum", "weights": "examples", "max_weight": float(max_weight)}
-        tables.stages = [{"name": "clip", "bound": _SECAGG_CLIP_NORM}, secure_sum]
+        tables.stages = [{"name": "clip", "clip_norm": _SECAGG_CLIP_NORM}, secure_sum]
         tables.notes.append(
             f"secure_sum clips the L2 norm of updates, not each weight; check the bound {_SECAGG_CLIP_NORM}"
         )

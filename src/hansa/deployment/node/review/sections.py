@@ -7,12 +7,13 @@ from collections.abc import Mapping
 from difflib import unified_diff
 from typing import Any, Final
 
+from hansa.config.respell import to_standard
+from hansa.config.toml import inline, respell_text
 from hansa.core.escaping import unmistakable
 from hansa.deployment.node.owner_socket import PendingRun
 from hansa.deployment.node.review import flows, guarantee
 from hansa.deployment.node.review.model import Item, Section, as_sentence
 from hansa.deployment.node.run_facts import RunFacts
-from hansa.plan import inline
 from hansa.privacy.statement import Statement
 
 UNUSED_DATA: Final = (
@@ -136,7 +137,7 @@ def compare_plans(request: PendingRun) -> tuple[str, list[str]]:
         return f"The plan is identical to {earlier}.", []
 
     # Full context, so that each changed line stands below the header of its table.
-    old, new = (plan.rstrip("\n").split("\n") for plan in (request.before, request.plan))
+    old, new = (respell_text(plan, "standard").rstrip("\n").split("\n") for plan in (request.before, request.plan))
     lines = list(unified_diff(old, new, lineterm="", n=len(old) + len(new)))[3:]
     diff = [line[0] + _escape(line[1:]) for line in _keep_changes(lines)]
     note = UNUSED_NOTE * bool(request.facts and request.facts.is_canonical)
@@ -167,7 +168,7 @@ def list_plan_lines(request: PendingRun) -> list[tuple[str, bool]]:
     """
     lines = []
     is_unused = False
-    for line in request.plan.rstrip().split("\n"):
+    for line in respell_text(request.plan, "standard").rstrip().split("\n"):
         if line.startswith("["):
             is_unused = line == "[data]" and bool(request.facts and request.facts.is_canonical)
         lines.append((_escape(line), is_unused))
@@ -176,6 +177,7 @@ def list_plan_lines(request: PendingRun) -> list[tuple[str, bool]]:
 
 
 def _format_query(query: Mapping[str, Any]) -> str:
+    query = to_standard({"query": query})["query"]
     settings = ", ".join(f"{key} = {inline(value)}" for key, value in query.items() if key != "name" and value != [])
     return f"{query.get('name', '')}: {settings}".removesuffix(": ")
 

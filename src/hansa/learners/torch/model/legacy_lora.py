@@ -30,7 +30,7 @@ class LegacyLoRA:
         adapters = import_peft().LoraConfig(
             r=lora.rank,
             lora_alpha=lora.alpha,
-            target_modules=list(lora.targets) or None,
+            target_modules=list(lora.target_modules) or None,
             modules_to_save=sorted({name.rpartition(".")[0] for name in missing}) or None,
         )
         adapted = lora.add_adapters(model, adapters)
