@@ -136,8 +136,11 @@ class Authority:
         identity = Identity(self.federation, member_kind(kind), name)
         if request.name != name:
             raise IdentityError(f"CSR rejected: it is for '{request.name}', but its sender is '{name}'")
+
         key = require_p256(serialization.load_der_public_key(request.tls))
-        return self._issue(identity, key, request.sealing, now, LIFETIME[kind] if lifetime is None else lifetime)
+        if lifetime is None:
+            lifetime = LIFETIME[kind]
+        return self._issue(identity, key, request.sealing, now, lifetime)
 
     def issue_invitation(
         self, kind: MemberKind, name: str, now: float, lifetime: float = LIFETIME["invited"]
@@ -168,10 +171,13 @@ class Authority:
                 f"{date(anchor.not_after)}, but the local time is {date(now)}; check the clock"
             )
 
-        builder = _create_builder(max(now - BACKDATE, anchor.not_before), min(now + lifetime, anchor.not_after))
-        builder = builder.subject_name(_distinguished_name(self.federation, identity.name)).issuer_name(
-            anchor.certificate.subject
-        )
+        # Validation rejects a certificate whose validity period exceeds its CA's.
+        not_before = max(now - BACKDATE, anchor.not_before)
+        not_after = min(now + lifetime, anchor.not_after)
+
+        builder = _create_builder(not_before, not_after)
+        builder = builder.subject_name(_distinguished_name(self.federation, identity.name))
+        builder = builder.issuer_name(anchor.certificate.subject)
         builder = builder.public_key(require_p256(tls_public))
         for extension in member_extensions(identity, sealing, anchor.public_key):
             builder = builder.add_extension(extension.value, extension.critical)

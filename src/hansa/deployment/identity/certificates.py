@@ -168,7 +168,9 @@ def _read_undated(pem: bytes, authority_pem: bytes) -> Certificate:
         raise IdentityError(
             f"certificate for federation '{identity.federation}' issued by the CA of '{anchor.federation}'"
         )
-    if (sealing is None) != (identity.kind == "invited"):
+    is_invitation = identity.kind == "invited"
+    has_sealing_keys = sealing is not None
+    if has_sealing_keys == is_invitation:
         raise IdentityError(
             f"invalid certificate of {identity}: members must have sealing keys, and invitations must not"
         )
@@ -198,15 +200,25 @@ def read_anchor(pem: bytes) -> Anchor:
     try:
         key = require_p256(parsed.public_key())
         parsed.verify_directly_issued_by(parsed)
-        uri = _uris(parsed)
-        federation = uri[0].removeprefix("hansa://").removesuffix("/authority") if len(uri) == 1 else ""
+        uris = _uris(parsed)
+        federation = ""  # an invalid name, which party_name rejects
+        if len(uris) == 1:
+            federation = uris[0].removeprefix("hansa://").removesuffix("/authority")
         _require_extensions(parsed, authority_extensions(party_name(federation, "federation"), key))
     except InvalidSignature:
         raise IdentityError("not a CA certificate: it is not self-signed") from None
     except PARSE_ERRORS as error:
         raise IdentityError(f"not a Hansa CA certificate: {error}") from None
 
-    return Anchor(federation, parsed, key, *_validity(parsed), _pem(parsed))
+    not_before, not_after = _validity(parsed)
+    return Anchor(
+        federation=federation,
+        certificate=parsed,
+        public_key=key,
+        not_before=not_before,
+        not_after=not_after,
+        pem=_pem(parsed),
+    )
 
 
 def member_extensions(
@@ -301,7 +313,10 @@ def require_canonical_signature(der: bytes, signature: bytes) -> None:
     Raises:
         IdentityError: the encoding is not canonical.
     """
-    if not der.endswith(bytes((0x03, len(signature) + 1, 0)) + signature):
+    bit_string_tag = 0x03
+    length = len(signature) + 1  # the count of unused bits takes one byte
+    unused_bits = 0
+    if not der.endswith(bytes((bit_string_tag, length, unused_bits)) + signature):
         raise IdentityError("non-canonical signature encoding; the data was altered")
 
 

@@ -45,6 +45,7 @@ _PINS = "pins.json"
 HOME_FORMAT: Final = "hansa.home/1"
 """The content of ``identity/format``: the version of a home's layout, and of its JSON and text files."""
 _RENEW_AT: Final = 2 / 3
+"""The share of its lifetime after which a certificate is renewed."""
 
 
 def find_renewal_time(certificate: Certificate) -> float:
@@ -181,7 +182,15 @@ class Credentials:
             certificate.require_valid(now)
 
         key_pem = private_pem(tls_key_from_pem(tls))
-        return Credentials(home, authority_pem, certificate, key_pem, sealing, hub.addresses, hub.invitation)
+        return Credentials(
+            home=home,
+            authority_pem=authority_pem,
+            certificate=certificate,
+            tls_key_pem=key_pem,
+            sealing=sealing,
+            addresses=hub.addresses,
+            invitation=hub.invitation,
+        )
 
     def renew_at(self) -> float:
         """Return the renewal time in POSIX seconds: two thirds of the way from issuance to expiry."""

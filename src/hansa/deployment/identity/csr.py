@@ -35,6 +35,9 @@ PROOF: Final = x509.ObjectIdentifier(f"{HANSA_ARC}.2")
 _EXTENSION_REQUEST: Final = x509.ObjectIdentifier("1.2.840.113549.1.9.14")
 MAX_REQUEST: Final = 2048
 """Maximum size of a CSR, in bytes; a typical one has about 450."""
+_KEYS_BYTES: Final = 64
+_PROOF_BYTES: Final = 128
+"""The size of the PROOF extension: the two sealing keys, and then the signature."""
 
 
 @final
@@ -92,7 +95,8 @@ def read_request(data: bytes, max_bytes: int = MAX_REQUEST) -> EnrolmentRequest:
         name = _subject(parsed)
         proof = _proof(parsed)
         tls = public_der(require_p256(parsed.public_key()))
-        signed = parsed.signature_algorithm_oid == SignatureAlgorithmOID.ECDSA_WITH_SHA256 and parsed.is_signature_valid
+        is_ecdsa_sha256 = parsed.signature_algorithm_oid == SignatureAlgorithmOID.ECDSA_WITH_SHA256
+        signed = is_ecdsa_sha256 and parsed.is_signature_valid
         require_canonical_signature(data, parsed.signature)
     except PARSE_ERRORS as error:
         raise IdentityError(f"invalid CSR: {error}") from None
@@ -100,9 +104,10 @@ def read_request(data: bytes, max_bytes: int = MAX_REQUEST) -> EnrolmentRequest:
     if not signed:
         raise IdentityError(f"the CSR of '{name}' has an invalid TLS key signature; it was altered")
 
-    sealing = SealingPublic.from_raw(proof[:64])
+    sealing = SealingPublic.from_raw(proof[:_KEYS_BYTES])
+    signature = proof[_KEYS_BYTES:]
     try:
-        Ed25519PublicKey.from_public_bytes(sealing.sign).verify(proof[64:], _proof_message(name, tls, sealing))
+        Ed25519PublicKey.from_public_bytes(sealing.sign).verify(signature, _proof_message(name, tls, sealing))
     except (InvalidSignature, ValueError):
         raise IdentityError(f"the CSR of '{name}' has an invalid proof of possession for its sealing keys") from None
 
@@ -146,7 +151,7 @@ def _proof(parsed: x509.CertificateSigningRequest) -> bytes:
     if [attribute.oid for attribute in attributes] == [_EXTENSION_REQUEST] and len(extensions) == 1:
         value = extensions[0].value
         is_proof = value.oid == PROOF and not extensions[0].critical
-        if is_proof and isinstance(value, x509.UnrecognizedExtension) and len(value.value) == 128:
+        if is_proof and isinstance(value, x509.UnrecognizedExtension) and len(value.value) == _PROOF_BYTES:
             return value.value
 
     raise IdentityError("invalid CSR: it must request exactly one extension, the proof of possession")

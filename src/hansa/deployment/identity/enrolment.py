@@ -53,16 +53,17 @@ class Enrolment:
             StoreError: the keys could not be written.
         """
         invitation.certificate.require_valid(now)
-        sealing = _load_existing_sealing_keys(home, invitation, now)
+        existing_sealing = _load_existing_sealing_keys(home, invitation, now)
         path = _path(private_folder(home), invitation)
+
+        # The file of an earlier attempt holds the TLS key, and then the two sealing keys.
         if os.path.lexists(path):
             blocks = [block for _, block in pem_blocks(read_private(path))]
             saved_sealing = SealingKeys.from_pem(b"".join(blocks[1:]))
-            return Enrolment(
-                home, invitation, tls_key_from_pem(b"".join(blocks[:1])), sealing or saved_sealing, again=True
-            )
+            saved_tls_key = tls_key_from_pem(b"".join(blocks[:1]))
+            return Enrolment(home, invitation, saved_tls_key, existing_sealing or saved_sealing, again=True)
 
-        enrolment = Enrolment(home, invitation, make_tls_key(), sealing or SealingKeys.make())
+        enrolment = Enrolment(home, invitation, make_tls_key(), existing_sealing or SealingKeys.make())
         write_private(path, private_pem(enrolment.tls_key) + enrolment.sealing.pem)
         return enrolment
 
@@ -86,19 +87,18 @@ class Enrolment:
 
         if has_identity(self.home):
             existing = Credentials.load(self.home, now, even_expired=True)
-            credentials = existing.replace_certificate(certificate.pem, self.tls_key, now).joined_by(
-                _serial(self.invitation)
-            )
+            renewed = existing.replace_certificate(certificate.pem, self.tls_key, now)
+            credentials = renewed.joined_by(_serial(self.invitation))
         else:
             credentials = Credentials.save_new(
-                self.home,
-                self.invitation.authority_pem,
-                certificate.pem,
-                self.tls_key,
-                self.sealing,
-                self.invitation.addresses,
-                now,
-                _serial(self.invitation),
+                home=self.home,
+                authority_pem=self.invitation.authority_pem,
+                certificate_pem=certificate.pem,
+                tls_key=self.tls_key,
+                sealing=self.sealing,
+                addresses=self.invitation.addresses,
+                now=now,
+                invitation=_serial(self.invitation),
             )
 
         _path(self.home, self.invitation).unlink(missing_ok=True)

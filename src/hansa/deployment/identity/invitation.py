@@ -46,10 +46,11 @@ MAX_ADDRESSES: Final = 8
 """Maximum number of hub addresses in an invitation."""
 
 _PREFIX: Final = "hansa1-"
-_CHECKSUM: Final = 8
-_HOST: Final = re.compile(
-    r"(?=.{1,253}\Z)[A-Za-z0-9]([A-Za-z0-9-]{0,61}[A-Za-z0-9])?(\.[A-Za-z0-9]([A-Za-z0-9-]{0,61}[A-Za-z0-9])?)*"
-)
+_CHECKSUM_BYTES: Final = 8
+_KEY_BYTES: Final = 32
+_DNS_LABEL: Final = r"[A-Za-z0-9]([A-Za-z0-9-]{0,61}[A-Za-z0-9])?"
+_HOST: Final = re.compile(rf"(?=.{{1,253}}\Z){_DNS_LABEL}(\.{_DNS_LABEL})*")
+"""A DNS name of at most 253 characters. An IPv4 address matches too."""
 
 
 @final
@@ -117,10 +118,10 @@ def make_invitation(
     key, pem = authority.issue_invitation(kind, name, now, lifetime)
     certificate = read_undated(pem, authority.certificate_pem)
     content = _Content(
-        addresses,
-        _der(authority.certificate_pem),
-        key.private_numbers().private_value.to_bytes(32, "big"),
-        _der(pem),
+        addresses=addresses,
+        authority=_der(authority.certificate_pem),
+        key=key.private_numbers().private_value.to_bytes(_KEY_BYTES, "big"),
+        certificate=_der(pem),
     )
 
     return _encode_token(msgspec.msgpack.encode(content)), certificate.serial
@@ -137,12 +138,13 @@ def read_invitation(token: str) -> Invitation:
     raw = _decode_token(token)
     try:
         content = msgspec.msgpack.decode(raw, type=_Content)
-        authority_pem, pem = _pem(content.authority), _pem(content.certificate)
+        authority_pem = _pem(content.authority)
+        pem = _pem(content.certificate)
         key = ec.derive_private_key(int.from_bytes(content.key, "big"), ec.SECP256R1())
     except (*PARSE_ERRORS, msgspec.DecodeError, RecursionError) as error:
         raise IdentityError(f"malformed invitation: {error}") from None
 
-    if len(content.key) != 32 or msgspec.msgpack.encode(content) != raw:
+    if len(content.key) != _KEY_BYTES or msgspec.msgpack.encode(content) != raw:
         raise IdentityError("malformed invitation: non-canonical encoding")
 
     authority_pem = read_anchor(authority_pem).pem
@@ -174,8 +176,8 @@ def hub_address(text: str) -> str:
         return text
 
     host, colon, port = text.rpartition(":")
-    number = int(port) if re.fullmatch(r"[1-9][0-9]{0,4}", port, re.ASCII) else 0
-    if not (colon and 1 <= number <= 65535 and _is_host(host)):
+    is_port = re.fullmatch(r"[1-9][0-9]{0,4}", port, re.ASCII) is not None and int(port) <= 65535
+    if not (colon and is_port and _is_host(host)):
         raise IdentityError(f"the hub's address {text[:80]!a} is not host:port, such as hub.example.org:8443")
     return text
 
@@ -198,26 +200,29 @@ def _decode_token(token: str) -> bytes:
         raise IdentityError(f"invitation too long: {len(token)} characters, at most {MAX_TOKEN} allowed")
 
     text = "".join(token.split())
-    if re.match(r"hansa[0-9]{1,3}-", text, re.ASCII) and not text.startswith(_PREFIX):
-        raise IdentityError(f"unsupported invitation version {text[5 : text.index('-')]}; upgrade Hansa")
     if not text.startswith(_PREFIX):
+        other_prefix = re.match(r"hansa(?P<version>[0-9]{1,3})-", text, re.ASCII)
+        if other_prefix:
+            raise IdentityError(f"unsupported invitation version {other_prefix['version']}; upgrade Hansa")
         raise IdentityError(f"not an invitation: it must begin with '{_PREFIX}'")
 
-    body = text[len(_PREFIX) :]
+    body = text.removeprefix(_PREFIX)
+    padding = b"=" * (-len(body) % 4)
     try:
-        raw = base64.b64decode(body.encode("ascii") + b"=" * (-len(body) % 4), altchars=b"-_", validate=True)
+        raw = base64.b64decode(body.encode("ascii") + padding, altchars=b"-_", validate=True)
     except (binascii.Error, UnicodeEncodeError):
-        raw = b""
+        raw = b""  # fails the checksum, whose error gives the right advice
 
-    content = raw[:-_CHECKSUM]
-    checksum = raw[-_CHECKSUM:]
+    # Base64 ignores the spare bits of its last character, so only encoding again detects a typo in them.
+    content = raw[:-_CHECKSUM_BYTES]
+    checksum = raw[-_CHECKSUM_BYTES:]
     if not hmac.compare_digest(checksum, _checksum(content)) or _encode_token(content) != text:
         raise IdentityError("invitation checksum mismatch: the token is mistyped or truncated; copy all of it again")
     return content
 
 
 def _checksum(content: bytes) -> bytes:
-    return hashlib.sha256(b"hansa invitation v1" + content).digest()[:_CHECKSUM]
+    return hashlib.sha256(b"hansa invitation v1" + content).digest()[:_CHECKSUM_BYTES]
 
 
 def _validate_addresses(addresses: tuple[str, ...]) -> tuple[str, ...]:

@@ -31,6 +31,7 @@ from hansa.errors import IdentityError
 _RAW: Final = serialization.Encoding.Raw, serialization.PublicFormat.Raw
 _BLOCK: Final = re.compile(rb"-----BEGIN ([A-Z ]{1,40})-----\r?\n[A-Za-z0-9+/=\r\n]+-----END \1-----\r?\n?")
 _P: Final = 2**255 - 19
+"""The prime of Curve25519's field."""
 
 
 @final
@@ -197,6 +198,9 @@ def _has_small_order(u: bytes) -> bool:
 
 def _to_montgomery(ed25519: bytes) -> bytes:
     """Map an Ed25519 key to Curve25519 by u = (1 + y) / (1 - y), which preserves its order (RFC 7748, section 4.1)."""
-    y = int.from_bytes(ed25519, "little") & ((1 << 255) - 1)
+    y = int.from_bytes(ed25519, "little") & ((1 << 255) - 1)  # the top bit is the sign of x
+
     # The identity (y = 1) has no u. Fermat inversion maps it to u = 0, which also has small order.
-    return ((1 + y) * pow(1 - y, _P - 2, _P) % _P).to_bytes(32, "little")
+    inverse = pow(1 - y, _P - 2, _P)
+    u = (1 + y) * inverse % _P
+    return u.to_bytes(32, "little")

@@ -31,7 +31,7 @@ MAX_TOKEN_LENGTH: Final = 8192
 class _Token(msgspec.Struct, frozen=True, forbid_unknown_fields=True, array_like=True):
     certificate: bytes
     time: float
-    number: bytes
+    number: bytes  # the nonce
     signature: bytes
 
 
@@ -47,7 +47,9 @@ def split_origin(url: str) -> tuple[str, str]:
     parts = urlsplit(url)
     if parts.scheme not in ("http", "https") or not parts.hostname or "@" in parts.netloc:
         raise ConfigError(f"invalid console URL {url!r}; use an address such as https://console.example.org")
-    return parts.scheme, parts.netloc.lower().removesuffix(":443" if parts.scheme == "https" else ":80")
+
+    default_port = ":443" if parts.scheme == "https" else ":80"
+    return parts.scheme, parts.netloc.lower().removesuffix(default_port)
 
 
 def create_login_token(credentials: Credentials, console: str, now: float) -> str:
@@ -60,9 +62,8 @@ def create_login_token(credentials: Credentials, console: str, now: float) -> st
     """
     nonce = secrets.token_bytes(16)
     signature = credentials.sealing.sign.sign(_signed_message(console, now, nonce))
-    return urlsafe_b64encode(
-        msgspec.msgpack.encode(_Token(credentials.certificate.pem, now, nonce, signature))
-    ).decode()
+    token = _Token(certificate=credentials.certificate.pem, time=now, number=nonce, signature=signature)
+    return urlsafe_b64encode(msgspec.msgpack.encode(token)).decode()
 
 
 @final
@@ -78,7 +79,7 @@ class LoginTokenVerifier:
         self._authority = authority_pem
         self._clock = clock
         self._started_at = clock()
-        self._used: dict[bytes, float] = {}
+        self._used: dict[bytes, float] = {}  # the nonces of redeemed tokens, and when those tokens expire
         self._lock = threading.Lock()
 
     def take(self, text: str, console: str) -> Certificate:
@@ -93,12 +94,14 @@ class LoginTokenVerifier:
         """
         now = self._clock()
         try:
-            token = msgspec.msgpack.decode(urlsafe_b64decode(text[:MAX_TOKEN_LENGTH].encode("ascii")), type=_Token)
+            encoded = urlsafe_b64decode(text[:MAX_TOKEN_LENGTH].encode("ascii"))
+            token = msgspec.msgpack.decode(encoded, type=_Token)
             member = read(token.certificate, self._authority, now)
-            key = b"" if member.sealing is None else member.sealing.sign  # an invitation has none
-            Ed25519PublicKey.from_public_bytes(key).verify(
-                token.signature, _signed_message(console, token.time, token.number)
-            )
+
+            # An invitation has no signing key, and the empty key raises a ValueError.
+            key = b"" if member.sealing is None else member.sealing.sign
+            message = _signed_message(console, token.time, token.number)
+            Ed25519PublicKey.from_public_bytes(key).verify(token.signature, message)
         except (ValueError, msgspec.MsgspecError, InvalidSignature, IdentityError) as error:
             raise TrustError(
                 "this link is not valid: no member of the federation signed it for this console"
@@ -106,13 +109,15 @@ class LoginTokenVerifier:
 
         with self._lock:
             # Used nonces are lost on restart, so reject tokens that predate it. A NaN timestamp fails these tests.
-            fresh = -MAX_CLOCK_SKEW <= now - token.time <= TOKEN_LIFETIME and token.time >= self._started_at
+            age = now - token.time
+            fresh = -MAX_CLOCK_SKEW <= age <= TOKEN_LIFETIME and token.time >= self._started_at
             if not fresh or token.number in self._used:
                 raise TrustError(
                     "this link is not valid any more: a login link works once, within a minute; create another. If none "
                     "works, compare the clocks of both machines"
                 )
-            self._used = {number: until for number, until in self._used.items() if until >= now}
+
+            self._used = {nonce: expiry for nonce, expiry in self._used.items() if expiry >= now}
             self._used[token.number] = token.time + TOKEN_LIFETIME
 
         return member

@@ -59,7 +59,7 @@ def member_kind(text: str) -> MemberKind:
     """Check that ``text`` is a kind of member, and return it.
 
     Raises:
-        IdentityError: it is none.
+        IdentityError: there is no such kind.
     """
     if text not in _MEMBERS:
         raise IdentityError(f"unknown member kind {_escape(text)}; the kinds are {', '.join(sorted(_MEMBERS))}")
@@ -109,20 +109,24 @@ class Identity:
     @property
     def uri(self) -> str:
         """The identity as a certificate carries it."""
-        return _SCHEME + "/".join(filter(None, (self.federation, self.kind, self.admits, self.name)))
+        if self.admits is not None:
+            return f"{_SCHEME}{self.federation}/{self.kind}/{self.admits}/{self.name}"
+        return f"{_SCHEME}{self.federation}/{self.kind}/{self.name}"
 
     @staticmethod
     def from_uri(uri: str) -> Identity:
         """Read an identity from its URI.
 
         Raises:
-            IdentityError: it is none.
+            IdentityError: the URI does not name a valid identity.
         """
-        parts = uri.removeprefix(_SCHEME).split("/") if uri.startswith(_SCHEME) else []
-        if len(parts) == 3:
-            return Identity(parts[0], cast(Kind, parts[1]), parts[2])
-        if len(parts) == 4 and parts[1] == "invited":
-            return Identity(parts[0], "invited", parts[3], cast(MemberKind, parts[2]))
+        if uri.startswith(_SCHEME):
+            match uri.removeprefix(_SCHEME).split("/"):
+                case [federation, kind, name]:
+                    return Identity(federation, cast(Kind, kind), name)
+                case [federation, "invited", admits, name]:
+                    return Identity(federation, "invited", name, cast(MemberKind, admits))
+
         raise IdentityError(f"invalid identity URI {_escape(uri)}")
 
     def __str__(self) -> str:
@@ -133,4 +137,6 @@ class Identity:
 
 def _escape(text: object) -> str:
     """Escape and truncate ``text`` for an error message, to prevent log injection."""
-    return ascii(text if not isinstance(text, str) or len(text) <= 80 else text[:77] + "...")
+    if isinstance(text, str) and len(text) > 80:
+        text = text[:77] + "..."
+    return ascii(text)

@@ -45,7 +45,8 @@ class OidcUser(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
         >>> OidcUser("https://id.example.org", "42", "Ada L.", "submitter", "ada").label
         'submitter "Ada L." (subject "42" at https://id.example.org, as ada)'
         """
-        name, subject = (json.dumps(text, ensure_ascii=False) for text in (self.name, self.subject))
+        name = json.dumps(self.name, ensure_ascii=False)
+        subject = json.dumps(self.subject, ensure_ascii=False)
         member = f", as {self.submitter}" if self.submitter else ""
         return printable(f"{self.role} {name} (subject {subject} at {self.issuer}{member})", 2000)
 

@@ -27,9 +27,8 @@ def verify_statement(key: bytes, run: str, party: str, label: str, data: bytes, 
         IdentityError: the signature is invalid.
     """
     try:
-        Ed25519PublicKey.from_public_bytes(key).verify(
-            signature, _signed_message(run, party, label, hashlib.sha256(data).digest())
-        )
+        message = _signed_message(run, party, label, hashlib.sha256(data).digest())
+        Ed25519PublicKey.from_public_bytes(key).verify(signature, message)
     except (InvalidSignature, ValueError):
         raise IdentityError(f"invalid signature by '{party}' under {label!r} in this run") from None
 
