@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from typing import Any, final
+from typing import Any, NamedTuple, final
 
 import numpy as np
 
@@ -15,7 +15,14 @@ from hansa.data.raw import MAX_OFFSET
 @final
 @dataclass(frozen=True)
 class ColumnCode:
-    """A table column's place among the features, and its entry in the recipe's codebook."""
+    """A table column's place among the features, and its entry in the recipe's codebook.
+
+    Args:
+        name: the column's name.
+        start, width: the index of its first feature, and the number of its features.
+        code: its codebook entry, as plain data.
+        is_ordinal: whether categories are numbered instead of one-hot encoded.
+    """
 
     name: str
     start: int
@@ -33,18 +40,26 @@ class ColumnCode:
         """The names of the column's features."""
         if self.is_ordinal or not self.categories:
             return [self.name]
-        return [f"{self.name}={category}" for category in self.categories[len(self.categories) - self.width :]]
+        dropped = len(self.categories) - self.width  # 1 with drop_first
+        return [f"{self.name}={category}" for category in self.categories[dropped:]]
 
 
 def list_columns(recipe: Mapping[str, Any]) -> Iterator[ColumnCode]:
     """Yield the columns of a recipe in the order of their features."""
     reading = recipe.get("reading", {})
-    start = 0
     is_ordinal = reading.get("categories") == "ordinal"
+
+    start = 0
     for name in recipe.get("columns", ()):
         code = reading.get("codebook", {}).get(name, {})
-        count = len(code.get("categories") or ())
-        width = count - bool(reading.get("drop_first")) if count and not is_ordinal else 1
+        num_categories = len(code.get("categories") or ())
+        if not num_categories or is_ordinal:
+            width = 1
+        elif reading.get("drop_first"):
+            width = num_categories - 1
+        else:
+            width = num_categories
+
         yield ColumnCode(name, start, width, code, is_ordinal)
         start += width
 
@@ -70,12 +85,14 @@ class Affine:
     def of(recipe: Mapping[str, Any]) -> Affine:
         """Return the map of a recipe that is not per party; see :mod:`hansa.data.readers.inference_rows`."""
         imputes = recipe.get("reading", {}).get("missing") == "mean"
-        rows = [
-            (0.0, 1.0, np.nan) if column.categories else _read_code(column.code, imputes)
-            for column in list_columns(recipe)
-            for _ in range(column.width)
-        ]
-        mean, deviation, fill = np.array(rows or (0.0, 1.0, np.nan), np.float64).T
+        maps: list[_FeatureMap] = []
+        for column in list_columns(recipe):
+            feature_map = _FeatureMap() if column.categories else _read_code(column.code, imputes)
+            maps += [feature_map] * column.width
+
+        # A recipe without columns gives scalars, which apply to all features.
+        mean, deviation, fill = np.array(maps or _FeatureMap(), np.float64).T
+
         deviation = deviation * recipe.get("scale", 1.0)
         if "mean" in recipe:
             mean = mean + deviation * np.array(recipe["mean"])
@@ -100,10 +117,23 @@ class Affine:
 
     def to_recipe(self) -> dict[str, Any]:
         """Return the map as a recipe with ``mean``, ``deviation`` and ``fill`` per feature, where they apply."""
-        scales = {"mean": self.mean.tolist(), "deviation": self.deviation.tolist()} if self.scales else {}
-        return scales | ({"fill": self.fill.tolist()} if self.imputes else {})
+        recipe = {}
+        if self.scales:
+            recipe["mean"] = self.mean.tolist()
+            recipe["deviation"] = self.deviation.tolist()
+        if self.imputes:
+            recipe["fill"] = self.fill.tolist()
+        return recipe
 
 
-def _read_code(code: Mapping[str, Any], imputes: bool) -> tuple[float, float, float]:
+class _FeatureMap(NamedTuple):
+    """The map of one feature. The defaults leave it unchanged."""
+
+    mean: float = 0.0
+    deviation: float = 1.0
+    fill: float = np.nan
+
+
+def _read_code(code: Mapping[str, Any], imputes: bool) -> _FeatureMap:
     fill = code.get("fill") if imputes else None
-    return code.get("mean", 0.0), code.get("deviation", 1.0), np.nan if fill is None else fill
+    return _FeatureMap(code.get("mean", 0.0), code.get("deviation", 1.0), np.nan if fill is None else fill)

@@ -1,4 +1,9 @@
-"""Alignment of new data to the signature of an earlier model, by name, for a warm start or a resumed run."""
+"""Alignment of new data to the signature of an earlier model, by name, for a warm start or a resumed run.
+
+The new data has already been encoded by a recipe of its own; see :mod:`hansa.data.readers.inference_rows`. To align
+it, that recipe is undone, which gives back the table's numbers and categories, and the model's recipe is applied. In
+this module, ``source`` is the data's recipe and ``target`` is the model's.
+"""
 
 from __future__ import annotations
 
@@ -45,63 +50,82 @@ def align(data: FederatedData, earlier: Signature, *, is_own: bool = False) -> F
     if not isinstance(packed, Packed):
         if not same_features:
             _require_same("features", data.features, earlier.features)
-        if same_features and classes == data.classes:
-            return data
-        raise DataError(
-            f"the order of its {'classes' if same_features else 'features'} differs, and lazy or memory-mapped data cannot"
-            f" be reordered; the model has {_list_names(earlier.classes if same_features else earlier.features)}"
-        )
+            raise _cannot_reorder("features", earlier.features)
+        if classes != data.classes:
+            raise _cannot_reorder("classes", earlier.classes)
+        return data
 
     if not same_features or _has_other_recipe(packed, earlier):
         packed = _align_features(packed, earlier, by_name)
-        if "parties" in packed.recipe or (is_own and "mean" in packed.recipe):  # DP must know that it depends on rows
+
+        # DP must know if the features now depend on statistics of the party's rows.
+        if "parties" in packed.recipe or (is_own and "mean" in packed.recipe):
             packed.standardize = "party"
             packed.mixed_by = "standardize=party"
         elif "mean" not in packed.recipe:
             packed.standardize = "none"
 
-    return packed if classes == packed.classes else _align_classes(packed, classes)
+    if classes != packed.classes:
+        packed = _align_classes(packed, classes)
+    return packed
+
+
+def _cannot_reorder(kind: str, model_names: Sequence[str]) -> DataError:
+    return DataError(
+        f"the order of its {kind} differs, and lazy or memory-mapped data cannot be reordered; the model has "
+        f"{_list_names(model_names)}"
+    )
 
 
 def _adopt_case(earlier: Signature, data: FederatedData) -> Signature:
     """Return the signature with the data's spelling of the names that differ only in case."""
-
-    def respell(names: Sequence[Any], current: Sequence[str]) -> list[str]:
-        exact = set(current)
-        former = set(names)
-        by_lower = {name.lower(): name for name in current if name not in former}
-        return [name if name in exact else by_lower.pop(str(name).lower(), name) for name in names]
-
-    earlier = structs.replace(earlier, classes=respell(earlier.classes, data.classes))
+    earlier = structs.replace(earlier, classes=_respell(earlier.classes, data.classes))
     if not earlier.features:
         return earlier
 
-    features = respell(earlier.features, data.features)
-    recipe = earlier.recipe
-    if recipe and data.recipe:
-        names = dict(zip(recipe["columns"], respell(recipe["columns"], data.recipe["columns"]), strict=True))
-        categories = {column.name: column.categories for column in list_columns(data.recipe)}
-        codebook = {
-            names[column.name]: {
-                **column.code,
-                "categories": respell(column.categories, categories.get(names[column.name], ())),
-            }
-            if column.categories
-            else column.code
-            for column in list_columns(recipe)
-        }
-        recipe = recipe | {"columns": list(names.values())}
-        if "reading" in recipe:
-            recipe["reading"] = recipe["reading"] | {"codebook": codebook}
-            features = _list_features(recipe)
+    features = _respell(earlier.features, data.features)
+    if not (earlier.recipe and data.recipe):
+        return structs.replace(earlier, features=features)
 
-        if "features" in recipe:
-            recipe["features"] = features
-
+    recipe = _respell_recipe(earlier.recipe, data.recipe)
+    if "reading" in recipe:
+        features = _list_features(recipe)
+    if "features" in recipe:
+        recipe["features"] = features
     return structs.replace(earlier, features=features, recipe=recipe)
 
 
+def _respell(model_names: Sequence[Any], data_names: Sequence[str]) -> list[str]:
+    """Replace each of the model's names that the data lacks by a name of the data that differs only in case."""
+    in_data = set(data_names)
+    in_model = set(model_names)
+    unmatched = {name.lower(): name for name in data_names if name not in in_model}
+
+    # Popping ensures that each of the data's names is used once.
+    return [name if name in in_data else unmatched.pop(str(name).lower(), name) for name in model_names]
+
+
+def _respell_recipe(target: dict[str, Any], source: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a copy of the model's recipe with the data's spelling of its columns and categories."""
+    new_names = dict(zip(target["columns"], _respell(target["columns"], source["columns"]), strict=True))
+    source_categories = {column.name: column.categories for column in list_columns(source)}
+
+    codebook = {}
+    for column in list_columns(target):
+        name = new_names[column.name]
+        codebook[name] = column.code
+        if column.categories:
+            categories = _respell(column.categories, source_categories.get(name, ()))
+            codebook[name] = {**column.code, "categories": categories}
+
+    recipe = target | {"columns": list(new_names.values())}
+    if "reading" in recipe:
+        recipe["reading"] = recipe["reading"] | {"codebook": codebook}
+    return recipe
+
+
 def _has_other_recipe(data: FederatedData, earlier: Signature) -> bool:
+    """Return whether data with the model's number of features was preprocessed in another way."""
     if not (earlier.recipe and data.recipe) or len(data.features) != len(earlier.features):
         return False
     if has_index_names(data.features) != has_index_names(earlier.features):  # arrays may be preprocessed already
@@ -114,18 +138,18 @@ def _summarize(recipe: Mapping[str, Any]) -> list[Any]:
     affine = Affine.of(recipe)
     parties = recipe.get("parties", {})
     moments = {party: (scales["mean"], scales["deviation"]) for party, scales in parties.items()}
-    return [affine.mean.tolist(), affine.deviation.tolist(), moments, [c.categories for c in list_columns(recipe)]]
+    categories = [column.categories for column in list_columns(recipe)]
+    return [affine.mean.tolist(), affine.deviation.tolist(), moments, categories]
 
 
 def _merge_classes(classes: tuple[str, ...], earlier: Sequence[str]) -> tuple[str, ...]:
     """Return the model's classes, followed by any further ones of the data."""
     if not classes or not earlier:
         return classes
-    if (
-        len(classes) == len(earlier)
-        and not set(classes) & set(earlier)
-        and any(map(has_index_names, (classes, earlier)))
-    ):
+
+    # If one side only numbers its classes, they are matched by position.
+    is_renaming = len(classes) == len(earlier) and set(classes).isdisjoint(earlier)
+    if is_renaming and (has_index_names(classes) or has_index_names(earlier)):
         return classes
 
     added = [name for name in classes if name not in earlier]
@@ -136,35 +160,44 @@ def _merge_classes(classes: tuple[str, ...], earlier: Sequence[str]) -> tuple[st
 
 
 def _require_same(kind: str, names: Sequence[str], earlier: Sequence[str]) -> None:
-    current = set(names)
-    former = set(earlier)
-    differences = [
-        f"only the {side} has {_list_names(odd)}"
-        for side, odd in (
-            ("data", [n for n in names if n not in former]),
-            ("model", [n for n in earlier if n not in current]),
-        )
-        if odd
-    ]
+    """Raise a :class:`DataError` that lists the names that only the data or only the model has, if there are any."""
+    in_data = set(names)
+    in_model = set(earlier)
+    only_in_data = [name for name in names if name not in in_model]
+    only_in_model = [name for name in earlier if name not in in_data]
+
+    differences = []
+    if only_in_data:
+        differences.append(f"only the data has {_list_names(only_in_data)}")
+    if only_in_model:
+        differences.append(f"only the model has {_list_names(only_in_model)}")
     if differences:
         raise DataError(f"the {kind} differ: {', and '.join(differences)}")
 
 
 def _list_names(names: Sequence[str]) -> str:
-    more = f" and {len(names) - _MAX_LISTED} more" if len(names) > _MAX_LISTED else ""
-    return ", ".join(repr(name) for name in names[:_MAX_LISTED]) + more
+    listing = ", ".join(repr(name) for name in names[:_MAX_LISTED])
+    if len(names) > _MAX_LISTED:
+        listing += f" and {len(names) - _MAX_LISTED} more"
+    return listing
 
 
 def _align_features(data: Packed, earlier: Signature, by_name: bool) -> Packed:
+    """Return the data with the model's features. They are encoded again if both recipes are known, or else reordered."""
     central = data.predefined_test
-    test_x = None if central is None or central.rows is not None else central.x
-    if not (data.recipe and earlier.recipe and ("reading" in data.recipe) == ("reading" in earlier.recipe)):
+    test_x = None
+    if central is not None and central.rows is None:  # otherwise the test set is among the rows of data.x
+        test_x = central.x
+
+    if not (data.recipe and earlier.recipe):
         _require_same("features", data.features, earlier.features)
-        positions = {name: index for index, name in enumerate(data.features)}
-        order = [positions[name] for name in earlier.features]
-        if not (data.recipe and earlier.recipe):
-            aligned = data.with_features(data.x[:, order], None if test_x is None else test_x[:, order])
-            return _relabel(aligned, data, earlier, _reorder_recipe(data.recipe, earlier.features, order))
+        order = _find_positions(earlier.features, data.features)
+        aligned = data.with_features(data.x[:, order], None if test_x is None else test_x[:, order])
+        return _relabel(aligned, data, earlier, _reorder_recipe(data.recipe, earlier.features, order))
+
+    # If only one side was read from a table, the user encoded the other, so only their features can be compared.
+    if ("reading" in data.recipe) != ("reading" in earlier.recipe):
+        _require_same("features", data.features, earlier.features)
     elif by_name:
         _require_same("columns", data.recipe["columns"], earlier.recipe["columns"])
 
@@ -182,6 +215,12 @@ def _align_features(data: Packed, earlier: Signature, by_name: bool) -> Packed:
 
     recipe = _adopt_recipe(data.recipe, earlier.recipe, moments)
     return _relabel(data.with_features(x, test_x), data, earlier, recipe)
+
+
+def _find_positions(wanted: Sequence[str], names: Sequence[str]) -> list[int]:
+    """Return the index in ``names`` of each wanted name."""
+    positions = {name: index for index, name in enumerate(names)}
+    return [positions[name] for name in wanted]
 
 
 def _relabel(aligned: Packed, data: Packed, earlier: Signature, recipe: Mapping[str, Any]) -> Packed:
@@ -205,7 +244,8 @@ def _reorder_recipe(recipe: Mapping[str, Any], features: Sequence[str], order: S
 
     position = {old: new for new, old in enumerate(order)}
     columns = sorted(list_columns(recipe), key=lambda column: position.get(column.start, 0))
-    if [column.start + i for column in columns for i in range(column.width)] != list(order):
+    order_by_column = [column.start + offset for column in columns for offset in range(column.width)]
+    if order_by_column != list(order):
         raise DataError("the order of a column's categories differs; list them in the model's order in a codebook")
 
     def reorder(entries: Mapping[str, Any]) -> dict[str, Any]:
@@ -213,7 +253,8 @@ def _reorder_recipe(recipe: Mapping[str, Any], features: Sequence[str], order: S
 
     reordered = {**recipe, **reorder(recipe), "columns": [column.name for column in columns]}
     if "parties" in recipe:
-        reordered |= {"features": list(features), "parties": {n: reorder(s) for n, s in recipe["parties"].items()}}
+        reordered["features"] = list(features)
+        reordered["parties"] = {party: reorder(scales) for party, scales in recipe["parties"].items()}
 
     return reordered
 
@@ -227,8 +268,7 @@ def _recode(x: Array, source: Mapping[str, Any], target: Mapping[str, Any]) -> A
     columns = {column.name: column for column in list_columns(source)}
     targets = list(list_columns(target))
     if columns.keys() != {column.name for column in targets}:  # one side was encoded by the user
-        positions = {name: index for index, name in enumerate(_list_features(source))}
-        values = values[:, [positions[name] for name in _list_features(target)]]
+        values = values[:, _find_positions(_list_features(target), _list_features(source))]
     else:
         values = np.concatenate([_recode_column(values, columns[column.name], column) for column in targets], axis=1)
 
@@ -241,34 +281,40 @@ def _list_features(recipe: Mapping[str, Any]) -> list[str]:
 
 
 def _recode_column(values: Array, source: ColumnCode, target: ColumnCode) -> Array:
+    """Return one column's features in the target's encoding of its categories."""
     block = values[:, source.start : source.start + source.width]
     name = source.name
-    if bool(source.categories) != bool(target.categories):
-        kinds = ("categorical", "numeric") if source.categories else ("numeric", "categorical")
-        raise DataError(f"column {name!r} is {kinds[0]} in the data, but {kinds[1]} in the model")
-
+    if source.categories and not target.categories:
+        raise DataError(f"column {name!r} is categorical in the data, but numeric in the model")
+    if target.categories and not source.categories:
+        raise DataError(f"column {name!r} is numeric in the data, but categorical in the model")
     if not source.categories:
         return block
 
     if source.is_ordinal:
-        codes = np.rint(block[:, 0]).astype(np.int64)
+        source_codes = np.rint(block[:, 0]).astype(np.int64)
     else:  # with drop_first, a row of zeros is the first category
         dropped = len(source.categories) - source.width
-        codes = np.rint(block).astype(np.int64) @ np.arange(dropped, len(source.categories))
+        source_codes = np.rint(block).astype(np.int64) @ np.arange(dropped, len(source.categories))
 
-    index = {category: code for code, category in enumerate(target.categories)}
-    unknown = [source.categories[code] for code in np.unique(codes) if source.categories[code] not in index]
+    code_by_category = {category: code for code, category in enumerate(target.categories)}
+    occurring = [source.categories[code] for code in np.unique(source_codes)]
+    unknown = [category for category in occurring if category not in code_by_category]
     if unknown:
         raise DataError(f"the categories of column {name!r} differ: only the data has {_list_names(unknown)}")
 
-    codes = np.array([index.get(category, 0) for category in source.categories])[codes, None]
+    recode = np.array([code_by_category.get(category, 0) for category in source.categories])
+    target_codes: Array = recode[source_codes, None]
     if target.is_ordinal:
-        return codes
-    return codes == np.arange(len(index) - target.width, len(index))
+        return target_codes
+
+    num_categories = len(code_by_category)
+    one_hot: Array = target_codes == np.arange(num_categories - target.width, num_categories)
+    return one_hot
 
 
 def _recode_party(
-    x: Array, train: int, party: str, source: Mapping[str, Any], target: Mapping[str, Any]
+    x: Array, train_size: int, party: str, source: Mapping[str, Any], target: Mapping[str, Any]
 ) -> tuple[Array, dict[str, Any]]:
     """Convert one party's rows; return them, and the party's moments if the model is standardized per party."""
     if "parties" in source and party not in source["parties"]:
@@ -281,8 +327,11 @@ def _recode_party(
     unscaled = _recode(x, source, target)
     scales = target["parties"].get(party)
     if scales is None:  # a party that is new to the model standardizes with its own moments
-        std = unscaled[:train].std(axis=0)
-        scales = {"mean": unscaled[:train].mean(axis=0).tolist(), "deviation": np.where(std > 1e-12, std, 1.0).tolist()}
+        std = unscaled[:train_size].std(axis=0)
+        scales = {
+            "mean": unscaled[:train_size].mean(axis=0).tolist(),
+            "deviation": np.where(std > 1e-12, std, 1.0).tolist(),
+        }
 
     scales = {**scales, "fill": unscaled.mean(axis=0).tolist()}
     return (unscaled - np.array(scales["mean"])) / np.array(scales["deviation"]), scales
@@ -292,41 +341,56 @@ def _recode_test_set(x: Array, source: Mapping[str, Any], target: Mapping[str, A
     if "parties" not in source and "parties" not in target:
         return _recode(x, source, target)
 
-    if "parties" in source and "parties" in target and sorted(_list_features(source)) == sorted(_list_features(target)):
-        positions = {name: index for index, name in enumerate(_list_features(source))}
-        return x[:, [positions[name] for name in _list_features(target)]]  # it keeps the parties' pooled moments
+    # Under standardize=party, the test set keeps the parties' pooled moments, so it can only be reordered.
+    if "parties" in source and "parties" in target:
+        source_features = _list_features(source)
+        target_features = _list_features(target)
+        if sorted(source_features) == sorted(target_features):
+            return x[:, _find_positions(target_features, source_features)]
+
     raise DataError("a predefined test set cannot be encoded again under standardize=party; use the model's options")
 
 
 def _adopt_recipe(source: Mapping[str, Any], target: Mapping[str, Any], moments: Mapping[str, Any]) -> dict[str, Any]:
     """Return the model's recipe, with the file format and the imputation of the data that now trains it."""
-    encoding = ("columns", "scale", "mean", "deviation", "features")
-    recipe = {key: value for key, value in source.items() if key not in (*encoding, "parties")}
-    recipe |= {key: target[key] for key in encoding if key in target}
+    encoding_keys = ("columns", "scale", "mean", "deviation", "features")
+    recipe = {key: value for key, value in source.items() if key not in (*encoding_keys, "parties")}
+    recipe |= {key: target[key] for key in encoding_keys if key in target}
     if "parties" in target:
         recipe["parties"] = {**target["parties"], **moments}
 
     if "reading" not in target or "reading" not in source:
         recipe.pop("reading", None)
-        return recipe | ({"reading": target["reading"]} if "reading" in target else {})
+        if "reading" in target:
+            recipe["reading"] = target["reading"]
+        return recipe
 
-    old = source["reading"]
-    new = target["reading"]
-    fills = {name: {"fill": code["fill"]} for name, code in old.get("codebook", {}).items() if "fill" in code}
-    codebook = {name: {**code, **fills.get(name, {})} for name, code in new.get("codebook", {}).items()}
+    # The codebook is the model's, except for the data's fill values.
+    source_reading = source["reading"]
+    target_reading = target["reading"]
+    source_codebook = source_reading.get("codebook", {})
+    fills = {name: {"fill": code["fill"]} for name, code in source_codebook.items() if "fill" in code}
+    codebook = {name: {**code, **fills.get(name, {})} for name, code in target_reading.get("codebook", {}).items()}
+
+    # A fill that was computed from the new rows is no longer a declared one.
     refitted = fills.keys() - set(source.get("declared_fills", ()))
     declared = {*source.get("declared_fills", ()), *target.get("declared_fills", ())} - refitted
-    recipe |= {"declared_fills": sorted(declared)} if declared else {}
-    reading = {key: value for key, value in old.items() if key not in ("categories", "drop_first")}
-    reading |= {key: new[key] for key in ("categories", "drop_first") if key in new}
+    if declared:
+        recipe["declared_fills"] = sorted(declared)
 
-    return recipe | {"reading": reading | {"codebook": codebook}}
+    category_options = ("categories", "drop_first")
+    reading = {key: value for key, value in source_reading.items() if key not in category_options}
+    reading |= {key: target_reading[key] for key in category_options if key in target_reading}
+    reading["codebook"] = codebook
+    recipe["reading"] = reading
+    return recipe
 
 
 def _align_classes(data: Packed, classes: tuple[str, ...]) -> Packed:
-    labels = np.array([classes.index(name) for name in data.classes], np.int64)
+    """Return the data with its labels numbered by ``classes``."""
+    relabel = np.array([classes.index(name) for name in data.classes], np.int64)
     x = data.x
-    y = labels[data.y]
+    y = relabel[data.y]
     weights = data.weights
     central = data.predefined_test
 
@@ -339,7 +403,7 @@ def _align_classes(data: Packed, classes: tuple[str, ...]) -> Packed:
     if central is not None and central.rows is not None:
         central = Examples(x, y, central.rows, weights=weights)
     elif central is not None:
-        central = Examples(central.x, labels[central.y], weights=central.weights)
+        central = Examples(central.x, relabel[central.y], weights=central.weights)
 
     return Packed(
         x,

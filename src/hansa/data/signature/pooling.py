@@ -19,11 +19,12 @@ def pool_fills(datasets: Mapping[str, Dataset]) -> dict[str, Mapping[str, Any]]:
             if "fill" in code:
                 fills[name].append((code["fill"], len(dataset)))
 
-    pooled = {
-        name: {"fill": float(np.average([fill for fill, _ in entries], weights=[size for _, size in entries]))}
-        for name, entries in fills.items()
-        if len({fill for fill, _ in entries}) > 1
-    }
+    pooled = {}
+    for name, entries in fills.items():
+        values = [fill for fill, _ in entries]
+        sizes = [size for _, size in entries]
+        if len(set(values)) > 1:  # a value that all parties share stays exact
+            pooled[name] = {"fill": float(np.average(values, weights=sizes))}
 
     def update(recipe: Mapping[str, Any]) -> Mapping[str, Any]:
         if not pooled or "reading" not in recipe:

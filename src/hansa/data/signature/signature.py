@@ -58,7 +58,7 @@ class Signature(msgspec.Struct, frozen=True, omit_defaults=True):
         return structs.replace(self, recipe={}, withheld=f"the statistics of {option} stay with the parties")
 
 
-UNKNOWN: Final = Signature([], [], [], {})
+UNKNOWN: Final = Signature(classes=[], shape=[], features=[], recipe={})
 """The signature of a model about which nothing is recorded."""
 
 
@@ -72,7 +72,7 @@ def describe(data: FederatedData) -> Signature:
     classes = list(data.classes)
     features = list(data.features)
     if isinstance(example, LocalData):
-        return Signature(classes, list(example.shape), features, {})
+        return Signature(classes=classes, shape=list(example.shape), features=features, recipe={})
 
     digest = digest_encoding(digest_names(features, classes), digest_codes(data.codes), data.standardize)
     dtype = np.dtype(example.x.dtype).name
