@@ -22,18 +22,19 @@ if TYPE_CHECKING:
 
 MIN_CELL_WIDTH: Final = 24
 """Minimum width, in characters, to which a cell is truncated in a narrow terminal."""
+_COLUMN_GAP: Final = "  "
 
 Home = Annotated[
     Path | None, typer.Option("--home", metavar="DIR", help="The state directory. Default: $HANSA_HOME, or ~/.hansa.")
 ]
 
 
-def home_of(given: Path | None, what: str, *needs: Need, settings: str = "") -> Path:
+def home_of(option: Path | None, command: str, *needs: Need, settings: str = "") -> Path:
     """Resolve a federation command's home directory, after checking the platform and the required extras.
 
     Args:
-        given: the value of ``--home``.
-        what: the command name, for error messages.
+        option: the value of ``--home``.
+        command: the command name, for error messages.
         needs: the extras it requires in addition to ``net``.
         settings: a file in the home whose settings may require more extras.
 
@@ -44,15 +45,19 @@ def home_of(given: Path | None, what: str, *needs: Need, settings: str = "") -> 
     from hansa.cli.needs import NET, daemon_needs
     from hansa.config.extras import require
 
-    require_posix(what)
-    home = given or Path(os.environ.get("HANSA_HOME") or Path.home() / ".hansa")
-    require(what, [NET, *needs, *(daemon_needs(home / settings) if settings else ())])
+    require_posix(command)
+    home = option or Path(os.environ.get("HANSA_HOME") or Path.home() / ".hansa")
+
+    all_needs = [NET, *needs]
+    if settings:
+        all_needs += daemon_needs(home / settings)
+    require(command, all_needs)
     return home
 
 
-def same_home(given: Path | None) -> str:
+def same_home(home: Path | None) -> str:
     """Return the ``--home`` option, with a leading space, for a suggested follow-up command; empty if none was given."""
-    return f" --home {given}" if given is not None else ""
+    return f" --home {home}" if home is not None else ""
 
 
 def read_text(path: Path) -> str:
@@ -105,15 +110,25 @@ def table(rows: Sequence[tuple[str, ...]], heads: tuple[str, ...], width: int = 
         rows, heads: the cells and the column headers.
         width: the line width, to which the last column is truncated down to a readable minimum; 0 for no limit.
     """
-    rows = [tuple(printable(cell, len(cell)) for cell in row) for row in rows]
-    if width:
-        leading_width = sum(max(len(row[i]) for row in [heads, *rows]) + 2 for i in range(len(heads) - 1))
-        last_width = max(width - leading_width, MIN_CELL_WIDTH, len(heads[-1]))
-        rows = [
-            (*row[:-1], row[-1] if len(row[-1]) <= last_width else row[-1][: last_width - 3] + "...") for row in rows
-        ]
+    lines = [list(heads)]
+    for row in rows:
+        lines.append([printable(cell, len(cell)) for cell in row])
 
-    widths = [max(len(row[i]) for row in [heads, *rows]) for i in range(len(heads))]
-    return "\n".join(
-        "  ".join(f"{cell:<{w}}" for cell, w in zip(row, widths, strict=True)).rstrip() for row in [heads, *rows]
-    )
+    widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
+    if width:
+        leading_width = sum(column_width + len(_COLUMN_GAP) for column_width in widths[:-1])
+        last_width = max(width - leading_width, MIN_CELL_WIDTH, len(heads[-1]))
+        for cells in lines:
+            cells[-1] = _truncate(cells[-1], last_width)
+
+    padded_lines = []
+    for cells in lines:
+        padded_cells = [cell.ljust(column_width) for cell, column_width in zip(cells, widths, strict=True)]
+        padded_lines.append(_COLUMN_GAP.join(padded_cells).rstrip())
+    return "\n".join(padded_lines)
+
+
+def _truncate(text: str, width: int) -> str:
+    if len(text) <= width:
+        return text
+    return text[: width - len("...")] + "..."

@@ -20,6 +20,9 @@ if TYPE_CHECKING:
     from hansa.deployment.audit_log.reader import Head
 
 
+_MAX_RECORD_DIGITS = 18
+
+
 def verify(
     head: Annotated[
         str,
@@ -198,11 +201,14 @@ def prove(
     path = require_log(home)
     from hansa.deployment.audit_log.export import prove as prove_inclusion
 
-    if not record.isdecimal() or len(record) > 18:
+    if not record.isdecimal() or len(record) > _MAX_RECORD_DIGITS:
         raise ConfigError(f"invalid record number {record!r}: expected an integer from 1")
 
     proof = prove_inclusion(path, int(record), _load_public_key(home))
-    emit({"proof": proof}) if json else show(proof.rstrip("\n"))
+    if json:
+        emit({"proof": proof})
+    else:
+        show(proof.rstrip("\n"))
 
 
 def verify_proof(
@@ -236,12 +242,12 @@ def verify_proof(
     from hansa.deployment.identity.names import HUB
 
     proof = read_text(Path(file))
-    hub = Credentials.load(home, 0.0, even_expired=True).pins().get(HUB)
+    hub_keys = Credentials.load(home, 0.0, even_expired=True).pins().get(HUB)
     owner = "this machine's"
     key = _load_public_key(home)
-    if hub is not None and not _is_signed_by(proof, key):
+    if hub_keys is not None and not _is_signed_by(proof, key):
         owner = "the hub's"
-        key = Ed25519PublicKey.from_public_bytes(hub.sign)
+        key = Ed25519PublicKey.from_public_bytes(hub_keys.sign)
 
     line, index, checkpoint = open_proof(proof, key)
     record = line.decode("ascii", "backslashreplace")

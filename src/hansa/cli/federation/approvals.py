@@ -20,8 +20,10 @@ from hansa.errors import ConfigError, Unreachable
 
 if TYPE_CHECKING:
     from hansa.deployment.node.owner_socket import PendingRun
+    from hansa.deployment.node.review.model import Item
 
 _REVIEW_WIDTH: Final = 120
+_MAX_REASON_CHARS: Final = 500
 
 Run = Annotated[str, typer.Argument(metavar="RUN", help="A run ID, or a unique prefix of it.")]
 
@@ -53,35 +55,36 @@ def pending(
         request = _select_by_prefix(waiting, run)
         if json:
             emit(msgspec.to_builtins(request) | review_code(home_dir, request.run, save_code, quiet=True))
-            return
-        _review(home_dir, request, details, save_code)
+        else:
+            _review(home_dir, request, details, save_code)
         return
 
     if json:
         emit(msgspec.to_builtins(waiting))
-        return
-
-    if not waiting:
+    elif waiting:
+        _print_table(waiting, home)
+    else:
         show("no run awaits your approval")
-        return
 
-    rows: list[tuple[str, ...]] = [
-        (request.run, *(unmistakable(cell) for cell in (request.name, request.submitter, request.data)))
-        for request in waiting
-    ]
+
+def _print_table(waiting: list[PendingRun], home: Path | None) -> None:
+    """Print one row per pending run. If the policy names approvers, the rows say who has signed and who has not."""
+    needs_signatures = any(request.text for request in waiting)
     headers: tuple[str, ...] = ("run", "name", "submitter", "data")
-    signed = any(request.text for request in waiting)
-    if signed:
-        headers = (*headers, "approved by", "waits for")
-        approvers = [
-            (", ".join(approval.name for approval in request.approvals), ", ".join(request.missing))
-            for request in waiting
-        ]
-        rows = [(*row, *names) for row, names in zip(rows, approvers, strict=True)]
+    if needs_signatures:
+        headers += ("approved by", "waits for")
+
+    rows = []
+    for request in waiting:
+        row = [request.run, unmistakable(request.name), unmistakable(request.submitter), unmistakable(request.data)]
+        if needs_signatures:
+            row.append(", ".join(approval.name for approval in request.approvals))
+            row.append(", ".join(request.missing))
+        rows.append(tuple(row))
 
     show(table(rows, headers))
-    how = "hansa approve RUN --key FILE" if signed else "hansa approve RUN"
-    show(f"see its plan: hansa pending RUN{same_home(home)}; then {how}, or hansa reject RUN")
+    approve_command = "hansa approve RUN --key FILE" if needs_signatures else "hansa approve RUN"
+    show(f"see its plan: hansa pending RUN{same_home(home)}; then {approve_command}, or hansa reject RUN")
 
 
 def _review(home_dir: Path, request: PendingRun, details: bool, save_code: Path | None) -> None:
@@ -100,10 +103,9 @@ def _print_review(request: PendingRun, details: bool) -> None:
     sections = review_run(request)
     for section in sections:
         lines += [section.title.upper(), *_wrap(section.lead, "  ", width)]
-        for item in (item for item in section.items if details or not item.is_detail):
-            text = " ".join(filter(None, (", ".join(item.names), item.text)))
-            lines += _wrap(f"{item.label}: {text}", "! " if item.tone in ("open", "bad") else "  ", width, "    ")
-            lines += [line for point in item.points for line in _wrap(point, "    - ", width)]
+        for item in section.items:
+            if details or not item.is_detail:
+                lines += _format_item(item, width)
         lines.append("")
 
     comparison, diff = compare_plans(request)
@@ -112,6 +114,18 @@ def _print_review(request: PendingRun, details: bool) -> None:
         lines += [f"for every protocol message and threat model: hansa pending {request.run} --details", ""]
 
     hint("\n".join(lines))
+
+
+def _format_item(item: Item, width: int) -> list[str]:
+    """Return the lines of one item of a review. An item that needs the owner's attention is marked with ``!``."""
+    parts = [", ".join(item.names), item.text]
+    text = " ".join(part for part in parts if part)
+    marker = "! " if item.tone in ("open", "bad") else "  "
+
+    lines = _wrap(f"{item.label}: {text}", marker, width, indent="    ")
+    for point in item.points:
+        lines += _wrap(point, "    - ", width)
+    return lines
 
 
 def _print_plan(request: PendingRun) -> None:
@@ -147,7 +161,8 @@ def approve(
     """Approve your node's participation in a pending run."""
     home_dir = home_of(home, "hansa approve")
     if run:
-        _approve(home_dir, _select_by_prefix(_list_pending(home_dir), run), key, signature, json)
+        request = _select_by_prefix(_list_pending(home_dir), run)
+        _approve(home_dir, request, key, signature, json)
         return
 
     if json or signature or not sys.stdin.isatty():
@@ -159,7 +174,12 @@ def approve(
 def _decide_interactively(home_dir: Path, key: Path | None) -> None:
     """Show each pending run and ask. The list is read anew each time, as an approval changes the remaining budget."""
     shown: set[str] = set()
-    while request := next((request for request in _list_pending(home_dir) if request.run not in shown), None):
+    while True:
+        unseen = [request for request in _list_pending(home_dir) if request.run not in shown]
+        if not unseen:
+            break
+
+        request = unseen[0]
         shown.add(request.run)
         _review(home_dir, request, details=False, save_code=None)
         hint(f"approve run {request.run}? Type yes, no to reject it, or nothing to decide later")
@@ -167,7 +187,7 @@ def _decide_interactively(home_dir: Path, key: Path | None) -> None:
         answer = sys.stdin.readline().strip().lower()
         if answer in ("y", "yes"):
             _require_unchanged(home_dir, request)
-            _approve(home_dir, request, key, None, json=False)
+            _approve(home_dir, request, key, signature=None, json=False)
         elif answer in ("n", "no"):
             reject(request.run, home=home_dir)
 
@@ -185,10 +205,10 @@ def _require_unchanged(home_dir: Path, reviewed: PendingRun) -> None:
 def _approve(home_dir: Path, request: PendingRun, key: Path | None, signature: Path | None, json: bool) -> None:
     from hansa.deployment.node import owner_socket
 
-    signed = ""
     if (key or signature) and not request.text:
         raise ConfigError("this node has no [policy] approvers, so no approval is signed; omit --key and --signature")
 
+    signed = ""
     if signature is not None:
         signed = read_text(signature)
     elif key is not None:
@@ -218,7 +238,8 @@ def _sign_with_ssh(text: str, key: Path) -> str:
     command = [program, "-Y", "sign", "-n", NAMESPACE, "-f", str(key)]
     result = subprocess.run(command, input=text.encode(), capture_output=True, check=False)  # noqa: S603 - of this machine
     if result.returncode:
-        cause = (result.stderr.decode(errors="replace").strip().splitlines() or ["it gave no reason"])[-1]
+        error_lines = result.stderr.decode(errors="replace").strip().splitlines()
+        cause = error_lines[-1] if error_lines else "it gave no reason"
         raise ConfigError(f"ssh-keygen cannot sign with {key}: {cause}")
     return result.stdout.decode()
 
@@ -235,7 +256,7 @@ def reject(
     from hansa.deployment.wire import api
 
     request = _select_by_prefix(_list_pending(home_dir), run)
-    owner_socket.ask(home_dir, owner_socket.Refuse(request.run, reason[:500]), api.Done)
+    owner_socket.ask(home_dir, owner_socket.Refuse(request.run, reason[:_MAX_REASON_CHARS]), api.Done)
 
     if json:
         emit({"refused": request.run})

@@ -15,6 +15,7 @@ from hansa.core.escaping import printable
 if TYPE_CHECKING:
     from hansa.deployment.identity import Credentials
     from hansa.deployment.wire.api import RunView
+    from hansa.remote.download import Download
 
 DEFAULT_LIMIT = 20
 """The number of runs listed without ``--all``."""
@@ -25,6 +26,9 @@ _RESULT_FILES = {
     "part-*": "this party's part of the model",
     "result-*": "result",
 }
+_UNKNOWN_LOCATION = (
+    "no result was fetched, and a hub of release 0.2.0 does not record where it is: try hansa fetch on each node"
+)
 Run = Annotated[str, typer.Argument(metavar="RUN", help="A run ID, a unique prefix of it, or a unique name.")]
 
 
@@ -39,7 +43,8 @@ def list_runs(
     home_dir = home_of(home, "hansa runs")
     from hansa.deployment import client
 
-    runs, older = client.list_runs(client.credentials_at(home_dir), None if list_all else DEFAULT_LIMIT)
+    limit = None if list_all else DEFAULT_LIMIT
+    runs, older = client.list_runs(client.credentials_at(home_dir), limit)
     if json:
         emit([_run_to_json(view) for view in runs])
     else:
@@ -63,9 +68,11 @@ def _format_cause(run: RunView) -> str:
     """Return why a run ended, or what it is waiting for."""
     from hansa.deployment.wire.waiting import describe_wait, name_party
 
-    if run.cause:
-        return ": ".join(filter(None, [name_party(run, run.party), run.cause]))
-    return describe_wait(run)
+    if not run.cause:
+        return describe_wait(run)
+
+    party = name_party(run, run.party)
+    return f"{party}: {run.cause}" if party else run.cause
 
 
 def _run_to_json(run: RunView) -> dict[str, object]:
@@ -85,13 +92,13 @@ def stop(run: Run, home: Home = None, json: Json = False) -> None:
     from hansa.deployment.wire import api
 
     credentials = client.credentials_at(home_dir)
-    name = client.find_run(credentials, run).run
-    client.ask(credentials, api.StopRun(name), api.Done)
+    run_id = client.find_run(credentials, run).run
+    client.ask(credentials, api.StopRun(run_id), api.Done)
 
     if json:
-        emit({"stopped": name})
+        emit({"stopped": run_id})
     else:
-        show(f"stopped {name}; resume it with: hansa resume {name[:6]}{same_home(home)}")
+        show(f"stopped {run_id}; resume it with: hansa resume {run_id[:6]}{same_home(home)}")
 
 
 def resume(run: Run, home: Home = None, json: Json = False) -> None:
@@ -104,14 +111,14 @@ def resume(run: Run, home: Home = None, json: Json = False) -> None:
     from hansa.deployment.wire import api
 
     credentials = client.credentials_at(home_dir)
-    name = client.find_run(credentials, run).run
-    resumed = client.ask(credentials, api.ResumeRun(name), api.Submitted).run
+    run_id = client.find_run(credentials, run).run
+    resumed = client.ask(credentials, api.ResumeRun(run_id), api.Submitted).run
     if json:
-        emit({"resumed": name, "run": resumed})
+        emit({"resumed": run_id, "run": resumed})
         return
 
-    if resumed != name:
-        show(f"{name} cannot be resumed because a machine was restored from a backup; restarting it as run {resumed}")
+    if resumed != run_id:
+        show(f"{run_id} cannot be resumed because a machine was restored from a backup; restarting it as run {resumed}")
 
     show(f"resumed {resumed}; watch it: hansa watch {resumed[:6]}{same_home(home)}")
 
@@ -148,8 +155,6 @@ def fetch(
     columns and classes. Says where the run's other results are.
     """
     home_dir = home_of(home, "hansa fetch")
-    from hansa.artifacts.result_table import describe_answer, get_answer
-    from hansa.artifacts.saved_run import read_tail
     from hansa.deployment import client
     from hansa.monitoring.run_folder import numbered
     from hansa.remote.download import download, to_folder_name
@@ -158,30 +163,40 @@ def fetch(
     view = client.find_run(credentials, run)
     folder = numbered(out or Path("runs", f"{to_folder_name(view.name)}-*"))
     fetched = download(home_dir, credentials, view.run, folder, hint)
-    written = fetched.files
-    tables = fetched.tables
-    here = fetched.here
     if json:
-        emit({"folder": str(folder), "files": sorted(path.name for path in written)})
-        return
+        emit({"folder": str(folder), "files": sorted(path.name for path in fetched.files)})
+    else:
+        _print_download(credentials, view, folder, fetched)
 
-    show(f"wrote {len(written)} files into {folder}")
-    results = [(label, path) for path in written for pattern, label in _RESULT_FILES.items() if path.match(pattern)]
-    for label, path in results:
-        show(f"{label}: {path}")
 
-    answer = get_answer(read_tail(folder).status, "text") if folder / "status.json" in written else ""
-    for line in (answer or describe_answer(tables.get("server")).get("text", "")).splitlines():
+def _print_download(credentials: Credentials, view: RunView, folder: Path, fetched: Download) -> None:
+    """Print what was written, the answer of an analysis, where the other results are, and the privacy guarantees."""
+    from hansa.artifacts.result_table import describe_answer, get_answer
+    from hansa.artifacts.saved_run import read_tail
+
+    show(f"wrote {len(fetched.files)} files into {folder}")
+    labels = []
+    for path in fetched.files:
+        for pattern, label in _RESULT_FILES.items():
+            if path.match(pattern):
+                show(f"{label}: {path}")
+                labels.append(label)
+
+    tail = read_tail(folder) if folder / "status.json" in fetched.files else None
+    answer = "" if tail is None else get_answer(tail.status, "text")
+    if not answer:
+        answer = describe_answer(fetched.tables.get("server")).get("text", "")
+    for line in answer.splitlines():
         show(printable(line, 4000))
 
-    for sentence in _explain_remainder(credentials, view, here, [label for label, _ in results]):
+    for sentence in _explain_remainder(credentials, view, fetched.here, labels):
         show(printable(sentence, 1000))
 
-    statement = read_tail(folder).statement if folder / "status.json" in written else None
-    for guarantee in () if statement is None else statement.model_guarantees:
-        show(f"model guarantee: {printable(str(guarantee), 4000)}")
+    if tail is not None and tail.statement is not None:
+        for guarantee in tail.statement.model_guarantees:
+            show(f"model guarantee: {printable(str(guarantee), 4000)}")
 
-    if folder / "report.html" in written:
+    if folder / "report.html" in fetched.files:
         show(f"report: {folder / 'report.html'}")
 
 
@@ -199,22 +214,27 @@ def show_next_steps(credentials: Credentials, run: str, home: Path | None) -> No
         hint(f"predict the rows that the guest binds as NAME: hansa predict {run[:6]} --data NAME{same_home(home)}")
 
 
-def _explain_remainder(credentials: Credentials, view: RunView, here: str, fetched: Sequence[str]) -> list[str]:
-    """Return sentences about the results that were not fetched; ``here`` is the node whose own results were read."""
+def _explain_remainder(credentials: Credentials, view: RunView, node: str, labels: Sequence[str]) -> list[str]:
+    """Return sentences about the results that were not fetched.
+
+    Args:
+        credentials: the fetching member's credentials.
+        view: the run.
+        node: the node whose own results were read.
+        labels: the kinds of result that were fetched, as ``_RESULT_FILES`` calls them.
+    """
     from hansa.deployment.results import describe_remainder, locate_results
 
     if view.status != "completed":
-        return [] if fetched else [f"no result was fetched: the run is {view.status}"]
+        return [] if labels else [f"no result was fetched: the run is {view.status}"]
 
     results = locate_results(credentials, view.run)
-    if results:
-        sentences = describe_remainder(results, view.run, here)
-        if _PERSONAL not in fetched and any(result.holds == _PERSONAL and here in result.hosts for result in results):
-            reason = "this party has no state from any round" if "model" in fetched else "it needs the global model"
-            sentences.append(f"no {_PERSONAL} was written: {reason}")
-        return sentences
+    if not results:
+        return [] if labels else [_UNKNOWN_LOCATION]
 
-    unknown = (
-        "no result was fetched, and a hub of release 0.2.0 does not record where it is: try hansa fetch on each node"
-    )
-    return [] if fetched else [unknown]
+    sentences = describe_remainder(results, view.run, node)
+    expects_personal_model = any(result.holds == _PERSONAL and node in result.hosts for result in results)
+    if expects_personal_model and _PERSONAL not in labels:
+        reason = "this party has no state from any round" if "model" in labels else "it needs the global model"
+        sentences.append(f"no {_PERSONAL} was written: {reason}")
+    return sentences

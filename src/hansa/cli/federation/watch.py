@@ -17,9 +17,11 @@ from hansa.core.patterns.progress import decode_progress
 from hansa.errors import Unreachable
 
 if TYPE_CHECKING:
+    from hansa.core.protocol import Progress
     from hansa.deployment.identity import Credentials
     from hansa.deployment.wire.api import Event, RunView
 
+_LOGGED_METRICS = 3
 Trackers = Annotated[
     list[str] | None,
     typer.Option("--tracker", metavar="NAME", help="Also log the rounds to tensorboard, mlflow or wandb. Repeatable."),
@@ -119,8 +121,15 @@ def watch_until_end(
 
 def _emit_end_event(view: RunView) -> None:
     """Print how a run ended, as the last line of its events."""
-    ended = {"event": "end", "run": view.run, "status": view.status, "cause": view.cause, "party": view.party}
-    print(dumps({**ended, "remedy": view.remedy}), flush=True)
+    end_event = {
+        "event": "end",
+        "run": view.run,
+        "status": view.status,
+        "cause": view.cause,
+        "party": view.party,
+        "remedy": view.remedy,
+    }
+    print(dumps(end_event), flush=True)
 
 
 def logs(run: Run, home: Home = None, json: Json = False) -> None:
@@ -130,19 +139,24 @@ def logs(run: Run, home: Home = None, json: Json = False) -> None:
     from hansa.deployment import client
 
     credentials = client.credentials_at(home_dir)
-    history: list[Event] = []
-    client.watch(credentials, client.find_run(credentials, run).run, history.append, follow=False)
-    events = [(event, None if event.progress is None else decode_progress(event.progress)) for event in history]
+    run_id = client.find_run(credentials, run).run
+    events: list[Event] = []
+    client.watch(credentials, run_id, events.append, follow=False)
+
+    reports = [None if event.progress is None else decode_progress(event.progress) for event in events]
     if json:
-        emit([event_to_json(event, progress) for event, progress in events])
+        emit([event_to_json(event, progress) for event, progress in zip(events, reports, strict=True)])
         return
 
-    for event, progress in events:
-        # The hub states the epsilon with its scope when the run completes.
-        shown = [] if progress is None else [m for m in progress.metrics.items() if not m[0].startswith("epsilon")]
-        metrics = "  ".join(f"{printable(name)} {value:.4f}" for name, value in shown[:3])
-        if progress is not None:
-            line = f"round {event.round}  {metrics}  {printable(event.text, 4000)}"
-        else:
-            line = format_event(event)
+    for event, progress in zip(events, reports, strict=True):
+        line = format_event(event) if progress is None else _format_round(event, progress)
         show(f"{date(event.time)}  {line}".rstrip())
+
+
+def _format_round(event: Event, progress: Progress) -> str:
+    """Return the log line of a round, with its first few metrics."""
+    # Epsilon is omitted, because the hub states it with its scope when the run completes.
+    metrics = [
+        f"{printable(name)} {value:.4f}" for name, value in progress.metrics.items() if not name.startswith("epsilon")
+    ]
+    return f"round {event.round}  {'  '.join(metrics[:_LOGGED_METRICS])}  {printable(event.text, 4000)}"
