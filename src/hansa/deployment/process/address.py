@@ -11,7 +11,12 @@ from hansa.errors import ConfigError
 
 _LABEL = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9-]{0,61}[A-Za-z0-9])?")
 _PORT = re.compile(r"0|[1-9][0-9]{0,4}")
-_TUNNEL_URL = re.compile(r"(wss?)://(\[[^]/%]+\]|[^]/:@?#[]+)(?::([1-9][0-9]{0,4}))?(/[A-Za-z0-9._~/%-]{0,200})?")
+_TUNNEL_URL = re.compile(
+    r"(wss?)://"  # the scheme
+    r"(\[[^]/%]+\]|[^]/:@?#[]+)"  # an IPv6 address in brackets, or another host
+    r"(?::([1-9][0-9]{0,4}))?"  # the port
+    r"(/[A-Za-z0-9._~/%-]{0,200})?"  # the path
+)
 
 IpAddress: TypeAlias = IPv4Address | IPv6Address
 
@@ -81,7 +86,10 @@ class Address:
     @property
     def loopback(self) -> bool:
         """Whether this is a loopback address."""
-        return self.host == "localhost" if self.ip is None else self.ip.is_loopback
+        ip = self.ip
+        if ip is None:
+            return self.host == "localhost"
+        return ip.is_loopback
 
     @property
     def wildcard(self) -> bool:
@@ -115,8 +123,11 @@ class TunnelUrl:
     secure: bool = True
 
     def __str__(self) -> str:
-        authority = str(self.endpoint).removesuffix(":443" if self.secure else ":80")
-        return f"{'wss' if self.secure else 'ws'}://{authority}{'' if self.path == '/' else self.path}"
+        scheme = "wss" if self.secure else "ws"
+        default_port = ":443" if self.secure else ":80"
+        authority = str(self.endpoint).removesuffix(default_port)
+        path = "" if self.path == "/" else self.path
+        return f"{scheme}://{authority}{path}"
 
     @property
     def port(self) -> int:
@@ -167,13 +178,16 @@ def parse_hub_address(text: str) -> Address | TunnelUrl:
 
     match = _TUNNEL_URL.fullmatch(text)
     if match is None:
-        shown = re.sub(r"(?s)//.*@", "//...@", text)[:80]
+        shown = re.sub(r"(?s)//.*@", "//...@", text)[:80]  # hides a password
         raise ConfigError(
             f"invalid address {shown!a}; write host:port, or for a hub behind an ingress wss://HOST[:PORT][/PATH]"
         )
 
     scheme, host, port, path = match.groups()
-    return TunnelUrl(Address.of(f"{host}:{port or (443 if scheme == 'wss' else 80)}"), path or "/", scheme == "wss")
+    secure = scheme == "wss"
+    if port is None:
+        port = "443" if secure else "80"
+    return TunnelUrl(endpoint=Address.of(f"{host}:{port}"), path=path or "/", secure=secure)
 
 
 def parse_ip(text: str) -> IpAddress:

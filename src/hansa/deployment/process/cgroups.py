@@ -77,8 +77,9 @@ def set_up_memory_groups(home: Path, memory: int, log: Log) -> MemoryGroups | No
         return None
 
     outcome = _enable_controller(ROOT, PROC_CGROUP)
+    failure = "" if isinstance(outcome, Path) else outcome
     with contextlib.suppress(OSError):  # only hansa doctor reads it, from another cgroup
-        (home / STATUS_FILE).write_text("" if isinstance(outcome, Path) else outcome, "utf-8", "replace")
+        (home / STATUS_FILE).write_text(failure, encoding="utf-8", errors="replace")
 
     if isinstance(outcome, Path):
         log.info("limiting the workers' memory with cgroups", folder=outcome)
@@ -99,8 +100,7 @@ def read_fallback_reason(home: Path) -> str | None:
 def _enable_controller(root: Path, proc_cgroup: Path) -> Path | str:
     """Enable the memory controller below this process's cgroup; return its folder, or the reason for the failure."""
     try:
-        lines = os.fsdecode(proc_cgroup.read_bytes()).splitlines()
-        folder = next((root / line[4:] for line in lines if line.startswith("0::/")), None)
+        folder = _find_own_cgroup(root, proc_cgroup)
         if folder is None or not (folder / "cgroup.controllers").exists():
             return f"{root} is not a cgroup v2 hierarchy that contains this process"
         if "memory" not in (folder / "cgroup.controllers").read_text(encoding="ascii").split():
@@ -116,6 +116,15 @@ def _enable_controller(root: Path, proc_cgroup: Path) -> Path | str:
     except OSError as error:
         return _describe(error)
     return folder
+
+
+def _find_own_cgroup(root: Path, proc_cgroup: Path) -> Path | None:
+    """Return the folder of this process's cgroup, or None if it is in no cgroup v2 hierarchy."""
+    v2_prefix = "0::/"
+    for line in os.fsdecode(proc_cgroup.read_bytes()).splitlines():
+        if line.startswith(v2_prefix):
+            return root / line.removeprefix(v2_prefix)
+    return None
 
 
 def _describe(error: OSError) -> str:

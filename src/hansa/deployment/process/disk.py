@@ -39,7 +39,10 @@ def reason(error: OSError) -> str:
     >>> reason(OSError(errno.ENOSPC, "No space left on device"))
     'No space left on device; free up disk space, then restart'
     """
-    return f"{error.strerror or error}{f'; {DISK_FULL_HINT}' if is_full(error) else ''}"
+    description = error.strerror or str(error)
+    if is_full(error):
+        return f"{description}; {DISK_FULL_HINT}"
+    return description
 
 
 def nearly_full(path: Path) -> bool:
@@ -48,4 +51,8 @@ def nearly_full(path: Path) -> bool:
         stats = os.statvfs(path)
     except OSError:
         return False
-    return stats.f_bavail * stats.f_frsize < MIN_FREE_BYTES or (stats.f_files > 0 and stats.f_favail == 0)
+
+    free_bytes = stats.f_bavail * stats.f_frsize
+    # A file system without a fixed number of inodes reports 0 of them.
+    is_out_of_inodes = stats.f_files > 0 and stats.f_favail == 0
+    return free_bytes < MIN_FREE_BYTES or is_out_of_inodes

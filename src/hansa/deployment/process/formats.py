@@ -21,7 +21,8 @@ def require_format(path: Path, marker: object, supported: str) -> None:
     """
     name, _, newest = supported.partition("/")
     marker_name, _, version = str(marker).partition("/")
-    if marker_name != name or not (version.isascii() and version.isdecimal() and len(version) < 10):
+    is_version_number = version.isascii() and version.isdecimal() and len(version) < 10
+    if marker_name != name or not is_version_number:
         raise StoreError(f"{path} has the unknown format {str(marker)[:80]!a}; expected {supported}")
     if int(version) > int(newest):
         raise StoreError(

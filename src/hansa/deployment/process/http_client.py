@@ -30,6 +30,9 @@ from hansa.errors import ConfigError, MissingExtra, Unreachable
 
 MAX_REDIRECTS: Final = 5
 _REDIRECTS: Final = frozenset((301, 302, 303, 307, 308))
+_METHOD_PRESERVING_REDIRECTS: Final = frozenset((307, 308))
+_MAX_CAUSES: Final = 12
+"""The length up to which a chain of exceptions is followed, since it may be a cycle."""
 _THREAD_NAME: Final = "http-client"
 _INVALID_URL: Final = (
     "invalid URL: expected http[s]://[user:password@]host[:port][/path], "
@@ -71,7 +74,10 @@ class Response:
     @property
     def status_text(self) -> str:
         """The status for an error message, such as ``HTTP 403 Forbidden (through the proxy http://squid:3128)``."""
-        return _describe_status(self.status) + (f" (through the proxy {self.proxy})" if self.proxy else "")
+        text = _describe_status(self.status)
+        if self.proxy:
+            text += f" (through the proxy {self.proxy})"
+        return text
 
 
 def check_url(url: str) -> str:
@@ -88,16 +94,12 @@ def check_url(url: str) -> str:
         host = parts.netloc.rpartition("@")[2]
 
         # In user:123/4@host, an unescaped password passes for a port and a path.
-        cut_password = "@" not in parts.netloc and parts.port is not None and re.search(r"[^/]@", url)
-        if (
-            parts.scheme in {"http", "https"}
-            and parts.hostname
-            and parts.hostname.encode("idna")
-            and parts.port != 0
-            and not cut_password
-            and url.isprintable()
-            and not re.search(r"[\s\\]", parts.netloc)
-        ):
+        is_password_cut = "@" not in parts.netloc and parts.port is not None and re.search(r"[^/]@", url)
+        # Encoding raises a ValueError for a name that DNS cannot represent.
+        has_endpoint = parts.hostname and parts.hostname.encode("idna") and parts.port != 0
+        has_invalid_characters = not url.isprintable() or re.search(r"[\s\\]", parts.netloc)
+
+        if parts.scheme in {"http", "https"} and has_endpoint and not is_password_cut and not has_invalid_characters:
             return f"{parts.scheme}://{host.lower()}"
     raise ConfigError(_INVALID_URL)
 
@@ -190,6 +192,7 @@ class _Exchange:
         self._closed = False
         self._sockets: list[socket.socket] = []
         self.route = check_url(url)
+        """The current origin and its proxy, as error messages name them."""
         for name in ("connection", "connectionpool", "response"):
             logging.getLogger(f"urllib3.{name}").addFilter(_is_from_other_thread)
 
@@ -215,7 +218,8 @@ class _Exchange:
 
             if origin.startswith("https:") and not target.startswith("https:"):
                 return response
-            if method not in {"GET", "HEAD"} and (target != origin or response.status < 307):
+            may_repeat_body = target == origin and response.status in _METHOD_PRESERVING_REDIRECTS
+            if method not in {"GET", "HEAD"} and not may_repeat_body:
                 return response
 
             if target != origin:
@@ -224,23 +228,31 @@ class _Exchange:
 
         raise Unreachable(f"{self.route} redirects more than {MAX_REDIRECTS} times")
 
+    def _choose_proxies(self, url: str) -> dict[str, str]:
+        """Return the proxy for each scheme, as the environment and then the machine's settings choose it for ``url``."""
+        utils = self._requests.utils
+        settings = self._settings
+
+        proxies: dict[str, str] = utils.get_environ_proxies(url)
+        if settings.proxy and not utils.should_bypass_proxies(url, None):
+            proxies["https"] = settings.proxy
+        if settings.no_proxy and utils.should_bypass_proxies(url, ",".join(settings.no_proxy)):
+            return {}
+        return proxies
+
     def _send(self, method: str, url: str, body: bytes | None, headers: dict[str, str], auth: Any) -> Response:
+        """Send one request, without following a redirect."""
         requests = self._requests
         origin = check_url(url)
-        proxy = ""
-        proxies = requests.utils.get_environ_proxies(url)
-        if self._settings.proxy and not requests.utils.should_bypass_proxies(url, None):
-            proxies["https"] = self._settings.proxy
-        if self._settings.no_proxy and requests.utils.should_bypass_proxies(url, ",".join(self._settings.no_proxy)):
-            proxies = {}
+        proxies = self._choose_proxies(url)
 
+        proxy = ""
         proxy_url = requests.utils.select_proxy(url, proxies)
         if proxy_url:
             try:
                 proxy = check_url(proxy_url if "://" in proxy_url else f"http://{proxy_url}")
             except ConfigError:
                 raise Unreachable(f"{origin} cannot be reached: the proxy variable has an {_INVALID_URL}") from None
-
         self.route = f"{origin} (through the proxy {proxy})" if proxy else origin
         headers = {"User-Agent": "hansa", "Accept-Encoding": "gzip", **headers}
         verify = self._settings.ca_file or os.environ.get("REQUESTS_CA_BUNDLE") or True
@@ -256,6 +268,7 @@ class _Exchange:
         except self._failures as error:
             raise Unreachable(self._explain(error, origin, proxy)) from None
 
+        # For HTTPS a proxy only opens a tunnel, so it cannot have written the response.
         relay = proxy if origin.startswith("http:") else ""
         if relay and reply.status_code == HTTPStatus.PROXY_AUTHENTICATION_REQUIRED:
             raise Unreachable(_describe_refusal(relay, origin, reply.status_code))
@@ -267,16 +280,21 @@ class _Exchange:
         return response
 
     def _make_adapter(self) -> Any:
+        """Return a transport adapter that registers each socket that it opens, so that :meth:`close` can abort it."""
         adapter: Any = self._requests.adapters.HTTPAdapter()
         get_pool = adapter.get_connection_with_tls_context
-        register = self._register
 
         def get_abortable_pool(*arguments: Any, **options: Any) -> Any:
             pool = get_pool(*arguments, **options)
             base = type(pool).ConnectionCls
-            pool.ConnectionCls = type(base.__name__, (base,), {"_new_conn": lambda it: register(base._new_conn(it))})
+
+            def open_socket(connection: Any) -> socket.socket:
+                return self._register(base._new_conn(connection))
+
+            # urllib3 has no hook for new sockets, so the pool gets a subclass of its connection class.
+            pool.ConnectionCls = type(base.__name__, (base,), {"_new_conn": open_socket})
             if pool.scheme == "https":
-                pool.conn_kw["ssl_context"] = ssl.create_default_context()
+                pool.conn_kw["ssl_context"] = ssl.create_default_context()  # trusts the system's CAs
 
             return pool
 
@@ -326,7 +344,8 @@ class _Exchange:
             elif isinstance(cause, OSError) and isinstance(cause.errno, int) and cause.strerror:
                 reason = cause.strerror
             elif str(cause).startswith("Could not find a suitable TLS CA"):
-                reason = f"the file in {'ca_file' if self._settings.ca_file else 'REQUESTS_CA_BUNDLE'} does not exist"
+                setting = "ca_file" if self._settings.ca_file else "REQUESTS_CA_BUNDLE"
+                reason = f"the file in {setting} does not exist"
 
         if proxy and names & {"NewConnectionError", "NameResolutionError", "ConnectTimeoutError"}:
             return f"the proxy {proxy} for {origin} does not answer: {reason}"
@@ -335,12 +354,18 @@ class _Exchange:
 
 def _walk_causes(error: BaseException | None) -> Iterator[BaseException]:
     """Yield an error and its causes, outermost first."""
-    for _ in range(12):
+    for _ in range(_MAX_CAUSES):
         if error is None:
             return
         yield error
-        wrapped = (part for part in (getattr(error, "reason", None), *error.args) if isinstance(part, BaseException))
-        error = next(wrapped, None) or error.__cause__ or error.__context__
+
+        # requests and urllib3 also wrap a cause in an argument or in the attribute "reason".
+        parts = (getattr(error, "reason", None), *error.args)
+        wrapped = [part for part in parts if isinstance(part, BaseException)]
+        if wrapped:
+            error = wrapped[0]
+        else:
+            error = error.__cause__ or error.__context__
 
 
 def _describe_status(status: int) -> str:

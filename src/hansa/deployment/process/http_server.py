@@ -128,8 +128,8 @@ class HttpServer:
                 f"{self._name} cannot listen on {self._requested_address}: {reason}; use another address, or port 0 for a free port"
             ) from error
 
-        bound = self._server.sockets[0].getsockname()
-        self.address = f"[{bound[0]}]:{bound[1]}" if ":" in bound[0] else f"{bound[0]}:{bound[1]}"
+        host, port, *_ = self._server.sockets[0].getsockname()
+        self.address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -169,6 +169,7 @@ class HttpServer:
             self._log.failed("a connection failed", error)
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Read a connection's request, and either answer it or hand the connection to the relay."""
         parser = h11.Connection(h11.SERVER, max_incomplete_event_size=MAX_HEAD_BYTES)
         relay = self._relay
         try:
@@ -186,6 +187,7 @@ class HttpServer:
                         await _drain(reader)
                         return
 
+                # The relay takes the connection, which from here on has no timeout.
                 self._mark_proxied()
                 if not await relay.join(received, reader, writer):
                     writer.write(_error_response(HTTPStatus.SERVICE_UNAVAILABLE))
@@ -242,7 +244,12 @@ class HttpServer:
         reader: asyncio.StreamReader,
         writer: asyncio.StreamWriter,
     ) -> None:
-        body = scope if isinstance(scope, HTTPStatus) else await self._read_body(scope, parser, reader, writer)
+        """Respond to a request with the application. A ``scope`` that is a status rejects the request instead."""
+        body: bytes | HTTPStatus
+        if isinstance(scope, HTTPStatus):
+            body = scope
+        else:
+            body = await self._read_body(scope, parser, reader, writer)
         if isinstance(body, HTTPStatus):
             writer.write(_error_response(body))
             await writer.drain()
@@ -276,19 +283,20 @@ class HttpServer:
 
 
 def _host_and_port(address: str, name: str) -> tuple[str, int]:
+    """Parse an IP address with a port. ``name`` is the server's, for the error."""
     match = _ADDRESS.fullmatch(address)
-    try:
-        host = str(ipaddress.ip_address(match[1].strip("[]"))) if match else ""
-    except ValueError:
-        host = ""
+    if match is not None:
+        host, port = match.groups()
+        with contextlib.suppress(ValueError):
+            ip = ipaddress.ip_address(host.strip("[]"))
+            needs_brackets = ip.version == 6
+            if int(port) <= 65_535 and host.startswith("[") == needs_brackets:
+                return str(ip), int(port)
 
-    if match is None or not host or int(match[2]) > 65_535 or (":" in host) != (match[1][0] == "["):
-        raise ConfigError(
-            f"invalid address {printable(address, 80)!r} for {name}: write an IP address and a port, such as "
-            "'127.0.0.1:9464' or '[::1]:9464'; port 0 picks a free port"
-        )
-
-    return host, int(match[2])
+    raise ConfigError(
+        f"invalid address {printable(address, 80)!r} for {name}: write an IP address and a port, such as "
+        "'127.0.0.1:9464' or '[::1]:9464'; port 0 picks a free port"
+    )
 
 
 async def _read_request(parser: h11.Connection, reader: asyncio.StreamReader) -> tuple[Event | HTTPStatus, bytes]:
@@ -328,6 +336,7 @@ async def _read_request(parser: h11.Connection, reader: asyncio.StreamReader) ->
 
 
 async def _drain(reader: asyncio.StreamReader) -> None:
+    """Discard what the client still sends, up to a bounded amount."""
     for _ in range(16):
         if not await reader.read(MAX_HEAD_BYTES):
             return
@@ -335,8 +344,9 @@ async def _drain(reader: asyncio.StreamReader) -> None:
 
 def _head(status: int, headers: Any) -> bytes:
     """Encode the status line and headers of a response, with ``Connection: close``."""
-    lines = [f"HTTP/1.1 {status} {HTTPStatus(status).phrase}".encode(), *(b"%b: %b" % header for header in headers)]
-    return b"\r\n".join([*lines, b"connection: close", b"", b""])
+    status_line = f"HTTP/1.1 {status} {HTTPStatus(status).phrase}".encode()
+    header_lines = [b"%b: %b" % header for header in headers]
+    return b"\r\n".join([status_line, *header_lines, b"connection: close"]) + b"\r\n\r\n"
 
 
 def _error_response(status: HTTPStatus) -> bytes:

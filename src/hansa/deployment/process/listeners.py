@@ -34,9 +34,7 @@ def bound(address: Address) -> socket.socket:
         except OSError:
             sock.close()
             raise
-    except socket.gaierror as error:
-        raise ConfigError(error.strerror or str(error)) from None
-    except OSError as error:
+    except OSError as error:  # includes a failed lookup of the name
         raise ConfigError(error.strerror or str(error)) from None
     return sock
 
@@ -55,7 +53,9 @@ async def resolve_listener(address: Address, name: str) -> Address:
     except OSError as error:
         raise ConfigError(f"{name} cannot listen on {address}: {error.strerror}") from None
 
-    return Address(str(min(candidates, key=lambda info: info[0] != socket.AF_INET)[4][0]), address.port)
+    ipv4_candidates = [candidate for candidate in candidates if candidate[0] == socket.AF_INET]
+    *_, sockaddr = (ipv4_candidates or candidates)[0]
+    return Address(str(sockaddr[0]), address.port)
 
 
 def require_free(address: Address) -> None:

@@ -121,14 +121,18 @@ class Log:
     def _write(self, level: Level, event: str, fields: Mapping[str, Value], trace: str = "") -> None:
         _check(fields)
         logger = logging.getLogger(f"{_ROOT}.{self.name}")
-        if logger.isEnabledFor(_LEVELS[level]):
-            all_fields: dict[str, Value] = {**dict(self.fields), **fields}
-            merged: dict[str, Value] = {name: value for name, value in all_fields.items() if value is not None}
-            first: dict[str, Value] = {name: merged[name] for name in _LEADING_FIELDS if name in merged}
-            plain = {name: _to_scalar(value) for name, value in {**first, **merged}.items()}
-            logger.log(
-                _LEVELS[level], "%s", event, extra={"fields": {**plain, **({"traceback": trace} if trace else {})}}
-            )
+        if not logger.isEnabledFor(_LEVELS[level]):
+            return
+
+        all_fields: dict[str, Value] = {**dict(self.fields), **fields}
+        present: dict[str, Value] = {name: value for name, value in all_fields.items() if value is not None}
+        leading: dict[str, Value] = {name: present[name] for name in _LEADING_FIELDS if name in present}
+        ordered = {**leading, **present}
+
+        scalars = {name: _to_scalar(value) for name, value in ordered.items()}
+        if trace:
+            scalars["traceback"] = trace
+        logger.log(_LEVELS[level], "%s", event, extra={"fields": scalars})
 
 
 @contextlib.contextmanager
@@ -162,7 +166,8 @@ def write_logs(
 
     root = logging.getLogger()
     hansa_logger = logging.getLogger(_ROOT)
-    old_levels = root.level, hansa_logger.level
+    old_root_level = root.level
+    old_hansa_level = hansa_logger.level
     root.addHandler(handler)
     root.setLevel(logging.WARNING)
     hansa_logger.setLevel(_LEVELS[level])
@@ -171,8 +176,8 @@ def write_logs(
         yield
     finally:
         root.removeHandler(handler)
-        root.setLevel(old_levels[0])
-        hansa_logger.setLevel(old_levels[1])
+        root.setLevel(old_root_level)
+        hansa_logger.setLevel(old_hansa_level)
 
 
 def _rate_limit_filter(clock: Callable[[], float]) -> Callable[[logging.LogRecord], bool]:
@@ -198,8 +203,11 @@ def _rate_limit_filter(clock: Callable[[], float]) -> Callable[[logging.LogRecor
 
 
 def _safe_tail(text: str) -> str:
+    """Return the redacted end of a traceback."""
     excess = len(text) - MAX_TRACEBACK_LENGTH
-    return _redact(text if excess <= 0 else f"({excess} characters)...{text[excess:]}")
+    if excess > 0:
+        text = f"({excess} characters)...{text[excess:]}"
+    return _redact(text)
 
 
 def _redact(text: str) -> str:
@@ -252,8 +260,9 @@ def _fields_of(record: logging.LogRecord) -> tuple[str, str, dict[str, str | int
         return name, record.getMessage(), fields
 
     error = record.exc_info[1] if record.exc_info else None
-    error_fields = {} if error is None else {"error": _to_scalar(error)}
+    error_fields: dict[str, str | int | float | bool] = {}
     if error is not None:
+        error_fields["error"] = _to_scalar(error)
         error_fields["traceback"] = _safe_tail("".join(traceback.format_exception(error)))
 
     return name, _redact(record.getMessage()), error_fields
@@ -283,8 +292,8 @@ class _Text(logging.Formatter):
 
     def format(self, record: logging.LogRecord) -> str:
         name, event, values = _fields_of(record)
-        plain = event.isprintable() and not set(event) & set('"=\\')
-        shown = printable(event) if plain else _format_value(event, LONGEST)
+        needs_quotes = not event.isprintable() or any(character in event for character in '"=\\')
+        shown = _format_value(event, LONGEST) if needs_quotes else printable(event)
         fields = "".join(
             f" {field}={_format_value(value, 4 * MAX_TRACEBACK_LENGTH)}" for field, value in values.items()
         )
@@ -301,5 +310,10 @@ class _Json(logging.Formatter):
         name, event, values = _fields_of(record)
         level = _NAMES.get(record.levelno, "info")
         line = {"time": _time(record), "level": level, "log": name, "event": _truncate(event), **values}
-        valid = {k: v.encode("utf-8", "replace").decode() if isinstance(v, str) else v for k, v in line.items()}
-        return json.dumps(valid, allow_nan=False)
+
+        # Lone surrogates, such as those of an undecodable file name, are not valid Unicode.
+        for field, value in line.items():
+            if isinstance(value, str):
+                line[field] = value.encode("utf-8", "replace").decode()
+
+        return json.dumps(line, allow_nan=False)

@@ -59,9 +59,11 @@ class _Bounded(Generic[M]):
         self._lock = threading.Lock()
 
         # Export zeros from the start where all series are known, so that rate() sees the first increment.
-        if len(labels) == 1 and not isinstance(allowed := next(iter(labels.values())), int):
-            for value in allowed:
-                metric.labels(value)
+        if len(labels) == 1:
+            (allowed,) = labels.values()
+            if not isinstance(allowed, int):
+                for value in allowed:
+                    metric.labels(value)
 
     def _select(self, values: tuple[str, ...]) -> M:
         """Return the series under which these label values are counted."""
@@ -72,10 +74,12 @@ class _Bounded(Generic[M]):
             raise ValueError(f"{self.name} has the labels {list(self.labels)}, but got {len(values)} values")
 
         admitted = tuple(map(self._admit, self.labels, values))
-        series = self._series[admitted] = self._metric.labels(*admitted) if values else self._metric
+        series = self._metric.labels(*admitted) if values else self._metric
+        self._series[admitted] = series
         return series
 
     def _admit(self, label: str, value: str) -> str:
+        """Return ``value`` if the label lists it or still has room for it, and otherwise :data:`OTHER`."""
         allowed = self.labels[label]
         seen = self._seen[label]
         if not isinstance(allowed, int):
@@ -88,8 +92,11 @@ class _Bounded(Generic[M]):
 
     def value(self, *labels: str) -> float:
         """Return the value of the series with these label values; 0 if it does not exist."""
-        samples = (sample for family in self.families() for sample in family.samples)
-        return next((sample.value for sample in samples if tuple(sample.labels.values()) == labels), 0.0)
+        for family in self.families():
+            for sample in family.samples:
+                if tuple(sample.labels.values()) == labels:
+                    return sample.value
+        return 0.0
 
     def families(self) -> Iterable[Metric]:
         """Return the metric family, without the ``_created`` series that the library can only turn off process-wide."""

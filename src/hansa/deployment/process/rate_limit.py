@@ -31,6 +31,8 @@ class Rates:
         self._per_minute = per_minute
         self._clock = clock
         self._of = of
+        # For each client: its tokens, the time at which they were counted, and its rejections since the last allowed
+        # attempt. Each use reinserts the client, so the first key is the least recently used.
         self._buckets: dict[str, tuple[float, float, int]] = {}
 
     def count(self, client: str, what: str) -> None:
@@ -47,10 +49,16 @@ class Rates:
     def take(self, client: str) -> int | None:
         """Consume a token. Return the number of rejections since the last allowed attempt, or None if it is rejected."""
         now = self._clock()
-        tokens, updated, rejected = self._buckets.pop(client, (float(self._per_minute), now, 0))
-        tokens = min(float(self._per_minute), tokens + max(0.0, now - updated) * self._per_minute / 60)
+        capacity = float(self._per_minute)
+        tokens, updated, rejected = self._buckets.pop(client, (capacity, now, 0))
+
+        elapsed = max(0.0, now - updated)
+        tokens = min(capacity, tokens + elapsed * self._per_minute / 60)
         allowed = tokens >= 1
-        self._buckets[client] = (tokens - 1, now, 0) if allowed else (tokens, now, rejected + 1)
+        if allowed:
+            self._buckets[client] = (tokens - 1, now, 0)
+        else:
+            self._buckets[client] = (tokens, now, rejected + 1)
         if len(self._buckets) > _MAX_BUCKETS:
             self._buckets.pop(next(iter(self._buckets)))
 

@@ -31,6 +31,7 @@ class Relay:
         self._socket = socket
         self._local_paths = frozenset(local_paths)
         self._public = urlsplit(url).hostname if url.startswith("https:") else None
+        # One future per connection, oldest first. Cancelling it evicts the connection.
         self._open: dict[asyncio.Future[None], None] = {}
 
     def takes(self, path: str, headers: Iterable[tuple[bytes, bytes]] = ()) -> bool:
@@ -67,28 +68,32 @@ class Relay:
         except OSError:
             return False
         else:
-            await _copy_both_ways(head, (reader, upstream_writer), (upstream_reader, writer), slot)
+            upstream_writer.write(head)
+            await _copy_both_ways(reader, writer, upstream_reader, upstream_writer, slot)
             return True
         finally:
             self._open.pop(slot, None)
 
 
 async def _copy_both_ways(
-    head: bytes,
-    outbound: tuple[asyncio.StreamReader, asyncio.StreamWriter],
-    inbound: tuple[asyncio.StreamReader, asyncio.StreamWriter],
+    client_reader: asyncio.StreamReader,
+    client_writer: asyncio.StreamWriter,
+    upstream_reader: asyncio.StreamReader,
+    upstream_writer: asyncio.StreamWriter,
     slot: asyncio.Future[None],
 ) -> None:
-    """Send ``head`` upstream, then copy both ways until either side closes or the connection is evicted."""
-    outbound[1].write(head)
-    tasks = [asyncio.ensure_future(_copy(*direction)) for direction in (outbound, inbound)]
+    """Copy both ways until either side closes or ``slot`` is cancelled, and then close the upstream connection."""
+    tasks = [
+        asyncio.ensure_future(_copy(client_reader, upstream_writer)),
+        asyncio.ensure_future(_copy(upstream_reader, client_writer)),
+    ]
     try:
         await asyncio.wait([*tasks, slot], return_when=asyncio.FIRST_COMPLETED)
     finally:
-        for direction in tasks:
-            direction.cancel()
+        for task in tasks:
+            task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-        outbound[1].close()
+        upstream_writer.close()
 
 
 async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
